@@ -8,10 +8,10 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, JobProgress};
-use palisade_client::{SOCKET, Status, join_with_and, size, time};
+use palisade_client::{AGENT_SOCKET, Status, format_size, join_with_and, time};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::BackupHere;
-use palisade_jobs::start::{start, unit};
+use palisade_jobs::start::{start, unit_name};
 use palisade_jobs::{Job, RunsHere};
 use palisade_os::wait;
 
@@ -33,7 +33,7 @@ pub(crate) struct Backups {
 impl Backups {
     pub(crate) fn of_this_host() -> Result<Self, Failure> {
         let cluster = configuration(Path::new(CONFIG_PATH))?;
-        let status = socket::status(Path::new(SOCKET)).ok();
+        let status = socket::status(Path::new(AGENT_SOCKET)).ok();
         let host = match &status {
             Some(status) => status.host.clone(),
             None => {
@@ -125,12 +125,12 @@ impl Backups {
 
 /// The retention of an earlier release knows neither pins nor backups by hand.
 pub(crate) fn warn_of_older_hosts(backup: &BackupHere) {
-    let Ok(status) = socket::status(Path::new(SOCKET)) else { return };
+    let Ok(status) = socket::status(Path::new(AGENT_SOCKET)) else { return };
     if backup.settings.retention.is_none() || backup.workload.is_none() {
         return;
     }
     for host in status.view.iter().filter(|host| **host != status.host) {
-        let there = socket::status_at(Path::new(SOCKET), host);
+        let there = socket::status_at(Path::new(AGENT_SOCKET), host);
         if there.is_ok_and(|there| there.version.is_some_and(|version| version.starts_with("0.4."))) {
             eprintln!(
                 "warning: {host} has release 0.4, whose next backup of this workload may delete this one. Upgrade {host} before the workload moves there"
@@ -148,7 +148,7 @@ pub(crate) fn set_pin(backup: &BackupHere, id: Option<&str>, note: Option<&str>)
         print(&format!(
             "snapshot {} of {} in {} {state}\n",
             one.lasting_id(),
-            time::shown(one.time),
+            time::format_utc(one.time),
             one.repository
         ));
     }
@@ -216,7 +216,7 @@ pub(crate) fn by_operator(reason: Option<&str>) -> String {
 
 /// An operator's words in one line that fits into the reason of an order.
 pub(crate) fn for_journal(text: &str) -> String {
-    palisade_jobs::one_line(text, palisade_client::order::REASON_MAX - 100)
+    palisade_jobs::truncate_line(text, palisade_client::order::REASON_CHARS_MAX - 100)
 }
 
 /// Runs a job now in its unit, and prints its result. `prepare` is called when no earlier run is under way.
@@ -224,18 +224,18 @@ pub(crate) fn run_job(job: &str, prepare: impl FnOnce() -> std::io::Result<()>) 
     let files = JobFiles(job);
     // A run that began earlier may lack what the operator has changed since.
     wait_for(&files, "is already running");
-    let read = || files.record().map_err(|error| failed("the result of the run", &error));
-    let before = read()?.begun;
+    let read = || files.read_record().map_err(|error| failed("the result of the run", &error));
+    let before = read()?.last_started_at;
     let (ended, end) = mpsc::channel();
     prepare()
-        .and_then(|()| files.ask())
+        .and_then(|()| files.request_run())
         .and_then(|()| start(job, ended))
         .map_err(|error| failed(format!("{} cannot start", job), &error))?;
     show_progress(&files, &end);
     // The scheduler may have been first.
     wait_for(&files, "is running");
-    let (record, log) = (read()?, unit(job));
-    let end = record.last_end(files.runs()).filter(|_| record.begun != before);
+    let (record, log) = (read()?, unit_name(job));
+    let end = record.last_outcome(files.is_running()).filter(|_| record.last_started_at != before);
     let end = end.ok_or_else(|| {
         Failure::failed(format!("{} has not run to its end. `journalctl -u {log}` shows why", job))
     })?;
@@ -248,10 +248,10 @@ pub(crate) fn run_job(job: &str, prepare: impl FnOnce() -> std::io::Result<()>) 
 }
 
 fn wait_for(files: &JobFiles<'_>, state: &str) {
-    if files.runs() {
+    if files.is_running() {
         eprintln!("{} {state}. The command waits for its end", files.0);
     }
-    wait::until_true(Duration::MAX, POLL_INTERVAL, || !files.runs());
+    wait::until_true(Duration::MAX, POLL_INTERVAL, || !files.is_running());
 }
 
 /// Waits while a host saves this workload, because a move would end the backup.
@@ -265,8 +265,8 @@ pub(crate) fn wait_for_backups(workload: &str) {
     for backup in backups.cluster.backups.iter().filter(|backup| backup.workload == id) {
         let job = BackupTask::Save.job_name(&backup.name);
         let runs = || match *host == backups.host {
-            true => JobFiles(&job).runs(),
-            false => socket::status_at(Path::new(SOCKET), host)
+            true => JobFiles(&job).is_running(),
+            false => socket::status_at(Path::new(AGENT_SOCKET), host)
                 .is_ok_and(|there| there.jobs.iter().any(|one| one.name == job && one.progress.is_some())),
         };
         if runs() {
@@ -310,7 +310,7 @@ pub(crate) fn bar(JobProgress { step, done_bytes, total_bytes, .. }: &JobProgres
     };
     let percent = percent.min(100);
     let done = "#".repeat(usize::try_from(percent * CELLS / 100).unwrap_or_default());
-    format!("{step} [{done:-<20}] {percent} % of {}", size(*total_bytes))
+    format!("{step} [{done:-<20}] {percent} % of {}", format_size(*total_bytes))
 }
 
 #[cfg(test)]

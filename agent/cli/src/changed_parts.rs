@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::status::Status;
 use palisade_core::record::AlarmCode;
 use palisade_os::wait;
@@ -20,13 +20,13 @@ pub(crate) struct Running(Vec<(String, Vec<String>)>);
 
 impl Running {
     pub(crate) fn here() -> Self {
-        Self(socket::status(Path::new(SOCKET)).iter().map(running).collect())
+        Self(socket::status(Path::new(AGENT_SOCKET)).iter().map(running).collect())
     }
 
     pub(crate) fn on<'a>(hosts: impl Iterator<Item = &'a str>) -> Self {
         Self(
             hosts
-                .filter_map(|host| socket::status_at(Path::new(SOCKET), host).ok())
+                .filter_map(|host| socket::status_at(Path::new(AGENT_SOCKET), host).ok())
                 .map(|status| running(&status))
                 .collect(),
         )
@@ -36,7 +36,7 @@ impl Running {
     pub(crate) fn await_parts(&self) {
         let begun = Instant::now();
         for (host, names) in self.0.iter().filter(|(_, names)| !names.is_empty()) {
-            while let Ok(status) = socket::status_at(Path::new(SOCKET), host) {
+            while let Ok(status) = socket::status_at(Path::new(AGENT_SOCKET), host) {
                 let changing = status
                     .workloads
                     .iter()

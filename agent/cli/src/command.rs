@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::ExitCode;
 
-pub(crate) use palisade_client::span;
+pub(crate) use palisade_client::format_duration;
 use palisade_os::file::ReadError;
 use palisade_os::program;
 
@@ -139,7 +139,7 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
 
 /// How long ago something was.
 pub(crate) fn ago(ms: Option<u64>) -> String {
-    ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", span(ms)))
+    ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", format_duration(ms)))
 }
 
 /// Never over another file: it may be the only copy of another incident.
@@ -163,6 +163,9 @@ mod tests {
             table(&[row(["HOST", "STATE"]), row(["hypervisor-1", "dead"])]),
             "HOST          STATE\nhypervisor-1  dead\n"
         );
-        assert_eq!([span(7), span(1_250), span(90_000), span(8_000_000)], ["7 ms", "1.2 s", "1 min", "2 h"]);
+        assert_eq!(
+            [format_duration(7), format_duration(1_250), format_duration(90_000), format_duration(8_000_000)],
+            ["7 ms", "1.2 s", "1 min", "2 h"]
+        );
     }
 }

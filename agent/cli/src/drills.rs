@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use palisade_client::drills::{Drill, DrillEvent, DrillKind, DrillVerdict, Fault};
+use palisade_client::drills::{Drill, DrillEvent, DrillFault, DrillKind, DrillVerdict};
 use palisade_client::duration::seconds_with_tenths;
 use palisade_client::notes::NoteHead;
-use palisade_client::time::shown_ms;
-use palisade_client::{OrderBody, SOCKET};
+use palisade_client::time::format_utc_ms;
+use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_jobs::drill::{self, outlook};
 use palisade_jobs::notes;
 use palisade_os::wait;
@@ -45,7 +45,7 @@ pub(crate) struct DrillOptions {
 
 pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> Ended {
     orders::check_reason(&options.reason)?;
-    let (socket, fault) = (Path::new(SOCKET), Fault { kind, about: about.to_owned() });
+    let (socket, fault) = (Path::new(AGENT_SOCKET), DrillFault { kind, target: about.to_owned() });
     let status = socket::status(socket)?;
     let look = || outlook::of(&configuration(Path::new(CONFIG_PATH))?, &fault).map_err(Failure::usage);
     let mut outlook = look()?;
@@ -117,8 +117,8 @@ pub(crate) fn follow<T: DeserializeOwned>(
 
 pub(crate) fn report(drill: &Drill) -> String {
     let steps: String = drill.events.iter().map(|event| step(drill, event)).collect();
-    let Drill { by, reason, led_by, .. } = drill;
-    let began = shown_ms(drill.began_ms);
+    let Drill { ordered_by: by, reason, led_by, .. } = drill;
+    let began = format_utc_ms(drill.began_ms);
     format!(
         "{}\nBegun at {began} by {by} ({reason}), and led by host {led_by}\n\n{}{steps}",
         drill.summary(),
@@ -136,12 +136,14 @@ fn measured(drill: &Drill) -> String {
         return String::new();
     }
     let head = ["WORKLOAD", "VERDICT", "CLIENTS BACK AFTER", "DATA LOST"].map(str::to_owned).to_vec();
-    let rows =
-        drill.workloads.iter().map(|one| [[one.label(), one.verdict.to_string()], one.cells()].concat());
+    let rows = drill
+        .workloads
+        .iter()
+        .map(|one| [[one.label(), one.verdict.to_string()], one.table_cells()].concat());
     let why: String = drill
         .workloads
         .iter()
-        .flat_map(|one| one.asked.iter().chain(&one.why))
+        .flat_map(|one| one.request_description.iter().chain(&one.reason))
         .map(|line| format!("{line}\n"))
         .collect();
     format!("{}{why}\n", table(&[head].into_iter().chain(rows).collect::<Vec<_>>()))

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use evacuation::Evacuation;
-pub(crate) use palisade_client::effect::Effect;
-use palisade_client::effect::{EFFECT_TIMEOUT, Progress};
+pub(crate) use palisade_client::order_effect::OrderEffect;
+use palisade_client::order_effect::{EFFECT_TIMEOUT, EffectProgress};
 use palisade_client::status::{MigrationStatus, Status};
-use palisade_client::{SOCKET, jobs};
+use palisade_client::{AGENT_SOCKET, jobs};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -44,12 +44,12 @@ impl Waiting {
     }
 
     /// Waits for the effect of an order that was accepted.
-    pub(crate) fn until(&self, effect: Effect<'_>) -> Ended {
+    pub(crate) fn until(&self, effect: OrderEffect<'_>) -> Ended {
         self.until_since(effect, Instant::now())
     }
 
     /// Waits for the effect of an accepted order that was sent at `sent`.
-    pub(crate) fn until_since(&self, mut effect: Effect<'_>, sent: Instant) -> Ended {
+    pub(crate) fn until_since(&self, mut effect: OrderEffect<'_>, sent: Instant) -> Ended {
         if self.no_wait {
             return Ok(ExitCode::SUCCESS);
         }
@@ -58,7 +58,7 @@ impl Waiting {
         ended
     }
 
-    fn follow(&self, effect: &mut Effect<'_>, sent: Instant) -> Ended {
+    fn follow(&self, effect: &mut OrderEffect<'_>, sent: Instant) -> Ended {
         let mut begun = Instant::now();
         let (mut last, mut told, mut migrates) = (String::new(), false, false);
         let (mut evacuation, mut line) = (Evacuation::default(), ProgressLine::new());
@@ -76,19 +76,23 @@ impl Waiting {
                 line.show(evacuation.count(), bars);
                 let progress = match self.ignores_answers {
                     true => effect.progress(&status),
-                    false => effect.outcome(&status, |host| socket::status_at(Path::new(SOCKET), host).ok()),
+                    false => effect.overall_progress(&status, |host| {
+                        socket::status_at(Path::new(AGENT_SOCKET), host).ok()
+                    }),
                 };
                 match progress {
-                    Progress::Done(done) => {
+                    EffectProgress::Done(done) => {
                         line.clear();
                         print(&format!("{done}\n{}", left_behind(effect, &status)));
                         return Ok(ExitCode::SUCCESS);
                     }
-                    Progress::Stuck(state) if !late => last = state,
-                    Progress::Failed(why) | Progress::Stuck(why) => return Err(Failure::failed(why)),
-                    Progress::Pending(state) => last = state,
+                    EffectProgress::Stuck(state) if !late => last = state,
+                    EffectProgress::Failed(why) | EffectProgress::Stuck(why) => {
+                        return Err(Failure::failed(why));
+                    }
+                    EffectProgress::Pending(state) => last = state,
                 }
-                if let Some(alarm) = effect.alarm(&status).filter(|_| late) {
+                if let Some(alarm) = effect.start_failure(&status).filter(|_| late) {
                     return Err(Failure::failed(format!("the command was accepted, but {alarm}")));
                 }
             }
@@ -147,8 +151,9 @@ impl Drop for ProgressLine {
 }
 
 /// A line for each emptied host that still runs unprotected guests. The operator was warned before the order, so a failed reading adds nothing.
-fn left_behind(effect: &Effect<'_>, status: &Status) -> String {
-    let note = |host| socket::status_at(Path::new(SOCKET), host).ok()?.unprotected_on(host).warning(None);
+fn left_behind(effect: &OrderEffect<'_>, status: &Status) -> String {
+    let note =
+        |host| socket::status_at(Path::new(AGENT_SOCKET), host).ok()?.unprotected_on(host).warning(None);
     evacuation::hosts(effect, status)
         .into_iter()
         .filter_map(note)
@@ -157,16 +162,16 @@ fn left_behind(effect: &Effect<'_>, status: &Status) -> String {
 }
 
 /// Names the workloads that were killed for an order that was sent at `sent`. Without an agent, only the audit log has them.
-pub(crate) fn warn_of_kills(effect: &Effect<'_>, sent: Instant) {
-    let socket = Path::new(SOCKET);
+pub(crate) fn warn_of_kills(effect: &OrderEffect<'_>, sent: Instant) {
+    let socket = Path::new(AGENT_SOCKET);
     let Ok(status) = socket::status(socket) else { return };
-    for kill in effect.kills(&status, sent.elapsed(), |host| socket::status_at(socket, host).ok()) {
+    for kill in effect.kill_warnings(&status, sent.elapsed(), |host| socket::status_at(socket, host).ok()) {
         eprintln!("warning: {kill}");
     }
 }
 
 /// A bar for each live migration that the order has begun.
-fn bars(effect: &Effect<'_>, status: &Status) -> Vec<String> {
+fn bars(effect: &OrderEffect<'_>, status: &Status) -> Vec<String> {
     let bar = |(name, migration): (&str, &MigrationStatus)| {
         let (step, total_bytes) =
             (format!("{name} migrates to {}", migration.target_host), migration.total_bytes);
@@ -177,19 +182,21 @@ fn bars(effect: &Effect<'_>, status: &Status) -> Vec<String> {
 }
 
 /// `None`: an agent that leaves the cluster starts anew, and does not answer meanwhile.
-fn poll(effect: &Effect<'_>, late: bool) -> Option<Status> {
-    let socket = Path::new(SOCKET);
+fn poll(effect: &OrderEffect<'_>, late: bool) -> Option<Status> {
+    let socket = Path::new(AGENT_SOCKET);
     let status = effect.read_status(socket).ok()?;
     // The coordinator raises the alarm about a workload that no host can run.
-    let has_own_host = matches!(effect, Effect::MayRunAt { .. } | Effect::Unmanaged(_) | Effect::Managed(_))
-        || effect.host_with_guests(&status).is_some()
-        || effect.fence_order().is_some_and(|order| order.is_known_to(&status));
+    let has_own_host = matches!(
+        effect,
+        OrderEffect::SiteCanTakeOver { .. } | OrderEffect::Unmanaged(_) | OrderEffect::Managed(_)
+    ) || effect.migration_source(&status).is_some()
+        || effect.fence_order().is_some_and(|order| order.is_handled_by(&status));
     let coordinator =
         status.coordinator.as_deref().filter(|name| late && !has_own_host && *name != status.host);
     coordinator.and_then(|name| socket::status_at(socket, name).ok()).or(Some(status))
 }
 
 /// The effect of a move that is about to be ordered.
-pub(crate) fn moved<'a>(workload: &'a str, to: Option<&'a str>) -> Effect<'a> {
-    Effect::moved(workload, to, socket::status(Path::new(SOCKET)).ok().as_ref())
+pub(crate) fn moved<'a>(workload: &'a str, to: Option<&'a str>) -> OrderEffect<'a> {
+    OrderEffect::for_move(workload, to, socket::status(Path::new(AGENT_SOCKET)).ok().as_ref())
 }

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use palisade_client::{CONFIG_PATH, NO_UNIT};
+use palisade_client::{CONFIG_PATH, NO_UNIT_HINT};
 use serde::{Deserialize, Serialize};
 
 use super::command::Failure;
@@ -63,7 +63,7 @@ pub(crate) fn have_units(seen: &[HostFacts]) -> Result<(), Failure> {
     let without: Vec<String> = seen
         .iter()
         .filter(|host| !host.unit && !host.agent)
-        .map(|host| format!("{}: {NO_UNIT}", host.name))
+        .map(|host| format!("{}: {NO_UNIT_HINT}", host.name))
         .collect();
     if without.is_empty() { Ok(()) } else { Err(together(&without)) }
 }

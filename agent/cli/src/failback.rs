@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use palisade_client::home::{Away, away};
-use palisade_client::retry::add_retries;
-use palisade_client::{SOCKET, Status, join_with_and};
+use palisade_client::home_host::{AwayWorkload, away_workloads};
+use palisade_client::move_retry::add_retry_host;
+use palisade_client::{AGENT_SOCKET, Status, join_with_and};
 use palisade_core::config::{Cluster, OrderKind};
 use palisade_os::wait;
 
@@ -44,7 +44,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     crate::orders::check_reason(&options.reason)?;
-    let (cluster, status) = (configuration(Path::new(CONFIG_PATH))?, socket::status(Path::new(SOCKET))?);
+    let (cluster, status) =
+        (configuration(Path::new(CONFIG_PATH))?, socket::status(Path::new(AGENT_SOCKET))?);
     known("workload", options.workload.as_ref(), cluster.workloads.iter().map(|one| &one.name))?;
     known("host", options.host.as_ref(), cluster.hosts.iter().map(|one| &one.name))?;
     if !status.quorate {
@@ -53,11 +54,11 @@ pub(crate) fn run(options: &Options) -> Ended {
         ));
     }
     let status = with_retries(&cluster, status);
-    let is_meant = |away: &Away<'_>| {
+    let is_meant = |away: &AwayWorkload<'_>| {
         options.workload.iter().all(|name| *name == away.workload.name)
             && options.host.iter().all(|host| host == away.home)
     };
-    let all: Vec<Away<'_>> = away(&cluster, &status).into_iter().filter(is_meant).collect();
+    let all: Vec<AwayWorkload<'_>> = away_workloads(&cluster, &status).into_iter().filter(is_meant).collect();
     if all.is_empty() {
         print("there is nothing to move back to a preferred host\n");
         return Ok(ExitCode::SUCCESS);
@@ -65,18 +66,18 @@ pub(crate) fn run(options: &Options) -> Ended {
     for away in &all {
         let stays = away
             .obstacle(&status)
-            .map(|why| format!("{} stays on {}, because {why}", away.workload.name, away.on));
-        print(&format!("{}\n", stays.unwrap_or_else(|| away.effect())));
+            .map(|why| format!("{} stays on {}, because {why}", away.workload.name, away.current_host));
+        print(&format!("{}\n", stays.unwrap_or_else(|| away.describe_impact())));
     }
     let migrations = all.iter().filter(|away| away.obstacle(&status).is_none());
-    let migrations: Vec<_> = migrations.map(|away| (away.workload, away.on, away.home)).collect();
+    let migrations: Vec<_> = migrations.map(|away| (away.workload, away.current_host, away.home)).collect();
     crate::guests::processors::misfits(&status.host, &migrations)
         .iter()
         .for_each(|why| print(&format!("warning: {why}\n")));
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    let moves: Vec<&Away<'_>> =
+    let moves: Vec<&AwayWorkload<'_>> =
         all.iter().filter(|away| options.yes || away.obstacle(&status).is_none()).collect();
     if !options.yes && !moves.is_empty() && !terminal::agrees("Type yes to continue: ")? {
         return Err(Failure::failed("nothing was done, because you did not answer yes"));
@@ -84,9 +85,12 @@ pub(crate) fn run(options: &Options) -> Ended {
     for away in moves {
         bring_home(&cluster, &away.workload.name, &options.reason)?;
     }
-    let status = socket::status(Path::new(SOCKET))?;
-    let left: Vec<&String> =
-        away(&cluster, &status).into_iter().filter(is_meant).map(|away| &away.workload.name).collect();
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
+    let left: Vec<&String> = away_workloads(&cluster, &status)
+        .into_iter()
+        .filter(is_meant)
+        .map(|away| &away.workload.name)
+        .collect();
     match left.is_empty() {
         true => Ok(ExitCode::SUCCESS),
         false => Err(Failure::failed(format!(
@@ -98,13 +102,14 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// Counts a preferred host as able if it refuses a workload only for earlier failures, because a move tries again there.
 fn with_retries(cluster: &Cluster, mut status: Status) -> Status {
-    let blocked = away(cluster, &status).into_iter().filter(|away| away.obstacle(&status).is_some());
+    let blocked =
+        away_workloads(cluster, &status).into_iter().filter(|away| away.obstacle(&status).is_some());
     let homes: BTreeSet<String> =
         blocked.map(|away| away.home.to_owned()).filter(|home| status.view.contains(home)).collect();
     for home in homes {
         // A host that does not answer keeps its obstacle, which the command prints.
-        if let Ok(there) = socket::status_at(Path::new(SOCKET), &home) {
-            add_retries(&mut status, &there);
+        if let Ok(there) = socket::status_at(Path::new(AGENT_SOCKET), &home) {
+            add_retry_host(&mut status, &there);
         }
     }
     status
@@ -122,13 +127,13 @@ fn known<'a>(
 /// Leaves a workload alone that has gone home with another one, or that cannot go home.
 fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure> {
     let way = |status: &Status| {
-        let away = away(cluster, status).into_iter().find(|away| away.workload.name == name)?;
+        let away = away_workloads(cluster, status).into_iter().find(|away| away.workload.name == name)?;
         Some((away.home.to_owned(), away.obstacle(status).is_none()))
     };
     backups::wait_for_backups(name);
     let begun = Instant::now();
     let home = loop {
-        match way(&with_retries(cluster, socket::status(Path::new(SOCKET))?)) {
+        match way(&with_retries(cluster, socket::status(Path::new(AGENT_SOCKET))?)) {
             Some((home, true)) => break home,
             Some((_, false)) if begun.elapsed() < SETTLE_TIMEOUT => wait::pause(SETTLE_TIMEOUT / 25),
             Some((_, false)) | None => return Ok(()),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, Failure};
@@ -49,7 +49,7 @@ pub(crate) fn run(Options { on, to, restart, waiting }: &Options) -> Ended {
 
 /// Adds to a rejected move what the other hosts lack. A heartbeat only says that a host would not start the workload.
 fn with_lacks(mut refused: Failure, workload: &str, to: Option<&str>) -> Failure {
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     let members = socket::status(socket).map(|status| status.view).unwrap_or_default();
     for host in members.iter().filter(|host| to.is_none_or(|to| to == *host)) {
         if let Some(lacks) = socket::status_at(socket, host)

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use palisade_client::status::{ReplicaRole, ReplicationStatus, Status};
-use palisade_client::{OrderBody, SOCKET};
+use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
@@ -34,13 +34,14 @@ impl<'a> NewGeneration<'a> {
     /// Declares that the data on `host` supersedes all other replicas, and waits until every living member knows that. The workload must
     /// be stopped.
     pub(crate) fn begin(workload: &'a str, host: &'a str, reason: &str) -> Result<Self, Failure> {
-        let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, reason) };
+        let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(workload, reason) };
         let generation = Self { workload, host, previous: read_copies(workload, host)?.data_generation };
         let mut accepted = Ok(String::new());
         wait::until_true(ORDER_TIMEOUT, ORDER_INTERVAL, || {
-            accepted = socket::give(Path::new(SOCKET), OrderKind::NewGeneration, &body, |name, known| {
-                orders::unknown_name("workload", name, known)
-            });
+            accepted =
+                socket::give(Path::new(AGENT_SOCKET), OrderKind::NewGeneration, &body, |name, known| {
+                    orders::unknown_name("workload", name, known)
+                });
             accepted.is_ok()
         });
         accepted?;
@@ -113,8 +114,8 @@ impl<'a> NewGeneration<'a> {
 
 /// The replicas of a workload, as `host` sees them.
 fn read_copies(workload: &str, host: &str) -> Result<ReplicationStatus, Failure> {
-    let own: Status = socket::status(Path::new(SOCKET))?;
-    let status = if own.host == host { own } else { socket::status_at(Path::new(SOCKET), host)? };
+    let own: Status = socket::status(Path::new(AGENT_SOCKET))?;
+    let status = if own.host == host { own } else { socket::status_at(Path::new(AGENT_SOCKET), host)? };
     let copies = status.workload_named(workload).and_then(|workload| workload.replication.clone());
     copies.ok_or_else(|| Failure::failed(format!("the agent on {host} no longer replicates {workload}")))
 }

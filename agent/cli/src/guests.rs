@@ -4,21 +4,21 @@ pub(crate) mod copied;
 pub(crate) mod processors;
 pub(crate) mod refill;
 
-use palisade_client::guests::{Guest, guests_of};
+use palisade_client::guests::{GuestSpec, guests_of};
 use palisade_core::config::Cluster;
 
 use crate::command::Failure;
 
 /// The guests of a configuration, on whichever hosts they may run.
-pub(crate) fn configured(cluster: &Cluster) -> Vec<Guest> {
-    let mut all: Vec<Guest> = cluster.hosts.iter().flat_map(|host| guests_of(cluster, host.id)).collect();
+pub(crate) fn configured(cluster: &Cluster) -> Vec<GuestSpec> {
+    let mut all: Vec<GuestSpec> = cluster.hosts.iter().flat_map(|host| guests_of(cluster, host.id)).collect();
     all.sort_by(|one, other| one.domain.cmp(&other.domain));
     all.dedup();
     all
 }
 
 /// The guest with this name in libvirt, or the guest of the workload with this name.
-pub(crate) fn named(cluster: &Cluster, name: &str) -> Result<Guest, Failure> {
+pub(crate) fn named(cluster: &Cluster, name: &str) -> Result<GuestSpec, Failure> {
     let all = configured(cluster);
     let found = all
         .iter()

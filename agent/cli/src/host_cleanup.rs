@@ -5,7 +5,7 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use palisade_client::{SOCKET, is_absent};
+use palisade_client::{AGENT_SOCKET, is_agent_absent};
 use palisade_core::config::{Cluster, SecretRef};
 use palisade_os::config_file::accepted;
 use palisade_os::destroy::{self, OwnershipCheck, unused_path};
@@ -58,7 +58,7 @@ pub(crate) fn cluster_machines() -> Result<Option<(String, Vec<String>)>, String
 
 /// Fails unless the agent has stopped in order, or has never run in this boot. Otherwise its workloads may run on, and its watchdog too.
 pub(crate) fn check_agent_has_left() -> Result<(), String> {
-    if !is_absent(Path::new(SOCKET)) {
+    if !is_agent_absent(Path::new(AGENT_SOCKET)) {
         return Err("the agent still runs. Stop it with `systemctl stop palisade`".to_owned());
     }
     palisade_agent::run::check_has_left()

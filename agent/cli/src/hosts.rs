@@ -20,7 +20,7 @@ use std::sync::Mutex;
 use login::{Account, Login, Sudo};
 use palisade_agent::identity;
 use palisade_agent::run::in_force;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
@@ -109,7 +109,7 @@ impl Hosts {
     }
 
     pub(crate) fn reach_living_for(all: Vec<Host>, purpose: Purpose) -> Result<Self, Failure> {
-        let status = crate::socket::status(Path::new(SOCKET)).ok().filter(|status| status.quorate);
+        let status = crate::socket::status(Path::new(AGENT_SOCKET)).ok().filter(|status| status.quorate);
         let is_out = |name: &str| status.as_ref()?.host_named(name).map(HostStatus::is_out_of_cluster);
         Self::reach_but(all, purpose, |host| is_out(&host.name) == Some(true))
     }

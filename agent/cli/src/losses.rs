@@ -98,13 +98,13 @@ fn changed(
 }
 
 fn status() -> Result<Status, Failure> {
-    crate::socket::status(Path::new(palisade_client::SOCKET))
+    crate::socket::status(Path::new(palisade_client::AGENT_SOCKET))
 }
 
 /// Why this host's agent is not armed, as the agent itself says once it has judged the configuration that it was just given. `None`: no
 /// agent runs.
 pub(crate) fn not_armed(cluster: &Cluster) -> Option<Vec<String>> {
-    if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+    if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         return None;
     }
     let expected = starts::read(cluster).is_ok_and(|readings| readings.iter().any(|one| one.unfit.is_some()));

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use palisade_client::status::HostState;
-use palisade_client::{SOCKET, Status, is_absent};
+use palisade_client::{AGENT_SOCKET, Status, is_agent_absent};
 use palisade_core::config::{Cluster, MachineId};
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};
@@ -69,8 +69,8 @@ pub(crate) fn unseen(name: &str) -> Failure {
 
 /// The state of the cluster, if it runs. Fails if it runs without the agent of this host, which then cannot tell.
 pub(crate) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
-    if !is_absent(Path::new(SOCKET)) {
-        return socket::status(Path::new(SOCKET)).map(Some);
+    if !is_agent_absent(Path::new(AGENT_SOCKET)) {
+        return socket::status(Path::new(AGENT_SOCKET)).map(Some);
     }
     match seen.iter().find(|host| host.agent) {
         None => Ok(None),
@@ -115,7 +115,7 @@ pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
 
 /// Asks this host's agent until it is so, also while the agent restarts. The error is the last state.
 pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<(), String> {
-    let read = || match socket::status(Path::new(palisade_client::SOCKET)) {
+    let read = || match socket::status(Path::new(palisade_client::AGENT_SOCKET)) {
         Ok(status) if is_so(&status) => PollResult::Done(()),
         Ok(status) => {
             let hosts = status.hosts.iter().map(|host| format!("{} is {}", host.name, host.state));

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Args;
-use palisade_client::effect::{Effect, FenceOrder};
+use palisade_client::order_effect::{AcceptedFenceOrder, OrderEffect};
 use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{HostState, Status, WorkloadStatus};
-use palisade_client::{OrderBody, SOCKET};
+use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_core::config::order::SubjectKind;
 use palisade_core::config::{OrderKind, closest_names};
 
@@ -53,24 +53,28 @@ pub(crate) struct EndOptions {
 
 /// Gives an order about a host or a workload, or about all hosts if `name` is empty. The operator first hears what the order takes away.
 pub(crate) fn give(verb: OrderKind, name: &str, reason: &str, yes: bool) -> Ended {
-    send_accepted(Path::new(SOCKET), verb, &OrderBody::new(name, reason), yes)
+    send_accepted(Path::new(AGENT_SOCKET), verb, &OrderBody::new(name, reason), yes)
 }
 
 /// Gives an order that lasts for a time.
 pub(crate) fn give_for(verb: OrderKind, name: &str, length: &str, reason: &str, yes: bool) -> Ended {
-    let body = OrderBody { length_ms: milliseconds(length)?, ..OrderBody::new(name, reason) };
-    send_accepted(Path::new(SOCKET), verb, &body, yes)
+    let body = OrderBody { duration_ms: milliseconds(length)?, ..OrderBody::new(name, reason) };
+    send_accepted(Path::new(AGENT_SOCKET), verb, &body, yes)
 }
 
 /// Gives an order that names the host to which a workload moves.
 pub(crate) fn give_to(verb: OrderKind, name: &str, to: &str, reason: &str) -> Ended {
-    send(Path::new(SOCKET), verb, &OrderBody { to: to.to_owned(), ..OrderBody::new(name, reason) })
+    send(
+        Path::new(AGENT_SOCKET),
+        verb,
+        &OrderBody { target_host: to.to_owned(), ..OrderBody::new(name, reason) },
+    )
 }
 
 /// An order that can lose data. The operator reads what is lost, and has to agree, by `yes` or on a terminal.
 pub(crate) fn give_agreed(verb: OrderKind, body: &OrderBody, yes: bool) -> Ended {
     check_reason(&body.reason)?;
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     let losses = losses(socket, verb, body);
     losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
     // If nothing is lost, the agent says why it rejects the order.
@@ -88,14 +92,14 @@ fn send_accepted(socket: &Path, verb: OrderKind, body: &OrderBody, yes: bool) ->
 
 /// Rejects a reason as the agent would. A command calls this before its question, so that the operator does not answer in vain.
 pub(crate) fn check_reason(reason: &str) -> Result<(), Failure> {
-    palisade_client::order::one_line(reason)
+    palisade_client::order::check_reason(reason)
         .map(drop)
         .map_err(|why| Failure::failed(format!("rejected: {why}")))
 }
 
 /// The protection that the order would take away.
 pub(crate) fn losses(socket: &Path, verb: OrderKind, body: &OrderBody) -> Vec<String> {
-    routes::losses(verb, body)
+    routes::protection_losses(verb, body)
         .send(socket)
         .map_or_else(|error| unknown_losses(&error), |answer| answer.losses)
 }
@@ -104,7 +108,7 @@ pub(crate) fn losses(socket: &Path, verb: OrderKind, body: &OrderBody) -> Vec<St
 /// only the question.
 fn unknown_losses(error: &AgentError) -> Vec<String> {
     error
-        .may_have_effect()
+        .may_have_taken_effect()
         .then(|| format!("what this command takes away is unknown: {error}"))
         .into_iter()
         .collect()
@@ -113,7 +117,7 @@ fn unknown_losses(error: &AgentError) -> Vec<String> {
 pub(crate) fn send(socket: &Path, verb: OrderKind, body: &OrderBody) -> Ended {
     send_quietly(socket, verb, body)?;
     if verb.warning.is_some() && !verb.is_for_jobs() {
-        print_how_to_follow(&body.host);
+        print_how_to_follow(&body.subject);
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -124,7 +128,7 @@ pub(crate) fn print_how_to_follow(name: &str) {
 
 /// Prints only the agent's answer.
 fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), Failure> {
-    let OrderBody { host: name, to, .. } = body;
+    let OrderBody { subject: name, target_host: to, .. } = body;
     let message = socket::give(socket, verb, body, |missing, known| match verb.subject_kind() {
         SubjectKind::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
         SubjectKind::Workload => unknown(to, known),
@@ -139,12 +143,12 @@ fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), 
 
 /// Gives the order `fence` or `unfence`, for which the operator types the host's name, and follows it to its end.
 pub(crate) fn give_typed(verb: OrderKind, options: &TypedOrder, waiting: &Waiting) -> Ended {
-    let (order, sent) = typed_on(Path::new(SOCKET), verb, options)?;
+    let (order, sent) = typed_on(Path::new(AGENT_SOCKET), verb, options)?;
     if !waiting.waits() {
         print_how_to_follow(&options.host);
     }
     waiting.until_since(
-        if verb == OrderKind::Fence { Effect::Fenced(order) } else { Effect::PoweredOn(order) },
+        if verb == OrderKind::Fence { OrderEffect::Fenced(order) } else { OrderEffect::PoweredOn(order) },
         sent,
     )
 }
@@ -154,12 +158,12 @@ fn typed_on<'a>(
     socket: &Path,
     verb: OrderKind,
     options: &'a TypedOrder,
-) -> Result<(FenceOrder<'a>, Instant), Failure> {
+) -> Result<(AcceptedFenceOrder<'a>, Instant), Failure> {
     let TypedOrder { host, reason, yes } = options;
     check_reason(reason)?;
     let fences = verb == OrderKind::Fence;
     let status = look(socket, verb, options).map_err(|failure| {
-        let no_agent = fences && palisade_client::is_absent(socket);
+        let no_agent = fences && palisade_client::is_agent_absent(socket);
         failure.with(no_agent, "To fence the host without an agent, add --direct. The command first explains the risk, and how to accept it")
     })?;
     let body = OrderBody::new(host, reason);
@@ -173,7 +177,7 @@ fn typed_on<'a>(
         let no_quorum = fences && !status.quorate && status.host != *host;
         failure.with(no_quorum, "If no host has a quorum, add --direct. The command first explains the risk")
     })?;
-    Ok((FenceOrder::new(host, FenceOrder::life_of(&status, host)), sent))
+    Ok((AcceptedFenceOrder::new(host, AcceptedFenceOrder::incarnation_of(&status, host)), sent))
 }
 
 /// Shows the operator the effects of an order before it is given. A wrong name or a missing agent is reported at once.
@@ -336,7 +340,7 @@ mod tests {
         );
         assert_eq!(run(OrderKind::Drain, "q").unwrap_err().status, 2);
         for (verb, name) in [(OrderKind::MaintenanceOn, "b"), (OrderKind::Disarm, "")] {
-            let body = OrderBody { length_ms: 14_400_000, ..OrderBody::new(name, "a new board") };
+            let body = OrderBody { duration_ms: 14_400_000, ..OrderBody::new(name, "a new board") };
             assert_eq!(send_accepted(&socket, verb, &body, false).unwrap(), ExitCode::SUCCESS);
             for length in ["", "30", "min", "-1h", "0h", "soon"] {
                 assert_eq!(give_for(verb, name, length, "x", false).unwrap_err().status, 2, "{length}");
@@ -347,7 +351,7 @@ mod tests {
     #[test]
     fn a_host_that_cannot_be_asked_does_not_mean_that_nothing_is_lost() {
         let losses =
-            |status| unknown_losses(&AgentError::Refused { status, why: "b cannot be asked".to_owned() });
+            |status| unknown_losses(&AgentError::Refused { status, reason: "b cannot be asked".to_owned() });
         assert_eq!(losses(502), ["what this command takes away is unknown: b cannot be asked"]);
         assert_eq!(losses(404), [""; 0]);
     }

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use palisade_client::plans::{PlanRun, Question, RunState, StepRun, StepState};
-use palisade_client::{OrderBody, RestorePoint, SOCKET};
+use palisade_client::plans::{PlanRun, PlanRunState, QuestionId, StepRun, StepState};
+use palisade_client::{AGENT_SOCKET, OrderBody, RestorePoint};
 use palisade_core::config::{Cluster, OrderKind, Plan};
 use palisade_jobs::plan;
 
@@ -42,10 +42,10 @@ pub(crate) struct Choice {
 impl Choice {
     /// The chosen data, by the present time and the time zone of this command.
     pub(crate) fn point(&self) -> Result<Option<RestorePoint>, Failure> {
-        let snapshot = self.snapshot.as_ref().map(|id| format!("{} {id}", RestorePoint::SNAPSHOT));
+        let snapshot = self.snapshot.as_ref().map(|id| format!("{} {id}", RestorePoint::SNAPSHOT_PREFIX));
         let typed = snapshot.as_ref().or(self.at.as_ref());
         typed
-            .map(|text| palisade_client::time::point::typed(text, SystemTime::now()))
+            .map(|text| palisade_client::time::restore_point::parse_user_input(text, SystemTime::now()))
             .transpose()
             .map_err(Failure::usage)
     }
@@ -56,21 +56,28 @@ pub(crate) fn give(
     verb: OrderKind,
     name: &str,
     at: Option<RestorePoint>,
-    question: Option<Question>,
+    question: Option<QuestionId>,
     reason: &str,
 ) -> Ended {
-    orders::send(Path::new(SOCKET), verb, &OrderBody { at, question, ..OrderBody::new(name, reason) })
+    orders::send(
+        Path::new(AGENT_SOCKET),
+        verb,
+        &OrderBody { restore_point: at, question, ..OrderBody::new(name, reason) },
+    )
 }
 
 /// Ends a plan, and waits until no program of its step is left.
-pub(crate) fn stop(name: &str, question: Option<Question>, reason: &str) -> Ended {
+pub(crate) fn stop(name: &str, question: Option<QuestionId>, reason: &str) -> Ended {
     let body = OrderBody { question, ..OrderBody::new(name, reason) };
-    socket::give(Path::new(SOCKET), OrderKind::PlanStop, &body, |_, known| orders::unknown(name, known))?;
+    socket::give(Path::new(AGENT_SOCKET), OrderKind::PlanStop, &body, |_, known| {
+        orders::unknown(name, known)
+    })?;
     let begun = Instant::now();
-    let run =
-        drills::follow(&plan::note(name), |run: &PlanRun| run.ends_on.is_none() || begun.elapsed() > ENDS)?;
-    if let Some(host) = &run.ends_on {
-        let unit = palisade_jobs::start::unit(&plan::note(name));
+    let run = drills::follow(&plan::note(name), |run: &PlanRun| {
+        run.step_may_run_on.is_none() || begun.elapsed() > ENDS
+    })?;
+    if let Some(host) = &run.step_may_run_on {
+        let unit = palisade_jobs::start::unit_name(&plan::note(name));
         return Err(Failure::failed(format!("{}. Run `systemctl status {unit}` on {host}", run.summary())));
     }
     print(&format!("{}\n", run.summary()));
@@ -85,8 +92,8 @@ fn ask_time(question: &str) -> Result<Option<RestorePoint>, Failure> {
         if typed.is_empty() {
             break;
         }
-        match palisade_client::time::point::typed(&typed, SystemTime::now()) {
-            Ok(point) if terminal::agrees(&format!("Type yes to restore {}: ", point.words()))? => {
+        match palisade_client::time::restore_point::parse_user_input(&typed, SystemTime::now()) {
+            Ok(point) if terminal::agrees(&format!("Type yes to restore {}: ", point.describe()))? => {
                 return Ok(Some(point));
             }
             Ok(_) => {}
@@ -104,7 +111,7 @@ pub(crate) fn named(name: &str) -> Result<(Cluster, Plan), Failure> {
 }
 
 /// One line about a step of a run.
-pub(crate) fn step(at: usize, StepRun { words, state, result, .. }: &StepRun) -> String {
+pub(crate) fn step(at: usize, StepRun { description: words, state, result, .. }: &StepRun) -> String {
     format!("{:>3}. {words}: {state}{}{result}\n", at + 1, if result.is_empty() { "" } else { ", " })
 }
 
@@ -121,27 +128,32 @@ impl Following {
                     .steps
                     .iter()
                     .enumerate()
-                    .filter(|(at, one)| one.state != StepState::Open && shown.get(*at) != Some(one));
+                    .filter(|(at, one)| one.state != StepState::Pending && shown.get(*at) != Some(one));
                 news.for_each(|(at, one)| print(&step(at, one)));
                 shown.clone_from(&run.steps);
-                run.state != RunState::Running
+                run.state != PlanRunState::Running
             })?;
             match &run.state {
-                RunState::Asks(question) if run.asks_time() && terminal::is_interactive() => {
+                PlanRunState::AwaitsAnswer(question)
+                    if run.asks_restore_time() && terminal::is_interactive() =>
+                {
                     let point = ask_time(question)?.ok_or_else(|| Failure::failed(run.summary()))?;
                     give(OrderKind::PlanNext, name, Some(point), run.question(), &run.reason)?;
                 }
-                RunState::Asks(question)
+                PlanRunState::AwaitsAnswer(question)
                     if terminal::is_interactive()
                         && terminal::agrees(&format!("{question} Type yes to continue: "))? =>
                 {
                     give(OrderKind::PlanNext, name, None, run.question(), "yes")?;
                 }
-                RunState::Done | RunState::Undone => {
+                PlanRunState::Done | PlanRunState::Undone => {
                     print(&format!("{}\n", run.summary()));
                     return Ok(ExitCode::SUCCESS);
                 }
-                RunState::Running | RunState::Asks(_) | RunState::Halted(_) | RunState::Stopped(_) => {
+                PlanRunState::Running
+                | PlanRunState::AwaitsAnswer(_)
+                | PlanRunState::Halted(_)
+                | PlanRunState::StoppedBy(_) => {
                     return Err(Failure::failed(run.summary()));
                 }
             }

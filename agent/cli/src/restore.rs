@@ -15,7 +15,7 @@ use live::LiveWorkload;
 use palisade_client::jobs::JobFiles;
 use palisade_client::time;
 use palisade_jobs::Run;
-use palisade_jobs::backup::restore::{RESTORE, Restore, Wanted};
+use palisade_jobs::backup::restore::{RESTORE_JOB, Restore, Wanted};
 use palisade_jobs::backup::{BackupHere, Fetched, Snapshot};
 
 use crate::backups::choice::Choice;
@@ -88,7 +88,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     } else {
         None
     };
-    let run = Run::begin(RESTORE)?;
+    let run = Run::begin(RESTORE_JOB)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
     run.clean_up_earlier()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = restore(options, &backup, live.as_ref(), backups.status.is_some(), &run);
@@ -155,7 +155,7 @@ fn restore(
             Ok(fetched) => {
                 let placed = put_in_place(options, &restore, &fetched, live, run);
                 record(match &placed {
-                    Ok(_) => format!("has brought back the data of {}", time::shown(fetched.reached)),
+                    Ok(_) => format!("has brought back the data of {}", time::format_utc(fetched.reached)),
                     Err(failure) => format!("has failed: {}", failure.message),
                 });
                 return placed;
@@ -179,7 +179,7 @@ fn put_in_place(
         Some(live) => live.replace(restore, !options.no_start, run)?,
         None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),
     }
-    print(&format!("restored the data of {}\n", time::shown(fetched.reached)));
+    print(&format!("restored the data of {}\n", time::format_utc(fetched.reached)));
     for place in restore.paths.iter().filter(|_| options.other.is_some()) {
         print(&format!("the copy of {} is {}\n", place.saved.display(), place.target.display()));
     }
@@ -191,7 +191,7 @@ fn put_in_place(
 
 /// Says what will happen, and asks.
 fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_>>) -> Result<(), Failure> {
-    let time = time::shown(restore.snapshot.time);
+    let time = time::format_utc(restore.snapshot.time);
     if let Some(there) = restore.paths.iter().find(|place| place.kept.is_some()).filter(|_| !options.replace)
     {
         let there = there.target.display();
@@ -222,8 +222,8 @@ fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_
         let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
         print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
     }
-    print(plan.tested());
-    print(if plan.proven { "\n" } else { " For the newest one that has, add --proven\n" });
+    print(plan.describe_restore_test());
+    print(if plan.is_restore_tested { "\n" } else { " For the newest one that has, add --proven\n" });
     restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
     live.iter().flat_map(|live| &live.lost).for_each(|lost| print(&lost.in_words()));
     live.iter().for_each(|live| print(&live.in_words(restore, !options.no_start)));
@@ -236,7 +236,7 @@ fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_
 fn with_progress<T>(work: impl FnOnce() -> T) -> T {
     let (ended, end) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
-        scope.spawn(move || show_progress(&JobFiles(RESTORE), &end));
+        scope.spawn(move || show_progress(&JobFiles(RESTORE_JOB), &end));
         let done = work();
         drop(ended);
         done

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use palisade_client::routes::{self, Request};
-use palisade_client::verdict::Judged;
-use palisade_client::{OrderBody, Outcome, Status};
+use palisade_client::routes::{self, AgentRequest};
+use palisade_client::verdict::StatusWithVerdict;
+use palisade_client::{OrderBody, OrderResponse, Status};
 use palisade_core::config::OrderKind;
 
 use super::command::Failure;
@@ -25,7 +25,7 @@ pub(crate) fn reload(socket: &Path, reason: Option<&str>) -> Result<String, Fail
 }
 
 /// The agent's words about a request that it has carried out.
-pub(crate) fn carry_out(socket: &Path, request: &Request<Outcome>) -> Result<String, Failure> {
+pub(crate) fn carry_out(socket: &Path, request: &AgentRequest<OrderResponse>) -> Result<String, Failure> {
     accepted(send(socket, request)?, |_, _| Failure::unreadable("unexpected content"))
 }
 
@@ -35,38 +35,43 @@ pub(crate) fn status(socket: &Path) -> Result<Status, Failure> {
 }
 
 /// The verdict by what each member reports now, with the agent's JSON. An agent before 0.5.0 gives the verdict by its own status.
-pub(crate) fn verdict(socket: &Path) -> Result<(Judged, String), Failure> {
+pub(crate) fn verdict(socket: &Path) -> Result<(StatusWithVerdict, String), Failure> {
     match routes::verdict().send(socket) {
-        Err(error) if error.is_unknown_route() => send(socket, &routes::last_verdict()),
+        Err(error) if error.is_unknown_route() => send(socket, &routes::cached_verdict()),
         answer => answer.map_err(|error| Failure::failed(error.to_string())),
     }
 }
 
 /// The state of the cluster, as the agent of another host sees it. This host's agent asks it.
 pub(crate) fn status_at(socket: &Path, host: &str) -> Result<Status, Failure> {
-    send(socket, &routes::status().at(host))
+    send(socket, &routes::status().for_host(host))
 }
 
 /// The agent's answer to one request, or the sentence that says why there is none.
-pub(crate) fn send<T>(socket: &Path, request: &Request<T>) -> Result<T, Failure> {
+pub(crate) fn send<T>(socket: &Path, request: &AgentRequest<T>) -> Result<T, Failure> {
     request.send(socket).map_err(|error| Failure::failed(error.to_string()))
 }
 
-fn accepted(outcome: Outcome, unknown: impl FnOnce(&str, &[String]) -> Failure) -> Result<String, Failure> {
+fn accepted(
+    outcome: OrderResponse,
+    unknown: impl FnOnce(&str, &[String]) -> Failure,
+) -> Result<String, Failure> {
     match outcome {
-        Outcome::Accepted { message } => Ok(message),
-        Outcome::Refused { message, run_on: None } => Err(Failure::failed(format!("rejected: {message}"))),
-        Outcome::Refused { message, run_on: Some(host) } => Err(Failure::failed(format!(
+        OrderResponse::Accepted { message } => Ok(message),
+        OrderResponse::Refused { message, run_on: None } => {
+            Err(Failure::failed(format!("rejected: {message}")))
+        }
+        OrderResponse::Refused { message, run_on: Some(host) } => Err(Failure::failed(format!(
             "rejected: {message}. Run this command on {host}:\n  {}",
             typed(std::env::args().skip(1))
         ))),
-        Outcome::UnknownHost { name, known } => Err(unknown(&name, &known)),
+        OrderResponse::UnknownHost { name, known } => Err(unknown(&name, &known)),
     }
 }
 
 /// This command as the operator can type it on another host.
 fn typed(arguments: impl Iterator<Item = String>) -> String {
-    palisade_client::command_line(
+    palisade_client::format_command(
         &std::iter::once("palisade".to_owned()).chain(arguments).collect::<Vec<_>>(),
     )
 }

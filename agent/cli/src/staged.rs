@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use palisade_agent::identity;
 use palisade_agent::run::in_force;
 use palisade_agent::workload::{CanStart, Reading};
-use palisade_client::guests::is_volume;
+use palisade_client::guests::is_drbd_volume;
 use palisade_core::config::part::{HandOverInstructions, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_jobs::secrets::SecretFiles;
@@ -169,7 +169,7 @@ fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> b
         let status = status_of(&workload.name).ok()??;
         Some(status.running_host()? == identity::host_in(cluster)?.name.as_str())
     };
-    guest.state_path.as_deref().is_some_and(is_volume) && runs_here() == Some(true)
+    guest.state_path.as_deref().is_some_and(is_drbd_volume) && runs_here() == Some(true)
 }
 
 /// Whether systemd reports that a unit does not exist.

@@ -12,12 +12,13 @@ use palisade_client::status::{
     CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus, join_with_or,
 };
 use palisade_client::verdict::{
-    Condition, Judged, Problem, Verdict, could_start_on, outlook, unhealthy_probe_in_words, without_watchdog,
+    ClusterCondition, ClusterVerdict, Problem, StatusWithVerdict, candidate_hosts, describe_coverage,
+    describe_unhealthy_probe, no_watchdog_note,
 };
 use palisade_client::versions;
 use palisade_core::health::ProbeVerdict as Grade;
 
-use crate::command::{Ended, Failure, ago, print, span, table};
+use crate::command::{Ended, Failure, ago, format_duration, print, table};
 use crate::socket;
 
 /// In an incident, the versions of the other hosts are not worth a longer wait.
@@ -31,17 +32,18 @@ pub(crate) fn show(socket: &Path, json: bool) -> Ended {
 }
 
 /// Prints the status, and returns its verdict.
-pub(crate) fn shown(socket: &Path, json: bool) -> Result<Verdict, Failure> {
-    let (Judged { verdict, mut status }, text) = socket::verdict(socket)?;
+pub(crate) fn shown(socket: &Path, json: bool) -> Result<ClusterVerdict, Failure> {
+    let (StatusWithVerdict { verdict, mut status }, text) = socket::verdict(socket)?;
     if json {
         print(&text);
     } else {
         let members = ask_members(socket, &status);
         replicas::ask_others(socket, &mut status);
-        palisade_client::guests::ask_their_hosts(socket, &mut status);
+        palisade_client::guests::add_remote_guest_states(socket, &mut status);
         print(&render(&status, &verdict, SystemTime::now()));
         let members: Vec<Status> = members.collect();
-        let notes = versions::notes(versions::VERSION, &members.iter().chain([&status]).collect::<Vec<_>>());
+        let notes =
+            versions::mismatch_notes(versions::VERSION, &members.iter().chain([&status]).collect::<Vec<_>>());
         notes.iter().for_each(|note| print(&format!("Note: {note}\n")));
     }
     Ok(verdict)
@@ -57,7 +59,7 @@ fn ask_members(socket: &Path, status: &Status) -> impl Iterator<Item = Status> +
     std::iter::from_fn(move || received.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
 }
 
-fn render(status: &Status, verdict: &Verdict, now: SystemTime) -> String {
+fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String {
     let yes_no =
         |yes: bool, yes_text: &str, no_text: &str| if yes { yes_text.to_owned() } else { no_text.to_owned() };
     let mut text = format!(
@@ -83,7 +85,7 @@ fn render(status: &Status, verdict: &Verdict, now: SystemTime) -> String {
     text.extend(
         status.outage_tolerance.as_ref().map(|bears| format!("this cluster bears {}\n", bears.description)),
     );
-    text.extend(without_watchdog(status).map(|note| format!("Note: {note}\n")));
+    text.extend(no_watchdog_note(status).map(|note| format!("Note: {note}\n")));
     text.extend(
         status.unprotected_by_host().filter_map(|on| on.warning(None)).map(|note| format!("Note: {note}\n")),
     );
@@ -91,36 +93,51 @@ fn render(status: &Status, verdict: &Verdict, now: SystemTime) -> String {
     text.push_str(&crate::backups::running(status));
     // The verdict tells of the others.
     let unconfirmed = status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict == Grade::Healthy);
-    unconfirmed.for_each(|unhealthy| text.push_str(&format!("{}\n", unhealthy_probe_in_words(unhealthy))));
+    unconfirmed.for_each(|unhealthy| text.push_str(&format!("{}\n", describe_unhealthy_probe(unhealthy))));
     text
 }
 
 /// The verdict, and the lines about each problem. Where these are more than `most`, only the first one about each.
-pub(crate) fn verdict_lines(status: &Status, verdict: &Verdict, now: SystemTime, most: usize) -> Vec<String> {
-    let Verdict { condition, title, problems } = verdict;
+pub(crate) fn verdict_lines(
+    status: &Status,
+    verdict: &ClusterVerdict,
+    now: SystemTime,
+    most: usize,
+) -> Vec<String> {
+    let ClusterVerdict { condition, title, problems } = verdict;
     let told: Vec<Vec<String>> = problems.iter().map(|problem| in_words(problem, now)).collect();
     let lines = if told.iter().map(Vec::len).sum::<usize>() < most { usize::MAX } else { 1 };
     let told = told.into_iter().flat_map(|told| told.into_iter().take(lines));
-    let outlook = (*condition == Condition::Well).then(|| outlook(status));
+    let outlook = (*condition == ClusterCondition::Well).then(|| describe_coverage(status));
     [title.clone()].into_iter().chain(outlook).chain(told).collect()
 }
 
 fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem { condition, planned, what, for_ms, why, now: does, remedy, follows, .. } = problem;
+    let Problem {
+        condition,
+        planned,
+        description: what,
+        duration_ms: for_ms,
+        reason: why,
+        cluster_response: does,
+        remedy,
+        consequences: follows,
+        ..
+    } = problem;
     let (lasts, code) = (for_ms.map(|ms| lasting(ms, now)), code_of(problem));
     let more = [why, does, remedy].into_iter().flatten();
     let mut lines = match condition {
-        Condition::Down => {
+        ClusterCondition::Down => {
             let first = format!("{what}{}{code}", lasts.map(|lasts| format!(" {lasts}")).unwrap_or_default());
             [first].into_iter().chain(more.map(|line| format!("  {line}"))).collect()
         }
-        Condition::Alarm | Condition::Well => {
+        ClusterCondition::Alarm | ClusterCondition::Well => {
             let lasts = lasts.map(|lasts| format!(" ({lasts})")).unwrap_or_default();
             let more: String = more.map(|sentence| format!(". {sentence}")).collect();
             vec![format!("{}: {what}{more}{lasts}{code}", if *planned { "PLANNED" } else { "ALARM" })]
         }
     };
-    lines.extend(follows.iter().map(|one| format!("  As a result: {}{}", one.what, code_of(one))));
+    lines.extend(follows.iter().map(|one| format!("  As a result: {}{}", one.description, code_of(one))));
     lines
 }
 
@@ -135,7 +152,7 @@ fn lasting(ms: u64, now: SystemTime) -> String {
     let began = now.checked_sub(Duration::from_millis(ms)).unwrap_or(now);
     let began = humantime::format_rfc3339_seconds(began).to_string();
     let shown = if ms < DAY_MS { began.get(11..19) } else { began.get(..10) };
-    format!("for {}, since {} UTC", span(ms), shown.unwrap_or_default())
+    format!("for {}, since {} UTC", format_duration(ms), shown.unwrap_or_default())
 }
 
 /// The table of hosts.
@@ -159,10 +176,10 @@ pub(crate) fn state(host: &HostStatus) -> String {
     let out = host.state == HostState::Maintenance;
     match host.maintenance_remaining_ms {
         Some(0) if out => format!("{state}, overdue"),
-        Some(left) if out => format!("{state}, {} left", span(left)),
+        Some(left) if out => format!("{state}, {} left", format_duration(left)),
         Some(_) => format!("{state}, entering maintenance"),
         None if host.drained => {
-            let lasts = host.drained_for_ms.map(|ms| format!(" for {}", span(ms)));
+            let lasts = host.drained_for_ms.map(|ms| format!(" for {}", format_duration(ms)));
             format!("{state}, drained{}", lasts.unwrap_or_default())
         }
         None => state.to_owned(),
@@ -189,7 +206,8 @@ pub(crate) fn workloads(status: &Status) -> String {
     }));
     let failed = |workload: &WorkloadStatus| {
         let why = workload.last_failure.as_ref()?;
-        let next = workload.retry_in_ms.map(|left| format!(". This host tries again in {}", span(left)));
+        let next =
+            workload.retry_in_ms.map(|left| format!(". This host tries again in {}", format_duration(left)));
         Some(format!("last failure of {} on this host: {why}{}\n", workload.name, next.unwrap_or_default()))
     };
     let failures: String = status.workloads.iter().filter_map(failed).collect();
@@ -200,7 +218,7 @@ pub(crate) fn workloads(status: &Status) -> String {
 pub(crate) fn desired(workload: &WorkloadStatus) -> String {
     match workload.unmanaged_remaining_ms {
         Some(0) => "unmanaged, overdue".to_owned(),
-        Some(left) => format!("unmanaged, {} left", span(left)),
+        Some(left) => format!("unmanaged, {} left", format_duration(left)),
         None => workload.desired.to_string(),
     }
 }
@@ -222,7 +240,7 @@ pub(crate) fn also_on(workload: &WorkloadStatus) -> String {
     if workload.unmanaged_remaining_ms.is_some() {
         return list(&[]);
     }
-    could_start_on(workload).map_or_else(|| "unknown".to_owned(), |hosts| list(&hosts))
+    candidate_hosts(workload).map_or_else(|| "unknown".to_owned(), |hosts| list(&hosts))
 }
 
 /// Which hosts run it. Those that only have claimed it, or are stopping it, are marked.
@@ -257,7 +275,7 @@ fn paths(status: &Status) -> String {
 
 /// A row of the table of fence devices.
 pub(crate) fn path(path: &FencePathStatus) -> Vec<String> {
-    let tested = path.tested_ago_ms.map(|ms| format!(" ({} ago)", span(ms))).unwrap_or_default();
+    let tested = path.tested_ago_ms.map(|ms| format!(" ({} ago)", format_duration(ms))).unwrap_or_default();
     let error = path.error.as_ref().map_or_else(|| "-".to_owned(), |error| format!("{error}{tested}"));
     vec![path.device.clone(), path.fenced_host.clone(), ago(path.verified_ago_ms), error]
 }
@@ -269,9 +287,9 @@ fn witness(status: &Status) -> String {
     }
     let granting = if witness.granting { ", votes for this host now" } else { "" };
     match (witness.answered_ago_ms, witness.unanswered_for_ms) {
-        (Some(age), _) => format!("witness: answered {} ago{granting}\n", span(age)),
+        (Some(age), _) => format!("witness: answered {} ago{granting}\n", format_duration(age)),
         (None, Some(waited)) if witness.is_silent() => {
-            format!("witness: NO ANSWER for {}\n", span(waited))
+            format!("witness: NO ANSWER for {}\n", format_duration(waited))
         }
         (None, Some(_)) => "witness: no answer yet\n".to_owned(),
         // It is asked by hosts that have a quorum, or need its vote for one.
@@ -330,7 +348,7 @@ mod tests {
         }));
         let now = palisade_os::time::from_unix_seconds(1_796_000_000);
         assert_eq!(
-            render(&status, &Verdict::of(&status), now),
+            render(&status, &ClusterVerdict::from_status(&status), now),
             "\
 DOWN: db, web, vm
 db is down for 6 min, since 00:47:20 UTC
@@ -398,21 +416,21 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
             "fence_paths": [{ "device": "bmc-b", "fences": "b", "proven_ms": 12345, "error": null }],
             "not_armed": [], "journal": { "ok": true, "error": null }, "ills": [], "alarms": [],
         });
-        let condition = |status: &Value| Verdict::of(&read(status.clone())).condition;
-        assert_eq!(condition(&well), Condition::Well);
+        let condition = |status: &Value| ClusterVerdict::from_status(&read(status.clone())).condition;
+        assert_eq!(condition(&well), ClusterCondition::Well);
         let unhealthy = json!({ "probe": "gateway", "level": "l2", "verdict": "degraded", "policy": "drain", "why": "no echo" });
         for (at, value, expected) in [
-            ("/quorate", json!(false), Condition::Down),
-            ("/journal/ok", json!(false), Condition::Alarm),
-            ("/not_armed", json!(["an enabled unit"]), Condition::Alarm),
-            ("/alarms", json!(["look at this"]), Condition::Alarm),
-            ("/fence_paths", json!([]), Condition::Alarm),
-            ("/ills", json!([unhealthy]), Condition::Alarm),
-            ("/hosts/0/health", json!("degraded"), Condition::Alarm),
-            ("/hosts/1/health", json!("failed"), Condition::Alarm),
-            ("/hosts/1/state", json!("dead"), Condition::Alarm),
-            ("/workloads/0/on", json!([]), Condition::Down),
-            ("/witness/awaited_ms", json!(31_000), Condition::Alarm),
+            ("/quorate", json!(false), ClusterCondition::Down),
+            ("/journal/ok", json!(false), ClusterCondition::Alarm),
+            ("/not_armed", json!(["an enabled unit"]), ClusterCondition::Alarm),
+            ("/alarms", json!(["look at this"]), ClusterCondition::Alarm),
+            ("/fence_paths", json!([]), ClusterCondition::Alarm),
+            ("/ills", json!([unhealthy]), ClusterCondition::Alarm),
+            ("/hosts/0/health", json!("degraded"), ClusterCondition::Alarm),
+            ("/hosts/1/health", json!("failed"), ClusterCondition::Alarm),
+            ("/hosts/1/state", json!("dead"), ClusterCondition::Alarm),
+            ("/workloads/0/on", json!([]), ClusterCondition::Down),
+            ("/witness/awaited_ms", json!(31_000), ClusterCondition::Alarm),
         ] {
             let mut spoilt = well.clone();
             *spoilt.pointer_mut(at).unwrap() = value;

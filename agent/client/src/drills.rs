@@ -6,30 +6,31 @@ use std::fmt;
 pub use palisade_core::config::DrillKind;
 use serde::{Deserialize, Serialize};
 
-use crate::duration::seconds;
+use crate::duration::format_seconds;
 use crate::status::{HostState, NoteState, Status};
-use crate::words::join_with_and;
+use crate::wording::join_with_and;
 
 /// The fault of a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
+pub struct DrillFault {
     /// Its kind.
     pub kind: DrillKind,
     /// The host, the workload or the site.
-    pub about: String,
+    #[serde(rename = "about")]
+    pub target: String,
 }
 
-impl Fault {
+impl DrillFault {
     /// The host on which the fault is a rule of the kernel.
     #[must_use]
     pub fn host(&self) -> Option<&str> {
-        matches!(self.kind, DrillKind::Host | DrillKind::Link).then_some(&self.about)
+        matches!(self.kind, DrillKind::Host | DrillKind::Link).then_some(&self.target)
     }
 
     /// The site that gives its workloads up.
     #[must_use]
     pub fn site(&self) -> Option<&str> {
-        matches!(self.kind, DrillKind::Site | DrillKind::SiteCut).then_some(&self.about)
+        matches!(self.kind, DrillKind::Site | DrillKind::SiteCut).then_some(&self.target)
     }
 
     /// The hosts that it concerns: its host, those of its site, or the one that runs its workload.
@@ -39,16 +40,16 @@ impl Fault {
             Some(site) => status.hosts_at(site).map(|host| host.name.as_str()).collect(),
             None => self
                 .host()
-                .or_else(|| status.workload_named(&self.about)?.running_host())
+                .or_else(|| status.workload_named(&self.target)?.running_host())
                 .into_iter()
                 .collect(),
         }
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for DrillFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let about = &self.about;
+        let about = &self.target;
         match self.kind {
             DrillKind::Host => write!(f, "the loss of host {about}"),
             DrillKind::Link => write!(f, "the loss of each link of {about}"),
@@ -62,15 +63,17 @@ impl fmt::Display for Fault {
 /// How far a drill is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stage {
+pub enum DrillStage {
     /// No program works on it yet.
     Ordered,
     /// The clients measure, and nothing was done to the cluster.
     Preparing,
     /// The fault is to begin, or has begun.
-    Fault,
+    #[serde(rename = "fault")]
+    InjectingFault,
     /// No fault may begin any more. The drill waits until everything is back.
-    Ending,
+    #[serde(rename = "ending")]
+    Recovering,
     /// The report is complete.
     Ended,
 }
@@ -112,9 +115,10 @@ pub struct Drill {
     /// The first drill of a cluster has the number 1.
     pub number: u32,
     /// Its fault.
-    pub fault: Fault,
+    pub fault: DrillFault,
     /// The operator, or the schedule.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub ordered_by: String,
     /// Their words.
     pub reason: String,
     /// Whether the schedule began it.
@@ -125,15 +129,18 @@ pub struct Drill {
     pub incarnation: Option<String>,
     /// The life of each host of a site that is cut off, when the drill began.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub lives: BTreeMap<String, String>,
+    #[serde(rename = "lives")]
+    pub site_incarnations: BTreeMap<String, String>,
     /// Those of them that are ready for the cut.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub ready: BTreeSet<String>,
+    #[serde(rename = "ready")]
+    pub hosts_ready_for_cut: BTreeSet<String>,
     /// The numbered writes to each database, while the drill measures.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub writes: BTreeMap<String, Writes>,
+    #[serde(rename = "writes")]
+    pub test_writes: BTreeMap<String, TestWrites>,
     /// How far it is.
-    pub stage: Stage,
+    pub stage: DrillStage,
     /// When it was ordered.
     pub began_ms: u64,
     /// When it ended.
@@ -141,7 +148,8 @@ pub struct Drill {
     /// Absent while it runs.
     pub verdict: Option<DrillVerdict>,
     /// Why it was ended early.
-    pub aborted: Option<String>,
+    #[serde(rename = "aborted")]
+    pub abort_reason: Option<String>,
     /// What went wrong, apart from the workloads.
     pub failure: Option<String>,
     /// Whether the fault may have begun.
@@ -151,34 +159,36 @@ pub struct Drill {
     /// What has happened, the oldest first.
     pub events: Vec<DrillEvent>,
     /// The workloads that the fault has hit, and others whose clients have noticed it.
-    pub workloads: Vec<Measured>,
+    pub workloads: Vec<WorkloadMeasurement>,
     /// An operator has ended the alarm about it.
     pub is_dismissed: bool,
 }
 
 /// The numbered writes to one database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Writes {
+pub struct TestWrites {
     /// The host that writes.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub writer_host: String,
     /// How far they are.
-    pub stage: WritesStage,
+    pub stage: TestWritesStage,
 }
 
-impl Writes {
+impl TestWrites {
     /// Their result.
     #[must_use]
-    pub fn counted(&self) -> Option<&Counted> {
-        if let WritesStage::Counted(counted) = &self.stage { Some(counted) } else { None }
+    pub fn counts(&self) -> Option<&WriteCounts> {
+        if let TestWritesStage::Counted(counted) = &self.stage { Some(counted) } else { None }
     }
 }
 
 /// How far the numbered writes are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WritesStage {
+pub enum TestWritesStage {
     /// The primary's host has to make the table.
-    Wanted,
+    #[serde(rename = "wanted")]
+    Requested,
     /// The table exists.
     Prepared,
     /// The first writes were acknowledged.
@@ -186,24 +196,26 @@ pub enum WritesStage {
     /// The writer has to count.
     Stopping,
     /// It has.
-    Counted(Counted),
+    Counted(WriteCounts),
     /// It cannot, for this reason.
     Failed(String),
 }
 
 /// The result of numbered writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counted {
+pub struct WriteCounts {
     /// So many writes were acknowledged.
     pub acknowledged: usize,
     /// So many of them are missing at the end.
     pub lost: usize,
     /// They are the writes of this time.
-    pub lost_ms: u64,
+    #[serde(rename = "lost_ms")]
+    pub loss_window_ms: u64,
     /// For so long, no write was acknowledged.
     pub outage_ms: u64,
     /// Whether writes succeed again.
-    pub is_steady: bool,
+    #[serde(rename = "is_steady")]
+    pub has_recovered: bool,
 }
 
 /// One thing that has happened in a drill.
@@ -217,7 +229,7 @@ pub struct DrillEvent {
 
 /// One workload in a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Measured {
+pub struct WorkloadMeasurement {
     /// Its name.
     pub name: String,
     /// Its result.
@@ -231,34 +243,37 @@ pub struct Measured {
     /// The target for this.
     pub loss_target_ms: Option<u64>,
     /// Why it has failed, or was not measured.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub reason: Option<String>,
     /// What its client has asked, and from which host. Absent in a report of an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub asked: Option<String>,
+    #[serde(rename = "asked")]
+    pub request_description: Option<String>,
     /// How many numbered writes were acknowledged and are missing. Only known for PostgreSQL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_writes: Option<usize>,
     /// Whether this is about its move home, after the takeover from a site.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_return: bool,
+    #[serde(rename = "is_return")]
+    pub is_failback: bool,
 }
 
-impl Measured {
+impl WorkloadMeasurement {
     /// Its name for a table.
     #[must_use]
     pub fn label(&self) -> String {
-        format!("{}{}", self.name, if self.is_return { " (return)" } else { "" })
+        format!("{}{}", self.name, if self.is_failback { " (return)" } else { "" })
     }
 
     /// The recovery and the loss for a table, each with its target.
     #[must_use]
-    pub fn cells(&self) -> [String; 2] {
-        let is_down = self.verdict == DrillVerdict::Failed && self.asked.is_some();
+    pub fn table_cells(&self) -> [String; 2] {
+        let is_down = self.verdict == DrillVerdict::Failed && self.request_description.is_some();
         let recovery =
             (self.recovery_ms, self.recovery_target_ms, if is_down { "not back" } else { "not measured" });
         [recovery, (self.loss_ms, self.loss_target_ms, "not measured")].map(|(measured, target, missing)| {
-            let target = target.map(|ms| format!(" (target {})", seconds(ms))).unwrap_or_default();
-            measured.map_or_else(|| missing.to_owned(), seconds) + &target
+            let target = target.map(|ms| format!(" (target {})", format_seconds(ms))).unwrap_or_default();
+            measured.map_or_else(|| missing.to_owned(), format_seconds) + &target
         })
     }
 }
@@ -266,8 +281,8 @@ impl Measured {
 impl Drill {
     /// Whether the life of this host that the fault was for is over.
     #[must_use]
-    pub fn has_ended(&self, host: &str, status: &Status) -> bool {
-        let life = self.lives.get(host).or(self.incarnation.as_ref());
+    pub fn has_incarnation_ended(&self, host: &str, status: &Status) -> bool {
+        let life = self.site_incarnations.get(host).or(self.incarnation.as_ref());
         status.host_named(host).is_some_and(|host| {
             host.incarnation.as_ref() != life || matches!(host.state, HostState::Dead | HostState::Left)
         })
@@ -281,22 +296,22 @@ impl Drill {
 
     /// The result in a sentence, or the last event while it runs.
     #[must_use]
-    pub fn result(&self) -> String {
+    pub fn describe_result(&self) -> String {
         let with = |verdict| self.workloads.iter().filter(move |one| one.verdict == verdict);
         match self.verdict {
             None => self.events.last().map(|event| event.text.clone()).unwrap_or_default(),
-            Some(DrillVerdict::Aborted) => self.aborted.clone().unwrap_or_default(),
+            Some(DrillVerdict::Aborted) => self.abort_reason.clone().unwrap_or_default(),
             Some(DrillVerdict::Failed) => {
-                let why = with(DrillVerdict::Failed).filter_map(|one| one.why.clone());
+                let why = with(DrillVerdict::Failed).filter_map(|one| one.reason.clone());
                 self.failure.iter().cloned().chain(why.take(3)).collect::<Vec<_>>().join(", and ")
             }
             Some(DrillVerdict::NoData) => {
-                let names: Vec<String> = with(DrillVerdict::NoData).map(Measured::label).collect();
+                let names: Vec<String> = with(DrillVerdict::NoData).map(WorkloadMeasurement::label).collect();
                 format!("everything came back, but no client could measure {}", join_with_and(&names))
             }
             Some(DrillVerdict::Passed) => match self.workloads.iter().filter_map(|one| one.recovery_ms).max()
             {
-                Some(ms @ 1..) => format!("all clients were back after {}", seconds(ms)),
+                Some(ms @ 1..) => format!("all clients were back after {}", format_seconds(ms)),
                 Some(0) => "no client has missed an answer".to_owned(),
                 None => "no workload was affected".to_owned(),
             },
@@ -313,6 +328,6 @@ impl Drill {
             Some(DrillVerdict::Failed) => "has failed",
             Some(DrillVerdict::Aborted) => "was aborted",
         };
-        format!("drill {} ({}) {state}: {}", self.number, self.fault, self.result())
+        format!("drill {} ({}) {state}: {}", self.number, self.fault, self.describe_result())
     }
 }

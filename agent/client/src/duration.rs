@@ -1,10 +1,10 @@
 //! Formats durations, which are given in milliseconds. Nothing here reads a clock.
 //!
-//! The formats differ in precision. [`span`] is the usual choice for a message.
+//! The formats differ in precision. [`format_duration`] is the usual choice for a message.
 
 /// Formats a duration in its largest useful unit: `340 ms`, `12.3 s`, `5 min`, `3 h`, `4 days`.
 #[must_use]
-pub fn span(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms} ms"),
         1_000..60_000 => seconds_with_tenths(ms),
@@ -14,16 +14,16 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// Like [`span`], but without fractions of a second, so that a page that refreshes does not flicker.
+/// Like [`format_duration`], but without fractions of a second, so that a page that refreshes does not flicker.
 #[must_use]
-pub fn length(ms: u64) -> String {
-    if ms < 60_000 { format!("{} s", ms / 1000) } else { span(ms) }
+pub fn format_whole_duration(ms: u64) -> String {
+    if ms < 60_000 { format!("{} s", ms / 1000) } else { format_duration(ms) }
 }
 
-/// Formats the time between two events more precisely than [`span`]: `1.42 s`, `5 min 3 s`, `3 h 20 min`.
+/// Formats the time between two events more precisely than [`format_duration`]: `1.42 s`, `5 min 3 s`, `3 h 20 min`.
 /// A negative time counts as zero.
 #[must_use]
-pub fn secs(ms: i64) -> String {
+pub fn format_precise_duration(ms: i64) -> String {
     let ms = ms.max(0);
     match ms {
         0..1_000 => format!("{ms} ms"),
@@ -35,7 +35,7 @@ pub fn secs(ms: i64) -> String {
 
 /// Formats a measured time in seconds, with two decimals unless it is whole: `1.42 s`, `90 s`.
 #[must_use]
-pub fn seconds(ms: u64) -> String {
+pub fn format_seconds(ms: u64) -> String {
     if ms.is_multiple_of(1000) {
         format!("{} s", ms / 1000)
     } else {

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 use palisade_core::config::Cluster;
 
-use crate::home::{Away, away};
+use crate::home_host::{AwayWorkload, away_workloads};
 use crate::status::{HostHealth, Status};
 
 /// The workloads with `failback` that are away from a home that is a member.
 #[must_use]
-pub fn waiting<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<Away<'a>> {
-    let waits = |away: &Away<'_>| {
+pub fn candidates<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<AwayWorkload<'a>> {
+    let waits = |away: &AwayWorkload<'_>| {
         away.workload.failback.is_some() && status.view.iter().any(|host| host == away.home)
     };
-    away(cluster, status).into_iter().filter(waits).collect()
+    away_workloads(cluster, status).into_iter().filter(waits).collect()
 }
 
 /// What a run has seen of each workload that is away.
 #[derive(Default)]
-pub struct Watch(BTreeMap<String, WatchedHome>);
+pub struct FailbackTracker(BTreeMap<String, WatchedHome>);
 
 struct WatchedHome {
     /// The life of its home.
@@ -29,16 +29,16 @@ struct WatchedHome {
     has_failed: bool,
 }
 
-impl Watch {
+impl FailbackTracker {
     /// The workload that has to move home now. `local` is the day of the week and the minute of the day.
-    pub fn due(
+    pub fn next_due(
         &mut self,
         cluster: &Cluster,
         status: &Status,
         now_ms: u64,
         local: Option<(u8, u16)>,
     ) -> Option<String> {
-        let all = waiting(cluster, status);
+        let all = candidates(cluster, status);
         let is_down = |name: &str| status.workload_named(name).is_some_and(|one| one.is_down());
         self.0.retain(|name, seen| {
             all.iter().any(|away| away.workload.name == *name) || (seen.has_failed && is_down(name))
@@ -73,7 +73,7 @@ impl Watch {
     }
 
     /// Takes the result of a move.
-    pub fn moved(&mut self, name: &str, has_succeeded: bool) {
+    pub fn record_move(&mut self, name: &str, has_succeeded: bool) {
         if let Some(seen) = self.0.get_mut(name) {
             (seen.fit_since_ms, seen.has_failed) = (None, !has_succeeded);
         }
@@ -132,29 +132,29 @@ mod tests {
             |status| drop(status.view.remove(0)),
         ];
         for (number, trouble) in troubles.into_iter().enumerate() {
-            let (cluster, mut watch, mut troubled) = (cluster(), Watch::default(), status());
+            let (cluster, mut watch, mut troubled) = (cluster(), FailbackTracker::default(), status());
             trouble(&mut troubled);
             let looks = [(0, status()), (9, troubled), (10, status()), (19, status()), (20, status())];
-            let due = looks.map(|(minute, status)| watch.due(&cluster, &status, minute * MINUTE, NIGHT));
+            let due = looks.map(|(minute, status)| watch.next_due(&cluster, &status, minute * MINUTE, NIGHT));
             assert_eq!(due, [None, None, None, None, Some("db".to_owned())], "{number}");
         }
     }
 
     #[test]
     fn a_failback_waits_for_its_hours_and_for_a_plan_and_is_tried_once() {
-        let (cluster, mut watch, mut busy) = (cluster(), Watch::default(), status());
+        let (cluster, mut watch, mut busy) = (cluster(), FailbackTracker::default(), status());
         busy.notes.push(NoteHead {
             name: "plan-x".to_owned(),
             runs_on: Some("a".to_owned()),
             ..NoteHead::default()
         });
-        assert_eq!(watch.due(&cluster, &status(), 0, NIGHT), None);
-        assert_eq!(watch.due(&cluster, &status(), 60 * MINUTE, Some((0, 12 * 60))), None);
-        assert_eq!(watch.due(&cluster, &busy, 61 * MINUTE, NIGHT), None);
-        assert_eq!(watch.due(&cluster, &status(), 62 * MINUTE, NIGHT).as_deref(), Some("db"));
-        watch.moved("db", false);
+        assert_eq!(watch.next_due(&cluster, &status(), 0, NIGHT), None);
+        assert_eq!(watch.next_due(&cluster, &status(), 60 * MINUTE, Some((0, 12 * 60))), None);
+        assert_eq!(watch.next_due(&cluster, &busy, 61 * MINUTE, NIGHT), None);
+        assert_eq!(watch.next_due(&cluster, &status(), 62 * MINUTE, NIGHT).as_deref(), Some("db"));
+        watch.record_move("db", false);
         assert_eq!(
-            [63, 999].map(|minute| watch.due(&cluster, &status(), minute * MINUTE, NIGHT)),
+            [63, 999].map(|minute| watch.next_due(&cluster, &status(), minute * MINUTE, NIGHT)),
             [None, None]
         );
     }

@@ -10,7 +10,7 @@ const BAD_QUERY: u16 = 400;
 
 /// The hosts that go.
 #[derive(Clone, Copy, Debug)]
-pub enum Going<'a> {
+pub enum HostsToLose<'a> {
     /// The host of this name.
     Host(&'a str),
     /// All hosts of the site of this name.
@@ -21,8 +21,12 @@ pub enum Going<'a> {
 ///
 /// # Errors
 /// Why there is no forecast, as a sentence. That is never a "yes".
-pub fn predict(socket: &Path, going: Going<'_>, departure: DepartureKind) -> Result<Forecast, String> {
-    routes::prediction(going, departure).send(socket).map_err(|error| {
+pub fn request_forecast(
+    socket: &Path,
+    going: HostsToLose<'_>,
+    departure: DepartureKind,
+) -> Result<Forecast, String> {
+    routes::forecast(going, departure).send(socket).map_err(|error| {
         if error.is_unknown_route() || matches!(error, AgentError::Refused { status: BAD_QUERY, .. }) {
             return "the agent on this host is of an earlier release, and gives no forecast. Run `systemctl restart palisade`".to_owned();
         }

@@ -15,7 +15,7 @@ use crate::{Status, routes};
 
 /// A guest that this host may run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Guest {
+pub struct GuestSpec {
     /// Its name in libvirt.
     pub domain: String,
     /// The name of its workload.
@@ -23,26 +23,27 @@ pub struct Guest {
     /// The file from which it starts, if it has one.
     pub xml: Option<PathBuf>,
     /// The setting `state`.
-    pub state: Option<PathBuf>,
+    #[serde(rename = "state")]
+    pub state_setting: Option<PathBuf>,
     /// The path of its workload's first storage.
     pub storage: Option<PathBuf>,
     /// Whether its disks appear only when an earlier part, or another workload, has started on this host.
     pub gets_disks_later: bool,
 }
 
-impl Guest {
+impl GuestSpec {
     /// Where the setting `state` puts its state.
     #[must_use]
-    pub fn configured_state(&self) -> Option<PathBuf> {
-        let state = self.state.as_ref()?;
-        Some(if is_volume(state) { state.clone() } else { state.join(&self.domain) })
+    pub fn configured_state_path(&self) -> Option<PathBuf> {
+        let state = self.state_setting.as_ref()?;
+        Some(if is_drbd_volume(state) { state.clone() } else { state.join(&self.domain) })
     }
 }
 
 /// Whether libvirt has noted that a guest arrives, or stands still for the last step of a live migration. Each program that runs meanwhile
 /// takes the processor from libvirt, and so makes the guest wait longer. False is always a safe answer, because the caller then asks libvirt.
 #[must_use]
-pub fn waits_in_migration(domain: &str) -> bool {
+pub fn is_waiting_in_migration(domain: &str) -> bool {
     let status = std::fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{domain}.xml")));
     // A libvirt that has ended leaves the file behind.
     status
@@ -51,14 +52,14 @@ pub fn waits_in_migration(domain: &str) -> bool {
 
 /// Whether libvirt has noted that a migration has brought a guest to this host.
 #[must_use]
-pub fn has_arrived(domain: &str) -> bool {
+pub fn has_arrived_by_migration(domain: &str) -> bool {
     let status = std::fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{domain}.xml")));
     status.is_ok_and(|status| status.contains("<domstatus state='running' reason='migrated'"))
 }
 
 /// While this file exists, writes of a guest may still reach its storage from this host, also if its process has ended.
 #[must_use]
-pub fn unwritten_file(domain: &str) -> PathBuf {
+pub fn pending_writes_file(domain: &str) -> PathBuf {
     format!("/run/palisade/guest-{domain}.unwritten").into()
 }
 
@@ -72,14 +73,14 @@ fn waiting_process(status: &str) -> Option<&str> {
 
 /// Whether a guest's state lies on this volume of DRBD, instead of in a folder.
 #[must_use]
-pub fn is_volume(state: &Path) -> bool {
+pub fn is_drbd_volume(state: &Path) -> bool {
     let minor = state.to_str().and_then(|path| path.strip_prefix("/dev/drbd"));
     minor.is_some_and(|minor| minor.parse::<u32>().is_ok())
 }
 
 /// The guests that a host may run.
 #[must_use]
-pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
+pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<GuestSpec> {
     let mut guests = Vec::new();
     for workload in cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me)) {
         let storage =
@@ -89,18 +90,18 @@ pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
         let mut gets_disks_later = after.into_iter().any(|earlier| !earlier.has_guest());
         for part in &workload.parts {
             if let PartKind::Libvirt(guest) = &part.kind {
-                guests.push(Guest {
+                guests.push(GuestSpec {
                     domain: guest.domain.clone(),
                     workload: workload.name.clone(),
                     xml: guest.xml.clone(),
-                    state: guest.state_path.clone(),
+                    state_setting: guest.state_path.clone(),
                     storage: storage.map(|storage| storage.path.clone()),
                     gets_disks_later,
                 });
             }
             // The devices of a standby are there too, and such a guest needs nothing else from that part.
             let has_devices = matches!(part.kind, PartKind::Drbd(_))
-                && workload.guests().all(|guest| guest.state_path.as_deref().is_some_and(is_volume));
+                && workload.guests().all(|guest| guest.state_path.as_deref().is_some_and(is_drbd_volume));
             gets_disks_later |=
                 !has_devices && !matches!(part.kind, PartKind::Libvirt(_) | PartKind::Address(_));
         }
@@ -110,14 +111,14 @@ pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<Guest> {
 
 /// The keys that seal the saved states of guests. Each follows from a key of the cluster. The first one seals, and all of them count.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SealKeys(pub Vec<Vec<u8>>);
+pub struct GuestStateKeys(pub Vec<Vec<u8>>);
 
-impl SealKeys {
+impl GuestStateKeys {
     /// `load` reads a key of the cluster.
     ///
     /// # Errors
     /// The error of `load`.
-    pub fn of(
+    pub fn derive(
         cluster: &Cluster,
         load: impl Fn(&SecretRef) -> Result<SecretKey, String>,
     ) -> Result<Self, String> {
@@ -131,7 +132,7 @@ impl SealKeys {
 }
 
 /// SAFE-6: no key is printed.
-impl std::fmt::Debug for SealKeys {
+impl std::fmt::Debug for GuestStateKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SealKeys")
     }
@@ -139,68 +140,81 @@ impl std::fmt::Debug for SealKeys {
 
 /// A message of the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ToKeeper {
+pub enum GuestKeeperCommand {
     /// All guests of this host, instead of the previous ones.
     Configure {
         /// The name of this host.
         host: String,
         /// The guests.
-        guests: Vec<Guest>,
+        guests: Vec<GuestSpec>,
         /// For their states.
-        keys: SealKeys,
+        keys: GuestStateKeys,
     },
     /// A step with one guest.
-    Ask {
+    #[serde(rename = "Ask")]
+    RunStep {
         /// Quoted in the answer.
-        number: u64,
+        #[serde(rename = "number")]
+        request_number: u64,
         /// The guest.
         domain: String,
         /// The step.
-        step: Step,
+        step: GuestStep,
         /// After this time the agent no longer waits, and another host may start the guest.
-        within_ms: u64,
+        #[serde(rename = "within_ms")]
+        timeout_ms: u64,
     },
 }
 
 /// What the agent needs around a start, a stop or a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum GuestStep {
     /// This host is about to start the guest: give it the newest state.
-    Prepare,
-    /// Save the guest's state now. This also undoes [`Self::Release`].
-    Save,
+    #[serde(rename = "Prepare")]
+    PrepareStart,
+    /// Save the guest's state now. This also undoes [`Self::PrepareMigration`].
+    #[serde(rename = "Save")]
+    SaveState,
     /// Save the state, and remove the list of snapshots from libvirt, which migrates no guest that has any.
-    Release,
+    #[serde(rename = "Release")]
+    PrepareMigration,
 }
 
 /// How the agent starts a guest that is prepared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Start {
+pub enum GuestStartMethod {
     /// libvirt has the right definition already. The guest has this UUID.
-    Defined(String),
+    #[serde(rename = "Defined")]
+    AlreadyDefined(String),
     /// Define the guest with this XML, and start it.
-    Define(String),
+    #[serde(rename = "Define")]
+    DefineAndStart(String),
     /// Start it from this XML, without a lasting definition.
-    Create(String),
+    #[serde(rename = "Create")]
+    CreateTransient(String),
 }
 
 /// A message of the program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FromKeeper {
-    /// The result of the step with this number. Only [`Step::Prepare`] has a value.
-    Answer(u64, Result<Option<Start>, String>),
+pub enum GuestKeeperMessage {
+    /// The result of the step with this number. Only [`GuestStep::PrepareStart`] has a value.
+    #[serde(rename = "Answer")]
+    StepResult(u64, Result<Option<GuestStartMethod>, String>),
     /// The check of the guest with this name has another result than before.
-    Read(String, GuestReading),
+    #[serde(rename = "Read")]
+    NewReading(String, GuestReading),
     /// The guest with this name may have started, paused or ended.
-    Changed(String),
+    #[serde(rename = "Changed")]
+    StateChanged(String),
     /// The bytes of memory that all guests of this host may use together.
-    Memory(u64),
+    #[serde(rename = "Memory")]
+    MemoryForGuests(u64),
 }
 
 /// Completes a status with what only the host of a guest knows: that the guest migrates, or is paused.
-pub fn ask_their_hosts(socket: &Path, status: &mut Status) {
+pub fn add_remote_guest_states(socket: &Path, status: &mut Status) {
     for host in status.hosts_with_guest_details() {
-        if let Ok(there) = routes::status().at(&host).send(socket) {
+        if let Ok(there) = routes::status().for_host(&host).send(socket) {
             status.merge_guests_from(&there);
         }
     }

@@ -1,25 +1,25 @@
 //! The parts of a host, such as power supplies, drives and file systems, and what its checks find there. Pure.
 //!
-//! The agent regularly starts `palisade read-health` with a [`Round`]. Each check answers with a [`CheckResult`]. [`Findings`] confirms
+//! The agent regularly starts `palisade read-health` with a [`HostCheckRequest`]. Each check answers with a [`CheckResult`]. [`FindingTracker`] confirms
 //! what lasts, [`summary`] arranges it for people, and [`evacuation`] says where the workloads of a failing host go.
 
 pub mod evacuation;
 mod findings;
-mod round;
+mod request;
 pub mod summary;
 
 use palisade_core::config::ProbeLevel;
 use serde::{Deserialize, Serialize};
 
-pub use findings::{Accepted, Alarm, Findings};
-pub use round::{FOLDER, Round, SpaceLimits, interfaces_file};
+pub use findings::{AcceptedFindings, FindingTracker, PartAlarm};
+pub use request::{HostCheckRequest, STATE_FOLDER, SpaceLimits, interfaces_file};
 
-use crate::one_line;
+use crate::truncate_line;
 
-/// A POST of an [`Acceptance`].
-pub const ACCEPT: &str = "/v1/health/accept";
+/// A POST of an [`AcceptFindingRequest`].
+pub const ACCEPT_FINDING_PATH: &str = "/v1/health/accept";
 /// The name of the check that reads the BMC.
-pub const BMC: &str = "bmc";
+pub const BMC_CHECK: &str = "bmc";
 /// The longest name or value (SAFE-12). Devices choose them.
 const NAME_MAX: usize = 120;
 /// The longest finding (SAFE-12).
@@ -27,8 +27,8 @@ const FINDING_MAX: usize = 400;
 
 /// An operator knows the present finding at a part.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Acceptance {
-    /// The [`Item::id`].
+pub struct AcceptFindingRequest {
+    /// The [`PartReading::id`].
     pub id: String,
     /// For the audit log.
     pub reason: String,
@@ -37,7 +37,7 @@ pub struct Acceptance {
 /// A group of parts, in the order in which they are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Group {
+pub enum PartGroup {
     /// Supplies and voltages.
     Power,
     /// Fans and temperatures.
@@ -57,7 +57,7 @@ pub enum Group {
     Board,
 }
 
-impl Group {
+impl PartGroup {
     /// All of them.
     pub const ALL: [Self; 8] = [
         Self::Power,
@@ -89,7 +89,7 @@ impl Group {
 /// The state of a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum PartHealth {
     /// It was read, and is sound.
     Ok,
     /// It works, and needs attention soon.
@@ -97,13 +97,14 @@ pub enum State {
     /// It has failed, or a redundancy is lost.
     Fault,
     /// The whole host may fail at any moment.
-    Failing,
+    #[serde(rename = "failing")]
+    HostFailing,
     /// It could not be read, or has a state of a later version.
     #[serde(other)]
     NotChecked,
 }
 
-impl State {
+impl PartHealth {
     /// 0 if nothing is known to be wrong, and higher for worse states.
     #[must_use]
     pub fn severity(self) -> u8 {
@@ -111,7 +112,7 @@ impl State {
             Self::Ok | Self::NotChecked => 0,
             Self::Warning => 1,
             Self::Fault => 2,
-            Self::Failing => 3,
+            Self::HostFailing => 3,
         }
     }
 
@@ -128,7 +129,7 @@ impl State {
             Self::Ok => "ok",
             Self::Warning => "warning",
             Self::Fault => "fault",
-            Self::Failing => "failing",
+            Self::HostFailing => "failing",
             Self::NotChecked => "not checked",
         }
     }
@@ -136,38 +137,44 @@ impl State {
 
 /// One reading of one part.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Item {
+pub struct PartReading {
     /// One word that identifies the part within its check, also after a reboot.
     pub id: String,
     /// Its group.
-    pub group: Group,
+    pub group: PartGroup,
     /// For people.
     pub name: String,
     /// Such as `41 °C` or `2 of 2 paths`.
     pub value: String,
     /// Its state.
-    pub state: State,
+    pub state: PartHealth,
     /// The part, its fault and the consequence, in sentences. Or why it was not checked.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub finding: String,
     /// Tells one finding from another, without values that drift. An acceptance ends when this changes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub condition: String,
+    #[serde(rename = "condition")]
+    pub finding_key: String,
     /// The alarm of another part, or of a probe, tells the same.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_no_alarm: bool,
+    #[serde(rename = "has_no_alarm")]
+    pub is_alarm_redundant: bool,
     /// It fails a probe of kind `bmc`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fails_probe: bool,
+    #[serde(rename = "fails_probe")]
+    pub fails_bmc_probe: bool,
     /// A workload that uses it has no network on this host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub cuts_off: bool,
+    #[serde(rename = "cuts_off")]
+    pub breaks_network: bool,
     /// How many links or paths it has, also failed ones. The kernel forgets one that is gone, so fewer than before are a fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub members: Option<usize>,
+    #[serde(rename = "members")]
+    pub link_count: Option<usize>,
     /// For metrics and trends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub measures: Vec<Measure>,
+    #[serde(rename = "measures")]
+    pub measurements: Vec<Measure>,
 }
 
 /// A number that a check has measured.
@@ -188,30 +195,33 @@ pub enum MeasureKind {
     /// Nothing.
     Plain,
     /// A temperature, which is critical from this value on.
-    Below(f64),
+    #[serde(rename = "below")]
+    CriticalTemperature(f64),
     /// A percentage that must not reach 100.
-    Fills,
+    #[serde(rename = "fills")]
+    FillPercent,
     /// A count of corrected memory errors.
-    Errors,
+    #[serde(rename = "errors")]
+    CorrectedErrors,
 }
 
-impl Item {
+impl PartReading {
     /// A sound part, whose id follows from its name.
     #[must_use]
-    pub fn ok(group: Group, name: &str, value: &str) -> Self {
+    pub fn ok(group: PartGroup, name: &str, value: &str) -> Self {
         Self {
             id: String::new(),
             group,
-            name: text(name),
-            value: text(value),
-            state: State::Ok,
+            name: sanitize_device_text(name),
+            value: sanitize_device_text(value),
+            state: PartHealth::Ok,
             finding: String::new(),
-            condition: String::new(),
-            has_no_alarm: false,
-            fails_probe: false,
-            cuts_off: false,
-            members: None,
-            measures: Vec::new(),
+            finding_key: String::new(),
+            is_alarm_redundant: false,
+            fails_bmc_probe: false,
+            breaks_network: false,
+            link_count: None,
+            measurements: Vec::new(),
         }
         .with_id(name)
     }
@@ -222,36 +232,40 @@ impl Item {
         let is_plain = |letter: char| letter.is_alphanumeric() || "/._:+".contains(letter);
         let words: Vec<&str> = id.split(|letter| !is_plain(letter)).filter(|word| !word.is_empty()).collect();
         Self {
-            id: if words.is_empty() { "unnamed".to_owned() } else { one_line(&words.join("-"), NAME_MAX) },
+            id: if words.is_empty() {
+                "unnamed".to_owned()
+            } else {
+                truncate_line(&words.join("-"), NAME_MAX)
+            },
             ..self
         }
     }
 
     /// Adds a finding. A worse one that it has already comes first.
     #[must_use]
-    pub fn with(self, state: State, condition: &str, finding: &str) -> Self {
+    pub fn with_finding(self, state: PartHealth, condition: &str, finding: &str) -> Self {
         let joined = |old: &str, new: &str, between: &str| match old {
             "" => new.to_owned(),
             old if state.severity() > self.state.severity() => format!("{new}{between}{old}"),
             old => format!("{old}{between}{new}"),
         };
-        let condition = one_line(&joined(&self.condition, condition, " "), FINDING_MAX);
-        let finding = one_line(&joined(&self.finding, finding, ". "), FINDING_MAX);
+        let condition = truncate_line(&joined(&self.finding_key, condition, " "), FINDING_MAX);
+        let finding = truncate_line(&joined(&self.finding, finding, ". "), FINDING_MAX);
         let state = if self.state.severity() > state.severity() { self.state } else { state };
-        Self { state, condition, finding, ..self }
+        Self { state, finding_key: condition, finding, ..self }
     }
 
     /// Notes why it could not be read.
     #[must_use]
     pub fn not_checked(self, why: &str) -> Self {
-        self.with(State::NotChecked, "", why)
+        self.with_finding(PartHealth::NotChecked, "", why)
     }
 
     /// Adds a number.
     #[must_use]
-    pub fn measuring(mut self, metric: &str, value: f64, kind: MeasureKind) -> Self {
+    pub fn with_measurement(mut self, metric: &str, value: f64, kind: MeasureKind) -> Self {
         if value.is_finite() {
-            self.measures.push(Measure { metric: text(metric), value, kind });
+            self.measurements.push(Measure { metric: sanitize_device_text(metric), value, kind });
         }
         self
     }
@@ -259,8 +273,8 @@ impl Item {
 
 /// A device's own words as one short line. Backticks mark commands in messages, so a device cannot write any.
 #[must_use]
-pub fn text(words: &str) -> String {
-    one_line(&words.replace('`', "'"), NAME_MAX)
+pub fn sanitize_device_text(words: &str) -> String {
+    truncate_line(&words.replace('`', "'"), NAME_MAX)
 }
 
 /// One run of one check.
@@ -271,23 +285,26 @@ pub struct CheckResult {
     /// Its level in monitoring.
     pub level: ProbeLevel,
     /// The time until its next run.
-    pub every_ms: u64,
+    #[serde(rename = "every_ms")]
+    pub next_run_in_ms: u64,
     /// `false`: the reading has failed, so a part that is missing here may still exist.
     pub is_complete: bool,
     /// The parts.
-    pub items: Vec<Item>,
+    #[serde(rename = "items")]
+    pub parts: Vec<PartReading>,
 }
 
 /// A part as people and other hosts see it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Row {
+pub struct PartReport {
     /// The check that reads it.
     pub check: String,
     /// Its confirmed finding, or else its last reading.
     #[serde(flatten)]
-    pub item: Item,
+    pub reading: PartReading,
     /// The state in the last reading alone.
-    pub last: State,
+    #[serde(rename = "last")]
+    pub last_reading_state: PartHealth,
     /// `false`: the finding is too new for an alarm.
     pub is_confirmed: bool,
     /// An operator has accepted the finding.
@@ -296,23 +313,25 @@ pub struct Row {
     pub has_recovered: bool,
 }
 
-impl Row {
+impl PartReport {
     /// Whether it has a confirmed finding that no operator has accepted.
     #[must_use]
-    pub fn stands(&self) -> bool {
-        self.item.state.is_finding() && self.is_confirmed && !self.is_accepted
+    pub fn has_active_finding(&self) -> bool {
+        self.reading.state.is_finding() && self.is_confirmed && !self.is_accepted
     }
 
     /// Whether a workload may have no network on its host, where it would start or arrive without any error.
     #[must_use]
-    pub fn cuts_off(&self) -> bool {
-        self.item.cuts_off && !self.is_accepted
+    pub fn may_break_network(&self) -> bool {
+        self.reading.breaks_network && !self.is_accepted
     }
 
     /// Whether workloads must not be brought to its host. One reading is enough for that.
     #[must_use]
-    pub fn repels(&self) -> bool {
-        self.has_recovered || (!self.is_accepted && [self.item.state, self.last].contains(&State::Failing))
+    pub fn blocks_placement(&self) -> bool {
+        self.has_recovered
+            || (!self.is_accepted
+                && [self.reading.state, self.last_reading_state].contains(&PartHealth::HostFailing))
     }
 }
 
@@ -322,19 +341,20 @@ mod tests {
 
     #[test]
     fn a_device_cannot_write_a_command_or_act_on_a_terminal() {
-        let item = Item::ok(Group::Power, "- PS2 `rm -r`\u{1b}[2J; $(x)", "");
+        let item = PartReading::ok(PartGroup::Power, "- PS2 `rm -r`\u{1b}[2J; $(x)", "");
         assert_eq!((item.id.as_str(), item.name.as_str()), ("PS2-rm-r-2J-x", "- PS2 'rm -r' [2J; $(x)"));
-        assert_eq!(Item::ok(Group::Storage, "/srv/a b", "").id, "/srv/a-b");
+        assert_eq!(PartReading::ok(PartGroup::Storage, "/srv/a b", "").id, "/srv/a-b");
     }
 
     #[test]
     fn the_worst_finding_comes_first() {
-        let item =
-            Item::ok(Group::Storage, "x", "").with(State::Warning, "a", "A").with(State::Fault, "b", "B");
-        let item = item.with(State::Warning, "c", "C");
+        let item = PartReading::ok(PartGroup::Storage, "x", "")
+            .with_finding(PartHealth::Warning, "a", "A")
+            .with_finding(PartHealth::Fault, "b", "B");
+        let item = item.with_finding(PartHealth::Warning, "c", "C");
         assert_eq!(
-            (item.state, item.condition.as_str(), item.finding.as_str()),
-            (State::Fault, "b a c", "B. A. C")
+            (item.state, item.finding_key.as_str(), item.finding.as_str()),
+            (PartHealth::Fault, "b a c", "B. A. C")
         );
     }
 }

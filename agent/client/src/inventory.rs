@@ -6,40 +6,42 @@ use palisade_core::config::Cluster;
 use palisade_core::health::ProbeReport;
 use serde::{Deserialize, Serialize};
 
-/// A GET returns the [`Usage`] of a host. Versions before 0.4 do not have this route.
-pub const USAGE: &str = "/v1/usage";
+/// A GET returns the [`HostUsage`] of a host. Versions before 0.4 do not have this route.
+pub const USAGE_PATH: &str = "/v1/usage";
 /// A GET returns the [`Inventory`].
-pub const INVENTORY: &str = "/v1/inventory";
+pub const INVENTORY_PATH: &str = "/v1/inventory";
 
 /// A reading of one host. What cannot be read is absent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Usage {
+pub struct HostUsage {
     /// The clock ticks of all processors since the boot.
-    pub processor: Option<Used>,
+    #[serde(rename = "processor")]
+    pub cpu_ticks: Option<Utilization>,
     /// In bytes. A cache that the kernel would give up counts as free.
-    pub memory: Option<Used>,
+    pub memory: Option<Utilization>,
     /// The last values of the probes, as in `/metrics/capacity`.
-    pub values: BTreeMap<String, f64>,
+    #[serde(rename = "values")]
+    pub probe_values: BTreeMap<String, f64>,
     /// All probes.
     pub probes: Vec<ProbeReport>,
     /// The parts of the host. Versions before 0.5 do not check them.
-    pub parts: Vec<crate::health::Row>,
+    pub parts: Vec<crate::health::PartReport>,
 }
 
 /// A part of a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct Utilization {
     /// The part.
     pub used: u64,
     /// The whole.
     pub total: u64,
 }
 
-impl Used {
+impl Utilization {
     /// From the text of /proc/stat (`man proc_stat`). The time of guests is part of the first two numbers.
     #[must_use]
-    pub fn of_processors(stat: &str) -> Option<Self> {
+    pub fn from_proc_stat(stat: &str) -> Option<Self> {
         let ticks = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
         let ticks: Vec<u64> = ticks.map(|number| number.parse().ok()).collect::<Option<_>>()?;
         let total = ticks.iter().sum();
@@ -67,7 +69,8 @@ impl Used {
 #[serde(default)]
 pub struct Inventory {
     /// The number of each host's links.
-    pub links: BTreeMap<String, usize>,
+    #[serde(rename = "links")]
+    pub link_counts: BTreeMap<String, usize>,
     /// By their names.
     pub workloads: BTreeMap<String, WorkloadInventory>,
     /// Only a signed statement confirms that a host is off.
@@ -87,14 +90,15 @@ pub struct WorkloadInventory {
     /// Its shared storage.
     pub storage: Vec<String>,
     /// The bytes of memory that it needs.
-    pub memory: Option<u64>,
+    #[serde(rename = "memory")]
+    pub memory_bytes: Option<u64>,
 }
 
 impl From<&Cluster> for Inventory {
     fn from(cluster: &Cluster) -> Self {
         let mut all = Self { confirm_needs_key: !cluster.operators.is_empty(), ..Self::default() };
         for host in &cluster.hosts {
-            all.links.insert(host.name.clone(), host.link_addresses.len());
+            all.link_counts.insert(host.name.clone(), host.link_addresses.len());
         }
         for workload in &cluster.workloads {
             let parts = workload
@@ -109,7 +113,7 @@ impl From<&Cluster> for Inventory {
                 hosts,
                 home: cluster.home_host(workload).map(|host| host.name.clone()),
                 storage: workload.required_storages.clone(),
-                memory: workload.memory_bytes,
+                memory_bytes: workload.memory_bytes,
             };
             all.workloads.insert(workload.name.clone(), one);
         }
@@ -124,9 +128,9 @@ mod tests {
     #[test]
     fn a_processor_that_waits_for_a_disk_is_idle_and_guests_count_once() {
         let [first, next] = ["cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 1", "cpu  30 0 15 120 35 0 0 0 25 0"]
-            .map(|stat| Used::of_processors(stat).unwrap());
-        assert_eq!(next.since(first).and_then(Used::percent), Some(25));
+            .map(|stat| Utilization::from_proc_stat(stat).unwrap());
+        assert_eq!(next.since(first).and_then(Utilization::percent), Some(25));
         assert_eq!((first.since(next), first.since(first).unwrap().percent()), (None, None));
-        assert_eq!(Used::of_processors("cpu  1 2"), None);
+        assert_eq!(Utilization::from_proc_stat("cpu  1 2"), None);
     }
 }

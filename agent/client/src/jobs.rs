@@ -21,10 +21,10 @@ use palisade_os::time::now_ms;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::format::{self, JOB};
+use crate::format_versions::{self, JOB_RECORD};
 
 /// The results of the jobs, which outlive a reboot.
-pub const RESULTS: &str = "/var/lib/palisade/jobs";
+pub const RESULTS_FOLDER: &str = "/var/lib/palisade/jobs";
 /// Locks and progress, which do not.
 const RUNS: &str = "/run/palisade/jobs";
 /// Ends the name of the file in which a run notes what has to be removed if it is interrupted.
@@ -34,16 +34,18 @@ const SCHEDULER: &str = "scheduler";
 
 /// A moment by both clocks, because the time of day can jump, and the time since the boot ends with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moment {
+pub struct DualTimestamp {
     /// Since 1970, in ms.
     pub unix_ms: u64,
     /// The kernel's name for the boot.
-    pub boot: String,
+    #[serde(rename = "boot")]
+    pub boot_id: String,
     /// Since that boot, in ms.
-    pub up_ms: u64,
+    #[serde(rename = "up_ms")]
+    pub uptime_ms: u64,
 }
 
-impl Moment {
+impl DualTimestamp {
     /// The present one.
     #[must_use]
     pub fn now() -> Self {
@@ -51,25 +53,25 @@ impl Moment {
         // The kernel knows this clock, and has a name for each boot. The agent does not start without it.
         let up = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
         let boot = host::boot_id().unwrap_or_default();
-        Self { unix_ms, boot, up_ms: duration_ms(up) }
+        Self { unix_ms, boot_id: boot, uptime_ms: duration_ms(up) }
     }
 
     /// The moment so long before this one.
     #[must_use]
-    pub fn earlier(&self, time: Duration) -> Self {
+    pub fn earlier_by(&self, time: Duration) -> Self {
         let unix_ms = self.unix_ms.saturating_sub(duration_ms(time));
-        match self.up_ms.checked_sub(duration_ms(time)) {
-            Some(up_ms) => Self { unix_ms, boot: self.boot.clone(), up_ms },
+        match self.uptime_ms.checked_sub(duration_ms(time)) {
+            Some(up_ms) => Self { unix_ms, boot_id: self.boot_id.clone(), uptime_ms: up_ms },
             // Only the time of day knows moments before the boot.
-            None => Self { unix_ms, boot: String::new(), up_ms: 0 },
+            None => Self { unix_ms, boot_id: String::new(), uptime_ms: 0 },
         }
     }
 
     /// How much time has passed since `earlier`. `None`: the clock went back over a reboot, so it cannot be told.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Option<Duration> {
-        let passed = if self.boot == earlier.boot {
-            self.up_ms.checked_sub(earlier.up_ms)
+        let passed = if self.boot_id == earlier.boot_id {
+            self.uptime_ms.checked_sub(earlier.uptime_ms)
         } else {
             self.unix_ms.checked_sub(earlier.unix_ms)
         };
@@ -79,11 +81,13 @@ impl Moment {
 
 /// Whether and how often this host has to run a job. Only the scheduler writes this.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobPlan {
+pub struct JobScheduling {
     /// How often the job should run, in ms.
-    pub every_ms: u64,
+    #[serde(rename = "every_ms")]
+    pub interval_ms: u64,
     /// Why this host does not run it at present; absent if it does.
-    pub not_here: Option<String>,
+    #[serde(rename = "not_here")]
+    pub skip_reason: Option<String>,
     /// It is due, and waits for other jobs to end.
     #[serde(default)]
     pub is_queued: bool,
@@ -97,41 +101,49 @@ pub struct JobPlan {
 pub struct JobRecord {
     /// When the last run began.
     #[serde(default)]
-    pub begun: Option<Moment>,
+    #[serde(rename = "begun")]
+    pub last_started_at: Option<DualTimestamp>,
     /// How that run ended; absent while it runs, and if it was killed.
     #[serde(default)]
-    pub ended: Option<RunEnd>,
+    #[serde(rename = "ended")]
+    pub outcome: Option<RunOutcome>,
     /// When the last successful run began.
     #[serde(default)]
-    pub succeeded: Option<Moment>,
+    #[serde(rename = "succeeded")]
+    pub last_success_at: Option<DualTimestamp>,
     /// How the run before ended, while a run is under way. An alarm lasts until a run has succeeded.
     #[serde(default)]
-    pub before: Option<RunEnd>,
+    #[serde(rename = "before")]
+    pub previous_outcome: Option<RunOutcome>,
     /// What the runs have noted for later ones.
     #[serde(default)]
-    pub memory: JobMemory,
+    #[serde(rename = "memory")]
+    pub history: JobHistory,
     /// For a job that follows a workload: counts the runs that have ended on all hosts.
     #[serde(default)]
-    pub serial: u64,
+    #[serde(rename = "serial")]
+    pub finished_run_count: u64,
 }
 
 /// What a run notes for later ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct JobMemory {
+pub struct JobHistory {
     /// The last backup that this host has made, and its bytes.
-    pub saved: Option<(String, u64)>,
+    #[serde(rename = "saved")]
+    pub last_backup: Option<(String, u64)>,
     /// The day (since 1970) whose part of the repository was read last.
     pub verified_day: Option<u64>,
     /// The day on which unused data was last removed from each repository, by its place.
     pub pruned_day: BTreeMap<String, u64>,
     /// The last successful proofs by restoring, the oldest first.
-    pub proofs: Vec<PassedRestoreTest>,
+    #[serde(rename = "proofs")]
+    pub passed_restore_tests: Vec<PassedRestoreTest>,
 }
 
 /// How a run ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunEnd {
+pub struct RunOutcome {
     /// How long the run took, in ms.
     pub took_ms: u64,
     /// Why it failed; absent if it succeeded.
@@ -152,27 +164,29 @@ pub struct RunEnd {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastRun {
     /// How long ago it began. Absent: the job has never run.
-    pub begun_ms: Option<u64>,
+    #[serde(rename = "begun_ms")]
+    pub started_ago_ms: Option<u64>,
     /// How far it is, while it is under way.
     pub progress: Option<JobProgress>,
     /// Its end.
-    pub end: Option<RunEnd>,
+    #[serde(rename = "end")]
+    pub outcome: Option<RunOutcome>,
 }
 
 impl JobRecord {
     /// How the last run ended that is over. `runs`: whether a run is under way.
     #[must_use]
-    pub fn last_end(&self, runs: bool) -> Option<RunEnd> {
-        match &self.ended {
+    pub fn last_outcome(&self, runs: bool) -> Option<RunOutcome> {
+        match &self.outcome {
             Some(end) => Some(end.clone()),
-            None if runs || self.begun.is_none() => self.before.clone(),
+            None if runs || self.last_started_at.is_none() => self.previous_outcome.clone(),
             None => {
                 let why =
                     "the last run was interrupted, because its process was killed or the host restarted";
-                Some(RunEnd {
+                Some(RunOutcome {
                     failure: Some(why.to_owned()),
                     cause: Some(JobFailureCause::Other),
-                    ..RunEnd::default()
+                    ..RunOutcome::default()
                 })
             }
         }
@@ -186,7 +200,7 @@ struct ProgressFile {
     progress: JobProgress,
     /// When the bytes last changed, in a step that counts them.
     #[serde(default)]
-    changed: Option<Moment>,
+    changed: Option<DualTimestamp>,
 }
 
 /// The files of one job.
@@ -198,81 +212,81 @@ impl JobFiles<'_> {
     ///
     /// # Errors
     /// The file cannot be read, or is not one of `palisade-jobs`.
-    pub fn record(&self) -> io::Result<JobRecord> {
-        let own: JobRecord = JOB.read(&self.file(RESULTS, "json"))?.unwrap_or_default();
-        Ok(self.shared().filter(|shared| shared.serial > own.serial).unwrap_or(own))
+    pub fn read_record(&self) -> io::Result<JobRecord> {
+        let own: JobRecord = JOB_RECORD.read(&self.file(RESULTS_FOLDER, "json"))?.unwrap_or_default();
+        Ok(self.shared().filter(|shared| shared.finished_run_count > own.finished_run_count).unwrap_or(own))
     }
 
     /// Notes the record that the hosts share, which counts if another host has run the job last.
     ///
     /// # Errors
     /// /run is full.
-    pub fn keep_shared(&self, record: &JobRecord) -> io::Result<()> {
-        if self.shared().is_some_and(|known| known.serial >= record.serial) {
+    pub fn write_shared_record(&self, record: &JobRecord) -> io::Result<()> {
+        if self.shared().is_some_and(|known| known.finished_run_count >= record.finished_run_count) {
             return Ok(());
         }
         make_dir(RUNS)?;
         let path = self.file(RUNS, "shared");
-        JOB.check_file(&path)?;
-        replace(&path, &JOB.encode(record)?, Durability::ProcessCrash)
+        JOB_RECORD.check_file_version(&path)?;
+        replace(&path, &JOB_RECORD.encode(record)?, Durability::ProcessCrash)
     }
 
     fn shared(&self) -> Option<JobRecord> {
-        JOB.read(&self.file(RUNS, "shared")).ok()?
+        JOB_RECORD.read(&self.file(RUNS, "shared")).ok()?
     }
 
     /// Whether this host has to run the job. `None`: the scheduler has not looked since the boot.
     ///
     /// # Errors
-    /// As [`Self::record`].
-    pub fn plan(&self) -> io::Result<Option<JobPlan>> {
-        JOB.read(&self.file(RUNS, "plan"))
+    /// As [`Self::read_record`].
+    pub fn read_scheduling(&self) -> io::Result<Option<JobScheduling>> {
+        JOB_RECORD.read(&self.file(RUNS, "plan"))
     }
 
     /// Replaces the plan.
     ///
     /// # Errors
     /// /run is full.
-    pub fn keep_plan(&self, plan: &JobPlan) -> io::Result<()> {
+    pub fn write_scheduling(&self, plan: &JobScheduling) -> io::Result<()> {
         make_dir(RUNS)?;
-        JOB.check_file(&self.file(RUNS, "plan"))?;
-        replace(&self.file(RUNS, "plan"), &JOB.encode(plan)?, Durability::ProcessCrash)
+        JOB_RECORD.check_file_version(&self.file(RUNS, "plan"))?;
+        replace(&self.file(RUNS, "plan"), &JOB_RECORD.encode(plan)?, Durability::ProcessCrash)
     }
 
     /// Replaces the record. After a crash, the file has the old content or the new one.
     ///
     /// # Errors
     /// The disk does not take it.
-    pub fn keep(&self, record: &JobRecord) -> io::Result<()> {
-        make_dir(RESULTS)?;
-        JOB.check_file(&self.file(RESULTS, "json"))?;
-        replace(&self.file(RESULTS, "json"), &JOB.encode(record)?, Durability::PowerFailure)
+    pub fn write_record(&self, record: &JobRecord) -> io::Result<()> {
+        make_dir(RESULTS_FOLDER)?;
+        JOB_RECORD.check_file_version(&self.file(RESULTS_FOLDER, "json"))?;
+        replace(&self.file(RESULTS_FOLDER, "json"), &JOB_RECORD.encode(record)?, Durability::PowerFailure)
     }
 
     /// The job as people and its probe see it.
     ///
     /// # Errors
-    /// As [`Self::record`].
+    /// As [`Self::read_record`].
     pub fn status(&self) -> io::Result<JobStatus> {
         // Before the record is read: a run that ends in between has a result there.
         let progress = self.progress();
-        let (plan, mut record) = (self.plan()?.unwrap_or_default(), self.record()?);
-        let end = record.last_end(progress.is_some()).unwrap_or_default();
+        let (plan, mut record) = (self.read_scheduling()?.unwrap_or_default(), self.read_record()?);
+        let end = record.last_outcome(progress.is_some()).unwrap_or_default();
         let mut status = JobStatus {
             name: self.0.to_owned(),
-            interval_ms: plan.every_ms,
-            not_run_here_reason: plan.not_here,
+            interval_ms: plan.interval_ms,
+            not_run_here_reason: plan.skip_reason,
             workload: plan.workload,
             progress,
             last_success_ago_ms: record
-                .succeeded
-                .and_then(|begun| Moment::now().since(&begun))
+                .last_success_at
+                .and_then(|begun| DualTimestamp::now().since(&begun))
                 .map(duration_ms),
             failure: end.failure,
             warning: end.warning,
             cause: end.cause,
             result: Some(end.result).filter(|result| !result.is_empty()),
-            last_restore_test: record.memory.proofs.pop(),
+            last_restore_test: record.history.passed_restore_tests.pop(),
         };
         status.cause = status.stalled_ms().map(|_| JobFailureCause::Stalled).or(status.cause);
         Ok(status)
@@ -283,22 +297,29 @@ impl JobFiles<'_> {
     /// # Errors
     /// The record cannot be read.
     pub fn last_run(&self) -> io::Result<LastRun> {
-        let (progress, record) = (self.progress(), self.record()?);
-        let begun_ms = record.begun.as_ref().and_then(|begun| Moment::now().since(begun)).map(duration_ms);
+        let (progress, record) = (self.progress(), self.read_record()?);
+        let begun_ms = record
+            .last_started_at
+            .as_ref()
+            .and_then(|begun| DualTimestamp::now().since(begun))
+            .map(duration_ms);
         // A run may have begun between the two readings.
-        let end = record.last_end(false).filter(|_| progress.is_none() && !self.runs());
-        Ok(LastRun { begun_ms, progress, end })
+        let end = record.last_outcome(false).filter(|_| progress.is_none() && !self.is_running());
+        Ok(LastRun { started_ago_ms: begun_ms, progress, outcome: end })
     }
 
     /// How far the run is that is under way. `None`: there is none.
     #[must_use]
     pub fn progress(&self) -> Option<JobProgress> {
-        self.runs().then(|| {
-            let Ok(Some(ProgressFile { progress, changed })) = JOB.read(&self.file(RUNS, "progress")) else {
+        self.is_running().then(|| {
+            let Ok(Some(ProgressFile { progress, changed })) = JOB_RECORD.read(&self.file(RUNS, "progress"))
+            else {
                 return JobProgress::default();
             };
             JobProgress {
-                unchanged_ms: changed.and_then(|changed| Moment::now().since(&changed)).map(duration_ms),
+                unchanged_ms: changed
+                    .and_then(|changed| DualTimestamp::now().since(&changed))
+                    .map(duration_ms),
                 ..progress
             }
         })
@@ -308,59 +329,61 @@ impl JobFiles<'_> {
     ///
     /// # Errors
     /// /run is full.
-    pub fn tell(&self, progress: &JobProgress, counts: bool) -> io::Result<()> {
-        let file = ProgressFile { progress: progress.clone(), changed: counts.then(Moment::now) };
-        replace(&self.file(RUNS, "progress"), &JOB.encode(&file)?, Durability::ProcessCrash)
+    pub fn report_progress(&self, progress: &JobProgress, counts: bool) -> io::Result<()> {
+        let file = ProgressFile { progress: progress.clone(), changed: counts.then(DualTimestamp::now) };
+        replace(&self.file(RUNS, "progress"), &JOB_RECORD.encode(&file)?, Durability::ProcessCrash)
     }
 
     /// Notes that an operator wants the next run, so it does its work even if that is not due.
     ///
     /// # Errors
     /// /run is full.
-    pub fn ask(&self) -> io::Result<()> {
+    pub fn request_run(&self) -> io::Result<()> {
         make_dir(RUNS)?;
         replace(&self.file(RUNS, "asked"), b"", Durability::ProcessCrash)
     }
 
     /// Whether a run is wanted that has not begun yet.
     #[must_use]
-    pub fn is_asked(&self) -> bool {
+    pub fn is_run_requested(&self) -> bool {
         self.file(RUNS, "asked").exists()
     }
 
     /// Whether an operator wants this run. The next run is an ordinary one again.
     #[must_use]
-    pub fn take_asked(&self) -> bool {
-        self.is_asked() && PrivateFiles.remove(&self.file(RUNS, "asked")).is_ok()
+    pub fn take_run_request(&self) -> bool {
+        self.is_run_requested() && PrivateFiles.remove(&self.file(RUNS, "asked")).is_ok()
     }
 
     /// What a run has noted as to be removed.
     ///
     /// # Errors
-    /// As [`Self::record`].
-    pub fn leftovers<T: DeserializeOwned>(&self) -> io::Result<Vec<T>> {
-        format::LEFTOVERS.read(&self.file(RESULTS, LEFTOVERS)).map(Option::unwrap_or_default)
+    /// As [`Self::read_record`].
+    pub fn read_leftovers<T: DeserializeOwned>(&self) -> io::Result<Vec<T>> {
+        format_versions::JOB_LEFTOVERS
+            .read(&self.file(RESULTS_FOLDER, LEFTOVERS))
+            .map(Option::unwrap_or_default)
     }
 
     /// Replaces that list. It is on the disk when this returns.
     ///
     /// # Errors
     /// The disk does not take it.
-    pub fn keep_leftovers<T: Serialize>(&self, leftovers: &[T]) -> io::Result<()> {
-        let path = self.file(RESULTS, LEFTOVERS);
-        format::LEFTOVERS.check_file(&path)?;
-        make_dir(RESULTS)?;
+    pub fn write_leftovers<T: Serialize>(&self, leftovers: &[T]) -> io::Result<()> {
+        let path = self.file(RESULTS_FOLDER, LEFTOVERS);
+        format_versions::JOB_LEFTOVERS.check_file_version(&path)?;
+        make_dir(RESULTS_FOLDER)?;
         match leftovers {
             [] if !path.exists() => return Ok(()),
             [] => PrivateFiles.remove(&path).map_err(|error| at(&path, error))?,
             _ => replace(&path, &serde_json::to_vec(leftovers)?, Durability::PowerFailure)?,
         }
-        File::open(RESULTS)?.sync_all()
+        File::open(RESULTS_FOLDER)?.sync_all()
     }
 
     /// Whether a run is under way.
     #[must_use]
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         is_locked(&self.file(RUNS, "lock"))
     }
 
@@ -368,7 +391,7 @@ impl JobFiles<'_> {
     ///
     /// # Errors
     /// /run/palisade cannot be written to.
-    pub fn begin(&self) -> io::Result<Option<File>> {
+    pub fn try_begin_run(&self) -> io::Result<Option<File>> {
         lock(&self.file(RUNS, "lock"))
     }
 
@@ -379,13 +402,13 @@ impl JobFiles<'_> {
 
 /// The jobs that have left something to remove, and that no longer run.
 #[must_use]
-pub fn interrupted() -> Vec<String> {
+pub fn interrupted_jobs() -> Vec<String> {
     // The lists stay, and the scheduler asks again at its next turn.
-    let files = file::list(RESULTS.as_ref()).unwrap_or_default().into_iter();
+    let files = file::list(RESULTS_FOLDER.as_ref()).unwrap_or_default().into_iter();
     let lists = files.filter(|path| path.extension().is_some_and(|end| end == LEFTOVERS));
     lists
         .filter_map(|path| Some(path.file_stem()?.to_str()?.to_owned()))
-        .filter(|job| !JobFiles(job).runs())
+        .filter(|job| !JobFiles(job).is_running())
         .collect()
 }
 
@@ -393,7 +416,7 @@ pub fn interrupted() -> Vec<String> {
 ///
 /// # Errors
 /// /run/palisade cannot be read.
-pub fn plans_of_this_boot() -> io::Result<Vec<String>> {
+pub fn plan_jobs_since_boot() -> io::Result<Vec<String>> {
     of_this_boot(crate::notes::NoteHead::PLAN_PREFIX)
 }
 
@@ -401,9 +424,9 @@ pub fn plans_of_this_boot() -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// /run/palisade cannot be read.
-pub fn saving() -> io::Result<Vec<String>> {
+pub fn running_backup_jobs() -> io::Result<Vec<String>> {
     let jobs = of_this_boot(&palisade_core::config::BackupTask::Save.job_name(""))?;
-    Ok(jobs.into_iter().filter(|job| JobFiles(job).runs()).collect())
+    Ok(jobs.into_iter().filter(|job| JobFiles(job).is_running()).collect())
 }
 
 fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
@@ -417,13 +440,13 @@ fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
 /// # Errors
 /// /run/palisade cannot be written to.
 pub fn become_scheduler() -> io::Result<Option<File>> {
-    JobFiles(SCHEDULER).begin()
+    JobFiles(SCHEDULER).try_begin_run()
 }
 
 /// Whether a process starts the jobs of this host.
 #[must_use]
 pub fn has_scheduler() -> bool {
-    JobFiles(SCHEDULER).runs()
+    JobFiles(SCHEDULER).is_running()
 }
 
 /// Locks a file for as long as it is open. The lock belongs to the open file, not to the process.
@@ -476,14 +499,14 @@ mod tests {
 
     #[test]
     fn time_passes_whatever_the_clock_says() {
-        let moment = |unix_s: u64, boot: &str, up_s: u64| Moment {
+        let moment = |unix_s: u64, boot: &str, up_s: u64| DualTimestamp {
             unix_ms: unix_s * 1000,
-            boot: boot.to_owned(),
-            up_ms: up_s * 1000,
+            boot_id: boot.to_owned(),
+            uptime_ms: up_s * 1000,
         };
         let before = moment(1_800_000_000, "one", 50);
         for ago in [10, 3600].map(Duration::from_secs) {
-            assert_eq!(before.since(&before.earlier(ago)), Some(ago), "within this boot, and before it");
+            assert_eq!(before.since(&before.earlier_by(ago)), Some(ago), "within this boot, and before it");
         }
         for (now, passed, case) in [
             (moment(1_800_000_010, "one", 60), Some(10), "as usual"),

@@ -1,63 +1,63 @@
 //! The local API of an agent, as programs on the same host use it: its types, and how to ask. The agent answers with HTTP/1.1 on a socket, so
 //! other programs can ask it too.
 
-mod absent;
-mod ask;
 pub mod backups;
-pub mod copies;
-pub mod copy_words;
 pub mod drills;
 pub mod duration;
-pub mod effect;
 pub mod failback;
 pub mod forecast;
-pub mod format;
+pub mod format_versions;
 pub mod guests;
 pub mod health;
-pub mod home;
+pub mod home_host;
+pub mod host_off_statement;
+mod http;
 pub mod inventory;
+pub mod job_processes;
 pub mod jobs;
-pub mod news;
+pub mod move_retry;
+mod no_agent_advice;
 pub mod notes;
 pub mod notices;
 pub mod order;
+pub mod order_effect;
 pub mod plans;
-pub mod processes;
 pub mod push;
 pub mod readiness;
+pub mod replica_wording;
+pub mod replication;
 pub mod restore;
 mod restore_point;
-pub mod retry;
 pub mod routes;
-pub mod statement;
+pub mod status_watch;
 pub mod time;
 pub mod tokens;
-pub mod unprotected;
+pub mod unprotected_guests;
 pub mod verdict;
 pub mod versions;
-mod words;
+mod wording;
 
-pub use absent::{NO_UNIT, has_unit, is_set_up};
-pub use ask::{ClientError, Response, ask, is_absent, parse, request};
-pub use duration::{seconds, span};
+pub use duration::{format_duration, format_seconds};
+pub use http::{AgentResponse, ClientError, encode_request, is_agent_absent, parse_response, send_request};
+pub use no_agent_advice::{NO_UNIT_HINT, has_agent_unit, is_set_up};
 pub use palisade_core::status::{self, Status};
 pub use palisade_os::config_file::CONFIG_PATH;
 pub use restore_point::RestorePoint;
 use serde::{Deserialize, Serialize};
-pub use words::{command_line, join_with_and, one_line, plain, size};
+pub use wording::{format_command, format_size, join_with_and, sanitize_line, truncate_line};
 
 /// The socket on which the agent listens.
-pub const SOCKET: &str = "/run/palisade/agent.sock";
+pub const AGENT_SOCKET: &str = "/run/palisade/agent.sock";
 /// After the path of an order: asks what the order would take away. An agent of an earlier release knows no such path, and does nothing.
-pub const LOSSES: &str = "/losses";
+pub const PROTECTION_LOSSES_SUFFIX: &str = "/losses";
 /// With `?host=NAME` or `?site=NAME`, and `&how=` a [`status::Departure`]: what happens if these hosts go, as a [`status::Forecast`].
-pub const PREDICTION: &str = "/v1/prediction";
+pub const FORECAST_PATH: &str = "/v1/prediction";
 /// What the crash of each member would lead to, as a list of [`status::Forecast`].
-pub const OUTLOOK: &str = "/v1/outlook";
-/// With `?plan=NAME`: what this host lacks for that plan, as [`Losses`]. Without a plan: what it lacks for the fault of a drill.
-pub const LACKS: &str = "/v1/lacks";
+pub const CRASH_FORECASTS_PATH: &str = "/v1/outlook";
+/// With `?plan=NAME`: what this host lacks for that plan, as [`ProtectionLossesResponse`]. Without a plan: what it lacks for the fault of a drill.
+pub const MISSING_REQUIREMENTS_PATH: &str = "/v1/lacks";
 /// The HTTP status of an order whose token is valid, but which needs the token of a second operator.
-pub const NEEDS_OPERATOR: u16 = 428;
+pub const NEEDS_SECOND_OPERATOR_STATUS: u16 = 428;
 
 /// The body of every order.
 #[derive(Default, Serialize, Deserialize)]
@@ -65,21 +65,25 @@ pub const NEEDS_OPERATOR: u16 = 428;
 pub struct OrderBody {
     /// A host's name, or a workload's; empty where it is about all hosts.
     #[serde(default, alias = "workload")]
-    pub host: String,
+    #[serde(rename = "host")]
+    pub subject: String,
     /// The operator's reason, for the journal.
     pub reason: String,
     /// The host to which a workload moves. Empty: the cluster chooses.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub to: String,
+    #[serde(rename = "to")]
+    pub target_host: String,
     /// For how long, where it lasts.
     #[serde(default)]
-    pub length_ms: u64,
+    #[serde(rename = "length_ms")]
+    pub duration_ms: u64,
     /// The backup or the time that a plan restores, if the operator has chosen one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub at: Option<RestorePoint>,
+    #[serde(rename = "at")]
+    pub restore_point: Option<RestorePoint>,
     /// The question of a waiting plan that this order answers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub question: Option<plans::Question>,
+    pub question: Option<plans::QuestionId>,
     /// Of a confirmation: the statement's text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statement: Option<String>,
@@ -95,13 +99,13 @@ impl OrderBody {
     /// An order about this host or workload.
     #[must_use]
     pub fn new(name: &str, reason: &str) -> Self {
-        Self { host: name.to_owned(), reason: reason.to_owned(), ..Self::default() }
+        Self { subject: name.to_owned(), reason: reason.to_owned(), ..Self::default() }
     }
 }
 
 /// The protection that an order would take away, a sentence each.
 #[derive(Serialize, Deserialize)]
-pub struct Losses {
+pub struct ProtectionLossesResponse {
     /// The sentences.
     pub losses: Vec<String>,
 }
@@ -125,7 +129,7 @@ pub struct RunningBackups {
 /// The result of an order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
-pub enum Outcome {
+pub enum OrderResponse {
     /// It was taken on; the journal tells the rest.
     Accepted {
         /// The next steps of the agent.
@@ -149,7 +153,7 @@ pub enum Outcome {
     },
 }
 
-impl Outcome {
+impl OrderResponse {
     /// A refusal for this reason.
     #[must_use]
     pub fn refused(message: impl Into<String>) -> Self {

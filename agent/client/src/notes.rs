@@ -9,9 +9,9 @@ use crate::RestorePoint;
 pub use crate::status::NoteHead;
 
 /// A GET lists the heads of all notes. With a slash and a name, a GET reads a [`Note`], and a POST of a [`NoteWrite`] stores one.
-pub const NOTES: &str = "/v1/notes";
+pub const NOTES_PATH: &str = "/v1/notes";
 /// The most bytes of a [`NoteWrite`] (SAFE-12).
-pub const NOTE_MAX: usize = 120 << 10;
+pub const NOTE_BYTES_MAX: usize = 120 << 10;
 /// Where `palisade-jobs` takes a [`JobsRequest`] of the agent.
 pub const JOBS_SOCKET: &str = "/run/palisade/jobs/socket";
 
@@ -31,33 +31,35 @@ pub struct NoteWrite<T> {
     pub note: Note<T>,
     /// The agent takes it only if its own has a lower version. So of two writers that have read the same version, one is refused.
     #[serde(default)]
-    pub is_exclusive: bool,
+    #[serde(rename = "is_exclusive")]
+    pub requires_higher_version: bool,
     /// What the agent records in its journal if it takes the note.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub record: Option<record::Job>,
+    #[serde(rename = "record")]
+    pub journal_record: Option<record::Job>,
 }
 
 /// What an agent does with a version of a note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stored {
+pub enum NoteWriteOutcome {
     /// It replaces the agent's version.
-    Taken,
+    Stored,
     /// The agent has the same version already.
-    Known,
+    AlreadyStored,
     /// Another version stays.
     Outdated,
 }
 
-impl Stored {
+impl NoteWriteOutcome {
     /// The decision of an agent that has `old`. `is_exclusive` is that of the [`NoteWrite`].
     #[must_use]
-    pub fn of(new: &NoteHead, old: Option<&NoteHead>, is_exclusive: bool) -> Self {
+    pub fn decide(new: &NoteHead, old: Option<&NoteHead>, is_exclusive: bool) -> Self {
         match old {
-            Some(old) if old == new && !is_exclusive => Self::Known,
+            Some(old) if old == new && !is_exclusive => Self::AlreadyStored,
             Some(old) if !new.is_newer_than(old) || (is_exclusive && old.version == new.version) => {
                 Self::Outdated
             }
-            Some(_) | None => Self::Taken,
+            Some(_) | None => Self::Stored,
         }
     }
 }
@@ -67,18 +69,21 @@ impl Stored {
 #[serde(rename_all = "snake_case")]
 pub enum JobsRequest {
     /// A note has changed. There is no answer.
-    News,
-    /// An operator's order, which the agent has authorised. The answer is an [`Outcome`](crate::Outcome).
+    #[serde(rename = "news")]
+    NoteChanged,
+    /// An operator's order, which the agent has authorised. The answer is an [`OrderResponse`](crate::OrderResponse).
     Order(JobsOrder),
     /// An order with the data that a plan restores. It is a request of its own, because release 0.3 would ignore another field of an order,
     /// and restore the newest data.
-    OrderAt(JobsOrder, RestorePoint),
+    #[serde(rename = "order_at")]
+    OrderWithRestorePoint(JobsOrder, RestorePoint),
     /// An operator's answer that names its question. An earlier release would ignore that field of an order too.
-    Answer(JobsOrder, Option<RestorePoint>, crate::plans::Question),
-    /// An operator asks what the order would do. The answer is [`Losses`](crate::Losses).
+    Answer(JobsOrder, Option<RestorePoint>, crate::plans::QuestionId),
+    /// An operator asks what the order would do. The answer is [`ProtectionLossesResponse`](crate::ProtectionLossesResponse).
     Preview(JobsOrder),
-    /// What this host lacks for the plan of this name, or without a name for a drill. The answer is [`Losses`](crate::Losses).
-    Lacks(String),
+    /// What this host lacks for the plan of this name, or without a name for a drill. The answer is [`ProtectionLossesResponse`](crate::ProtectionLossesResponse).
+    #[serde(rename = "lacks")]
+    MissingRequirements(String),
     /// A step of `palisade push`. The answer is a [`PushAnswer`](crate::push::PushAnswer).
     Push(crate::push::PushRequest),
 }
@@ -87,14 +92,18 @@ pub enum JobsRequest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JobsOrder {
     /// Which.
-    pub verb: OrderKind,
+    #[serde(rename = "verb")]
+    pub kind: OrderKind,
     /// Its host, workload or plan.
-    pub name: String,
+    #[serde(rename = "name")]
+    pub subject: String,
     /// The operator's words.
     pub reason: String,
     /// The operator.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub ordered_by: String,
     /// For how long, if it lasts.
     #[serde(default)]
-    pub length_ms: u64,
+    #[serde(rename = "length_ms")]
+    pub duration_ms: u64,
 }

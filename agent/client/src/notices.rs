@@ -6,12 +6,12 @@ pub use palisade_core::config::NotifyEvent;
 use serde::{Deserialize, Serialize};
 
 /// The name of the note.
-pub const NOTICES: &str = "notices";
+pub const NOTICES_NOTE: &str = "notices";
 
 /// The name of the note with the incidents of the host with this id, for as long as it has no quorum.
 #[must_use]
-pub fn notices_of(host: u8) -> String {
-    format!("{NOTICES}-{host}")
+pub fn host_note_name(host: u8) -> String {
+    format!("{NOTICES_NOTE}-{host}")
 }
 
 palisade_core::states! {
@@ -34,12 +34,13 @@ palisade_core::states! {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notices {
     /// The number of the newest notice.
-    pub last: u32,
+    #[serde(rename = "last")]
+    pub newest_number: u32,
     /// The oldest first.
     pub all: Vec<Notice>,
     /// The last mute of an operator, also after its end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mute: Option<Mute>,
+    pub mute: Option<MutePeriod>,
     /// The services that have failed at some time, by the name of their channel.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<String, Service>,
@@ -54,24 +55,26 @@ pub struct Service {
     /// It has answered with an error of its own, or all members have failed.
     pub is_down: bool,
     /// When it has last taken a message after it was down.
-    pub back_ms: u64,
+    #[serde(rename = "back_ms")]
+    pub recovered_at_ms: u64,
 }
 
 /// A time in which nothing is sent, in ms since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mute {
+pub struct MutePeriod {
     /// Its beginning.
     pub from_ms: u64,
     /// Its end.
     pub until_ms: u64,
     /// The operator, and the reason.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub operator_and_reason: String,
 }
 
 impl Notices {
     /// The mute that holds at this time. A clock that was set back does not prolong it.
     #[must_use]
-    pub fn mute_at(&self, now_ms: u64) -> Option<&Mute> {
+    pub fn mute_at(&self, now_ms: u64) -> Option<&MutePeriod> {
         self.mute
             .as_ref()
             .filter(|mute| (mute.from_ms.saturating_sub(60_000)..mute.until_ms).contains(&now_ms))
@@ -84,7 +87,8 @@ pub struct Notice {
     /// Its number in the cluster.
     pub number: u32,
     /// A message is sent once, and has no end.
-    pub is_message: bool,
+    #[serde(rename = "is_message")]
+    pub is_one_off_message: bool,
     /// When it began.
     pub began_ms: u64,
     /// When a problem last began or ended.
@@ -92,51 +96,63 @@ pub struct Notice {
     /// Rises with each change.
     pub revision: u32,
     /// Its problems, also those that are over.
-    pub items: Vec<Item>,
+    #[serde(rename = "items")]
+    pub problems: Vec<NoticeProblem>,
     /// The operator who has acknowledged it, and the revision since which that is so.
-    pub acknowledged: Option<(String, u32)>,
+    #[serde(rename = "acknowledged")]
+    pub acknowledged_by: Option<(String, u32)>,
     /// By the name of the channel.
-    pub deliveries: BTreeMap<String, Delivery>,
+    pub deliveries: BTreeMap<String, NoticeDelivery>,
     /// The host that has had this incident without a quorum. It counts such incidents by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub alone: Option<String>,
+    #[serde(rename = "alone")]
+    pub host_without_quorum: Option<String>,
     /// So many present problems have found no room in any incident.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub unlisted: u32,
+    #[serde(rename = "unlisted")]
+    pub unlisted_problem_count: u32,
     /// So many earlier notices have made room before a channel could take them.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub dropped: u32,
+    #[serde(rename = "dropped")]
+    pub dropped_notice_count: u32,
 }
 
 /// One problem of an incident.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Item {
+pub struct NoticeProblem {
     /// It does not change for as long as the problem lasts, whichever host reports it.
     pub key: String,
     /// Its kind.
     pub event: NotifyEvent,
     /// What is wrong.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub description: String,
     /// Why, and what helps.
-    pub more: String,
+    #[serde(rename = "more")]
+    pub reason_and_remedy: String,
     /// Whether `more` says what a person can do.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_remedy: bool,
     /// Whether it is over.
     pub is_over: bool,
     /// The revision of the notice that added it.
-    pub added: u32,
+    #[serde(rename = "added")]
+    pub added_in_revision: u32,
     /// The revision that changed it last.
-    pub changed: u32,
+    #[serde(rename = "changed")]
+    pub changed_in_revision: u32,
     /// The revision at which it has returned last, after it was over.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub returned: u32,
+    #[serde(rename = "returned")]
+    pub returned_in_revision: u32,
     /// If several workloads have gone down together: those that still are.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub workloads: Vec<String>,
+    #[serde(rename = "workloads")]
+    pub workloads_down: Vec<String>,
     /// So many of them run again.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub back: u32,
+    #[serde(rename = "back")]
+    pub recovered_workload_count: u32,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -145,36 +161,43 @@ fn is_zero(number: &u32) -> bool {
 
 /// What was sent to one channel about one notice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delivery {
+pub struct NoticeDelivery {
     /// The revision in the last message that arrived.
-    pub revision: u32,
+    #[serde(rename = "revision")]
+    pub delivered_revision: u32,
     /// How many messages have arrived.
-    pub count: u32,
+    #[serde(rename = "count")]
+    pub delivered_count: u32,
     /// Whether the last attempt has failed.
     pub has_failed: bool,
     /// When the last attempt ended.
-    pub time_ms: u64,
+    #[serde(rename = "time_ms")]
+    pub last_attempt_ms: u64,
     /// Its result, with the words of the server.
     pub answer: String,
     /// Whether the last message has left an alert open.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_open: bool,
+    #[serde(rename = "is_open")]
+    pub has_open_alert: bool,
     /// The problems that the last message has called open, each by its `added`. Empty after an acknowledgement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub open: Vec<u32>,
+    #[serde(rename = "open")]
+    pub open_problem_revisions: Vec<u32>,
     /// The hosts that have failed in this round of attempts, one bit for each id.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub failed_on: u32,
+    #[serde(rename = "failed_on")]
+    pub failed_hosts_mask: u32,
     /// How many attempts in a row have failed.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub failures: u32,
+    #[serde(rename = "failures")]
+    pub consecutive_failures: u32,
 }
 
 impl Notice {
     /// Whether both are versions of one notice.
     #[must_use]
-    pub fn is(&self, other: &Self) -> bool {
-        (self.number, &self.alone) == (other.number, &other.alone)
+    pub fn is_same_notice(&self, other: &Self) -> bool {
+        (self.number, &self.host_without_quorum) == (other.number, &other.host_without_quorum)
     }
 
     /// Its number for people: `7`, or `1 of host c`.
@@ -183,36 +206,36 @@ impl Notice {
         format!(
             "{}{}",
             self.number,
-            self.alone.as_ref().map(|host| format!(" of host {host}")).unwrap_or_default()
+            self.host_without_quorum.as_ref().map(|host| format!(" of host {host}")).unwrap_or_default()
         )
     }
 
     /// Whether one of its problems lasts.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.items.iter().any(|item| !item.is_over)
+        self.problems.iter().any(|item| !item.is_over)
     }
 
     /// Whether it is repeated until an operator acknowledges it.
     #[must_use]
-    pub fn waits(&self) -> bool {
-        self.is_open() && self.acknowledged.is_none()
+    pub fn awaits_acknowledgement(&self) -> bool {
+        self.is_open() && self.acknowledged_by.is_none()
     }
 
     /// Its state.
     #[must_use]
     pub fn state(&self) -> NoticeState {
         match () {
-            () if self.is_message => NoticeState::Message,
+            () if self.is_one_off_message => NoticeState::Message,
             () if !self.is_open() => NoticeState::Resolved,
-            () if self.acknowledged.is_some() => NoticeState::Acknowledged,
+            () if self.acknowledged_by.is_some() => NoticeState::Acknowledged,
             () => NoticeState::Open,
         }
     }
 
     /// The worst problem that lasts. If none does, the worst one.
     #[must_use]
-    pub fn worst(&self) -> Option<&Item> {
-        self.items.iter().min_by_key(|item| (item.is_over, item.event))
+    pub fn worst_problem(&self) -> Option<&NoticeProblem> {
+        self.problems.iter().min_by_key(|item| (item.is_over, item.event))
     }
 }

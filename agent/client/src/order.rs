@@ -10,11 +10,11 @@ use palisade_core::config::{Cluster, SignedOrderSettings};
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 
-use crate::plans::Question;
-use crate::{OrderBody, Outcome, RestorePoint};
+use crate::plans::QuestionId;
+use crate::{OrderBody, OrderResponse, RestorePoint};
 
 /// The longest reason, in characters: it is kept in the journal for good.
-pub const REASON_MAX: usize = 500;
+pub const REASON_CHARS_MAX: usize = 500;
 /// The longest name that is passed on.
 const NAME_MAX: usize = 64;
 
@@ -22,11 +22,11 @@ const NAME_MAX: usize = 64;
 ///
 /// # Errors
 /// It is empty, too long, or more than one line.
-pub fn one_line(reason: &str) -> Result<String, String> {
+pub fn check_reason(reason: &str) -> Result<String, String> {
     let reason = reason.trim().to_owned();
     let length = reason.chars().count();
-    if reason.is_empty() || length > REASON_MAX || reason.chars().any(char::is_control) {
-        return Err(format!("the reason must be one line of 1 to {REASON_MAX} characters"));
+    if reason.is_empty() || length > REASON_CHARS_MAX || reason.chars().any(char::is_control) {
+        return Err(format!("the reason must be one line of 1 to {REASON_CHARS_MAX} characters"));
     }
     Ok(reason)
 }
@@ -38,32 +38,37 @@ pub fn operators_needed(orders: &SignedOrderSettings, verb: OrderKind, at: Optio
 
 /// An order, not checked against the configuration yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct UnresolvedOrder {
     /// The order.
-    pub verb: OrderKind,
+    #[serde(rename = "verb")]
+    pub kind: OrderKind,
     /// The host's or the workload's name; empty where it is about all of them.
-    pub name: String,
+    #[serde(rename = "name")]
+    pub subject: String,
     /// The host that a workload moves to, or whose copy or backup is meant; empty where none is named, and for anything else.
-    pub to: String,
+    #[serde(rename = "to")]
+    pub target_host: String,
     /// For how long; zero where nothing lasts.
-    pub length_ms: u64,
+    #[serde(rename = "length_ms")]
+    pub duration_ms: u64,
     /// The backup or the time that a plan restores, if the operator has chosen one.
-    pub at: Option<RestorePoint>,
+    #[serde(rename = "at")]
+    pub restore_point: Option<RestorePoint>,
     /// The question of a waiting plan that this order answers.
-    pub question: Option<Question>,
+    pub question: Option<QuestionId>,
     /// The reason in the operator's words: one line, never empty.
     pub reason: String,
 }
 
-impl Wanted {
+impl UnresolvedOrder {
     /// Whether everything is there that such an order needs, and nothing else.
     ///
     /// # Errors
     /// The fault of the order.
-    pub fn checked(self) -> Result<Self, String> {
-        let named = is_name(&self.name);
-        match self.verb.subject_kind() {
-            SubjectKind::Nothing if !self.name.is_empty() => {
+    pub fn validate(self) -> Result<Self, String> {
+        let named = is_valid_name(&self.subject);
+        match self.kind.subject_kind() {
+            SubjectKind::Nothing if !self.subject.is_empty() => {
                 return Err("this command applies to all hosts: leave out the name".to_owned());
             }
             SubjectKind::Host
@@ -85,17 +90,17 @@ impl Wanted {
             | SubjectKind::Backup => {}
         }
         let takes_host = matches!(
-            self.verb,
+            self.kind,
             OrderKind::Move | OrderKind::MoveOrRestart | OrderKind::RebuildReplica | OrderKind::NewGeneration
-        ) || self.verb.is_replica_task()
-            || self.verb.backup_task().is_some();
-        if !self.to.is_empty() && (!takes_host || !is_name(&self.to)) {
+        ) || self.kind.is_replica_task()
+            || self.kind.backup_task().is_some();
+        if !self.target_host.is_empty() && (!takes_host || !is_valid_name(&self.target_host)) {
             return Err(
                 "`to` must be the name of a host, and is allowed only when a workload is moved, or in a command about a replica or a backup".to_owned()
             );
         }
-        if self.at.is_some()
-            && ![OrderKind::PlanRun, OrderKind::PlanNext, OrderKind::PlanAgain].contains(&self.verb)
+        if self.restore_point.is_some()
+            && ![OrderKind::PlanRun, OrderKind::PlanNext, OrderKind::PlanAgain].contains(&self.kind)
         {
             return Err(
                 "only `plan-run`, `plan-next` and `plan-again` accept a time to restore to (--at or `at`)"
@@ -103,11 +108,11 @@ impl Wanted {
             );
         }
         if self.question.is_some()
-            && (self.verb.subject_kind() != SubjectKind::Plan || self.verb == OrderKind::PlanRun)
+            && (self.kind.subject_kind() != SubjectKind::Plan || self.kind == OrderKind::PlanRun)
         {
             return Err("only an answer to a plan accepts a question (--question or `question`)".to_owned());
         }
-        match (self.verb.has_duration, self.length_ms > 0) {
+        match (self.kind.has_duration, self.duration_ms > 0) {
             (true, false) => {
                 return Err("this command needs a length of time (--for, or `length_ms` above 0)".to_owned());
             }
@@ -116,25 +121,43 @@ impl Wanted {
             }
             (true, true) | (false, false) => {}
         }
-        let reason = one_line(&self.reason)?;
+        let reason = check_reason(&self.reason)?;
         Ok(Self { reason, ..self })
     }
 
     /// The order as the local API takes it.
     #[must_use]
-    pub fn body(&self) -> OrderBody {
-        let Self { name, to, length_ms, at, question, reason, verb: _ } = self.clone();
-        OrderBody { to, length_ms, at, question, ..OrderBody::new(&name, &reason) }
+    pub fn to_body(&self) -> OrderBody {
+        let Self {
+            subject: name,
+            target_host: to,
+            duration_ms: length_ms,
+            restore_point: at,
+            question,
+            reason,
+            kind: _,
+        } = self.clone();
+        OrderBody {
+            target_host: to,
+            duration_ms: length_ms,
+            restore_point: at,
+            question,
+            ..OrderBody::new(&name, &reason)
+        }
     }
 
     /// The order in words, such as `fence b`.
     #[must_use]
-    pub fn words(&self) -> String {
-        let data = self.at.as_ref().map(|point| format!(" with {}", point.words()));
+    pub fn describe(&self) -> String {
+        let data = self.restore_point.as_ref().map(|point| format!(" with {}", point.describe()));
         let question = self.question.map(|question| format!(", in answer to question {question}"));
-        let joint = if matches!(self.verb, OrderKind::Move | OrderKind::MoveOrRestart) { "to" } else { "on" };
-        let host = if self.to.is_empty() { String::new() } else { format!(" {joint} {}", self.to) };
-        self.verb.journal_template.replace("{}", &self.name)
+        let joint = if matches!(self.kind, OrderKind::Move | OrderKind::MoveOrRestart) { "to" } else { "on" };
+        let host = if self.target_host.is_empty() {
+            String::new()
+        } else {
+            format!(" {joint} {}", self.target_host)
+        };
+        self.kind.journal_template.replace("{}", &self.subject)
             + &host
             + &data.unwrap_or_default()
             + &question.unwrap_or_default()
@@ -144,17 +167,25 @@ impl Wanted {
     ///
     /// # Errors
     /// There is nothing of that name.
-    pub fn request(self, cluster: &Cluster, by: String) -> Result<OrderRequest, Outcome> {
-        let Self { verb, name, to, length_ms, reason, at: _, question: _ } = self;
+    pub fn into_request(self, cluster: &Cluster, by: String) -> Result<OrderRequest, OrderResponse> {
+        let Self {
+            kind: verb,
+            subject: name,
+            target_host: to,
+            duration_ms: length_ms,
+            reason,
+            restore_point: _,
+            question: _,
+        } = self;
         let host = |name: &str| {
             let known = || cluster.hosts.iter().map(|host| host.name.clone()).collect();
             let found = cluster.host_named(name).map(|host| host.id);
-            found.ok_or_else(|| Outcome::UnknownHost { name: name.to_owned(), known: known() })
+            found.ok_or_else(|| OrderResponse::UnknownHost { name: name.to_owned(), known: known() })
         };
         let workload = |name: &str| {
             let known = || cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
             let found = cluster.workload_named(name).map(|workload| workload.id);
-            found.ok_or_else(|| Outcome::UnknownHost { name: name.to_owned(), known: known() })
+            found.ok_or_else(|| OrderResponse::UnknownHost { name: name.to_owned(), known: known() })
         };
         let to = if to.is_empty() { None } else { Some(host(&to)?) };
         let given = OrderArguments { target_host: to, duration: Duration(length_ms), reason, ordered_by: by };
@@ -164,18 +195,18 @@ impl Wanted {
             OrderSubject::Site(request) if cluster.site_named(&name).is_some() => request(name, given),
             OrderSubject::Site(_) => {
                 let known = cluster.sites.iter().map(|site| site.name.clone()).collect();
-                return Err(Outcome::UnknownHost { name, known });
+                return Err(OrderResponse::UnknownHost { name, known });
             }
             OrderSubject::Cluster(request) => request(given),
             OrderSubject::ForJobsService(_) => {
-                return Err(Outcome::refused("palisade-jobs has to carry out this command"));
+                return Err(OrderResponse::refused("palisade-jobs has to carry out this command"));
             }
         })
     }
 }
 
 /// Whether this can be a host's or a workload's name.
-pub fn is_name(text: &str) -> bool {
+pub fn is_valid_name(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=NAME_MAX).contains(&text.len()) && text.bytes().all(allowed)
 }

@@ -7,11 +7,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The path of [`crate::routes::push`].
-pub const PUSH: &str = "/v1/push";
+pub const PUSH_PATH: &str = "/v1/push";
 /// The most bytes of input in one request.
-pub const PIECE_MAX: usize = 48 << 10;
+pub const INPUT_CHUNK_BYTES_MAX: usize = 48 << 10;
 /// The longest request: a piece in base64, or the paths of all files (SAFE-12).
-pub const REQUEST_MAX: usize = 96 << 10;
+pub const REQUEST_BYTES_MAX: usize = 96 << 10;
 
 /// One request about one step.
 #[derive(Serialize, Deserialize)]
@@ -27,11 +27,13 @@ pub struct PushRequest {
 #[serde(rename_all = "snake_case")]
 pub enum PushTask {
     /// The bytes of its standard input from this place on, in base64.
-    Input(u64, String),
+    #[serde(rename = "input")]
+    StdinChunk(u64, String),
     /// Run `palisade` with these arguments.
     Begin(Vec<String>),
     /// Report its end. That is reported only once.
-    End,
+    #[serde(rename = "end")]
+    PollResult,
 }
 
 /// SAFE-6: the input has secrets.

@@ -5,7 +5,7 @@
 //! that does not apply to a cluster is left out, and costs it nothing.
 
 use crate::status::NoteState;
-use crate::verdict::{Condition, Verdict};
+use crate::verdict::{ClusterCondition, ClusterVerdict};
 use palisade_core::config::BackupTask;
 use palisade_core::status::{FencePathStatus, Status};
 use serde::Serialize;
@@ -47,12 +47,13 @@ pub struct LastRestore {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Part {
     /// Its name.
-    pub part: &'static str,
+    #[serde(rename = "part")]
+    pub name: &'static str,
     /// Its share of the score, against the others' weights.
     pub weight: u32,
     /// How much of it is there, in thousandths.
     #[serde(rename = "permille")]
-    pub there_permille: u32,
+    pub achieved_permille: u32,
     /// The missing condition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
@@ -61,8 +62,8 @@ pub struct Part {
 impl Readiness {
     /// As `status` has it. Only a cluster that is well has the full score.
     #[must_use]
-    pub fn of(status: &Status) -> Self {
-        let verdict = Verdict::of(status);
+    pub fn from_status(status: &Status) -> Self {
+        let verdict = ClusterVerdict::from_status(status);
         let parts: Vec<Part> = [
             quorum(status),
             margin(status),
@@ -72,13 +73,13 @@ impl Readiness {
             whole("journal", 10, status.journal.is_writable, || {
                 status.journal.error.clone().unwrap_or_else(|| "the audit log cannot be written".to_owned())
             }),
-            whole("alarms", 5, verdict.condition == Condition::Well, || verdict.title.clone()),
+            whole("alarms", 5, verdict.condition == ClusterCondition::Well, || verdict.title.clone()),
         ]
         .into_iter()
         .flatten()
         .collect();
         let weights: u32 = parts.iter().map(|part| part.weight).sum();
-        let there: u32 = parts.iter().map(|part| part.weight * part.there_permille).sum();
+        let there: u32 = parts.iter().map(|part| part.weight * part.achieved_permille).sum();
         // Rounded down: 100 is everything.
         let score = there / weights.max(1) / 10;
         let drills = status.notes.iter().filter(|head| head.is_complete_drill());
@@ -110,7 +111,7 @@ fn part(
     why: impl FnOnce() -> String,
 ) -> Option<Part> {
     let there_permille = u32::try_from(there.min(of) * 1000 / of.max(1)).unwrap_or(0);
-    Some(Part { part, weight, there_permille, why: (there < of).then(why) })
+    Some(Part { name: part, weight, achieved_permille: there_permille, why: (there < of).then(why) })
 }
 
 fn whole(name: &'static str, weight: u32, there: bool, why: impl FnOnce() -> String) -> Option<Part> {
@@ -212,9 +213,9 @@ mod tests {
 
     #[test]
     fn a_hundred_is_everything_and_each_part_costs_its_weight() {
-        let all = Readiness::of(&whole_status());
+        let all = Readiness::from_status(&whole_status());
         assert_eq!(all.score, 100, "{all:?}");
-        assert!(all.parts.iter().all(|part| part.there_permille == 1000 && part.why.is_none()));
+        assert!(all.parts.iter().all(|part| part.achieved_permille == 1000 && part.why.is_none()));
         type Spoil = fn(&mut Status);
         let spoiled: [(&str, u8, Spoil); 7] = [
             ("quorum", 75, |status| status.admitted = false),
@@ -228,8 +229,8 @@ mod tests {
         for (name, score, spoil) in spoiled {
             let mut status = whole_status();
             spoil(&mut status);
-            let readiness = Readiness::of(&status);
-            let missing = readiness.parts.iter().find(|part| part.why.is_some()).map(|part| part.part);
+            let readiness = Readiness::from_status(&status);
+            let missing = readiness.parts.iter().find(|part| part.why.is_some()).map(|part| part.name);
             assert_eq!((readiness.score, missing), (score, Some(name)));
         }
     }
@@ -251,7 +252,7 @@ mod tests {
         ]);
         assert_eq!(status.notes, [drill(11, "running"), drill(9, "failed")]);
         assert_eq!(
-            Readiness::of(&status).last_drill.map(|drill| (drill.number, drill.verdict)),
+            Readiness::from_status(&status).last_drill.map(|drill| (drill.number, drill.verdict)),
             Some((9, NoteState::Failed))
         );
     }
@@ -260,10 +261,10 @@ mod tests {
     fn what_does_not_apply_costs_nothing_and_what_nobody_configured_does() {
         let mut status = whole_status();
         status.witness.configured = false;
-        assert_eq!(Readiness::of(&status).score, 100, "three hosts need no witness");
+        assert_eq!(Readiness::from_status(&status).score, 100, "three hosts need no witness");
         status.hosts.pop();
-        assert_eq!(Readiness::of(&status).score, 90, "two do");
+        assert_eq!(Readiness::from_status(&status).score, 90, "two do");
         status.fence_paths.clear();
-        assert_eq!(Readiness::of(&status).score, 60);
+        assert_eq!(Readiness::from_status(&status).score, 60);
     }
 }

@@ -25,7 +25,7 @@ impl RestorePoint {
     /// The text for the newest data.
     pub const NEWEST: &str = "newest";
     /// The word before the id of a backup.
-    pub const SNAPSHOT: &str = "snapshot";
+    pub const SNAPSHOT_PREFIX: &str = "snapshot";
 
     /// Its time, if it is given by one.
     #[must_use]
@@ -41,7 +41,7 @@ impl RestorePoint {
 
     /// The option of `palisade restore`. The newest data needs none.
     #[must_use]
-    pub fn option(&self) -> Option<String> {
+    pub fn command_option(&self) -> Option<String> {
         match &self.0 {
             Point::Newest => None,
             Point::Snapshot(id) => Some(format!("--snapshot={id}")),
@@ -51,7 +51,7 @@ impl RestorePoint {
 
     /// For a sentence, such as `the data of 2026-12-24T14:30:00Z`.
     #[must_use]
-    pub fn words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self.0 {
             Point::Newest => "the newest data".to_owned(),
             Point::Snapshot(_) | Point::Time(_) => format!("the data of {self}"),
@@ -63,7 +63,7 @@ impl fmt::Display for RestorePoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Point::Newest => f.write_str(Self::NEWEST),
-            Point::Snapshot(id) => write!(f, "{} {id}", Self::SNAPSHOT),
+            Point::Snapshot(id) => write!(f, "{} {id}", Self::SNAPSHOT_PREFIX),
             Point::Time(time) => {
                 let text = humantime::format_rfc3339_nanos(*time).to_string();
                 write!(f, "{}Z", text.trim_end_matches('Z').trim_end_matches('0').trim_end_matches('.'))
@@ -80,8 +80,8 @@ impl FromStr for RestorePoint {
             |id: &str| (1..=ID_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic());
         Ok(Self(match text.split_once(' ').unwrap_or((text, "")) {
             (Self::NEWEST, "") => Point::Newest,
-            (Self::SNAPSHOT, id) if is_id(id) => Point::Snapshot(id.to_owned()),
-            (Self::SNAPSHOT, _) => {
+            (Self::SNAPSHOT_PREFIX, id) if is_id(id) => Point::Snapshot(id.to_owned()),
+            (Self::SNAPSHOT_PREFIX, _) => {
                 return Err(format!(
                     "the id of a snapshot must be one word of 1 to {ID_MAX} ASCII characters"
                 ));

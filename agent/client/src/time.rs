@@ -1,7 +1,7 @@
 //! Moments as restic and people write them: RFC 3339, with an offset.
 
-pub mod point;
-mod typed;
+pub mod restore_point;
+mod user_input;
 
 use std::time::SystemTime;
 
@@ -19,34 +19,35 @@ pub fn parse(text: &str) -> Option<SystemTime> {
 ///
 /// # Errors
 /// Why it is not one moment, and how to write it.
-pub fn typed(text: &str, now: SystemTime) -> Result<SystemTime, String> {
-    typed::read(text, now, &zone())
+pub fn parse_user_input(text: &str, now: SystemTime) -> Result<SystemTime, String> {
+    user_input::parse_in_zone(text, now, &local_zone())
 }
 
 /// This host's time zone.
 #[must_use]
-pub fn zone() -> jiff::tz::TimeZone {
+pub fn local_zone() -> jiff::tz::TimeZone {
     jiff::tz::TimeZone::system()
 }
 
 /// A moment for people, in UTC and without fractions of a second.
 #[must_use]
-pub fn shown(time: SystemTime) -> String {
+pub fn format_utc(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time.max(SystemTime::UNIX_EPOCH)).to_string()
 }
 
 /// A moment in ms since 1970, for people.
 #[must_use]
-pub fn shown_ms(time_ms: u64) -> String {
+pub fn format_utc_ms(time_ms: u64) -> String {
     /// The end of the year 9999, which is the last one that RFC 3339 can write.
     const LAST_MS: u64 = 253_402_300_799_999;
-    shown(from_unix_ms(time_ms.min(LAST_MS)))
+    format_utc(from_unix_ms(time_ms.min(LAST_MS)))
 }
 
 /// The day of the week (Monday is 0) and the minute of the day at a moment in ms since 1970, in this host's time zone.
 #[must_use]
-pub fn local(time_ms: u64) -> Option<(u8, u16)> {
-    let time = jiff::Timestamp::from_millisecond(time_ms.try_into().ok()?).ok()?.to_zoned_datetime(zone());
+pub fn local_weekday_and_minute(time_ms: u64) -> Option<(u8, u16)> {
+    let time =
+        jiff::Timestamp::from_millisecond(time_ms.try_into().ok()?).ok()?.to_zoned_datetime(local_zone());
     let minute = i16::from(time.hour()) * 60 + i16::from(time.minute());
     Some((time.weekday().to_monday_zero_offset().try_into().ok()?, minute.try_into().ok()?))
 }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 /// The file of the tokens.
-pub const FILE: &str = "/etc/palisade/web/tokens.json";
+pub const TOKENS_FILE: &str = "/etc/palisade/web/tokens.json";
 /// The version of its format. A file without the field `format` has version 1, and release 0.3.0 ignores the field.
 const FORMAT: u64 = 1;
 /// The most tokens of one machine (SAFE-12).
@@ -33,7 +33,7 @@ const TIME_MAX_S: u64 = 253_402_300_799;
 /// What the holder of a token may do. Each role includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Role {
+pub enum TokenRole {
     /// Read everything.
     View,
     /// Also begin and end drills.
@@ -44,7 +44,7 @@ pub enum Role {
     Admin,
 }
 
-impl Role {
+impl TokenRole {
     /// The least role that may give this order. `None`: only root may.
     #[must_use]
     pub fn needed_for(verb: OrderKind) -> Option<Self> {
@@ -58,12 +58,12 @@ impl Role {
 
     /// Whether it may give this order.
     #[must_use]
-    pub fn may_give(self, verb: OrderKind) -> bool {
+    pub fn can_give(self, verb: OrderKind) -> bool {
         Self::needed_for(verb).is_some_and(|needed| self >= needed)
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for TokenRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::View => "view",
@@ -74,7 +74,7 @@ impl fmt::Display for Role {
     }
 }
 
-impl FromStr for Role {
+impl FromStr for TokenRole {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -92,24 +92,25 @@ pub struct Token {
     /// The person or program that has it. The journal names the operator of an order by it.
     pub name: String,
     /// What it allows.
-    pub role: Role,
-    /// See [`hash`].
+    pub role: TokenRole,
+    /// See [`hash_secret`].
     pub sha256: String,
     /// When it expires, in seconds since 1970.
-    pub expires_s: u64,
+    #[serde(rename = "expires_s")]
+    pub expires_at_unix_s: u64,
 }
 
 impl Token {
     /// When it expires.
     #[must_use]
-    pub fn expires(&self) -> SystemTime {
-        from_unix_seconds(self.expires_s.min(TIME_MAX_S))
+    pub fn expires_at(&self) -> SystemTime {
+        from_unix_seconds(self.expires_at_unix_s.min(TIME_MAX_S))
     }
 }
 
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tokens {
+pub struct TokenStore {
     /// Each name has one token.
     pub tokens: Vec<Token>,
 }
@@ -121,7 +122,7 @@ struct Version {
 
 /// Why a token is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rejected {
+pub enum TokenError {
     /// It was never made here, or was revoked.
     Unknown,
     /// Its time is over.
@@ -131,7 +132,7 @@ pub enum Rejected {
     },
 }
 
-impl fmt::Display for Rejected {
+impl fmt::Display for TokenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unknown => f.write_str("this token is not known, or was revoked"),
@@ -142,7 +143,7 @@ impl fmt::Display for Rejected {
     }
 }
 
-impl Tokens {
+impl TokenStore {
     /// Without a file, there are no tokens.
     ///
     /// # Errors
@@ -171,7 +172,7 @@ impl Tokens {
     ///
     /// # Errors
     /// The tokens cannot be written as JSON.
-    pub fn text(&self) -> serde_json::Result<String> {
+    pub fn to_json(&self) -> serde_json::Result<String> {
         #[derive(Serialize)]
         struct Stored<'a> {
             format: u64,
@@ -184,17 +185,21 @@ impl Tokens {
     ///
     /// # Errors
     /// There is none, or it has expired.
-    pub fn holder(&self, secret: &str, now: SystemTime) -> Result<&Token, Rejected> {
-        let sha256 = hash(secret);
-        let token = self.tokens.iter().find(|token| token.sha256 == sha256).ok_or(Rejected::Unknown)?;
-        if token.expires() <= now { Err(Rejected::Expired { name: token.name.clone() }) } else { Ok(token) }
+    pub fn authenticate(&self, secret: &str, now: SystemTime) -> Result<&Token, TokenError> {
+        let sha256 = hash_secret(secret);
+        let token = self.tokens.iter().find(|token| token.sha256 == sha256).ok_or(TokenError::Unknown)?;
+        if token.expires_at() <= now {
+            Err(TokenError::Expired { name: token.name.clone() })
+        } else {
+            Ok(token)
+        }
     }
 }
 
 /// The SHA-256 of a secret in lower case, without hyphens and spaces, so that it can be typed on a phone. A secret is random and long, so it
 /// needs no slow hash.
 #[must_use]
-pub fn hash(secret: &str) -> String {
+pub fn hash_secret(secret: &str) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
     let meant = secret.bytes().filter(|byte| *byte != b'-' && !byte.is_ascii_whitespace());
     meant.for_each(|byte| context.update(&[byte.to_ascii_lowercase()]));
@@ -226,11 +231,11 @@ mod tests {
         let read = |text: &str| {
             let path = dir.path().join("tokens.json");
             std::fs::write(&path, text).unwrap();
-            Tokens::read(&path)
+            TokenStore::read(&path)
         };
         let old = r#"{"tokens":[{"name":"anna","role":"drill","sha256":"ab","expires_s":7}]}"#;
         let tokens = read(old).unwrap();
-        let text = tokens.text().unwrap();
+        let text = tokens.to_json().unwrap();
         // Release 0.3.0 ignores unknown fields, so nothing else may differ.
         assert_eq!(text.replace([' ', '\n'], "").replace(r#""format":1,"#, ""), old);
         assert_eq!(read(&text), Ok(tokens));

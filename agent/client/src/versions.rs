@@ -12,14 +12,14 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The version that an agent or a keeper has told, in words.
 #[must_use]
-pub fn in_words(version: Option<&str>) -> String {
+pub fn describe_version(version: Option<&str>) -> String {
     version.map_or_else(|| "a version before 0.4.0".to_owned(), |version| format!("version {version}"))
 }
 
 /// Sentences about the agents that do not run the `installed` version, and about the keepers that do not run the version of their agent.
 /// `hosts` has the status of each host that has answered.
 #[must_use]
-pub fn notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
+pub fn mismatch_notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
     let mut by_version: BTreeMap<Option<&str>, BTreeSet<&str>> = BTreeMap::new();
     for status in hosts.iter().filter(|status| status.version.as_deref() != Some(installed)) {
         by_version.entry(status.version.as_deref()).or_default().insert(&status.host);
@@ -30,7 +30,7 @@ pub fn notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
         format!(
             "The {agents} on {} {run} {}, and version {installed} is installed on this host",
             join_with_and(&hosts),
-            in_words(version)
+            describe_version(version)
         )
     });
     let keepers = hosts.iter().flat_map(|status| {
@@ -38,7 +38,7 @@ pub fn notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
             format!(
                 "The keeper of {} on {host} runs {}. Run `palisade replica restart-keepers` on {host}",
                 join_with_and(&outdated.workloads),
-                in_words(outdated.keeper.version.as_deref()),
+                describe_version(outdated.keeper.version.as_deref()),
                 host = status.host
             )
         })
@@ -54,7 +54,7 @@ pub struct OutdatedKeeper<'a> {
     /// The workloads whose data it keeps. All DRBD resources of a host have one keeper.
     pub workloads: Vec<&'a str>,
     /// Why a restart would destroy work or delay a takeover now.
-    pub obstacle: Option<String>,
+    pub restart_obstacle: Option<String>,
 }
 
 /// The outdated keepers of the host that has given this status.
@@ -69,10 +69,11 @@ pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
         let Some(keeper) = copy.keeper.as_ref().filter(|keeper| keeper.version != status.version) else {
             continue;
         };
-        let first = OutdatedKeeper { keeper, workloads: Vec::new(), obstacle: None };
+        let first = OutdatedKeeper { keeper, workloads: Vec::new(), restart_obstacle: None };
         let outdated = by_process.entry(keeper.pid).or_insert(first);
         outdated.workloads.push(&workload.name);
-        outdated.obstacle = outdated.obstacle.take().or_else(|| obstacle(status, workload, &copy.state));
+        outdated.restart_obstacle =
+            outdated.restart_obstacle.take().or_else(|| obstacle(status, workload, &copy.state));
     }
     by_process.into_values().collect()
 }
@@ -132,14 +133,14 @@ mod tests {
         // The keeper of b has the version of its agent, so its restart would change nothing.
         let b = host("b", Some("0.4.0"), &[("shop", 7, Some("0.4.0"))]);
         assert_eq!(
-            notes("0.5.0", &[&a, &host("d", None, &[]), &b, &host("c", None, &[])]),
+            mismatch_notes("0.5.0", &[&a, &host("d", None, &[]), &b, &host("c", None, &[])]),
             [
                 "The agents on c and d run a version before 0.4.0, and version 0.5.0 is installed on this host",
                 "The agent on b runs version 0.4.0, and version 0.5.0 is installed on this host",
                 "The keeper of mail and wiki on a runs a version before 0.4.0. Run `palisade replica restart-keepers` on a",
             ]
         );
-        assert_eq!(notes("0.4.0", &[&b]), [""; 0]);
+        assert_eq!(mismatch_notes("0.4.0", &[&b]), [""; 0]);
     }
 
     #[test]
@@ -172,7 +173,7 @@ mod tests {
                 host("a", Some("0.4.0"), &[("mail", 8, None), ("wiki", 8, None), ("www", 8, None)]);
             change(&mut status);
             let [outdated] = outdated_keepers(&status).try_into().unwrap();
-            assert_eq!(outdated.obstacle.as_deref(), expected);
+            assert_eq!(outdated.restart_obstacle.as_deref(), expected);
         }
     }
 }

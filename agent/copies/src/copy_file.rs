@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
-use palisade_client::copies::COPY_FILE as FILE;
-use palisade_client::format::COPY_FILE;
+use palisade_client::format_versions::REPLICA_FILE;
+use palisade_client::replication::REPLICA_FILE as FILE;
 use palisade_core::action::ReplicaReport;
 use palisade_os::destroy::OwnershipCheck;
 use palisade_proto::HostId;
@@ -58,7 +58,7 @@ impl CopyFile {
 
     /// The file in this folder, whichever host has written it. `None` if it is missing or damaged.
     pub(crate) fn find(folder: &Path) -> Result<Option<Self>, String> {
-        COPY_FILE.read_if_intact(&folder.join(FILE)).map_err(|error| error.to_string())
+        REPLICA_FILE.read_if_intact(&folder.join(FILE)).map_err(|error| error.to_string())
     }
 
     /// Data without a file of this host counts as partial: it may have nothing to do with the data of the other hosts.
@@ -73,9 +73,9 @@ impl CopyFile {
     }
 
     pub(crate) fn write(&self, folder: &Path) -> Result<(), String> {
-        let text = serde_json::to_string(&COPY_FILE.numbered(self)).map_err(|error| error.to_string())?;
+        let text = serde_json::to_string(&REPLICA_FILE.versioned(self)).map_err(|error| error.to_string())?;
         let path = folder.join(FILE);
-        COPY_FILE.check_file(&path).map_err(|error| error.to_string())?;
+        REPLICA_FILE.check_file_version(&path).map_err(|error| error.to_string())?;
         write_if_changed(&path, &text, 0o600)?;
         // A command of root declares the origin, and the keeper reads the file as the owner of the data.
         let owner = fs::metadata(folder).map_err(with_path(folder))?;
@@ -84,7 +84,7 @@ impl CopyFile {
 
     pub(crate) fn remove(folder: &Path) -> Result<(), String> {
         let path = folder.join(FILE);
-        COPY_FILE.check_file(&path).map_err(|error| error.to_string())?;
+        REPLICA_FILE.check_file_version(&path).map_err(|error| error.to_string())?;
         OwnCopyFile.remove(&path).map_err(with_path(&path))?;
         sync_folder(folder)
     }

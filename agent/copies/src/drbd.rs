@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use discard::Discardable;
-use palisade_client::copies::{CopyDetails, CopySettings, keeper_socket, minors_file};
+use palisade_client::replication::{ReplicaDetails, ReplicaSettings, drbd_minors_file, keeper_socket};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_drbd::{ConnectionState, DiskState, ResourceState};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
@@ -48,7 +48,7 @@ const PROMOTION_ENDS: Duration = Duration::from_secs(20);
 /// One resource.
 pub(crate) struct Drbd {
     resource: Resource,
-    settings: Option<CopySettings>,
+    settings: Option<ReplicaSettings>,
     /// The folder of the file about the attached disks.
     folder: Option<PathBuf>,
     /// The last report about the disk.
@@ -91,7 +91,7 @@ pub(crate) struct Drbd {
     told_open: Instant,
     /// Why the disk could not be opened for the last guest that was to arrive.
     not_opened: Option<String>,
-    details: CopyDetails,
+    details: ReplicaDetails,
 }
 
 /// The other host's copy, as the primary sees it.
@@ -133,7 +133,7 @@ impl Drbd {
             allows_two: false,
             told_open: now,
             not_opened: None,
-            details: CopyDetails::default(),
+            details: ReplicaDetails::default(),
         }
     }
 
@@ -156,14 +156,14 @@ impl Drbd {
         result
     }
 
-    fn settings(&self) -> Result<&CopySettings, String> {
+    fn settings(&self) -> Result<&ReplicaSettings, String> {
         self.settings.as_ref().ok_or_else(|| "the agent has not sent its settings yet".to_owned())
     }
 
     /// The host with the other copy, and its name for people.
     fn other_host(&self) -> Result<(HostId, String), String> {
         let settings = self.settings()?;
-        let mut others = settings.hosts.iter().filter(|(host, _)| **host != settings.me);
+        let mut others = settings.hosts.iter().filter(|(host, _)| **host != settings.local_host);
         match (others.next(), others.next()) {
             (Some((host, there)), None) => Ok((*host, there.name.clone())),
             _ => Err("DRBD 8.4 connects two hosts: write two hosts into `hosts` of the workload".to_owned()),
@@ -186,7 +186,7 @@ impl Drbd {
     fn tell_minors(&self) -> Result<(), String> {
         let minors: String = self.resource.minors()?.iter().map(|minor| format!("{minor}\n")).collect();
         // Without the file, the agent asks a program.
-        drop(write_if_changed(&minors_file(&self.socket()), &minors, 0o600));
+        drop(write_if_changed(&drbd_minors_file(&self.socket()), &minors, 0o600));
         Ok(())
     }
 
@@ -259,7 +259,7 @@ impl Store for Drbd {
         self.catching_up = None;
     }
 
-    fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String> {
+    fn configure(&mut self, settings: ReplicaSettings, agent: &Agent) -> Result<(), String> {
         if !self.is_listening {
             self.peer.listen(&self.resource.name)?;
             self.is_listening = true;
@@ -459,7 +459,7 @@ impl Store for Drbd {
         noted.and(looked).and(self.report_disk(state.disk, agent))
     }
 
-    fn details(&self) -> CopyDetails {
+    fn details(&self) -> ReplicaDetails {
         let objection = self.checked.as_ref().and_then(|(_, result)| result.clone().err());
         let unreadable = self.unreadable.as_ref().map(|(_, why)| why.clone());
         let problems =
@@ -469,7 +469,7 @@ impl Store for Drbd {
             .not_opened
             .iter()
             .map(|why| format!("the disk was not opened for the last live migration: {why}"));
-        CopyDetails { problem, notes: notes.collect(), ..self.details.clone() }
+        ReplicaDetails { problem, notes: notes.collect(), ..self.details.clone() }
     }
 }
 
@@ -478,7 +478,7 @@ impl Drop for Drbd {
     fn drop(&mut self) {
         if self.is_listening {
             self.peer.close(&self.resource.name);
-            drop(PrivateFiles.remove(&minors_file(&self.socket())));
+            drop(PrivateFiles.remove(&drbd_minors_file(&self.socket())));
         }
     }
 }

@@ -9,7 +9,9 @@ use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{CopyCommand, CopyDetails, CopyMessage, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL};
+use palisade_client::replication::{
+    KEEPALIVE_COMMAND_NUMBER, KEEPALIVE_INTERVAL, ReplicaDetails, ReplicaKeeperCommand, ReplicaKeeperMessage,
+};
 use palisade_client::versions::VERSION;
 use palisade_core::action::ReplicaReport;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -53,28 +55,30 @@ impl HungDisk {
         mut new_agent: impl FnMut(),
     ) -> VecDeque<Event> {
         let why = Some(HANGS.to_owned());
-        let details = CopyDetails {
-            does: "waits for its disk".to_owned(),
+        let details = ReplicaDetails {
+            activity: "waits for its disk".to_owned(),
             problem: why.clone(),
-            cannot_take_over: why,
+            takeover_obstacle: why,
             version: Some(VERSION.to_owned()),
-            ..CopyDetails::default()
+            ..ReplicaDetails::default()
         };
         let greet = || {
-            let messages =
-                [CopyMessage::Begun(SIGN_OF_LIFE), CopyMessage::Details(Box::new(details.clone()))];
+            let messages = [
+                ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER),
+                ReplicaKeeperMessage::Details(Box::new(details.clone())),
+            ];
             messages.iter().for_each(|message| agent.tell(message));
             // So this host does not start the workload, and a new primary does not wait for this copy. The file beside the data stays true.
             agent.report(ReplicaReport::FoundOnDisk {
                 state: ReplicaState::Partial,
                 sync_set: self.sync_set.clone(),
             });
-            Instant::now() + SIGN_OF_LIFE_INTERVAL
+            Instant::now() + KEEPALIVE_INTERVAL
         };
         let (mut next_sign, mut waiting) = (greet(), VecDeque::new());
-        agent.tell(&CopyMessage::Ended);
+        agent.tell(&ReplicaKeeperMessage::StoppedUnexpectedly);
         let answer = |number, result| {
-            [CopyMessage::Begun(number), CopyMessage::Done(number, result)]
+            [ReplicaKeeperMessage::CommandStarted(number), ReplicaKeeperMessage::CommandDone(number, result)]
                 .iter()
                 .for_each(|one| agent.tell(one));
         };
@@ -86,8 +90,10 @@ impl HungDisk {
                     new_agent();
                     (next_sign, waiting) = (greet(), VecDeque::new());
                 }
-                Ok(Event::Command(CopyCommand::Demote(number))) => answer(number, Ok(())),
-                Ok(Event::Command(CopyCommand::Promote(number))) => answer(number, Err(HANGS.to_owned())),
+                Ok(Event::Command(ReplicaKeeperCommand::Demote(number))) => answer(number, Ok(())),
+                Ok(Event::Command(ReplicaKeeperCommand::Promote(number))) => {
+                    answer(number, Err(HANGS.to_owned()))
+                }
                 Ok(Event::Command(command)) => {
                     // SAFE-12: the newest command of each kind says all that the earlier ones did.
                     waiting.retain(|old| !matches!(old, Event::Command(old) if kind(old) == kind(&command)));
@@ -102,9 +108,9 @@ impl HungDisk {
     }
 }
 
-fn kind(command: &CopyCommand) -> impl PartialEq + use<> {
+fn kind(command: &ReplicaKeeperCommand) -> impl PartialEq + use<> {
     (
         discriminant(command),
-        if let CopyCommand::Order(order) = command { Some(discriminant(order)) } else { None },
+        if let ReplicaKeeperCommand::Order(order) = command { Some(discriminant(order)) } else { None },
     )
 }

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{
-    CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL,
+use palisade_client::replication::{
+    KEEPALIVE_COMMAND_NUMBER, KEEPALIVE_INTERVAL, ReplicaDetails, ReplicaKeeperCommand, ReplicaKeeperMessage,
+    ReplicaSettings,
 };
 use palisade_client::versions::VERSION;
 use palisade_core::action::ReplicaOrder;
@@ -44,7 +45,7 @@ pub(crate) trait Store {
     fn forget_numbers(&mut self);
 
     /// The first command of an agent, and each change of the configuration.
-    fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String>;
+    fn configure(&mut self, settings: ReplicaSettings, agent: &Agent) -> Result<(), String>;
 
     /// Orders are carried out one after the other. Reports about them may follow later. At [`ReplicaOrder::Rebuild`], the data program stops, and
     /// the next [`ReplicaOrder::Reinitialise`] removes the old copy before it copies anything. From that order on, the engine takes the copy for partial,
@@ -82,7 +83,7 @@ pub(crate) trait Store {
     }
 
     /// For people.
-    fn details(&self) -> CopyDetails;
+    fn details(&self) -> ReplicaDetails;
 }
 
 fn obey(
@@ -112,7 +113,7 @@ fn end(store: &mut dyn Store) -> Result<(), String> {
 pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, events: &Receiver<Event>) {
     let mut is_configured = false;
     let mut said = String::new();
-    let mut told = CopyDetails::default();
+    let mut told = ReplicaDetails::default();
     let mut promotion = None;
     // Such as a sync set for which the disk had no room.
     let mut failed: Vec<ReplicaOrder> = Vec::new();
@@ -126,27 +127,27 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
                 store.forget_numbers();
                 failed.clear();
             });
-            told = CopyDetails::default();
+            told = ReplicaDetails::default();
         }
         if Instant::now() >= next_sign {
-            next_sign = Instant::now() + SIGN_OF_LIFE_INTERVAL;
-            agent.tell(&CopyMessage::Begun(SIGN_OF_LIFE));
+            next_sign = Instant::now() + KEEPALIVE_INTERVAL;
+            agent.tell(&ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER));
         }
         let wait = if promotion.is_some() { LOOK_SOON } else { store.time_to_next_look() };
         let done = match waiting.pop_front().map_or_else(|| events.recv_timeout(wait), Ok) {
             Ok(Event::Connected(stream)) => {
                 agent.connect(stream);
-                agent.tell(&CopyMessage::Begun(SIGN_OF_LIFE));
+                agent.tell(&ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER));
                 store.forget_numbers();
                 failed.clear();
                 Ok(())
             }
-            Ok(Event::Command(CopyCommand::Configure(settings))) => {
+            Ok(Event::Command(ReplicaKeeperCommand::Configure(settings))) => {
                 (is_configured, is_to_end) = (true, false);
-                told = CopyDetails::default();
+                told = ReplicaDetails::default();
                 store.configure(settings, agent)
             }
-            Ok(Event::Command(CopyCommand::Order(ReplicaOrder::StopReplicating))) => {
+            Ok(Event::Command(ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating))) => {
                 is_to_end = true;
                 Ok(())
             }
@@ -157,22 +158,22 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
                     failed
                 }
             },
-            Ok(Event::Command(CopyCommand::Order(order))) => {
+            Ok(Event::Command(ReplicaKeeperCommand::Order(order))) => {
                 failed.retain(|old| discriminant(old) != discriminant(&order));
                 obey(&mut *store, order, &mut failed, agent)
             }
-            Ok(Event::Command(CopyCommand::Promote(number))) => {
-                agent.tell(&CopyMessage::Begun(number));
+            Ok(Event::Command(ReplicaKeeperCommand::Promote(number))) => {
+                agent.tell(&ReplicaKeeperMessage::CommandStarted(number));
                 match store.promote(agent) {
                     Ok(()) => promotion = Some(number),
-                    failed @ Err(_) => agent.tell(&CopyMessage::Done(number, failed)),
+                    failed @ Err(_) => agent.tell(&ReplicaKeeperMessage::CommandDone(number, failed)),
                 }
                 Ok(())
             }
-            Ok(Event::Command(CopyCommand::Demote(number))) => {
+            Ok(Event::Command(ReplicaKeeperCommand::Demote(number))) => {
                 promotion = None;
-                agent.tell(&CopyMessage::Begun(number));
-                agent.tell(&CopyMessage::Done(number, store.demote()));
+                agent.tell(&ReplicaKeeperMessage::CommandStarted(number));
+                agent.tell(&ReplicaKeeperMessage::CommandDone(number, store.demote()));
                 Ok(())
             }
             Err(RecvTimeoutError::Timeout)
@@ -184,14 +185,16 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
                 done.fold(Ok(()), Result::and)
             }
             Err(RecvTimeoutError::Timeout) if is_configured => store.look(agent),
-            Ok(Event::Command(CopyCommand::Others(_))) | Err(RecvTimeoutError::Timeout) => Ok(()),
+            Ok(Event::Command(ReplicaKeeperCommand::OtherReplicas(_))) | Err(RecvTimeoutError::Timeout) => {
+                Ok(())
+            }
             Err(RecvTimeoutError::Disconnected) => return,
         };
         if let Some(number) = promotion
             && let Some(promoted) = store.promoted()
         {
             promotion = None;
-            agent.tell(&CopyMessage::Done(number, promoted));
+            agent.tell(&ReplicaKeeperMessage::CommandDone(number, promoted));
         }
         // A failure comes back at each look.
         let why = done.err().unwrap_or_default();
@@ -202,7 +205,10 @@ pub(crate) fn keep(mut store: Box<dyn Store>, prefix: &str, agent: &Agent, event
         let details = store.details();
         if details != told {
             let version = Some(VERSION.to_owned());
-            agent.tell(&CopyMessage::Details(Box::new(CopyDetails { version, ..details.clone() })));
+            agent.tell(&ReplicaKeeperMessage::Details(Box::new(ReplicaDetails {
+                version,
+                ..details.clone()
+            })));
             told = details;
         }
     }

@@ -27,7 +27,7 @@ use copy_file::CopyFile;
 use keeper::Store;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
-use palisade_client::copies::CopyCommand;
+use palisade_client::replication::ReplicaKeeperCommand;
 use palisade_core::action::ReplicaOrder;
 use palisade_core::config::part::CustomReplica;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
@@ -123,8 +123,8 @@ fn has_keeper(cluster: &palisade_postgres::Cluster) -> bool {
 }
 
 fn keeper_socket(cluster: &palisade_postgres::Cluster) -> PathBuf {
-    let folder = Path::new(palisade_client::SOCKET).parent().unwrap_or(Path::new("/"));
-    palisade_client::copies::keeper_socket(folder, "postgres", &cluster.to_string())
+    let folder = Path::new(palisade_client::AGENT_SOCKET).parent().unwrap_or(Path::new("/"));
+    palisade_client::replication::keeper_socket(folder, "postgres", &cluster.to_string())
 }
 
 /// Has the keepers of all databases stop their standbys and end. Only while no agent runs, which would start them again.
@@ -132,7 +132,7 @@ fn keeper_socket(cluster: &palisade_postgres::Cluster) -> PathBuf {
 /// # Errors
 /// A text for people.
 pub fn end_keepers() -> Result<(), String> {
-    let order = serde_json::to_string(&CopyCommand::Order(ReplicaOrder::StopReplicating))
+    let order = serde_json::to_string(&ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating))
         .map_err(|error| error.to_string())?;
     for cluster in palisade_postgres::Cluster::all()?.iter().filter(|cluster| has_keeper(cluster)) {
         let socket = keeper_socket(cluster);
@@ -148,7 +148,7 @@ pub fn end_keepers() -> Result<(), String> {
 
 /// Starts the keeper again whenever it has crashed. The data goes on meanwhile.
 fn supervise(keeper: &mut Command, socket: &Path) -> Result<ExitCode, String> {
-    let path = palisade_client::copies::supervisor_lock(socket);
+    let path = palisade_client::replication::supervisor_lock_file(socket);
     let lock = std::fs::File::create(&path).map_err(files::with_path(&path))?;
     // The agent starts another one if it finds no keeper in such a moment.
     if lock.try_lock().is_err() {

@@ -9,7 +9,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use palisade_client::copies::{CopyCommand, CopyMessage};
+use palisade_client::replication::{ReplicaKeeperCommand, ReplicaKeeperMessage};
 use palisade_core::action::ReplicaReport;
 use palisade_core::status::ReplicaStatus;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
@@ -22,7 +22,7 @@ const WRITE_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) enum Event {
     /// It may be another process than before. Reports go to it only after [`Agent::connect`], so it gets none about an order of the last one.
     Connected(UnixStream),
-    Command(CopyCommand),
+    Command(ReplicaKeeperCommand),
 }
 
 /// The agent's end of the last connection.
@@ -39,7 +39,7 @@ impl Agent {
     }
 
     /// What a lost agent misses, the next one learns from [`crate::keeper::Store::configure`].
-    pub(crate) fn tell(&self, message: &CopyMessage) {
+    pub(crate) fn tell(&self, message: &ReplicaKeeperMessage) {
         let Ok(mut line) = serde_json::to_vec(message) else { return };
         line.push(b'\n');
         let mut stream = lock(&self.stream);
@@ -49,7 +49,7 @@ impl Agent {
     /// Has the other hosts asked about their copies, and forgets an earlier answer.
     pub(crate) fn ask_others(&self) {
         self.take_others();
-        self.tell(&CopyMessage::AskOthers);
+        self.tell(&ReplicaKeeperMessage::AskOthers);
     }
 
     pub(crate) fn take_others(&self) -> Option<Vec<ReplicaStatus>> {
@@ -57,7 +57,7 @@ impl Agent {
     }
 
     pub(crate) fn report(&self, report: ReplicaReport) {
-        self.tell(&CopyMessage::Report(report));
+        self.tell(&ReplicaKeeperMessage::Report(report));
     }
 }
 
@@ -102,8 +102,8 @@ pub(crate) fn listen(path: &Path, events: Sender<Event>) -> Result<Agent, String
 fn read(stream: UnixStream, events: &Sender<Event>, agent: &Agent) {
     for line in BufReader::new(stream).lines() {
         let Ok(line) = line else { return };
-        match serde_json::from_str::<CopyCommand>(&line) {
-            Ok(CopyCommand::Others(others)) => {
+        match serde_json::from_str::<ReplicaKeeperCommand>(&line) {
+            Ok(ReplicaKeeperCommand::OtherReplicas(others)) => {
                 *lock(&agent.others) = Some(others);
             }
             Ok(command) => {

@@ -11,7 +11,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{CopyDetails, CopySettings};
+use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_core::config::part::CustomReplica;
 use palisade_os::program::RunningProgram;
@@ -44,7 +44,7 @@ const BEHIND: &str = "behind_ms=";
 /// The data of one part of kind `copy`.
 pub(crate) struct ScriptedCopy {
     programs: CustomReplica,
-    settings: Option<CopySettings>,
+    settings: Option<ReplicaSettings>,
     found: Option<ReplicaReport>,
     next_ask: Instant,
     promotion: Option<RunningProgram>,
@@ -61,7 +61,7 @@ pub(crate) struct ScriptedCopy {
     failure: Option<String>,
     /// The last report says that this copy cannot follow the primary.
     asks_to_reinitialise: bool,
-    details: CopyDetails,
+    details: ReplicaDetails,
 }
 
 impl ScriptedCopy {
@@ -82,11 +82,11 @@ impl ScriptedCopy {
             keeps_old: false,
             failure: None,
             asks_to_reinitialise: false,
-            details: CopyDetails::default(),
+            details: ReplicaDetails::default(),
         })
     }
 
-    fn settings(&self) -> Result<&CopySettings, String> {
+    fn settings(&self) -> Result<&ReplicaSettings, String> {
         self.settings.as_ref().ok_or_else(|| "the agent has not sent its settings yet".to_owned())
     }
 
@@ -104,7 +104,7 @@ impl ScriptedCopy {
     }
 
     fn file(&self) -> Result<CopyFile, String> {
-        CopyFile::read(&self.folder(), self.settings()?.me, self.has_folder()?)
+        CopyFile::read(&self.folder(), self.settings()?.local_host, self.has_folder()?)
     }
 
     fn write(&mut self, file: &CopyFile, agent: &Agent) -> Result<(), String> {
@@ -156,7 +156,7 @@ impl ScriptedCopy {
         let was_primary = file.sync_set.written_by.is_some_and(|by| by.host == file.host);
         if !self.may_replace && (was_primary || file.state != ReplicaState::Usable) {
             // It may have writes that the new primary lacks, or have nothing to do with that primary's data.
-            "waits until the data on this host may be replaced".clone_into(&mut self.details.does);
+            "waits until the data on this host may be replaced".clone_into(&mut self.details.activity);
             self.ask_to_reinitialise(agent);
             return Ok(());
         }
@@ -171,13 +171,13 @@ impl ScriptedCopy {
         environment.insert("PALISADE_KEEP_AS", file.keep_as.filter(|_| self.may_replace).unwrap_or(old));
         let does = format!("copies from {}", there.name);
         let pid = self.follow.insert(program::start(&self.programs.follow, &environment)?).id();
-        self.details.does = does;
+        self.details.activity = does;
         self.follow_file.as_ref().map_or(Ok(()), |file| orphan::record(file, pid))
     }
 
     fn look_at_follow(&mut self, agent: &Agent) -> Result<(), String> {
         let Some(primary) = self.following else {
-            "waits for a primary".clone_into(&mut self.details.does);
+            "waits for a primary".clone_into(&mut self.details.activity);
             return Ok(());
         };
         let Some(running) = &mut self.follow else {
@@ -194,9 +194,9 @@ impl ScriptedCopy {
         match status {
             0 => {
                 let settings = self.settings()?;
-                let (me, reports_age) = (settings.me, settings.reports_age);
+                let (me, reports_age) = (settings.local_host, settings.reports_data_age);
                 let name = settings.hosts.get(&primary).map_or("", |there| &there.name);
-                self.details.does = format!("follows {name}");
+                self.details.activity = format!("follows {name}");
                 let every = self.programs.follow_interval.map(|every| Duration::from_millis(every.0));
                 // Without `every`, the copy goes on by itself. A look once a year does no harm.
                 self.next_follow = begun + every.unwrap_or(Duration::from_secs(365 * 24 * 3600));
@@ -233,7 +233,7 @@ impl ScriptedCopy {
         self.report_data(agent)?;
         let (accepts_writes, output) = self.ask()?;
         if accepts_writes {
-            "is the primary".clone_into(&mut self.details.does);
+            "is the primary".clone_into(&mut self.details.activity);
             self.details.newest_write_ms = None;
             return Ok(());
         }
@@ -249,7 +249,9 @@ impl ScriptedCopy {
             format!("{program}: {behind:?} after {BEHIND} is not a whole number of milliseconds")
         })?;
         // An unfinished copy is as old as it likes.
-        if self.settings()?.reports_age && self.follow.is_none() && self.file()?.state == ReplicaState::Usable
+        if self.settings()?.reports_data_age
+            && self.follow.is_none()
+            && self.file()?.state == ReplicaState::Usable
         {
             self.report_age(ms, agent);
         }
@@ -308,8 +310,8 @@ impl Store for ScriptedCopy {
 
     fn forget_numbers(&mut self) {}
 
-    fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String> {
-        self.programs = read(&settings.data)?;
+    fn configure(&mut self, settings: ReplicaSettings, agent: &Agent) -> Result<(), String> {
+        self.programs = read(&settings.data_locator)?;
         self.settings = Some(settings);
         self.found = None;
         self.next_follow = Instant::now();
@@ -422,7 +424,7 @@ impl Store for ScriptedCopy {
         looked
     }
 
-    fn details(&self) -> CopyDetails {
+    fn details(&self) -> ReplicaDetails {
         self.details.clone()
     }
 }

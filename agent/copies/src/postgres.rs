@@ -47,7 +47,7 @@ use std::time::{Duration, Instant};
 
 use monitor::Monitor;
 use nix::unistd::Pid;
-use palisade_client::copies::{CopyDetails, CopySettings};
+use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
 use palisade_core::action::ReplicaOrder;
 use palisade_postgres::files::CORRUPT_FILE;
 use palisade_proto::HostId;
@@ -85,7 +85,7 @@ struct Keeper {
     upkeep: Option<Upkeep>,
     monitor: Monitor,
     problems: Problems,
-    details: CopyDetails,
+    details: ReplicaDetails,
     hung_disk: Option<HungDisk>,
 }
 
@@ -100,9 +100,9 @@ impl Postgres {
 }
 
 impl Keeper {
-    fn new(server: Server, settings: CopySettings) -> Self {
+    fn new(server: Server, settings: ReplicaSettings) -> Self {
         let mut positions = PositionsFile::new(&server.data);
-        let seen = positions.read(settings.me);
+        let seen = positions.read(settings.local_host);
         // A stopped server gets this before its start, when an administrator has finished with its files.
         if server.pid().is_some() {
             server.remove_idle_signal().unwrap_or_else(|why| eprintln!("{why}"));
@@ -116,7 +116,7 @@ impl Keeper {
             upkeep: None,
             monitor: Monitor::begin(server.clone()),
             problems: Problems::default(),
-            details: CopyDetails::default(),
+            details: ReplicaDetails::default(),
             hung_disk: None,
             server,
         }
@@ -185,7 +185,7 @@ impl Store for Postgres {
         }
     }
 
-    fn configure(&mut self, settings: CopySettings, agent: &Agent) -> Result<(), String> {
+    fn configure(&mut self, settings: ReplicaSettings, agent: &Agent) -> Result<(), String> {
         let keeper = self.keeper.get_or_insert_with(|| Keeper::new(self.server.clone(), settings.clone()));
         keeper.standby.look_at_once();
         if let Some(primary) = &mut keeper.primary {
@@ -243,9 +243,9 @@ impl Store for Postgres {
         self.keeper.as_mut()?.hung_disk.take()
     }
 
-    fn details(&self) -> CopyDetails {
-        let Some(keeper) = &self.keeper else { return CopyDetails::default() };
-        let details = CopyDetails { problem: keeper.problems.in_words(), ..keeper.details.clone() };
+    fn details(&self) -> ReplicaDetails {
+        let Some(keeper) = &self.keeper else { return ReplicaDetails::default() };
+        let details = ReplicaDetails { problem: keeper.problems.in_words(), ..keeper.details.clone() };
         keeper.upkeep.as_ref().map(Upkeep::findings).unwrap_or_default().add_to(keeper.with_reading(details))
     }
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use data::analyze;
-use palisade_client::format::UPGRADE;
+use palisade_client::format_versions::MAJOR_UPGRADE;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess, with_path};
 use palisade_os::wait;
@@ -180,14 +180,14 @@ impl Record {
 
     /// The upgrade of this workload that was prepared last.
     pub fn read(workload: &str) -> Result<Option<Self>, String> {
-        UPGRADE.read(&Self::path(workload)).map_err(|error| error.to_string())
+        MAJOR_UPGRADE.read(&Self::path(workload)).map_err(|error| error.to_string())
     }
 
     fn write(&self) -> Result<(), String> {
         let path = Self::path(&self.upgrade.workload);
         let write = || {
             fs::create_dir_all(RECORDS)?;
-            file::replace(&path, &UPGRADE.encode(self)?, FileAccess::Umask, Durability::PowerFailure)
+            file::replace(&path, &MAJOR_UPGRADE.encode(self)?, FileAccess::Umask, Durability::PowerFailure)
         };
         write().map_err(with_path(&path))
     }

@@ -7,8 +7,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use palisade_client::format::{NOTE, Unreadable};
-use palisade_client::notes::{Note, NoteHead, Stored};
+use palisade_client::format_versions::{DocumentError, NOTE};
+use palisade_client::notes::{Note, NoteHead, NoteWriteOutcome};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
 use serde::de::IgnoredAny;
@@ -43,8 +43,8 @@ impl Notes {
             for path in files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "json")) {
                 match NOTE.decode::<Note<IgnoredAny>>(&fs::read(&path).map_err(at(&path))?) {
                     Ok(note) if self.file(&note.head.name) == path => heads.push(note.head),
-                    Err(Unreadable::Newer(newer)) => tracing::warn!("{}: {newer}", path.display()),
-                    Ok(_) | Err(Unreadable::Damaged(_)) => {
+                    Err(DocumentError::Newer(newer)) => tracing::warn!("{}: {newer}", path.display()),
+                    Ok(_) | Err(DocumentError::Damaged(_)) => {
                         tracing::warn!("{} is damaged, and is ignored", path.display())
                     }
                 }
@@ -59,21 +59,21 @@ impl Notes {
     pub(crate) fn read(&mut self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let path = self.file(name);
         if self.heads()?.iter().all(|head| head.name != name) {
-            return NOTE.check_file(&path).map(|()| None);
+            return NOTE.check_file_version(&path).map(|()| None);
         }
         fs::read(&path).map(Some).map_err(at(&path))
     }
 
     /// Stores a newer version, and syncs it. `is_exclusive`: another host's version with the same number stays.
-    pub(crate) fn store(&mut self, note: &Note<Value>, is_exclusive: bool) -> io::Result<Stored> {
+    pub(crate) fn store(&mut self, note: &Note<Value>, is_exclusive: bool) -> io::Result<NoteWriteOutcome> {
         let (mut heads, new) = (self.heads()?, &note.head);
         let (path, old) = (self.file(&new.name), heads.iter().find(|old| old.name == new.name));
-        let stored = Stored::of(new, old, is_exclusive);
-        if stored != Stored::Taken {
+        let stored = NoteWriteOutcome::decide(new, old, is_exclusive);
+        if stored != NoteWriteOutcome::Stored {
             return Ok(stored);
         }
         if old.is_none() {
-            NOTE.check_file(&path)?;
+            NOTE.check_file_version(&path)?;
             if new.drill_number().is_none()
                 && heads.iter().filter(|head| head.drill_number().is_none()).count() >= OTHERS_MAX
             {
@@ -94,7 +94,7 @@ impl Notes {
                 .for_each(|head| drop(PrivateFiles.remove(&self.file(&head.name))));
         }
         self.publish(heads);
-        Ok(Stored::Taken)
+        Ok(NoteWriteOutcome::Stored)
     }
 
     fn publish(&self, mut heads: Vec<NoteHead>) {
@@ -129,15 +129,15 @@ mod tests {
         let open = || Notes::new(&dir.path().join("notes"), watch::Sender::default());
         let mut notes = open();
         for (version, by, is_exclusive, expected) in [
-            (2, "b", true, Stored::Taken),
-            (2, "b", false, Stored::Known),
+            (2, "b", true, NoteWriteOutcome::Stored),
+            (2, "b", false, NoteWriteOutcome::AlreadyStored),
             // Two writers have read version 1.
-            (2, "b", true, Stored::Outdated),
-            (2, "c", true, Stored::Outdated),
-            (1, "c", false, Stored::Outdated),
+            (2, "b", true, NoteWriteOutcome::Outdated),
+            (2, "c", true, NoteWriteOutcome::Outdated),
+            (1, "c", false, NoteWriteOutcome::Outdated),
             // Hosts that were apart agree on one of their versions.
-            (2, "a", false, Stored::Outdated),
-            (2, "c", false, Stored::Taken),
+            (2, "a", false, NoteWriteOutcome::Outdated),
+            (2, "c", false, NoteWriteOutcome::Stored),
         ] {
             assert_eq!(
                 notes.store(&note("plan-x", version, by), is_exclusive).unwrap(),
@@ -150,7 +150,7 @@ mod tests {
 
         fs::write(dir.path().join("notes/plan-x.json"), "{").unwrap();
         assert_eq!(open().read("plan-x").unwrap(), None);
-        assert_eq!(open().store(&note("plan-x", 1, "a"), false).unwrap(), Stored::Taken);
+        assert_eq!(open().store(&note("plan-x", 1, "a"), false).unwrap(), NoteWriteOutcome::Stored);
 
         let (path, newer) = (dir.path().join("notes/plan-x.json"), r#"{"format":2}"#);
         fs::write(&path, newer).unwrap();

@@ -12,13 +12,13 @@ mod used;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::order::signed::{OrderAnswer, Written};
+use palisade_client::order::signed::{OrderAnswer, SignableOrder};
 use palisade_core::config::Cluster;
 use palisade_os::time::now_ms;
 use palisade_proto::Time;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::api::{ApiRequest, Outcome, RemoteOrder};
+use crate::api::{ApiRequest, OrderResponse, RemoteOrder};
 use crate::counters::{Counters, OrderRefused};
 use crate::identity::boottime_ms;
 use crate::order_deadline::ANSWER_TIMEOUT;
@@ -62,7 +62,7 @@ impl Orders {
                     // SAFE-7: the disk may have taken longer than the order counts.
                     let noted = noted.and_then(|()| still_counts(&sound.written, SystemTime::now()));
                     let nonce = sound.written.nonce.clone();
-                    let (wanted, order) = (sound.wanted, sound.written.words());
+                    let (wanted, order) = (sound.wanted, sound.written.describe());
                     (
                         OrderReport { wanted: Ok(wanted), by: sound.by, order, text: Some(sound.text) },
                         Some(nonce),
@@ -72,7 +72,7 @@ impl Orders {
                 Judged::Refused { refusal, by, written, text } => {
                     let nonce = written.as_ref().map(|written| written.nonce.clone());
                     // SAFE-7: nothing goes on the record that nobody signed, not even as what was asked.
-                    let words = written.filter(|_| by.is_some()).map(|written| written.words());
+                    let words = written.filter(|_| by.is_some()).map(|written| written.describe());
                     let order =
                         words.unwrap_or_else(|| "a command without an operator's signature".to_owned());
                     let by = by.unwrap_or_else(|| "unknown".to_owned());
@@ -100,7 +100,7 @@ impl Orders {
         let (reply, answer) = oneshot::channel();
         let OrderReport { wanted, by, order, text } = said;
         let sound = wanted.is_ok();
-        if let Some(wanted) = wanted.as_ref().ok().filter(|wanted| wanted.verb.is_for_jobs()) {
+        if let Some(wanted) = wanted.as_ref().ok().filter(|wanted| wanted.kind.is_for_jobs()) {
             return self
                 .counted(crate::api::jobs::order(wanted.clone(), by, text, &self.requests).await, sound);
         }
@@ -123,8 +123,8 @@ impl Orders {
         self.counted(outcome, sound)
     }
 
-    fn counted(&self, outcome: Outcome, sound: bool) -> Result<String, String> {
-        let accepted = matches!(outcome, Outcome::Accepted { .. });
+    fn counted(&self, outcome: OrderResponse, sound: bool) -> Result<String, String> {
+        let accepted = matches!(outcome, OrderResponse::Accepted { .. });
         match accepted {
             true => self.counters.orders_taken.count(),
             false if sound => self.counters.order_refused(OrderRefused::Engine),
@@ -147,14 +147,14 @@ impl Orders {
 
 /// The report to the run loop.
 struct OrderReport {
-    wanted: Result<palisade_client::order::Wanted, String>,
+    wanted: Result<palisade_client::order::UnresolvedOrder, String>,
     by: String,
     order: String,
     text: Option<String>,
 }
 
 /// SAFE-7: it is on the disk that this order was taken before anything is done for it.
-async fn note(used: Arc<Mutex<Used>>, written: Written) -> Result<(), Refusal> {
+async fn note(used: Arc<Mutex<Used>>, written: SignableOrder) -> Result<(), Refusal> {
     let noted = tokio::task::spawn_blocking(move || {
         let mut used = used.lock().map_err(|poisoned| Refusal::NotNoted(poisoned.to_string()))?;
         used.note(&written, SystemTime::now())

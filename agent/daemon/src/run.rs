@@ -35,7 +35,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palisade_client::copies::CopyDetails;
+use palisade_client::replication::ReplicaDetails;
 use palisade_core::Engine;
 use palisade_core::action::ExitKind;
 use palisade_core::config::Cluster;
@@ -112,7 +112,7 @@ fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode
     let listener = {
         // One agent a host: a second one is turned away here, before it has touched anything of the first one's.
         let _entered = slow.enter();
-        api::bind(Path::new(api::SOCKET)).map_err(|error| failed(error.to_string()))?
+        api::bind(Path::new(api::AGENT_SOCKET)).map_err(|error| failed(error.to_string()))?
     };
     let (me, mut saved, resumed) = match born.awakening {
         StartupDecision::Proceed { incarnation: me, state: saved, is_resumed: resumed } => {
@@ -261,7 +261,7 @@ struct Agent {
     accepted: Accepted,
     config_watch: ConfigWatch,
     /// Who waits for what comes of it, if anybody does.
-    reload_asked: Option<tokio::sync::oneshot::Sender<api::Outcome>>,
+    reload_asked: Option<tokio::sync::oneshot::Sender<api::OrderResponse>>,
     /// The broker that the session with the witness goes by, and the print of its secrets.
     witness_at: Option<palisade_core::config::Broker>,
     witness_fingerprint: Option<[u8; 32]>,
@@ -288,7 +288,7 @@ struct Agent {
     doubts: BTreeMap<WorkloadId, crate::workload::Doubts>,
     last_forecast: Option<coverage::LastForecast>,
     /// What the programs say that keep this host's copies, and when they have said it.
-    copies: BTreeMap<WorkloadId, (CopyDetails, Time)>,
+    copies: BTreeMap<WorkloadId, (ReplicaDetails, Time)>,
     /// Whether the last status had an alarm about a copy that is too far behind.
     is_copy_behind: bool,
     way: Arc<Transport>,

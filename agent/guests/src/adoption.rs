@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use palisade_client::guests::{Guest, is_volume};
-use palisade_client::size;
+use palisade_client::format_size;
+use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{DomainRef, STATUS_FOLDER, unprotected_mark};
@@ -118,7 +118,7 @@ pub fn set_ignored(name: &str, is_ignored: bool) -> Result<(), String> {
     Ok(domain.order(&words).map(drop)?)
 }
 
-fn custody(me: &str, guest: &Guest) -> Custody {
+fn custody(me: &str, guest: &GuestSpec) -> Custody {
     Custody::new(me, guest.clone(), Arc::default())
 }
 
@@ -126,7 +126,7 @@ fn custody(me: &str, guest: &Guest) -> Custody {
 ///
 /// # Errors
 /// libvirt does not answer.
-pub fn examine(guest: &Guest) -> Result<Candidate, String> {
+pub fn examine(guest: &GuestSpec) -> Result<Candidate, String> {
     let domain = Domain::read(&guest.domain)?.and_then(|domain| domain.lasting.or(domain.running));
     let (custody, definition) = (
         custody("", guest),
@@ -139,7 +139,7 @@ pub fn examine(guest: &Guest) -> Result<Candidate, String> {
         .iter()
         .filter_map(|image| Some(image.path.parent()?.to_owned()))
         .collect();
-    let of_state = guest.state.as_deref().or_else(|| folder.as_deref()?.ancestors().nth(2));
+    let of_state = guest.state_setting.as_deref().or_else(|| folder.as_deref()?.ancestors().nth(2));
     shared.extend(of_state.map(Path::to_owned));
     shared.sort();
     shared.dedup();
@@ -189,8 +189,8 @@ pub(crate) fn lacks(host: &Host, guest: &GuestDefinition) -> Option<Obstacle> {
     let memory = free.map(|free| {
         format!(
             "it needs {} of memory, and only {} are left. To overcommit, write `memory` for the host",
-            size(guest.memory_bytes),
-            size(free)
+            format_size(guest.memory_bytes),
+            format_size(free)
         )
     });
     let all = obstacle.map(|obstacle| obstacle.why).into_iter().chain(doubt).chain(memory);
@@ -237,7 +237,7 @@ pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> R
 ///
 /// # Errors
 /// libvirt does not answer, or the state cannot be written.
-pub fn adopt(me: &str, guest: &Guest, same_disks: &[PathBuf]) -> Result<GuestStateLocation, String> {
+pub fn adopt(me: &str, guest: &GuestSpec, same_disks: &[PathBuf]) -> Result<GuestStateLocation, String> {
     let mut custody = custody(me, guest);
     let _lock = custody.own.lock()?;
     if is_ignored(&guest.domain)? {
@@ -285,7 +285,7 @@ pub fn learn(place: &GuestStateLocation) -> Result<(), String> {
 ///
 /// # Errors
 /// This host does not have the state, or libvirt rejects it.
-pub fn define(me: &str, guest: &Guest, trusts: bool) -> Result<(), String> {
+pub fn define(me: &str, guest: &GuestSpec, trusts: bool) -> Result<(), String> {
     let mut custody = custody(me, guest);
     custody.trusts = trusts;
     let _lock = custody.own.lock()?;
@@ -297,7 +297,7 @@ pub fn define(me: &str, guest: &Guest, trusts: bool) -> Result<(), String> {
 ///
 /// # Errors
 /// libvirt does not answer, or rejects the guest. The saved state then stays.
-pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
+pub fn hand_back(me: &str, guest: &GuestSpec) -> Result<Option<bool>, String> {
     let mut custody = custody(me, guest);
     let lock = custody.own.lock()?;
     let mut has_autostart = None;
@@ -311,7 +311,7 @@ pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
             custody.take_over(Some(saved))?;
         }
         // The volume is closed by now, and libvirt has the guest.
-        let saved = match custody.find()?.filter(|saved| is_volume(&saved.folder)) {
+        let saved = match custody.find()?.filter(|saved| is_drbd_volume(&saved.folder)) {
             Some(saved) => saved,
             None => custody.define()?,
         };
@@ -320,10 +320,10 @@ pub fn hand_back(me: &str, guest: &Guest) -> Result<Option<bool>, String> {
         }
         has_autostart = Some(saved.state.had_autostart);
         let _writing = custody.own.lock_writing()?;
-        if !is_volume(&saved.folder) {
+        if !is_drbd_volume(&saved.folder) {
             saved.remove(&saved.folder.join(FILE)).map_err(with_path(&saved.folder))?;
             // These fail while other files are left.
-            let folders = saved.folder.ancestors().take(1 + usize::from(guest.state.is_none()));
+            let folders = saved.folder.ancestors().take(1 + usize::from(guest.state_setting.is_none()));
             folders.for_each(|folder| drop(remove_empty_folder(folder)));
         }
     }

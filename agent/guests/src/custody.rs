@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use palisade_client::guests::{Guest, is_volume};
+use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::OwnershipCheck;
@@ -31,7 +31,7 @@ const TURNS_MAX: usize = 8;
 pub(crate) struct Custody {
     /// The name of this host.
     me: String,
-    pub(crate) guest: Guest,
+    pub(crate) guest: GuestSpec,
     pub(crate) own: LocalGuestState,
     pub(crate) host: Arc<Host>,
     reader: Reader,
@@ -55,7 +55,7 @@ impl OwnershipCheck for Saved {
 }
 
 impl Custody {
-    pub(crate) fn new(me: &str, guest: Guest, host: Arc<Host>) -> Self {
+    pub(crate) fn new(me: &str, guest: GuestSpec, host: Arc<Host>) -> Self {
         Self {
             me: me.to_owned(),
             own: LocalGuestState::of(&guest.domain),
@@ -83,13 +83,14 @@ impl Custody {
     /// The saved state. `None`: this host knows of none.
     pub(crate) fn find(&mut self) -> Result<Option<Saved>, String> {
         let place = self.own.place();
-        let configured = self.guest.configured_state();
+        let configured = self.guest.configured_state_path();
         let of_file = self.file().ok().flatten().map(|(file, _)| self.folder_for(&file, None));
         let known = place.as_ref().map(|place| PathBuf::from(&place.folder));
         for mut folder in [known, configured, of_file].into_iter().flatten() {
             for _ in 0..TURNS_MAX {
                 let read = self.reader.read(&folder, &self.own)?;
-                let Some(state) = (if is_volume(&folder) { self.own.unless_restored(read)? } else { read })
+                let Some(state) =
+                    (if is_drbd_volume(&folder) { self.own.unless_restored(read)? } else { read })
                 else {
                     break;
                 };
@@ -141,13 +142,13 @@ impl Custody {
         let possible: Vec<PathBuf> =
             folders.map(|folder| folder.join(BESIDE_DISKS).join(self.name())).collect();
         let beside = || rules::folder(possible, present.map(Path::to_owned));
-        self.guest.configured_state().or_else(beside).unwrap_or_else(|| self.own.unshared())
+        self.guest.configured_state_path().or_else(beside).unwrap_or_else(|| self.own.unshared())
     }
 
     /// What a state in this folder tells about the storage that the guest's hosts share.
     pub(crate) fn storage_of(&self, folder: &Path) -> Storage {
         match () {
-            () if is_volume(folder) => Storage::Drbd,
+            () if is_drbd_volume(folder) => Storage::Drbd,
             () if folder == self.own.unshared() => Storage::Unknown,
             () => folder
                 .ancestors()

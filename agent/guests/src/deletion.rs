@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_client::guests::{Guest, is_volume};
+use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_libvirt::definition::{GuestDefinition, GuestDisk};
 use palisade_os::destroy::{OwnershipCheck as _, remove_empty_folder};
 use palisade_os::file;
@@ -27,7 +27,7 @@ pub struct Remains {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deleted {
     /// The guest.
-    pub guest: Guest,
+    pub guest: GuestSpec,
     /// The definition in its saved state, unless that is gone too.
     saved: Option<String>,
 }
@@ -35,10 +35,10 @@ pub struct Deleted {
 impl Deleted {
     /// By what each host that has answered has of the guest. `None`: it may exist, for example on a storage that is not mounted.
     #[must_use]
-    pub fn check(guest: &Guest, hosts: &[&Remains], have_all_answered: bool) -> Option<Self> {
+    pub fn check(guest: &GuestSpec, hosts: &[&Remains], have_all_answered: bool) -> Option<Self> {
         let saved = hosts.iter().find_map(|host| host.saved.clone());
         // A state beside the disks shows that their storage is there.
-        let is_storage_seen = saved.is_some() && guest.state.is_none();
+        let is_storage_seen = saved.is_some() && guest.state_setting.is_none();
         let is_undefined = have_all_answered && hosts.iter().all(|host| !host.is_defined);
         let is_deleted = hosts.iter().all(|host| !host.may_have_data) && (is_storage_seen || is_undefined);
         is_deleted.then(|| Self { guest: guest.clone(), saved })
@@ -58,7 +58,7 @@ impl Deleted {
             custody.own.set_aside(FILE, &saved.state.encode()?)?;
             saved.remove(&saved.folder.join(FILE)).map_err(file::with_path(&saved.folder))?;
             // These fail while other files are left.
-            let folders = saved.folder.ancestors().take(1 + usize::from(self.guest.state.is_none()));
+            let folders = saved.folder.ancestors().take(1 + usize::from(self.guest.state_setting.is_none()));
             folders.for_each(|folder| drop(remove_empty_folder(folder)));
         }
         custody.own.forget();
@@ -70,9 +70,10 @@ impl Deleted {
 ///
 /// # Errors
 /// libvirt does not answer, or the saved state cannot be read.
-pub fn remains(guest: &Guest) -> Result<Remains, String> {
+pub fn remains(guest: &GuestSpec) -> Result<Remains, String> {
     // The disks of such a guest are missing whenever it does not run.
-    let has_hidden_disks = guest.gets_disks_later || guest.state.as_deref().is_some_and(is_volume);
+    let has_hidden_disks =
+        guest.gets_disks_later || guest.state_setting.as_deref().is_some_and(is_drbd_volume);
     if has_hidden_disks || libvirt::is_active(&guest.domain) {
         return Ok(Remains { may_have_data: true, ..Remains::default() });
     }
@@ -117,11 +118,11 @@ mod tests {
             ([&nothing, &nothing], None, false, false),
             ([&defined, &saved], Some("/srv/state"), true, false),
         ] {
-            let guest = Guest {
+            let guest = GuestSpec {
                 domain: "old".to_owned(),
                 workload: "old".to_owned(),
                 xml: None,
-                state: state.map(Into::into),
+                state_setting: state.map(Into::into),
                 storage: None,
                 gets_disks_later: false,
             };

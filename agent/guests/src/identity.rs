@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{major, minor};
-use palisade_client::size;
+use palisade_client::format_size;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::file;
 use ring::digest::{SHA256, digest};
@@ -227,7 +227,7 @@ impl Host {
         sizes: &BTreeMap<String, u64>,
     ) -> Option<String> {
         self.device_sizes(domain).into_iter().find_map(|(device, here)| {
-            let (here, full) = (size(here), size(*sizes.get(&device).filter(|full| **full > here)?));
+            let (here, full) = (format_size(here), format_size(*sizes.get(&device).filter(|full| **full > here)?));
             Some(format!(
                 "its disk {device} has {here} here, and {full} on {there}. Rescan the device on this host, such as with `rescan-scsi-bus.sh -s` and `multipathd resize map`, or with `lvchange --refresh`"
             ))

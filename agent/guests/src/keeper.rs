@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use cluster::Cluster;
 use guest::{GuestThread, Message};
-use palisade_client::guests::{FromKeeper, Guest, ToKeeper, waits_in_migration};
+use palisade_client::guests::{GuestKeeperCommand, GuestKeeperMessage, GuestSpec, is_waiting_in_migration};
 use palisade_core::guest::{GuestReading, StorageFaultImpact};
 use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::sync::lock;
@@ -87,7 +87,7 @@ impl KeptGuest {
     }
 }
 
-fn tell(message: &FromKeeper) {
+fn tell(message: &GuestKeeperMessage) {
     // The agent has ended if this fails, and so does this program.
     drop(writeln!(std::io::stdout().lock(), "{}", serde_json::to_string(message).unwrap_or_default()));
 }
@@ -129,14 +129,17 @@ pub fn run() -> Result<(), String> {
         match message.map_err(|error| {
             format!("the agent is of another release: {error}. Run `systemctl restart palisade`")
         })? {
-            ToKeeper::Configure { host, guests, keys } => {
+            GuestKeeperCommand::Configure { host, guests, keys } => {
                 seal::use_keys(keys);
                 keeper.configure(&host, guests);
             }
-            ToKeeper::Ask { number, domain, step, within_ms } => {
+            GuestKeeperCommand::RunStep { request_number: number, domain, step, timeout_ms: within_ms } => {
                 let deadline = Instant::now() + Duration::from_millis(within_ms);
                 if keeper.with(&domain, |kept| kept.send(Message::Ask(number, step, deadline))).is_none() {
-                    tell(&FromKeeper::Answer(number, Err(format!("{domain} may not run on this host"))));
+                    tell(&GuestKeeperMessage::StepResult(
+                        number,
+                        Err(format!("{domain} may not run on this host")),
+                    ));
                 }
             }
         }
@@ -149,7 +152,7 @@ impl Keeper {
         lock(&self.guests).get_mut(domain).map(change)
     }
 
-    fn configure(self: &Arc<Self>, me: &str, guests: Vec<Guest>) {
+    fn configure(self: &Arc<Self>, me: &str, guests: Vec<GuestSpec>) {
         let is_ours = |domain: &str| guests.iter().any(|guest| guest.domain == domain);
         // The agent starts a guest as soon as it is read, so it needs the memory first.
         self.measure_memory(is_ours);
@@ -234,7 +237,7 @@ impl Keeper {
             std::mem::take(&mut kept.has_changed)
         };
         while self.with(domain, |kept| goes_on(kept, &mut reader)) == Some(true) {
-            if !waits_in_migration(domain) {
+            if !is_waiting_in_migration(domain) {
                 // The guest's first thread also saves them, and reports what fails.
                 drop(reader.save_files(domain));
             }
@@ -277,7 +280,7 @@ impl Keeper {
             self.follow_writes(domain, kept, Unwritten::begin(domain, answers.iter().map(|(used, _)| used)));
         }
         if kept.told.replace(reading.clone()).is_none_or(|told| told != reading) {
-            tell(&FromKeeper::Read(domain.to_owned(), reading));
+            tell(&GuestKeeperMessage::NewReading(domain.to_owned(), reading));
         }
     }
 
@@ -290,7 +293,7 @@ impl Keeper {
                 |kept: &mut KeptGuest| kept.told.as_ref().is_some_and(|told| told.storage_fault.is_none());
             unwritten.follow(&domain, || keeper.with(&domain, is_well).unwrap_or(true));
             keeper.with(&domain, |kept| kept.is_unwritten = false);
-            tell(&FromKeeper::Changed(domain));
+            tell(&GuestKeeperMessage::StateChanged(domain));
         });
     }
 
@@ -308,7 +311,7 @@ impl Keeper {
         let mut known = lock(&self.memory);
         if known.is_none_or(|known| known.abs_diff(bytes) >= MEMORY_STEP) {
             *known = Some(bytes);
-            tell(&FromKeeper::Memory(bytes));
+            tell(&GuestKeeperMessage::MemoryForGuests(bytes));
         }
     }
 }

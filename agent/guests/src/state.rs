@@ -11,8 +11,8 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 pub(crate) use files::is_shared;
-use palisade_client::format::GUEST_STATE;
-use palisade_client::guests::is_volume;
+use palisade_client::format_versions::GUEST_STATE;
+use palisade_client::guests::is_drbd_volume;
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
@@ -135,7 +135,7 @@ impl State {
 
     /// The last folder may be missing, but not the storage that it lies on.
     pub(crate) fn write(&self, folder: &Path, own: &LocalGuestState) -> Result<(), String> {
-        if is_volume(folder) {
+        if is_drbd_volume(folder) {
             return volume::write(folder, &self.encode()?);
         }
         for folder in folder.parent().into_iter().chain([folder]).filter(|folder| !folder.exists()) {
@@ -161,7 +161,7 @@ pub(crate) struct Reader(Option<((u64, Stamp), State)>, volume::Reader);
 impl Reader {
     /// `None`: the folder has no state.
     pub(crate) fn read(&mut self, folder: &Path, own: &LocalGuestState) -> Result<Option<State>, String> {
-        if is_volume(folder) {
+        if is_drbd_volume(folder) {
             return self.1.read(folder);
         }
         let path = folder.join(FILE);

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use ipmi_rs_core::connection::{Message, NetFn};
 use palisade_agent::fences;
 use palisade_agent::health::bmc::{self as local, Device};
-use palisade_client::{SOCKET, routes};
+use palisade_client::{AGENT_SOCKET, routes};
 use palisade_devices::sensors::{self, IpmiSensors, RemoteBmc};
 use palisade_ladder::DeviceError;
 use palisade_os::config_file;
@@ -26,7 +26,7 @@ use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
-use super::{Group, Host, Item, Reading, State, Unread};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, Unread};
 use ipmi::Answer;
 
 /// For all questions through the driver. The first reading fetches each sensor's description, in small pieces.
@@ -59,7 +59,7 @@ struct Memory {
 /// A part, and its role for the others of its group.
 #[derive(Debug)]
 struct Sensed {
-    item: Item,
+    item: PartReading,
     role: Role,
 }
 
@@ -113,11 +113,9 @@ fn read_local(path: &Path, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
             "the BMC cannot be read ({}). The other hosts may be unable to fence this one",
             unread.why
         );
-        let fault = Item { fails_probe: is_silent, ..Item::ok(Group::Board, ipmi::NAME, "") }.with(
-            State::Fault,
-            "silent",
-            &what,
-        );
+        let fault =
+            PartReading { fails_bmc_probe: is_silent, ..PartReading::ok(PartGroup::Board, ipmi::NAME, "") }
+                .with_finding(PartHealth::Fault, "silent", &what);
         Unread { fault: Some(Box::new(fault)), ..unread }
     })
 }
@@ -137,7 +135,7 @@ fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sen
         });
     };
     // Without a quorum, this host may be about to be fenced.
-    if !routes::status().send(Path::new(SOCKET)).is_ok_and(|status| status.quorate) {
+    if !routes::status().send(Path::new(AGENT_SOCKET)).is_ok_and(|status| status.quorate) {
         return Err(format!("the fence device {device} is not read while this host has no quorum").into());
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -159,7 +157,8 @@ fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sen
         }
     };
     let sensed = sensed.and_then(|sensed| {
-        match sensed.iter().all(|one| one.item.group == Group::Board && one.item.state == State::Ok) {
+        match sensed.iter().all(|one| one.item.group == PartGroup::Board && one.item.state == PartHealth::Ok)
+        {
             true => Err("it has no sensors".to_owned().into()),
             false => Ok(sensed),
         }
@@ -211,7 +210,7 @@ fn unread(failure: DeviceError) -> Unread {
 }
 
 /// What follows from the parts together: whether a spare supply is left, and which findings only repeat another one.
-fn together(mut sensed: Vec<Sensed>, present: &mut BTreeSet<String>) -> Vec<Item> {
+fn together(mut sensed: Vec<Sensed>, present: &mut BTreeSet<String>) -> Vec<PartReading> {
     let is_absent = |one: &Sensed| matches!(one.role, Role::NoSupply | Role::Silent);
     present.extend(sensed.iter().filter(|one| !is_absent(one)).map(|one| one.item.id.clone()));
     sensed.retain(|one| !is_absent(one) || present.contains(&one.item.id));
@@ -219,35 +218,38 @@ fn together(mut sensed: Vec<Sensed>, present: &mut BTreeSet<String>) -> Vec<Item
     let sees_supply = sensed.iter().any(|one| one.role == Role::Supply);
     let working = sensed
         .iter()
-        .filter(|one| one.role == Role::Supply && one.item.state.severity() < State::Fault.severity())
+        .filter(|one| one.role == Role::Supply && one.item.state.severity() < PartHealth::Fault.severity())
         .count();
     for one in &mut sensed {
         if one.role == Role::Silent || (one.role == Role::NoSupply && !sees_supply) {
             one.item = one.item.clone().not_checked(&format!("{} has no reading now", one.item.name));
         } else if one.role == Role::NoSupply {
-            one.item = one.item.clone().with(
-                State::Fault,
+            one.item = one.item.clone().with_finding(
+                PartHealth::Fault,
                 "removed",
                 &format!("{} has been removed", one.item.name),
             );
         }
-        if matches!(one.role, Role::Supply | Role::NoSupply) && one.item.state == State::Fault && working < 2
+        if matches!(one.role, Role::Supply | Role::NoSupply)
+            && one.item.state == PartHealth::Fault
+            && working < 2
         {
             one.item.finding += ". The host has no spare supply";
         }
     }
     let explains = |one: &&Sensed| {
         one.role == Role::Rebuilding
-            || (one.role != Role::Summary && one.item.state.severity() >= State::Fault.severity())
+            || (one.role != Role::Summary && one.item.state.severity() >= PartHealth::Fault.severity())
     };
-    let explained: BTreeSet<Group> = sensed.iter().filter(explains).map(|one| one.item.group).collect();
+    let explained: BTreeSet<PartGroup> = sensed.iter().filter(explains).map(|one| one.item.group).collect();
     let is_rebuilding = sensed.iter().any(|one| one.role == Role::Rebuilding);
     let item = |Sensed { item, role }| match role {
-        Role::Summary if item.group == Group::Drives && is_rebuilding => {
-            Item { id: item.id, ..Item::ok(item.group, &item.name, "its array is being rebuilt") }
-        }
-        Role::Summary if item.state != State::Failing => {
-            Item { has_no_alarm: explained.contains(&item.group), ..item }
+        Role::Summary if item.group == PartGroup::Drives && is_rebuilding => PartReading {
+            id: item.id,
+            ..PartReading::ok(item.group, &item.name, "its array is being rebuilt")
+        },
+        Role::Summary if item.state != PartHealth::HostFailing => {
+            PartReading { is_alarm_redundant: explained.contains(&item.group), ..item }
         }
         Role::Summary | Role::Plain | Role::Supply | Role::NoSupply | Role::Silent | Role::Rebuilding => item,
     };

@@ -1,6 +1,6 @@
 //! The devices of each mounted Btrfs (btrfs(5), "SYSFS INTERFACE").
 
-use super::{Group, Host, Item, Reading, State, attribute, list};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, attribute, list};
 
 pub(super) fn read(host: &Host) -> Reading {
     let mut items = Vec::new();
@@ -21,16 +21,16 @@ pub(super) fn read(host: &Host) -> Reading {
         let (label, short) = (attribute(&folder, "label")?, uuid.get(..8).unwrap_or(&uuid));
         let name = format!("Btrfs {}", if label.is_empty() { short } else { &label });
         let value = format!("{} of {} devices", devices.len() - missing, devices.len());
-        let item = Item::ok(Group::Storage, &name, &value).with_id(&format!("btrfs {short}"));
+        let item = PartReading::ok(PartGroup::Storage, &name, &value).with_id(&format!("btrfs {short}"));
         let name = item.name.clone();
         items.push(match () {
-            () if missing > usize::from(is_replacing) => item.with(
-                State::Fault,
+            () if missing > usize::from(is_replacing) => item.with_finding(
+                PartHealth::Fault,
                 &missing.to_string(),
                 &format!("{name} lacks {missing} of its {} devices. The next one that fails can lose its data", devices.len()),
             ),
-            () if errors > 0 && !is_replacing => item.with(
-                State::Warning,
+            () if errors > 0 && !is_replacing => item.with_finding(
+                PartHealth::Warning,
                 &errors.to_string(),
                 &format!("{name} has counted {errors} errors of its devices. One may be failing: see `btrfs device stats`"),
             ),

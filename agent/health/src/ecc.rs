@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Group, Host, Item, MeasureKind, Reading, State, Unread, attribute, list};
+use super::{Host, MeasureKind, PartGroup, PartHealth, PartReading, Reading, Unread, attribute, list};
 
 pub(super) fn read(host: &Host) -> Reading {
     let mut items = Vec::new();
@@ -46,18 +46,18 @@ fn counts(folder: &Path, corrected: &str, uncorrected: &str) -> Result<(u32, u32
     Ok((count(corrected)?, count(uncorrected)?))
 }
 
-fn item(name: &str, (corrected, uncorrected): (u32, u32)) -> Item {
+fn item(name: &str, (corrected, uncorrected): (u32, u32)) -> PartReading {
     let value = if corrected == 0 { "no errors".to_owned() } else { format!("{corrected} corrected errors") };
-    let item = Item::ok(Group::Memory, name, &value).measuring(
+    let item = PartReading::ok(PartGroup::Memory, name, &value).with_measurement(
         &format!("{name} errors"),
         corrected.into(),
-        MeasureKind::Errors,
+        MeasureKind::CorrectedErrors,
     );
     if uncorrected == 0 {
         return item;
     }
     let what = format!("{} has had uncorrectable errors. The next one may crash the host", item.name);
-    item.with(State::Failing, &uncorrected.to_string(), &what)
+    item.with_finding(PartHealth::HostFailing, &uncorrected.to_string(), &what)
 }
 
 #[cfg(test)]

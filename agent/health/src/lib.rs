@@ -26,7 +26,9 @@ use std::sync::Mutex;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
-use palisade_client::health::{self, CheckResult, Group, Item, MeasureKind, Round, SpaceLimits, State};
+use palisade_client::health::{
+    self, CheckResult, HostCheckRequest, MeasureKind, PartGroup, PartHealth, PartReading, SpaceLimits,
+};
 use palisade_core::config::ProbeLevel;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
@@ -44,7 +46,7 @@ struct Check {
     name: &'static str,
     level: ProbeLevel,
     /// The groups that are not checked if it fails.
-    groups: &'static [Group],
+    groups: &'static [PartGroup],
     /// It runs in one of so many intervals of its level.
     intervals: u64,
     read: fn(&Host) -> Reading,
@@ -53,7 +55,7 @@ struct Check {
 const fn check(
     name: &'static str,
     level: ProbeLevel,
-    groups: &'static [Group],
+    groups: &'static [PartGroup],
     intervals: u64,
     read: fn(&Host) -> Reading,
 ) -> Check {
@@ -61,21 +63,27 @@ const fn check(
 }
 
 const CHECKS: &[Check] = &[
-    check("services", ProbeLevel::Liveness, &[Group::Services], 1, services::read),
-    check(health::BMC, ProbeLevel::Readiness, &[Group::Power, Group::Cooling, Group::Board], 1, bmc::read),
-    check("ecc", ProbeLevel::Readiness, &[Group::Memory], 1, ecc::read),
-    check("smart", ProbeLevel::Readiness, &[Group::Drives], 20, smart::read),
-    check("links", ProbeLevel::Readiness, &[Group::Network], 1, links::read),
-    check("md", ProbeLevel::Readiness, &[Group::Storage], 1, md::read),
-    check("zfs", ProbeLevel::Readiness, &[Group::Storage], 1, zfs::read),
-    check("btrfs", ProbeLevel::Readiness, &[Group::Storage], 1, btrfs::read),
-    check("device-mapper", ProbeLevel::Readiness, &[Group::Storage], 1, mapper::read),
-    check("read-only", ProbeLevel::Readiness, &[Group::Storage], 1, read_only::read),
-    check("space", ProbeLevel::Capacity, &[Group::Storage], 1, space::read),
+    check("services", ProbeLevel::Liveness, &[PartGroup::Services], 1, services::read),
+    check(
+        health::BMC_CHECK,
+        ProbeLevel::Readiness,
+        &[PartGroup::Power, PartGroup::Cooling, PartGroup::Board],
+        1,
+        bmc::read,
+    ),
+    check("ecc", ProbeLevel::Readiness, &[PartGroup::Memory], 1, ecc::read),
+    check("smart", ProbeLevel::Readiness, &[PartGroup::Drives], 20, smart::read),
+    check("links", ProbeLevel::Readiness, &[PartGroup::Network], 1, links::read),
+    check("md", ProbeLevel::Readiness, &[PartGroup::Storage], 1, md::read),
+    check("zfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, zfs::read),
+    check("btrfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, btrfs::read),
+    check("device-mapper", ProbeLevel::Readiness, &[PartGroup::Storage], 1, mapper::read),
+    check("read-only", ProbeLevel::Readiness, &[PartGroup::Storage], 1, read_only::read),
+    check("space", ProbeLevel::Capacity, &[PartGroup::Storage], 1, space::read),
 ];
 
 /// The parts that a check has found. A host that has none of the kind has an empty list.
-type Reading = Result<Vec<Item>, Unread>;
+type Reading = Result<Vec<PartReading>, Unread>;
 
 /// Why a check has no result.
 #[derive(Debug)]
@@ -84,7 +92,7 @@ struct Unread {
     /// The next attempt waits at least so long.
     pause: Duration,
     /// The failure itself, if it is a fault of a part.
-    fault: Option<Box<Item>>,
+    fault: Option<Box<PartReading>>,
 }
 
 impl From<String> for Unread {
@@ -107,7 +115,7 @@ impl From<program::ProgramError> for Unread {
 
 /// What the checks of a round share.
 struct Host {
-    round: Round,
+    round: HostCheckRequest,
     /// Where sysfs is.
     sys: PathBuf,
     /// For locks, and for what a check keeps until the next boot.
@@ -116,7 +124,7 @@ struct Host {
     stragglers: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Reads a [`Round`] from the socket that is the standard input. Answers with an empty line, and a line for each [`CheckResult`].
+/// Reads a [`HostCheckRequest`] from the socket that is the standard input. Answers with an empty line, and a line for each [`CheckResult`].
 ///
 /// # Errors
 ///
@@ -129,7 +137,7 @@ pub fn run() -> Result<(), String> {
     let round = read.ok().and_then(|_| serde_json::from_str(&request).ok());
     let round = round.ok_or("only the agent runs this command. To see its results, run `palisade health`")?;
     let host =
-        Host { round, sys: "/sys".into(), folder: health::FOLDER.into(), stragglers: Mutex::default() };
+        Host { round, sys: "/sys".into(), folder: health::STATE_FOLDER.into(), stragglers: Mutex::default() };
     let agent = Mutex::new(agent);
     let send = |mut line: Vec<u8>| {
         line.push(b'\n');
@@ -138,7 +146,9 @@ pub fn run() -> Result<(), String> {
     };
     send(Vec::new());
     thread::scope(|scope| {
-        for check in CHECKS.iter().filter(|check| !host.round.skip.iter().any(|name| name == check.name)) {
+        for check in
+            CHECKS.iter().filter(|check| !host.round.skipped_checks.iter().any(|name| name == check.name))
+        {
             scope.spawn(|| host.run(check).and_then(|result| serde_json::to_vec(&result).ok()).map(send));
         }
     });
@@ -158,22 +168,22 @@ impl Host {
             Ok(Turn::TakenFor(time)) => Err(format!(
                 "the check `{}` has not ended after {}",
                 check.name,
-                palisade_client::span(duration_ms(time))
+                palisade_client::format_duration(duration_ms(time))
             )
             .into()),
             Err(why) => Err(why),
         };
         let interval = if check.level == ProbeLevel::Capacity {
-            self.round.capacity_every_ms
+            self.round.capacity_interval_ms
         } else {
-            self.round.every_ms
+            self.round.interval_ms
         };
         let (every_ms, is_complete) = (interval.saturating_mul(check.intervals), reading.is_ok());
         let (items, pause) = match reading {
             Ok(items) => (items, Duration::ZERO),
             Err(Unread { why, pause, fault }) => {
-                let unread = |group: &Group| {
-                    Item::ok(*group, &format!("{} {}", check.name, group.name()), "").not_checked(&why)
+                let unread = |group: &PartGroup| {
+                    PartReading::ok(*group, &format!("{} {}", check.name, group.name()), "").not_checked(&why)
                 };
                 (check.groups.iter().map(unread).chain(fault.map(|fault| *fault)).collect(), pause)
             }
@@ -181,9 +191,9 @@ impl Host {
         Some(CheckResult {
             check: check.name.to_owned(),
             level: check.level,
-            every_ms: every_ms.max(duration_ms(pause)),
+            next_run_in_ms: every_ms.max(duration_ms(pause)),
             is_complete,
-            items,
+            parts: items,
         })
     }
 
@@ -242,29 +252,29 @@ fn tool(name: &str, package: &str, arguments: &[&str]) -> Result<Command, Unread
 
 /// Adds how full one resource of a part is. `subject` begins a sentence, such as "the inodes of /srv are".
 fn with_fill(
-    item: Item,
+    item: PartReading,
     metric: &str,
     (used, total): (u64, u64),
     limits: SpaceLimits,
     subject: &str,
     consequence: &str,
-) -> Item {
+) -> PartReading {
     // The casts lose nothing that a percentage shows.
     let percent = 100.0 * used as f64 / total as f64;
     let permille = (percent * 10.0) as u32;
     // A limit of 100 % says that fullness does not matter here.
-    let item = item.measuring(
+    let item = item.with_measurement(
         metric,
         percent,
-        if limits.warning < 1000 { MeasureKind::Fills } else { MeasureKind::Plain },
+        if limits.warning_permille < 1000 { MeasureKind::FillPercent } else { MeasureKind::Plain },
     );
     let state = match () {
-        () if total == 0 || permille <= limits.warning => return item,
-        () if permille > limits.fault => State::Fault,
-        () => State::Warning,
+        () if total == 0 || permille <= limits.warning_permille => return item,
+        () if permille > limits.fault_permille => PartHealth::Fault,
+        () => PartHealth::Warning,
     };
     // An acceptance ends at the next 5 %.
-    item.with(
+    item.with_finding(
         state,
         &format!("{metric} {}", permille / 50),
         &format!("{subject} {} % full. {consequence}", permille / 10),
@@ -280,7 +290,10 @@ fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, Host) {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, format!("{content}\n")).unwrap();
     }
-    let round = Round { limits: SpaceLimits { warning: 900, fault: 990 }, ..Round::default() };
+    let round = HostCheckRequest {
+        space_limits: SpaceLimits { warning_permille: 900, fault_permille: 990 },
+        ..HostCheckRequest::default()
+    };
     let host =
         Host { round, sys: folder.path().into(), folder: folder.path().into(), stragglers: Mutex::default() };
     (folder, host)
@@ -288,7 +301,7 @@ fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, Host) {
 
 /// Each part as `id state`, for tests.
 #[cfg(test)]
-fn states(items: &[Item]) -> String {
+fn states(items: &[PartReading]) -> String {
     items.iter().map(|item| format!("{} {}", item.id, item.state.name())).collect::<Vec<_>>().join(", ")
 }
 
@@ -299,7 +312,7 @@ mod tests {
     #[test]
     fn a_check_that_hangs_is_not_begun_again_and_a_missing_tool_does_not_pass() {
         let (_folder, host) = fake_host(&[]);
-        let check = check("x", ProbeLevel::Readiness, &[Group::Drives], 1, |_| {
+        let check = check("x", ProbeLevel::Readiness, &[PartGroup::Drives], 1, |_| {
             tool("no-such-tool", "tools", &[]).map(|_| Vec::new())
         });
         let Ok(Turn::Ours(lock)) = host.lock("x") else { panic!() };
@@ -307,8 +320,8 @@ mod tests {
         lock.set_modified(SystemTime::now() - 2 * HANGS_AFTER).unwrap();
         let finding = || {
             let result = host.run(&check).unwrap();
-            assert_eq!((result.is_complete, states(&result.items).as_str()), (false, "x-drives not checked"));
-            result.items[0].finding.clone()
+            assert_eq!((result.is_complete, states(&result.parts).as_str()), (false, "x-drives not checked"));
+            result.parts[0].finding.clone()
         };
         assert_eq!(finding(), "the check `x` has not ended after 2 min");
         // A program that another test is just starting may share the open file.

@@ -7,7 +7,7 @@ use palisade_client::health::interfaces_file;
 use palisade_client::join_with_and;
 use palisade_os::file::{self, ReadError};
 
-use super::{Group, Host, Item, Reading, State, attribute, list};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, attribute, list};
 
 /// `IFF_UP`: the administrator has set it up.
 const UP: u32 = 1;
@@ -34,7 +34,7 @@ pub(super) fn read(host: &Host) -> Reading {
 struct Net(PathBuf);
 
 impl Net {
-    fn item(&self, name: &str, is_used: bool) -> Result<Option<Item>, ReadError> {
+    fn item(&self, name: &str, is_used: bool) -> Result<Option<PartReading>, ReadError> {
         let folder = self.0.join(name);
         if self.has(name, "tun_flags")? || !folder.is_dir() {
             return Ok(None);
@@ -54,14 +54,14 @@ impl Net {
         if is_bridge && (is_used || has_guests) {
             return self.bridge(name, uplinks);
         }
-        let item = Item::ok(Group::Network, name, &self.speed(name));
+        let item = PartReading::ok(PartGroup::Network, name, &self.speed(name));
         Ok(match self.has_link(name)? {
             // The port of a bridge of Open vSwitch is usually down, and its cables are not in sysfs.
             false if is_used && !self.has_hardware(name, LAYERS_MAX) => {
                 Some(item.not_checked(&format!("{name} is down, and has no port of its own")))
             }
-            false if is_used => Some(Item { cuts_off: true, ..item }.with(
-                State::Fault,
+            false if is_used => Some(PartReading { breaks_network: true, ..item }.with_finding(
+                PartHealth::Fault,
                 "",
                 &format!("{name} has no link. The workloads that use it are cut off on this host"),
             )),
@@ -70,7 +70,7 @@ impl Net {
         })
     }
 
-    fn bond(&self, name: &str, is_used: bool) -> Result<Option<Item>, ReadError> {
+    fn bond(&self, name: &str, is_used: bool) -> Result<Option<PartReading>, ReadError> {
         let folder = self.0.join(name);
         let legs = attribute(&folder, "bonding/slaves")?;
         let legs: Vec<&str> = legs.split_whitespace().collect();
@@ -85,8 +85,9 @@ impl Net {
             }
         }
         let working = legs.len() - dead.len();
-        let item = Item::ok(Group::Network, name, &format!("bond, {working} of {} links", legs.len()));
-        let item = Item { members: Some(legs.len()), cuts_off: working == 0, ..item };
+        let item =
+            PartReading::ok(PartGroup::Network, name, &format!("bond, {working} of {} links", legs.len()));
+        let item = PartReading { link_count: Some(legs.len()), breaks_network: working == 0, ..item };
         let consequence = match working {
             0 => "The bond carries no traffic",
             _ if dead.is_empty() => return Ok(Some(item)),
@@ -94,23 +95,23 @@ impl Net {
             _ => "The bond has fewer links",
         };
         let dead = if dead.is_empty() { "any port".to_owned() } else { join_with_and(&dead) };
-        Ok(Some(item.with(
-            State::Fault,
+        Ok(Some(item.with_finding(
+            PartHealth::Fault,
             &dead,
             &format!("the bond {name} has no link on {dead}. {consequence}"),
         )))
     }
 
     /// A bridge is up as long as a guest is on it, whatever becomes of its cable.
-    fn bridge(&self, name: &str, mut uplinks: Vec<&str>) -> Result<Option<Item>, ReadError> {
+    fn bridge(&self, name: &str, mut uplinks: Vec<&str>) -> Result<Option<PartReading>, ReadError> {
         // The ports of containers would hide a lost cable too.
         if uplinks.iter().any(|port| self.has_hardware(port, LAYERS_MAX)) {
             uplinks.retain(|port| self.has_hardware(port, LAYERS_MAX));
         }
         if uplinks.is_empty() {
-            return Ok(Some(Item {
-                members: Some(0),
-                ..Item::ok(Group::Network, name, "bridge without an uplink")
+            return Ok(Some(PartReading {
+                link_count: Some(0),
+                ..PartReading::ok(PartGroup::Network, name, "bridge without an uplink")
             }));
         }
         let members = Some(uplinks.iter().filter(|port| self.has_hardware(port, LAYERS_MAX)).count());
@@ -119,14 +120,17 @@ impl Net {
             has_link |= self.has_link(port)?;
         }
         let ports = join_with_and(&uplinks);
-        let item = Item { members, ..Item::ok(Group::Network, name, &format!("bridge on {ports}")) };
+        let item = PartReading {
+            link_count: members,
+            ..PartReading::ok(PartGroup::Network, name, &format!("bridge on {ports}"))
+        };
         let what = format!(
             "the bridge {name} has no link on {ports}. The workloads that use it are cut off on this host"
         );
         Ok(Some(if has_link && self.is_up(name)? {
             item
         } else {
-            Item { cuts_off: true, ..item }.with(State::Fault, "", &what)
+            PartReading { breaks_network: true, ..item }.with_finding(PartHealth::Fault, "", &what)
         }))
     }
 
@@ -192,7 +196,7 @@ mod tests {
             host.round.interfaces.push(used.to_owned());
             let items = read(&host).unwrap();
             assert_eq!(states(&items), expected, "{cable} {port} {used}");
-            assert!(items.iter().all(|item| item.cuts_off == (item.state == State::Fault)));
+            assert!(items.iter().all(|item| item.breaks_network == (item.state == PartHealth::Fault)));
         }
     }
 }

@@ -4,7 +4,10 @@
 use palisade_client::join_with_and;
 use palisade_os::{file, program};
 
-use super::{Group, Host, Item, Reading, SpaceLimits, State, TOOL_TIMEOUT, attribute, list, tool, with_fill};
+use super::{
+    Host, PartGroup, PartHealth, PartReading, Reading, SpaceLimits, TOOL_TIMEOUT, attribute, list, tool,
+    with_fill,
+};
 
 pub(super) fn read(host: &Host) -> Reading {
     let mut items = nvme_paths(host)?;
@@ -19,12 +22,12 @@ pub(super) fn read(host: &Host) -> Reading {
             .and_then(|path| Some(path.file_name()?.to_str()?.to_owned()))
             .unwrap_or_else(|| number.to_owned())
     };
-    items.extend(status.lines().filter_map(|line| target(line, host.round.limits, &device)));
+    items.extend(status.lines().filter_map(|line| target(line, host.round.space_limits, &device)));
     Ok(items)
 }
 
 /// A line is `NAME: START LENGTH TARGET STATUS...`. `device` names a block device by its number.
-fn target(line: &str, limits: SpaceLimits, device: &dyn Fn(&str) -> String) -> Option<Item> {
+fn target(line: &str, limits: SpaceLimits, device: &dyn Fn(&str) -> String) -> Option<PartReading> {
     let (name, rest) = line.split_once(": ")?;
     match rest.split_whitespace().skip(2).collect::<Vec<_>>().as_slice() {
         ["multipath", status @ ..] => {
@@ -39,8 +42,8 @@ fn target(line: &str, limits: SpaceLimits, device: &dyn Fn(&str) -> String) -> O
         }
         ["raid", level, _, disks, ..] => {
             let failed = disks.matches(['D', '-']).count();
-            let item = Item::ok(
-                Group::Storage,
+            let item = PartReading::ok(
+                PartGroup::Storage,
                 name,
                 &format!("{level}, {} of {} disks", disks.len() - failed, disks.len()),
             );
@@ -49,36 +52,36 @@ fn target(line: &str, limits: SpaceLimits, device: &dyn Fn(&str) -> String) -> O
                 item.name,
                 disks.len()
             );
-            Some(if failed > 0 { item.with(State::Fault, disks, &what) } else { item })
+            Some(if failed > 0 { item.with_finding(PartHealth::Fault, disks, &what) } else { item })
         }
         ["thin-pool", status @ ..] => Some(thin_pool(name.trim_end_matches("-tpool"), status, limits)),
         _ => None,
     }
 }
 
-fn with_paths(name: &str, paths: &[(String, bool)]) -> Item {
+fn with_paths(name: &str, paths: &[(String, bool)]) -> PartReading {
     let failed: Vec<&str> = paths.iter().filter(|(_, works)| !works).map(|(path, _)| path.as_str()).collect();
     let working = paths.len() - failed.len();
-    let item = Item::ok(Group::Storage, name, &format!("{working} of {} paths", paths.len()));
-    let item = Item { members: Some(paths.len()), ..item };
+    let item = PartReading::ok(PartGroup::Storage, name, &format!("{working} of {} paths", paths.len()));
+    let item = PartReading { link_count: Some(paths.len()), ..item };
     let lost =
         if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
     let (state, what) = match working {
-        0 => (State::Fault, format!("has no working path{lost}. This host cannot reach that storage")),
+        0 => (PartHealth::Fault, format!("has no working path{lost}. This host cannot reach that storage")),
         // The kernel removes a path that stays away.
         1 => (
-            if failed.is_empty() { State::Warning } else { State::Fault },
+            if failed.is_empty() { PartHealth::Warning } else { PartHealth::Fault },
             format!("has only one path{lost}. It has no spare path"),
         ),
         _ if failed.is_empty() => return item,
-        _ => (State::Fault, format!("has {working} of its {} paths{lost}", paths.len())),
+        _ => (PartHealth::Fault, format!("has {working} of its {} paths{lost}", paths.len())),
     };
     let what = format!("the {} {what}", item.name);
-    item.with(state, &working.to_string(), &what)
+    item.with_finding(state, &working.to_string(), &what)
 }
 
 /// `TRANSACTION USED/TOTAL USED/TOTAL ROOT MODE ...`, with the metadata first. A pool that has failed says only that.
-fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> Item {
+fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> PartReading {
     let blocks = |at: usize| {
         let (used, total) = status.get(at)?.split_once('/')?;
         used.parse::<u64>().ok().zip(total.parse::<u64>().ok())
@@ -88,7 +91,8 @@ fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> Item {
         .zip(blocks(2))
         .map(|(metadata, data)| format!("data {} %, metadata {} %", percent(data), percent(metadata)));
     let mut item =
-        Item::ok(Group::Storage, &format!("thin pool {name}"), &value.unwrap_or_default()).with_id(name);
+        PartReading::ok(PartGroup::Storage, &format!("thin pool {name}"), &value.unwrap_or_default())
+            .with_id(name);
     let subject = format!("the {}", item.name);
     let consequence = "When it is full, its volumes take no writes";
     for (at, metric, subject) in
@@ -101,10 +105,10 @@ fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> Item {
     match status.get(4) {
         Some(&"rw") if !status.contains(&"needs_check") => item,
         Some(&"out_of_data_space") => {
-            item.with(State::Fault, "full", &format!("{subject} has run out of space"))
+            item.with_finding(PartHealth::Fault, "full", &format!("{subject} has run out of space"))
         }
-        _ => item.with(
-            State::Fault,
+        _ => item.with_finding(
+            PartHealth::Fault,
             "failed",
             &format!("{subject} has failed, is read-only, or needs a repair. See `journalctl -k`"),
         ),
@@ -158,7 +162,7 @@ mod tests {
         ] {
             let item = target(
                 &format!("x: 0 2048 {status}"),
-                SpaceLimits { warning: 900, fault: 990 },
+                SpaceLimits { warning_permille: 900, fault_permille: 990 },
                 &str::to_owned,
             );
             assert_eq!(states(item.as_slice()), expected, "{status}");

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use palisade_client::join_with_and;
 
-use super::{Group, Host, Item, Reading, State, Unread, attribute, list};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, Unread, attribute, list};
 
 pub(super) fn read(host: &Host) -> Reading {
     let mut items = Vec::new();
@@ -15,19 +15,19 @@ pub(super) fn read(host: &Host) -> Reading {
 }
 
 /// `None`: it has no redundancy to lose, or only describes other arrays.
-fn array(name: &str, md: &Path) -> Result<Option<Item>, Unread> {
-    let item = Item::ok(Group::Storage, name, "");
+fn array(name: &str, md: &Path) -> Result<Option<PartReading>, Unread> {
+    let item = PartReading::ok(PartGroup::Storage, name, "");
     match attribute(md, "array_state")?.as_str() {
         "broken" => {
-            return Ok(Some(item.with(
-                State::Fault,
+            return Ok(Some(item.with_finding(
+                PartHealth::Fault,
                 "broken",
                 &format!("the RAID {name} has failed. Its data cannot be used"),
             )));
         }
         "inactive" if !attribute(md, "metadata_version")?.starts_with("external:") => {
-            return Ok(Some(item.with(
-                State::Warning,
+            return Ok(Some(item.with_finding(
+                PartHealth::Warning,
                 "inactive",
                 &format!("the RAID {name} has not started, and may lack disks"),
             )));
@@ -60,7 +60,7 @@ fn array(name: &str, md: &Path) -> Result<Option<Item>, Unread> {
         format!(", {action} in progress")
     };
     let value = format!("{level}, {} of {disks} disks{work}", disks.saturating_sub(degraded));
-    let item = Item::ok(Group::Storage, name, &value);
+    let item = PartReading::ok(PartGroup::Storage, name, &value);
     // The kernel's number can change at a boot.
     let uuid = attribute(md, "uuid")?;
     let item = match uuid.get(..8).filter(|start| *start != "00000000") {
@@ -80,13 +80,13 @@ fn array(name: &str, md: &Path) -> Result<Option<Item>, Unread> {
     let named =
         if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
     Ok(Some(match () {
-        () if missing > 0 => item.with(
-            State::Fault,
+        () if missing > 0 => item.with_finding(
+            PartHealth::Fault,
             &missing.to_string(),
             &format!("the RAID {name} lacks {missing} of its {disks} disks{named}. {consequence}"),
         ),
-        () if !failed.is_empty() => item.with(
-            State::Warning,
+        () if !failed.is_empty() => item.with_finding(
+            PartHealth::Warning,
             &failed.len().to_string(),
             &format!("the RAID {name} has put a spare in the place of a disk{named}. Replace that disk"),
         ),

@@ -3,16 +3,16 @@
 use palisade_os::{file, host};
 
 use super::space::{holder, holding_data};
-use super::{Group, Host, Item, Reading, State, attribute};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, attribute};
 
 pub(super) fn read(host: &Host) -> Reading {
     let (mounts, mut items) = (host::mounts()?, Vec::new());
-    for mount in holding_data(&mounts, &host.round.data) {
+    for mount in holding_data(&mounts, &host.round.writable_folders) {
         let point = mount.mount_point.display().to_string();
-        let item = Item::ok(Group::Storage, &point, "").with_id(&format!("read-only:{point}"));
+        let item = PartReading::ok(PartGroup::Storage, &point, "").with_id(&format!("read-only:{point}"));
         let holds_data = host
             .round
-            .data
+            .writable_folders
             .iter()
             .filter_map(|path| holder(&mounts, path))
             .any(|holder| holder.device == mount.device);
@@ -23,7 +23,7 @@ pub(super) fn read(host: &Host) -> Reading {
                 "the file system {} {how} read-only. It takes no writes: see `journalctl -k`",
                 item.name
             );
-            items.push(item.with(State::Fault, "", &what));
+            items.push(item.with_finding(PartHealth::Fault, "", &what));
         } else if mount.fs_type.starts_with("ext") {
             // In some kernels, among them those of Debian 12 and 13, this count is the only sign that ext4 takes no writes.
             let device =
@@ -37,7 +37,7 @@ pub(super) fn read(host: &Host) -> Reading {
                     "the file system {} has had errors, and may take no writes. Check it with `e2fsck`",
                     item.name
                 );
-                items.push(item.with(State::Fault, &errors, &what));
+                items.push(item.with_finding(PartHealth::Fault, &errors, &what));
             }
         }
     }

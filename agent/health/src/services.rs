@@ -2,20 +2,20 @@
 
 use std::path::Path;
 
+use palisade_client::job_processes::uses_systemd_units;
 use palisade_client::jobs::has_scheduler;
-use palisade_client::processes::has_units;
 use palisade_os::{file, host, program, systemd};
 
-use super::{Group, Host, Item, Reading, State, TOOL_TIMEOUT, Unread, attribute};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, TOOL_TIMEOUT, Unread, attribute};
 
 /// libvirt is one daemon, or one for each hypervisor.
 const LIBVIRT: [&str; 2] = ["libvirtd", "virtqemud"];
 const WEB_ENABLED: &str = "/etc/systemd/system/multi-user.target.wants/palisade-web.service";
 
 pub(super) fn read(host: &Host) -> Reading {
-    let mut items = vec![Item::ok(Group::Services, "palisade-agent", "running")];
+    let mut items = vec![PartReading::ok(PartGroup::Services, "palisade-agent", "running")];
     let has_jobs = has_scheduler();
-    if has_jobs || has_units() || host.round.needs_jobs {
+    if has_jobs || uses_systemd_units() || host.round.needs_jobs_service {
         let consequence =
             "This host sends no notification, makes no backup, and does not move away from a fault";
         items.push(service("palisade-jobs", has_jobs, consequence));
@@ -27,7 +27,7 @@ pub(super) fn read(host: &Host) -> Reading {
             "This host can neither start nor migrate a virtual machine",
         ));
     }
-    if !has_units() {
+    if !uses_systemd_units() {
         return Ok(items);
     }
     let mut has_multipath = false;
@@ -50,13 +50,13 @@ pub(super) fn read(host: &Host) -> Reading {
     Ok(items)
 }
 
-fn service(name: &str, runs: bool, consequence: &str) -> Item {
-    let item = Item::ok(Group::Services, name, if runs { "running" } else { "not running" });
+fn service(name: &str, runs: bool, consequence: &str) -> PartReading {
+    let item = PartReading::ok(PartGroup::Services, name, if runs { "running" } else { "not running" });
     if runs {
         return item;
     }
-    item.with(
-        State::Fault,
+    item.with_finding(
+        PartHealth::Fault,
         "",
         &format!("{name} is not running. {consequence}. See `systemctl status {name}`"),
     )
@@ -70,7 +70,7 @@ fn libvirt_runs() -> Result<bool, Unread> {
             return Ok(true);
         }
     }
-    for name in LIBVIRT.into_iter().filter(|_| has_units()) {
+    for name in LIBVIRT.into_iter().filter(|_| uses_systemd_units()) {
         let states = unit_states(&[name, &format!("{name}.socket")])?;
         if is_active(&states) && !states.contains("failed") {
             return Ok(true);

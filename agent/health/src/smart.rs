@@ -1,10 +1,13 @@
 //! The host's own drives, by `smartctl --json` (smartctl(8)). A drive that sleeps is not woken.
 
-use palisade_client::health::text;
+use palisade_client::health::sanitize_device_text;
 use palisade_os::{file, program};
 use serde_json::Value;
 
-use super::{Group, Host, Item, MeasureKind, Reading, State, TOOL_TIMEOUT, Unread, attribute, list, tool};
+use super::{
+    Host, MeasureKind, PartGroup, PartHealth, PartReading, Reading, TOOL_TIMEOUT, Unread, attribute, list,
+    tool,
+};
 
 /// The most drives (SAFE-12).
 const DRIVES_MAX: usize = 128;
@@ -25,7 +28,7 @@ pub(super) fn read(host: &Host) -> Reading {
         return Ok(Vec::new());
     }
     let scan = smartctl(&["--scan"])?;
-    let mut items: Vec<Item> = Vec::new();
+    let mut items: Vec<PartReading> = Vec::new();
     for device in scan.get("devices").and_then(Value::as_array).into_iter().flatten().take(DRIVES_MAX) {
         let [path, kind] = ["/name", "/type"].map(|field| word(device, field));
         let name = path.trim_start_matches("/dev/");
@@ -52,7 +55,7 @@ pub(super) fn read(host: &Host) -> Reading {
         ]) {
             Ok(report) => drive(name, &report),
             Err(Unread { why, .. }) => {
-                Item::ok(Group::Drives, name, "").not_checked(&format!("{name}: {why}"))
+                PartReading::ok(PartGroup::Drives, name, "").not_checked(&format!("{name}: {why}"))
             }
         };
         // A drive may be reachable in two ways.
@@ -84,12 +87,12 @@ fn devices(host: &Host) -> Result<(usize, Vec<String>), Unread> {
 }
 
 /// A drive that the kernel has disabled. smartctl cannot open it, and so finds no fault.
-fn given_up(host: &Host, name: &str) -> Result<Option<Item>, Unread> {
+fn given_up(host: &Host, name: &str) -> Result<Option<PartReading>, Unread> {
     let is_so = attribute(&host.sys.join("class/nvme").join(name), "state")? == "dead"
         || attribute(&host.sys.join("block").join(name), "device/state")? == "offline";
-    let item = Item::ok(Group::Drives, name, "offline");
+    let item = PartReading::ok(PartGroup::Drives, name, "offline");
     let what = format!("the drive {} is offline. Its data cannot be used: see `journalctl -k`", item.name);
-    Ok(is_so.then(|| item.with(State::Fault, "offline", &what)))
+    Ok(is_so.then(|| item.with_finding(PartHealth::Fault, "offline", &what)))
 }
 
 /// Its exit status is a set of findings, which the JSON has too.
@@ -104,7 +107,7 @@ fn word<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn drive(device: &str, report: &Value) -> Item {
+fn drive(device: &str, report: &Value) -> PartReading {
     let number = |pointer: &str| report.pointer(pointer).and_then(Value::as_u64);
     let model = ["/model_name", "/scsi_model_name"]
         .into_iter()
@@ -118,8 +121,11 @@ fn drive(device: &str, report: &Value) -> Item {
         degrees.map(|degrees| format!("{degrees} °C")),
         worn.map(|worn| format!("{worn} % worn")),
     ];
-    let mut item =
-        Item::ok(Group::Drives, device, &value.into_iter().flatten().collect::<Vec<_>>().join(", "));
+    let mut item = PartReading::ok(
+        PartGroup::Drives,
+        device,
+        &value.into_iter().flatten().collect::<Vec<_>>().join(", "),
+    );
     let flag = |pointer: &str| report.pointer(pointer).and_then(Value::as_bool);
     // A volume of a RAID controller passes without a look at its drives. Those of HPE even claim to have SMART.
     let is_volume =
@@ -129,16 +135,17 @@ fn drive(device: &str, report: &Value) -> Item {
         let why = Some(word(report, "/smartctl/messages/0/string")).filter(|why| !why.is_empty());
         return item.not_checked(&format!(
             "{device}: {}",
-            text(why.unwrap_or("it has no SMART, or is a volume of a RAID controller"))
+            sanitize_device_text(why.unwrap_or("it has no SMART, or is a volume of a RAID controller"))
         ));
     };
     if !serial.is_empty() {
         item = item.with_id(serial);
     }
     if let Some(degrees) = degrees.and_then(|degrees| u32::try_from(degrees).ok()) {
-        item = item.measuring(&format!("temperature drive {device}"), degrees.into(), MeasureKind::Plain);
+        item =
+            item.with_measurement(&format!("temperature drive {device}"), degrees.into(), MeasureKind::Plain);
     }
-    let subject = text(&format!("the drive {device} ({model}, serial number {serial})"));
+    let subject = sanitize_device_text(&format!("the drive {device} ({model}, serial number {serial})"));
     if !has_passed {
         let bits = number("/nvme_smart_health_information_log/critical_warning").unwrap_or(0);
         let warnings: Vec<&str> = (0..)
@@ -149,7 +156,11 @@ fn drive(device: &str, report: &Value) -> Item {
         let what =
             if warnings.is_empty() { "expects to fail soon".to_owned() } else { warnings.join(" and ") };
         let advice = if bits == 0b10 { "Check its cooling" } else { "Replace it" };
-        return item.with(State::Fault, &bits.to_string(), &format!("{subject} {what}. {advice}"));
+        return item.with_finding(
+            PartHealth::Fault,
+            &bits.to_string(),
+            &format!("{subject} {what}. {advice}"),
+        );
     }
     let attributes =
         report.pointer("/ata_smart_attributes/table").and_then(Value::as_array).into_iter().flatten();
@@ -157,8 +168,8 @@ fn drive(device: &str, report: &Value) -> Item {
         .filter(|one| BAD_SECTORS.contains(&word(one, "/name")))
         .filter_map(|one| one.pointer("/raw/value")?.as_u64());
     match sectors.chain(number("/nvme_smart_health_information_log/media_errors")).max() {
-        Some(errors @ 1..) => item.with(
-            State::Warning,
+        Some(errors @ 1..) => item.with_finding(
+            PartHealth::Warning,
             &errors.to_string(),
             &format!("{subject} could not read {errors} of its blocks. It may be failing"),
         ),
@@ -181,7 +192,7 @@ mod tests {
             ("block/sda/device/state", "offline"),
             ("block/sdb/device/state", "running"),
         ]);
-        let items: Vec<Item> = ["nvme0", "nvme1", "sda", "sdb", "bus/0"]
+        let items: Vec<PartReading> = ["nvme0", "nvme1", "sda", "sdb", "bus/0"]
             .into_iter()
             .filter_map(|name| given_up(&host, name).unwrap())
             .collect();

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use nix::sys::statvfs::statvfs;
-use palisade_client::size;
+use palisade_client::format_size;
 use palisade_os::host::{self, Mount};
 use palisade_os::sync;
 
-use super::{Group, Host, Item, Reading, SpaceLimits, State, Turn, with_fill};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, SpaceLimits, Turn, with_fill};
 
 const LOCAL: [&str; 9] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "jfs"];
 /// Each of these may hang by itself.
@@ -40,8 +40,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn read(host: &Host) -> Reading {
     let all = host::mounts()?;
-    let mounts: Vec<&Mount> =
-        holding_data(&all, &host.round.data).into_iter().filter(|mount| !mount.is_read_only).collect();
+    let mounts: Vec<&Mount> = holding_data(&all, &host.round.writable_folders)
+        .into_iter()
+        .filter(|mount| !mount.is_read_only)
+        .collect();
     // A thread for each file system that may hang by itself, and one for all others.
     let mut lanes: BTreeMap<&str, Vec<(usize, PathBuf)>> = BTreeMap::new();
     for (at, mount) in mounts.iter().enumerate() {
@@ -70,25 +72,27 @@ pub(super) fn read(host: &Host) -> Reading {
     for (at, mount) in
         mounts.iter().enumerate().filter(|(_, mount)| still.iter().any(|still| still.id == mount.id))
     {
-        let item = Item::ok(Group::Storage, &mount.mount_point.display().to_string(), "");
+        let item = PartReading::ok(PartGroup::Storage, &mount.mount_point.display().to_string(), "");
         let name = item.name.clone();
         let is_probed = host
             .round
-            .probed
+            .probed_paths
             .iter()
             .filter_map(|path| holder(&all, path))
             .any(|probed| probed.device == mount.device);
         items.push(match answers.get(&at) {
-            Some(Ok(usage)) => with_usage(item, &mount.fs_type, usage, host.round.limits, is_probed),
+            Some(Ok(usage)) => with_usage(item, &mount.fs_type, usage, host.round.space_limits, is_probed),
             // A share that is not for root, or a mount of a user.
             Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 item.not_checked(&format!("{name}: {error}"))
             }
-            Some(Err(error)) => {
-                item.with(State::Fault, "error", &format!("the file system {name} cannot be read: {error}"))
-            }
-            None if SHARED.contains(&mount.fs_type.as_str()) => item.with(
-                State::Fault,
+            Some(Err(error)) => item.with_finding(
+                PartHealth::Fault,
+                "error",
+                &format!("the file system {name} cannot be read: {error}"),
+            ),
+            None if SHARED.contains(&mount.fs_type.as_str()) => item.with_finding(
+                PartHealth::Fault,
                 "hangs",
                 &format!("the file system {name} does not answer. Whatever uses it hangs"),
             ),
@@ -163,15 +167,15 @@ fn usage(point: &Path) -> io::Result<Usage> {
 
 /// `is_probed`: a probe raises the alarm about its bytes.
 fn with_usage(
-    item: Item,
+    item: PartReading,
     kind: &str,
     Usage { bytes, inodes }: &Usage,
     limits: SpaceLimits,
     is_probed: bool,
-) -> Item {
+) -> PartReading {
     let name = item.name.clone();
-    let item = Item {
-        value: format!("{} % of {}", bytes.0.saturating_mul(100) / bytes.1.max(1), size(bytes.1)),
+    let item = PartReading {
+        value: format!("{} % of {}", bytes.0.saturating_mul(100) / bytes.1.max(1), format_size(bytes.1)),
         ..item
     };
     let item = with_fill(
@@ -184,7 +188,7 @@ fn with_usage(
     );
     // It has no limit on inodes, and may report that none is free.
     let inodes = if kind == "fuse.ceph-fuse" { (0, 0) } else { *inodes };
-    let of_bytes = item.condition.clone();
+    let of_bytes = item.finding_key.clone();
     let subject = format!("the table of inodes of {name} is");
     let item = with_fill(
         item,
@@ -194,7 +198,7 @@ fn with_usage(
         &subject,
         "When it is full, no file can be created",
     );
-    Item { has_no_alarm: is_probed && item.condition == of_bytes, ..item }
+    PartReading { is_alarm_redundant: is_probed && item.finding_key == of_bytes, ..item }
 }
 
 #[cfg(test)]
@@ -229,30 +233,33 @@ mod tests {
 
     #[test]
     fn ceph_does_not_run_out_of_inodes() {
-        let (usage, limits) =
-            (Usage { bytes: (1, 1000), inodes: (52, 52) }, SpaceLimits { warning: 900, fault: 990 });
-        let state =
-            |kind| with_usage(Item::ok(Group::Storage, "/srv", ""), kind, &usage, limits, false).state;
-        assert_eq!(["fuse.ceph-fuse", "nfs4"].map(state), [State::Ok, State::Fault]);
+        let (usage, limits) = (
+            Usage { bytes: (1, 1000), inodes: (52, 52) },
+            SpaceLimits { warning_permille: 900, fault_permille: 990 },
+        );
+        let state = |kind| {
+            with_usage(PartReading::ok(PartGroup::Storage, "/srv", ""), kind, &usage, limits, false).state
+        };
+        assert_eq!(["fuse.ceph-fuse", "nfs4"].map(state), [PartHealth::Ok, PartHealth::Fault]);
     }
 
     #[test]
     fn bytes_and_inodes_have_the_same_limits_and_one_alarm() {
         for (bytes, inodes, is_probed, state, has_alarm) in [
-            (900, (900, 1000), false, State::Ok, true),
-            (901, (0, 0), false, State::Warning, true),
-            (991, (0, 0), true, State::Fault, false),
-            (950, (980, 1000), true, State::Warning, true),
+            (900, (900, 1000), false, PartHealth::Ok, true),
+            (901, (0, 0), false, PartHealth::Warning, true),
+            (991, (0, 0), true, PartHealth::Fault, false),
+            (950, (980, 1000), true, PartHealth::Warning, true),
         ] {
             let usage = Usage { bytes: (bytes, 1000), inodes };
             let item = with_usage(
-                Item::ok(Group::Storage, "/srv", ""),
+                PartReading::ok(PartGroup::Storage, "/srv", ""),
                 "ext4",
                 &usage,
-                SpaceLimits { warning: 900, fault: 990 },
+                SpaceLimits { warning_permille: 900, fault_permille: 990 },
                 is_probed,
             );
-            assert_eq!((item.state, !item.has_no_alarm), (state, has_alarm), "{item:?}");
+            assert_eq!((item.state, !item.is_alarm_redundant), (state, has_alarm), "{item:?}");
         }
     }
 }

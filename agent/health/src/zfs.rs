@@ -1,10 +1,10 @@
 //! The imported pools of ZFS, by `zpool` (zpool-list(8), zpool-status(8), zpoolconcepts(7)).
 
-use palisade_client::health::text;
-use palisade_client::{join_with_and, size};
+use palisade_client::health::sanitize_device_text;
+use palisade_client::{format_size, join_with_and};
 use palisade_os::{file, program};
 
-use super::{Group, Host, Item, Reading, SpaceLimits, State, TOOL_TIMEOUT, tool, with_fill};
+use super::{Host, PartGroup, PartHealth, PartReading, Reading, SpaceLimits, TOOL_TIMEOUT, tool, with_fill};
 
 pub(super) fn read(host: &Host) -> Reading {
     // Without the module there is no pool, and `zpool` would load it.
@@ -28,7 +28,7 @@ pub(super) fn read(host: &Host) -> Reading {
             health,
             &status,
             allocated.parse().ok().zip(total.parse().ok()),
-            host.round.limits,
+            host.round.space_limits,
         ));
     }
     Ok(items)
@@ -43,7 +43,13 @@ struct Device<'a> {
     is_resilvering: bool,
 }
 
-fn pool(name: &str, health: &str, status: &str, space: Option<(u64, u64)>, limits: SpaceLimits) -> Item {
+fn pool(
+    name: &str,
+    health: &str,
+    status: &str,
+    space: Option<(u64, u64)>,
+    limits: SpaceLimits,
+) -> PartReading {
     let devices = devices(status);
     let (mut lost, mut replaced, mut erring) = (Vec::new(), Vec::new(), Vec::new());
     let is_resilvering = status.contains("resilver in progress") || status.contains(") in progress");
@@ -64,34 +70,47 @@ fn pool(name: &str, health: &str, status: &str, space: Option<(u64, u64)>, limit
             _ => lost.push(device.name),
         }
     }
-    let value =
-        space.map(|(used, total)| format!(", {} of {} used", size(used), size(total))).unwrap_or_default();
-    let mut item =
-        Item::ok(Group::Storage, &format!("ZFS pool {name}"), &format!("{}{value}", health.to_lowercase()))
-            .with_id(&format!("zfs {name}"));
+    let value = space
+        .map(|(used, total)| format!(", {} of {} used", format_size(used), format_size(total)))
+        .unwrap_or_default();
+    let mut item = PartReading::ok(
+        PartGroup::Storage,
+        &format!("ZFS pool {name}"),
+        &format!("{}{value}", health.to_lowercase()),
+    )
+    .with_id(&format!("zfs {name}"));
     let subject = format!("the {}", item.name);
     let mut add = |state, devices: &[&str], what: &str, consequence: &str| {
         if !devices.is_empty() {
-            let devices = text(&join_with_and(devices));
-            item = item.clone().with(state, &devices, &format!("{subject} {what} {devices}. {consequence}"));
+            let devices = sanitize_device_text(&join_with_and(devices));
+            item = item.clone().with_finding(
+                state,
+                &devices,
+                &format!("{subject} {what} {devices}. {consequence}"),
+            );
         }
     };
     let consequence =
         if health == "ONLINE" { "It has one spare or cache less" } else { "It has lost redundancy" };
-    add(State::Fault, &lost, "lacks the device", consequence);
-    add(State::Warning, &replaced, "has put a spare in the place of", "Replace that device");
-    add(State::Warning, &erring, "has counted errors of", "The device may be failing: see `zpool status`");
+    add(PartHealth::Fault, &lost, "lacks the device", consequence);
+    add(PartHealth::Warning, &replaced, "has put a spare in the place of", "Replace that device");
+    add(
+        PartHealth::Warning,
+        &erring,
+        "has counted errors of",
+        "The device may be failing: see `zpool status`",
+    );
     let is_explained = health == "DEGRADED" && (is_resilvering || !lost.is_empty() || !replaced.is_empty());
     if health != "ONLINE" && !is_explained {
-        item = item.with(
-            State::Fault,
+        item = item.with_finding(
+            PartHealth::Fault,
             health,
-            &format!("{subject} is {}. See `zpool status`", text(&health.to_lowercase())),
+            &format!("{subject} is {}. See `zpool status`", sanitize_device_text(&health.to_lowercase())),
         );
     }
     if status.lines().any(|line| line.starts_with("errors:") && !line.contains("No known data errors")) {
-        item = item.with(
-            State::Fault,
+        item = item.with_finding(
+            PartHealth::Fault,
             "data",
             &format!("{subject} has lost data. `zpool status -v` lists the files"),
         );
@@ -144,38 +163,43 @@ mod tests {
                 "scrub in progress since Sun",
                 "    sdb ONLINE 0 0 0\n\tspares\n\t  sdc AVAIL",
                 clean,
-                State::Ok,
+                PartHealth::Ok,
                 "",
             ),
-            ("DEGRADED", "resilver in progress since Sun", REPLACING, clean, State::Ok, ""),
-            ("DEGRADED", "resilvered 1G", REPLACING, clean, State::Fault, "old"),
+            ("DEGRADED", "resilver in progress since Sun", REPLACING, clean, PartHealth::Ok, ""),
+            ("DEGRADED", "resilvered 1G", REPLACING, clean, PartHealth::Fault, "old"),
             (
                 "DEGRADED",
                 "resilver in progress since Sun",
                 "    sdb FAULTED 0 1.2K 0  too many errors",
                 clean,
-                State::Fault,
+                PartHealth::Fault,
                 "sdb",
             ),
-            ("DEGRADED", "resilvered 1G", SPARE, clean, State::Warning, "sdb"),
-            ("ONLINE", "none requested", "    sdb ONLINE 0 0 2", clean, State::Warning, "sdb"),
+            ("DEGRADED", "resilvered 1G", SPARE, clean, PartHealth::Warning, "sdb"),
+            ("ONLINE", "none requested", "    sdb ONLINE 0 0 2", clean, PartHealth::Warning, "sdb"),
             (
                 "ONLINE",
                 "none requested",
                 "    sdb ONLINE 0 0 0",
                 "3 data errors, use '-v' for a list",
-                State::Fault,
+                PartHealth::Fault,
                 "data",
             ),
-            ("SUSPENDED", "none requested", "    sdb ONLINE 0 0 0", clean, State::Fault, "SUSPENDED"),
+            ("SUSPENDED", "none requested", "    sdb ONLINE 0 0 0", clean, PartHealth::Fault, "SUSPENDED"),
         ] {
             let status = format!(
                 "  pool: tank\n state: {health}\n  scan: {scan}\nconfig:\n\n\tNAME STATE READ WRITE CKSUM\n\ttank {health} 0 0 0\n\
                  \t  mirror-0 {health} 0 0 0\n\t    sda ONLINE 0 0 0\n\t{second}\n\nerrors: {errors}\n"
             );
-            let item =
-                pool("tank", health, &status, Some((50, 100)), SpaceLimits { warning: 900, fault: 990 });
-            assert_eq!((item.state, item.condition.as_str()), (state, condition), "{status}");
+            let item = pool(
+                "tank",
+                health,
+                &status,
+                Some((50, 100)),
+                SpaceLimits { warning_permille: 900, fault_permille: 990 },
+            );
+            assert_eq!((item.state, item.finding_key.as_str()), (state, condition), "{status}");
         }
     }
 }

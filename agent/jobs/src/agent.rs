@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use palisade_client::routes::{self, AgentError, Request};
-use palisade_client::{OrderBody, Outcome, SOCKET, Status};
+use palisade_client::routes::{self, AgentError, AgentRequest};
+use palisade_client::{AGENT_SOCKET, OrderBody, OrderResponse, Status};
 use palisade_core::config::OrderKind;
 
 /// The state of the cluster, as this host's agent sees it.
@@ -13,12 +13,13 @@ pub(crate) fn status() -> Result<Status, String> {
 
 /// The state of the cluster, as the agent of the named host sees it.
 pub(crate) fn status_at(host: &str) -> Result<Status, String> {
-    send(&routes::status().at(host))
+    send(&routes::status().for_host(host))
 }
 
 /// What a host lacks for a plan. Without a plan: for the fault of a drill.
 pub(crate) fn lacks_at(host: &str, plan: Option<&str>) -> Vec<String> {
-    let lacks = send(&routes::lacks(plan).at(host)).map_or_else(|why| vec![why], |answer| answer.missing);
+    let lacks = send(&routes::missing_requirements(plan).for_host(host))
+        .map_or_else(|why| vec![why], |answer| answer.missing);
     lacks.into_iter().map(|lack| format!("{host}: {lack}")).collect()
 }
 
@@ -26,18 +27,20 @@ pub(crate) fn lacks_at(host: &str, plan: Option<&str>) -> Vec<String> {
 pub(crate) fn order(verb: OrderKind, body: &OrderBody, at: Option<&str>) -> Result<String, String> {
     let request = routes::order(verb, body);
     let request = match at {
-        Some(host) => request.at(host),
+        Some(host) => request.for_host(host),
         None => request,
     };
     match send(&request)? {
-        Outcome::Accepted { message } => Ok(message),
-        refused @ (Outcome::Refused { .. } | Outcome::UnknownHost { .. }) => Err(refused.message()),
+        OrderResponse::Accepted { message } => Ok(message),
+        refused @ (OrderResponse::Refused { .. } | OrderResponse::UnknownHost { .. }) => {
+            Err(refused.message())
+        }
     }
 }
 
 /// The agent's answer to one request, or the sentence that says why there is none.
-pub(crate) fn send<T>(request: &Request<T>) -> Result<T, String> {
-    request.send(Path::new(SOCKET)).map_err(|error| in_words(&error))
+pub(crate) fn send<T>(request: &AgentRequest<T>) -> Result<T, String> {
+    request.send(Path::new(AGENT_SOCKET)).map_err(|error| in_words(&error))
 }
 
 pub(crate) fn in_words(error: &AgentError) -> String {

@@ -45,7 +45,7 @@ pub use guest::files::GuestFiles;
 use ledger::Ledger;
 pub use owner::{Maker, Owner};
 use palisade_client::jobs::JobFiles;
-use palisade_client::{Status, size};
+use palisade_client::{Status, format_size};
 use palisade_core::config::{
     Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubTool, SecretRef, referenced_files,
 };
@@ -200,7 +200,7 @@ impl BackupHere {
     }
 
     fn runs(&self, task: BackupTask) -> bool {
-        JobFiles(&task.job_name(&self.settings.name)).runs()
+        JobFiles(&task.job_name(&self.settings.name)).is_running()
     }
 
     /// Does something with each repository, also if it fails with the first one. Returns the results in words.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::jobs::interrupted;
+use palisade_client::jobs::interrupted_jobs;
 use palisade_core::config::{CLEAN_UP_JOB, Cluster};
 
 use crate::backup::LOCK_NOTE;
@@ -40,11 +40,11 @@ impl Job for CleanUp {
     }
 
     fn begins(&self, is_due: bool) -> bool {
-        (is_due && self.has_probe) || !interrupted().is_empty()
+        (is_due && self.has_probe) || !interrupted_jobs().is_empty()
     }
 
     fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let (mut jobs, mut notes, mut failures) = (interrupted(), Vec::new(), Vec::new());
+        let (mut jobs, mut notes, mut failures) = (interrupted_jobs(), Vec::new(), Vec::new());
         // A frozen guest or a half-done restore must not wait for a repository.
         jobs.sort_by_key(|job| job.starts_with(LOCK_NOTE));
         for job in &jobs {

@@ -10,8 +10,8 @@ use nix::errno::Errno;
 use nix::libc::{major, minor};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::statvfs;
+use palisade_client::format_size;
 use palisade_client::jobs::JobFailureCause;
-use palisade_client::size;
 use palisade_os::file;
 
 use crate::trouble::Trouble;
@@ -68,7 +68,7 @@ impl Room {
 
     fn allows(&self, bytes: u64, is_full: bool) -> Result<(), Trouble> {
         if bytes > self.limit {
-            let (needs, limit) = (size(bytes.max(self.needed)), size(self.limit));
+            let (needs, limit) = (format_size(bytes.max(self.needed)), format_size(self.limit));
             return Err(Trouble::new(
                 JobFailureCause::Full,
                 format!(
@@ -101,8 +101,8 @@ pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), Trouble> {
 fn no_room(needed: u64, folder: &str, free: u64) -> Trouble {
     let text = format!(
         "no room: the restored copy needs at least {}, and {folder} can spare only {}. Free some space, or choose a folder on another disk",
-        size(needed),
-        size(free)
+        format_size(needed),
+        format_size(free)
     );
     Trouble::new(JobFailureCause::Full, text)
 }

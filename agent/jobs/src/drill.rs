@@ -22,7 +22,7 @@ mod verdict;
 mod writes;
 
 use palisade_client::Status;
-use palisade_client::drills::{Drill, DrillEvent, DrillVerdict, Stage};
+use palisade_client::drills::{Drill, DrillEvent, DrillStage, DrillVerdict};
 use palisade_client::notes::NoteHead;
 use palisade_core::config::Cluster;
 use palisade_core::record::{self, AlarmCode};
@@ -64,7 +64,7 @@ impl Content for Drill {
             "",
             |_| ". Correct the cause and repeat the drill, or end this alarm with `palisade drill stop`",
         );
-        let runs_on = (self.stage != Stage::Ended).then(|| self.led_by.clone());
+        let runs_on = (self.stage != DrillStage::Ended).then(|| self.led_by.clone());
         NoteHead {
             state: self.state(),
             summary: self.summary() + way_out,
@@ -86,22 +86,23 @@ fn change(
 ) -> Result<Drill, String> {
     let changed = notes::change(&note(number), Needs::Nothing, |drill: Option<Drill>, status| {
         let mut drill = drill
-            .filter(|drill| drill.stage != Stage::Ended)
+            .filter(|drill| drill.stage != DrillStage::Ended)
             .ok_or_else(|| format!("drill {number} has ended"))?;
         let last = drill.events.last().cloned();
         apply(&mut drill, status)?;
-        let has_news = drill.events.last() != last.as_ref() || drill.stage == Stage::Ended;
+        let has_news = drill.events.last() != last.as_ref() || drill.stage == DrillStage::Ended;
         Ok(if has_news { recorded(drill) } else { Change::silent(drill) })
     });
     Ok(changed?)
 }
 
 fn recorded(drill: Drill) -> Change<Drill> {
-    let report = (drill.stage == Stage::Ended).then(|| serde_json::to_string(&drill).unwrap_or_default());
+    let report =
+        (drill.stage == DrillStage::Ended).then(|| serde_json::to_string(&drill).unwrap_or_default());
     let text = if report.is_some() {
         drill.summary()
     } else {
-        format!("drill {}: {}", drill.number, drill.result())
+        format!("drill {}: {}", drill.number, drill.describe_result())
     };
     let host = drill.fault.host().map(str::to_owned);
     Change {
@@ -111,7 +112,7 @@ fn recorded(drill: Drill) -> Change<Drill> {
 }
 
 fn event(text: &str) -> DrillEvent {
-    DrillEvent { time_ms: now_ms(), text: crate::one_line(text, EVENT_MAX) }
+    DrillEvent { time_ms: now_ms(), text: crate::truncate_line(text, EVENT_MAX) }
 }
 
 /// Adds an event in the order of time. If there are too many, one in the middle makes room.
@@ -125,8 +126,9 @@ fn add_event(drill: &mut Drill, event: DrillEvent) {
 
 /// No fault begins after this, and one that lasts ends. The first reason counts.
 fn abort(drill: &mut Drill, why: &str) {
-    if drill.stage < Stage::Ending {
-        (drill.stage, drill.aborted) = (Stage::Ending, Some(crate::one_line(why, EVENT_MAX)));
+    if drill.stage < DrillStage::Recovering {
+        (drill.stage, drill.abort_reason) =
+            (DrillStage::Recovering, Some(crate::truncate_line(why, EVENT_MAX)));
         add_event(drill, event(&format!("the drill is aborted: {why}")));
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use palisade_client::jobs::{JobRecord, Moment};
+use palisade_client::jobs::{DualTimestamp, JobRecord};
 use palisade_core::config::WeeklyTimes;
 use palisade_os::time::from_unix_ms;
 
@@ -29,9 +29,9 @@ pub(crate) enum When<'a> {
 }
 
 /// For how long a job that does not run at present has been due. A host that was off runs the job once.
-pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &Moment) -> Option<Duration> {
+pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &DualTimestamp) -> Option<Duration> {
     let clock = from_unix_ms(now.unix_ms);
-    let passed = match (&record.begun, when) {
+    let passed = match (&record.last_started_at, when) {
         (Some(begun), _) => now.since(begun),
         (None, When::At { times, zone, idle: Some(idle) }) => {
             return since_time_of_day(times, idle, clock, zone);
@@ -43,10 +43,10 @@ pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &Moment) -> Optio
         When::Every(every) => passed.checked_sub(every),
         When::At { times, zone, .. } => at_times(times, passed, clock, zone),
     };
-    let again = record.last_end(false).filter(|end| end.failure.is_some()).and_then(|end| {
+    let again = record.last_outcome(false).filter(|end| end.failure.is_some()).and_then(|end| {
         // What has failed on another host, or before a reboot, may well succeed here.
-        let is_own =
-            record.ended.is_none() || record.begun.as_ref().is_some_and(|begun| begun.boot == now.boot);
+        let is_own = record.outcome.is_none()
+            || record.last_started_at.as_ref().is_some_and(|begun| begun.boot_id == now.boot_id);
         passed.checked_sub(if is_own {
             RETRY_DELAY + Duration::from_millis(end.took_ms)
         } else {

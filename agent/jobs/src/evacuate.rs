@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::health::evacuation::{self, Move};
-use palisade_client::{SOCKET, Status};
+use palisade_client::health::evacuation::{self, EvacuationMove};
+use palisade_client::{AGENT_SOCKET, Status};
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
 use palisade_os::time::duration_ms;
@@ -63,9 +63,12 @@ impl Job for Evacuate {
                     return Ok("this host is no longer about to fail".to_owned().into());
                 }
                 failures.retain(|_, (at, pause)| at.elapsed() < *pause);
-                let plan =
-                    evacuation::plan(&cluster, &status, &evacuation::ask_members(Path::new(SOCKET), &status));
-                let mut ways = plan.into_iter().flat_map(|Move { workload, to }| {
+                let plan = evacuation::plan_moves(
+                    &cluster,
+                    &status,
+                    &evacuation::fetch_member_parts(Path::new(AGENT_SOCKET), &status),
+                );
+                let mut ways = plan.into_iter().flat_map(|EvacuationMove { workload, targets: to }| {
                     to.unwrap_or_default().into_iter().map(move |host| (workload.clone(), host))
                 });
                 if let Some(way) = ways.find(|way| !failures.contains_key(way)) {

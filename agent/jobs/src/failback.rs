@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_client::failback::{Watch, waiting};
+use palisade_client::failback::{FailbackTracker, candidates};
 use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
 use palisade_os::time::duration_ms;
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 struct Failback;
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
-    if waiting(cluster, status).is_empty() { Vec::new() } else { vec![Box::new(Failback)] }
+    if candidates(cluster, status).is_empty() { Vec::new() } else { vec![Box::new(Failback)] }
 }
 
 impl Job for Failback {
@@ -46,16 +46,21 @@ impl Job for Failback {
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let (mut watch, begun) = (Watch::default(), Instant::now());
+        let (mut watch, begun) = (FailbackTracker::default(), Instant::now());
         loop {
             let (cluster, status) = (configuration()?, agent::status()?);
-            if waiting(&cluster, &status).is_empty() && status.workloads.iter().all(|one| !one.is_down()) {
+            if candidates(&cluster, &status).is_empty() && status.workloads.iter().all(|one| !one.is_down()) {
                 return Ok("no workload waits for its failback".to_owned().into());
             }
-            let due = watch.due(&cluster, &status, duration_ms(begun.elapsed()), time::local(time::now_ms()));
+            let due = watch.next_due(
+                &cluster,
+                &status,
+                duration_ms(begun.elapsed()),
+                time::local_weekday_and_minute(time::now_ms()),
+            );
             if let Some(name) = due.as_ref().filter(|name| is_home_failing(&cluster, name)) {
                 // It waits its whole time again.
-                watch.moved(name, true);
+                watch.record_move(name, true);
             } else if let Some(name) = due {
                 run.step(&format!("{name} fails back"));
                 let mut command = crate::palisade()?;
@@ -66,7 +71,7 @@ impl Job for Failback {
                         "palisade-jobs: the failback of {name} is not repeated until its home has rejoined the cluster: {why}"
                     );
                 }
-                watch.moved(&name, moved.is_ok());
+                watch.record_move(&name, moved.is_ok());
             }
             run.pause(POLL_INTERVAL)?;
         }
@@ -78,6 +83,6 @@ fn is_home_failing(cluster: &Cluster, name: &str) -> bool {
     let Some(home) = cluster.workload_named(name).and_then(|workload| cluster.home_host(workload)) else {
         return false;
     };
-    agent::send(&routes::usage().at(&home.name))
-        .map_or(true, |usage| usage.parts.iter().any(|row| row.repels() || row.cuts_off()))
+    agent::send(&routes::host_usage().for_host(&home.name))
+        .map_or(true, |usage| usage.parts.iter().any(|row| row.blocks_placement() || row.may_break_network()))
 }

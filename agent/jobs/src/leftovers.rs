@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::processes;
+use palisade_client::job_processes;
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
 use palisade_postgres::files::Generated;
 use serde::{Deserialize, Serialize};
@@ -104,7 +104,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), String> {
 
 /// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.
 pub(crate) fn kill_marked(run: &str) {
-    for pid in processes::marked(run).unwrap_or_default() {
+    for pid in job_processes::marked_pids(run).unwrap_or_default() {
         // It may have ended by itself.
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
@@ -115,18 +115,18 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
     use std::process::{Command, Stdio};
 
-    use palisade_client::processes::{MARK, mark};
+    use palisade_client::job_processes::{MARKER_VARIABLE, marker_value};
 
     use super::*;
 
     #[test]
     fn only_the_processes_of_this_run_and_this_installation_are_killed() {
         let run = format!("test-{}", std::process::id());
-        let mut children = [mark(&run), mark("another"), format!("{run}@1:1")].map(|mark| {
+        let mut children = [marker_value(&run), marker_value("another"), format!("{run}@1:1")].map(|mark| {
             let mut shell = Command::new("/bin/sh");
             shell
                 .args(["-c", "echo; read line"])
-                .env(MARK, mark)
+                .env(MARKER_VARIABLE, mark)
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped());
             let mut child = shell.spawn().unwrap();

@@ -34,7 +34,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
-pub use palisade_client::one_line;
+pub use palisade_client::truncate_line;
 use palisade_client::{CONFIG_PATH, Status, time};
 use palisade_core::config::Cluster;
 use palisade_os::file::with_path;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::notes::{Note, NoteHead, NoteWrite};
 use palisade_client::routes::{self, AgentError};
-use palisade_client::{SOCKET, Status};
+use palisade_client::{AGENT_SOCKET, Status};
 use palisade_core::record;
 use palisade_os::wait;
 use protocol::{Hosts, members, newer};
@@ -150,7 +150,7 @@ impl<T: Serialize + DeserializeOwned> Hosts<T> for Agents<T> {
     }
 
     async fn heads(&self, host: &str) -> Result<Vec<NoteHead>, String> {
-        agent::send(&routes::note_heads().at(host))
+        agent::send(&routes::note_heads().for_host(host))
     }
 
     async fn fetch(&self, host: &str, name: &str) -> Result<Option<Note<T>>, Unchanged> {
@@ -159,7 +159,7 @@ impl<T: Serialize + DeserializeOwned> Hosts<T> for Agents<T> {
 
     async fn store(&self, host: &str, write: &NoteWrite<T>) -> Result<bool, String> {
         let name = &write.note.head.name;
-        agent::send(&routes::store_note(write).at(host))
+        agent::send(&routes::store_note(write).for_host(host))
             .inspect_err(|why| eprintln!("palisade-jobs: {host} has not taken the note {name}: {why}"))
     }
 
@@ -189,9 +189,9 @@ fn complete<T>(work: impl Future<Output = T>) -> T {
 /// Without a host: the note of this one.
 fn fetch<T: DeserializeOwned>(name: &str, host: Option<&str>) -> Result<Option<Note<T>>, Unchanged> {
     let request = routes::note(name);
-    let request = if let Some(host) = host { request.at(host) } else { request };
-    request.send(Path::new(SOCKET)).map_err(|error| match error {
-        AgentError::Newer(newer) => Unchanged::Refused(format!("the note {name}: {newer}")),
+    let request = if let Some(host) = host { request.for_host(host) } else { request };
+    request.send(Path::new(AGENT_SOCKET)).map_err(|error| match error {
+        AgentError::NewerFormat(newer) => Unchanged::Refused(format!("the note {name}: {newer}")),
         other @ (AgentError::Unreachable(_)
         | AgentError::Refused { .. }
         | AgentError::Unreadable { .. }

@@ -20,13 +20,13 @@ mod watch;
 
 use palisade_client::Status;
 use palisade_client::notes::NoteHead;
-use palisade_client::notices::{Mute, NOTICES, Notice, Notices, NotifyEvent, notices_of};
+use palisade_client::notices::{MutePeriod, NOTICES_NOTE, Notice, Notices, NotifyEvent, host_note_name};
 use palisade_client::status::NoteState;
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
 
 use crate::notes::{self, Change, Content, Needs};
-use crate::time::{now_ms, shown_ms};
+use crate::time::{format_utc_ms, now_ms};
 pub use job::ask_for_test;
 pub(crate) use job::jobs;
 pub(crate) use watch::{EVERY, Watch};
@@ -42,18 +42,18 @@ const MUTE_MAX_MS: u64 = 24 * 3_600_000;
 /// The agent does not answer.
 pub fn all() -> Result<Notices, String> {
     let status = crate::agent::status()?;
-    let mut notices = read(NOTICES, &status)?;
+    let mut notices = read(NOTICES_NOTE, &status)?;
     notices.all.extend(read(&own_note(&status), &status)?.all);
     Ok(notices)
 }
 
 fn own_note(status: &Status) -> String {
-    notices_of(status.host_named(&status.host).map_or(0, |host| host.id))
+    host_note_name(status.host_named(&status.host).map_or(0, |host| host.id))
 }
 
 fn read(note: &str, status: &Status) -> Result<Notices, String> {
     // Most hosts have never been without a quorum for long.
-    let may_exist = note == NOTICES || status.notes.iter().any(|head| head.name == note);
+    let may_exist = note == NOTICES_NOTE || status.notes.iter().any(|head| head.name == note);
     Ok(if may_exist { notes::read(note)?.unwrap_or_default() } else { Notices::default() })
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn post(cluster: &Cluster, event: NotifyEvent, key: &str, text: &str)
     if !cluster.notify_channels.iter().any(|channel| channel.events.contains(&event)) {
         return Ok(());
     }
-    change(NOTICES, |notices| {
+    change(NOTICES_NOTE, |notices| {
         incidents::post(notices, event, key, text, now_ms());
         Ok(None)
     })
@@ -82,7 +82,7 @@ pub(crate) fn acknowledge(by: &str) -> Result<String, String> {
             Ok(None)
         })?;
     }
-    change(NOTICES, |notices| {
+    change(NOTICES_NOTE, |notices| {
         let numbers = [incidents::acknowledge(notices, by), own.clone()].concat();
         if numbers.is_empty() {
             return if ends_alarm {
@@ -102,21 +102,24 @@ pub(crate) fn mute(length_ms: u64, by: &str, reason: &str) -> Result<String, Str
     if length_ms > MUTE_MAX_MS {
         return Err("notifications can be muted for at most 24 h".to_owned());
     }
-    let (from_ms, by) = (now_ms(), crate::one_line(&format!("{by} ({reason})"), ANSWER_MAX));
-    change(NOTICES, |notices| {
+    let (from_ms, by) = (now_ms(), crate::truncate_line(&format!("{by} ({reason})"), ANSWER_MAX));
+    change(NOTICES_NOTE, |notices| {
         let earlier = notices.mute_at(from_ms).map(|mute| mute.from_ms);
         if length_ms == 0 && earlier.is_none() {
             return Err("notifications are not muted".to_owned());
         }
-        notices.mute =
-            Some(Mute { from_ms: earlier.unwrap_or(from_ms), until_ms: from_ms + length_ms, by: by.clone() });
+        notices.mute = Some(MutePeriod {
+            from_ms: earlier.unwrap_or(from_ms),
+            until_ms: from_ms + length_ms,
+            operator_and_reason: by.clone(),
+        });
         Ok(None)
     })?;
     Ok(match length_ms {
         0 => "notifications are sent again".to_owned(),
         _ => format!(
             "no notification is sent until {}, not even about an outage",
-            shown_ms(from_ms + length_ms)
+            format_utc_ms(from_ms + length_ms)
         ),
     })
 }
@@ -126,9 +129,9 @@ fn end_mute(status: &Status) -> Result<(), String> {
     let is_shown = status.notes.iter().any(|head| head.state == NoteState::Muted);
     if is_shown
         && status.coordinator.as_ref() == Some(&status.host)
-        && notes::read::<Notices>(NOTICES)?.is_some_and(|notices| notices.mute_at(now_ms()).is_none())
+        && notes::read::<Notices>(NOTICES_NOTE)?.is_some_and(|notices| notices.mute_at(now_ms()).is_none())
     {
-        change(NOTICES, |_| Ok(Some("the mute is over, and notifications are sent again".to_owned())))?;
+        change(NOTICES_NOTE, |_| Ok(Some("the mute is over, and notifications are sent again".to_owned())))?;
     }
     Ok(())
 }
@@ -151,13 +154,13 @@ fn change(
 impl Content for Notices {
     fn head(&self) -> NoteHead {
         let waiting: Vec<String> =
-            self.all.iter().filter(|notice| notice.waits()).map(Notice::label).collect();
+            self.all.iter().filter(|notice| notice.awaits_acknowledgement()).map(Notice::label).collect();
         let (state, summary) = match waiting.as_slice() {
-            _ if let Some(Mute { until_ms, by, .. }) = self.mute_at(now_ms()) => (
+            _ if let Some(MutePeriod { until_ms, operator_and_reason: by, .. }) = self.mute_at(now_ms()) => (
                 NoteState::Muted,
                 format!(
                     "notifications are muted until {} by {by}. To end this, run `palisade notify unmute`",
-                    shown_ms(*until_ms)
+                    format_utc_ms(*until_ms)
                 ),
             ),
             [] => (NoteState::Quiet, "no notification waits for an acknowledgement".to_owned()),

@@ -5,11 +5,11 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
-use palisade_client::drills::{DrillKind, Fault};
+use palisade_client::drills::{DrillFault, DrillKind};
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
-use palisade_client::plans::Question;
-use palisade_client::{Losses, MissingRequirements, Outcome, RestorePoint};
+use palisade_client::plans::QuestionId;
+use palisade_client::{MissingRequirements, OrderResponse, ProtectionLossesResponse, RestorePoint};
 use palisade_core::config::OrderKind;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 
@@ -18,7 +18,7 @@ use crate::start::start;
 use crate::{RunsHere, agent, configuration, drill, jobs, notify, plan};
 
 /// The longest request (SAFE-12) is a piece of a push.
-const REQUEST_MAX: u64 = palisade_client::push::REQUEST_MAX as u64 + 1024;
+const REQUEST_MAX: u64 = palisade_client::push::REQUEST_BYTES_MAX as u64 + 1024;
 /// The agent sends its request at once.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -47,24 +47,26 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
     let mut request = Vec::new();
     stream.take(REQUEST_MAX).read_to_end(&mut request)?;
     let outcome = |done: Result<String, String>| {
-        serde_json::to_vec(&done.map_or_else(Outcome::refused, |message| Outcome::Accepted { message }))
+        serde_json::to_vec(
+            &done.map_or_else(OrderResponse::refused, |message| OrderResponse::Accepted { message }),
+        )
     };
     let answer = match serde_json::from_slice(&request)? {
-        JobsRequest::News => {
+        JobsRequest::NoteChanged => {
             // If the channel is full, the scheduler is about to look.
             let _ = news.try_send(());
             return Ok(());
         }
         JobsRequest::Order(order) => outcome(carry_out(&order, None, None)),
-        JobsRequest::OrderAt(order, point) => outcome(carry_out(&order, Some(&point), None)),
+        JobsRequest::OrderWithRestorePoint(order, point) => outcome(carry_out(&order, Some(&point), None)),
         JobsRequest::Answer(order, point, question) => {
             outcome(carry_out(&order, point.as_ref(), Some(question)))
         }
-        JobsRequest::Preview(order) => {
-            serde_json::to_vec(&Losses { losses: preview(&order).unwrap_or_else(|why| vec![why]) })
-        }
+        JobsRequest::Preview(order) => serde_json::to_vec(&ProtectionLossesResponse {
+            losses: preview(&order).unwrap_or_else(|why| vec![why]),
+        }),
         JobsRequest::Push(request) => serde_json::to_vec(&crate::push::answer(request)),
-        JobsRequest::Lacks(name) => {
+        JobsRequest::MissingRequirements(name) => {
             let missing = match name.as_str() {
                 "" => Ok(drill::fault::lacks()),
                 plan => configuration().and_then(|cluster| plan::check::lacks_here(&cluster, plan)),
@@ -87,19 +89,19 @@ fn begin(name: &str, backup: &str) -> Result<String, String> {
         RunsHere::Unknown => {
             return Err("the agent does not know yet what this host runs. Try again".to_owned());
         }
-        RunsHere::Yes if JobFiles(name).runs() => {
+        RunsHere::Yes if JobFiles(name).is_running() => {
             return Err(format!("{name} is running already. Wait for its end"));
         }
         RunsHere::Yes => job.catch_up(),
     }
-    let started = JobFiles(name).ask().and_then(|()| start(name, mpsc::channel().0));
+    let started = JobFiles(name).request_run().and_then(|()| start(name, mpsc::channel().0));
     started.map_err(|error| format!("{name} cannot start: {error}"))?;
     Ok(format!("{name} begins on {}", status.host))
 }
 
-fn fault(order: &JobsOrder) -> Option<Fault> {
-    let kind = DrillKind::ALL.into_iter().find(|kind| kind.order_kind() == order.verb)?;
-    Some(Fault { kind, about: order.name.clone() })
+fn fault(order: &JobsOrder) -> Option<DrillFault> {
+    let kind = DrillKind::ALL.into_iter().find(|kind| kind.order_kind() == order.kind)?;
+    Some(DrillFault { kind, target: order.subject.clone() })
 }
 
 #[expect(
@@ -109,9 +111,9 @@ fn fault(order: &JobsOrder) -> Option<Fault> {
 fn carry_out(
     order: &JobsOrder,
     point: Option<&RestorePoint>,
-    question: Option<Question>,
+    question: Option<QuestionId>,
 ) -> Result<String, String> {
-    let JobsOrder { verb, name, reason, by, length_ms } = order;
+    let JobsOrder { kind: verb, subject: name, reason, ordered_by: by, duration_ms: length_ms } = order;
     if let Some(fault) = fault(order) {
         return drill::order::begin(&configuration()?, fault, by, reason);
     }

@@ -22,9 +22,9 @@ mod ups;
 use std::time::SystemTime;
 
 use palisade_client::notes::NoteHead;
-use palisade_client::plans::{PlanRun, RunState, StepState};
+use palisade_client::plans::{PlanRun, PlanRunState, StepState};
 use palisade_client::status::NoteState;
-use palisade_client::time::point;
+use palisade_client::time::restore_point;
 use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Cluster, Plan, closest_names};
 use palisade_core::record::AlarmCode;
@@ -34,7 +34,7 @@ pub use update::against_update;
 use crate::job::Job;
 use crate::notes::{self, Content, Needs};
 use crate::time::now_ms;
-use crate::{agent, one_line};
+use crate::{agent, truncate_line};
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let mut jobs: Vec<Box<dyn Job>> = Vec::new();
@@ -103,11 +103,11 @@ pub fn takes_time(plan: &Plan) -> Result<(), String> {
 impl Content for PlanRun {
     fn head(&self) -> NoteHead {
         NoteHead {
-            state: self.state_word(),
+            state: self.note_state(),
             summary: self.summary(),
-            runs_on: (self.state == RunState::Running).then(|| self.host.clone()),
-            alarm: self.waits().then_some(AlarmCode::PlanWaits),
-            drained_hosts: self.drains(),
+            runs_on: (self.state == PlanRunState::Running).then(|| self.host.clone()),
+            alarm: self.awaits_operator().then_some(AlarmCode::PlanWaits),
+            drained_hosts: self.drained_hosts(),
             ..NoteHead::default()
         }
     }
@@ -124,7 +124,7 @@ pub(crate) fn begin(
     let plan = named(cluster, name)?;
     if let Some(point) = point {
         takes_time(&plan)?;
-        point.time().map_or(Ok(()), |time| point::has_passed(time, SystemTime::now()))?;
+        point.time().map_or(Ok(()), |time| restore_point::check_in_past(time, SystemTime::now()))?;
     }
     // Any member may have to go on with it.
     let lacks = check::lacks_of_members(&agent::status()?, name);
@@ -144,19 +144,19 @@ const RESULT_MAX: usize = 300;
 
 /// Gives the present step its state and its result.
 fn mark(run: &mut PlanRun, state: StepState, result: &str) {
-    if let Some(step) = run.steps.get_mut(run.at) {
-        (step.state, step.result) = (state, one_line(result, RESULT_MAX));
+    if let Some(step) = run.steps.get_mut(run.step_index) {
+        (step.state, step.result) = (state, truncate_line(result, RESULT_MAX));
     }
 }
 
 /// Turns to the next step, in the direction of the run.
 fn go_on(run: &mut PlanRun) {
-    run.state = RunState::Running;
-    run.lives.clear();
-    match (run.undoes, run.at) {
-        (true, 0) => run.state = RunState::Undone,
-        (true, _) => run.at -= 1,
-        (false, at) if at + 1 >= run.steps.len() => run.state = RunState::Done,
-        (false, _) => run.at += 1,
+    run.state = PlanRunState::Running;
+    run.shutdown_incarnations.clear();
+    match (run.is_undoing, run.step_index) {
+        (true, 0) => run.state = PlanRunState::Undone,
+        (true, _) => run.step_index -= 1,
+        (false, at) if at + 1 >= run.steps.len() => run.state = PlanRunState::Done,
+        (false, _) => run.step_index += 1,
     }
 }

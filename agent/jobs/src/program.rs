@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
+use palisade_client::format_duration;
 use palisade_client::jobs::JobFailureCause;
-use palisade_client::span;
 use palisade_os::program::{
     self, OutputStream, ProcessGroup, ProgramError, ProgramErrorKind, RunningProgram, TimeLimit,
 };
@@ -179,7 +179,7 @@ fn trouble(error: &ProgramError, limit: Limit) -> Trouble {
             Trouble::new(cause, format!("{name}: no answer within {} s", time.as_secs()))
         }
         (ProgramErrorKind::TimedOut(time), Limit::OfRun | Limit::Work(_)) => {
-            format!("{name} was ended after {}", span(duration_ms(*time))).into()
+            format!("{name} was ended after {}", format_duration(duration_ms(*time))).into()
         }
         (
             ProgramErrorKind::TooMuchOutput

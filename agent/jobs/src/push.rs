@@ -12,7 +12,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use palisade_client::CONFIG_PATH;
-use palisade_client::processes::has_units;
+use palisade_client::job_processes::uses_systemd_units;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_os::config_file::accepted::load_usable;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
@@ -39,9 +39,9 @@ fn file(id: u64, kind: &str) -> PathBuf {
 /// Answers one request.
 pub(crate) fn answer(PushRequest { id, task }: PushRequest) -> PushAnswer {
     let answered = match task {
-        PushTask::Input(from, piece) => admit().and_then(|()| keep(id, from, &piece)),
+        PushTask::StdinChunk(from, piece) => admit().and_then(|()| keep(id, from, &piece)),
         PushTask::Begin(words) => admit().and_then(|()| begin(id, &words)),
-        PushTask::End => end(id),
+        PushTask::PollResult => end(id),
     };
     answered.unwrap_or_else(PushAnswer::Failed)
 }
@@ -93,7 +93,7 @@ fn begin(id: u64, words: &[String]) -> Result<PushAnswer, String> {
     let written = File::create_new(&path).and_then(|mut file| file.write_all(&serde_json::to_vec(words)?));
     written.map_err(with_path(&path))?;
     let unit = format!("palisade-push@{id}.service");
-    let mut command = if has_units() {
+    let mut command = if uses_systemd_units() {
         systemctl(&["start", &unit])
     } else {
         let mut command = Command::new(crate::start::program().map_err(with_path(&path))?);

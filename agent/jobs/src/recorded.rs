@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use palisade_client::format;
-use palisade_client::jobs::{Moment, RunEnd};
+use palisade_client::format_versions;
+use palisade_client::jobs::{DualTimestamp, RunOutcome};
 use palisade_os::time::duration_ms;
 
 use crate::agent::status;
@@ -28,19 +28,20 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
     }
     let run = Run::begin(name)?.ok_or_else(|| format!("{name} is already running"))?;
     job.catch_up();
-    let before = match run.files.record() {
+    let before = match run.files.read_record() {
         Ok(record) => record,
-        Err(error) if format::is_newer(&error) => return Err(error.to_string()),
+        Err(error) if format_versions::is_newer_format(&error) => return Err(error.to_string()),
         Err(error) => {
             eprintln!("palisade-jobs: starting a new record: {error}");
             Default::default()
         }
     };
-    let run = run.of(job.as_ref(), before.memory.clone());
-    let (begun, begin) = (Moment::now(), Instant::now());
+    let run = run.of(job.as_ref(), before.history.clone());
+    let (begun, begin) = (DualTimestamp::now(), Instant::now());
     let mut record = before.clone();
-    (record.begun, record.ended, record.before) = (Some(begun.clone()), None, before.last_end(false));
-    run.files.keep(&record).map_err(|error| error.to_string())?;
+    (record.last_started_at, record.outcome, record.previous_outcome) =
+        (Some(begun.clone()), None, before.last_outcome(false));
+    run.files.write_record(&record).map_err(|error| error.to_string())?;
 
     let ended = run.clean_up().map_err(Stopped::from).and_then(|_| job.run(&run));
     // The job `clean-up` tries again, and raises the alarm.
@@ -48,14 +49,14 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
         eprintln!("palisade-jobs: {why}");
     }
     let took_ms = duration_ms(begin.elapsed());
-    (record.memory, record.before) = (run.memory.take(), None);
+    (record.history, record.previous_outcome) = (run.memory.take(), None);
     let ended = match ended {
         Ok(succeeded) => {
-            let begun = begun.earlier(succeeded.done_ago.unwrap_or_default());
-            (record.begun, record.succeeded) = (Some(begun.clone()), Some(begun));
+            let begun = begun.earlier_by(succeeded.done_ago.unwrap_or_default());
+            (record.last_started_at, record.last_success_at) = (Some(begun.clone()), Some(begun));
             println!("{name}: {}", succeeded.result);
             let cause = succeeded.warning.as_ref().map(|warning| warning.cause);
-            record.ended = Some(RunEnd {
+            record.outcome = Some(RunOutcome {
                 took_ms,
                 failure: None,
                 warning: succeeded.warning.map(|warning| warning.text),
@@ -66,16 +67,16 @@ pub(crate) fn run(name: &str) -> Result<(), String> {
         }
         Err(Stopped::Failed(why)) => {
             let (failure, cause) = (Some(why.text.clone()), Some(why.cause));
-            record.ended = Some(RunEnd { took_ms, failure, cause, ..RunEnd::default() });
+            record.outcome = Some(RunOutcome { took_ms, failure, cause, ..RunOutcome::default() });
             Err(format!("{name}: {why}"))
         }
         // The next host runs the job, and this one is as it was before.
         Err(Stopped::NotHere(why)) => {
-            run.files.keep(&before).map_err(|error| error.to_string())?;
+            run.files.write_record(&before).map_err(|error| error.to_string())?;
             return Err(format!("{name} was ended, because this host no longer runs it: {why}"));
         }
     };
     job.share(&mut record);
-    run.files.keep(&record).map_err(|error| error.to_string())?;
+    run.files.write_record(&record).map_err(|error| error.to_string())?;
     ended
 }

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use palisade_client::jobs::{JobFailureCause, JobFiles, JobMemory, JobProgress};
-use palisade_client::{processes, span};
+use palisade_client::jobs::{JobFailureCause, JobFiles, JobHistory, JobProgress};
+use palisade_client::{format_duration, job_processes};
 use palisade_os::program::OutputStream;
 use palisade_os::time::duration_ms;
 use palisade_os::wait;
@@ -37,7 +37,7 @@ pub struct Run<'a> {
     /// An operator wants this run, so it does its work even if that is not due.
     pub(crate) is_asked: bool,
     /// What earlier runs have noted, and this one notes for later ones.
-    pub(crate) memory: RefCell<JobMemory>,
+    pub(crate) memory: RefCell<JobHistory>,
     /// The disk that the run fills at present.
     pub(crate) room: RefCell<Option<Room>>,
     /// What an earlier run has left and this one could not remove. It is left to the job `clean-up`.
@@ -61,7 +61,7 @@ impl<'a> Run<'a> {
     /// # Errors
     /// /run/palisade cannot be written to.
     pub fn begin(name: &'a str) -> Result<Option<Self>, String> {
-        let lock = JobFiles(name).begin().map_err(|error| error.to_string())?;
+        let lock = JobFiles(name).try_begin_run().map_err(|error| error.to_string())?;
         let run = lock.map(|lock| Self { _lock: Some(lock), ..Self::unlocked(name) });
         // Instead of the progress of the run before.
         run.iter().for_each(|run| run.step("beginning"));
@@ -99,8 +99,8 @@ impl<'a> Run<'a> {
     }
 
     /// The run ends at the time limit of this job, or when this host no longer has to run it.
-    pub(crate) fn of(self, job: &'a dyn Job, memory: JobMemory) -> Self {
-        Self { job: Some(job), is_asked: self.files.take_asked(), memory: memory.into(), ..self }
+    pub(crate) fn of(self, job: &'a dyn Job, memory: JobHistory) -> Self {
+        Self { job: Some(job), is_asked: self.files.take_run_request(), memory: memory.into(), ..self }
     }
 
     /// From now on, the run goes on even if another host has to run its job. Its time limit still holds.
@@ -192,7 +192,7 @@ impl<'a> Run<'a> {
             .map_err(|error| format!("the input of {name}: {error}"))?;
         let mut lines = Vec::new();
         let mut keep = |stream: OutputStream, line: &str| {
-            let line = crate::one_line(line, LINE_MAX);
+            let line = crate::truncate_line(line, LINE_MAX);
             lines.extend((stream == OutputStream::Stdout && !line.is_empty()).then_some(line));
             lines.drain(..lines.len().saturating_sub(LINES_MAX));
         };
@@ -230,7 +230,7 @@ impl<'a> Run<'a> {
 
     /// By this mark, the processes of an interrupted run are found.
     pub(crate) fn marked<'c>(&self, command: &'c mut Command) -> &'c mut Command {
-        command.env(processes::MARK, processes::mark(self.files.0))
+        command.env(job_processes::MARKER_VARIABLE, job_processes::marker_value(self.files.0))
     }
 
     /// Waits for something that tells nobody when it happens.
@@ -252,7 +252,7 @@ impl<'a> Run<'a> {
     fn tell(&self, progress: JobProgress, counts: bool) {
         if *self.told.borrow() != progress {
             // The run goes on without it.
-            drop(self.files.tell(&progress, counts));
+            drop(self.files.report_progress(&progress, counts));
             self.told.replace(progress);
         }
     }
@@ -268,9 +268,9 @@ impl<'a> Run<'a> {
     }
 
     fn change_leftovers(&self, change: impl FnOnce(&mut Vec<Leftover>)) -> Result<(), String> {
-        let mut all = self.files.leftovers().map_err(|error| error.to_string())?;
+        let mut all = self.files.read_leftovers().map_err(|error| error.to_string())?;
         change(&mut all);
-        self.files.keep_leftovers(&all).map_err(|error| error.to_string())
+        self.files.write_leftovers(&all).map_err(|error| error.to_string())
     }
 
     /// Removes what this run, or an interrupted one with the same name, has left. Returns what an operator has to know about it.
@@ -289,13 +289,13 @@ impl<'a> Run<'a> {
     /// The list of the leftovers cannot be read or written.
     pub fn clean_up_earlier(&self) -> Result<Vec<String>, String> {
         let (notes, failures) = self.remove_leftovers()?;
-        self.inherited.replace(self.files.leftovers().map_err(|error| error.to_string())?);
+        self.inherited.replace(self.files.read_leftovers().map_err(|error| error.to_string())?);
         Ok([failures, notes].concat())
     }
 
     /// Returns what an operator has to know of the removed things, and why the others are still there.
     fn remove_leftovers(&self) -> Result<(Vec<String>, Vec<String>), String> {
-        let mut all: Vec<Leftover> = self.files.leftovers().map_err(|error| error.to_string())?;
+        let mut all: Vec<Leftover> = self.files.read_leftovers().map_err(|error| error.to_string())?;
         all.retain(|leftover| !self.inherited.borrow().contains(leftover));
         if !all.is_empty() {
             self.step("cleaning up");
@@ -330,7 +330,7 @@ impl<'a> Run<'a> {
         }
         let Some(job) = self.job else { return Ok(()) };
         if self.begun.elapsed() >= job.time_limit() {
-            let limit = span(duration_ms(job.time_limit()));
+            let limit = format_duration(duration_ms(job.time_limit()));
             return Err(format!(
                 "the run was ended after {limit}. To allow more time, raise `timeout` in cluster.toml"
             )
@@ -386,13 +386,13 @@ mod tests {
         let hangs = |run: &Run<'_>| run.does(Command::new("/bin/sleep").arg("1000"));
         let failed = Run::for_questions().both(|| Err::<(), _>("the first".to_owned().into()), hangs);
         assert_eq!(failed.unwrap_err().to_string(), "the first");
-        let late = Run::unlocked("late-job").of(&Late, JobMemory::default()).both(|| Ok(()), hangs);
+        let late = Run::unlocked("late-job").of(&Late, JobHistory::default()).both(|| Ok(()), hangs);
         assert!(late.unwrap_err().to_string().starts_with("the run was ended after 0 ms"));
     }
 
     #[test]
     fn a_run_ends_at_its_time_limit() {
-        let ended = Late.run(&Run::unlocked("late-job").of(&Late, JobMemory::default()));
+        let ended = Late.run(&Run::unlocked("late-job").of(&Late, JobHistory::default()));
         assert!(
             matches!(ended, Err(Stopped::Failed(why)) if why.text.starts_with("the run was ended after 0 ms"))
         );

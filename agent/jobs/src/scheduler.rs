@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use palisade_client::jobs::{JobFiles, JobPlan, Moment, become_scheduler};
-use palisade_client::news::{self, News};
+use palisade_client::jobs::{DualTimestamp, JobFiles, JobScheduling, become_scheduler};
 use palisade_client::notes::JOBS_SOCKET;
+use palisade_client::status_watch::{self, StatusWatcher};
 use palisade_client::{CONFIG_PATH, Status};
 use palisade_core::config::Cluster;
 use palisade_os::time::duration_ms;
@@ -74,7 +74,7 @@ enum Event {
 
 fn events(woken: mpsc::Receiver<()>) -> mpsc::Receiver<Event> {
     let (sender, events) = mpsc::sync_channel(0);
-    let (of_agent, mut news) = (sender.clone(), News::of(news::FILE));
+    let (of_agent, mut news) = (sender.clone(), StatusWatcher::new(status_watch::TRIGGER_FILE));
     std::thread::spawn(move || woken.iter().try_for_each(|()| sender.send(Event::Work)));
     std::thread::spawn(move || {
         while of_agent.send(Event::News).is_ok() {
@@ -117,7 +117,7 @@ impl Starter {
         let is_drilled = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
         for job in jobs(cluster, status) {
             // The lock before the record: a run that ends in between has a result there.
-            let runs = self.under_way.contains(job.name()) || JobFiles(job.name()).runs();
+            let runs = self.under_way.contains(job.name()) || JobFiles(job.name()).is_running();
             running.extend(runs.then(|| job.lane()));
             match job.runs_here(status) {
                 RunsHere::Yes => match self.overdue(job.as_ref()).filter(|_| !runs) {
@@ -132,7 +132,7 @@ impl Starter {
                     None => keep_plan(job.as_ref(), None, false),
                 },
                 RunsHere::No(why) => keep_plan(job.as_ref(), Some(why), false),
-                RunsHere::Unknown if matches!(JobFiles(job.name()).plan(), Ok(None)) => {
+                RunsHere::Unknown if matches!(JobFiles(job.name()).read_scheduling(), Ok(None)) => {
                     keep_plan(
                         job.as_ref(),
                         Some("the agent does not know yet what this host runs".to_owned()),
@@ -157,13 +157,13 @@ impl Starter {
 
     /// For how long a job has wanted to begin. `None`: it does not.
     fn overdue(&mut self, job: &dyn Job) -> Option<Duration> {
-        let (files, now, zone) = (JobFiles(job.name()), Moment::now(), time::zone());
+        let (files, now, zone) = (JobFiles(job.name()), DualTimestamp::now(), time::local_zone());
         // A record that cannot be read is replaced by the next run.
-        let record = files.record().unwrap_or_default();
+        let record = files.read_record().unwrap_or_default();
         // A run that has succeeded may be needed again at once.
         let has_succeeded = |at: &Instant| {
             record
-                .succeeded
+                .last_success_at
                 .as_ref()
                 .and_then(|begun| now.since(begun))
                 .is_some_and(|ago| ago <= at.elapsed())
@@ -177,7 +177,7 @@ impl Starter {
         let when =
             job.times().map_or(When::Every(job.every()), |times| When::At { times, zone: &zone, idle });
         let overdue = due::overdue(&record, when, &now);
-        match files.is_asked() {
+        match files.is_run_requested() {
             true => Some(Duration::MAX),
             false => job.begins(overdue.is_some()).then(|| overdue.unwrap_or_default()),
         }
@@ -188,15 +188,15 @@ impl Starter {
 fn keep_plan(job: &dyn Job, not_here: Option<String>, is_queued: bool) {
     let (files, plan) = (
         JobFiles(job.name()),
-        JobPlan {
-            every_ms: duration_ms(job.every()),
-            not_here,
+        JobScheduling {
+            interval_ms: duration_ms(job.every()),
+            skip_reason: not_here,
             is_queued,
             workload: job.workload().map(str::to_owned),
         },
     );
-    if files.plan().ok().flatten().as_ref() != Some(&plan)
-        && let Err(error) = files.keep_plan(&plan)
+    if files.read_scheduling().ok().flatten().as_ref() != Some(&plan)
+        && let Err(error) = files.write_scheduling(&plan)
     {
         eprintln!("palisade-jobs: {error}");
     }

@@ -5,9 +5,9 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::Sender;
 
+pub use palisade_client::job_processes::unit_name;
+use palisade_client::job_processes::{MARKER_VARIABLE, marker_value, uses_systemd_units};
 use palisade_client::notes::NoteHead;
-pub use palisade_client::processes::unit;
-use palisade_client::processes::{MARK, has_units, mark};
 use palisade_os::systemd::systemctl;
 
 /// Starts a run, and sends the job's name to `ended` when the run has ended.
@@ -18,14 +18,14 @@ use palisade_os::systemd::systemctl;
 /// # Errors
 /// The program is missing.
 pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
-    let mut command = if has_units() {
-        systemctl(&["start", "--wait", &unit(job)])
+    let mut command = if uses_systemd_units() {
+        systemctl(&["start", "--wait", &unit_name(job)])
     } else {
         let mut command = Command::new(program()?);
         command.args(["run", job]).process_group(0);
         if job.starts_with(NoteHead::PLAN_PREFIX) {
             // By this mark, the agent finds the run when the host leaves.
-            command.env(MARK, mark(job));
+            command.env(MARKER_VARIABLE, marker_value(job));
         }
         command
     };

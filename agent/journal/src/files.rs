@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use palisade_client::format::{JOURNAL_LINE, Unreadable};
+use palisade_client::format_versions::{DocumentError, JOURNAL_LINE};
 
 use crate::line::MAX_LINE_BYTES;
 
@@ -18,7 +18,7 @@ pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let files = numbered(dir, "journal-", ".jsonl")?;
     // A new format begins with a new file, and the newest file may still be empty.
     if let Some((path, line)) = files.iter().rev().find_map(|(_, path)| Some((path, first_line(path)?))) {
-        JOURNAL_LINE.check(&line).map_err(|newer| Unreadable::Newer(newer).at(path))?;
+        JOURNAL_LINE.check_version(&line).map_err(|newer| DocumentError::Newer(newer).with_path(path))?;
     }
     Ok(files)
 }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::io::Write;
 use std::time::SystemTime;
 
-use palisade_client::plain;
+use palisade_client::sanitize_line;
 use palisade_core::record::Event;
 use ring::digest;
 use serde::{Deserialize, Serialize};
@@ -76,16 +76,16 @@ impl Line {
     /// The event in words. An event that this program does not know, because a later version wrote it, is shown with its fields.
     pub fn sentence(&self) -> String {
         if let Ok(known) = Event::deserialize(&self.event) {
-            return plain(&known.to_string());
+            return sanitize_line(&known.to_string());
         }
-        let Value::Object(fields) = &self.event else { return plain(&self.event.to_string()) };
+        let Value::Object(fields) = &self.event else { return sanitize_line(&self.event.to_string()) };
         let kind = fields.get("kind").and_then(Value::as_str).unwrap_or("something").replace('_', " ");
         let details: Vec<String> = fields
             .iter()
             .filter(|(name, _)| *name != "kind")
             .map(|(name, value)| format!("{} {}", name.replace('_', " "), in_words(value)))
             .collect();
-        plain(&if details.is_empty() { kind } else { format!("{kind}: {}", details.join(", ")) })
+        sanitize_line(&if details.is_empty() { kind } else { format!("{kind}: {}", details.join(", ")) })
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::tokens::{Rejected, Role, Tokens};
+use palisade_client::tokens::{TokenError, TokenRole, TokenStore};
 use palisade_core::config::OrderKind;
 use zeroize::Zeroizing;
 
@@ -28,7 +28,7 @@ const CLIENTS_MAX: usize = 4096;
 #[derive(Clone)]
 pub(crate) struct Visitor {
     pub(crate) name: String,
-    pub(crate) role: Role,
+    pub(crate) role: TokenRole,
     /// The agent checks it again before it carries out an order.
     pub(crate) token: Zeroizing<String>,
     /// The value of the cookie. It is empty for a program.
@@ -38,12 +38,12 @@ pub(crate) struct Visitor {
 impl Visitor {
     /// Whether the visitor may give any order at all.
     pub(crate) fn may_order(&self) -> Result<(), Refusal> {
-        if self.role == Role::View { self.may_give(OrderKind::Fence) } else { Ok(()) }
+        if self.role == TokenRole::View { self.may_give(OrderKind::Fence) } else { Ok(()) }
     }
 
     pub(crate) fn may_give(&self, verb: OrderKind) -> Result<(), Refusal> {
         let Self { name, role, .. } = self;
-        if role.may_give(verb) {
+        if role.can_give(verb) {
             return Ok(());
         }
         let needed = if verb.is_drill() {
@@ -61,7 +61,7 @@ pub(crate) struct Access {
     file: PathBuf,
     /// The inode, the size and the time of the last change of the file when it was read.
     version: Option<(u64, u64, i64, i64)>,
-    tokens: Tokens,
+    tokens: TokenStore,
     pub(crate) sessions: Sessions,
     /// When the first failure of a client was, and how many there were.
     failures: BTreeMap<Client, (Instant, u32)>,
@@ -72,7 +72,7 @@ impl Access {
         Self {
             file,
             version: None,
-            tokens: Tokens::default(),
+            tokens: TokenStore::default(),
             sessions: Sessions::load(kept),
             failures: BTreeMap::new(),
         }
@@ -101,7 +101,7 @@ impl Access {
         visitor: &Visitor,
         now: SystemTime,
     ) -> Result<(String, Duration), Refusal> {
-        let length = if visitor.role == Role::View { SESSION_TO_READ } else { SESSION_TO_ACT };
+        let length = if visitor.role == TokenRole::View { SESSION_TO_READ } else { SESSION_TO_ACT };
         Ok((self.sessions.begin(&visitor.token, length, now)?, length))
     }
 
@@ -119,15 +119,16 @@ impl Access {
         let version = file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()));
         if version != self.version {
             self.version = version;
-            self.tokens = Tokens::read(&self.file).unwrap_or_else(|why| {
+            self.tokens = TokenStore::read(&self.file).unwrap_or_else(|why| {
                 tracing::error!("no token is accepted: {why}");
-                Tokens::default()
+                TokenStore::default()
             });
         }
-        let found = self.tokens.holder(token, SystemTime::now()).map_err(|rejected| match rejected {
-            Rejected::Unknown => Reason::WrongToken.because(rejected.to_string()),
-            Rejected::Expired { .. } => Reason::Expired.because(rejected.to_string()),
-        })?;
+        let found =
+            self.tokens.authenticate(token, SystemTime::now()).map_err(|rejected| match rejected {
+                TokenError::Unknown => Reason::WrongToken.because(rejected.to_string()),
+                TokenError::Expired { .. } => Reason::Expired.because(rejected.to_string()),
+            })?;
         let token = Zeroizing::new(token.to_owned());
         Ok(Visitor { name: found.name.clone(), role: found.role, token, session: String::new() })
     }

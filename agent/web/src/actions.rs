@@ -1,7 +1,7 @@
 //! The orders that make sense now for a host, a workload or the cluster. The agent decides whether it carries one out.
 
-use palisade_client::home;
-use palisade_client::order::is_name;
+use palisade_client::home_host;
+use palisade_client::order::is_valid_name;
 use palisade_client::status::{HostState, HostStatus, NoteState, Status, WorkloadStatus};
 use palisade_client::verdict::Problem;
 use palisade_core::config::OrderKind;
@@ -65,7 +65,7 @@ fn offered(about: &str, offers: &[(bool, OrderKind, &str)]) -> Vec<Action> {
 pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
     let (is_member, is_in) = (host.state == HostState::Member, host.maintenance_remaining_ms.is_none());
     // The loss of its only link would have the host fenced.
-    let has_one_link = view.cluster.inventory.links.get(&host.name) == Some(&1);
+    let has_one_link = view.cluster.inventory.link_counts.get(&host.name) == Some(&1);
     let others = offered(
         &host.name,
         &[
@@ -96,7 +96,10 @@ pub(crate) fn confirm(view: &View<'_>, host: &HostStatus) -> Option<Action> {
 
 /// The orders for the commands that a problem suggests.
 pub(crate) fn of_problem(view: &View<'_>, problem: &Problem) -> Vec<Action> {
-    let texts = [&problem.why, &problem.now, &problem.remedy].into_iter().flatten().chain([&problem.what]);
+    let texts = [&problem.reason, &problem.cluster_response, &problem.remedy]
+        .into_iter()
+        .flatten()
+        .chain([&problem.description]);
     let mut all: Vec<Action> = Vec::new();
     for command in texts.flat_map(|text| text.split('`').skip(1).step_by(2)) {
         let hosts = view
@@ -123,7 +126,7 @@ fn of_command(command: &str) -> Option<Action> {
             (rest, true) => Some(rest).filter(|rest| rest.is_empty())?,
             (rest, false) => rest
                 .strip_prefix(' ')
-                .filter(|name| is_name(name) && !["HOST", "NAME", "SITE"].contains(name))?,
+                .filter(|name| is_valid_name(name) && !["HOST", "NAME", "SITE"].contains(name))?,
         };
         Some(Action::new(*verb, name, button.replace("{}", name)))
     })
@@ -139,7 +142,7 @@ fn failback(view: &View<'_>, workload: &WorkloadStatus) -> Option<Action> {
     let name = &workload.name;
     let home = view.cluster.inventory.workloads.get(name)?.home.as_ref()?;
     let is_away = workload.should_run() && workload.running_host()? != home;
-    if !is_away || home::obstacle(view.report?.status(), workload, home).is_some() {
+    if !is_away || home_host::failback_obstacle(view.report?.status(), workload, home).is_some() {
         return None;
     }
     Some(Action {

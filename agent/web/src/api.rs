@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use palisade_client::plans::PlanText;
+use palisade_client::plans::PrintablePlan;
 use palisade_client::readiness::Readiness;
 use palisade_os::sync::lock;
 use serde::Deserialize;
@@ -97,7 +97,7 @@ async fn status(State(app): Shared, Query(which): Query<Which>) -> Answer {
         Ok(json!({
             "cluster": summary(view),
             "problems": view.findings,
-            "readiness": status.map(Readiness::of),
+            "readiness": status.map(Readiness::from_status),
             "status": status.map(|status| view.with_unprotected(status)),
         }))
     })
@@ -125,9 +125,9 @@ async fn drill(State(app): Shared, Path(number): Path<String>, Query(which): Que
     about(&app, &which, |view| Ok(json!(view.drill(&number)?)))
 }
 
-fn with_run(plan: &PlanText, view: &View<'_>) -> Value {
+fn with_run(plan: &PrintablePlan, view: &View<'_>) -> Value {
     let run = view.cluster.notes.runs.get(&plan.name);
-    json!({ "name": plan.name, "about": plan.about, "steps": plan.steps, "asks_time": plan.asks_time, "question": run.and_then(|run| run.question()), "last_run": run })
+    json!({ "name": plan.name, "about": plan.purpose, "steps": plan.steps, "asks_time": plan.asks_restore_time, "question": run.and_then(|run| run.question()), "last_run": run })
 }
 
 async fn plans(State(app): Shared, Query(which): Query<Which>) -> Answer {
@@ -152,11 +152,11 @@ fn described(order: &Order) -> Value {
     json!({
         "id": order.id,
         "cluster": order.cluster,
-        "order": order.wanted.verb.name,
-        "about": order.wanted.name,
-        "to": order.wanted.to,
-        "length_ms": order.wanted.length_ms,
-        "at": order.wanted.at,
+        "order": order.wanted.kind.name,
+        "about": order.wanted.subject,
+        "to": order.wanted.target_host,
+        "length_ms": order.wanted.duration_ms,
+        "at": order.wanted.restore_point,
         "question": order.wanted.question,
         "reason": order.wanted.reason,
         "by": order.by,

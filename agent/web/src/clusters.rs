@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use palisade_client::backups::Listing;
+use palisade_client::backups::BackupListing;
 use palisade_client::drills::Drill;
 use palisade_client::inventory::Inventory;
 use palisade_client::notices::Notices;
-use palisade_client::plans::{PlanRun, PlanText};
+use palisade_client::plans::{PlanRun, PrintablePlan};
 use palisade_client::status::Forecast;
 
 use crate::history::History;
@@ -36,12 +36,12 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 pub(crate) struct Notes {
     pub(crate) drills: BTreeMap<u32, Drill>,
-    pub(crate) plans: Vec<PlanText>,
+    pub(crate) plans: Vec<PrintablePlan>,
     /// The last run of each plan.
     pub(crate) runs: BTreeMap<String, PlanRun>,
     pub(crate) notices: Notices,
     /// By the name of the backup.
-    pub(crate) listings: BTreeMap<String, Listing>,
+    pub(crate) listings: BTreeMap<String, BackupListing>,
 }
 
 #[derive(Default)]

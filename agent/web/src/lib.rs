@@ -128,11 +128,11 @@ async fn serve() -> Result<ExitCode, String> {
     })?;
     give_up_root()?;
     let tls = certificate::load()?;
-    let (source, reader) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?;
+    let (source, reader) = Source::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?;
     // The program also runs without systemd, so a failure does not matter.
     drop(sd_notify::notify(&[sd_notify::NotifyState::Ready]));
     tracing::info!("listening on {listen}");
-    let app = App::new(source, PathBuf::from(tokens::FILE), Path::new(kept::FOLDER));
+    let app = App::new(source, PathBuf::from(tokens::TOKENS_FILE), Path::new(kept::FOLDER));
     tokio::select! {
         () = reader.run(Arc::clone(&app)) => {}
         () = orders::follow(&app) => {}
@@ -146,7 +146,8 @@ async fn check() -> Result<ExitCode, String> {
     give_up_root()?;
     let WebSettings { telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
     certificate::load()?;
-    let (_, Reader::Broker(broker, _)) = Source::new(telemetry.as_ref(), Path::new(palisade_client::SOCKET))?
+    let (_, Reader::Broker(broker, _)) =
+        Source::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?
     else {
         return Ok(ExitCode::SUCCESS);
     };

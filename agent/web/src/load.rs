@@ -2,21 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_client::inventory::{Usage, Used};
+use palisade_client::inventory::{HostUsage, Utilization};
 
 /// A host is read every two seconds for a visitor.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(crate) struct Load {
-    pub(crate) usage: Usage,
+    pub(crate) usage: HostUsage,
     /// Between the last two readings.
-    pub(crate) processor: Option<Used>,
+    pub(crate) processor: Option<Utilization>,
     read: Instant,
 }
 
 impl Load {
-    pub(crate) fn new(usage: Usage, before: Option<&Self>, read: Instant) -> Self {
-        let processor = usage.processor.and_then(|now| now.since(before?.usage.processor?));
+    pub(crate) fn new(usage: HostUsage, before: Option<&Self>, read: Instant) -> Self {
+        let processor = usage.cpu_ticks.and_then(|now| now.since(before?.usage.cpu_ticks?));
         Self { usage, processor, read }
     }
 

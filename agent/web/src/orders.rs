@@ -12,9 +12,9 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use palisade_client::order::Wanted;
-use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer};
-use palisade_client::order::waiting::{Held, HeldState};
+use palisade_client::order::UnresolvedOrder;
+use palisade_client::order::signed::{OrderAnswer, VALIDITY_MAX};
+use palisade_client::order::waiting::{HeldOrder, HeldOrderState};
 use palisade_core::config::OrderKind;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ pub(crate) use preview::{Preview, preview};
 use result::Before;
 pub(crate) use result::{Ending, Share};
 
-/// The most orders that are kept. One that is younger than [`COUNTS_MAX`] is never dropped.
+/// The most orders that are kept. One that is younger than [`VALIDITY_MAX`] is never dropped.
 const ORDERS_MAX: usize = 200;
 /// A host answers an order within this time, if it has received it.
 const ANSWER_TIME: Duration = Duration::from_secs(15);
@@ -51,7 +51,7 @@ pub(crate) enum Stage {
 pub(crate) struct Order {
     pub(crate) id: String,
     pub(crate) cluster: String,
-    pub(crate) wanted: Wanted,
+    pub(crate) wanted: UnresolvedOrder,
     /// The names of the tokens.
     pub(crate) by: Vec<String>,
     pub(crate) time: SystemTime,
@@ -102,7 +102,7 @@ impl Orders {
 
     pub(crate) fn all(&mut self) -> impl Iterator<Item = &mut Order> {
         for order in &mut self.all {
-            if order.stage == Stage::Waiting && order.time.elapsed().is_ok_and(|age| age > COUNTS_MAX) {
+            if order.stage == Stage::Waiting && order.time.elapsed().is_ok_and(|age| age > VALIDITY_MAX) {
                 order.answer(Stage::Expired, "no second operator has approved the action in time");
             } else if order.stage == Stage::Sent && order.age() > ANSWER_TIME {
                 order.answer(
@@ -132,7 +132,7 @@ impl Orders {
     }
 
     /// Takes the orders that the agent of `host` has kept at the time `asked`.
-    pub(crate) fn take_held(&mut self, cluster: &str, host: &str, held: Vec<Held>, asked: SystemTime) {
+    pub(crate) fn take_held(&mut self, cluster: &str, host: &str, held: Vec<HeldOrder>, asked: SystemTime) {
         let is_there =
             |order: &&mut Order| order.stage == Stage::Waiting && order.kept_by.as_deref() == Some(host);
         for order in self.all().filter(is_there).filter(|order| order.sent < asked) {
@@ -141,9 +141,9 @@ impl Orders {
             }
         }
         for held in held {
-            if held.state == HeldState::Waiting && self.find(&held.id).is_err() {
+            if held.state == HeldOrderState::Waiting && self.find(&held.id).is_err() {
                 let time = asked.checked_sub(Duration::from_millis(held.age_ms)).unwrap_or(asked);
-                let new = Order::new(held.id.clone(), cluster, held.wanted.clone(), Vec::new());
+                let new = Order::new(held.id.clone(), cluster, held.order.clone(), Vec::new());
                 drop(self.add(Order { time, stage: Stage::Waiting, ..new }));
             }
             if let Ok(order) = self.find(&held.id) {
@@ -160,7 +160,8 @@ impl Orders {
                 Reason::Replayed.because(format!("this action was sent before, and has the id {}", first.id))
             );
         }
-        if self.all.len() >= ORDERS_MAX && self.all.pop_back_if(|oldest| oldest.age() > COUNTS_MAX).is_none()
+        if self.all.len() >= ORDERS_MAX
+            && self.all.pop_back_if(|oldest| oldest.age() > VALIDITY_MAX).is_none()
         {
             return Err(
                 Reason::TooManyOrders.because("too many actions. Wait, or use the command line of a host")
@@ -173,7 +174,7 @@ impl Orders {
 }
 
 impl Order {
-    fn new(id: String, cluster: &str, wanted: Wanted, by: Vec<String>) -> Self {
+    fn new(id: String, cluster: &str, wanted: UnresolvedOrder, by: Vec<String>) -> Self {
         let (message, reading, share, ended, before, kept_by, steps, key) = Default::default();
         let (cluster, time, stage, ending) =
             (cluster.to_owned(), SystemTime::now(), Stage::Sent, Ending::Open);
@@ -210,19 +211,19 @@ impl Order {
     }
 
     /// Takes the word of the agent that keeps it, unless this server knows more already.
-    fn take(&mut self, host: &str, Held { by, state, .. }: Held, asked: SystemTime) {
+    fn take(&mut self, host: &str, HeldOrder { given_by: by, state, .. }: HeldOrder, asked: SystemTime) {
         let is_unanswered = [Stage::Sent, Stage::Unknown].contains(&self.stage);
         match state {
-            HeldState::Waiting if self.stage == Stage::Waiting => {
+            HeldOrderState::Waiting if self.stage == Stage::Waiting => {
                 self.sent = self.sent.max(asked);
-                self.message = format!("`{}` needs two operators", self.wanted.verb.name);
+                self.message = format!("`{}` needs two operators", self.wanted.kind.name);
             }
-            HeldState::Approved if self.stage == Stage::Waiting => self.answer(Stage::Sent, ""),
+            HeldOrderState::Approved if self.stage == Stage::Waiting => self.answer(Stage::Sent, ""),
             _ if !is_unanswered && self.stage != Stage::Waiting => return,
-            HeldState::Waiting | HeldState::Approved => return,
-            HeldState::Accepted(words) => self.answer(Stage::Accepted, words),
-            HeldState::Rejected(words) => self.answer(Stage::Rejected, words),
-            HeldState::Withdrawn(by) => {
+            HeldOrderState::Waiting | HeldOrderState::Approved => return,
+            HeldOrderState::Accepted(words) => self.answer(Stage::Accepted, words),
+            HeldOrderState::Rejected(words) => self.answer(Stage::Rejected, words),
+            HeldOrderState::Withdrawn(by) => {
                 self.answer(Stage::Withdrawn, format!("{by} has withdrawn the action"))
             }
         }
@@ -236,14 +237,14 @@ impl Order {
 }
 
 /// An order in words, such as `fence b`.
-pub(crate) fn words(wanted: &Wanted) -> String {
+pub(crate) fn words(wanted: &UnresolvedOrder) -> String {
     if let (OrderKind::PlanRun, Some(backup), Some(point)) =
-        (wanted.verb, crate::restore::backup_of(&wanted.name), &wanted.at)
+        (wanted.kind, crate::restore::backup_of(&wanted.subject), &wanted.restore_point)
     {
-        return format!("restore {backup} with {}", point.words());
+        return format!("restore {backup} with {}", point.describe());
     }
     let own = [(OrderKind::Confirm, "confirm that {} is off"), (OrderKind::Prove, "test the restore of {}")];
     own.iter()
-        .find(|(verb, _)| *verb == wanted.verb)
-        .map_or_else(|| wanted.words(), |(_, words)| words.replace("{}", &wanted.name))
+        .find(|(verb, _)| *verb == wanted.kind)
+        .map_or_else(|| wanted.describe(), |(_, words)| words.replace("{}", &wanted.subject))
 }

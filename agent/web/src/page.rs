@@ -185,7 +185,7 @@ impl Visit {
     }
 
     fn may_give(&self, verb: OrderKind) -> bool {
-        self.visitor.role.may_give(verb) && self.app.source.can_give(verb)
+        self.visitor.role.can_give(verb) && self.app.source.can_give(verb)
     }
 
     /// A link to the page that asks before an order, if the visitor may give it. `about` is a name, and may go on with the query.

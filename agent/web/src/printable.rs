@@ -2,7 +2,7 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use palisade_client::drills::Drill;
-use palisade_client::plans::PlanText;
+use palisade_client::plans::PrintablePlan;
 
 use crate::page::{drill, plan};
 
@@ -19,7 +19,7 @@ pub fn drills(cluster: &str, drills: &[&Drill], made: &str) -> String {
 
 /// A plan with its commands.
 #[must_use]
-pub fn plan(cluster: &str, text: &PlanText, made: &str) -> String {
+pub fn plan(cluster: &str, text: &PrintablePlan, made: &str) -> String {
     let now = html! { p { "While the cluster works, this command does all steps: " code { "palisade plan run " (text.name) } } };
     document(&format!("Plan {} of {cluster}", text.name), made, &plan::steps(text, cluster, None, &now))
 }

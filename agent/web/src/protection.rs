@@ -6,7 +6,7 @@ use palisade_client::status::{
     CheckState, ClusterConcern, FencePathStatus, HostState, HostStatus, ReplicaRole, ReplicaStatus, Status,
     TakeoverReadiness, WorkloadFate, WorkloadStatus, join_with_or,
 };
-use palisade_client::{join_with_and, span};
+use palisade_client::{format_duration, join_with_and};
 use palisade_core::record::AlarmCode;
 
 use crate::actions::SILENT_MS;
@@ -49,7 +49,9 @@ pub(crate) fn of_replica(copy: &ReplicaStatus) -> Rated {
     match copy.takeover_readiness() {
         _ if copy.state == ReplicaRole::Unknown => rated(State::Unknown, "unknown"),
         TakeoverReadiness::Ready => rated(State::Well, "in sync"),
-        TakeoverReadiness::Slow(ms) => rated(State::Well, format!("in sync, {} to fail over", span(ms))),
+        TakeoverReadiness::Slow(ms) => {
+            rated(State::Well, format!("in sync, {} to fail over", format_duration(ms)))
+        }
         TakeoverReadiness::Unknown => rated(State::Unknown, "unknown"),
         TakeoverReadiness::WouldFail(_) => rated(State::Alarm, "cannot fail over"),
         TakeoverReadiness::OutOfSync => rated(State::Alarm, "not in sync"),
@@ -200,7 +202,7 @@ impl View<'_> {
             }
             WorkloadFate::Starts => rated(State::Well, format!("fails over to {to}")),
             WorkloadFate::StartsWithLoss(ms) => {
-                rated(State::Planned, format!("fails over to {to}, may lose {}", span(*ms)))
+                rated(State::Planned, format!("fails over to {to}, may lose {}", format_duration(*ms)))
             }
             WorkloadFate::LacksMemory => rated(State::Alarm, format!("{to} lacks the memory")),
             WorkloadFate::StartMayFail(_) => rated(State::Alarm, format!("may not start on {to}")),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use palisade_client::plain;
+use palisade_client::sanitize_line;
 
 use crate::server::Client;
 
@@ -102,7 +102,7 @@ impl Refusals {
         count.total += 1;
         count.in_period += 1;
         if count.in_period <= LOGGED_MAX {
-            let detail: String = plain(&refusal.detail).chars().take(LOGGED_CHARS).collect();
+            let detail: String = sanitize_line(&refusal.detail).chars().take(LOGGED_CHARS).collect();
             let (code, total) = (refusal.reason.code(), count.total);
             tracing::warn!("refused {} ({code}, {total} since the start): {detail}", client.0);
         }

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::time::{Duration, Instant};
 
 use palisade_client::Status;
-use palisade_client::verdict::{Problem, Verdict};
+use palisade_client::verdict::{ClusterVerdict, Problem};
 use palisade_os::time::duration_ms;
 
 /// What an allocation takes beside its content, roughly.
@@ -46,8 +46,8 @@ pub(crate) struct Problems {
 
 impl Report {
     pub(crate) fn new(status: Status, interval: Duration, received: Instant) -> Box<Self> {
-        let of_cluster = Problems::of(Verdict::of_cluster(&status, |_| true));
-        let of_host = Problems::of(Verdict::of_host(&status));
+        let of_cluster = Problems::of(ClusterVerdict::for_cluster(&status, |_| true));
+        let of_host = Problems::of(ClusterVerdict::for_host(&status));
         Box::new(Self {
             host: status.host.clone(),
             is_quorate: status.quorate,
@@ -89,11 +89,11 @@ impl Report {
     /// The memory that it takes when it is packed, roughly.
     pub(crate) fn bytes(&self) -> usize {
         let problems = self.of_cluster.all.iter().chain(&self.of_host.all);
-        let problems = problems.flat_map(|problem| problem.follows.iter().chain([problem])).map(|one| {
-            let texts = [&one.why, &one.now, &one.remedy]
+        let problems = problems.flat_map(|problem| problem.consequences.iter().chain([problem])).map(|one| {
+            let texts = [&one.reason, &one.cluster_response, &one.remedy]
                 .into_iter()
                 .flatten()
-                .chain([&one.what])
+                .chain([&one.description])
                 .chain(&one.reported_by);
             size_of::<Problem>() + texts.map(|text| text.len() + ALLOCATION_BYTES).sum::<usize>()
         });
@@ -117,7 +117,7 @@ impl Report {
 }
 
 impl Problems {
-    fn of(Verdict { problems, .. }: Verdict) -> Self {
+    fn of(ClusterVerdict { problems, .. }: ClusterVerdict) -> Self {
         let down = problems.iter().flat_map(Problem::workloads_down).cloned().collect();
         Self { down, all: problems.into() }
     }

@@ -1,7 +1,7 @@
 //! What the plan `restore-BACKUP` would restore, by the backups that the cluster has listed last.
 
 use palisade_client::RestorePoint;
-use palisade_client::backups::Listing;
+use palisade_client::backups::BackupListing;
 use palisade_client::restore::RestorePlan;
 
 use crate::view::View;
@@ -11,7 +11,7 @@ pub(crate) fn backup_of(plan: &str) -> Option<&str> {
     plan.strip_prefix("restore-")
 }
 
-pub(crate) fn listing<'a>(view: &View<'a>, plan: &str) -> Option<&'a Listing> {
+pub(crate) fn listing<'a>(view: &View<'a>, plan: &str) -> Option<&'a BackupListing> {
     view.cluster.notes.listings.get(backup_of(plan)?)
 }
 
@@ -19,5 +19,5 @@ pub(crate) fn plan(view: &View<'_>, plan: &str, point: &RestorePoint) -> Option<
     let running =
         view.backups().into_iter().find(|backup| Some(backup.name) == backup_of(plan) && backup.is_here);
     listing(view, plan)?
-        .plan(point, running.map_or("the host that runs the plan", |backup| &backup.report.host))
+        .restore_plan(point, running.map_or("the host that runs the plan", |backup| &backup.report.host))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use palisade_client::tokens::hash;
+use palisade_client::tokens::hash_secret;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ impl Sessions {
         length: Duration,
         now: SystemTime,
     ) -> Result<String, Refusal> {
-        let (owner, cookie) = (hash(token), random_id()?);
+        let (owner, cookie) = (hash_secret(token), random_id()?);
         self.all.retain(|_, session| session.ends > now);
         let own = || self.all.iter().filter(|(_, session)| session.owner == owner);
         if own().count() >= SESSIONS_OF_TOKEN
@@ -71,7 +71,7 @@ impl Sessions {
             })
             .ok_or_else(|| Reason::Unavailable.because("the token cannot be sealed"))?;
         self.all.insert(
-            hash(&cookie),
+            hash_secret(&cookie),
             Session { owner, sealed_token, ends: now + length, forms: VecDeque::new() },
         );
         kept::write(&self.file, self);
@@ -79,13 +79,13 @@ impl Sessions {
     }
 
     pub(crate) fn end(&mut self, cookie: &str) {
-        self.all.remove(&hash(cookie));
+        self.all.remove(&hash_secret(cookie));
         kept::write(&self.file, self);
     }
 
     /// `None`: the session has ended.
     pub(crate) fn token(&self, cookie: &str, now: SystemTime) -> Option<Zeroizing<String>> {
-        let session = self.all.get(&hash(cookie)).filter(|session| session.ends > now)?;
+        let session = self.all.get(&hash_secret(cookie)).filter(|session| session.ends > now)?;
         let (mut sealed, (key, nonce)) = (Zeroizing::new(session.sealed_token.clone()), key(cookie)?);
         let token = key.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
         Some(Zeroizing::new(std::str::from_utf8(token).ok()?.to_owned()))
@@ -94,7 +94,7 @@ impl Sessions {
     /// The id of a form that can be sent once.
     pub(crate) fn open_form(&mut self, cookie: &str) -> Result<String, Refusal> {
         let id = random_id()?;
-        if let Some(Session { forms, .. }) = self.all.get_mut(&hash(cookie)) {
+        if let Some(Session { forms, .. }) = self.all.get_mut(&hash_secret(cookie)) {
             forms.truncate(FORMS - 1);
             forms.push_front(id.clone());
         }
@@ -102,7 +102,7 @@ impl Sessions {
     }
 
     pub(crate) fn close_form(&mut self, cookie: &str, id: &str) -> Result<(), Refusal> {
-        let forms = self.all.get_mut(&hash(cookie)).map(|session| &mut session.forms);
+        let forms = self.all.get_mut(&hash_secret(cookie)).map(|session| &mut session.forms);
         forms.and_then(|forms| forms.remove(forms.iter().position(|open| open == id)?)).map(drop).ok_or_else(
             || {
                 Reason::Replayed.because(

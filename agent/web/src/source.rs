@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use palisade_broker::Settings;
-use palisade_client::tokens::Role;
+use palisade_client::tokens::TokenRole;
 use palisade_core::config::order::OrderAccess;
 use palisade_core::config::{OrderKind, Telemetry};
 use tokio::sync::mpsc;
@@ -42,7 +42,11 @@ impl Source {
 
     /// Whether this order can be given from here, by any role.
     pub(crate) fn can_give(&self, verb: OrderKind) -> bool {
-        if self.is_fleet() { verb.access == OrderAccess::Broker } else { Role::needed_for(verb).is_some() }
+        if self.is_fleet() {
+            verb.access == OrderAccess::Broker
+        } else {
+            TokenRole::needed_for(verb).is_some()
+        }
     }
 
     pub(crate) fn is_fleet(&self) -> bool {

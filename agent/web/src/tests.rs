@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::Status;
 use palisade_client::status::{FencePathStatus, HostStatus, JournalStatus, WorkloadStatus};
-use palisade_client::tokens::{Role, Token, Tokens, hash};
+use palisade_client::tokens::{Token, TokenRole, TokenStore, hash_secret};
 use palisade_os::sync::lock;
 use palisade_testing::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -64,11 +64,11 @@ pub(crate) fn well(cluster: &str, host: &str) -> Status {
 fn write_tokens(dir: &TempDir, names: &[&str]) {
     let token = |name: &&str| Token {
         name: (*name).to_owned(),
-        role: if *name == "viewer" { Role::View } else { Role::Operate },
-        sha256: hash(name),
-        expires_s: if *name == "old" { 1 } else { u64::MAX },
+        role: if *name == "viewer" { TokenRole::View } else { TokenRole::Operate },
+        sha256: hash_secret(name),
+        expires_at_unix_s: if *name == "old" { 1 } else { u64::MAX },
     };
-    let tokens = Tokens { tokens: names.iter().map(token).collect() };
+    let tokens = TokenStore { tokens: names.iter().map(token).collect() };
     std::fs::write(dir.path().join("tokens.json"), serde_json::to_vec(&tokens).unwrap()).unwrap();
 }
 

@@ -5,11 +5,11 @@
 use std::time::Instant;
 
 use palisade_client::drills::Drill;
-use palisade_client::plans::PlanText;
-use palisade_client::retry::refuses_only_for_failures;
-use palisade_client::span;
+use palisade_client::format_duration;
+use palisade_client::move_retry::refuses_only_for_failures;
+use palisade_client::plans::PrintablePlan;
 use palisade_client::status::{HostStatus, NoteHead, Status, WorkloadStatus};
-use palisade_client::verdict::{Condition, Problem, Topic, Verdict};
+use palisade_client::verdict::{ClusterCondition, ClusterVerdict, Problem, ProblemTopic};
 use palisade_core::config::BackupTask;
 use palisade_core::config::job::JobStatus;
 use serde::Serialize;
@@ -36,9 +36,9 @@ pub(crate) enum State {
 impl State {
     fn of(problem: &Problem) -> Self {
         match problem.condition {
-            Condition::Down => Self::Down,
+            ClusterCondition::Down => Self::Down,
             _ if problem.planned => Self::Planned,
-            Condition::Alarm | Condition::Well => Self::Alarm,
+            ClusterCondition::Alarm | ClusterCondition::Well => Self::Alarm,
         }
     }
 }
@@ -91,23 +91,26 @@ impl Part<'_> {
 
     pub(crate) fn has_finding(self, Finding { problem, reported_by, .. }: &Finding<'_>) -> bool {
         let has_topic = |problem: &Problem| match &problem.topic {
-            Topic::Down(names) => names.iter().any(|name| self.has(None, Some(name))),
-            Topic::Missing(host) => self.has([host], None),
-            Topic::Uncovered(_, names) => names.iter().any(|name| self.has(None, Some(name))),
-            Topic::Alarm(_, about) if let Some(host) = &about.host => {
+            ProblemTopic::Down(names) => names.iter().any(|name| self.has(None, Some(name))),
+            ProblemTopic::HostMissing(host) => self.has([host], None),
+            ProblemTopic::CoverageGap(_, names) => names.iter().any(|name| self.has(None, Some(name))),
+            ProblemTopic::Alarm(_, about) if let Some(host) = &about.host => {
                 // Hosts that say the same, each about itself, share one finding.
                 let is_shared = !problem.planned && reported_by.contains(&host.as_str());
                 self.has([host], about.workload.as_ref())
                     || matches!(self, Self::Host(name) if is_shared && reported_by.contains(&name))
             }
-            Topic::Alarm(_, about) if self.has(None, about.workload.as_ref()) => true,
-            Topic::Alarm(..) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => {
+            ProblemTopic::Alarm(_, about) if self.has(None, about.workload.as_ref()) => true,
+            ProblemTopic::Alarm(..)
+            | ProblemTopic::FailingProbe(_)
+            | ProblemTopic::NamedState(_)
+            | ProblemTopic::Other => {
                 matches!(self, Self::Host(name) if !problem.planned && reported_by.contains(&name))
             }
         };
         matches!(self, Self::All)
             || has_topic(problem)
-            || (matches!(self, Self::Workload(_)) && problem.follows.iter().any(has_topic))
+            || (matches!(self, Self::Workload(_)) && problem.consequences.iter().any(has_topic))
     }
 
     pub(crate) fn has_incident(self, incident: &Incident) -> bool {
@@ -151,7 +154,8 @@ impl<'a> View<'a> {
         let parts = reports
             .iter()
             .map(|(report, problems)| (report.host.as_str(), aged(problems, report.age_ms(now))));
-        let Verdict { title, problems, .. } = Verdict::of_parts(&report.host, parts.chain(silences));
+        let ClusterVerdict { title, problems, .. } =
+            ClusterVerdict::from_problems(&report.host, parts.chain(silences));
         for name in reports.iter().flat_map(|&(_, problems)| &problems.down) {
             view.down.extend((!view.down.contains(&name.as_str())).then_some(name.as_str()));
         }
@@ -199,7 +203,7 @@ impl<'a> View<'a> {
 
     fn silence(&self, member: &str) -> Problem {
         Problem {
-            for_ms: self.cluster.reports.get(member).map(|report| report.age_ms(self.now)),
+            duration_ms: self.cluster.reports.get(member).map(|report| report.age_ms(self.now)),
             remedy: Some(format!("Run `palisade status` on {member}")),
             headline: Some(format!("{member} does not report")),
             ..Problem::alarm(format!("{member} is a member, but does not report, so its alarms are unknown"))
@@ -212,14 +216,14 @@ impl<'a> View<'a> {
             return self.report.map(|last| last.age_ms(self.now));
         }
         let worst = self.findings.iter().filter(|finding| finding.state == self.state);
-        worst.filter_map(|finding| finding.problem.for_ms).max()
+        worst.filter_map(|finding| finding.problem.duration_ms).max()
     }
 
     /// What the last report of a cluster said, whose state is unknown now.
     pub(crate) fn last_word(&self) -> String {
         let Some(last) = self.report else { return "No report is known".to_owned() };
-        let said = last.of_cluster.all.first().map_or("all was well", |problem| &problem.what);
-        format!("The last report is {} old: {said}", span(last.age_ms(self.now)))
+        let said = last.of_cluster.all.first().map_or("all was well", |problem| &problem.description);
+        format!("The last report is {} old: {said}", format_duration(last.age_ms(self.now)))
     }
 
     /// The heads of the notes in the report that counts.
@@ -245,7 +249,7 @@ impl<'a> View<'a> {
         })
     }
 
-    pub(crate) fn plan(&self, name: &str) -> Result<&'a PlanText, Refusal> {
+    pub(crate) fn plan(&self, name: &str) -> Result<&'a PrintablePlan, Refusal> {
         let plan = self.cluster.notes.plans.iter().find(|plan| plan.name == name);
         plan.ok_or_else(|| {
             Reason::NotFound
@@ -319,7 +323,7 @@ impl<'a> View<'a> {
 /// The problems of a report that is so old.
 fn aged(problems: &Problems, age_ms: u64) -> Vec<Problem> {
     let aged = |problem: &Problem| Problem {
-        for_ms: problem.for_ms.map(|ms| ms.saturating_add(age_ms)),
+        duration_ms: problem.duration_ms.map(|ms| ms.saturating_add(age_ms)),
         ..problem.clone()
     };
     problems.all.iter().map(aged).collect()

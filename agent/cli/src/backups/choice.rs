@@ -40,7 +40,7 @@ enum At {
 fn moment(text: &str) -> Result<At, String> {
     match text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         true => Ok(At::Snapshot(text.to_owned())),
-        false => time::typed(text, SystemTime::now()).map(At::Time),
+        false => time::parse_user_input(text, SystemTime::now()).map(At::Time),
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{Status, WorkloadStatus};
 use serde::Serialize;
 
@@ -51,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 fn list(json: bool) -> Ended {
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     let status = socket::status(socket)?;
     let mut rows = rows(&status);
     for host in others(&rows, &status.host) {

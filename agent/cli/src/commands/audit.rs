@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use palisade_client::plain;
+use palisade_client::sanitize_line;
 use palisade_core::config::Operator;
 use palisade_core::record::{self, Event};
 use palisade_journal::certificate::{self, BYTES_MAX, Shown, Word, cross};
@@ -173,7 +173,7 @@ fn certificate_in_words(path: &Path, shown: &Shown) -> String {
         .filter_map(job_of)
         .find_map(|job| job.report.filter(|_| job.note_name == head.about));
     let told = match report.and_then(|report| serde_json::from_str(&report).ok()) {
-        Some(drill) => drills::report(&drill).lines().map(plain).collect::<Vec<_>>().join("\n  "),
+        Some(drill) => drills::report(&drill).lines().map(sanitize_line).collect::<Vec<_>>().join("\n  "),
         None => incident::of_host(&moments, &head.about, &incident::Names::default()).headline,
     };
     let missing = match shown.missing() {

@@ -5,9 +5,11 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use palisade_client::host_off_statement::{
+    HostOffStatement, SILENCE_WARNING, STATEMENT_NAMESPACE, UNKNOWN_INCARNATION,
+};
 use palisade_client::routes::{self, ConfirmOptions};
-use palisade_client::statement::{NAMESPACE, NO_LIFE, SILENCE_IS_NO_PROOF, Statement};
-use palisade_client::{OrderBody, SOCKET, Status};
+use palisade_client::{AGENT_SOCKET, OrderBody, Status};
 use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, Failure, NO_REASON, print};
@@ -50,7 +52,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    confirm(Path::new(SOCKET), options)
+    confirm(Path::new(AGENT_SOCKET), options)
 }
 
 /// The status of a host that has a quorum, if this one has none. That host then takes the statement, which names the life that it knows.
@@ -93,21 +95,33 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
     let status = with_quorum(socket, status);
     let statement = |host: &String| {
         let life = status.host_named(host).and_then(|known| known.incarnation.clone());
-        let (cluster, life) = (status.cluster.clone(), life.unwrap_or_else(|| NO_LIFE.to_owned()));
+        let (cluster, life) =
+            (status.cluster.clone(), life.unwrap_or_else(|| UNKNOWN_INCARNATION.to_owned()));
         let (checked, reason) = (checked.clone(), reason.clone());
-        Statement { cluster, host: host.clone(), life, checked, reason, time: SystemTime::now() }.text()
+        HostOffStatement {
+            cluster,
+            host: host.clone(),
+            incarnation: life,
+            evidence: checked,
+            reason,
+            time: SystemTime::now(),
+        }
+        .text()
     };
     let statements: Vec<String> = hosts.iter().map(statement).collect();
     if !yes && !hosts.is_empty() {
-        print(&format!("{SILENCE_IS_NO_PROOF}\n\n{}\n", statements.join("\n")));
+        print(&format!("{SILENCE_WARNING}\n\n{}\n", statements.join("\n")));
         typed(what, &name)?;
     }
     for (index, (host, text)) in hosts.iter().zip(statements).enumerate() {
-        let signature = key.as_deref().map(|key| sign(key, NAMESPACE, &text)).transpose()?;
+        let signature = key.as_deref().map(|key| sign(key, STATEMENT_NAMESPACE, &text)).transpose()?;
         let body = OrderBody { statement: Some(text), signature, ..OrderBody::new(host, &reason) };
         // If one host of a site has power, the operator is mistaken about the site, so none of its hosts is confirmed.
         let along_with = hosts.iter().skip(index + 1).cloned().collect();
-        let request = routes::confirm(&body, &ConfirmOptions { even_if_on: *even_if_on, along_with });
+        let request = routes::confirm_host_off(
+            &body,
+            &ConfirmOptions { even_if_powered_on: *even_if_on, hosts_confirmed_next: along_with },
+        );
         print(&format!("{}\n", socket::carry_out(socket, &request)?));
         print_how_to_follow(host);
     }

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::health::bmc::{self, Lan};
 use palisade_agent::identity;
-use palisade_client::order::is_name;
+use palisade_client::order::is_valid_name;
 use palisade_core::config::quote_toml;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
 
@@ -60,7 +60,7 @@ fn make_login(
     guid: &mut Option<DeviceIdentity>,
     lan: Option<&mut Lan>,
 ) -> Result<String, Failure> {
-    if !is_name(name) {
+    if !is_valid_name(name) {
         return Err(Failure::usage(format!(
             "`{name}` is not a valid host name. Choose another name with --name NAME"
         )));

@@ -10,14 +10,14 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::identity;
-use palisade_client::{OrderBody, SOCKET, Status, is_absent, join_with_and};
+use palisade_client::{AGENT_SOCKET, OrderBody, Status, is_agent_absent, join_with_and};
 use palisade_core::config::{Cluster, MachineId, OrderKind, Workload};
 use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
 use witness::WitnessHost;
 
 use crate::command::{Ended, Failure, print};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::facts::{HostFacts, look_at};
 use crate::files::{CONFIG_PATH, configuration};
 use crate::hosts::{Host, Hosts, of_cluster, root_keys, together};
@@ -50,7 +50,11 @@ pub(crate) fn run(options: &Options) -> Ended {
     let cluster = read_cluster(options.local)?;
     let hosts = reach(cluster.as_ref().filter(|_| !options.local))?;
     let facts = look_at(&hosts, [])?;
-    let status = if is_absent(Path::new(SOCKET)) { None } else { Some(socket::status(Path::new(SOCKET))?) };
+    let status = if is_agent_absent(Path::new(AGENT_SOCKET)) {
+        None
+    } else {
+        Some(socket::status(Path::new(AGENT_SOCKET))?)
+    };
     let mut witness = None;
     if let Some(cluster) = cluster.as_ref().filter(|_| !options.local) {
         refuse_strangers(cluster, &hosts, &facts)?;
@@ -185,14 +189,14 @@ fn consequences(cluster: Option<&Cluster>, hosts: &Hosts, status: Option<&Status
 
 /// Stops each workload where it runs. An agent that simply stopped would hand its workloads to the next host.
 fn stop_workloads(status: &Status) -> Result<(), Failure> {
-    let give = |verb, body: &OrderBody| socket::give(Path::new(SOCKET), verb, body, orders::unknown);
-    give(OrderKind::Disarm, &OrderBody { length_ms: DISARM_MS, ..OrderBody::new("", REASON) })?;
+    let give = |verb, body: &OrderBody| socket::give(Path::new(AGENT_SOCKET), verb, body, orders::unknown);
+    give(OrderKind::Disarm, &OrderBody { duration_ms: DISARM_MS, ..OrderBody::new("", REASON) })?;
     let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none());
     for workload in managed().filter(|workload| workload.should_run()) {
         give(OrderKind::Stop, &OrderBody::new(&workload.name, REASON))?;
     }
     for workload in managed() {
-        Waiting::default().until(Effect::Stopped(&workload.name))?;
+        Waiting::default().until(OrderEffect::Stopped(&workload.name))?;
     }
     Ok(())
 }

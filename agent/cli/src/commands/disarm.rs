@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use palisade_client::effect::{NOT_SAFE, Progress, disarmed};
-use palisade_client::{SOCKET, Status};
+use palisade_client::order_effect::{DISARM_PENDING_WARNING, EffectProgress, disarm_progress};
+use palisade_client::{AGENT_SOCKET, Status};
 use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, NO_REASON, print, span};
+use crate::command::{Ended, Failure, NO_REASON, format_duration, print};
 use crate::{orders, socket};
 
 /// A host that can be reached acknowledges within a few heartbeats.
@@ -36,9 +36,9 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     orders::give_for(OrderKind::Disarm, "", &options.length, &options.reason, options.yes)?;
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     wait::until_true(ACKNOWLEDGE_TIMEOUT, POLL_INTERVAL, || {
-        socket::status(socket).is_ok_and(|status| disarmed(&status).is_done())
+        socket::status(socket).is_ok_and(|status| disarm_progress(&status).is_done())
     });
     let is_current = |host: &str| {
         socket::status_at(socket, host)
@@ -51,12 +51,12 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// `is_current` asks whether the agent of a host acknowledges. With an earlier release in the cluster, the status awaits no host.
 fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, Failure> {
     let Some(left_ms) = status.disarmed_remaining_ms else {
-        return Ok(format!("warning: automatic fencing is armed again. {NOT_SAFE}\n"));
+        return Ok(format!("warning: automatic fencing is armed again. {DISARM_PENDING_WARNING}\n"));
     };
-    match disarmed(status) {
-        Progress::Done(_) if status.disarm_unacknowledged_by.is_empty() => {}
-        Progress::Done(words) => return Ok(format!("warning: {words}\n")),
-        Progress::Pending(why) | Progress::Stuck(why) | Progress::Failed(why) => {
+    match disarm_progress(status) {
+        EffectProgress::Done(_) if status.disarm_unacknowledged_by.is_empty() => {}
+        EffectProgress::Done(words) => return Ok(format!("warning: {words}\n")),
+        EffectProgress::Pending(why) | EffectProgress::Stuck(why) | EffectProgress::Failed(why) => {
             return Err(Failure::failed(format!(
                 "the command was accepted, but {why}. To see the cause, run `palisade status`"
             )));
@@ -68,13 +68,16 @@ fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, 
         .filter(|host| !is_current(host))
         .map(|host| {
             format!(
-                "warning: {host} has an earlier release or does not answer, and may still stop its workloads. {NOT_SAFE}\n"
+                "warning: {host} has an earlier release or does not answer, and may still stop its workloads. {DISARM_PENDING_WARNING}\n"
             )
         })
         .collect();
     Ok(match warnings.is_empty() {
         true => {
-            format!("all hosts have acknowledged it. Work on the network is safe for {}\n", span(left_ms))
+            format!(
+                "all hosts have acknowledged it. Work on the network is safe for {}\n",
+                format_duration(left_ms)
+            )
         }
         false => warnings,
     })

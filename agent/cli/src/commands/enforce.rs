@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::order::one_line;
+use palisade_client::order::check_reason;
 
 use crate::command::{Ended, Failure, NO_REASON};
 use crate::config_change::outdated;
@@ -23,7 +23,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let reason = one_line(&options.reason).map_err(Failure::usage)?;
+    let reason = check_reason(&options.reason).map_err(Failure::usage)?;
     let written = written()?;
     let hosts = Hosts::reach_living_for(of_cluster(written.cluster())?, Purpose::push(written.cluster()))?;
     enforce(&hosts, &written, &reason, options.yes)?;

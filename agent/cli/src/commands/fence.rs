@@ -6,7 +6,7 @@ mod dry_run;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
@@ -52,7 +52,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     if options.dry_run {
         return dry_run::run(socket, &options.config, &options.host);
     }

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use palisade_client::health::evacuation::{self, Move};
-use palisade_client::health::{Acceptance, summary};
-use palisade_client::inventory::Usage;
-use palisade_client::{SOCKET, routes};
+use palisade_client::health::evacuation::{self, EvacuationMove};
+use palisade_client::health::{AcceptFindingRequest, summary};
+use palisade_client::inventory::HostUsage;
+use palisade_client::{AGENT_SOCKET, routes};
 use palisade_core::health::ProbeVerdict;
 
 use crate::command::{Ended, Failure, NO_REASON, print, table};
@@ -54,17 +54,18 @@ enum Command {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (socket, status) = (Path::new(SOCKET), socket::status(Path::new(SOCKET))?);
+    let (socket, status) = (Path::new(AGENT_SOCKET), socket::status(Path::new(AGENT_SOCKET))?);
     if let Some(Command::Accept { host, part, reason }) = &options.command {
         orders::known(&status, host)?;
         let request =
-            routes::accept_finding(&Acceptance { id: part.clone(), reason: reason.clone() }).at(host);
+            routes::accept_finding(&AcceptFindingRequest { id: part.clone(), reason: reason.clone() })
+                .for_host(host);
         print(&format!("{host}: {}\n", socket::carry_out(socket, &request)?));
         return Ok(ExitCode::SUCCESS);
     }
     let host = options.host.as_ref().unwrap_or(&status.host);
     orders::known(&status, host)?;
-    let usage = socket::send(socket, &routes::usage().at(host))?;
+    let usage = socket::send(socket, &routes::host_usage().for_host(host))?;
     if options.json {
         let all = serde_json::json!({ "host": host, "parts": usage.parts, "probes": usage.probes });
         print(&format!("{all}\n"));
@@ -75,14 +76,14 @@ pub(crate) fn run(options: &Options) -> Ended {
     } else {
         let width = terminal::size().map_or(usize::MAX, |(columns, _)| columns.max(2 * INDENT) - INDENT);
         print(&parts(&usage, if options.all { usize::MAX } else { VALUES_SHOWN }, width));
-        if !evacuation::signs(&usage.parts).is_empty() {
+        if !evacuation::failing_groups(&usage.parts).is_empty() {
             print(&moves(host)?);
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn parts(usage: &Usage, shown: usize, width: usize) -> String {
+fn parts(usage: &HostUsage, shown: usize, width: usize) -> String {
     let mut rows = vec![["PART", "STATE", "READINGS"].map(str::to_owned).to_vec()];
     let mut add = |name: &str, state: &str, lines: Vec<String>| {
         let mut first = [name, state];
@@ -90,16 +91,21 @@ fn parts(usage: &Usage, shown: usize, width: usize) -> String {
             rows.push(std::mem::take(&mut first).map(str::to_owned).into_iter().chain([line]).collect());
         }
     };
-    for group in summary::of(&usage.parts) {
-        let more = group.values.len().saturating_sub(shown);
+    for group in summary::summarize(&usage.parts) {
+        let more = group.healthy_part_values.len().saturating_sub(shown);
         let more = (more > 0).then(|| format!("and {more} more, which --all shows"));
         add(
             group.group.name(),
-            group.title,
-            group.notes.into_iter().chain(group.values.into_iter().take(shown)).chain(more).collect(),
+            group.state_label,
+            group
+                .notes
+                .into_iter()
+                .chain(group.healthy_part_values.into_iter().take(shown))
+                .chain(more)
+                .collect(),
         );
     }
-    for probe in usage.probes.iter().filter(|probe| summary::shows(probe)) {
+    for probe in usage.probes.iter().filter(|probe| summary::should_show_probe(probe)) {
         let state =
             if probe.verdict == ProbeVerdict::Healthy { "ok".to_owned() } else { probe.verdict.to_string() };
         add(
@@ -113,24 +119,25 @@ fn parts(usage: &Usage, shown: usize, width: usize) -> String {
 
 /// What becomes of the workloads of a host that is about to fail.
 fn moves(host: &str) -> Result<String, Failure> {
-    let (socket, cluster) = (Path::new(SOCKET), configuration(Path::new(CONFIG_PATH))?);
+    let (socket, cluster) = (Path::new(AGENT_SOCKET), configuration(Path::new(CONFIG_PATH))?);
     if !cluster.host_checks.drains_failing_host {
         return Ok(format!(
             "\n{host} is about to fail. To move its workloads away, run `palisade host drain {host}`\n"
         ));
     }
     let status = socket::status_at(socket, host)?;
-    let line = |Move { workload, to }| match to {
+    let line = |EvacuationMove { workload, targets: to }| match to {
         Ok(hosts) => format!(
             "{workload} is to move to {}. `journalctl -u palisade-job@evacuate` on {host} shows each failed attempt\n",
             hosts.join(" or ")
         ),
         Err(why) => format!("{workload} stays on {host}, because {why}\n"),
     };
-    let lines: String = evacuation::plan(&cluster, &status, &evacuation::ask_members(socket, &status))
-        .into_iter()
-        .map(line)
-        .collect();
+    let lines: String =
+        evacuation::plan_moves(&cluster, &status, &evacuation::fetch_member_parts(socket, &status))
+            .into_iter()
+            .map(line)
+            .collect();
     Ok(format!(
         "\n{host} is about to fail{}\n{lines}",
         if lines.is_empty() { ", and runs no workload." } else { ":" }

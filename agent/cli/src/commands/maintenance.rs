@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::orders::{self, EndOptions};
 
 /// Take a host out of the cluster while you work on it. Palisade does not fence the host or power it on meanwhile.
@@ -42,7 +42,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     match &options.command {
         Command::On { host, length, reason, yes, waiting } => {
             orders::give_for(OrderKind::MaintenanceOn, host, length, reason, *yes)?;
-            waiting.until(Effect::Out(host))
+            waiting.until(OrderEffect::OutOfCluster(host))
         }
         Command::Off(options) => {
             orders::give(OrderKind::MaintenanceOff, &options.host, &options.reason, true)

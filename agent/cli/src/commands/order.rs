@@ -13,9 +13,11 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::{Args, Subcommand};
 use palisade_agent::run::telemetry_access;
 use palisade_broker::{Session, Settings, Talk};
-use palisade_client::order::Wanted;
-use palisade_client::order::signed::{COUNTS_MAX, OrderAnswer, PURPOSE, Written, split};
-use palisade_client::plans::Question;
+use palisade_client::order::UnresolvedOrder;
+use palisade_client::order::signed::{
+    OrderAnswer, SIGNATURE_NAMESPACE, SignableOrder, VALIDITY_MAX, split_signatures,
+};
+use palisade_client::plans::QuestionId;
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::OrderAccess;
 use palisade_os::time::truncate_to_seconds;
@@ -94,7 +96,7 @@ struct MakeOptions {
     choice: Choice,
     /// For an answer to a plan: the question that you answer, as the plan has named it, such as 4.2.0.
     #[arg(long, value_name = "ID")]
-    question: Option<Question>,
+    question: Option<QuestionId>,
     /// How long the order is valid. At most 10min.
     #[arg(long, value_name = "TIME", default_value = "5min")]
     counts: String,
@@ -123,43 +125,44 @@ fn make(options: &MakeOptions) -> Ended {
     let verb = verb(name)?;
     let length_ms = length.as_deref().map_or(Ok(0), milliseconds)?;
     let counts = Duration::from_secs(milliseconds(counts)?.div_ceil(1000));
-    if counts > COUNTS_MAX {
-        let most = COUNTS_MAX.as_secs() / 60;
+    if counts > VALIDITY_MAX {
+        let most = VALIDITY_MAX.as_secs() / 60;
         return Err(Failure::usage(format!("a command cannot be valid for longer than {most} min")));
     }
     let about = about.clone().unwrap_or_default();
-    let wanted = Wanted {
-        verb,
-        name: about,
-        to: String::new(),
-        length_ms,
-        at: choice.point()?,
+    let wanted = UnresolvedOrder {
+        kind: verb,
+        subject: about,
+        target_host: String::new(),
+        duration_ms: length_ms,
+        restore_point: choice.point()?,
         question: *question,
         reason: reason.clone(),
     };
-    let Wanted { name: about, at, reason, .. } = wanted.checked().map_err(Failure::usage)?;
+    let UnresolvedOrder { subject: about, restore_point: at, reason, .. } =
+        wanted.validate().map_err(Failure::usage)?;
     let nonce = random()?;
     let made = truncate_to_seconds(SystemTime::now());
-    let written = Written {
+    let written = SignableOrder {
         cluster: cluster.clone(),
-        to: to.clone(),
-        verb,
-        about,
-        length_ms,
-        at,
+        recipient_host: to.clone(),
+        kind: verb,
+        subject: about,
+        duration_ms: length_ms,
+        restore_point: at,
         question: *question,
         reason,
         nonce,
-        made,
-        expires: made + counts,
+        created_at: made,
+        expires_at: made + counts,
     };
     let text = written.text();
-    if Written::parse(&text).as_ref() != Ok(&written) {
+    if SignableOrder::parse(&text).as_ref() != Ok(&written) {
         return Err(Failure::usage(
             "a name is empty or has an invalid character. Check the names of the cluster, the host and the workload",
         ));
     }
-    let signature = signature::sign(key, PURPOSE, &text)?;
+    let signature = signature::sign(key, SIGNATURE_NAMESPACE, &text)?;
     let message = format!("{text}{signature}");
     match out {
         None => print(&message),
@@ -179,10 +182,10 @@ fn random() -> Result<String, Failure> {
 
 fn sign(file: &Path, key: &Path) -> Ended {
     let (message, _) = read(file)?;
-    let (text, signatures) = split(&message);
+    let (text, signatures) = split_signatures(&message);
     // People see the text that they sign.
     eprint!("{text}");
-    let signature = signature::sign(key, PURPOSE, text)?;
+    let signature = signature::sign(key, SIGNATURE_NAMESPACE, text)?;
     if signatures.iter().any(|other| other.trim() == signature.trim()) {
         return Err(Failure::failed(
             "this key has already signed the command. Use the key of another operator",
@@ -228,7 +231,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
     let sent = Rc::new(Cell::new(0));
     let talk = Sending {
         command: format!("palisade/{}/command", cluster.name),
-        answer: format!("palisade/{}/host/{}/order", cluster.name, written.to),
+        answer: format!("palisade/{}/host/{}/order", cluster.name, written.recipient_host),
         nonce: written.nonce.clone(),
         message,
         sent: sent.clone(),
@@ -252,7 +255,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
     });
     match answer {
         Some(OrderAnswer { accepted: true, message, .. }) => {
-            print(&format!("{}: {message}\n", written.to));
+            print(&format!("{}: {message}\n", written.recipient_host));
             runtime.block_on(follow::to_its_end(&written, to_follow, begun))
         }
         Some(OrderAnswer { message, .. }) => {
@@ -261,15 +264,15 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
             } else {
                 ""
             };
-            Err(Failure::failed(format!("{} rejected the command: {message}{twice}", written.to)))
+            Err(Failure::failed(format!("{} rejected the command: {message}{twice}", written.recipient_host)))
         }
         None => Err(Failure::failed(silence(&written, sent.get() > 0, session.trouble(), wait))),
     }
 }
 
 /// The message if no host has answered: whether the order was sent at all.
-fn silence(written: &Written, sent: bool, trouble: Option<String>, wait: Duration) -> String {
-    let to = &written.to;
+fn silence(written: &SignableOrder, sent: bool, trouble: Option<String>, wait: Duration) -> String {
+    let to = &written.recipient_host;
     match (sent, trouble) {
         (true, None) => format!(
             "{to} has not answered within {} s. It may be down or not connected to the broker, or its cluster.toml may have no [orders]. \
@@ -290,11 +293,11 @@ fn silence(written: &Written, sent: bool, trouble: Option<String>, wait: Duratio
     }
 }
 
-fn read(file: &Path) -> Result<(String, Written), Failure> {
+fn read(file: &Path) -> Result<(String, SignableOrder), Failure> {
     let failed = |what: String| Failure::failed(format!("{}: {what}", file.display()));
     let message = fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
-    let (text, _) = split(&message);
-    let written = Written::parse(text).map_err(|line| {
+    let (text, _) = split_signatures(&message);
+    let written = SignableOrder::parse(text).map_err(|line| {
         failed(format!("not a valid command: line {line} is wrong. Make one with `palisade order make`"))
     })?;
     Ok((message, written))
@@ -389,17 +392,17 @@ mod tests {
         make(&options(&dir, "maintenance-on", Some("h1"), Some("2h"))).unwrap();
         let (message, written) = read(&file).unwrap();
         assert_eq!(
-            (written.verb, written.length_ms, written.about.as_str()),
+            (written.kind, written.duration_ms, written.subject.as_str()),
             (OrderKind::MaintenanceOn, 7_200_000, "h1")
         );
-        assert_eq!(split(&message).1.len(), 1);
+        assert_eq!(split_signatures(&message).1.len(), 1);
         let again = make(&options(&dir, "arm", None, None)).unwrap_err();
         assert!(again.message.contains("Choose another file name"), "never over another: {}", again.message);
         sign(&file, &dir.path().join("bert")).unwrap();
         let twice = sign(&file, &dir.path().join("bert")).unwrap_err();
         assert!(twice.message.contains("has already signed the command"), "{}", twice.message);
         let (message, same) = read(&file).unwrap();
-        assert!(same == written && split(&message).1.len() == 2);
+        assert!(same == written && split_signatures(&message).1.len() == 2);
     }
 
     #[test]
@@ -437,7 +440,7 @@ mod tests {
                     heard += 1;
                     if heard == 2 {
                         let message = String::from_utf8(publish.payload.to_vec()).unwrap();
-                        let nonce = Written::parse(split(&message).0).unwrap().nonce;
+                        let nonce = SignableOrder::parse(split_signatures(&message).0).unwrap().nonce;
                         let message = "it is done".to_owned();
                         let answer = OrderAnswer { schema: 1, nonce, time_ms: 0, accepted: true, message };
                         let answer = serde_json::to_vec(&answer).unwrap();

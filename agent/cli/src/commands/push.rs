@@ -5,13 +5,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::run::in_force;
-use palisade_client::{SOCKET, Status, is_absent};
+use palisade_client::{AGENT_SOCKET, Status, is_agent_absent};
 use palisade_core::config::Workload;
 
 use crate::changed_parts::Running;
 use crate::command::{Ended, print};
 use crate::config_change::{missing_key, outdated, push};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::facts::look_at;
 use crate::files::written;
 use crate::hosts::{Hosts, Purpose, of_cluster};
@@ -43,7 +43,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         hosts = Hosts::reach_living(of_cluster(cluster)?)?;
     }
     let running = Running::on(hosts.all().iter().map(|host| host.name.as_str()));
-    let before = in_force().filter(|_| !is_absent(Path::new(SOCKET)));
+    let before = in_force().filter(|_| !is_agent_absent(Path::new(AGENT_SOCKET)));
     push(&hosts, cluster, written.text().as_bytes(), None, options.yes)?;
     running.await_parts();
     outdated::tell(&hosts);
@@ -59,8 +59,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     for workload in cluster.workloads.iter().filter(is_added) {
         let is_wanted =
             |status: Status| status.workload_named(&workload.name).is_some_and(|one| one.should_run());
-        if socket::status(Path::new(SOCKET)).is_ok_and(|status| status.quorate && is_wanted(status)) {
-            let waited = options.waiting.until(Effect::Runs(&workload.name));
+        if socket::status(Path::new(AGENT_SOCKET)).is_ok_and(|status| status.quorate && is_wanted(status)) {
+            let waited = options.waiting.until(OrderEffect::Runs(&workload.name));
             waited.map_err(|failure| failure.with(true, "The new configuration stays in use"))?;
         }
     }

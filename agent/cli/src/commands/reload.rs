@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::run::in_force;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 
 use crate::changed_parts::Running;
 use crate::command::{Ended, print};
@@ -28,7 +28,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     terminal::accept(&losses::of_file(Path::new(CONFIG_PATH)), options.yes)?;
     let running = Running::here();
-    let message = reload(Path::new(SOCKET), None)?;
+    let message = reload(Path::new(AGENT_SOCKET), None)?;
     print(&format!("{message}\n"));
     if let Some(Err(why)) = in_force().as_ref().map(root_keys::local::follow) {
         eprintln!("warning: {why}");

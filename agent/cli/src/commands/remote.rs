@@ -121,8 +121,8 @@ fn take_step(step: &Step) -> Ended {
             }
         }
         Step::Reload { reason } => {
-            if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
-                reload(Path::new(palisade_client::SOCKET), reason.as_deref())?;
+            if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
+                reload(Path::new(palisade_client::AGENT_SOCKET), reason.as_deref())?;
             }
             print(&json(&losses::not_armed(&configuration(Path::new(CONFIG_PATH))?))?);
         }
@@ -156,7 +156,7 @@ fn take_step(step: &Step) -> Ended {
             let cluster = configuration(Path::new(CONFIG_PATH))?;
             let me = identity::host_in(&cluster);
             print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
-            if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+            if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
                 palisade_copies::end_keepers()?;
             }
         }
@@ -175,7 +175,7 @@ fn take_step(step: &Step) -> Ended {
         }
         Step::InUse => print(&palisade_agent::run::in_force().map(String::from).unwrap_or_default()),
         Step::Release => {
-            if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+            if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
                 release(&this_host::parts_here(&configuration(Path::new(CONFIG_PATH))?))?;
             }
         }
@@ -187,7 +187,7 @@ fn take_step(step: &Step) -> Ended {
 fn follow_configuration() -> Result<(), Failure> {
     let written = crate::files::written()?;
     // A running agent renews the copy itself. After a failure the host has no copy, until its agent starts and saves one.
-    if palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+    if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         drop(accepted::save(written.text()));
     }
     Ok(root_keys::local::follow(&written)?)
@@ -243,8 +243,8 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
         keys: configuration(Path::new(CONFIG_PATH))
             .map(|cluster| crate::parcel::key_files(&cluster))
             .unwrap_or_default(),
-        agent: !palisade_client::is_absent(Path::new(palisade_client::SOCKET)),
-        unit: palisade_client::has_unit(),
+        agent: !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)),
+        unit: palisade_client::has_agent_unit(),
         ..HostFacts::default()
     };
     for unit in units {
@@ -264,7 +264,7 @@ fn written(path: &Path) -> Option<String> {
 
 /// The names of the workloads that run here, unless an agent runs them.
 fn running(cluster: &Cluster) -> Result<Vec<String>, Failure> {
-    if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+    if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         return Ok(Vec::new());
     }
     let cluster = this_host::parts_here(cluster);

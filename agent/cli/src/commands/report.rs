@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::SystemTime;
 
 use clap::Args;
-use palisade_client::{SOCKET, routes};
+use palisade_client::{AGENT_SOCKET, routes};
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _};
 
 use crate::command::{Ended, Failure, failed, print};
@@ -85,11 +85,12 @@ fn files_of(ssh: &Hosts, host: &Host, notes: &mut Vec<String>) -> Vec<File> {
         Ok(files) => return files,
         Err(why) => why,
     };
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     let status =
-        socket::send(socket, &routes::last_verdict().at(name)).map(|(_, json)| ("status.json", json));
-    let records = socket::send(socket, &routes::why::<serde_json::Value>(None, None).at(name))
-        .map(|json| ("records.json", json.to_string()));
+        socket::send(socket, &routes::cached_verdict().for_host(name)).map(|(_, json)| ("status.json", json));
+    let records =
+        socket::send(socket, &routes::recent_records::<serde_json::Value>(None, None).for_host(name))
+            .map(|json| ("records.json", json.to_string()));
     let files: Vec<File> = [status, records]
         .into_iter()
         .flatten()

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::order::one_line;
+use palisade_client::order::check_reason;
 use palisade_core::config::{ConfigWithText, KeyRef, SecretRef, quote_toml};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
@@ -34,7 +34,7 @@ pub(crate) struct Options {
 type Keys = Vec<(u8, PathBuf)>;
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let reason = one_line(&options.reason).map_err(Failure::usage)?;
+    let reason = check_reason(&options.reason).map_err(Failure::usage)?;
     let mut now = written()?;
     let (hosts, board) = witness_host::reach(now.cluster(), options.witness.as_deref())?;
     let witness = now.cluster().witness.as_ref().map(|witness| ("witness", files(&witness.keys)));

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use palisade_client::Status;
-use palisade_client::effect::Effect;
+use palisade_client::order_effect::OrderEffect;
 use palisade_client::status::HostState;
-use palisade_client::verdict::{Condition, Judged, Problem};
+use palisade_client::verdict::{ClusterCondition, Problem, StatusWithVerdict};
 use palisade_core::config::{ConfigWithText, FencingMode};
 use palisade_core::record::AlarmCode;
 use palisade_os::systemd::systemctl_argv;
@@ -112,7 +112,7 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
         false => (!(is_new && awaits_data())).then(|| "not every workload answers".to_owned()),
     };
     print("\n");
-    status_report::show(Path::new(palisade_client::SOCKET), false)?;
+    status_report::show(Path::new(palisade_client::AGENT_SOCKET), false)?;
     guarded?;
     objection
         .map_or(Ok(ExitCode::SUCCESS), |why| Err(Failure::failed(format!("the cluster runs, but {why}"))))
@@ -120,15 +120,15 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
 
 /// Waits until the workloads answer and, if that `is_promised`, until the loss of each host is covered. Returns what is not so.
 fn objection(is_promised: bool) -> Option<String> {
-    let read = || match socket::verdict(Path::new(palisade_client::SOCKET)) {
-        Ok((Judged { verdict, .. }, _)) => {
+    let read = || match socket::verdict(Path::new(palisade_client::AGENT_SOCKET)) {
+        Ok((StatusWithVerdict { verdict, .. }, _)) => {
             let all = verdict.problems.iter().filter(|problem| !problem.planned);
             let objects = |problem: &&Problem| {
-                problem.condition == Condition::Down
+                problem.condition == ClusterCondition::Down
                     || (is_promised && problem.code == Some(AlarmCode::HostLossNotCovered))
             };
-            match all.flat_map(|problem| problem.follows.iter().chain([problem])).find(objects) {
-                Some(problem) => PollResult::Pending(problem.what.clone()),
+            match all.flat_map(|problem| problem.consequences.iter().chain([problem])).find(objects) {
+                Some(problem) => PollResult::Pending(problem.description.clone()),
                 None => PollResult::Done(()),
             }
         }
@@ -223,15 +223,15 @@ fn apart(seen: &str, ports: &BTreeSet<u16>) -> String {
 
 /// Whether a replicated workload is down. Its data may have to be restored first, which needs the running cluster.
 fn awaits_data() -> bool {
-    let status = socket::status(Path::new(palisade_client::SOCKET));
+    let status = socket::status(Path::new(palisade_client::AGENT_SOCKET));
     status.is_ok_and(|status| status.workloads.iter().any(|one| one.is_down() && one.replication.is_some()))
 }
 
 fn all_answer(status: &Status) -> bool {
-    let status_at = |host: &str| socket::status_at(Path::new(palisade_client::SOCKET), host).ok();
+    let status_at = |host: &str| socket::status_at(Path::new(palisade_client::AGENT_SOCKET), host).ok();
     let mut wanted =
         status.workloads.iter().filter(|one| one.should_run() && one.unmanaged_remaining_ms.is_none());
-    wanted.all(|one| Effect::Runs(&one.name).outcome(status, status_at).is_done())
+    wanted.all(|one| OrderEffect::Runs(&one.name).overall_progress(status, status_at).is_done())
 }
 
 /// Whether every host is a member, or else what is missing.

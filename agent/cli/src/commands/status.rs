@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use palisade_client::SOCKET;
-use palisade_client::forecast::{Going, predict};
+use palisade_client::AGENT_SOCKET;
+use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
-use palisade_client::verdict::Reboot;
+use palisade_client::verdict::RebootVerdict;
 
 use crate::command::{Ended, Failure, print};
 use crate::socket;
@@ -24,7 +24,7 @@ const DOWN: u8 = 2;
 
 /// Show the state of the cluster, as this host's agent sees it.
 ///
-/// The first line is the verdict: `All is well`, `Planned work`, `Alarm` and its cause, or `DOWN` and what is down. `All is well` means that
+/// The first line is the verdict: `All is well`, `Planned work`, `PartAlarm` and its cause, or `DOWN` and what is down. `All is well` means that
 /// every workload answers, and that the loss of any one host is covered. Look up an alarm by the code in brackets at its end, in
 /// /usr/share/doc/palisade/manual/reference/alarms.md. Exit status 0: the agent has answered.
 #[derive(Debug, Args)]
@@ -49,7 +49,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    run_on(Path::new(SOCKET), options)
+    run_on(Path::new(AGENT_SOCKET), options)
 }
 
 fn run_on(socket: &Path, options: &Options) -> Ended {
@@ -70,17 +70,20 @@ fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
     let status = socket::status(socket)?;
     let host = if host.is_empty() { &status.host } else { host };
     crate::orders::known(&status, host)?;
-    let answer = Reboot::of(host, predict(socket, Going::Host(host), DepartureKind::Leave));
+    let answer = RebootVerdict::from_forecast(
+        host,
+        request_forecast(socket, HostsToLose::Host(host), DepartureKind::Leave),
+    );
     let text = match json {
         true => serde_json::to_string(&answer).map_err(Failure::unreadable)? + "\n",
         false => reboot_in_words(&answer),
     };
     print(&text);
-    Ok(if answer.against.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(NOT_SAFE) })
+    Ok(if answer.objections.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(NOT_SAFE) })
 }
 
-fn reboot_in_words(answer: &Reboot) -> String {
-    let Reboot { host, against, notes } = answer;
+fn reboot_in_words(answer: &RebootVerdict) -> String {
+    let RebootVerdict { host, objections: against, notes } = answer;
     let first = match against.is_empty() {
         true => format!("It is safe to reboot host {host} now\n"),
         false => format!("Do NOT reboot host {host} now:\n"),

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use files::Folder;
-use palisade_client::tokens::Role;
+use palisade_client::tokens::TokenRole;
 use palisade_core::config::WebSettings;
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 use palisade_web::SETTINGS;
@@ -106,7 +106,7 @@ fn set_up(options: &Options) -> Ended {
     new.extend(password.as_ref().map(|password| (BROKER_PASSWORD, password.as_slice())));
     let is_started = start_with(&folder, &new, options.broker.is_some())?;
     if tokens.tokens.is_empty() {
-        token::make(&folder, FIRST, Role::View, token::VALID)?;
+        token::make(&folder, FIRST, TokenRole::View, token::VALID)?;
         print("For a token that may also give commands, run `palisade web token NAME --role operate`\n");
     }
     let hosts = if web.listen.ip().is_unspecified() { names } else { vec![web.listen.ip().to_string()] };

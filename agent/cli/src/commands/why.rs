@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::duration::decimal_seconds;
 use palisade_journal::Line;
 use palisade_journal::excerpt::{INCIDENTS_MAX, NEWEST_RECORDS, Source as _};
@@ -84,7 +84,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         // Journals that are named are told as they are.
         About::Host(_) if *journal == [Path::new(JOURNAL)] => {
             let told;
-            (records, told) = elsewhere::complete(Path::new(SOCKET), records, &names, &about);
+            (records, told) = elsewhere::complete(Path::new(AGENT_SOCKET), records, &names, &about);
             told?
         }
         About::Host(_) | About::Record(..) => find(&records, &names, &about)?,

@@ -10,13 +10,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use palisade_client::{OrderBody, SOCKET};
+use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_core::config::{Cluster, OrderKind, Workload};
 use palisade_core::status::{ReplicaRole, Status};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::orders::{self, Order};
 use crate::{failback, failover, socket, status_report};
 
@@ -106,27 +106,27 @@ pub(crate) fn run(options: &Options) -> Ended {
         Command::Home(options) => failback::run(options),
         Command::Stop { on, yes, waiting } => {
             orders::give(OrderKind::Stop, &on.workload, &on.reason, *yes)?;
-            waiting.until(Effect::Stopped(&on.workload))
+            waiting.until(OrderEffect::Stopped(&on.workload))
         }
         Command::Start { on, accept_loss: true, yes, waiting } => {
             orders::give_agreed(OrderKind::AcceptLoss, &OrderBody::new(&on.workload, &on.reason), *yes)?;
-            waiting.until(Effect::Runs(&on.workload))
+            waiting.until(OrderEffect::Runs(&on.workload))
         }
         Command::Start { on, waiting, .. } => {
             await_replicas(&on.workload);
             orders::give(OrderKind::Start, &on.workload, &on.reason, true)?;
-            waiting.until(Effect::Runs(&on.workload))
+            waiting.until(OrderEffect::Runs(&on.workload))
         }
         Command::Unmanage { on, length, yes, waiting } => {
             orders::give_for(OrderKind::Unmanage, &on.workload, length, &on.reason, *yes)?;
-            waiting.until(Effect::Unmanaged(&on.workload))
+            waiting.until(OrderEffect::Unmanaged(&on.workload))
         }
         Command::Manage { on, waiting } => {
             orders::give(OrderKind::Manage, &on.workload, &on.reason, true)?;
-            waiting.until(Effect::Managed(&on.workload))?;
-            let status = socket::status(Path::new(SOCKET))?;
+            waiting.until(OrderEffect::Managed(&on.workload))?;
+            let status = socket::status(Path::new(AGENT_SOCKET))?;
             match status.workload_named(&on.workload).is_some_and(|workload| workload.should_run()) {
-                true => waiting.until(Effect::Runs(&on.workload)),
+                true => waiting.until(OrderEffect::Runs(&on.workload)),
                 false => Ok(ExitCode::SUCCESS),
             }
         }
@@ -150,12 +150,12 @@ fn await_replicas(workload: &str) {
     };
     // The order itself reports an agent that does not answer.
     wait::until_true(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {
-        !socket::status(Path::new(SOCKET)).is_ok_and(is_unusable)
+        !socket::status(Path::new(AGENT_SOCKET)).is_ok_and(is_unusable)
     });
 }
 
 fn list(json: bool) -> Ended {
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     let text = match status_report::workloads(&status) {
         _ if json => serde_json::to_string(&status.workloads).map_err(Failure::unreadable)?,
         text if text.is_empty() => "no workload is configured".to_owned(),

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use palisade_agent::run::in_force;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_core::config::{Cluster, ConfigEditor};
 
 use super::push::{distribute, files_for, packed};
@@ -67,7 +67,7 @@ pub(crate) fn tell(hosts: &Hosts) {
 
 /// Gives the configuration of this member to each host outside the cluster that answers and has a lower revision. Returns what was done.
 pub(crate) fn catch_up() -> Result<String, Failure> {
-    let (now, status) = (written()?, socket::status(Path::new(SOCKET))?);
+    let (now, status) = (written()?, socket::status(Path::new(AGENT_SOCKET))?);
     if !status.quorate || in_force().is_none_or(|used| used.text() != now.text()) {
         return Err(Failure::failed(format!(
             "nothing was sent, because this host has no quorum, or does not use its {CONFIG_PATH}. Run `palisade push`"

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use palisade_client::status::Status;
 
-use super::Effect;
+use super::OrderEffect;
 
 /// How far a drain, a maintenance or `site away` is.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(super) struct Evacuation {
 
 impl Evacuation {
     /// Takes a status. The result is whether another workload has left.
-    pub(super) fn advance(&mut self, effect: &Effect<'_>, status: &Status) -> bool {
+    pub(super) fn advance(&mut self, effect: &OrderEffect<'_>, status: &Status) -> bool {
         let hosts = hosts(effect, status);
         let there = status
             .workloads
@@ -38,11 +38,11 @@ impl Evacuation {
 }
 
 /// The hosts that the order empties.
-pub(super) fn hosts<'a>(effect: &Effect<'a>, status: &'a Status) -> Vec<&'a str> {
-    if let Effect::Drained(host) | Effect::Out(host) = effect {
+pub(super) fn hosts<'a>(effect: &OrderEffect<'a>, status: &'a Status) -> Vec<&'a str> {
+    if let OrderEffect::Drained(host) | OrderEffect::OutOfCluster(host) = effect {
         return vec![host];
     }
-    let Effect::Away(site) = effect else { return Vec::new() };
+    let OrderEffect::SiteDrained(site) = effect else { return Vec::new() };
     status.hosts_at(site).map(|host| host.name.as_str()).collect()
 }
 
@@ -73,7 +73,7 @@ mod tests {
                 workloads: places.split(' ').enumerate().map(workload).collect(),
                 ..Status::default()
             };
-            assert_eq!(evacuation.advance(&Effect::Drained("a"), &status), has_advanced, "{places}");
+            assert_eq!(evacuation.advance(&OrderEffect::Drained("a"), &status), has_advanced, "{places}");
             assert_eq!(evacuation.count().as_deref(), count, "{places}");
         }
     }

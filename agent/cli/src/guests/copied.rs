@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_client::guests::is_volume;
+use palisade_client::guests::is_drbd_volume;
 use palisade_client::status::WorkloadStatus;
-use palisade_client::{SOCKET, jobs, size};
+use palisade_client::{AGENT_SOCKET, format_size, jobs};
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Progress};
 use palisade_os::wait::{self, PollResult, WaitError};
@@ -29,7 +29,7 @@ pub(crate) fn host<'a>(hosts: &'a Hosts, name: &str) -> Result<&'a Host, Failure
 
 /// The DRBD resource of a workload whose guest has its state there, as `palisade guest add --copy` sets it up.
 pub(crate) fn resource_of(workload: &Workload) -> Option<&str> {
-    workload.guests().find(|guest| guest.state_path.as_deref().is_some_and(is_volume))?;
+    workload.guests().find(|guest| guest.state_path.as_deref().is_some_and(is_drbd_volume))?;
     workload.parts.iter().find_map(|part| {
         if let PartKind::Drbd(drbd) = &part.kind { Some(drbd.resource.as_str()) } else { None }
     })
@@ -56,7 +56,7 @@ pub(crate) fn until(what: &str, mut is_done: impl FnMut() -> Result<bool, Failur
 }
 
 pub(crate) fn status_of(workload: &str) -> Result<Option<WorkloadStatus>, Failure> {
-    Ok(socket::status(Path::new(SOCKET))?.workload_named(workload).cloned())
+    Ok(socket::status(Path::new(AGENT_SOCKET))?.workload_named(workload).cloned())
 }
 
 /// Whether both hosts have all data.
@@ -71,7 +71,7 @@ pub(crate) fn is_complete(workload: &WorkloadStatus) -> bool {
 pub(crate) fn room(layout: &Layout, facts: [&HostFacts; 2]) -> Result<String, String> {
     let line = |(side, facts)| {
         let (needed, free) = layout.room(side, facts)?;
-        let (host, group, bytes) = (&side.host, &side.group, (size(needed), size(free)));
+        let (host, group, bytes) = (&side.host, &side.group, (format_size(needed), format_size(free)));
         match needed <= free {
             true => Ok(format!(
                 "{host} needs {} in its volume group {group}, which has {} free.\n",

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use palisade_client::{SOCKET, size};
+use palisade_client::{AGENT_SOCKET, format_size};
 use palisade_core::config::Cluster;
 use palisade_guests::copying::{Layout, Progress};
 use palisade_os::wait;
@@ -90,8 +90,8 @@ impl<'a> Refill<'a> {
                     let (guest, group) = (&new.name, &side.group);
                     return Err(Failure::failed(format!(
                         "{name} needs {} for {guest} in its volume group {group}, which has only {} left. Enlarge it with `vgextend`",
-                        size(needed),
-                        size(free)
+                        format_size(needed),
+                        format_size(free)
                     )));
                 }
             }
@@ -110,7 +110,7 @@ impl<'a> Refill<'a> {
         let guests = self.lost().map(|(guest, other, layout)| {
             format!(
                 "{name} gets the volumes of {guest}, and up to {} from {}",
-                size(bytes(layout)),
+                format_size(bytes(layout)),
                 other.name
             )
         });
@@ -141,7 +141,7 @@ impl<'a> Refill<'a> {
     fn await_copy(&self, guest: &str, other: &Host, layout: &Layout) -> Result<(), Failure> {
         let (name, total, mut least, mut since) = (&self.host.name, bytes(layout), u64::MAX, Instant::now());
         loop {
-            let status = socket::status_at(Path::new(SOCKET), &other.name)?;
+            let status = socket::status_at(Path::new(AGENT_SOCKET), &other.name)?;
             let Some(workload) = status.workload_named(guest).filter(|workload| workload.should_run()) else {
                 print(&format!("{guest} is stopped. Its replica on {name} is filled when it starts\n"));
                 return Ok(());

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_agent::identity;
 use palisade_agent::watchdog::{self, Trial, Watchdog};
-use palisade_client::format::WATCHDOG_TEST;
+use palisade_client::format_versions::WATCHDOG_TEST;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::{time, wait};
 
@@ -42,7 +42,7 @@ pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>,
         }
         None => (watchdog::found(false).ok_or_else(|| Failure::failed(NONE))?, TIMEOUT, LONG_TIMEOUT, MARGIN),
     };
-    if !palisade_client::is_absent(Path::new(palisade_client::SOCKET)) {
+    if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         return Err(Failure::failed(
             "the agent is running, and it keeps the watchdog from resetting this host. Run `systemctl stop palisade`, which moves the workloads \
              to other hosts, then run this command again",

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use palisade_client::push::{PIECE_MAX, PushAnswer, PushRequest, PushTask};
-use palisade_client::{SOCKET, routes};
+use palisade_client::push::{INPUT_CHUNK_BYTES_MAX, PushAnswer, PushRequest, PushTask};
+use palisade_client::{AGENT_SOCKET, routes};
 use palisade_os::wait;
 use ring::rand::{SystemRandom, generate};
 
@@ -22,12 +22,12 @@ pub(super) fn run(host: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8
     let id = u64::from_le_bytes(id.expose());
     let ask = |task| {
         routes::push(&PushRequest { id, task })
-            .at(host)
-            .send(Path::new(SOCKET))
+            .for_host(host)
+            .send(Path::new(AGENT_SOCKET))
             .map_err(|error| error.to_string())
     };
-    let pieces = (0u64..).step_by(PIECE_MAX).zip(input.chunks(PIECE_MAX));
-    let pieces = pieces.map(|(from, piece)| PushTask::Input(from, BASE64_STANDARD.encode(piece)));
+    let pieces = (0u64..).step_by(INPUT_CHUNK_BYTES_MAX).zip(input.chunks(INPUT_CHUNK_BYTES_MAX));
+    let pieces = pieces.map(|(from, piece)| PushTask::StdinChunk(from, BASE64_STANDARD.encode(piece)));
     for task in pieces.chain([PushTask::Begin(arguments.iter().map(|word| (*word).to_owned()).collect())]) {
         if let PushAnswer::Failed(why) = ask(task)? {
             return Err(why);
@@ -36,7 +36,7 @@ pub(super) fn run(host: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8
     let (begun, mut answered) = (Instant::now(), Instant::now());
     while begun.elapsed() < STEP_TIMEOUT {
         wait::pause(POLL_INTERVAL);
-        match ask(PushTask::End) {
+        match ask(PushTask::PollResult) {
             Ok(PushAnswer::Succeeded(output)) => return Ok(output.into_bytes()),
             Ok(PushAnswer::Failed(errors)) => return Err(super::sentences(&errors).join("; ")),
             Ok(PushAnswer::Pending) => answered = Instant::now(),

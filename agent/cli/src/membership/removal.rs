@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use palisade_client::forecast::{Going, predict};
+use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::{ClusterConcern, DepartureKind, Forecast, HostStatus, WorkloadStatus};
-use palisade_client::{OrderBody, SOCKET, Status};
+use palisade_client::{AGENT_SOCKET, OrderBody, Status};
 use palisade_core::config::{Cluster, ConfigWithText, Host as ConfiguredHost, OrderKind, Site};
 use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
@@ -30,7 +30,7 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(30);
 /// Removes the hosts `gone`, which are one host or a whole site. With the last host of a site, the cluster has no sites any more.
 pub(crate) fn remove(
     before: &ConfigWithText,
-    going: Going<'_>,
+    going: HostsToLose<'_>,
     gone: &[&ConfiguredHost],
     yes: bool,
 ) -> Ended {
@@ -98,10 +98,10 @@ pub(crate) fn remove(
     Ok(ExitCode::SUCCESS)
 }
 
-fn in_words(going: Going<'_>) -> String {
+fn in_words(going: HostsToLose<'_>) -> String {
     match going {
-        Going::Host(name) => format!("host {name}"),
-        Going::Site(name) => format!("site {name}"),
+        HostsToLose::Host(name) => format!("host {name}"),
+        HostsToLose::Site(name) => format!("site {name}"),
     }
 }
 
@@ -187,7 +187,7 @@ fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
     if status.host_named(name).is_none_or(HostStatus::is_out_of_cluster) {
         return Ok(State::Out);
     }
-    let prediction = forecast(Going::Host(name), DepartureKind::Leave)?;
+    let prediction = forecast(HostsToLose::Host(name), DepartureKind::Leave)?;
     let mut told: Vec<String> = prediction.quorum_objection().into_iter().collect();
     let unseen = prediction.describe_concerns(|concern| matches!(concern, ClusterConcern::NotMember(_)));
     told.extend(unseen.map(|why| {
@@ -197,24 +197,24 @@ fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
 }
 
 /// The workloads that members give away. Fails if no other host can take one of them now.
-fn moving(going: Going<'_>) -> Result<Vec<String>, Failure> {
+fn moving(going: HostsToLose<'_>) -> Result<Vec<String>, Failure> {
     let prediction = forecast(going, DepartureKind::Drain)?;
     let staying = prediction.workload_objections();
     if !staying.is_empty() {
         return Err(together(&staying));
     }
     let there: Vec<&str> = prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
-    let (Going::Host(name) | Going::Site(name)) = going;
+    let (HostsToLose::Host(name) | HostsToLose::Site(name)) = going;
     let moved = format!("These workloads move from {name} to other hosts: {}", there.join(", "));
     Ok(Some(moved).filter(|_| !there.is_empty()).into_iter().collect())
 }
 
-fn forecast(going: Going<'_>, departure: DepartureKind) -> Result<Forecast, Failure> {
-    Ok(predict(Path::new(SOCKET), going, departure)?)
+fn forecast(going: HostsToLose<'_>, departure: DepartureKind) -> Result<Forecast, Failure> {
+    Ok(request_forecast(Path::new(AGENT_SOCKET), going, departure)?)
 }
 
 fn order(verb: OrderKind, name: &str) -> Result<String, Failure> {
-    socket::give(Path::new(SOCKET), verb, &OrderBody::new(name, REASON), orders::unknown)
+    socket::give(Path::new(AGENT_SOCKET), verb, &OrderBody::new(name, REASON), orders::unknown)
 }
 
 /// Moves the workloads away from the members.

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::JobFiles;
-use palisade_client::restore::awaits_start;
+use palisade_client::restore::workload_awaiting_start;
 use palisade_client::status::{CheckState, HostHealth, RestoredDataRole, WorkloadStatus};
-use palisade_client::verdict::unmanaged;
-use palisade_client::{OrderBody, SOCKET};
+use palisade_client::verdict::unmanaged_message;
+use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_core::config::{BackupTask, OrderKind, Workload};
 use palisade_jobs::Run;
 use palisade_jobs::backup::restore::{NotInPlace, Restore};
@@ -22,7 +22,7 @@ use super::unmounts;
 use super::volumes::LostVolumes;
 use crate::backups::{Backups, for_journal};
 use crate::command::{Failure, print};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::generation::NewGeneration;
 use crate::guests::copied::resource_of;
 use crate::{orders, socket};
@@ -205,7 +205,7 @@ impl<'a> LiveWorkload<'a> {
         if self.was_running {
             self.order(OrderKind::Start)?;
             if !self.is_origin {
-                Waiting::default().until(Effect::Runs(&self.workload.name))?;
+                Waiting::default().until(OrderEffect::Runs(&self.workload.name))?;
             }
         }
         Err(Failure::failed(format!(
@@ -219,7 +219,7 @@ impl<'a> LiveWorkload<'a> {
     }
 
     fn state(&self) -> Result<WorkloadStatus, Failure> {
-        let state = socket::status(Path::new(SOCKET))?
+        let state = socket::status(Path::new(AGENT_SOCKET))?
             .workloads
             .into_iter()
             .find(|one| one.name == self.workload.name);
@@ -230,7 +230,7 @@ impl<'a> LiveWorkload<'a> {
 
     fn order(&self, verb: OrderKind) -> Result<(), Failure> {
         let body = OrderBody::new(&self.workload.name, &self.reason);
-        socket::give(Path::new(SOCKET), verb, &body, |name, known| {
+        socket::give(Path::new(AGENT_SOCKET), verb, &body, |name, known| {
             orders::unknown_name("workload", name, known)
         })
         .map(drop)
@@ -240,11 +240,11 @@ impl<'a> LiveWorkload<'a> {
         let state = self.state()?;
         if state.should_run() {
             self.order(OrderKind::Stop)?;
-        } else if state.busy_hosts.is_empty() && !socket::status(Path::new(SOCKET))?.quorate {
+        } else if state.busy_hosts.is_empty() && !socket::status(Path::new(AGENT_SOCKET))?.quorate {
             // The data of a stopped workload can also be restored on a host that is alone.
             return Ok(());
         }
-        Waiting::default().until(Effect::Stopped(&self.workload.name)).map(drop)
+        Waiting::default().until(OrderEffect::Stopped(&self.workload.name)).map(drop)
     }
 
     fn begin_generation(&self) -> Result<NewGeneration<'a>, Failure> {
@@ -262,7 +262,7 @@ impl<'a> LiveWorkload<'a> {
             .cluster
             .host_named(here)
             .is_some_and(|host| self.workload.hosts.first() == Some(&host.id));
-        let is_healthy = socket::status(Path::new(SOCKET))?
+        let is_healthy = socket::status(Path::new(AGENT_SOCKET))?
             .host_named(here)
             .is_some_and(|host| host.health == Some(HostHealth::Healthy));
         let is_service = state.guest.is_none() && state.replication.is_none();
@@ -284,8 +284,8 @@ impl<'a> LiveWorkload<'a> {
 
     fn free_start(&self) {
         let name = &self.workload.name;
-        if socket::status(Path::new(SOCKET))
-            .is_ok_and(|status| status.notes.iter().any(|head| awaits_start(head) == Some(name)))
+        if socket::status(Path::new(AGENT_SOCKET))
+            .is_ok_and(|status| status.notes.iter().any(|head| workload_awaiting_start(head) == Some(name)))
         {
             // `palisade-jobs` does the same when the workload runs.
             drop(first_start::set(name, false));
@@ -327,7 +327,7 @@ impl<'a> LiveWorkload<'a> {
         let (name, here) = (&self.workload.name, &self.backups.host);
         let failed_before = self.state()?.last_failure;
         self.order(OrderKind::Start)?;
-        Waiting::FOR_START.until(Effect::Runs(name))?;
+        Waiting::FOR_START.until(OrderEffect::Runs(name))?;
         self.bring_here(restore)?;
         let started = Instant::now();
         loop {
@@ -350,7 +350,7 @@ impl<'a> LiveWorkload<'a> {
             let there = if host == here {
                 Some(state.clone())
             } else {
-                socket::status_at(Path::new(SOCKET), host)?
+                socket::status_at(Path::new(AGENT_SOCKET), host)?
                     .workloads
                     .into_iter()
                     .find(|one| one.name == *name)
@@ -384,7 +384,7 @@ impl<'a> LiveWorkload<'a> {
             // From now on, PostgreSQL archives its log again.
             run.clean_up()?;
             let job = BackupTask::Save.job_name(&self.backup.settings.name);
-            match JobFiles(&job).ask() {
+            match JobFiles(&job).request_run() {
                 Ok(()) => print("a new backup begins now. `palisade backup list` shows its result\n"),
                 Err(error) => eprintln!(
                     "warning: {job} cannot start: {error}. Run `palisade backup run {}`",
@@ -409,7 +409,7 @@ fn lost_volumes(
 fn check_host(backups: &Backups, backup: &BackupHere, state: &WorkloadStatus) -> Result<bool, Failure> {
     let workload = backup.settings.workload.and_then(|id| backups.cluster.workload(id));
     let is_copied = workload.is_some_and(|workload| ReplicatedData::of(backups, backup, workload).is_some());
-    match unmanaged(state).map_or_else(|| state.check_restore_on(&backups.host, is_copied), Err) {
+    match unmanaged_message(state).map_or_else(|| state.check_restore_on(&backups.host, is_copied), Err) {
         Ok(data) => Ok(data == RestoredDataRole::SeedsAllReplicas),
         Err(why) => Err(Failure::failed(format!(
             "{why}. To leave the present data alone, restore to another place with --as DIR"

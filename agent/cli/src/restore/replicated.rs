@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_client::copies::data;
+use palisade_client::replication::data_locator;
 use palisade_copies::SavedCopyFile;
 use palisade_core::config::{PartKind, Workload};
 use palisade_jobs::backup::BackupHere;
@@ -50,7 +50,7 @@ impl<'a> ReplicatedData<'a> {
     pub(super) fn mark_restored(&self, saved: Option<&SavedCopyFile>, is_origin: bool) -> Result<(), String> {
         saved.map_or(Ok(()), SavedCopyFile::put_back)?;
         if is_origin {
-            palisade_copies::declare_origin(self.kind.name(), &data(self.kind), self.me)?;
+            palisade_copies::declare_origin(self.kind.name(), &data_locator(self.kind), self.me)?;
         }
         Ok(())
     }

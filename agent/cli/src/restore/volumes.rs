@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::status::ReplicaRole;
 use palisade_core::config::Cluster;
 use palisade_guests::copying::{Layout, Side};
@@ -82,7 +82,7 @@ impl LostVolumes {
                 format!("{host} does not use its new volumes. See `palisade replica list {workload}` there");
             copied::until(&what, || {
                 // Other hosts cannot tell an empty copy from a missing one.
-                let status = socket::status_at(Path::new(SOCKET), host)?;
+                let status = socket::status_at(Path::new(AGENT_SOCKET), host)?;
                 let copy = status
                     .workload_named(workload)
                     .and_then(|one| one.replication.as_ref()?.replica_on(host));

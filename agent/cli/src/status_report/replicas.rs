@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use palisade_client::copy_words;
+use palisade_client::replica_wording;
 use palisade_client::status::{ReplicaRole, ReplicaStatus, ReplicationStatus, Status, WorkloadStatus};
 
-use crate::command::{span, table};
+use crate::command::{format_duration, table};
 use crate::socket;
 
 /// Only its own host knows what happens to a copy, and only the primary's host how far the others are behind.
@@ -35,8 +35,8 @@ pub(crate) fn lines(status: &Status) -> String {
             workload.name.clone(),
             copy.host.clone(),
             copy.state.to_string(),
-            copy_words::has_all_data(copy),
-            copy_words::behind(copy).unwrap_or_else(|| "-".to_owned()),
+            replica_wording::describe_in_sync(copy),
+            replica_wording::describe_lag(copy).unwrap_or_else(|| "-".to_owned()),
             if copy.restart_pending.is_empty() {
                 does.to_owned()
             } else {
@@ -52,9 +52,10 @@ pub(crate) fn lines(status: &Status) -> String {
 }
 
 fn notes(name: &str, copies: &ReplicationStatus) -> String {
-    let single =
-        copies.no_redundancy_for_ms.map(|ms| format!("{name} has had no standby in sync for {}\n", span(ms)));
+    let single = copies
+        .no_redundancy_for_ms
+        .map(|ms| format!("{name} has had no standby in sync for {}\n", format_duration(ms)));
     let waits = copies.start_obstacle.as_ref().map(|waits| format!("{waits}\n"));
-    let remarks = copies.replicas.iter().flat_map(|copy| copy_words::remarks(name, copy));
+    let remarks = copies.replicas.iter().flat_map(|copy| replica_wording::remarks(name, copy));
     single.into_iter().chain(waits).chain(remarks.map(|remark| remark + "\n")).collect()
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_client::guests::Guest;
+use palisade_client::guests::GuestSpec;
 use palisade_copies::setup::{self, DatabaseFacts, Findings, Needs, Route};
 use palisade_copies::upgrade::{self, Upgrade};
 use palisade_core::guest::GuestStateLocation;
@@ -127,19 +127,19 @@ tasks! {
     fn forget_upgrade(upgrade: &Upgrade) -> () { upgrade.forget() }
 
     fn survey_guests() -> Vec<Found> { adoption::survey() }
-    fn examine_guests(guests: &[Guest]) -> Vec<Candidate> { each(guests, adoption::examine) }
+    fn examine_guests(guests: &[GuestSpec]) -> Vec<Candidate> { each(guests, adoption::examine) }
     fn judge_guests(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> Vec<Fitness> { adoption::judge(there, candidates, same_disks) }
     fn unmark_guests(candidates: &[Candidate]) -> () {
         candidates.iter().for_each(adoption::unmark);
         Ok(())
     }
-    fn adopt_guests(host: &str, guests: &[Guest], same_disks: &[PathBuf]) -> Vec<GuestStateLocation> {
+    fn adopt_guests(host: &str, guests: &[GuestSpec], same_disks: &[PathBuf]) -> Vec<GuestStateLocation> {
         each(guests, |guest| adoption::adopt(host, guest, same_disks))
     }
     fn learn_places(places: &[GuestStateLocation]) -> () { places.iter().try_for_each(adoption::learn) }
-    fn hand_guests_back(host: &str, guests: &[Guest]) -> Vec<Option<bool>> { each(guests, |guest| adoption::hand_back(host, guest)) }
+    fn hand_guests_back(host: &str, guests: &[GuestSpec]) -> Vec<Option<bool>> { each(guests, |guest| adoption::hand_back(host, guest)) }
     fn ignore_guest(name: &str, is_ignored: &bool) -> () { adoption::set_ignored(name, *is_ignored) }
-    fn remains_of_guests(guests: &[Guest]) -> Vec<Remains> { each(guests, deletion::remains) }
+    fn remains_of_guests(guests: &[GuestSpec]) -> Vec<Remains> { each(guests, deletion::remains) }
     fn discard_guest(deleted: &Deleted) -> () { deleted.discard() }
     /// The inner error says why the processors were not compared.
     fn compare_processors(guests: &[String], to: &str) -> Result<Misfits, String> {
@@ -169,7 +169,7 @@ fn me(upgrade: &Upgrade) -> Result<HostId, String> {
     Ok(palisade_agent::identity::host_in(&cluster).ok_or("this host is not in the configuration")?.id)
 }
 
-fn each<T>(guests: &[Guest], step: impl Fn(&Guest) -> Result<T, String>) -> Result<Vec<T>, String> {
+fn each<T>(guests: &[GuestSpec], step: impl Fn(&GuestSpec) -> Result<T, String>) -> Result<Vec<T>, String> {
     guests.iter().map(|guest| step(guest).map_err(|why| format!("guest {}: {why}", guest.domain))).collect()
 }
 

@@ -6,40 +6,45 @@ use std::path::Path;
 
 use palisade_core::config::{Cluster, Workload};
 
-use super::{Group, Row, State};
+use super::{PartGroup, PartHealth, PartReport};
 use crate::status::{HostState, Status};
 use crate::{join_with_and, routes};
 
 /// The parts of each member that has told them.
-pub type Parts = BTreeMap<String, Vec<Row>>;
+pub type Parts = BTreeMap<String, Vec<PartReport>>;
 
 /// A workload on the failing host.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Move {
+pub struct EvacuationMove {
     /// Its name.
     pub workload: String,
     /// The hosts that can take it, the best one first. Or why it stays.
-    pub to: Result<Vec<String>, String>,
+    pub targets: Result<Vec<String>, String>,
 }
 
 /// Asks each member for its parts. One that does not answer is left out, and so gets no workload.
 #[must_use]
-pub fn ask_members(socket: &Path, status: &Status) -> Parts {
-    let parts = |host: &String| Some((host.clone(), routes::usage().at(host).send(socket).ok()?.parts));
+pub fn fetch_member_parts(socket: &Path, status: &Status) -> Parts {
+    let parts =
+        |host: &String| Some((host.clone(), routes::host_usage().for_host(host).send(socket).ok()?.parts));
     status.view.iter().filter_map(parts).collect()
 }
 
 /// The groups in which a host shows that it is about to fail.
 #[must_use]
-pub fn signs(rows: &[Row]) -> Vec<Group> {
-    let is_sign = |row: &&Row| row.stands() && row.item.state == State::Failing && row.last == State::Failing;
-    rows.iter().filter(is_sign).map(|row| row.item.group).collect()
+pub fn failing_groups(rows: &[PartReport]) -> Vec<PartGroup> {
+    let is_sign = |row: &&PartReport| {
+        row.has_active_finding()
+            && row.reading.state == PartHealth::HostFailing
+            && row.last_reading_state == PartHealth::HostFailing
+    };
+    rows.iter().filter(is_sign).map(|row| row.reading.group).collect()
 }
 
 /// The workloads of the host whose status this is, in the order of their moves. Empty if that host is not about to fail.
 #[must_use]
-pub fn plan(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<Move> {
-    let signs = parts.get(&status.host).map(|rows| signs(rows)).unwrap_or_default();
+pub fn plan_moves(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<EvacuationMove> {
+    let signs = parts.get(&status.host).map(|rows| failing_groups(rows)).unwrap_or_default();
     let mut here: Vec<&Workload> = cluster
         .workloads
         .iter()
@@ -57,7 +62,7 @@ pub fn plan(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<Move> {
         };
         let group: Vec<&Workload> = here.iter().copied().filter(together).collect();
         let to = obstacle.clone().map_or_else(|| destinations(cluster, status, parts, &signs, &group), Err);
-        Move { workload: workload.name.clone(), to }
+        EvacuationMove { workload: workload.name.clone(), targets: to }
     };
     here.iter().map(one).collect()
 }
@@ -69,9 +74,12 @@ fn runs_on(status: &Status, workload: &Workload, host: &str) -> bool {
 }
 
 /// Why nothing moves now.
-fn obstacle(status: &Status, parts: &Parts, signs: &[Group]) -> Option<String> {
-    let has_it = |group: &Group| {
-        parts.values().filter(|rows| rows.iter().any(|row| row.item.group == *group && row.repels())).count()
+fn obstacle(status: &Status, parts: &Parts, signs: &[PartGroup]) -> Option<String> {
+    let has_it = |group: &PartGroup| {
+        parts
+            .values()
+            .filter(|rows| rows.iter().any(|row| row.reading.group == *group && row.blocks_placement()))
+            .count()
     };
     let is_busy = status
         .notes
@@ -97,7 +105,7 @@ fn destinations(
     cluster: &Cluster,
     status: &Status,
     parts: &Parts,
-    signs: &[Group],
+    signs: &[PartGroup],
     group: &[&Workload],
 ) -> Result<Vec<String>, String> {
     let states = || group.iter().filter_map(|workload| status.workload_named(&workload.name));
@@ -114,22 +122,22 @@ fn destinations(
         let name = &host.name;
         let rows = parts.get(name).map(Vec::as_slice).unwrap_or_default();
         // More load would also take a warm host over its limit.
-        let is_warm = |row: &Row| {
-            row.item.group == Group::Cooling
-                && signs.contains(&Group::Cooling)
-                && row.last.is_finding()
+        let is_warm = |row: &PartReport| {
+            row.reading.group == PartGroup::Cooling
+                && signs.contains(&PartGroup::Cooling)
+                && row.last_reading_state.is_finding()
                 && !row.is_accepted
         };
         // A link that this host lacks too makes nothing worse.
-        let is_lost_here = |row: &Row| {
+        let is_lost_here = |row: &PartReport| {
             parts
                 .get(&status.host)
                 .into_iter()
                 .flatten()
-                .any(|own| own.item.cuts_off && own.item.id == row.item.id)
+                .any(|own| own.reading.breaks_network && own.reading.id == row.reading.id)
         };
-        if let Some(link) = rows.iter().find(|row| row.cuts_off() && !is_lost_here(row)) {
-            reasons.push(format!("{name} has no link on {}", link.item.name));
+        if let Some(link) = rows.iter().find(|row| row.may_break_network() && !is_lost_here(row)) {
+            reasons.push(format!("{name} has no link on {}", link.reading.name));
             continue;
         }
         let there = cluster.workloads.iter().filter(|workload| runs_on(status, workload, name));
@@ -140,7 +148,7 @@ fn destinations(
                 "is not a member"
             }
             () if rows.is_empty() => "does not report its health",
-            () if rows.iter().any(|row| row.repels() || is_warm(row)) => "is not healthier",
+            () if rows.iter().any(|row| row.blocks_placement() || is_warm(row)) => "is not healthier",
             () if !states()
                 .all(|state| state.takeover_candidates.iter().flatten().any(|able| able == name)) =>
             {
@@ -150,7 +158,7 @@ fn destinations(
             () => {
                 able.push((
                     status.site_of(name) != status.site_of(&status.host),
-                    rows.iter().any(Row::stands),
+                    rows.iter().any(PartReport::has_active_finding),
                     name.clone(),
                 ));
                 continue;
@@ -169,7 +177,7 @@ fn destinations(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::Item;
+    use crate::health::PartReading;
     use crate::status::{HostStatus, WorkloadStatus};
 
     /// Where the workloads of `a` go. Each host is `o` sound, `p` without a spare supply, `m` failing by its memory, `u` the same but not
@@ -210,27 +218,31 @@ mod tests {
         change(&mut status);
         let rows = |letter| {
             let (group, state) = match letter {
-                'o' => (Group::Power, State::Ok),
-                'p' => (Group::Power, State::Fault),
-                'l' => (Group::Network, State::Fault),
-                'm' | 'u' | 'L' => (Group::Memory, State::Failing),
-                't' => (Group::Cooling, State::Failing),
-                'w' | 'r' => (Group::Cooling, State::Warning),
+                'o' => (PartGroup::Power, PartHealth::Ok),
+                'p' => (PartGroup::Power, PartHealth::Fault),
+                'l' => (PartGroup::Network, PartHealth::Fault),
+                'm' | 'u' | 'L' => (PartGroup::Memory, PartHealth::HostFailing),
+                't' => (PartGroup::Cooling, PartHealth::HostFailing),
+                'w' | 'r' => (PartGroup::Cooling, PartHealth::Warning),
                 _ => return Vec::new(),
             };
-            let item = Item { state, cuts_off: "lL".contains(letter), ..Item::ok(group, "x", "") };
-            vec![Row {
+            let item = PartReading {
+                state,
+                breaks_network: "lL".contains(letter),
+                ..PartReading::ok(group, "x", "")
+            };
+            vec![PartReport {
                 check: String::new(),
-                item,
-                last: state,
+                reading: item,
+                last_reading_state: state,
                 is_confirmed: letter != 'u',
                 is_accepted: false,
                 has_recovered: letter == 'r',
             }]
         };
         let parts = names.zip(hosts.chars().map(rows)).collect();
-        let words = |one: Move| one.to.map_or_else(|why| why, |hosts| hosts.concat());
-        plan(&cluster, &status, &parts).into_iter().map(words).collect::<Vec<_>>().join("; ")
+        let words = |one: EvacuationMove| one.targets.map_or_else(|why| why, |hosts| hosts.concat());
+        plan_moves(&cluster, &status, &parts).into_iter().map(words).collect::<Vec<_>>().join("; ")
     }
 
     const UNIT: &str = "systemd = \"web.service\"";

@@ -10,16 +10,16 @@ use palisade_core::record::AlarmCode;
 use palisade_proto::{Duration, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{BMC, CheckResult, Group, Item, MeasureKind, Row, State};
+use super::{BMC_CHECK, CheckResult, MeasureKind, PartGroup, PartHealth, PartReading, PartReport};
 
 /// The most parts of one check, and the most acceptances (SAFE-12). A large board has some two hundred sensors.
-const ITEMS_MAX: usize = 400;
+const PARTS_MAX: usize = 400;
 /// The most checks (SAFE-12).
 const CHECKS_MAX: usize = 32;
 /// One cause, such as a cable to a SAN, can show at a hundred parts. A check raises so many alarms at most.
 const ALARMS_MAX: usize = 8;
 /// A host that has cooled down because its workloads have left would heat up again. So they stay away for this time.
-const REST: Duration = Duration::secs(24 * 3600);
+const RETURN_DELAY: Duration = Duration::secs(24 * 3600);
 /// Below this percentage, growth is no reason for an alarm: a new disk is often being filled.
 const FILLING_FROM: f64 = 60.0;
 /// A result counts as missing after three intervals and this time.
@@ -27,29 +27,29 @@ const LATE: Duration = Duration::secs(120);
 
 /// The state of all parts of one host. What is serialised outlives a restart of the agent.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Findings {
+pub struct FindingTracker {
     checks: BTreeMap<String, Check>,
     #[serde(skip)]
-    accepted: Accepted,
+    accepted: AcceptedFindings,
 }
 
 /// The findings that operators have accepted, by the check and the id of their part.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Accepted {
-    findings: BTreeMap<String, (State, String)>,
+pub struct AcceptedFindings {
+    findings: BTreeMap<String, (PartHealth, String)>,
 }
 
 /// An alarm about a part.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Alarm {
+pub struct PartAlarm {
     /// Its code.
     pub code: AlarmCode,
     /// The id of the part.
     pub part: String,
     /// Its sentences.
-    pub what: String,
+    pub message: String,
     /// Whether the host is about to fail, or was lately.
-    pub repels: bool,
+    pub blocks_placement: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,9 +65,9 @@ struct Check {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Part {
-    last: Item,
+    last: PartReading,
     course: Hysteresis,
-    confirmed: Option<Item>,
+    confirmed: Option<PartReading>,
     /// When it stopped showing that the host was about to fail.
     recovered: Option<Time>,
     /// The most members that it has had in this boot.
@@ -81,10 +81,10 @@ struct Part {
     errors: CorrectedMemoryErrors,
 }
 
-impl Findings {
+impl FindingTracker {
     /// The checks that need not run before `until`.
     #[must_use]
-    pub fn not_due(&self, until: Time) -> Vec<String> {
+    pub fn checks_not_due(&self, until: Time) -> Vec<String> {
         self.checks
             .iter()
             .filter(|(_, check)| check.due.is_some_and(|due| due > until))
@@ -95,26 +95,32 @@ impl Findings {
     /// Whether a known check has to run before `until`, or none is known.
     #[must_use]
     pub fn is_due(&self, until: Time) -> bool {
-        self.checks.is_empty() || self.not_due(until).len() < self.checks.len()
+        self.checks.is_empty() || self.checks_not_due(until).len() < self.checks.len()
     }
 
     /// Makes each check due, such as after a new password for the BMC.
-    pub fn hurry(&mut self) {
+    pub fn make_all_due(&mut self) {
         self.checks.values_mut().for_each(|check| check.due = None);
     }
 
     /// Takes the result of a check that began at `now`. A change is read again after `soon`.
-    pub fn take(&mut self, result: CheckResult, settings: &HostCheckSettings, soon: Duration, now: Time) {
-        let CheckResult { check: name, level, every_ms, is_complete, items } = result;
+    pub fn record_result(
+        &mut self,
+        result: CheckResult,
+        settings: &HostCheckSettings,
+        soon: Duration,
+        now: Time,
+    ) {
+        let CheckResult { check: name, level, next_run_in_ms: every_ms, is_complete, parts: items } = result;
         if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(&name) {
             return;
         }
         let mut before = self.checks.remove(&name).map(|check| check.parts).unwrap_or_default();
         let mut parts: Vec<Part> = Vec::new();
-        for mut item in items.into_iter().take(ITEMS_MAX) {
+        for mut item in items.into_iter().take(PARTS_MAX) {
             // A drive that cannot be read does not tell its serial number.
             if let Some(known) =
-                before.iter().find(|part| item.state == State::NotChecked && part.last.name == item.name)
+                before.iter().find(|part| item.state == PartHealth::NotChecked && part.last.name == item.name)
             {
                 item.id.clone_from(&known.last.id);
             }
@@ -131,13 +137,18 @@ impl Findings {
         // Some parts are listed only while they have a fault. Their acceptance must end too, also after a reboot.
         for id in self.accepted.findings.keys().filter_map(|known| known.strip_prefix(&key(&name, ""))) {
             if is_complete && !parts.iter().chain(&before).any(|part| part.last.id == id) {
-                before.push(Part::new(Item { id: id.to_owned(), ..Item::ok(Group::Board, id, "") }));
+                before.push(Part::new(PartReading {
+                    id: id.to_owned(),
+                    ..PartReading::ok(PartGroup::Board, id, "")
+                }));
             }
         }
         // A finding ends only by a reading.
-        for mut part in before.into_iter().take(ITEMS_MAX) {
-            let gone =
-                Item { id: part.last.id.clone(), ..Item::ok(part.last.group, &part.last.name, "gone") };
+        for mut part in before.into_iter().take(PARTS_MAX) {
+            let gone = PartReading {
+                id: part.last.id.clone(),
+                ..PartReading::ok(part.last.group, &part.last.name, "gone")
+            };
             let gone = if is_complete { gone } else { gone.not_checked("it cannot be read now") };
             part.see(gone, self.accepted.findings.entry(key(&name, &part.last.id)), settings, now);
             parts.extend(Some(part).filter(Part::is_open));
@@ -151,114 +162,123 @@ impl Findings {
     ///
     /// # Errors
     /// No such part has a finding. The text names those that have one.
-    pub fn accept(&mut self, id: &str, now: Time) -> Result<Vec<Item>, String> {
-        let found: Vec<Row> = self.rows(now).into_iter().filter(|row| row.item.state.is_finding()).collect();
-        let is_named =
-            |row: &&Row| row.item.id.eq_ignore_ascii_case(id) || row.item.name.eq_ignore_ascii_case(id);
-        let exact: Vec<&Row> = found.iter().filter(|row| row.item.id == id).collect();
+    pub fn accept(&mut self, id: &str, now: Time) -> Result<Vec<PartReading>, String> {
+        let found: Vec<PartReport> =
+            self.part_reports(now).into_iter().filter(|row| row.reading.state.is_finding()).collect();
+        let is_named = |row: &&PartReport| {
+            row.reading.id.eq_ignore_ascii_case(id) || row.reading.name.eq_ignore_ascii_case(id)
+        };
+        let exact: Vec<&PartReport> = found.iter().filter(|row| row.reading.id == id).collect();
         let mut meant = if exact.is_empty() { found.iter().filter(is_named).collect() } else { exact };
         if meant.is_empty() {
             let open: Vec<&str> =
-                found.iter().filter(|row| !row.is_accepted).map(|row| row.item.id.as_str()).collect();
+                found.iter().filter(|row| !row.is_accepted).map(|row| row.reading.id.as_str()).collect();
             let others = if open.is_empty() {
                 "No part has one".to_owned()
             } else {
                 format!("Write one of: {}", open.join(", "))
             };
-            return Err(format!("{} has no finding. {others}", super::text(id)));
+            return Err(format!("{} has no finding. {others}", super::sanitize_device_text(id)));
         }
         // A second cord that is missing also shows as a lost redundancy.
-        let follows = |row: &&Row| {
-            row.check == BMC
-                && row.item.has_no_alarm
+        let follows = |row: &&PartReport| {
+            row.check == BMC_CHECK
+                && row.reading.is_alarm_redundant
                 && found.iter().filter(|cause| explains(cause, row)).all(|cause| meant.contains(&cause))
         };
-        let consequences: Vec<&Row> = found.iter().filter(follows).collect();
+        let consequences: Vec<&PartReport> = found.iter().filter(follows).collect();
         meant.extend(consequences);
-        if self.accepted.findings.len() >= ITEMS_MAX {
+        if self.accepted.findings.len() >= PARTS_MAX {
             self.accepted
                 .findings
-                .retain(|known, _| found.iter().any(|row| key(&row.check, &row.item.id) == *known));
+                .retain(|known, _| found.iter().any(|row| key(&row.check, &row.reading.id) == *known));
         }
-        for Row { check, item, .. } in &meant {
+        for PartReport { check, reading: item, .. } in &meant {
             let parts = self.checks.get_mut(check).into_iter().flat_map(|check| &mut check.parts);
             for part in parts.filter(|part| part.last.id == item.id) {
                 (part.recovered, part.differing) = (None, 0);
                 if let Some(finding) = part.finding() {
                     self.accepted
                         .findings
-                        .insert(key(check, &item.id), (finding.state, finding.condition.clone()));
+                        .insert(key(check, &item.id), (finding.state, finding.finding_key.clone()));
                 }
             }
         }
-        Ok(meant.into_iter().map(|row| row.item.clone()).collect())
+        Ok(meant.into_iter().map(|row| row.reading.clone()).collect())
     }
 
     /// What has to outlive a reboot.
     #[must_use]
-    pub fn accepted(&self) -> &Accepted {
+    pub fn accepted(&self) -> &AcceptedFindings {
         &self.accepted
     }
 
     /// Takes what was stored.
-    pub fn restore(&mut self, accepted: Accepted) {
+    pub fn restore_accepted(&mut self, accepted: AcceptedFindings) {
         self.accepted = accepted;
     }
 
     /// Every part.
     #[must_use]
-    pub fn rows(&self, now: Time) -> Vec<Row> {
+    pub fn part_reports(&self, now: Time) -> Vec<PartReport> {
         self.checks.iter().flat_map(|(name, check)| self.rows_of(name, check, now)).collect()
     }
 
-    fn rows_of(&self, name: &str, check: &Check, now: Time) -> Vec<Row> {
+    fn rows_of(&self, name: &str, check: &Check, now: Time) -> Vec<PartReport> {
         let is_late = now.since(check.read).0 > check.every.0.saturating_mul(3).saturating_add(LATE.0);
         let row = |part: &Part| {
-            let mut item = Item { measures: Vec::new(), ..part.finding().unwrap_or(&part.last).clone() };
+            let mut item =
+                PartReading { measurements: Vec::new(), ..part.finding().unwrap_or(&part.last).clone() };
             let accepted = self.accepted.findings.get(&key(name, &item.id));
             let is_accepted = accepted.is_some_and(|accepted| is_same(accepted, &item));
-            let recovered = part.recovered.filter(|at| now < at.after(REST));
+            let recovered = part.recovered.filter(|at| now < at.after(RETURN_DELAY));
             if let Some(at) = recovered {
                 if part.confirmed.is_none() {
-                    item = Item { id: item.id, ..Item::ok(item.group, &item.name, &item.value) };
+                    item =
+                        PartReading { id: item.id, ..PartReading::ok(item.group, &item.name, &item.value) };
                 }
-                let hours = at.after(REST).since(now).0.div_ceil(3_600_000);
+                let hours = at.after(RETURN_DELAY).since(now).0.div_ceil(3_600_000);
                 let what =
                     format!("{} was critical, so workloads are kept away for another {hours} h", item.name);
-                item = Item { has_no_alarm: false, ..item }.with(State::Warning, "", &what);
-            } else if is_late && item.state == State::Ok {
+                item = PartReading { is_alarm_redundant: false, ..item }.with_finding(
+                    PartHealth::Warning,
+                    "",
+                    &what,
+                );
+            } else if is_late && item.state == PartHealth::Ok {
                 item = item.not_checked(&format!("the check `{name}` has not ended in time"));
             }
-            Row {
+            PartReport {
                 check: name.to_owned(),
-                last: part.last.state,
+                last_reading_state: part.last.state,
                 is_confirmed: part.confirmed.is_some() || recovered.is_some() || !item.state.is_finding(),
                 is_accepted: is_accepted && recovered.is_none(),
                 has_recovered: recovered.is_some(),
-                item,
+                reading: item,
             }
         };
-        let mut rows: Vec<Row> = check.parts.iter().map(row).collect();
+        let mut rows: Vec<PartReport> = check.parts.iter().map(row).collect();
         // A fault that is accepted has no alarm that could tell of a redundancy which is lost later.
-        let causes: Vec<Row> = rows.iter().filter(|row| row.item.state.is_finding()).cloned().collect();
-        for row in rows.iter_mut().filter(|row| row.check == BMC && row.item.has_no_alarm) {
-            row.item.has_no_alarm = causes.iter().any(|cause| explains(cause, row));
+        let causes: Vec<PartReport> =
+            rows.iter().filter(|row| row.reading.state.is_finding()).cloned().collect();
+        for row in rows.iter_mut().filter(|row| row.check == BMC_CHECK && row.reading.is_alarm_redundant) {
+            row.reading.is_alarm_redundant = causes.iter().any(|cause| explains(cause, row));
         }
         rows
     }
 
     /// The alarms of `host`, the worst first. `drains`: its workloads leave by themselves.
     #[must_use]
-    pub fn alarms(&self, host: &str, drains: bool, now: Time) -> Vec<Alarm> {
+    pub fn alarms(&self, host: &str, drains: bool, now: Time) -> Vec<PartAlarm> {
         let mut all = Vec::new();
         for (name, check) in &self.checks {
-            let mut rows: Vec<Row> = self.rows_of(name, check, now);
-            rows.retain(|row| row.stands() && !row.item.has_no_alarm);
-            rows.sort_by_key(|row| std::cmp::Reverse((row.repels(), row.item.state.severity())));
+            let mut rows: Vec<PartReport> = self.rows_of(name, check, now);
+            rows.retain(|row| row.has_active_finding() && !row.reading.is_alarm_redundant);
+            rows.sort_by_key(|row| std::cmp::Reverse((row.blocks_placement(), row.reading.state.severity())));
             let more = rows.len().saturating_sub(ALARMS_MAX);
             all.extend(rows.iter().take(ALARMS_MAX).map(|row| alarm(row, host, drains)));
             if let Some(last) = all.last_mut().filter(|_| more > 0) {
-                last.what += &format!(". `palisade health {host}` shows {more} more of this kind");
+                last.message += &format!(". `palisade health {host}` shows {more} more of this kind");
             }
         }
         all.sort_by_key(|alarm| alarm.code != AlarmCode::HostFailing);
@@ -267,10 +287,10 @@ impl Findings {
 
     /// Each check that has found a part, as monitoring lists probes.
     #[must_use]
-    pub fn reports(&self, now: Time) -> Vec<(ProbeLevel, ProbeReport)> {
+    pub fn probe_reports(&self, now: Time) -> Vec<(ProbeLevel, ProbeReport)> {
         let report = |(name, check): (&String, &Check)| {
             let rows = self.rows_of(name, check, now);
-            let found = grade(&rows, |item| item.state != State::Warning);
+            let found = grade(&rows, |item| item.state != PartHealth::Warning);
             let report = ProbeReport {
                 name: name.clone(),
                 kind: name.clone(),
@@ -286,9 +306,9 @@ impl Findings {
 
     /// The grade for a probe of kind `bmc`. `None`: the BMC has not been read yet.
     #[must_use]
-    pub fn of_bmc(&self, now: Time) -> Option<ProbeFinding> {
-        let rows = self.rows_of(BMC, self.checks.get(BMC)?, now);
-        Some(grade(&rows, |item| item.fails_probe))
+    pub fn bmc_finding(&self, now: Time) -> Option<ProbeFinding> {
+        let rows = self.rows_of(BMC_CHECK, self.checks.get(BMC_CHECK)?, now);
+        Some(grade(&rows, |item| item.fails_bmc_probe))
     }
 }
 
@@ -297,71 +317,72 @@ fn key(check: &str, id: &str) -> String {
 }
 
 /// Whether the alarm about `cause` stands for a sensor that tells of several parts together.
-fn explains(cause: &Row, summary: &Row) -> bool {
-    (&cause.check, cause.item.group) == (&summary.check, summary.item.group)
-        && cause.item.state.severity() >= State::Fault.severity()
-        && !cause.item.has_no_alarm
+fn explains(cause: &PartReport, summary: &PartReport) -> bool {
+    (&cause.check, cause.reading.group) == (&summary.check, summary.reading.group)
+        && cause.reading.state.severity() >= PartHealth::Fault.severity()
+        && !cause.reading.is_alarm_redundant
         && !cause.is_accepted
 }
 
-fn is_same((state, condition): &(State, String), item: &Item) -> bool {
-    *state == item.state && *condition == item.condition
+fn is_same((state, condition): &(PartHealth, String), item: &PartReading) -> bool {
+    *state == item.state && *condition == item.finding_key
 }
 
-fn grade(rows: &[Row], fails: fn(&Item) -> bool) -> ProbeFinding {
-    let standing = || rows.iter().filter(|row| row.stands()).map(|row| &row.item).take(ALARMS_MAX);
+fn grade(rows: &[PartReport], fails: fn(&PartReading) -> bool) -> ProbeFinding {
+    let standing =
+        || rows.iter().filter(|row| row.has_active_finding()).map(|row| &row.reading).take(ALARMS_MAX);
     let words =
         |fail: bool| standing().filter(|item| fails(item) == fail).map(|item| item.finding.clone()).collect();
     let found = ProbeFinding::worst(words(true), words(false));
-    match rows.iter().find(|row| row.item.state == State::NotChecked) {
+    match rows.iter().find(|row| row.reading.state == PartHealth::NotChecked) {
         Some(row) if found.verdict == ProbeVerdict::Healthy => {
-            ProbeFinding::unknown(format!("not checked: {}", row.item.finding))
+            ProbeFinding::unknown(format!("not checked: {}", row.reading.finding))
         }
         Some(_) | None => found,
     }
 }
 
-fn alarm(row: &Row, host: &str, drains: bool) -> Alarm {
-    let Item { id, finding, state, .. } = &row.item;
+fn alarm(row: &PartReport, host: &str, drains: bool) -> PartAlarm {
+    let PartReading { id, finding, state, .. } = &row.reading;
     let accept = format!("`palisade health accept {host} {id}`");
     let (code, advice) = match state {
-        State::Failing if drains => (
+        PartHealth::HostFailing if drains => (
             AlarmCode::HostFailing,
             format!(
                 "Its workloads move to healthier hosts. `palisade health {host}` shows any that have to stay"
             ),
         ),
-        State::Failing => {
+        PartHealth::HostFailing => {
             (AlarmCode::HostFailing, format!("To move its workloads away, run `palisade host drain {host}`"))
         }
-        State::Warning | State::Fault if row.has_recovered => {
+        PartHealth::Warning | PartHealth::Fault if row.has_recovered => {
             (AlarmCode::HostPartFaulty, format!("After the repair, run {accept}"))
         }
-        State::Ok | State::NotChecked | State::Warning | State::Fault => {
+        PartHealth::Ok | PartHealth::NotChecked | PartHealth::Warning | PartHealth::Fault => {
             (AlarmCode::HostPartFaulty, format!("If this is intended, run {accept}"))
         }
     };
-    Alarm {
+    PartAlarm {
         code,
         part: id.clone(),
-        what: format!("{finding}. {advice}"),
-        repels: row.has_recovered || code == AlarmCode::HostFailing,
+        message: format!("{finding}. {advice}"),
+        blocks_placement: row.has_recovered || code == AlarmCode::HostFailing,
     }
 }
 
-fn grade_of(state: State) -> ProbeVerdict {
+fn grade_of(state: PartHealth) -> ProbeVerdict {
     match state {
-        State::Ok => ProbeVerdict::Healthy,
-        State::Warning | State::Fault => ProbeVerdict::Degraded,
-        State::Failing => ProbeVerdict::Failed,
-        State::NotChecked => ProbeVerdict::Unknown,
+        PartHealth::Ok => ProbeVerdict::Healthy,
+        PartHealth::Warning | PartHealth::Fault => ProbeVerdict::Degraded,
+        PartHealth::HostFailing => ProbeVerdict::Failed,
+        PartHealth::NotChecked => ProbeVerdict::Unknown,
     }
 }
 
-type AcceptedEntry<'a> = std::collections::btree_map::Entry<'a, String, (State, String)>;
+type AcceptedEntry<'a> = std::collections::btree_map::Entry<'a, String, (PartHealth, String)>;
 
 impl Part {
-    fn new(last: Item) -> Self {
+    fn new(last: PartReading) -> Self {
         let mut course = Hysteresis::default();
         // So the first finding needs its row of readings too.
         course.observe(ProbeVerdict::Healthy, 1, 1);
@@ -377,7 +398,7 @@ impl Part {
         }
     }
 
-    fn finding(&self) -> Option<&Item> {
+    fn finding(&self) -> Option<&PartReading> {
         self.confirmed.as_ref().or(Some(&self.last).filter(|last| last.state.is_finding()))
     }
 
@@ -389,15 +410,21 @@ impl Part {
         ![ProbeVerdict::Unknown, self.course.verdict()].contains(&grade_of(self.last.state))
     }
 
-    fn see(&mut self, item: Item, accepted: AcceptedEntry<'_>, settings: &HostCheckSettings, now: Time) {
+    fn see(
+        &mut self,
+        item: PartReading,
+        accepted: AcceptedEntry<'_>,
+        settings: &HostCheckSettings,
+        now: Time,
+    ) {
         self.last = self.with_trends(item, now);
-        self.recovered.take_if(|at| now >= at.after(REST));
+        self.recovered.take_if(|at| now >= at.after(RETURN_DELAY));
         let grade = grade_of(self.last.state);
         if grade == ProbeVerdict::Unknown {
             return;
         }
-        let was_failing = self.confirmed.as_ref().filter(|item| item.state == State::Failing);
-        let mut was_failing = was_failing.map(|item| (item.state, item.condition.clone()));
+        let was_failing = self.confirmed.as_ref().filter(|item| item.state == PartHealth::HostFailing);
+        let mut was_failing = was_failing.map(|item| (item.state, item.finding_key.clone()));
         if let AcceptedEntry::Occupied(accepted) = accepted {
             was_failing.take_if(|failing| failing == accepted.get());
             self.differing = if is_same(accepted.get(), &self.last) { 0 } else { self.differing + 1 };
@@ -412,14 +439,14 @@ impl Part {
             verdict if verdict == grade => self.confirmed = Some(self.last.clone()),
             // The readings of the row were mixed, so only the milder state is sure.
             ProbeVerdict::Degraded
-                if self.confirmed.as_ref().is_none_or(|item| item.state == State::Failing) =>
+                if self.confirmed.as_ref().is_none_or(|item| item.state == PartHealth::HostFailing) =>
             {
                 let item = if self.last.state.is_finding() {
                     Some(self.last.clone())
                 } else {
                     self.confirmed.take()
                 };
-                self.confirmed = item.map(|item| Item { state: State::Fault, ..item });
+                self.confirmed = item.map(|item| PartReading { state: PartHealth::Fault, ..item });
             }
             ProbeVerdict::Degraded | ProbeVerdict::Failed => {}
         }
@@ -431,22 +458,22 @@ impl Part {
     }
 
     /// Adds what only the course of its numbers shows.
-    fn with_trends(&mut self, mut item: Item, now: Time) -> Item {
-        if let Some(members) = item.members {
+    fn with_trends(&mut self, mut item: PartReading, now: Time) -> PartReading {
+        if let Some(members) = item.link_count {
             self.members = self.members.max(members);
             if members < self.members {
                 let what = format!(
                     "{} has only {members} of the {} links or paths that it had",
                     item.name, self.members
                 );
-                item = item.with(State::Fault, &format!("only {members}"), &what);
-                item.cuts_off |= members == 0 && item.group == Group::Network;
+                item = item.with_finding(PartHealth::Fault, &format!("only {members}"), &what);
+                item.breaks_network |= members == 0 && item.group == PartGroup::Network;
             }
         }
-        for measure in item.measures.clone() {
+        for measure in item.measurements.clone() {
             let (condition, what) = match measure.kind {
-                MeasureKind::Plain | MeasureKind::Below(_) => continue,
-                MeasureKind::Fills => {
+                MeasureKind::Plain | MeasureKind::CriticalTemperature(_) => continue,
+                MeasureKind::FillPercent => {
                     let left =
                         self.trends.entry(measure.metric).or_default().observe(now, measure.value, 100.0);
                     let Some(left) = left.filter(|_| measure.value >= FILLING_FROM) else { continue };
@@ -459,7 +486,7 @@ impl Part {
                         ),
                     )
                 }
-                MeasureKind::Errors => {
+                MeasureKind::CorrectedErrors => {
                     // The cast saturates.
                     let Some(errors) = self.errors.observe(now, measure.value as u64) else { continue };
                     (
@@ -471,8 +498,12 @@ impl Part {
                     )
                 }
             };
-            if !item.condition.contains(condition) {
-                item = Item { has_no_alarm: false, ..item }.with(State::Warning, condition, &what);
+            if !item.finding_key.contains(condition) {
+                item = PartReading { is_alarm_redundant: false, ..item }.with_finding(
+                    PartHealth::Warning,
+                    condition,
+                    &what,
+                );
             }
         }
         item

@@ -3,53 +3,56 @@
 use palisade_core::config::ClusterProbe;
 use palisade_core::health::{ProbeReport, ProbeVerdict};
 
-use super::{Group, Row, State};
+use super::{PartGroup, PartHealth, PartReport};
 
 /// One group of parts.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct GroupSummary {
     /// Which one.
-    pub group: Group,
+    pub group: PartGroup,
     /// The worst state that stands. A group that has a part which could not be read is never `ok`.
-    pub state: State,
+    pub state: PartHealth,
     /// That state in words.
-    pub title: &'static str,
+    pub state_label: &'static str,
     /// The findings, and what was not checked.
     pub notes: Vec<String>,
     /// Each sound part with its value.
-    pub values: Vec<String>,
+    pub healthy_part_values: Vec<String>,
 }
 
 /// Each group, also those of which nothing is known.
 #[must_use]
-pub fn of(rows: &[Row]) -> Vec<Summary> {
-    Group::ALL
+pub fn summarize(rows: &[PartReport]) -> Vec<GroupSummary> {
+    PartGroup::ALL
         .into_iter()
-        .map(|group| of_group(group, rows.iter().filter(|row| row.item.group == group).collect()))
+        .map(|group| of_group(group, rows.iter().filter(|row| row.reading.group == group).collect()))
         .collect()
 }
 
-fn of_group(group: Group, mut rows: Vec<&Row>) -> Summary {
-    rows.sort_by_key(|row| (!row.stands(), std::cmp::Reverse(row.item.state.severity())));
-    let (sound, others): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(|row| row.item.state == State::Ok);
-    let has = |state| rows.iter().any(|row| row.item.state == state);
+fn of_group(group: PartGroup, mut rows: Vec<&PartReport>) -> GroupSummary {
+    rows.sort_by_key(|row| (!row.has_active_finding(), std::cmp::Reverse(row.reading.state.severity())));
+    let (sound, others): (Vec<&PartReport>, Vec<&PartReport>) =
+        rows.iter().partition(|row| row.reading.state == PartHealth::Ok);
+    let has = |state| rows.iter().any(|row| row.reading.state == state);
     let (state, title) = match rows.first() {
-        Some(worst) if worst.stands() => (worst.item.state, worst.item.state.name()),
+        Some(worst) if worst.has_active_finding() => (worst.reading.state, worst.reading.state.name()),
         _ if others.iter().any(|row| !row.is_confirmed && !row.is_accepted) => {
-            (State::NotChecked, "unconfirmed")
+            (PartHealth::NotChecked, "unconfirmed")
         }
-        _ if others.iter().any(|row| row.is_accepted) => (State::Ok, "accepted"),
-        _ if sound.is_empty() => (State::NotChecked, State::NotChecked.name()),
-        _ if has(State::NotChecked) => (State::NotChecked, "partly checked"),
-        _ => (State::Ok, State::Ok.name()),
+        _ if others.iter().any(|row| row.is_accepted) => (PartHealth::Ok, "accepted"),
+        _ if sound.is_empty() => (PartHealth::NotChecked, PartHealth::NotChecked.name()),
+        _ if has(PartHealth::NotChecked) => (PartHealth::NotChecked, "partly checked"),
+        _ => (PartHealth::Ok, PartHealth::Ok.name()),
     };
-    let note = |row: &&Row| match &row.item.finding {
+    let note = |row: &&PartReport| match &row.reading.finding {
         finding if row.is_accepted => format!("accepted: {finding}"),
         finding if !row.is_confirmed => format!("not confirmed yet: {finding}"),
-        finding if row.item.state == State::NotChecked && title != State::NotChecked.name() => {
+        finding if row.reading.state == PartHealth::NotChecked && title != PartHealth::NotChecked.name() => {
             format!("not checked: {finding}")
         }
-        finding if row.stands() && !row.item.has_no_alarm => format!("{finding} [{}]", row.item.id),
+        finding if row.has_active_finding() && !row.reading.is_alarm_redundant => {
+            format!("{finding} [{}]", row.reading.id)
+        }
         finding => finding.clone(),
     };
     let mut notes: Vec<String> = others.iter().map(note).collect();
@@ -57,13 +60,13 @@ fn of_group(group: Group, mut rows: Vec<&Row>) -> Summary {
     if rows.is_empty() {
         notes.push("this host reports nothing about it".to_owned());
     }
-    let values = sound.iter().map(|row| format!("{}: {}", row.item.name, row.item.value)).collect();
-    Summary { group, state, title, notes, values }
+    let values = sound.iter().map(|row| format!("{}: {}", row.reading.name, row.reading.value)).collect();
+    GroupSummary { group, state, state_label: title, notes, healthy_part_values: values }
 }
 
 /// Whether a probe is worth a line beside the parts. Those that each host has by itself are only if they do not pass.
 #[must_use]
-pub fn shows(probe: &ProbeReport) -> bool {
+pub fn should_show_probe(probe: &ProbeReport) -> bool {
     let is_built_in = ["capacity", "clock", "job"].contains(&probe.kind.as_str())
         || ClusterProbe::ALL.iter().any(|asked| asked.label() == probe.kind);
     !is_built_in || probe.verdict != ProbeVerdict::Healthy
@@ -72,21 +75,21 @@ pub fn shows(probe: &ProbeReport) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::Item;
+    use crate::health::PartReading;
 
     #[test]
     fn a_group_is_ok_only_if_all_of_it_was_read() {
         let row = |letter| {
-            let item = Item::ok(Group::Power, "PS1", "present");
+            let item = PartReading::ok(PartGroup::Power, "PS1", "present");
             let item = match letter {
                 'o' => item,
                 '?' => item.not_checked("why"),
-                _ => item.with(State::Fault, "", "bad"),
+                _ => item.with_finding(PartHealth::Fault, "", "bad"),
             };
-            Row {
+            PartReport {
                 check: String::new(),
-                last: item.state,
-                item,
+                last_reading_state: item.state,
+                reading: item,
                 is_confirmed: letter != 'u',
                 is_accepted: letter == 'a',
                 has_recovered: false,
@@ -101,7 +104,7 @@ mod tests {
             ("oa", "accepted"),
             ("oa?f", "fault"),
         ] {
-            assert_eq!(of(&rows.chars().map(row).collect::<Vec<_>>())[0].title, title, "{rows}");
+            assert_eq!(summarize(&rows.chars().map(row).collect::<Vec<_>>())[0].state_label, title, "{rows}");
         }
     }
 }

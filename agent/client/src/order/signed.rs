@@ -13,50 +13,62 @@ use palisade_core::config::order::OrderAccess;
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;
-use crate::plans::Question;
-use crate::statement::{BEGIN, fields};
+use crate::host_off_statement::{SIGNATURE_HEADER, parse_fields};
+use crate::plans::QuestionId;
 
 /// The purpose of the signature: a signature of a statement is not valid for an order.
-pub const PURPOSE: &str = "palisade-order";
+pub const SIGNATURE_NAMESPACE: &str = "palisade-order";
 /// The longest that an order counts.
-pub const COUNTS_MAX: Duration = Duration::from_secs(600);
+pub const VALIDITY_MAX: Duration = Duration::from_secs(600);
 /// The longest message.
-pub const MESSAGE_MAX: usize = 6 * 1024;
+pub const MESSAGE_BYTES_MAX: usize = 6 * 1024;
 /// Where there is nothing to say.
 const NONE: &str = "-";
 const NONCE_DIGITS: usize = 32;
 
 /// An order as it is signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct SignableOrder {
     /// The cluster's name.
     pub cluster: String,
     /// The host whose agent is to take it.
-    pub to: String,
+    pub recipient_host: String,
     /// The order.
-    pub verb: OrderKind,
+    pub kind: OrderKind,
     /// The host or workload that it is about; empty where it is about all.
-    pub about: String,
+    pub subject: String,
     /// For how long, in ms; zero where nothing lasts.
-    pub length_ms: u64,
+    pub duration_ms: u64,
     /// The backup or the time that a plan restores, if the operator has chosen one.
-    pub at: Option<RestorePoint>,
+    pub restore_point: Option<RestorePoint>,
     /// The question of a waiting plan that this order answers.
-    pub question: Option<Question>,
+    pub question: Option<QuestionId>,
     /// Why, in the operator's words.
     pub reason: String,
     /// 32 hexadecimal digits that no other order has.
     pub nonce: String,
     /// When it was made, in whole seconds.
-    pub made: SystemTime,
+    pub created_at: SystemTime,
     /// Until when it counts, in whole seconds.
-    pub expires: SystemTime,
+    pub expires_at: SystemTime,
 }
 
-impl Written {
+impl SignableOrder {
     /// The text that is signed.
     pub fn text(&self) -> String {
-        let Self { cluster, to, verb, about, length_ms, at, question, reason, nonce, made, expires } = self;
+        let Self {
+            cluster,
+            recipient_host: to,
+            kind: verb,
+            subject: about,
+            duration_ms: length_ms,
+            restore_point: at,
+            question,
+            reason,
+            nonce,
+            created_at: made,
+            expires_at: expires,
+        } = self;
         let title = title(at.is_some(), question.is_some());
         let at = at.as_ref().map(|at| format!("at: {at}\n")).unwrap_or_default();
         let question = question.map(|question| format!("question: {question}\n")).unwrap_or_default();
@@ -83,7 +95,7 @@ impl Written {
         let question = question.map(str::parse).transpose().map_err(|_| last)?;
         let at = at.map(str::parse).transpose().map_err(|_| 11_usize)?;
         let names = ["", "cluster", "to", "order", "about", "length", "reason", "nonce", "made", "expires"];
-        let [_, cluster, to, verb, about, length, reason, nonce, made, expires] = fields(text, names)?;
+        let [_, cluster, to, verb, about, length, reason, nonce, made, expires] = parse_fields(text, names)?;
         let (_, verb) = OrderKind::available_from(OrderAccess::Broker)
             .into_iter()
             .find(|(name, _)| *name == verb)
@@ -99,8 +111,19 @@ impl Written {
         let made = humantime::parse_rfc3339(&made).map_err(|_| 9_usize)?;
         let expires = humantime::parse_rfc3339(&expires).map_err(|_| 10_usize)?;
         let hex = |digit: u8| digit.is_ascii_digit() || (b'a'..=b'f').contains(&digit);
-        let written =
-            Self { cluster, to, verb, about, length_ms, at, question, reason, nonce, made, expires };
+        let written = Self {
+            cluster,
+            recipient_host: to,
+            kind: verb,
+            subject: about,
+            duration_ms: length_ms,
+            restore_point: at,
+            question,
+            reason,
+            nonce,
+            created_at: made,
+            expires_at: expires,
+        };
         match () {
             () if written.nonce.len() != NONCE_DIGITS || !written.nonce.bytes().all(hex) => Err(8),
             () if written.text() != text => Err(11),
@@ -109,10 +132,18 @@ impl Written {
     }
 
     /// The order in a few words, for the record.
-    pub fn words(&self) -> String {
-        let Self { verb, about, length_ms, at, question, reason, .. } = self;
+    pub fn describe(&self) -> String {
+        let Self {
+            kind: verb,
+            subject: about,
+            duration_ms: length_ms,
+            restore_point: at,
+            question,
+            reason,
+            ..
+        } = self;
         let question = question.map(|question| format!(" for question {question}")).unwrap_or_default();
-        let data = at.as_ref().map(|point| format!(" with {}", point.words())).unwrap_or_default();
+        let data = at.as_ref().map(|point| format!(" with {}", point.describe())).unwrap_or_default();
         let about = if about.is_empty() { String::new() } else { format!(" {about}") };
         let length = match length_ms {
             0 => String::new(),
@@ -146,8 +177,8 @@ pub struct OrderAnswer {
 }
 
 /// The text of a message, and the signatures under it.
-pub fn split(message: &str) -> (&str, Vec<&str>) {
-    let begins: Vec<usize> = message.match_indices(BEGIN).map(|(at, _)| at).collect();
+pub fn split_signatures(message: &str) -> (&str, Vec<&str>) {
+    let begins: Vec<usize> = message.match_indices(SIGNATURE_HEADER).map(|(at, _)| at).collect();
     let text = message.get(..begins.first().copied().unwrap_or(message.len())).unwrap_or_default();
     let ends = begins.iter().skip(1).copied().chain([message.len()]);
     (text, begins.iter().zip(ends).filter_map(|(begin, end)| message.get(*begin..end)).collect())

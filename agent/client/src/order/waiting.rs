@@ -6,34 +6,36 @@
 use palisade_os::time::duration_ms;
 use serde::{Deserialize, Serialize};
 
-use super::Wanted;
-use super::signed::COUNTS_MAX;
-use crate::tokens::Role;
+use super::UnresolvedOrder;
+use super::signed::VALIDITY_MAX;
+use crate::tokens::TokenRole;
 
-/// A GET lists each [`Held`] order of a host. A POST takes a [`WaitingRequest`].
-pub const WAITING: &str = "/v1/waiting";
+/// A GET lists each [`HeldOrder`] order of a host. A POST takes a [`HeldOrderRequest`].
+pub const HELD_ORDERS_PATH: &str = "/v1/waiting";
 /// The most orders that an agent keeps (SAFE-12).
 const HELD_MAX: usize = 32;
 
 /// An order that waits, or has waited within the last minutes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct HeldOrder {
     /// The id that the page has given it.
     pub id: String,
     /// The order.
-    pub wanted: Wanted,
+    #[serde(rename = "wanted")]
+    pub order: UnresolvedOrder,
     /// The operators who have given it.
-    pub by: Vec<String>,
+    #[serde(rename = "by")]
+    pub given_by: Vec<String>,
     /// How long ago the first of them did.
     pub age_ms: u64,
     /// What has become of it.
-    pub state: HeldState,
+    pub state: HeldOrderState,
 }
 
 /// What has become of an order that needs two operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HeldState {
+pub enum HeldOrderState {
     /// It still needs the second one.
     Waiting,
     /// The agent of the second one carries it out.
@@ -48,60 +50,63 @@ pub enum HeldState {
 
 /// A request about such an order.
 #[derive(Serialize, Deserialize)]
-pub struct WaitingRequest {
+pub struct HeldOrderRequest {
     /// The id of the order.
     pub id: String,
     /// The token of the operator. It is empty between hosts, because a token counts only on its own host.
     pub token: String,
     /// What is to happen.
-    pub act: Act,
+    #[serde(rename = "act")]
+    pub action: HeldOrderAction,
 }
 
 /// What is to happen to an order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
+pub enum HeldOrderAction {
     /// The first operator gives it.
-    Hold(Wanted),
+    Hold(UnresolvedOrder),
     /// The second operator gives it.
     Approve,
     /// An operator takes it back.
     Withdraw,
     /// An agent tells the one that keeps the order.
-    Tell(Change),
+    #[serde(rename = "tell")]
+    ReportChange(HeldOrderChange),
 }
 
 /// What an agent has found out about an order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Change {
+pub enum HeldOrderChange {
     /// An operator with this name and role approves it.
-    Approved(String, Role),
+    Approved(String, TokenRole),
     /// An operator with this name and role withdraws it.
-    Withdrawn(String, Role),
+    Withdrawn(String, TokenRole),
     /// Whether it was taken on, and the words of the answer.
     Answered(bool, String),
 }
 
 /// The orders that one agent keeps. Times are in ms, by a clock that is never set.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct WaitingOrders(Vec<WaitingOrder>);
+pub struct HeldOrderStore(Vec<WaitingOrder>);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct WaitingOrder {
-    held: Held,
+    held: HeldOrder,
     given_ms: u64,
     /// The hash of the first operator's token.
     sha256: String,
 }
 
-impl WaitingOrders {
+impl HeldOrderStore {
     /// The orders of the last minutes.
-    pub fn all(&mut self, now_ms: u64) -> Vec<Held> {
+    pub fn recent(&mut self, now_ms: u64) -> Vec<HeldOrder> {
         self.0.iter_mut().for_each(|kept| kept.held.age_ms = now_ms.saturating_sub(kept.given_ms));
         // The pages of other hosts still have to read the end of an order that was approved at the last moment.
-        let limit_ms =
-            |held: &Held| duration_ms(COUNTS_MAX) * if held.state == HeldState::Waiting { 1 } else { 2 };
+        let limit_ms = |held: &HeldOrder| {
+            duration_ms(VALIDITY_MAX) * if held.state == HeldOrderState::Waiting { 1 } else { 2 }
+        };
         self.0.retain(|kept| kept.held.age_ms <= limit_ms(&kept.held));
         self.0.iter().map(|kept| kept.held.clone()).collect()
     }
@@ -113,19 +118,24 @@ impl WaitingOrders {
     pub fn hold(
         &mut self,
         id: &str,
-        wanted: Wanted,
+        wanted: UnresolvedOrder,
         (by, sha256): (&str, &str),
         now_ms: u64,
-    ) -> Result<Held, String> {
-        if self.all(now_ms).iter().any(|held| held.id == id) {
+    ) -> Result<HeldOrder, String> {
+        if self.recent(now_ms).iter().any(|held| held.id == id) {
             return Err("a command with this id was given before".to_owned());
         }
         if self.0.len() >= HELD_MAX {
-            let over = self.0.iter().position(|kept| kept.held.state != HeldState::Waiting);
+            let over = self.0.iter().position(|kept| kept.held.state != HeldOrderState::Waiting);
             self.0.remove(over.ok_or("too many commands wait for a second operator. Withdraw one")?);
         }
-        let held =
-            Held { id: id.to_owned(), wanted, by: vec![by.to_owned()], age_ms: 0, state: HeldState::Waiting };
+        let held = HeldOrder {
+            id: id.to_owned(),
+            order: wanted,
+            given_by: vec![by.to_owned()],
+            age_ms: 0,
+            state: HeldOrderState::Waiting,
+        };
         self.0.push(WaitingOrder { held: held.clone(), given_ms: now_ms, sha256: sha256.to_owned() });
         Ok(held)
     }
@@ -134,42 +144,51 @@ impl WaitingOrders {
     ///
     /// # Errors
     /// Why the change does not count.
-    pub fn change(
+    pub fn apply_change(
         &mut self,
         id: &str,
-        change: Change,
+        change: HeldOrderChange,
         is_valid: impl Fn(&str) -> bool,
         now_ms: u64,
-    ) -> Result<Held, String> {
-        self.all(now_ms);
+    ) -> Result<HeldOrder, String> {
+        self.recent(now_ms);
         let WaitingOrder { held, sha256, .. } = self
             .0
             .iter_mut()
             .find(|kept| kept.held.id == id)
             .ok_or("this command has expired. Give it again")?;
         held.state = match (change, &held.state) {
-            (Change::Answered(true, words), HeldState::Approved) => HeldState::Accepted(words),
-            (Change::Answered(false, words), HeldState::Approved) => HeldState::Rejected(words),
-            (Change::Approved(by, role) | Change::Withdrawn(by, role), _)
-                if !role.may_give(held.wanted.verb) =>
+            (HeldOrderChange::Answered(true, words), HeldOrderState::Approved) => {
+                HeldOrderState::Accepted(words)
+            }
+            (HeldOrderChange::Answered(false, words), HeldOrderState::Approved) => {
+                HeldOrderState::Rejected(words)
+            }
+            (HeldOrderChange::Approved(by, role) | HeldOrderChange::Withdrawn(by, role), _)
+                if !role.can_give(held.order.kind) =>
             {
                 return Err(format!(
                     "the token of {by} has the role {role}, which may not give this command"
                 ));
             }
-            (Change::Withdrawn(by, _), HeldState::Waiting) => HeldState::Withdrawn(by),
-            (Change::Approved(by, _), HeldState::Waiting) => {
-                if held.by.iter().any(|first| first.eq_ignore_ascii_case(&by)) {
+            (HeldOrderChange::Withdrawn(by, _), HeldOrderState::Waiting) => HeldOrderState::Withdrawn(by),
+            (HeldOrderChange::Approved(by, _), HeldOrderState::Waiting) => {
+                if held.given_by.iter().any(|first| first.eq_ignore_ascii_case(&by)) {
                     return Err(format!("{by} has given this command, so another operator must approve it"));
                 }
                 if !is_valid(sha256) {
                     return Err("the token of the first operator is no longer valid. Give the command again"
                         .to_owned());
                 }
-                held.by.push(by);
-                HeldState::Approved
+                held.given_by.push(by);
+                HeldOrderState::Approved
             }
-            (Change::Approved(..) | Change::Withdrawn(..) | Change::Answered(..), _) => {
+            (
+                HeldOrderChange::Approved(..)
+                | HeldOrderChange::Withdrawn(..)
+                | HeldOrderChange::Answered(..),
+                _,
+            ) => {
                 return Err("this command no longer waits for an approval".to_owned());
             }
         };
@@ -186,27 +205,38 @@ mod tests {
     #[test]
     fn safe_7_only_another_operator_approves_an_order_once_and_in_time() {
         let (name, to, reason) = ("b".to_owned(), String::new(), "hangs".to_owned());
-        let fence =
-            Wanted { verb: OrderKind::Fence, name, to, length_ms: 0, at: None, question: None, reason };
-        let approves = |by: &str, role| Change::Approved(by.to_owned(), role);
-        let (bert, withdraws) =
-            (|| approves("bert", Role::Operate), || Change::Withdrawn("anna".into(), Role::Operate));
+        let fence = UnresolvedOrder {
+            kind: OrderKind::Fence,
+            subject: name,
+            target_host: to,
+            duration_ms: 0,
+            restore_point: None,
+            question: None,
+            reason,
+        };
+        let approves = |by: &str, role| HeldOrderChange::Approved(by.to_owned(), role);
+        let (bert, withdraws) = (
+            || approves("bert", TokenRole::Operate),
+            || HeldOrderChange::Withdrawn("anna".into(), TokenRole::Operate),
+        );
         for (changes, is_valid, now_ms, counts) in [
             (vec![bert()], true, 600_000, true),
             (vec![bert()], true, 600_001, false),
             (vec![bert()], false, 1, false),
-            (vec![approves("ANNA", Role::Operate)], true, 1, false),
-            (vec![approves("dora", Role::Drill)], true, 1, false),
-            (vec![bert(), approves("carl", Role::Operate)], true, 1, false),
+            (vec![approves("ANNA", TokenRole::Operate)], true, 1, false),
+            (vec![approves("dora", TokenRole::Drill)], true, 1, false),
+            (vec![bert(), approves("carl", TokenRole::Operate)], true, 1, false),
             (vec![withdraws(), bert()], true, 1, false),
             (vec![bert(), withdraws()], true, 1, false),
-            (vec![Change::Answered(true, String::new())], true, 1, false),
-            (vec![bert(), Change::Answered(true, String::new())], true, 1, true),
+            (vec![HeldOrderChange::Answered(true, String::new())], true, 1, false),
+            (vec![bert(), HeldOrderChange::Answered(true, String::new())], true, 1, true),
         ] {
-            let mut orders = WaitingOrders::default();
+            let mut orders = HeldOrderStore::default();
             orders.hold("1", fence.clone(), ("anna", "hash"), 0).unwrap();
-            let mut all: Vec<_> =
-                changes.iter().map(|one| orders.change("1", one.clone(), |_| is_valid, now_ms)).collect();
+            let mut all: Vec<_> = changes
+                .iter()
+                .map(|one| orders.apply_change("1", one.clone(), |_| is_valid, now_ms))
+                .collect();
             assert_eq!(all.pop().unwrap().is_ok(), counts, "{changes:?} at {now_ms}");
         }
     }

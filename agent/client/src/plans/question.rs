@@ -8,28 +8,33 @@ use serde::{Deserialize, Serialize};
 /// A question of a plan, or a step that has halted, written as `RUN.STEP.ANSWERS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Question {
+pub struct QuestionId {
     pub(super) run: u32,
     /// From 1.
     pub(super) step: usize,
     /// How many answers the run has got before, because one step can halt many times.
-    pub(super) answers: u32,
+    #[serde(rename = "answers")]
+    pub(super) earlier_answer_count: u32,
 }
 
-impl fmt::Display for Question {
+impl fmt::Display for QuestionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.run, self.step, self.answers)
+        write!(f, "{}.{}.{}", self.run, self.step, self.earlier_answer_count)
     }
 }
 
-impl FromStr for Question {
+impl FromStr for QuestionId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let read = || {
             let (run, rest) = text.trim().split_once('.')?;
             let (step, answers) = rest.split_once('.')?;
-            Some(Self { run: run.parse().ok()?, step: step.parse().ok()?, answers: answers.parse().ok()? })
+            Some(Self {
+                run: run.parse().ok()?,
+                step: step.parse().ok()?,
+                earlier_answer_count: answers.parse().ok()?,
+            })
         };
         read().ok_or_else(|| {
             "the question is not valid. It has three numbers, such as 4.2.0, and `palisade plan show` names it"
@@ -38,7 +43,7 @@ impl FromStr for Question {
     }
 }
 
-impl TryFrom<String> for Question {
+impl TryFrom<String> for QuestionId {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -46,8 +51,8 @@ impl TryFrom<String> for Question {
     }
 }
 
-impl From<Question> for String {
-    fn from(question: Question) -> Self {
+impl From<QuestionId> for String {
+    fn from(question: QuestionId) -> Self {
         question.to_string()
     }
 }

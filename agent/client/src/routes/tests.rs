@@ -3,14 +3,17 @@ use serde_json::{Value, json};
 use super::*;
 use crate::status::{HostState, HostStatus};
 
-fn answer(status: u16, body: &Value) -> Response {
-    Response { status, body: body.to_string().into_bytes() }
+fn answer(status: u16, body: &Value) -> AgentResponse {
+    AgentResponse { status, body: body.to_string().into_bytes() }
 }
 
 #[test]
 fn a_request_for_another_host_keeps_its_own_query() {
-    assert_eq!(lacks(None).at("b").target(), "/v1/lacks?at=b");
-    assert_eq!(lacks(Some("power-down")).at("b").target(), "/v1/lacks?plan=power-down&at=b");
+    assert_eq!(missing_requirements(None).for_host("b").path_and_query(), "/v1/lacks?at=b");
+    assert_eq!(
+        missing_requirements(Some("power-down")).for_host("b").path_and_query(),
+        "/v1/lacks?plan=power-down&at=b"
+    );
 }
 
 #[test]
@@ -18,25 +21,29 @@ fn the_states_and_fields_of_a_later_release_pass_through() {
     let host = HostStatus { state: "hibernating".into(), ..HostStatus::default() };
     let mut later = json!(Status { host: "a".to_owned(), hosts: vec![host], ..Status::default() });
     later["racks"] = json!(2);
-    let (Judged { status: read, .. }, text) = last_verdict().read(&answer(200, &later)).unwrap();
+    let (StatusWithVerdict { status: read, .. }, text) =
+        cached_verdict().parse_response(&answer(200, &later)).unwrap();
     assert_eq!(read.hosts[0].state, HostState::Other("hibernating".to_owned()));
     assert_eq!(json!(read)["hosts"][0]["state"], "hibernating");
     assert_eq!(text, later.to_string());
-    assert!(matches!(status().at("b").read(&answer(200, &later)), Err(AgentError::NotForwarded)));
+    assert!(matches!(
+        status().for_host("b").parse_response(&answer(200, &later)),
+        Err(AgentError::NotForwarded)
+    ));
 }
 
 #[test]
 fn only_a_clear_refusal_means_that_an_order_has_no_effect() {
     let request = order(OrderKind::Stop, &OrderBody::new("db", "test"));
-    let rejected = Outcome::refused("no quorum");
-    assert_eq!(request.read(&answer(409, &json!(rejected))).unwrap(), rejected);
+    let rejected = OrderResponse::refused("no quorum");
+    assert_eq!(request.parse_response(&answer(409, &json!(rejected))).unwrap(), rejected);
     for (status, body, may_have_effect) in [
         (403, json!({ "error": "only root" }), false),
         (400, json!("no object"), false),
         (504, json!({ "error": "b has not answered" }), true),
         (200, json!({ "outcome": "queued" }), true),
     ] {
-        let error = request.read(&answer(status, &body)).unwrap_err();
-        assert_eq!(error.may_have_effect(), may_have_effect, "{status}: {error}");
+        let error = request.parse_response(&answer(status, &body)).unwrap_err();
+        assert_eq!(error.may_have_taken_effect(), may_have_effect, "{status}: {error}");
     }
 }

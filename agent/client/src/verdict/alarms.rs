@@ -4,22 +4,23 @@ use palisade_core::config::{ClusterProbe, FailurePolicy};
 use palisade_core::health::{NOT_A_MEMBER, ProbeVerdict as Grade};
 use palisade_core::record::AlarmCode;
 
-use super::outages::{Outage, lost_site, spared_host, time_to_return};
-use super::{Condition, Problem, Topic, causes, coverage};
-use crate::duration::span;
+use super::outages::{Outage, describe_fence_delay, host_in_fence_delay, lost_site};
+use super::{ClusterCondition, Problem, ProblemTopic, causes, coverage};
+use crate::duration::format_duration;
 use crate::status::{
     ActiveAlarm, CheckState, DesiredState, HostHealth, HostState, HostStatus, NoteState, Status,
     UnhealthyProbeStatus,
 };
-use crate::words::join_with_and;
+use crate::wording::join_with_and;
 
 /// The name of the problem that a workload has not answered since its start begins with this.
-pub const STARTS: &str = "starts ";
+pub const STARTING_TOPIC_PREFIX: &str = "starts ";
 
 /// All that no outage tells already. `status` is `whole`, or a part of it.
-pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
+pub(super) fn find_problems(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let has = |code: AlarmCode| status.alarm(code).is_some();
-    let is_told = |alarm: &ActiveAlarm<'_>| outages.iter().any(|outage| outage.alarms.contains(alarm));
+    let is_told =
+        |alarm: &ActiveAlarm<'_>| outages.iter().any(|outage| outage.covered_alarms.contains(alarm));
     let mut problems = Vec::new();
     for alarm in status.active_alarms().filter(|alarm| !is_told(alarm) && !is_early(alarm, whole)) {
         let probe = alarm.subject.probe.as_ref();
@@ -30,14 +31,19 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
         }
         // Alarms without a known code and without a subject differ only in their words.
         let is_known = alarm.code != AlarmCode::Other || !alarm.subject.is_whole_cluster();
-        let topic = if is_known { Topic::Alarm(alarm.code, alarm.subject.clone()) } else { Topic::Other };
-        let mut problem = Problem::about(topic, alarm.message);
-        problem.for_ms = alarm.active_for_ms;
+        let topic = if is_known {
+            ProblemTopic::Alarm(alarm.code, alarm.subject.clone())
+        } else {
+            ProblemTopic::Other
+        };
+        let mut problem = Problem::with_topic(topic, alarm.message);
+        problem.duration_ms = alarm.active_for_ms;
         if alarm.code == AlarmCode::SplitBrain {
-            problem.condition = Condition::Down;
+            problem.condition = ClusterCondition::Down;
         }
         if alarm.code == AlarmCode::FencingDisarmed {
-            problem.now = status.disarmed_remaining_ms.map(|left| format!("This ends in {}", span(left)));
+            problem.cluster_response =
+                status.disarmed_remaining_ms.map(|left| format!("This ends in {}", format_duration(left)));
         }
         let host = alarm.subject.host.as_ref().and_then(|host| whole.host_named(host));
         problem.planned = [AlarmCode::HostDrained, AlarmCode::WorkloadUnmanaged].contains(&alarm.code)
@@ -48,7 +54,9 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
         }
         problems.push(problem);
     }
-    problems.extend(without_alarm(status, &has).into_iter().map(|(name, what)| Problem::named(name, what)));
+    problems.extend(
+        without_alarm(status, &has).into_iter().map(|(name, what)| Problem::with_topic_name(name, what)),
+    );
     problems.extend(silent(status, &has));
     problems.extend(hosts(status, outages));
     // A single failed look at a probe does not count as a problem: the next one may succeed.
@@ -56,15 +64,18 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
         status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict != Grade::Healthy);
     let unhealthy_probes = unhealthy_probes.filter_map(|unhealthy| up_to_date(unhealthy, whole));
     problems.extend(unhealthy_probes.map(|unhealthy| {
-        Problem::about(Topic::Probe(unhealthy.probe.clone()), unhealthy_probe_in_words(&unhealthy))
+        Problem::with_topic(
+            ProblemTopic::FailingProbe(unhealthy.probe.clone()),
+            describe_unhealthy_probe(&unhealthy),
+        )
     }));
-    let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_ill(host));
+    let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_unhealthy(host));
     if let Some(itself) =
         itself.filter(|_| problems.is_empty() && outages.is_empty() && status.unhealthy_probes.is_empty())
     {
         // Its own probes and alarms say why. Without any of them its agent was held up.
         let what = format!("{} is degraded: its agent got too little CPU time", itself.name);
-        problems.push(Problem::named(format!("degraded {}", itself.name), what));
+        problems.push(Problem::with_topic_name(format!("degraded {}", itself.name), what));
     }
     problems.extend(wanted(status));
     problems
@@ -73,7 +84,8 @@ pub(super) fn all(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Ve
 /// Whether the alarm is about the loss of hosts that still have time to return.
 fn is_early(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
     let workload = alarm.subject.workload.as_ref().and_then(|name| status.workload_named(name));
-    (alarm.code == AlarmCode::RunsNowhere && workload.is_some_and(|one| spared_host(status, one).is_some()))
+    (alarm.code == AlarmCode::RunsNowhere
+        && workload.is_some_and(|one| host_in_fence_delay(status, one).is_some()))
         || (alarm.code == AlarmCode::SiteLost
             && status.quorate
             && status.lost_site().is_some()
@@ -90,11 +102,11 @@ fn name_plan(drain: &mut Problem, host: &str, status: &Status) {
     };
     if head.state == NoteState::Stopped {
         drain.planned = false;
-        drain.what = format!(
+        drain.description = format!(
             "{host} is still drained, because plan {plan} was ended half-way. If {host} works, run `palisade host undrain {host}`"
         );
     } else if head.runs_on.is_some() || head.state == NoteState::Waiting {
-        drain.what =
+        drain.description =
             format!("{host} is drained by plan {plan}. `palisade plan show {plan}` shows how far that is");
     }
 }
@@ -108,7 +120,7 @@ fn up_to_date(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<Unhea
     // The outage tells of a missing quorum.
     let is_told = !status.admitted
         || (asked == ClusterProbe::QuorumMargin && !status.quorate)
-        || coverage::replaces(status, asked);
+        || coverage::supersedes_probe(status, asked);
     let is_over = now.verdict == Grade::Healthy || unhealthy.reason == NOT_A_MEMBER;
     (!is_told && !is_over).then(|| UnhealthyProbeStatus {
         verdict: now.verdict,
@@ -120,8 +132,11 @@ fn up_to_date(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<Unhea
 
 /// What operators have switched off, and may forget.
 fn wanted(status: &Status) -> impl Iterator<Item = Problem> {
-    let planned =
-        |name, what| Problem { condition: Condition::Well, planned: true, ..Problem::named(name, what) };
+    let planned = |name, what| Problem {
+        condition: ClusterCondition::Well,
+        planned: true,
+        ..Problem::with_topic_name(name, what)
+    };
     let stopped = status.workloads.iter().filter(|workload| workload.desired == DesiredState::Stopped);
     let (stopped, unsure): (Vec<_>, Vec<_>) =
         stopped.partition(|workload| workload.awaits_fencing_of.is_empty());
@@ -154,7 +169,7 @@ fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'sta
         ));
     }
     if let Some(left) = status.disarmed_remaining_ms.filter(|_| !has(AlarmCode::FencingDisarmed)) {
-        let left = span(left);
+        let left = format_duration(left);
         wrong.push(("disarmed", format!(
             "fencing is disarmed for another {left}: no host is fenced automatically. To end this, run `palisade arm`"
         )));
@@ -191,13 +206,13 @@ fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Itera
             let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
             let name = &workload.name;
             if check.state == CheckState::Waiting {
-                return Some(Problem::named(
-                    format!("{STARTS}{name}"),
+                return Some(Problem::with_topic_name(
+                    format!("{STARTING_TOPIC_PREFIX}{name}"),
                     format!("{name} has not answered yet"),
                 ));
             }
             let why = check.last_failure.as_ref().filter(|_| !is_told)?;
-            Some(Problem::named(
+            Some(Problem::with_topic_name(
                 format!("check {name}"),
                 format!("{name} did not answer its last check: {why}"),
             ))
@@ -205,7 +220,7 @@ fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Itera
     )
 }
 
-pub(super) fn is_ill(host: &HostStatus) -> bool {
+pub(super) fn is_unhealthy(host: &HostStatus) -> bool {
     host.health.as_ref().is_some_and(|health| *health != HostHealth::Healthy)
 }
 
@@ -217,16 +232,16 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
         others.filter(|host| host.maintenance_remaining_ms.is_none())
     };
     let is_told = |host: &&HostStatus| {
-        outages.iter().any(|outage| outage.hosts.contains(&host.name))
+        outages.iter().any(|outage| outage.lost_hosts.contains(&host.name))
             || lost_site(status).is_some_and(|(_, site)| host.site.as_deref() == Some(site))
     };
     let missing = others().filter(|host| host.state != HostState::Member && !is_told(host)).map(|host| {
-        let mut problem = match causes::plan_of(host, status) {
+        let mut problem = match causes::planned_absence_reason(host, status) {
             Some(plan) => Problem { planned: true, ..Problem::alarm(format!("{} {plan}", host.name)) },
             None if host.fence_delay_remaining_ms.is_some() => Problem {
-                why: (!host.last_workloads.is_empty())
+                reason: (!host.last_workloads.is_empty())
                     .then(|| format!("{} may still be running there", join_with_and(&host.last_workloads))),
-                now: time_to_return(status, host),
+                cluster_response: describe_fence_delay(status, host),
                 ..Problem::alarm(format!("{} is unreachable, and has time to return", host.name))
             },
             None if host.is_rebooting => Problem {
@@ -247,11 +262,12 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
             None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
         };
         // A joining host is heard all the time, so its last heartbeat does not tell how long it has waited.
-        problem.for_ms = if host.state == HostState::Joining { host.state_for_ms } else { host.heard_ago_ms };
-        problem.topic = Topic::Missing(host.name.clone());
+        problem.duration_ms =
+            if host.state == HostState::Joining { host.state_for_ms } else { host.heard_ago_ms };
+        problem.topic = ProblemTopic::HostMissing(host.name.clone());
         problem
     });
-    let ailing: Vec<&str> = super::ailing(status).collect();
+    let ailing: Vec<&str> = super::unhealthy_members(status).collect();
     let ailing = match ailing.as_slice() {
         [] => None,
         [one] => Some(format!("{one} reports a problem: run `palisade status` on {one}")),
@@ -259,7 +275,7 @@ fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
             Some(format!("{} report problems: run `palisade status` on these hosts", join_with_and(several)))
         }
     };
-    missing.chain(ailing.map(|what| Problem::named("hosts", what))).collect()
+    missing.chain(ailing.map(|what| Problem::with_topic_name("hosts", what))).collect()
 }
 
 fn consequence(policy: FailurePolicy) -> &'static str {
@@ -271,7 +287,7 @@ fn consequence(policy: FailurePolicy) -> &'static str {
 }
 
 /// The sentence about a failing probe of this host. A verdict changes only after several looks, so the last look may already be better.
-pub fn unhealthy_probe_in_words(unhealthy: &UnhealthyProbeStatus) -> String {
+pub fn describe_unhealthy_probe(unhealthy: &UnhealthyProbeStatus) -> String {
     let why = &unhealthy.reason;
     // An agent of an earlier version does not tell the last look.
     let found = match (unhealthy.verdict, unhealthy.last_sample_verdict.unwrap_or(unhealthy.verdict)) {

@@ -4,14 +4,14 @@ use palisade_core::config::ClusterProbe;
 use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;
-use super::{Problem, Topic};
+use super::{Problem, ProblemTopic};
 use crate::status::{CoverageGapCause, HostState, HostStatus, Status};
 
 /// For so long, a host that has left the cluster counts as rebooting. A large server tests its memory for minutes.
 const REBOOT_MS: u64 = 600_000;
 
 /// Why the host is away, if an operator has wanted that, and it has not lasted too long.
-pub(super) fn plan_of(host: &HostStatus, status: &Status) -> Option<&'static str> {
+pub(super) fn planned_absence_reason(host: &HostStatus, status: &Status) -> Option<&'static str> {
     let is_recent = host.heard_ago_ms.is_some_and(|ms| ms < REBOOT_MS);
     match () {
         () if host.maintenance_remaining_ms.is_some() => {
@@ -29,10 +29,14 @@ pub(super) fn plan_of(host: &HostStatus, status: &Status) -> Option<&'static str
 }
 
 /// The outages and the alarms, each consequence under its cause.
-pub(super) fn fold(outages: Vec<Outage<'_>>, alarms: Vec<Problem>, status: &Status) -> Vec<Problem> {
-    let outages = outages
-        .into_iter()
-        .map(|outage| (outage.hosts, Problem { topic: Topic::Down(outage.names), ..outage.problem }));
+pub(super) fn group_by_cause(
+    outages: Vec<Outage<'_>>,
+    alarms: Vec<Problem>,
+    status: &Status,
+) -> Vec<Problem> {
+    let outages = outages.into_iter().map(|outage| {
+        (outage.lost_hosts, Problem { topic: ProblemTopic::Down(outage.title_names), ..outage.problem })
+    });
     let (follows, alarms): (Vec<_>, Vec<_>) =
         alarms.into_iter().partition(|alarm| absent_host(alarm, status).is_some());
     let mut causes: Vec<(Vec<String>, Problem)> = outages
@@ -41,7 +45,7 @@ pub(super) fn fold(outages: Vec<Outage<'_>>, alarms: Vec<Problem>, status: &Stat
     for problem in follows {
         let host = absent_host(&problem, status);
         match causes.iter_mut().find(|(hosts, _)| host.is_some_and(|host| hosts.contains(&host.name))) {
-            Some((_, cause)) => cause.follows.push(problem),
+            Some((_, cause)) => cause.consequences.push(problem),
             None => causes.push((Vec::new(), problem)),
         }
     }
@@ -51,14 +55,16 @@ pub(super) fn fold(outages: Vec<Outage<'_>>, alarms: Vec<Problem>, status: &Stat
 /// The host of which this problem says that it is missing, in maintenance or drained.
 fn told_host(problem: &Problem) -> Option<String> {
     match &problem.topic {
-        Topic::Missing(host) => Some(host.clone()),
-        Topic::Alarm(AlarmCode::HostInMaintenance | AlarmCode::HostDrained, about) => about.host.clone(),
-        Topic::Alarm(..)
-        | Topic::Down(_)
-        | Topic::Probe(_)
-        | Topic::Uncovered(..)
-        | Topic::Named(_)
-        | Topic::Other => None,
+        ProblemTopic::HostMissing(host) => Some(host.clone()),
+        ProblemTopic::Alarm(AlarmCode::HostInMaintenance | AlarmCode::HostDrained, about) => {
+            about.host.clone()
+        }
+        ProblemTopic::Alarm(..)
+        | ProblemTopic::Down(_)
+        | ProblemTopic::FailingProbe(_)
+        | ProblemTopic::CoverageGap(..)
+        | ProblemTopic::NamedState(_)
+        | ProblemTopic::Other => None,
     }
 }
 
@@ -68,37 +74,39 @@ pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&
     let mut absent = status.hosts.iter().filter(is_absent);
     match &problem.topic {
         _ if !status.quorate => None,
-        Topic::Alarm(AlarmCode::ReplicaMissing, about) => {
+        ProblemTopic::Alarm(AlarmCode::ReplicaMissing, about) => {
             let copies = status.workload_named(about.workload.as_ref()?)?.replication.as_ref()?;
             let mut incomplete = copies.replicas.iter().filter(|copy| !copy.is_in_sync && !copy.is_primary());
             let has_other_cause = incomplete.any(|copy| status.view.contains(&copy.host));
             absent.find(|host| copies.replica_on(&host.name).is_some()).filter(|_| !has_other_cause)
         }
-        Topic::Alarm(AlarmCode::LinkSilent, about) => {
+        ProblemTopic::Alarm(AlarmCode::LinkSilent, about) => {
             absent.find(|host| about.host.as_ref() == Some(&host.name))
         }
         // The fence device of a lost host is needed now. That of a host on the workbench may have no power.
-        Topic::Alarm(AlarmCode::FencePathFailed, about) => {
+        ProblemTopic::Alarm(AlarmCode::FencePathFailed, about) => {
             let path = status.fence_paths.iter().find(|path| about.device.as_ref() == Some(&path.device))?;
-            absent.find(|host| host.name == path.fenced_host && plan_of(host, status).is_some())
+            absent
+                .find(|host| host.name == path.fenced_host && planned_absence_reason(host, status).is_some())
         }
-        Topic::Probe(name) if name == ClusterProbe::QuorumMargin.label() => absent.next(),
+        ProblemTopic::FailingProbe(name) if name == ClusterProbe::QuorumMargin.label() => absent.next(),
         // A member that cannot start a workload needs a person, whichever other host is away.
-        Topic::Uncovered(CoverageGapCause::WorkloadPrerequisite | CoverageGapCause::MemberUnreported, _) => {
-            None
-        }
+        ProblemTopic::CoverageGap(
+            CoverageGapCause::WorkloadPrerequisite | CoverageGapCause::MemberUnreported,
+            _,
+        ) => None,
         // A member is unsettled for a moment on its way into maintenance.
-        Topic::Uncovered(..) => {
+        ProblemTopic::CoverageGap(..) => {
             absent.next().or_else(|| status.hosts.iter().find(|host| host.maintenance_remaining_ms.is_some()))
         }
-        Topic::Probe(name) if name == ClusterProbe::FailoverCapacity.label() => {
+        ProblemTopic::FailingProbe(name) if name == ClusterProbe::FailoverCapacity.label() => {
             absent.next().or_else(|| status.hosts.iter().find(|host| host.drained))
         }
-        Topic::Alarm(..)
-        | Topic::Probe(_)
-        | Topic::Down(_)
-        | Topic::Missing(_)
-        | Topic::Named(_)
-        | Topic::Other => None,
+        ProblemTopic::Alarm(..)
+        | ProblemTopic::FailingProbe(_)
+        | ProblemTopic::Down(_)
+        | ProblemTopic::HostMissing(_)
+        | ProblemTopic::NamedState(_)
+        | ProblemTopic::Other => None,
     }
 }

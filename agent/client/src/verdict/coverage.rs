@@ -3,14 +3,16 @@
 use palisade_core::config::ClusterProbe;
 use palisade_core::record::AlarmCode;
 
-use super::{Problem, Topic};
+use super::{Problem, ProblemTopic};
 use crate::status::{CoverageGapCause, Status};
-use crate::words::join_with_and;
+use crate::wording::join_with_and;
 
 /// A host without a quorum has no forecast, and neither has an agent before 0.5.0.
 pub(super) fn problems(status: &Status) -> Vec<Problem> {
     let Some(coverage) = status.coverage.as_ref().filter(|_| status.quorate) else { return Vec::new() };
-    let problem = |cause, workloads, what: String| Problem::about(Topic::Uncovered(cause, workloads), what);
+    let problem = |cause, workloads, what: String| {
+        Problem::with_topic(ProblemTopic::CoverageGap(cause, workloads), what)
+    };
     if coverage.age_ms.is_none() {
         let what = "it is not known yet whether the loss of a host is covered".to_owned();
         return vec![problem(CoverageGapCause::Other, Vec::new(), what)];
@@ -19,7 +21,7 @@ pub(super) fn problems(status: &Status) -> Vec<Problem> {
 }
 
 /// Whether the forecast says what this probe says, and more.
-pub(super) fn replaces(status: &Status, probe: ClusterProbe) -> bool {
+pub(super) fn supersedes_probe(status: &Status, probe: ClusterProbe) -> bool {
     let cause = match probe {
         ClusterProbe::FailoverCapacity => CoverageGapCause::NoCapacity,
         ClusterProbe::QuorumMargin => CoverageGapCause::NoQuorum,
@@ -29,21 +31,21 @@ pub(super) fn replaces(status: &Status, probe: ClusterProbe) -> bool {
 }
 
 /// Puts each loss that is not covered under the problem that explains it, if there is one.
-pub(super) fn fold(problems: Vec<Problem>) -> Vec<Problem> {
+pub(super) fn group_by_cause(problems: Vec<Problem>) -> Vec<Problem> {
     let (gaps, mut all): (Vec<_>, Vec<_>) =
-        problems.into_iter().partition(|problem| matches!(problem.topic, Topic::Uncovered(..)));
+        problems.into_iter().partition(|problem| matches!(problem.topic, ProblemTopic::CoverageGap(..)));
     for gap in gaps {
         match all.iter_mut().find(|cause| explains(&cause.topic, &gap.topic)) {
-            Some(cause) => cause.follows.push(gap),
+            Some(cause) => cause.consequences.push(gap),
             None => all.push(gap),
         }
     }
     all
 }
 
-fn explains(cause: &Topic, gap: &Topic) -> bool {
+fn explains(cause: &ProblemTopic, gap: &ProblemTopic) -> bool {
     use AlarmCode as Code;
-    let Topic::Uncovered(missing, workloads) = gap else { return false };
+    let ProblemTopic::CoverageGap(missing, workloads) = gap else { return false };
     let codes: &[Code] = match missing {
         CoverageGapCause::NoQuorum => &[Code::WitnessSilent, Code::WitnessSlow, Code::WitnessBrokerFailed],
         CoverageGapCause::NoFenceProof => &[
@@ -62,21 +64,27 @@ fn explains(cause: &Topic, gap: &Topic) -> bool {
     let is_about = |name: &String| matches!(workloads.as_slice(), [only] if only == name);
     match cause {
         // An agent of version 0.5.0 raises this alarm for the whole host.
-        Topic::Alarm(Code::HostNotArmed, about) if about.workload.is_some() => {
+        ProblemTopic::Alarm(Code::HostNotArmed, about) if about.workload.is_some() => {
             about.workload.as_ref().is_some_and(is_about)
         }
-        Topic::Alarm(code, about) => codes.contains(code) || about.workload.as_ref().is_some_and(is_about),
-        Topic::Down(names) => names.iter().any(is_about),
-        Topic::Uncovered(CoverageGapCause::MemberUnreported, _) => {
+        ProblemTopic::Alarm(code, about) => {
+            codes.contains(code) || about.workload.as_ref().is_some_and(is_about)
+        }
+        ProblemTopic::Down(names) => names.iter().any(is_about),
+        ProblemTopic::CoverageGap(CoverageGapCause::MemberUnreported, _) => {
             matches!(missing, CoverageGapCause::NoQuorum | CoverageGapCause::NoFenceProof)
         }
-        Topic::Uncovered(..) | Topic::Missing(_) | Topic::Probe(_) | Topic::Named(_) | Topic::Other => false,
+        ProblemTopic::CoverageGap(..)
+        | ProblemTopic::HostMissing(_)
+        | ProblemTopic::FailingProbe(_)
+        | ProblemTopic::NamedState(_)
+        | ProblemTopic::Other => false,
     }
 }
 
 /// What runs in a cluster that is well, and what the loss of a host leads to.
 #[must_use]
-pub fn outlook(status: &Status) -> String {
+pub fn describe_coverage(status: &Status) -> String {
     let running = match status.workloads.iter().filter(|workload| workload.should_run()).count() {
         1 => "1 workload runs".to_owned(),
         count => format!("{count} workloads run"),

@@ -3,31 +3,32 @@
 use std::collections::BTreeMap;
 
 use super::Problem;
-use crate::duration::span;
+use crate::duration::format_duration;
 use crate::status::{
     ActiveAlarm, CheckState, HostState, HostStatus, LocalWorkloadState, Status, WorkloadStatus,
 };
-use crate::words::{join_with_and, join_with_or};
+use crate::wording::{join_with_and, join_with_or};
 use palisade_core::record::AlarmCode;
 
 /// A problem, and what it makes superfluous.
 pub(super) struct Outage<'a> {
     /// For the title: the workloads, or the quorum.
-    pub(super) names: Vec<String>,
+    pub(super) title_names: Vec<String>,
     pub(super) problem: Problem,
     /// The alarms that the problem tells already.
-    pub(super) alarms: Vec<ActiveAlarm<'a>>,
+    pub(super) covered_alarms: Vec<ActiveAlarm<'a>>,
     /// The lost hosts that it tells of.
-    pub(super) hosts: Vec<String>,
+    pub(super) lost_hosts: Vec<String>,
 }
 
-pub(super) fn all(status: &Status) -> Vec<Outage<'_>> {
+pub(super) fn find_outages(status: &Status) -> Vec<Outage<'_>> {
     if !status.quorate {
         // Such a host may be the one that is cut off, and knows nothing about the workloads of the others.
         return no_quorum(status).into_iter().collect();
     }
     let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none());
-    let down = || managed().filter(|workload| workload.is_down() && spared_host(status, workload).is_none());
+    let down =
+        || managed().filter(|workload| workload.is_down() && host_in_fence_delay(status, workload).is_none());
     let mut waits: Vec<&[String]> = down().map(|workload| workload.awaits_fencing_of.as_slice()).collect();
     waits.sort_unstable();
     waits.dedup();
@@ -61,19 +62,19 @@ fn without_disks<'a>(
     guests.into_iter().map(|((host, storage), names)| {
         let has = if names.len() == 1 { "has" } else { "have" };
         let mut problem =
-            Problem::down(format!("{} {has} lost the storage {storage} on {host}", join_with_and(&names)));
+            Problem::outage(format!("{} {has} lost the storage {storage} on {host}", join_with_and(&names)));
         let alarms = alarms_about(status, &[AlarmCode::GuestStorageLost], host);
-        (problem.why, problem.for_ms) = alarms
+        (problem.reason, problem.duration_ms) = alarms
             .first()
             .map(|alarm| (Some(alarm.message.to_owned()), alarm.active_for_ms))
             .unwrap_or_default();
-        Outage { names, problem, alarms, hosts: Vec::new() }
+        Outage { title_names: names, problem, covered_alarms: alarms, lost_hosts: Vec::new() }
     })
 }
 
 /// The lost host that ran this workload, while that host has time to return. The workload does not count as down meanwhile.
 #[must_use]
-pub fn spared_host<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<&'a HostStatus> {
+pub fn host_in_fence_delay<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<&'a HostStatus> {
     let mut spared = status.hosts.iter().filter(|host| host.fence_delay_remaining_ms.is_some());
     spared.find(|host| {
         workload.awaits_fencing_of.contains(&host.name) && host.last_workloads.contains(&workload.name)
@@ -131,15 +132,15 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
         ));
     }
     let mut problem =
-        Problem::down(format!("{host} has no quorum, so it starts no workloads and fences no host"));
-    problem.for_ms = status.no_quorum_for_ms;
-    problem.why = joins.map(|alarm| alarm.message.to_owned()).or_else(|| sentences(&reasons));
+        Problem::outage(format!("{host} has no quorum, so it starts no workloads and fences no host"));
+    problem.duration_ms = status.no_quorum_for_ms;
+    problem.reason = joins.map(|alarm| alarm.message.to_owned()).or_else(|| sentences(&reasons));
     let mut now = Vec::new();
     if joins.is_none() && !members.is_empty() {
         now.push(format!("{host} hears {}, and joins the cluster in a few seconds", join_with_and(&members)));
     }
     now.extend(running_without_quorum(status));
-    problem.now = sentences(&now);
+    problem.cluster_response = sentences(&now);
     problem.remedy = match missing.as_slice() {
         [] if unconnected.is_empty() => None,
         [] => Some(format!(
@@ -159,10 +160,10 @@ fn no_quorum(status: &Status) -> Option<Outage<'_>> {
         problem.remedy = Some(alarm.message.to_owned());
     }
     Some(Outage {
-        names: vec!["quorum".to_owned()],
+        title_names: vec!["quorum".to_owned()],
         problem,
-        alarms: joins.into_iter().chain(site).collect(),
-        hosts: [missing, names_of(&heard)].concat(),
+        covered_alarms: joins.into_iter().chain(site).collect(),
+        lost_hosts: [missing, names_of(&heard)].concat(),
     })
 }
 
@@ -201,8 +202,8 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
     let names: Vec<String> = workloads.iter().map(|workload| workload.name.clone()).collect();
     let (what, hosts) = (join_with_and(&names), join_with_and(lost));
     let is = if names.len() == 1 { "is" } else { "are" };
-    let mut problem = Problem::down(format!("{what} {is} down"));
-    problem.for_ms = workloads.iter().filter_map(|workload| workload.down_for_ms).max();
+    let mut problem = Problem::outage(format!("{what} {is} down"));
+    problem.duration_ms = workloads.iter().filter_map(|workload| workload.down_for_ms).max();
     let known = || status.hosts.iter().filter(|host| lost.contains(&host.name));
     let perhaps: Vec<&str> = names
         .iter()
@@ -214,10 +215,10 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
         names => format!(", and {} may still be running there", join_with_and(names)),
     };
     let (are, off) = if lost.len() == 1 { ("is", "it is") } else { ("are", "they are") };
-    problem.why =
+    problem.reason =
         Some(format!("{hosts} {are} lost{perhaps}. No other host starts {what} before {off} confirmed off"));
     let steps: Vec<String> = known().filter_map(|host| next_step(status, host)).collect();
-    problem.now = (!steps.is_empty()).then(|| steps.join(". "));
+    problem.cluster_response = (!steps.is_empty()).then(|| steps.join(". "));
     let mut alarms = Vec::new();
     for name in &names {
         alarms.extend(alarms_about(status, &[AlarmCode::RunsNowhere], name));
@@ -243,13 +244,13 @@ fn with_its_host<'a>(status: &'a Status, workloads: &[&WorkloadStatus], lost: &[
         }
     };
     problem.remedy = (!remedies.is_empty()).then(|| remedies.join(". "));
-    Outage { names, problem, alarms, hosts: lost.to_vec() }
+    Outage { title_names: names, problem, covered_alarms: alarms, lost_hosts: lost.to_vec() }
 }
 
 /// The hosts on which a workload could start, besides those that run it. While it waits for a lost host, a host that has claimed it is one of
 /// them. `None`: this host does not know.
 #[must_use]
-pub fn could_start_on(workload: &WorkloadStatus) -> Option<Vec<String>> {
+pub fn candidate_hosts(workload: &WorkloadStatus) -> Option<Vec<String>> {
     let others = workload.takeover_candidates.as_ref()?;
     let claimed = workload.claimed_on.iter().filter(|host| !others.contains(host));
     let claimed = claimed.filter(|_| !workload.awaits_fencing_of.is_empty());
@@ -258,24 +259,29 @@ pub fn could_start_on(workload: &WorkloadStatus) -> Option<Vec<String>> {
 
 /// The time that a lost host has left before it is fenced. `None`: the cluster does not wait for it, or would not fence it afterwards.
 #[must_use]
-pub fn spared_ms(status: &Status, host: &HostStatus) -> Option<u64> {
+pub fn fence_delay_left_ms(status: &Status, host: &HostStatus) -> Option<u64> {
     host.fence_delay_remaining_ms.filter(|_| status.quorate && status.disarmed_remaining_ms.is_none())
 }
 
-pub(super) fn time_to_return(status: &Status, host: &HostStatus) -> Option<String> {
-    spared_ms(status, host)
-        .map(|left| format!("If {} is not back in {}, it is fenced", host.name, span(left)))
+pub(super) fn describe_fence_delay(status: &Status, host: &HostStatus) -> Option<String> {
+    fence_delay_left_ms(status, host)
+        .map(|left| format!("If {} is not back in {}, it is fenced", host.name, format_duration(left)))
 }
 
 /// What happens to a lost host by itself, and then to its workloads.
 fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
     let name = &host.name;
     let first = match (host.watchdog_proof_in_ms, host.next_fence_in_ms) {
-        _ if host.fence_delay_remaining_ms.is_some() => time_to_return(status, host)?,
+        _ if host.fence_delay_remaining_ms.is_some() => describe_fence_delay(status, host)?,
         (Some(left), _) => {
-            format!("{name} counts as off in {}, because its hardware watchdog resets it", span(left))
+            format!(
+                "{name} counts as off in {}, because its hardware watchdog resets it",
+                format_duration(left)
+            )
         }
-        (None, Some(left)) => format!("The next attempt to fence {name} follows in {}", span(left)),
+        (None, Some(left)) => {
+            format!("The next attempt to fence {name} follows in {}", format_duration(left))
+        }
         (None, None) if host.state == HostState::Fencing => format!("{} fences {name}", status.host),
         (None, None) => return None,
     };
@@ -284,7 +290,7 @@ fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
         .iter()
         .filter(|workload| workload.should_run() && workload.awaits_fencing_of.contains(name))
         .map(|workload| {
-            let on = could_start_on(workload).unwrap_or_default();
+            let on = candidate_hosts(workload).unwrap_or_default();
             let on = if on.is_empty() { "no host".to_owned() } else { join_with_or(&on) };
             format!("{} on {on}", workload.name)
         });
@@ -295,38 +301,40 @@ fn next_step(status: &Status, host: &HostStatus) -> Option<String> {
 /// A workload that is down for a reason of its own.
 fn alone<'a>(status: &'a Status, workload: &WorkloadStatus) -> Outage<'a> {
     let name = &workload.name;
-    let mut problem = Problem::down(format!("{name} is down"));
-    problem.for_ms = workload.down_for_ms;
+    let mut problem = Problem::outage(format!("{name} is down"));
+    problem.duration_ms = workload.down_for_ms;
     let alarms = alarms_about(status, &[AlarmCode::RunsNowhere, AlarmCode::WorkloadHeldBack], name);
     let copies = workload.replication.as_ref().and_then(|copies| copies.start_obstacle.clone());
-    problem.why = copies.or_else(|| alarms.first().map(|alarm| alarm.message.to_owned()));
+    problem.reason = copies.or_else(|| alarms.first().map(|alarm| alarm.message.to_owned()));
     let starting = &workload.claimed_on;
-    problem.now = (!starting.is_empty()).then(|| format!("{name} starts on {}", join_with_and(starting)));
+    problem.cluster_response =
+        (!starting.is_empty()).then(|| format!("{name} starts on {}", join_with_and(starting)));
     let elsewhere = status.coordinator.as_ref().filter(|coordinator| **coordinator != status.host);
-    if problem.why.is_none() && problem.now.is_none() {
+    if problem.reason.is_none() && problem.cluster_response.is_none() {
         problem.remedy = elsewhere.map(|coordinator| {
             format!("{coordinator} chooses the hosts of workloads: `palisade status` shows there what helps")
         });
     }
-    Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() }
+    Outage { title_names: vec![name.clone()], problem, covered_alarms: alarms, lost_hosts: Vec::new() }
 }
 
 /// A guest that has a process, but does not run.
 fn paused<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outage<'a>> {
     let (name, why) = (&workload.name, workload.guest.as_ref()?.pause_reason.clone()?);
-    let mut problem = Problem::down(format!("{name} is paused on {}", workload.running_host()?));
+    let mut problem = Problem::outage(format!("{name} is paused on {}", workload.running_host()?));
     let alarms = alarms_about(status, &[AlarmCode::GuestPaused, AlarmCode::CheckFailed], name);
-    (problem.why, problem.for_ms) = (Some(why), alarms.iter().find_map(|alarm| alarm.active_for_ms));
-    Some(Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() })
+    (problem.reason, problem.duration_ms) = (Some(why), alarms.iter().find_map(|alarm| alarm.active_for_ms));
+    Some(Outage { title_names: vec![name.clone()], problem, covered_alarms: alarms, lost_hosts: Vec::new() })
 }
 
 /// A workload that runs on this host and does not answer any more.
 fn hung<'a>(status: &'a Status, workload: &WorkloadStatus) -> Option<Outage<'a>> {
     let check = workload.check.as_ref().filter(|check| check.state == CheckState::Hangs)?;
     let name = &workload.name;
-    let mut problem = Problem::down(format!("{name} runs on {} but does not answer", status.host));
+    let mut problem = Problem::outage(format!("{name} runs on {} but does not answer", status.host));
     let alarms = alarms_about(status, &[AlarmCode::CheckFailed], name);
-    problem.why = alarms.first().map(|alarm| alarm.message.to_owned()).or_else(|| check.last_failure.clone());
-    problem.for_ms = alarms.iter().find_map(|alarm| alarm.active_for_ms);
-    Some(Outage { names: vec![name.clone()], problem, alarms, hosts: Vec::new() })
+    problem.reason =
+        alarms.first().map(|alarm| alarm.message.to_owned()).or_else(|| check.last_failure.clone());
+    problem.duration_ms = alarms.iter().find_map(|alarm| alarm.active_for_ms);
+    Some(Outage { title_names: vec![name.clone()], problem, covered_alarms: alarms, lost_hosts: Vec::new() })
 }

@@ -77,9 +77,9 @@ fn a_drain_names_its_plan_and_is_an_alarm_when_the_plan_was_given_up() {
             drained_hosts: names(&[drained]),
             ..Default::default()
         }]);
-        let verdict = Verdict::of(&status);
+        let verdict = ClusterVerdict::from_status(&status);
         assert!(
-            verdict.title == title && verdict.problems[0].what.starts_with(words),
+            verdict.title == title && verdict.problems[0].description.starts_with(words),
             "{state}: {verdict:?}"
         );
     }
@@ -107,9 +107,9 @@ fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
             AlarmSubject { host: Some("a".to_owned()), ..AlarmSubject::default() },
             "link",
         );
-        let verdict = Verdict::of(&status);
+        let verdict = ClusterVerdict::from_status(&status);
         assert_eq!(verdict.title, title, "{verdict:?}");
-        assert_eq!(verdict.problems[0].follows[0].what, "link");
+        assert_eq!(verdict.problems[0].consequences[0].description, "link");
     }
 }
 
@@ -119,7 +119,7 @@ fn a_joining_host_has_waited_since_it_began_to_join() {
     status.host = "b".to_owned();
     status.hosts[0].state = "joining".into();
     status.hosts[0].state_for_ms = Some(2 * MINUTE);
-    assert_eq!(Verdict::of(&status).problems[0].for_ms, Some(2 * MINUTE));
+    assert_eq!(ClusterVerdict::from_status(&status).problems[0].duration_ms, Some(2 * MINUTE));
 }
 
 /// Host b was lost six minutes ago, with db.
@@ -140,12 +140,16 @@ fn lost() -> Status {
 fn a_cluster_that_is_well_promises_nothing_without_a_forecast() {
     let status = well();
     assert_eq!(
-        Verdict::of(&status),
-        Verdict { condition: Condition::Well, title: "All is well".to_owned(), problems: vec![] }
+        ClusterVerdict::from_status(&status),
+        ClusterVerdict {
+            condition: ClusterCondition::Well,
+            title: "All is well".to_owned(),
+            problems: vec![]
+        }
     );
     // Without a forecast, nothing is promised.
-    assert_eq!(outlook(&status), "2 workloads run on 3 hosts.");
-    assert_eq!(Reboot::of("b", Err("no forecast".to_owned())).against, ["no forecast"]);
+    assert_eq!(describe_coverage(&status), "2 workloads run on 3 hosts.");
+    assert_eq!(RebootVerdict::from_forecast("b", Err("no forecast".to_owned())).objections, ["no forecast"]);
 }
 
 fn with_gap(cause: CoverageGapCause, workloads: &[&str]) -> Status {
@@ -166,14 +170,18 @@ fn all_is_well_only_if_the_loss_of_each_host_is_known_to_be_covered() {
     let covered =
         FailoverCoverage { age_ms: Some(0), gaps: Vec::new(), manual_failover_workloads: names(&["log"]) };
     let status = Status { coverage: Some(covered), fence_paths: Vec::new(), ..well() };
-    assert_eq!(Verdict::of(&status).title, "All is well", "watchdogs may take the place of fence devices");
-    assert!(outlook(&status).ends_with("The configuration does not allow that for log."));
+    assert_eq!(
+        ClusterVerdict::from_status(&status).title,
+        "All is well",
+        "watchdogs may take the place of fence devices"
+    );
+    assert!(describe_coverage(&status).ends_with("The configuration does not allow that for log."));
     let unknown = Status { coverage: Some(FailoverCoverage::default()), ..well() };
-    assert_eq!(Verdict::of(&unknown).condition, Condition::Alarm);
-    let verdict = Verdict::of(&with_gap(CoverageGapCause::NoFenceProof, &[]));
+    assert_eq!(ClusterVerdict::from_status(&unknown).condition, ClusterCondition::Alarm);
+    let verdict = ClusterVerdict::from_status(&with_gap(CoverageGapCause::NoFenceProof, &[]));
     assert_eq!(
         (verdict.condition, verdict.title.as_str(), verdict.problems[0].code),
-        (Condition::Alarm, "Alarm: the loss of b is not covered", Some(AlarmCode::HostLossNotCovered))
+        (ClusterCondition::Alarm, "Alarm: the loss of b is not covered", Some(AlarmCode::HostLossNotCovered))
     );
 }
 
@@ -189,7 +197,7 @@ fn a_loss_that_is_not_covered_stands_under_its_cause_also_on_another_host() {
             with_gap(cause, if cause == CoverageGapCause::WorkloadPrerequisite { &["db"] } else { &[] });
         let mut other = Status { host: "c".to_owned(), ..status.clone() };
         alarm(&mut other, code, about.clone(), "it is broken: badly");
-        let verdict = Verdict::of_members(&status, &[other]);
+        let verdict = ClusterVerdict::with_members(&status, &[other]);
         let title =
             if is_explained { "it is broken (c)" } else { "the loss of b is not covered, and 1 more" };
         assert_eq!(verdict.title, format!("Alarm: {title}"), "{cause:?} {code:?}");
@@ -204,10 +212,10 @@ fn the_same_alarm_of_several_hosts_is_one_line() {
         status
     });
     let lines = |status: &Status| -> Vec<String> {
-        Verdict::of_members(status, &[b.clone(), c.clone()])
+        ClusterVerdict::with_members(status, &[b.clone(), c.clone()])
             .problems
             .into_iter()
-            .map(|one| one.what)
+            .map(|one| one.description)
             .collect()
     };
     assert_eq!(lines(&a), ["memory is not locked (on a, b and c)"]);
@@ -218,11 +226,14 @@ fn the_same_alarm_of_several_hosts_is_one_line() {
 fn a_workload_that_has_not_answered_on_another_host_is_not_well() {
     let mut other = Status { host: "b".to_owned(), ..well() };
     other.workloads[0].check = Some(CheckStatus { state: "waiting".into(), last_failure: None });
-    assert_eq!(Verdict::of_members(&well(), &[other.clone()]).title, "Alarm: db has not answered yet (b)");
-    assert!(is_current(&other, &well()));
+    assert_eq!(
+        ClusterVerdict::with_members(&well(), &[other.clone()]).title,
+        "Alarm: db has not answered yet (b)"
+    );
+    assert!(is_report_current(&other, &well()));
     let mut later = well();
     later.hosts[1].needs_attention = true;
-    assert!(!is_current(&other, &later), "the report lacks the new alarm");
+    assert!(!is_report_current(&other, &later), "the report lacks the new alarm");
 }
 
 /// What is down comes first, with its reason, the next step and the command that helps, in the state in which it is told.
@@ -269,13 +280,13 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
         alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
         alarm(&mut status, AlarmCode::HostDrained, AlarmSubject::default(), "c is drained");
         alarm(&mut status, AlarmCode::WitnessSlow, AlarmSubject::default(), "the witness is too slow");
-        let verdict = Verdict::of(&status);
-        assert_eq!((verdict.condition, verdict.title.as_str()), (Condition::Down, "DOWN: db"));
-        let told: Vec<&str> = verdict.problems.iter().map(|problem| problem.what.as_str()).collect();
+        let verdict = ClusterVerdict::from_status(&status);
+        assert_eq!((verdict.condition, verdict.title.as_str()), (ClusterCondition::Down, "DOWN: db"));
+        let told: Vec<&str> = verdict.problems.iter().map(|problem| problem.description.as_str()).collect();
         assert_eq!(told, ["db is down", "the witness is too slow", "c is drained"]);
         let db = &verdict.problems[0];
         assert_eq!(
-            (db.for_ms, db.why.as_deref()),
+            (db.duration_ms, db.reason.as_deref()),
             (
                 Some(6 * MINUTE),
                 Some(
@@ -284,7 +295,7 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
             )
         );
         let then = ". When b is off, these workloads can start: db on a or c";
-        assert_eq!(db.now, now.map(|now| format!("{now}{then}")));
+        assert_eq!(db.cluster_response, now.map(|now| format!("{now}{then}")));
         assert_eq!(db.remedy.as_deref(), remedy);
     }
 }
@@ -295,13 +306,16 @@ fn a_workload_is_not_down_while_its_host_has_time_to_return() {
     status.hosts[1].fence_delay_remaining_ms = Some(7_500);
     let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
-    let verdict = Verdict::of(&status);
+    let verdict = ClusterVerdict::from_status(&status);
     let b = &verdict.problems[0];
     assert_eq!(
         (verdict.title.as_str(), &b.topic),
-        ("Alarm: b is unreachable", &Topic::Missing("b".to_owned()))
+        ("Alarm: b is unreachable", &ProblemTopic::HostMissing("b".to_owned()))
     );
-    assert_eq!((b.now.as_deref(), &b.remedy), (Some("If b is not back in 7.5 s, it is fenced"), &None));
+    assert_eq!(
+        (b.cluster_response.as_deref(), &b.remedy),
+        (Some("If b is not back in 7.5 s, it is fenced"), &None)
+    );
 }
 
 #[test]
@@ -310,9 +324,9 @@ fn an_unmanaged_workload_is_planned_work_until_it_is_overdue() {
     (status.workloads[0].busy_hosts, status.workloads[0].unmanaged_remaining_ms) = (Vec::new(), Some(MINUTE));
     let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     alarm(&mut status, AlarmCode::WorkloadUnmanaged, about.clone(), "db is unmanaged");
-    assert_eq!(Verdict::of(&status).title, "Planned work");
+    assert_eq!(ClusterVerdict::from_status(&status).title, "Planned work");
     alarm(&mut status, AlarmCode::UnmanagedOverdue, about, "db is still unmanaged");
-    assert_eq!(Verdict::of(&status).title, "Alarm: db is still unmanaged");
+    assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: db is still unmanaged");
 }
 
 #[test]
@@ -321,14 +335,21 @@ fn a_host_without_a_quorum_says_whom_it_misses() {
     (status.quorate, status.coordinator, status.no_quorum_for_ms) = (false, None, Some(MINUTE));
     status.view = names(&["a"]);
     status.workloads[0].busy_hosts.clear();
-    let verdict = Verdict::of(&status);
-    assert_eq!((verdict.title.as_str(), verdict.problems[0].for_ms), ("DOWN: quorum", Some(MINUTE)));
-    assert_eq!(verdict.problems[0].why.as_deref(), Some("a does not reach b and c"));
+    let verdict = ClusterVerdict::from_status(&status);
+    assert_eq!((verdict.title.as_str(), verdict.problems[0].duration_ms), ("DOWN: quorum", Some(MINUTE)));
+    assert_eq!(verdict.problems[0].reason.as_deref(), Some("a does not reach b and c"));
     status.workloads[0].local_state = "running".into();
-    assert_eq!(Verdict::of(&status).problems[0].now.as_deref(), Some("db is still running on a"));
+    assert_eq!(
+        ClusterVerdict::from_status(&status).problems[0].cluster_response.as_deref(),
+        Some("db is still running on a")
+    );
     status.hosts[0].maintenance_remaining_ms = Some(MINUTE);
     alarm(&mut status, AlarmCode::HostInMaintenance, AlarmSubject::default(), "a is in maintenance");
-    assert_eq!(Verdict::of(&status).condition, Condition::Alarm, "an operator wanted this");
+    assert_eq!(
+        ClusterVerdict::from_status(&status).condition,
+        ClusterCondition::Alarm,
+        "an operator wanted this"
+    );
 }
 
 #[test]
@@ -341,15 +362,15 @@ fn a_host_without_a_quorum_does_not_blame_a_host_that_it_hears() {
     status.hosts[2].state = "suspect".into();
     status.workloads[1].busy_hosts.clear();
     status.workloads[1].possibly_running_on = names(&["c"]);
-    let problem = Verdict::of(&status).problems.remove(0);
-    assert_eq!(problem.why.unwrap(), "a does not reach c. b is running and waits to join the cluster");
-    assert_eq!(problem.now.unwrap(), "log may still be running on c");
+    let problem = ClusterVerdict::from_status(&status).problems.remove(0);
+    assert_eq!(problem.reason.unwrap(), "a does not reach c. b is running and waits to join the cluster");
+    assert_eq!(problem.cluster_response.unwrap(), "log may still be running on c");
     assert!(problem.remedy.unwrap().starts_with("Start c, or"));
 
     // Packets pass only from c to a.
     status.hosts[2].same_configuration = Some(true);
-    let problem = Verdict::of(&status).problems.remove(0);
-    assert!(problem.why.unwrap().contains("a hears c, but"));
+    let problem = ClusterVerdict::from_status(&status).problems.remove(0);
+    assert!(problem.reason.unwrap().contains("a hears c, but"));
     assert!(problem.remedy.unwrap().starts_with("Run `palisade status` on c"));
 }
 
@@ -358,7 +379,7 @@ fn a_failing_look_is_never_called_healthy() {
     let words = |verdict, last, why: &str| {
         let (probe, why) = ("gate".to_owned(), why.to_owned());
         let (level, policy) = (ProbeLevel::Readiness, FailurePolicy::Drain);
-        unhealthy_probe_in_words(&UnhealthyProbeStatus {
+        describe_unhealthy_probe(&UnhealthyProbeStatus {
             probe,
             level,
             verdict,

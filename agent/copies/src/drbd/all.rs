@@ -8,7 +8,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use palisade_client::copies::KeepResource;
+use palisade_client::replication::KeepResourceRequest;
 
 use super::Drbd;
 use crate::{keeper, link};
@@ -17,7 +17,7 @@ use crate::{keeper, link};
 const READ_LIMIT: Duration = Duration::from_secs(2);
 
 enum Event {
-    Asked(KeepResource),
+    Asked(KeepResourceRequest),
     Ended(String),
 }
 
@@ -53,12 +53,12 @@ pub(crate) fn keep(socket: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn read(stream: UnixStream) -> Option<KeepResource> {
+fn read(stream: UnixStream) -> Option<KeepResourceRequest> {
     stream.set_read_timeout(Some(READ_LIMIT)).ok()?;
     serde_json::from_str(&BufReader::new(stream).lines().next()?.ok()?).ok()
 }
 
-fn keep_one(KeepResource { name, socket }: &KeepResource) -> Result<(), String> {
+fn keep_one(KeepResourceRequest { name, socket }: &KeepResourceRequest) -> Result<(), String> {
     let (events, received) = channel();
     let agent = link::listen(socket, events)?;
     keeper::keep(Box::new(Drbd::new(name)), &format!("{name}: "), &agent, &received);

@@ -42,7 +42,7 @@ impl Drbd {
     }
 
     pub(super) fn file(&self) -> Result<CopyFile, String> {
-        let me = self.settings()?.me;
+        let me = self.settings()?.local_host;
         match &self.folder {
             Some(folder) => CopyFile::read(folder, me, true),
             None => Ok(CopyFile::new(me, ReplicaState::Absent, SyncSet::default())),
@@ -71,7 +71,7 @@ impl Drbd {
     pub(super) fn attach(&mut self, agent: &Agent) -> Result<(), String> {
         self.has_missed_writes |=
             self.last.take().is_some_and(|last| !last.is_primary && last.peer_is_primary);
-        "waits for its disk".clone_into(&mut self.details.does);
+        "waits for its disk".clone_into(&mut self.details.activity);
         let attached = if Instant::now() < self.next_try { Ok(()) } else { self.try_to_attach() };
         attached.and(self.report_disk(DiskState::Absent, agent))
     }

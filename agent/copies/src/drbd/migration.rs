@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use palisade_client::copies::open_mark;
+use palisade_client::replication::open_marker_file;
 use palisade_core::action::ReplicaReport;
 use palisade_drbd::{ConnectionState, ResourceState};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
@@ -17,7 +17,7 @@ use crate::link::Agent;
 
 impl Drbd {
     fn mark(&self) -> PathBuf {
-        open_mark(&self.socket())
+        open_marker_file(&self.socket())
     }
 
     /// The mark outlives this program, and the agent reads it too.
@@ -69,7 +69,7 @@ impl Drbd {
         if state.connection == ConnectionState::Connected {
             self.peer.was_connected(now);
         }
-        "is open for a guest that migrates to this host".clone_into(&mut self.details.does);
+        "is open for a guest that migrates to this host".clone_into(&mut self.details.activity);
     }
 
     /// The other host may have allowed two primaries for both, and can no longer take that back. DRBD refuses a host whose setting differs.

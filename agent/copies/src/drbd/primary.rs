@@ -52,12 +52,12 @@ impl Drbd {
                 ReplicaReport::StandbyLagging(host)
             });
         }
-        self.details.behind.clear();
+        self.details.bytes_behind_by_host.clear();
         if state.connection == ConnectionState::Connected {
             // Rounded, so that people are not told of each block.
-            self.details.behind.insert(host, state.out_of_sync_kib >> 10 << 20);
+            self.details.bytes_behind_by_host.insert(host, state.out_of_sync_kib >> 10 << 20);
         }
-        self.details.does = match (state.is_primary, state.is_io_frozen) {
+        self.details.activity = match (state.is_primary, state.is_io_frozen) {
             (false, _) => {
                 format!("becomes the primary when the cluster knows what the replica on {name} is worth")
             }

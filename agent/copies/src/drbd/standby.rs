@@ -21,7 +21,7 @@ impl Drbd {
         now: Instant,
         agent: &Agent,
     ) -> Result<(), String> {
-        self.details.behind.clear();
+        self.details.bytes_behind_by_host.clear();
         if state.is_in_sync() && state.peer_is_primary {
             self.is_remade = false;
             self.discardable = None;
@@ -29,11 +29,11 @@ impl Drbd {
             self.note_following()?;
         }
         if self.following.is_none() {
-            "waits for a primary".clone_into(&mut self.details.does);
+            "waits for a primary".clone_into(&mut self.details.activity);
             return Ok(());
         }
         let (_, name) = self.other_host()?;
-        self.details.does = match state.connection {
+        self.details.activity = match state.connection {
             ConnectionState::Connected if state.disk <= DiskState::Inconsistent => {
                 format!("is synchronised with {name}")
             }
@@ -92,7 +92,7 @@ impl Drbd {
             self.next_try = Instant::now() + AFTER_REFUSAL;
         }
         self.is_remade = true;
-        let me = self.settings()?.me;
+        let me = self.settings()?.local_host;
         self.write(&CopyFile::new(me, ReplicaState::Partial, SyncSet::default()))?;
         writes.discard(&self.resource, std::mem::take(&mut self.is_rebuilt))
     }

@@ -52,13 +52,13 @@ impl Keeper {
             StandbyReading::Archives { files_left } => {
                 self.standby.answered = Instant::now();
                 self.standby.look_at_once();
-                self.details.does = format!("finishes archiving its WAL, with {files_left} left to send");
-                self.details.cannot_take_over = Some("PostgreSQL is still archiving".to_owned());
+                self.details.activity = format!("finishes archiving its WAL, with {files_left} left to send");
+                self.details.takeover_obstacle = Some("PostgreSQL is still archiving".to_owned());
             }
             StandbyReading::Answers(stream) if !stream.must_restart => {
                 self.tell_stream(stream);
                 self.judge_running(stream).inspect_err(|why| {
-                    self.details.cannot_take_over = Some(why.clone());
+                    self.details.takeover_obstacle = Some(why.clone());
                     let lasts = self.standby.answered.elapsed() > LASTS;
                     self.problems.set(Problem::Start, lasts.then(|| why.clone()));
                 })?;
@@ -76,22 +76,24 @@ impl Keeper {
         let Role::Standby(standby) = &self.replica.role else { return };
         let is_to_start = standby.is_to_start(file, data);
         self.standby.is_reading_wal = is_to_start && !has_failed_to_start;
-        self.details.cannot_take_over = Some("PostgreSQL is not running".to_owned());
+        self.details.takeover_obstacle = Some("PostgreSQL is not running".to_owned());
         self.problems.set(Problem::Replay, None);
         match (standby.link, data) {
             _ if is_to_start && has_failed_to_start => {
-                self.details.does = self.why_no_start();
-                self.details.cannot_take_over = Some("PostgreSQL does not start".to_owned());
-                self.problems.set(Problem::Start, Some(self.details.does.clone()));
+                self.details.activity = self.why_no_start();
+                self.details.takeover_obstacle = Some("PostgreSQL does not start".to_owned());
+                self.problems.set(Problem::Start, Some(self.details.activity.clone()));
             }
             _ if is_to_start => {}
             (Link::GivenUp(_), _) => {
-                "stops, so that the replica can be rebuilt".clone_into(&mut self.details.does)
+                "stops, so that the replica can be rebuilt".clone_into(&mut self.details.activity)
             }
             (Link::Unnamed, _) if file.is_made => self.judge_resting(data),
-            (_, Data::Recovery) => "waits with a recovery from an archive".clone_into(&mut self.details.does),
+            (_, Data::Recovery) => {
+                "waits with a recovery from an archive".clone_into(&mut self.details.activity)
+            }
             (Link::OnTrial(host) | Link::Connected(host) | Link::Outdated(host), _) => {
-                self.details.does = format!("has to be rebuilt from {}", self.name(host));
+                self.details.activity = format!("has to be rebuilt from {}", self.name(host));
             }
             (Link::Unnamed, _) => {}
         }
@@ -101,11 +103,11 @@ impl Keeper {
     fn judge_resting(&mut self, data: &Data) {
         let does =
             if *data == Data::Recovery { "recovers from an archive at its next start" } else { "is stopped" };
-        does.clone_into(&mut self.details.does);
+        does.clone_into(&mut self.details.activity);
         self.standby.answered = Instant::now();
         let is_readable = self.server.cluster.setting("port").map_err(String::from);
-        self.details.cannot_take_over = is_readable.and(probe::has_room(&self.server)).err();
-        self.details.takeover_ms = u64::try_from(QUICKEST_TAKEOVER.as_millis()).ok();
+        self.details.takeover_obstacle = is_readable.and(probe::has_room(&self.server)).err();
+        self.details.max_takeover_ms = u64::try_from(QUICKEST_TAKEOVER.as_millis()).ok();
         let stopped =
             std::fs::metadata(self.server.data.join("global/pg_control")).and_then(|file| file.modified());
         self.details.newest_write_ms = stopped.ok().and_then(checked_unix_ms);
@@ -122,7 +124,7 @@ impl Keeper {
         }
         let collation = other_collation(&self.server, session)?;
         let room = probe::has_room(&self.server).err();
-        self.details.cannot_take_over = match () {
+        self.details.takeover_obstacle = match () {
             () if self.standby.replay.is_stalled(now) => {
                 Some("its replay of the WAL stands still".to_owned())
             }
@@ -130,7 +132,7 @@ impl Keeper {
             () => room.clone(),
         };
         self.details.replay_behind_bytes = Some(stream.replay.behind_bytes());
-        self.details.takeover_ms = self.standby.replay.takeover().as_millis().try_into().ok();
+        self.details.max_takeover_ms = self.standby.replay.takeover().as_millis().try_into().ok();
         self.standby.answered = now;
         for (kind, what) in [
             (Problem::Start, None),
@@ -163,10 +165,10 @@ impl Keeper {
     fn tell_stream(&mut self, stream: &Stream) {
         let link = self.link();
         let Some(name) = link.primary().map(|host| self.name(host)) else {
-            return "waits for a primary".clone_into(&mut self.details.does);
+            return "waits for a primary".clone_into(&mut self.details.activity);
         };
         let hold = stream.replay.hold.filter(|_| stream.idle > Duration::ZERO);
-        self.details.does = match (link, &self.standby.compared, hold) {
+        self.details.activity = match (link, &self.standby.compared, hold) {
             (Link::Outdated(_), Some(Ok(Lineage::Outdated(why))), _) => {
                 let does = format!("has to be rebuilt from {name}, because {why}");
                 if stream.lineage.is_some() {

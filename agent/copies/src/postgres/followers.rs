@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 
@@ -69,7 +69,7 @@ pub(super) fn senders(session: &mut Session) -> Result<Vec<Sender>, String> {
 
 impl Sender {
     /// The standby that it is. SAFE-13: `None` for any other client with such a name.
-    pub(super) fn standby(&self, settings: &CopySettings) -> Option<Standby> {
+    pub(super) fn standby(&self, settings: &ReplicaSettings) -> Option<Standby> {
         let host = (0..).map_while(HostId::new).find(|host| self.name == standby_name(*host))?;
         // A host that the configuration has just lost is still waited for.
         let is_from_host = settings.hosts.get(&host).is_none_or(|there| Some(there.address) == self.address);

@@ -5,7 +5,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use palisade_client::format::COPY_MARKS;
+use palisade_client::format_versions::REPLICA_MARKERS;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
@@ -67,7 +67,7 @@ pub(super) fn is_needed(server: &Server) -> bool {
 
 /// Fails if a later release has written one of the marks.
 pub(super) fn check_marks(server: &Server) -> Result<(), String> {
-    let check = |name| COPY_MARKS.check_file(&server.config.join(name));
+    let check = |name| REPLICA_MARKERS.check_file_version(&server.config.join(name));
     [MIXED_FILE, KEEP_FILE, KEPT_FILE].into_iter().try_for_each(check).map_err(|error| error.to_string())
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use palisade_client::copies::COPY_FILE;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_core::status::WalPosition;
 use palisade_os::file;
 use palisade_postgres::Lsn;
@@ -107,7 +107,7 @@ pub(super) fn examine(
 
 fn has_newer_generation(server: &Server, primary: &mut Remote<'_>) -> Result<bool, String> {
     let text = primary.ask(&format!(
-        "select coalesce(encode(pg_read_binary_file('{COPY_FILE}', 0, 1048576, true), 'escape'), '')"
+        "select coalesce(encode(pg_read_binary_file('{REPLICA_FILE}', 0, 1048576, true), 'escape'), '')"
     ))?;
     // A file that cannot be read shows no generation, so the standby keeps its data.
     let files = serde_json::from_str::<CopyFile>(&text).ok().zip(CopyFile::find(&server.data)?);

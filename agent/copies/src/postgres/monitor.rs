@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
-use palisade_client::copies::CopyDetails;
+use palisade_client::replication::ReplicaDetails;
 use palisade_core::action::ReplicaTask;
 use palisade_core::status::DatabaseServerStatus;
 use palisade_os::sync::lock;
@@ -72,7 +72,7 @@ impl Keeper {
             {
                 self.replica.start_afresh(Instant::now());
                 self.standby.forget_server();
-                self.details.cannot_take_over = Some("PostgreSQL restarts".to_owned());
+                self.details.takeover_obstacle = Some("PostgreSQL restarts".to_owned());
                 self.server.stop()
             }
             ReplicaTask::Reload | ReplicaTask::Checkpoint => self
@@ -85,8 +85,8 @@ impl Keeper {
     }
 
     /// Adds the newest reading. Before the first look at the copy, it would pass for the word that nothing is wrong.
-    pub(super) fn with_reading(&self, mut details: CopyDetails) -> CopyDetails {
-        if details.does.is_empty() && details.cannot_take_over.is_none() {
+    pub(super) fn with_reading(&self, mut details: ReplicaDetails) -> ReplicaDetails {
+        if details.activity.is_empty() && details.takeover_obstacle.is_none() {
             return details;
         }
         let newest = lock(&self.monitor.newest).clone();

@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use palisade_client::copies::COPY_FILE;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::{CopiedFile, NEW_REPLICA_FOLDER, OwnershipCheck, PrivateFiles, rename_no_replace};
 use palisade_os::file::{ReadError, exists, list};
 use palisade_os::program::{self, TimeLimit};
@@ -62,7 +62,7 @@ const OF_POSTGRES: [&str; 34] = [
     "standby.signal",
     "tablespace_map",
     "tablespace_map.old",
-    COPY_FILE,
+    REPLICA_FILE,
     POSITIONS_FILE,
     ENCLOSED,
 ];
@@ -230,7 +230,7 @@ impl<'a> OldCopy<'a> {
         let holds_tablespace =
             |file: &Path| self.places.tablespaces.values().any(|location| location.starts_with(file));
         // The file that says that the copy is partial belongs to the place.
-        let files = self.files(|file| !holds_tablespace(file) && name(file) != COPY_FILE)?.into_iter();
+        let files = self.files(|file| !holds_tablespace(file) && name(file) != REPLICA_FILE)?.into_iter();
         moves.extend(files.filter_map(|file| Some((kept.join(file.strip_prefix(data).ok()?), file))));
         let disk = |path: &Path| path.symlink_metadata().ok().map(|found| found.dev());
         let needed: u64 =
@@ -281,7 +281,7 @@ pub(super) fn move_in(
     before_last: impl FnOnce() -> Result<(), String>,
 ) -> Result<(), String> {
     // The first is about the primary's copy, and the second belongs to its disk.
-    let is_wanted = |file: &PathBuf| ![COPY_FILE, LOST_AND_FOUND, NEW, GLOBAL].contains(&name(file));
+    let is_wanted = |file: &PathBuf| ![REPLICA_FILE, LOST_AND_FOUND, NEW, GLOBAL].contains(&name(file));
     let one = |from: &Path| {
         let to = data.join(name(from));
         if !to.is_dir() {
@@ -425,7 +425,7 @@ mod tests {
                 "PG_VERSION",
                 "base/1/2",
                 "pg_wal/00000002.history",
-                COPY_FILE,
+                REPLICA_FILE,
                 ".palisade-new-7-0",
                 "palisade-new/base",
             ],

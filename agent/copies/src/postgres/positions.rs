@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use palisade_client::format::COPY_FILE;
+use palisade_client::format_versions::REPLICA_FILE;
 use palisade_core::status::WalPosition;
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_postgres::Lsn;
@@ -121,7 +121,7 @@ impl PositionsFile {
 
     pub(super) fn read(&mut self, me: HostId) -> Positions {
         // A damaged file knows no more than a missing one.
-        let read = COPY_FILE.read::<Positions>(&self.path).ok().flatten();
+        let read = REPLICA_FILE.read::<Positions>(&self.path).ok().flatten();
         self.saved = read.filter(|read| read.host == Some(me)).unwrap_or_else(|| Positions::of(me));
         self.saved.clone()
     }
@@ -140,9 +140,9 @@ impl PositionsFile {
         let is_due = self.writer.as_ref().is_none_or(|(at, _)| at.elapsed() > SAVE_INTERVAL);
         if saving == Saving::AtOnce || is_due || !positions.has_only_grown_since(&self.saved) {
             self.saved = positions.clone();
-            let (path, bytes) = (self.path.clone(), COPY_FILE.encode(positions));
+            let (path, bytes) = (self.path.clone(), REPLICA_FILE.encode(positions));
             let write = move || {
-                let written = COPY_FILE.check_file(&path).and_then(|()| {
+                let written = REPLICA_FILE.check_file_version(&path).and_then(|()| {
                     file::replace(&path, &bytes?, FileAccess::Mode(0o600), Durability::PowerFailure)
                 });
                 written.unwrap_or_else(|error| eprintln!("cannot write {}: {error}", path.display()));

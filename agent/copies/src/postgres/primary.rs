@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_core::status::{ReplicaStatus, WalPosition};
 use palisade_postgres::{Lsn, Postmaster, State};
 use palisade_proto::HostId;
@@ -64,7 +64,7 @@ struct Others {
     answer: Option<(Instant, Vec<ReplicaStatus>)>,
 }
 
-pub(super) fn hang_timeout(settings: &CopySettings) -> Duration {
+pub(super) fn hang_timeout(settings: &ReplicaSettings) -> Duration {
     Duration::from_millis(
         settings.hang_timeout_ms.unwrap_or(palisade_core::config::part::Postgres::DEFAULT_HANG_TIMEOUT.0),
     )
@@ -86,7 +86,7 @@ impl Others {
 impl PrimaryWatch {
     pub(super) fn new(
         server: &Server,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         mut session: Option<Session>,
         guard: Guard,
     ) -> Self {
@@ -122,7 +122,7 @@ impl PrimaryWatch {
     pub(super) fn begin_gate(
         &mut self,
         server: &Server,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         hosts: &[HostId],
     ) -> Result<(), String> {
         let writer = Session::open(server, TEST).or_else(|why| self.probe.take_spare().ok_or(why))?;
@@ -148,7 +148,7 @@ impl PrimaryWatch {
     fn read(
         &mut self,
         server: &Server,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         primary: &Primary,
     ) -> Result<Option<(Replication, bool)>, String> {
         if self.session.is_none() && Instant::now() >= self.next_login {
@@ -187,7 +187,7 @@ impl PrimaryWatch {
     fn do_chores(
         &mut self,
         server: &Server,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         primary: &Primary,
     ) -> Result<bool, String> {
         let Some(session) = &mut self.session else { return Ok(false) };
@@ -197,7 +197,7 @@ impl PrimaryWatch {
             // An administrator may have changed its password, or dropped it.
             let role = session.role()?;
             self.login_role.take_if(|left| *left != role);
-            self.subscription = session.weak_subscription()?.filter(|_| !settings.reports_age);
+            self.subscription = session.weak_subscription()?.filter(|_| !settings.reports_data_age);
         }
         if self.login_role.is_none() {
             self.login_role = Some(session.allow_copies(settings)?);
@@ -226,7 +226,7 @@ impl Keeper {
         if is_idle {
             return Ok(());
         }
-        self.details.behind = primary.behind();
+        self.details.bytes_behind_by_host = primary.behind();
         if reading.replication.is_some() && watch.do_chores(&self.server, &self.replica.settings, primary)? {
             self.run(Vec::from_iter(self.replica.configuration()), agent)?;
         }
@@ -252,10 +252,11 @@ impl Keeper {
         let is_idle = health == Health::Works && read.as_ref().is_some_and(|(_, is_same)| *is_same);
         let replication = read.map(|(replication, _)| replication);
         let waits_alone =
-            settings.is_strict && replication.as_ref().is_some_and(|now| now.senders.is_empty());
+            settings.is_synchronous_strict && replication.as_ref().is_some_and(|now| now.senders.is_empty());
         let needs_others =
             waits_alone || matches!(health, Health::Full(_)) || primary.misses_standby(Instant::now());
-        let others = if needs_others && settings.asks_others { watch.others.poll(agent) } else { Vec::new() };
+        let others =
+            if needs_others && settings.supports_ask_others { watch.others.poll(agent) } else { Vec::new() };
         let is_turned_away =
             |other: &ReplicaStatus| other.server.as_ref().is_some_and(|server| server.lacks_connection_slot);
         if let Some(session) =
@@ -290,7 +291,10 @@ impl Keeper {
             (Problem::Settings, watch.guard.problem()),
             (Problem::Namesake, watch.namesake.as_ref().map(|(_, what)| what.clone())),
             (Problem::Subscription, watch.subscription.as_ref().map(may_lose)),
-            (Problem::Strict, (self.replica.settings.is_strict && is_alone).then(|| waits.to_owned())),
+            (
+                Problem::Strict,
+                (self.replica.settings.is_synchronous_strict && is_alone).then(|| waits.to_owned()),
+            ),
         ] {
             self.problems.set(kind, what);
         }

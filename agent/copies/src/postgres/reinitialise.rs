@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::file;
 use palisade_os::program::{self, OutputStream, ProcessGroup, TimeLimit};
@@ -74,7 +74,7 @@ pub(super) struct Source {
 
 impl Source {
     /// Whether this host runs another primary, whose log may not lead on from the copy, such as after a restore.
-    pub(super) fn is_replaced(&self, server: &Server, settings: &CopySettings, primary: HostId) -> bool {
+    pub(super) fn is_replaced(&self, server: &Server, settings: &ReplicaSettings, primary: HostId) -> bool {
         let start = Remote::new(server, settings, primary).and_then(|primary| Ok(primary.start_at_once()?));
         start.is_ok_and(|start| start != self.start)
     }
@@ -83,13 +83,13 @@ impl Source {
 /// Makes the copy anew. The server is stopped at the end.
 pub(super) fn reinitialise(
     server: &Server,
-    settings: &CopySettings,
+    settings: &ReplicaSettings,
     primary: HostId,
     old: Old,
 ) -> Result<(Done, Source), String> {
-    let file = CopyFile::new(settings.me, ReplicaState::Partial, SyncSet::default());
+    let file = CopyFile::new(settings.local_host, ReplicaState::Partial, SyncSet::default());
     let control = server.data.join("global/pg_control");
-    let before = CopyFile::read(&server.data, settings.me, file::exists(&control)?)?;
+    let before = CopyFile::read(&server.data, settings.local_host, file::exists(&control)?)?;
     full_copy::check_marks(server)?;
     if old == Old::Rewind && before.state == ReplicaState::Partial && before.is_made {
         // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync::lock;
 use palisade_proto::HostId;
@@ -31,7 +31,7 @@ pub(super) struct Remote<'a> {
 }
 
 impl<'a> Remote<'a> {
-    pub(super) fn new(own: &'a Server, settings: &CopySettings, host: HostId) -> Result<Self, String> {
+    pub(super) fn new(own: &'a Server, settings: &ReplicaSettings, host: HostId) -> Result<Self, String> {
         let address = settings.hosts.get(&host).ok_or("the configuration no longer has the primary")?.address;
         let target = Target::There { address, port: own.port, password: settings.password.clone() };
         Ok(Self { own, host, address, target, client: None })

@@ -12,7 +12,7 @@ mod standby;
 use std::time::Instant;
 
 use nix::unistd::Pid;
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_core::status::WalPosition;
 use palisade_postgres::Lsn;
@@ -29,7 +29,7 @@ use crate::copy_file::CopyFile;
 
 /// The replica on this host.
 pub(super) struct Replica {
-    pub(super) settings: CopySettings,
+    pub(super) settings: ReplicaSettings,
     pub(super) role: Role,
     pub(super) positions: Positions,
     orders: Orders,
@@ -165,7 +165,7 @@ pub(super) enum Step {
 }
 
 impl Replica {
-    pub(super) fn new(settings: CopySettings, positions: Positions, now: Instant) -> Self {
+    pub(super) fn new(settings: ReplicaSettings, positions: Positions, now: Instant) -> Self {
         Self {
             settings,
             role: Role::Standby(Standby::new(Link::Unnamed, now)),
@@ -177,7 +177,7 @@ impl Replica {
     }
 
     /// The first command of an agent, or another configuration. `found` is `None` if the data cannot be read.
-    pub(super) fn configure(&mut self, settings: CopySettings, found: Option<&Found>) -> Vec<Step> {
+    pub(super) fn configure(&mut self, settings: ReplicaSettings, found: Option<&Found>) -> Vec<Step> {
         let has_changed = std::mem::replace(&mut self.settings, settings) != self.settings;
         self.reported = None;
         let Some(found) = found else { return Vec::new() };

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::copies::COPY_FILE;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file;
 use palisade_postgres::files::{Generated, ServerMarks};
@@ -210,7 +210,7 @@ fn find_data_and_port(cluster: &Cluster) -> Result<(PathBuf, u16), Error> {
     match cluster.setting("data_directory") {
         Ok(data) => Ok((data.into(), configured_port(cluster).unwrap_or_default())),
         // The keeper runs even if the configuration is broken, so that it can report the error.
-        Err(_) if cluster.exists() && usual.join(COPY_FILE).exists() => Ok((usual, DEFAULT_PORT)),
+        Err(_) if cluster.exists() && usual.join(REPLICA_FILE).exists() => Ok((usual, DEFAULT_PORT)),
         Err(why) => Err(why),
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_postgres::Lsn;
 use postgres_protocol::password::scram_sha_256;
 use serde::de::DeserializeOwned;
@@ -140,7 +140,7 @@ impl Session {
 
     /// Creates the role by which the other copies log in, or gives it the password of the cluster's current key. Returns the
     /// role as [`Session::role`] describes it then.
-    pub(crate) fn allow_copies(&mut self, settings: &CopySettings) -> Result<String, String> {
+    pub(crate) fn allow_copies(&mut self, settings: &ReplicaSettings) -> Result<String, String> {
         let verb = if self.role()?.is_empty() { "create" } else { "alter" };
         // PostgreSQL may log this statement, so it gets only what it stores of a password.
         let password = scram_sha_256(settings.password.as_bytes());

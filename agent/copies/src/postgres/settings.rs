@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_os::sync::lock;
 use palisade_postgres::files::{
     ARCHIVE_SCRIPT, COPY_PASSWORD_FILE, PGBACKREST_FILE, RESTORING_FILE, SETTINGS_FILE,
@@ -49,7 +49,7 @@ pub(super) enum WaitsFor {
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
     /// The text of [`SETTINGS_FILE`], and the settings from which the other files follow. `None`: this keeper has written nothing yet.
-    files: Option<(String, CopySettings)>,
+    files: Option<(String, ReplicaSettings)>,
     edit: Option<Edit>,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Edit {
 
 impl WaitsFor {
     /// The value of `synchronous_standby_names`.
-    pub(super) fn names(&self, settings: &CopySettings) -> String {
+    pub(super) fn names(&self, settings: &ReplicaSettings) -> String {
         let all = |hosts: &[HostId], more: Option<&str>| {
             let names: Vec<String> =
                 hosts.iter().copied().map(standby_name).chain(more.map(str::to_owned)).collect();
@@ -73,8 +73,8 @@ impl WaitsFor {
             Self::NotPromoted => all(&[], Some(NOBODY)),
             Self::Test(hosts) => all(hosts, Some(TEST)),
             Self::Hosts(hosts) if !hosts.is_empty() => all(hosts, None),
-            Self::Hosts(_) if settings.is_strict => {
-                let others = settings.hosts.keys().copied().filter(|host| *host != settings.me);
+            Self::Hosts(_) if settings.is_synchronous_strict => {
+                let others = settings.hosts.keys().copied().filter(|host| *host != settings.local_host);
                 let names: Vec<String> = others.map(standby_name).chain([STRICT.to_owned()]).collect();
                 format!("ANY 1 ({})", names.join(", "))
             }
@@ -82,7 +82,7 @@ impl WaitsFor {
         }
     }
 
-    pub(super) fn read(names: &str, settings: &CopySettings) -> Self {
+    pub(super) fn read(names: &str, settings: &ReplicaSettings) -> Self {
         let has = |word: &str| names.split([' ', ',', '(', ')']).any(|one| one == word);
         let hosts = settings.hosts.keys().copied().filter(|host| has(&standby_name(*host)) && !has(STRICT));
         match (has(NOBODY), has(TEST)) {
@@ -97,7 +97,7 @@ impl Server {
     /// Writes the settings of this copy, and has a running server read them.
     pub(crate) fn configure(
         &self,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         primary: Option<HostId>,
         waits_for: &WaitsFor,
     ) -> Result<(), String> {
@@ -132,7 +132,7 @@ impl Server {
     }
 
     /// Returns what the keeper wants, if its files have something else.
-    fn find_edit(&self) -> Option<(String, CopySettings)> {
+    fn find_edit(&self) -> Option<(String, ReplicaSettings)> {
         let (text, settings) = self.lock_wanted().files.clone()?;
         // A file that cannot be read counts as edited, and writing it anew reports the failure.
         let read = |path: &PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
@@ -158,7 +158,7 @@ impl Server {
         Some((text, settings))
     }
 
-    fn write_files(&self, text: &str, settings: &CopySettings) -> Result<(), String> {
+    fn write_files(&self, text: &str, settings: &ReplicaSettings) -> Result<(), String> {
         self.write_password(settings)?;
         let path = self.config.join(SETTINGS_FILE);
         path.parent().map_or(Ok(()), fs::create_dir_all).map_err(with_path(&path))?;
@@ -172,7 +172,7 @@ impl Server {
     }
 
     /// The host that the settings name as the primary.
-    pub(super) fn configured_primary(&self, settings: &CopySettings) -> Option<HostId> {
+    pub(super) fn configured_primary(&self, settings: &ReplicaSettings) -> Option<HostId> {
         let login = self.wanted("primary_conninfo")?;
         settings
             .hosts
@@ -183,8 +183,8 @@ impl Server {
 
     /// SAFE-13: it has no `application_name`, so the standby logs in under the `cluster_name` of its command line. A server that starts with
     /// a copy of these files has another name, and cannot confirm commits.
-    fn standby_login(&self, settings: &CopySettings, primary: HostId) -> Option<String> {
-        let name = self.is_named_in_file().then(|| standby_name(settings.me));
+    fn standby_login(&self, settings: &ReplicaSettings, primary: HostId) -> Option<String> {
+        let name = self.is_named_in_file().then(|| standby_name(settings.local_host));
         Some(self.login(settings.hosts.get(&primary)?.address, name.as_deref()))
     }
 
@@ -211,7 +211,7 @@ impl Server {
     }
 
     /// What the running server waits for. Its file counts only if the server does not say it.
-    pub(super) fn configured(&self, settings: &CopySettings) -> WaitsFor {
+    pub(super) fn configured(&self, settings: &ReplicaSettings) -> WaitsFor {
         let name = "synchronous_standby_names";
         let shown = Session::open(self, ROLE).and_then(|mut session| session.value(&format!("show {name}")));
         // An `ALTER SYSTEM` must not turn a promotion by hand into one of the agent.
@@ -231,8 +231,8 @@ impl Server {
     }
 
     /// The settings by which PostgreSQL sends its log to the repository of a backup.
-    fn archiving(&self, settings: &CopySettings) -> String {
-        let Some(backup) = &settings.archive else {
+    fn archiving(&self, settings: &ReplicaSettings) -> String {
+        let Some(backup) = &settings.wal_archive_backup else {
             let still_archives = self.wanted("archive_command").is_some() && self.pid().is_some();
             return if still_archives { DISCARD_WAL.to_owned() } else { String::new() };
         };
@@ -265,7 +265,7 @@ impl Server {
     }
 
     /// Writes the file that [`Server::login`] names.
-    pub(crate) fn write_password(&self, settings: &CopySettings) -> Result<(), String> {
+    pub(crate) fn write_password(&self, settings: &ReplicaSettings) -> Result<(), String> {
         write_if_changed(&self.password_file(), &password_line(settings), 0o600)
     }
 
@@ -281,22 +281,22 @@ impl Server {
     }
 
     /// Lets the other hosts log in, for replication and for `pg_rewind`.
-    fn allow_logins(&self, settings: &CopySettings) -> Result<(), String> {
+    fn allow_logins(&self, settings: &ReplicaSettings) -> Result<(), String> {
         let path = self.config.join("pg_hba.conf");
         let old = fs::read_to_string(&path).map_err(with_path(&path))?;
         write_if_changed(&path, &(login_rules(settings) + &without_login_rules(&old)), 0o640)
     }
 }
 
-fn password_line(settings: &CopySettings) -> String {
+fn password_line(settings: &ReplicaSettings) -> String {
     format!("*:*:*:{ROLE}:{}\n", settings.password)
 }
 
 /// The keeper's lines of `pg_hba.conf`.
-fn login_rules(settings: &CopySettings) -> String {
+fn login_rules(settings: &ReplicaSettings) -> String {
     let mut text = format!("{HBA_BEGIN}\n");
     for address in
-        settings.hosts.iter().filter(|(host, _)| **host != settings.me).map(|(_, host)| host.address)
+        settings.hosts.iter().filter(|(host, _)| **host != settings.local_host).map(|(_, host)| host.address)
     {
         let length = if address.is_ipv4() { 32 } else { 128 };
         for database in ["replication", "postgres"] {
@@ -319,7 +319,7 @@ pub(super) fn without_login_rules(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use palisade_client::copies::CopyHost;
+    use palisade_client::replication::ReplicaHost;
 
     use super::*;
 
@@ -338,18 +338,18 @@ mod tests {
     #[test]
     fn a_new_keeper_reads_what_the_last_one_has_waited_for() {
         let [a, b, c] = [0, 1, 11].map(|number| HostId::new(number).unwrap());
-        let host = CopyHost { name: String::new(), address: [10, 0, 0, 1].into() };
-        let settings = |is_strict| CopySettings {
+        let host = ReplicaHost { name: String::new(), address: [10, 0, 0, 1].into() };
+        let settings = |is_strict| ReplicaSettings {
             hang_timeout_ms: None,
-            me: a,
+            local_host: a,
             hosts: [a, b, c].map(|id| (id, host.clone())).into(),
-            data: String::new(),
+            data_locator: String::new(),
             password: String::new(),
-            reports_age: false,
-            archive: None,
+            reports_data_age: false,
+            wal_archive_backup: None,
             machine: None,
-            is_strict,
-            asks_others: true,
+            is_synchronous_strict: is_strict,
+            supports_ask_others: true,
         };
         for (waits_for, is_strict, names) in [
             (WaitsFor::NotPromoted, true, "FIRST 1 (palisade_not_promoted)"),

@@ -119,9 +119,9 @@ impl Keeper {
         }
         self.standby.next_look = now + POLL_INTERVAL;
         let file = self.file()?;
-        self.details.takeover_ms = None;
+        self.details.max_takeover_ms = None;
         self.details.replay_behind_bytes = None;
-        self.details.cannot_take_over = Some("PostgreSQL does not answer".to_owned());
+        self.details.takeover_obstacle = Some("PostgreSQL does not answer".to_owned());
         let (reading, failure) = self.read_standby(&file);
         let has_failed_to_start =
             matches!(&self.replica.role, Role::Standby(standby) if standby.fails_to_start());
@@ -129,7 +129,7 @@ impl Keeper {
         let stepped = self.run(steps, agent);
         let judged = self.judge_standby(&file, &reading, has_failed_to_start);
         if matches!(&reading, StandbyReading::Answers(stream) if stream.replay.is_receiving)
-            && self.replica.settings.reports_age
+            && self.replica.settings.reports_data_age
             && let Some(session) = &mut self.standby.session
             && let Some(ms) = session.age_ms()?
         {
@@ -146,7 +146,7 @@ impl Keeper {
     pub(super) fn look_at_rebuild(&mut self) -> Result<(), String> {
         let Some(ended) = finished(&mut self.standby.rebuild) else { return Ok(()) };
         let file = self.file().ok();
-        self.replica.positions = self.positions.read(self.replica.settings.me);
+        self.replica.positions = self.positions.read(self.replica.settings.local_host);
         self.replica.end_rebuild(ended.is_err(), file.as_ref(), Instant::now());
         self.standby.forget_server();
         let ended = ended.map_err(|why| format!("the replica could not be rebuilt: {why}"));
@@ -156,7 +156,7 @@ impl Keeper {
         self.standby.source = Some((source, Instant::now() + SOURCE_POLL_INTERVAL));
         // It is there only after a scrub has found the old replica corrupt.
         drop(self.server.remove_generated(CORRUPT_FILE));
-        self.details.kept_aside.extend(done.kept_aside.clone());
+        self.details.set_aside_folders.extend(done.kept_aside.clone());
         self.problems = Problems::default();
         let mark = self.server.config.join(LOST_WRITES_FILE);
         let is_open = mark.metadata().is_ok_and(|found| found.len() == 0);
@@ -201,7 +201,7 @@ impl Keeper {
     fn read_stopped(&mut self, file: &CopyFile) -> StandbyReading {
         // An administrator may exchange the data of a stopped server.
         if self.positions.save(&self.replica.positions, Saving::AtOnce) {
-            self.replica.positions = self.positions.read(self.replica.settings.me);
+            self.replica.positions = self.positions.read(self.replica.settings.local_host);
         }
         let data = self.server.stopped_data();
         let is_to_start =
@@ -216,7 +216,7 @@ impl Keeper {
             _ if silence <= LASTS => {}
             Failure::Refused(why) | Failure::Crowded(why) => {
                 self.standby.is_reading_wal = false;
-                self.details.cannot_take_over = Some("Palisade cannot log in to PostgreSQL".to_owned());
+                self.details.takeover_obstacle = Some("Palisade cannot log in to PostgreSQL".to_owned());
                 self.problems.set(Problem::Login, Some(probe::refusal_in_words(why)));
             }
             Failure::Broken(_)
@@ -226,7 +226,7 @@ impl Keeper {
                 return StandbyReading::Hangs;
             }
             Failure::Broken(_) | Failure::NotReady(_) => {
-                self.details.does = self.server.with_last_error("PostgreSQL is starting");
+                self.details.activity = self.server.with_last_error("PostgreSQL is starting");
                 // A new replica answers only when it has read the WAL that was written while it was made.
                 let error = self.server.cluster.last_error(&self.server.data);
                 if file.state == ReplicaState::Partial
@@ -269,13 +269,15 @@ impl Keeper {
         let settings = &self.replica.settings;
         // Clients could not connect after a takeover, for example. The next start corrects that.
         if self.standby.checked_as != Some(pid) && !self.server.is_named_in_file() {
-            if session.breaks_a_rule()? || session.value("show cluster_name")? != standby_name(settings.me) {
+            if session.breaks_a_rule()?
+                || session.value("show cluster_name")? != standby_name(settings.local_host)
+            {
                 return Ok(true);
             }
             self.standby.checked_as = Some(pid);
         }
         // For a new backup, so that it archives after a takeover.
-        if settings.archive.is_some() && session.lacks_archiver()? {
+        if settings.wal_archive_backup.is_some() && session.lacks_archiver()? {
             return Ok(true);
         }
         // PostgreSQL pauses when the primary has started with higher values than this server has.
@@ -355,7 +357,7 @@ impl Keeper {
             std::thread::spawn(move || {
                 let remote = Remote::new(&server, &settings, primary);
                 sender.send(remote.and_then(|mut remote| {
-                    stall::check_preconditions(&server, &mut remote, settings.me, replayed)
+                    stall::check_preconditions(&server, &mut remote, settings.local_host, replayed)
                 }))
             });
             watch.stall_check = Some(result);

@@ -5,7 +5,7 @@ use std::sync::mpsc::channel;
 use std::time::Instant;
 
 use nix::unistd::Pid;
-use palisade_client::copies::{CopyDetails, CopyMessage};
+use palisade_client::replication::{ReplicaDetails, ReplicaKeeperMessage};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::{GIVES_WAY_FILE, LOST_WRITES_FILE};
 use palisade_proto::HostId;
@@ -43,18 +43,21 @@ impl Keeper {
         self.primary =
             is_primary.then(|| PrimaryWatch::new(&self.server, &self.replica.settings, session, guard));
         self.problems = Problems::default();
-        self.details.behind.clear();
+        self.details.bytes_behind_by_host.clear();
         if is_primary {
-            let kept_aside = std::mem::take(&mut self.details.kept_aside);
-            self.details =
-                CopyDetails { does: "is the primary".to_owned(), kept_aside, ..CopyDetails::default() };
+            let kept_aside = std::mem::take(&mut self.details.set_aside_folders);
+            self.details = ReplicaDetails {
+                activity: "is the primary".to_owned(),
+                set_aside_folders: kept_aside,
+                ..ReplicaDetails::default()
+            };
         }
     }
 
     fn take_step(&mut self, step: &Step, agent: &Agent) -> Result<(), String> {
         match step {
             Step::Report(report) => agent.report(report.clone()),
-            Step::ReportEnd => agent.tell(&CopyMessage::Ended),
+            Step::ReportEnd => agent.tell(&ReplicaKeeperMessage::StoppedUnexpectedly),
             Step::Write(file) => self.write_file(file)?,
             Step::SavePositions(saving) => drop(self.positions.save(&self.replica.positions, *saving)),
             Step::Configure { primary, waits_for } => {
@@ -137,7 +140,7 @@ impl Keeper {
         }
         self.server.read_port();
         self.server.configure(&self.replica.settings, primary, &WaitsFor::NotPromoted)?;
-        self.server.start(how, self.replica.settings.me)
+        self.server.start(how, self.replica.settings.local_host)
     }
 
     /// On a thread, because the primary may be dead, and a takeover must not wait.
@@ -171,9 +174,9 @@ impl Keeper {
         std::thread::spawn(move || {
             drop(sender.send(reinitialise::reinitialise(&server, &settings, from, old)))
         });
-        self.details.does = format!("is being rebuilt from {}", self.name(from));
-        self.details.cannot_take_over = Some("the replica is being rebuilt".to_owned());
-        self.details.takeover_ms = None;
+        self.details.activity = format!("is being rebuilt from {}", self.name(from));
+        self.details.takeover_obstacle = Some("the replica is being rebuilt".to_owned());
+        self.details.max_takeover_ms = None;
         self.details.replay_behind_bytes = None;
     }
 

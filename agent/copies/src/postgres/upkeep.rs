@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
-use palisade_client::copies::{CopyDetails, CopySettings};
+use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
 use palisade_os::sync::lock;
 use palisade_postgres::{Cluster, Running};
 use palisade_proto::HostId;
@@ -79,11 +79,11 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    pub(super) fn add_to(self, mut details: CopyDetails) -> CopyDetails {
+    pub(super) fn add_to(self, mut details: ReplicaDetails) -> ReplicaDetails {
         let problems: Vec<String> = details.problem.into_iter().chain(self.problems).collect();
         details.problem = (!problems.is_empty()).then(|| problems.join(". Also, "));
         details.notes.extend(self.notes);
-        details.cannot_take_over = details.cannot_take_over.or(self.cannot_take_over);
+        details.takeover_obstacle = details.takeover_obstacle.or(self.cannot_take_over);
         details
     }
 
@@ -127,7 +127,7 @@ trait Work {
 
 /// The thread of one role. It ends when this is dropped, and changes no file after that.
 pub(super) struct Upkeep {
-    task: (Instance, CopySettings, Role),
+    task: (Instance, ReplicaSettings, Role),
     shared: Arc<Shared>,
     /// Asks for a round at once. The answer comes when nothing is left to wait for.
     requests: Sender<Sender<()>>,
@@ -137,7 +137,7 @@ pub(super) struct Upkeep {
 
 impl Upkeep {
     /// Leaves a thread for this role in `slot`, or none.
-    fn assign(slot: &mut Option<Self>, site: Instance, settings: &CopySettings, role: Option<Role>) {
+    fn assign(slot: &mut Option<Self>, site: Instance, settings: &ReplicaSettings, role: Option<Role>) {
         let present = slot.as_ref().map(|Self { task: (site, settings, role), .. }| (site, settings, *role));
         if present != role.map(|role| (&site, settings, role)) {
             *slot = None;
@@ -145,7 +145,7 @@ impl Upkeep {
         }
     }
 
-    fn begin(task: (Instance, CopySettings, Role)) -> Self {
+    fn begin(task: (Instance, ReplicaSettings, Role)) -> Self {
         let (shared, (requests, received)) = (Arc::<Shared>::default(), channel());
         let ((site, settings, role), of_thread) = (task.clone(), Arc::clone(&shared));
         std::thread::spawn(move || match role {

@@ -1,6 +1,6 @@
 //! Reads and writes the file that says what this copy is worth.
 
-use palisade_client::copies::COPY_FILE;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_os::file;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
@@ -12,7 +12,7 @@ use crate::copy_file::CopyFile;
 impl Keeper {
     /// While one server runs, its data stays the same. So a file that was edited or deleted meanwhile is written again.
     pub(super) fn file(&mut self) -> Result<CopyFile, String> {
-        let me = self.replica.settings.me;
+        let me = self.replica.settings.local_host;
         // SAFE-14: data that cannot be read must not be reported as absent, or the agent would have it replaced.
         let has_data = file::exists(&self.server.data.join("PG_VERSION")).map_err(String::from);
         let read = has_data.and_then(|has_data| CopyFile::read(&self.server.data, me, has_data));
@@ -38,7 +38,7 @@ impl Keeper {
             return Ok(read);
         };
         before.write(&self.server.data)?;
-        eprintln!("{COPY_FILE} was changed or deleted. Palisade has written it again");
+        eprintln!("{REPLICA_FILE} was changed or deleted. Palisade has written it again");
         Ok(before)
     }
 

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use palisade_client::size;
+use palisade_client::format_size;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::AUTO_FILE;
@@ -174,8 +174,8 @@ impl Needs {
                 format!(
                     "{} has {} free, and the replica needs {} there. Free some space",
                     path.display(),
-                    size(free),
-                    size(needed)
+                    format_size(free),
+                    format_size(needed)
                 )
             })
         };

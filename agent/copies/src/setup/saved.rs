@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_client::copies::COPY_FILE;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::{CopiedFile, OwnershipCheck as _, PrivateFiles, remove_empty_folder, set_aside};
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
@@ -18,7 +18,7 @@ use super::files::files_below;
 use super::{reload_units, stop, with_path};
 
 /// The files in the data directory that the setup or the first start changes.
-const IN_DATA: [&str; 4] = [AUTO_FILE, COPY_FILE, POSITIONS_FILE, "standby.signal"];
+const IN_DATA: [&str; 4] = [AUTO_FILE, REPLICA_FILE, POSITIONS_FILE, "standby.signal"];
 /// The program that keeps the copy stops its standby first.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

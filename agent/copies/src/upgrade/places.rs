@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
-use palisade_client::copies::COPY_FILE;
-use palisade_client::size;
+use palisade_client::format_size;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::OwnershipCheck;
 use palisade_os::file::{self, ReadError};
 use palisade_postgres::{Cluster, bytes_in, is_used};
@@ -103,7 +103,7 @@ impl Places {
     /// SAFE-14: fails if an administrator's cluster has taken the name or the folders of the one that the upgrade has made.
     pub(super) fn claim<'a>(&'a self, old: &Cluster, new: &'a Cluster) -> Result<NewCluster<'a>, String> {
         let has = |name: &str| file::exists(&self.data.join(name));
-        let is_marked = has(MARK)? || has(COPY_FILE)?;
+        let is_marked = has(MARK)? || has(REPLICA_FILE)?;
         // The upgrade may have been interrupted before the mark, or have copied a setting that still names the previous data.
         let has_content =
             !is_marked && (has("postmaster.opts")? || has("backup_label")? || is_used(&self.data)?);
@@ -208,8 +208,8 @@ fn has_room(folder: &Path, needed: u64) -> Result<(), String> {
     Err(format!(
         "{} has {} free, and the new cluster needs {} beside the previous one. Free some space",
         folder.display(),
-        size(free),
-        size(needed)
+        format_size(free),
+        format_size(needed)
     ))
 }
 
@@ -223,7 +223,7 @@ mod tests {
         for (files, is_ours) in [
             (&["PG_VERSION"][..], true),
             (&["postmaster.opts", MARK], true),
-            (&["postmaster.opts", COPY_FILE], true),
+            (&["postmaster.opts", REPLICA_FILE], true),
             (&["postmaster.opts", "PG_VERSION"], false),
             (&["backup_label", "PG_VERSION"], false),
         ] {

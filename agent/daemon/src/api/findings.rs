@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use palisade_client::health::Acceptance;
-use palisade_client::one_line;
+use palisade_client::health::AcceptFindingRequest;
+use palisade_client::truncate_line;
 use palisade_core::record;
 
 use super::routes::{Disk, Refusal, Reply, Shared, json};
-use super::{ApiRequest, Caller, Outcome};
+use super::{ApiRequest, Caller, OrderResponse};
 
 /// The longest request.
 pub(super) const REQUEST_MAX: usize = 4096;
@@ -16,15 +16,15 @@ pub(super) const REQUEST_MAX: usize = 4096;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn accept(body: &[u8], caller: &Caller, shared: &Shared) -> Result<Reply, Refusal> {
-    let Acceptance { id, reason } = serde_json::from_slice(body)
+    let AcceptFindingRequest { id, reason } = serde_json::from_slice(body)
         .map_err(|error| Refusal(StatusCode::BAD_REQUEST, format!("the request is not valid: {error}")))?;
     let parts = shared.health.parts.clone();
     let items = match parts.accept(&id) {
         Ok(items) => items,
-        Err(message) => return Ok(json(StatusCode::CONFLICT, &Outcome::refused(message))),
+        Err(message) => return Ok(json(StatusCode::CONFLICT, &OrderResponse::refused(message))),
     };
     let findings = items.into_iter().map(|item| item.finding).collect::<Vec<_>>().join(". ");
-    let text = format!("{caller} accepted a finding ({}): {findings}", one_line(&reason, REQUEST_MAX));
+    let text = format!("{caller} accepted a finding ({}): {findings}", truncate_line(&reason, REQUEST_MAX));
     let record = record::Job { note_name: "health".to_owned(), text, ..record::Job::default() };
     // The run loop has ended if this fails.
     drop(shared.requests.send(ApiRequest::Record(Box::new(record.into()))).await);
@@ -38,5 +38,8 @@ pub(super) async fn accept(body: &[u8], caller: &Caller, shared: &Shared) -> Res
                 format!("the finding is accepted only until the agent restarts: {why}"),
             )
         })?;
-    Ok(json(StatusCode::OK, &Outcome::Accepted { message: format!("accepted until it changes: {findings}") }))
+    Ok(json(
+        StatusCode::OK,
+        &OrderResponse::Accepted { message: format!("accepted until it changes: {findings}") },
+    ))
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use palisade_client::routes::STATUS;
-use palisade_client::verdict::{Judged, Verdict};
+use palisade_client::routes::STATUS_PATH;
+use palisade_client::verdict::{ClusterVerdict, StatusWithVerdict};
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::SubjectKind;
 use palisade_core::status::{
@@ -103,7 +103,10 @@ pub(super) async fn verdict(shared: &Shared) -> Result<Reply, Refusal> {
         status.merge_unprotected_from(there);
         status.merge_test_results_from(there);
     }
-    Ok(json(StatusCode::OK, &Judged { verdict: Verdict::of_members(&status, &reports), status }))
+    Ok(json(
+        StatusCode::OK,
+        &StatusWithVerdict { verdict: ClusterVerdict::with_members(&status, &reports), status },
+    ))
 }
 
 /// Has the run loop make the forecast of each crash, which its statuses carry from then on.
@@ -131,7 +134,8 @@ fn others_of(own: &Status) -> Vec<String> {
 }
 
 pub(super) async fn report_of(host: String, peers: Peers) -> Option<Status> {
-    let request = PeerRequest { path: STATUS.to_owned(), by: Caller::local(NOBODY, None), body: Vec::new() };
+    let request =
+        PeerRequest { path: STATUS_PATH.to_owned(), by: Caller::local(NOBODY, None), body: Vec::new() };
     let (_, body) = timeout(REPORT_TIMEOUT, peers.ask(&host, &request)).await.ok()?.ok()?;
     serde_json::from_slice(&body).ok()
 }

@@ -1,7 +1,7 @@
 //! Requests on this host's socket that another host has to answer. They are passed on once: a host never passes on a request of another host.
 
 use hyper::StatusCode;
-use palisade_client::Outcome;
+use palisade_client::OrderResponse;
 use serde_json::Value;
 
 use super::Caller;
@@ -40,7 +40,7 @@ pub(super) async fn order(
         Err(Unanswered::NotSent(why)) => {
             let message =
                 format!("{host} has to carry out this command, and this host cannot pass it on ({why})");
-            Ok(json(StatusCode::CONFLICT, &Outcome::Refused { message, run_on: Some(host.to_owned()) }))
+            Ok(json(StatusCode::CONFLICT, &OrderResponse::Refused { message, run_on: Some(host.to_owned()) }))
         }
         Err(Unanswered::Unknown(why)) => Err(Refusal(StatusCode::GATEWAY_TIMEOUT, unclear(host, &why))),
     }

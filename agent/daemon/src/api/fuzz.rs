@@ -56,7 +56,7 @@ fn journal_dir() -> PathBuf {
 pub fn local_api(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
     let mode = bytes.read_u8();
-    if let Some(answer) = palisade_client::parse(bytes.rest()) {
+    if let Some(answer) = palisade_client::parse_response(bytes.rest()) {
         assert!(answer.body.len() + 12 <= bytes.rest().len());
     }
     drop(serde_json::from_slice::<Status>(bytes.rest()));
@@ -73,7 +73,8 @@ pub fn local_api(bytes: &[u8]) {
     // Who asks by HTTP/1.0 is answered so; the command line never does.
     let answer =
         answer.strip_prefix(b"HTTP/1.0").map_or(answer.to_vec(), |rest| [b"HTTP/1.1", rest].concat());
-    let said = palisade_client::parse(&answer).expect("the command line cannot read the API's answer");
+    let said =
+        palisade_client::parse_response(&answer).expect("the command line cannot read the API's answer");
     assert!(STATUSES.contains(&said.status), "status {}", said.status);
     let taken = said.status == 202 || said.status == 409;
     assert!(orders.len() <= 1 && (orders.len() == 1 || !taken), "{} orders", orders.len());
@@ -83,7 +84,7 @@ pub fn local_api(bytes: &[u8]) {
 pub(super) fn check(order: &Order) {
     let name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     assert_eq!(order.by.uid, 0, "the API accepted an order from a user other than root (SAFE-7)");
-    let Wanted { verb, name: about, reason, .. } = &order.wanted;
+    let UnresolvedOrder { kind: verb, subject: about, reason, .. } = &order.wanted;
     let all = matches!(verb, OrderKind::Disarm | OrderKind::Arm);
     assert!(about.len() <= 64 && about.bytes().all(name) && all == about.is_empty());
     assert!((1..=500).contains(&reason.chars().count()) && !reason.contains(char::is_control));
@@ -151,7 +152,7 @@ pub(super) async fn run_loop(mut asked: mpsc::Receiver<ApiRequest>, uid: u32, or
             }
             ApiRequest::Order(Order { wanted, stated, power, by, given, reply }) => {
                 let (unheard, _) = tokio::sync::oneshot::channel();
-                drop(reply.send(Outcome::refused("no")));
+                drop(reply.send(OrderResponse::refused("no")));
                 orders.lock().unwrap().push(Order { wanted, stated, power, by, given, reply: unheard });
             }
         }

@@ -4,9 +4,9 @@ use std::io;
 use std::time::Duration;
 
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
-use palisade_client::order::Wanted;
+use palisade_client::order::UnresolvedOrder;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
-use palisade_client::{Losses, MissingRequirements, RunningBackups};
+use palisade_client::{MissingRequirements, ProtectionLossesResponse, RunningBackups};
 use palisade_core::config::order::SubjectKind;
 use palisade_core::record::{self, AlarmSubject, RefusalCode};
 use serde::de::DeserializeOwned;
@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{ApiRequest, Caller, Outcome};
+use super::{ApiRequest, Caller, OrderResponse};
 
 /// Less than a connection of the local API lasts.
 const TIMEOUT: Duration = Duration::from_secs(9);
@@ -24,13 +24,13 @@ const ANSWER_MAX: u64 = 1 << 20;
 
 /// Has the order carried out, and records it. `statement` is the text of a signed order.
 pub(crate) async fn order(
-    wanted: Wanted,
+    wanted: UnresolvedOrder,
     by: String,
     statement: Option<String>,
     requests: &mpsc::Sender<ApiRequest>,
-) -> Outcome {
-    let Wanted { verb, name, reason, .. } = &wanted;
-    let asked = format!("{} ({reason})", wanted.words());
+) -> OrderResponse {
+    let UnresolvedOrder { kind: verb, subject: name, reason, .. } = &wanted;
+    let asked = format!("{} ({reason})", wanted.describe());
     let named = |names| (verb.subject_kind() == names).then(|| name.clone());
     let about = AlarmSubject {
         host: named(SubjectKind::Host),
@@ -38,15 +38,15 @@ pub(crate) async fn order(
         ..AlarmSubject::default()
     };
     let order = Some(*verb);
-    let request = match (wanted.at.clone(), wanted.question) {
+    let request = match (wanted.restore_point.clone(), wanted.question) {
         (point, Some(question)) => JobsRequest::Answer(for_jobs(wanted, by.clone()), point, question),
-        (Some(point), None) => JobsRequest::OrderAt(for_jobs(wanted, by.clone()), point),
+        (Some(point), None) => JobsRequest::OrderWithRestorePoint(for_jobs(wanted, by.clone()), point),
         (None, None) => JobsRequest::Order(for_jobs(wanted, by.clone())),
     };
-    let outcome: Outcome = ask(&request).await.unwrap_or_else(Outcome::refused);
+    let outcome: OrderResponse = ask(&request).await.unwrap_or_else(OrderResponse::refused);
     let (told, refused) = match &outcome {
-        Outcome::Accepted { message } => (message.clone(), None),
-        Outcome::Refused { .. } | Outcome::UnknownHost { .. } => {
+        OrderResponse::Accepted { message } => (message.clone(), None),
+        OrderResponse::Refused { .. } | OrderResponse::UnknownHost { .. } => {
             (format!("refused: {}", outcome.clone().message()), Some(RefusalCode::NotValid))
         }
     };
@@ -65,22 +65,22 @@ pub(crate) async fn order(
 }
 
 /// What the order would do, or why it would be refused.
-pub(super) async fn preview(wanted: Wanted) -> Losses {
+pub(super) async fn preview(wanted: UnresolvedOrder) -> ProtectionLossesResponse {
     ask(&JobsRequest::Preview(for_jobs(wanted, String::new())))
         .await
-        .unwrap_or_else(|why| Losses { losses: vec![why] })
+        .unwrap_or_else(|why| ProtectionLossesResponse { losses: vec![why] })
 }
 
 /// What this host lacks for a plan.
 pub(super) async fn lacks(plan: &str) -> MissingRequirements {
-    ask(&JobsRequest::Lacks(plan.to_owned()))
+    ask(&JobsRequest::MissingRequirements(plan.to_owned()))
         .await
         .unwrap_or_else(|why| MissingRequirements { missing: vec![why] })
 }
 
 /// The backups that this host is making. Their locks tell, because a backup goes on while `palisade-jobs` is stopped.
 pub(super) fn saving() -> Result<RunningBackups, String> {
-    let jobs = palisade_client::jobs::saving();
+    let jobs = palisade_client::jobs::running_backup_jobs();
     jobs.map(|jobs| RunningBackups { jobs })
         .map_err(|error| format!("the locks of the jobs cannot be read: {error}"))
 }
@@ -99,11 +99,14 @@ pub(super) async fn push(body: &[u8], by: &Caller) -> PushAnswer {
 
 /// Wakes `palisade-jobs`, which also looks by itself every few seconds.
 pub(super) async fn tell_news() {
-    drop(timeout(TIMEOUT, send(&JobsRequest::News)).await);
+    drop(timeout(TIMEOUT, send(&JobsRequest::NoteChanged)).await);
 }
 
-fn for_jobs(Wanted { verb, name, reason, length_ms, .. }: Wanted, by: String) -> JobsOrder {
-    JobsOrder { verb, name, reason, by, length_ms }
+fn for_jobs(
+    UnresolvedOrder { kind: verb, subject: name, reason, duration_ms: length_ms, .. }: UnresolvedOrder,
+    by: String,
+) -> JobsOrder {
+    JobsOrder { kind: verb, subject: name, reason, ordered_by: by, duration_ms: length_ms }
 }
 
 async fn send(request: &JobsRequest) -> io::Result<UnixStream> {

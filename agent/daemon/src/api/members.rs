@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use palisade_client::verdict::{Judged, Verdict, is_current};
+use palisade_client::verdict::{ClusterVerdict, StatusWithVerdict, is_report_current};
 use palisade_core::status::Status;
 use palisade_os::sync::lock;
 use tokio::sync::Notify;
@@ -26,10 +26,10 @@ pub(crate) struct Members(Arc<Mutex<Vec<Status>>>);
 
 impl Members {
     /// The verdict on `status`, with the last reports that are still current.
-    pub(crate) fn judge(&self, status: Status) -> Judged {
+    pub(crate) fn judge(&self, status: Status) -> StatusWithVerdict {
         let mut reports = lock(&self.0);
-        reports.retain(|report| is_current(report, &status));
-        Judged { verdict: Verdict::of_members(&status, &reports), status }
+        reports.retain(|report| is_report_current(report, &status));
+        StatusWithVerdict { verdict: ClusterVerdict::with_members(&status, &reports), status }
     }
 
     /// `reports` begins with that of this host.
@@ -43,7 +43,7 @@ impl Members {
         let adds = |report: &&Status| {
             report.host_named(&report.host).is_some_and(|itself| itself.needs_attention)
                 || migrates(report)
-                || !Verdict::of_host(report).problems.is_empty()
+                || !ClusterVerdict::for_host(report).problems.is_empty()
         };
         *lock(&self.0) = reports.iter().skip(1).filter(adds).cloned().collect();
     }

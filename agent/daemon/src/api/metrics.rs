@@ -14,7 +14,7 @@ use crate::counters::Counters;
 use crate::health::Health;
 use crate::telemetry::SCHEMA;
 use palisade_client::readiness::Readiness;
-use palisade_client::verdict::{Condition, Judged, Problem, Verdict};
+use palisade_client::verdict::{ClusterCondition, ClusterVerdict, Problem, StatusWithVerdict};
 
 /// The body of `/metrics/global`: what concerns the whole cluster, as this host sees it.
 #[derive(Serialize)]
@@ -70,7 +70,7 @@ impl<'a> Global<'a> {
                 spool_failing: counters.spool_failing.value() == 1,
                 lost_events: counters.spool_lost.value(),
             },
-            readiness: Readiness::of(status),
+            readiness: Readiness::from_status(status),
         }
     }
 }
@@ -113,7 +113,10 @@ impl Capacity {
 }
 
 /// Every metric of one agent. Names begin with `palisade_`; ages are in seconds; a metric without a value is left out.
-pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &Health) -> String {
+pub(super) fn prometheus(
+    StatusWithVerdict { verdict: whole, status }: &StatusWithVerdict,
+    health: &Health,
+) -> String {
     let mut text = Text(String::with_capacity(4096));
     text.gauge(
         "admitted",
@@ -208,7 +211,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
         "Number of hosts that can fail at once without loss of the quorum. A negative value means that the cluster has no quorum, and needs at least that many more hosts.",
         [("", status.quorum_margin())],
     );
-    let readiness = Readiness::of(status);
+    let readiness = Readiness::from_status(status);
     text.gauge(
         "readiness_score",
         "How ready the cluster is for the next incident, 0 to 100.",
@@ -220,7 +223,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
         readiness
             .parts
             .iter()
-            .map(|part| (labels(&[("part", part.part)]), decimal_seconds(part.there_permille))),
+            .map(|part| (labels(&[("part", part.name)]), decimal_seconds(part.achieved_permille))),
     );
     text.gauge(
         "disarmed_seconds",
@@ -276,7 +279,7 @@ pub(super) fn prometheus(Judged { verdict: whole, status }: &Judged, health: &He
 }
 
 /// What `palisade status` says first, and the last drill.
-fn verdict(text: &mut Text, whole: &Verdict, status: &Status) {
+fn verdict(text: &mut Text, whole: &ClusterVerdict, status: &Status) {
     text.gauge(
         "verdict",
         "The verdict on the whole cluster, as the exit status of `palisade status --check`. 0: all is well. 1: an alarm, or planned work. 2: something is down.",
@@ -290,11 +293,11 @@ fn verdict(text: &mut Text, whole: &Verdict, status: &Status) {
         members.map(|(host, coverage)| (labels(&[("host", host)]), u8::from(coverage.covers(host)))),
     );
     // Each of the other hosts is scraped by itself.
-    let problems = Verdict::of_cluster(status, |_| true).problems;
+    let problems = ClusterVerdict::for_cluster(status, |_| true).problems;
     let kind = |problem: &Problem| match problem.condition {
         _ if problem.planned => "planned",
-        Condition::Down => "down",
-        Condition::Alarm | Condition::Well => "alarm",
+        ClusterCondition::Down => "down",
+        ClusterCondition::Alarm | ClusterCondition::Well => "alarm",
     };
     let count = |name| problems.iter().filter(|problem| kind(problem) == name).count();
     text.gauge(

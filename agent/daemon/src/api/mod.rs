@@ -43,14 +43,14 @@ pub(crate) fn capacity_example(health: &crate::health::Health) -> Vec<u8> {
 use std::fmt;
 use std::sync::Arc;
 
-use palisade_client::order::Wanted;
+use palisade_client::order::UnresolvedOrder;
 use palisade_core::record::Event;
 use palisade_core::status::{DepartureKind, Forecast, Status};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
 
 pub(crate) use members::{Members, forecast_lasts, keep_forecast};
-pub(crate) use palisade_client::{Outcome, SOCKET};
+pub(crate) use palisade_client::{AGENT_SOCKET, OrderResponse};
 pub(crate) use peer_checks::keep_peer_checks;
 pub(crate) use power::{PowerCheck, PowerReading};
 pub(crate) use restored::follow_restores;
@@ -82,7 +82,7 @@ pub(crate) enum ApiRequest {
     /// An operator asks what an order would take away, and orders nothing.
     Losses {
         /// The order.
-        wanted: Wanted,
+        wanted: UnresolvedOrder,
         /// The status of each member that has answered, if the order takes hosts away.
         reports: Vec<Status>,
         /// Where the answer goes, a sentence for each loss.
@@ -91,7 +91,7 @@ pub(crate) enum ApiRequest {
     /// An operator gives an order, and another host may have to carry it out.
     ExecutingHost {
         /// The order.
-        wanted: Wanted,
+        wanted: UnresolvedOrder,
         /// Where the answer goes: the name of that host, or nothing if this host decides about the order.
         reply: oneshot::Sender<Option<String>>,
     },
@@ -113,7 +113,7 @@ pub(crate) enum ApiRequest {
         /// Why, and who asks, if a reason was given: for the journal.
         reason: Option<String>,
         /// Where it goes what came of that.
-        reply: oneshot::Sender<Outcome>,
+        reply: oneshot::Sender<OrderResponse>,
     },
 }
 
@@ -130,7 +130,7 @@ pub(crate) struct Stated {
 #[derive(Debug)]
 pub(crate) struct Order {
     /// The order.
-    pub(crate) wanted: Wanted,
+    pub(crate) wanted: UnresolvedOrder,
     /// The exact statement with its signature. Only a confirmation has one.
     pub(crate) stated: Option<Stated>,
     /// What the power devices have just reported. Only a confirmation has readings.
@@ -140,14 +140,14 @@ pub(crate) struct Order {
     /// When it came (CLOCK_BOOTTIME).
     pub(crate) given: Time,
     /// Where the answer goes.
-    pub(crate) reply: oneshot::Sender<Outcome>,
+    pub(crate) reply: oneshot::Sender<OrderResponse>,
 }
 
 /// A remote order, as far as everything but the engine has judged it.
 #[derive(Debug)]
 pub(crate) struct RemoteOrder {
     /// The order, or the reason why it is refused.
-    pub(crate) wanted: Result<Wanted, String>,
+    pub(crate) wanted: Result<UnresolvedOrder, String>,
     /// Who signed it.
     pub(crate) by: String,
     /// The order in words.
@@ -157,7 +157,7 @@ pub(crate) struct RemoteOrder {
     /// When it came (CLOCK_BOOTTIME).
     pub(crate) given: Time,
     /// Where the answer goes.
-    pub(crate) reply: oneshot::Sender<Outcome>,
+    pub(crate) reply: oneshot::Sender<OrderResponse>,
 }
 
 /// Who is at the other end of the socket, by the kernel's word.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use hyper::body::Bytes;
-use palisade_client::format::NOTE;
-use palisade_client::notes::{NoteWrite, Stored};
+use palisade_client::format_versions::NOTE;
+use palisade_client::notes::{NoteWrite, NoteWriteOutcome};
 use palisade_os::sync::lock;
 use serde_json::Value;
 
 use super::routes::{Disk, Refusal, Reply, Shared, json, reply};
-use super::{ApiRequest, Outcome, jobs};
+use super::{ApiRequest, OrderResponse, jobs};
 use crate::notes::Notes;
 
 /// A note is synced, which takes long on a busy disk. Another host waits for longer than this.
@@ -36,7 +36,7 @@ pub(super) async fn read(name: &str, shared: &Shared) -> Result<Reply, Refusal> 
 
 pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Reply, Refusal> {
     let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, format!("the note is not valid: {what}"));
-    let NoteWrite::<Value> { note, is_exclusive, record } =
+    let NoteWrite::<Value> { note, requires_higher_version: is_exclusive, journal_record: record } =
         NOTE.decode(&body).map_err(|error| bad(error.to_string()))?;
     if note.head.name != name || !is_valid(name) {
         return Err(bad(format!(
@@ -44,14 +44,14 @@ pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Re
         )));
     }
     match with_notes(shared, move |notes| notes.store(&note, is_exclusive)).await? {
-        Stored::Outdated => {
+        NoteWriteOutcome::Outdated => {
             return Err(Refusal(
                 StatusCode::CONFLICT,
                 "this host has a newer version of the note".to_owned(),
             ));
         }
-        Stored::Known => {}
-        Stored::Taken => {
+        NoteWriteOutcome::AlreadyStored => {}
+        NoteWriteOutcome::Stored => {
             if let Some(record) = record {
                 // The run loop has ended if this fails.
                 drop(shared.requests.send(ApiRequest::Record(Box::new(record.into()))).await);
@@ -59,7 +59,7 @@ pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Re
             tokio::spawn(jobs::tell_news());
         }
     }
-    Ok(json(StatusCode::OK, &Outcome::Accepted { message: "the note is on the disk".to_owned() }))
+    Ok(json(StatusCode::OK, &OrderResponse::Accepted { message: "the note is on the disk".to_owned() }))
 }
 
 /// Reads the folder, so that the status has the alarms of the notes.

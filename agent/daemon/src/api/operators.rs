@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use hyper::StatusCode;
 use palisade_client::order::operators_needed;
-use palisade_client::tokens::{Role, Tokens};
-use palisade_client::{NEEDS_OPERATOR, RestorePoint, join_with_and};
+use palisade_client::tokens::{TokenRole, TokenStore};
+use palisade_client::{NEEDS_SECOND_OPERATOR_STATUS, RestorePoint, join_with_and};
 use palisade_core::config::OrderKind;
 
 use super::Caller;
@@ -39,28 +39,28 @@ pub(super) async fn by_tokens(
     }
 }
 
-pub(super) async fn read_tokens(shared: &Shared) -> Result<Tokens, Refusal> {
-    let read = || Tokens::read(palisade_client::tokens::FILE.as_ref());
+pub(super) async fn read_tokens(shared: &Shared) -> Result<TokenStore, Refusal> {
+    let read = || TokenStore::read(palisade_client::tokens::TOKENS_FILE.as_ref());
     let tokens = shared.on_disk(Disk::Settings, READ_TIMEOUT, read).await?;
     tokens.map_err(|why| Refusal(StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
 /// Which orders a token may give, and how many operators an order needs.
 pub(super) fn operators(
-    tokens: &Tokens,
+    tokens: &TokenStore,
     secrets: &[String],
     verb: OrderKind,
     needed: usize,
     now: SystemTime,
 ) -> Result<String, Refusal> {
     let forbidden = |what: String| Refusal(StatusCode::FORBIDDEN, what);
-    if Role::needed_for(verb).is_none() {
+    if TokenRole::needed_for(verb).is_none() {
         return Err(forbidden(format!("only root on a host may give the command `{}`", verb.name)));
     }
     let mut names: Vec<&str> = Vec::new();
     for secret in secrets {
-        let token = tokens.holder(secret, now).map_err(|rejected| forbidden(rejected.to_string()))?;
-        if !token.role.may_give(verb) {
+        let token = tokens.authenticate(secret, now).map_err(|rejected| forbidden(rejected.to_string()))?;
+        if !token.role.can_give(verb) {
             return Err(forbidden(format!(
                 "the token of {} has the role {}, which may not give this command",
                 token.name, token.role
@@ -71,7 +71,7 @@ pub(super) fn operators(
         }
     }
     if names.len() < needed {
-        let status = StatusCode::from_u16(NEEDS_OPERATOR).unwrap_or(StatusCode::FORBIDDEN);
+        let status = StatusCode::from_u16(NEEDS_SECOND_OPERATOR_STATUS).unwrap_or(StatusCode::FORBIDDEN);
         return Err(Refusal(
             status,
             format!("`{}` needs two operators, and only {} has given it", verb.name, join_with_and(&names)),
@@ -83,23 +83,27 @@ pub(super) fn operators(
 #[cfg(test)]
 mod tests {
 
-    use palisade_client::tokens::{Token, hash};
+    use palisade_client::tokens::{Token, hash_secret};
 
     use super::*;
 
     #[test]
     fn safe_7_an_order_needs_valid_tokens_of_enough_operators() {
-        let token =
-            |name: &str, role, expires_s| Token { name: name.into(), role, sha256: hash(name), expires_s };
+        let token = |name: &str, role, expires_s| Token {
+            name: name.into(),
+            role,
+            sha256: hash_secret(name),
+            expires_at_unix_s: expires_s,
+        };
         let tokens = vec![
-            token("anna", Role::Operate, 101),
-            token("bert", Role::Operate, u64::MAX),
-            token("admin", Role::Admin, 101),
-            token("viewer", Role::View, 101),
-            token("driller", Role::Drill, 101),
-            token("old", Role::Operate, 100),
+            token("anna", TokenRole::Operate, 101),
+            token("bert", TokenRole::Operate, u64::MAX),
+            token("admin", TokenRole::Admin, 101),
+            token("viewer", TokenRole::View, 101),
+            token("driller", TokenRole::Drill, 101),
+            token("old", TokenRole::Operate, 100),
         ];
-        let (tokens, now) = (Tokens { tokens }, palisade_os::time::from_unix_seconds(100));
+        let (tokens, now) = (TokenStore { tokens }, palisade_os::time::from_unix_seconds(100));
         for (secrets, verb, needed, expected) in [
             (&["anna"][..], OrderKind::Fence, 1, Ok("anna")),
             (&[" AN-NA\r\n"], OrderKind::Fence, 1, Ok("anna")),
@@ -114,7 +118,7 @@ mod tests {
             (&["anna"], OrderKind::Exempt, 1, Err(403)),
             (&["anna"], OrderKind::Move, 1, Ok("anna")),
             (&["old"], OrderKind::Fence, 1, Err(403)),
-            (&[&*hash("anna")], OrderKind::Fence, 1, Err(403)),
+            (&[&*hash_secret("anna")], OrderKind::Fence, 1, Err(403)),
             (&["anna", "bert"], OrderKind::Confirm, 1, Err(403)),
             (&["admin"], OrderKind::Confirm, 1, Ok("admin")),
             (&["admin"], OrderKind::Fence, 2, Err(428)),

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use hyper::{Request, StatusCode};
-use palisade_client::order::{Wanted, one_line};
+use palisade_client::order::{UnresolvedOrder, check_reason};
 use palisade_client::routes::ConfirmOptions;
-use palisade_client::{LOSSES, Losses, OrderBody};
+use palisade_client::{OrderBody, PROTECTION_LOSSES_SUFFIX, ProtectionLossesResponse};
 use palisade_core::config::OrderKind;
 use palisade_core::record::{AlarmSubject, Operator};
 use palisade_proto::Time;
@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 
 use super::routes::{AnyBody, Refusal, Reply, Shared, ask, ask_within, body_of, is_root, json};
 use super::{
-    ApiRequest, Caller, Order, Outcome, PowerCheck, Stated, forecast, forward, jobs, operators, power, retry,
+    ApiRequest, Caller, Order, OrderResponse, PowerCheck, Stated, forecast, forward, jobs, operators, power,
+    retry,
 };
 use crate::identity::boottime_ms;
 
@@ -27,11 +28,11 @@ fn bad(what: String) -> Refusal {
     Refusal(StatusCode::BAD_REQUEST, what)
 }
 
-fn code(outcome: &Outcome) -> StatusCode {
+fn code(outcome: &OrderResponse) -> StatusCode {
     match outcome {
-        Outcome::Accepted { .. } => StatusCode::ACCEPTED,
-        Outcome::Refused { .. } => StatusCode::CONFLICT,
-        Outcome::UnknownHost { .. } => StatusCode::NOT_FOUND,
+        OrderResponse::Accepted { .. } => StatusCode::ACCEPTED,
+        OrderResponse::Refused { .. } => StatusCode::CONFLICT,
+        OrderResponse::UnknownHost { .. } => StatusCode::NOT_FOUND,
     }
 }
 
@@ -54,7 +55,7 @@ pub(super) async fn order(
     let by = if tokens.is_empty() {
         by
     } else {
-        let at = body.as_ref().ok().and_then(|body| body.at.as_ref());
+        let at = body.as_ref().ok().and_then(|body| body.restore_point.as_ref());
         operators::by_tokens(tokens, verb, at, !asks_losses, by, shared).await?
     };
     is_root(&by)?;
@@ -71,21 +72,40 @@ pub(super) async fn carry_out(
     confirm: ConfirmOptions,
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
-    let mut path = format!("{}{}", verb.path, if asks_losses { LOSSES } else { "" });
+    let mut path = format!("{}{}", verb.path, if asks_losses { PROTECTION_LOSSES_SUFFIX } else { "" });
     // Without the tokens, which count only on this host.
     let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
-    let OrderBody { host: name, reason, to, length_ms, at: point, question, statement, signature, tokens: _ } =
-        body;
+    let OrderBody {
+        subject: name,
+        reason,
+        target_host: to,
+        duration_ms: length_ms,
+        restore_point: point,
+        question,
+        statement,
+        signature,
+        tokens: _,
+    } = body;
     if verb != OrderKind::Confirm && (statement.is_some() || signature.is_some()) {
         return Err(bad("`statement` and `signature` are only allowed with /v1/confirm".to_owned()));
     }
-    let wanted = Wanted { verb, name, to, length_ms, at: point, question, reason }.checked().map_err(bad)?;
+    let wanted = UnresolvedOrder {
+        kind: verb,
+        subject: name,
+        target_host: to,
+        duration_ms: length_ms,
+        restore_point: point,
+        question,
+        reason,
+    }
+    .validate()
+    .map_err(bad)?;
     if verb.is_for_jobs() {
         if asks_losses {
             return Ok(json(StatusCode::OK, &jobs::preview(wanted).await));
         }
-        if by.from.is_none() && !wanted.to.is_empty() && !shared.peers.is_me(&wanted.to) {
-            return forward::order(&wanted.to, path, by, &bytes, shared).await;
+        if by.from.is_none() && !wanted.target_host.is_empty() && !shared.peers.is_me(&wanted.target_host) {
+            return forward::order(&wanted.target_host, path, by, &bytes, shared).await;
         }
         let outcome = jobs::order(wanted, by.to_string(), None, &shared.requests).await;
         return Ok(json(code(&outcome), &outcome));
@@ -105,7 +125,7 @@ pub(super) async fn carry_out(
     if verb == OrderKind::Confirm && !asks_losses {
         let limit =
             if executor.is_some() { power::READ_TIMEOUT_BEFORE_FORWARDING } else { power::READ_TIMEOUT };
-        power = check_power(&wanted.name, &confirm, limit, &by, shared).await?;
+        power = check_power(&wanted.subject, &confirm, limit, &by, shared).await?;
         path = confirm.path();
     }
     // A confirmation that must be refused stays on this host, whose run loop refuses and records it.
@@ -115,18 +135,18 @@ pub(super) async fn carry_out(
         if asks_losses {
             return forward::pass(&host, path, by, bytes, shared).await;
         }
-        record_override(&power, &wanted.name, &host, &by, shared)?;
+        record_override(&power, &wanted.subject, &host, &by, shared)?;
         return forward::order(&host, path, by, &bytes, shared).await;
     }
     if asks_losses {
         let takes_hosts = [OrderKind::Drain, OrderKind::SiteAway, OrderKind::MaintenanceOn, OrderKind::Fence]
             .contains(&verb);
         let reports = if takes_hosts { forecast::reports(shared).await? } else { Vec::new() };
-        let unprotected = forecast::unprotected_losses(verb, &wanted.name, &reports);
+        let unprotected = forecast::unprotected_losses(verb, &wanted.subject, &reports);
         let (reply, answer) = oneshot::channel();
         let mut losses = ask(shared, ApiRequest::Losses { wanted, reports, reply }, answer).await?;
         losses.extend(unprotected);
-        return Ok(json(StatusCode::OK, &Losses { losses }));
+        return Ok(json(StatusCode::OK, &ProtectionLossesResponse { losses }));
     }
     let (reply, answer) = oneshot::channel();
     let stated = statement.map(|text| Stated { text, signature });
@@ -150,13 +170,13 @@ async fn check_power(
     shared: &Shared,
 ) -> Result<PowerCheck, Refusal> {
     let mut hosts = vec![host.to_owned()];
-    if !options.even_if_on {
-        hosts.extend_from_slice(&options.along_with);
+    if !options.even_if_powered_on {
+        hosts.extend_from_slice(&options.hosts_confirmed_next);
     }
     // A host that has passed the order on has waited already.
     let waits_for_outlets = by.from.is_none();
     let readings = power::read(&hosts, limit, waits_for_outlets, shared).await?;
-    Ok(PowerCheck { readings, even_if_on: options.even_if_on })
+    Ok(PowerCheck { readings, even_if_on: options.even_if_powered_on })
 }
 
 /// Records an override on the host that passes a confirmation on. The other host may not see the `on`, or may be too old to look.
@@ -188,7 +208,7 @@ pub(super) async fn reload(request: Request<AnyBody>, by: Caller, shared: &Share
     is_root(&by)?;
     let body = body_of(request, BODY_MAX).await?;
     let ReloadBody { reason } = serde_json::from_slice(&body).unwrap_or_default();
-    let reason = reason.map(|reason| one_line(&reason)).transpose();
+    let reason = reason.map(|reason| check_reason(&reason)).transpose();
     let reason = reason.map_err(|what| Refusal(StatusCode::BAD_REQUEST, what))?;
     let reason = reason.map(|reason| format!("{by} ordered a reload of the configuration: {reason}"));
     let (reply, answer) = oneshot::channel();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_client::notes::NoteHead;
-use palisade_client::restore::{awaits_start, obstacle};
+use palisade_client::restore::{start_obstacle, workload_awaiting_start};
 use tokio::sync::{mpsc, watch};
 
 use super::routes::{Shared, status};
@@ -22,15 +22,17 @@ pub(crate) async fn follow_restores(
 ) {
     let mut sent = BTreeMap::new();
     while notes
-        .wait_for(|heads| !sent.is_empty() || heads.iter().any(|head| awaits_start(head).is_some()))
+        .wait_for(|heads| {
+            !sent.is_empty() || heads.iter().any(|head| workload_awaiting_start(head).is_some())
+        })
         .await
         .is_ok()
     {
         // A busy run loop is asked again in the next round.
         if let Ok(status) = status(&shared).await {
-            let waiting = status.notes.iter().filter_map(awaits_start);
+            let waiting = status.notes.iter().filter_map(workload_awaiting_start);
             let obstacles: BTreeMap<_, _> =
-                waiting.filter_map(|name| Some((name.to_owned(), obstacle(&status, name)?))).collect();
+                waiting.filter_map(|name| Some((name.to_owned(), start_obstacle(&status, name)?))).collect();
             let send = |executor: mpsc::Sender<Work>| {
                 executor.try_send(Work::RestoredElsewhere(obstacles.clone())).is_ok()
             };

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use palisade_client::order::Wanted;
-use palisade_client::retry::refuses_only_for_failures;
+use palisade_client::move_retry::refuses_only_for_failures;
+use palisade_client::order::UnresolvedOrder;
 use palisade_core::config::OrderKind;
 use palisade_core::status::{LocalWorkloadState, WorkloadStatus};
 use palisade_proto::Time;
@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::routes::{Refusal, Shared, ask, status};
-use super::{ApiRequest, Caller, Order, Outcome, PowerCheck, forecast};
+use super::{ApiRequest, Caller, Order, OrderResponse, PowerCheck, forecast};
 
 /// The limit for the targets' statuses, and again for their next heartbeats. Both together leave time for the order before its deadline.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,35 +25,37 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Clears the failures that stand in the way of a move. Returns an outcome if the move needs no order any more.
 pub(super) async fn before_move(
-    wanted: &Wanted,
+    wanted: &UnresolvedOrder,
     by: &Caller,
     given: Time,
     shared: &Shared,
-) -> Result<Option<Outcome>, Refusal> {
+) -> Result<Option<OrderResponse>, Refusal> {
     let own = status(shared).await?;
-    let is_target = |host: &String| *host != own.host && (wanted.to.is_empty() || *host == wanted.to);
+    let is_target =
+        |host: &String| *host != own.host && (wanted.target_host.is_empty() || *host == wanted.target_host);
     let is_blocked = |state: &WorkloadStatus| {
         state.local_state == LocalWorkloadState::Running
             && state.should_run()
             && state.takeover_candidates.as_ref().is_some_and(|hosts| !hosts.iter().any(is_target))
     };
-    if !own.workload_named(&wanted.name).is_some_and(is_blocked) {
+    if !own.workload_named(&wanted.subject).is_some_and(is_blocked) {
         return Ok(None);
     }
     let targets = own.view.iter().filter(|host| is_target(host));
-    let search = timeout(STEP_TIMEOUT, host_with_failures(targets, &wanted.name, shared));
+    let search = timeout(STEP_TIMEOUT, host_with_failures(targets, &wanted.subject, shared));
     let Ok(Some(target)) = search.await else { return Ok(None) };
     // The order below must not undo a stop that another operator has given meanwhile.
-    if !status(shared).await?.workload_named(&wanted.name).is_some_and(is_blocked) {
+    if !status(shared).await?.workload_named(&wanted.subject).is_some_and(is_blocked) {
         return Ok(None);
     }
 
     let reason = format!("try again on {target}, for a move");
-    let start = Wanted { verb: OrderKind::Start, to: String::new(), reason, ..wanted.clone() };
+    let start =
+        UnresolvedOrder { kind: OrderKind::Start, target_host: String::new(), reason, ..wanted.clone() };
     let (reply, answer) = oneshot::channel();
     let order =
         Order { wanted: start, stated: None, power: PowerCheck::default(), by: by.clone(), given, reply };
-    if !matches!(ask(shared, ApiRequest::Order(order), answer).await?, Outcome::Accepted { .. }) {
+    if !matches!(ask(shared, ApiRequest::Order(order), answer).await?, OrderResponse::Accepted { .. }) {
         // The move is refused for the same reason, such as a lost quorum.
         return Ok(None);
     }
@@ -61,14 +63,14 @@ pub(super) async fn before_move(
     let deadline = Instant::now() + STEP_TIMEOUT;
     while Instant::now() < deadline {
         let now = status(shared).await?;
-        let Some(state) = now.workload_named(&wanted.name) else { break };
+        let Some(state) = now.workload_named(&wanted.subject) else { break };
         // A drained host gives the workload away as soon as another host accepts it.
         if state.should_run()
             && matches!(state.local_state, LocalWorkloadState::Stopping | LocalWorkloadState::Stopped)
         {
             let message =
-                format!("workload {} leaves {}, and may run on {target} again", wanted.name, now.host);
-            return Ok(Some(Outcome::Accepted { message }));
+                format!("workload {} leaves {}, and may run on {target} again", wanted.subject, now.host);
+            return Ok(Some(OrderResponse::Accepted { message }));
         }
         if !is_blocked(state) {
             break;

@@ -9,18 +9,22 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Bytes};
 use hyper::{Method, Request, Response, StatusCode, header};
-use palisade_client::health::ACCEPT;
-use palisade_client::inventory::{INVENTORY, Inventory, USAGE};
+use palisade_client::health::ACCEPT_FINDING_PATH;
+use palisade_client::inventory::{INVENTORY_PATH, Inventory, USAGE_PATH};
 use palisade_client::jobs::JobFiles;
-use palisade_client::notes::{NOTE_MAX, NOTES};
-use palisade_client::order::is_name;
-use palisade_client::order::waiting::{WAITING, WaitingOrders};
-use palisade_client::plans::{PLANS, PlanText};
-use palisade_client::push::{self, PUSH};
+use palisade_client::notes::{NOTE_BYTES_MAX, NOTES_PATH};
+use palisade_client::order::is_valid_name;
+use palisade_client::order::waiting::{HELD_ORDERS_PATH, HeldOrderStore};
+use palisade_client::plans::{PLANS_PATH, PrintablePlan};
+use palisade_client::push::{self, PUSH_PATH};
 use palisade_client::routes::{
-    ConfirmOptions, HISTORY, LAST_RUN, MARKS, RECORDS, RELOAD, SAVING, STATUS, VERDICT, WHY,
+    ConfirmOptions, HISTORY_PATH, JOURNAL_MARKS_PATH, LAST_RUN_PATH, RECENT_RECORDS_PATH, RECORDS_PATH,
+    RELOAD_PATH, RUNNING_BACKUPS_PATH, STATUS_PATH, VERDICT_PATH,
 };
-use palisade_client::{LACKS, LOSSES, OUTLOOK, PREDICTION, unprotected};
+use palisade_client::{
+    CRASH_FORECASTS_PATH, FORECAST_PATH, MISSING_REQUIREMENTS_PATH, PROTECTION_LOSSES_SUFFIX,
+    unprotected_guests,
+};
 use palisade_core::config::OrderKind;
 use palisade_core::status::{CheckState, DepartureKind, LocalWorkloadState, Status};
 use palisade_journal::NAMES_MAX;
@@ -55,8 +59,22 @@ const MONITORING: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capac
 const WORKLOAD: &str = "/workload/";
 /// The routes that another host may use. Beside these, it may pass on orders, change those that wait, and read and store notes.
 const BETWEEN_HOSTS: [&str; 16] = [
-    PUSH, STATUS, WHY, MARKS, RECORDS, HISTORY, NOTES, PREDICTION, LACKS, SAVING, LAST_RUN, WAITING, POWER,
-    USAGE, ACCEPT, CONNECT,
+    PUSH_PATH,
+    STATUS_PATH,
+    RECENT_RECORDS_PATH,
+    JOURNAL_MARKS_PATH,
+    RECORDS_PATH,
+    HISTORY_PATH,
+    NOTES_PATH,
+    FORECAST_PATH,
+    MISSING_REQUIREMENTS_PATH,
+    RUNNING_BACKUPS_PATH,
+    LAST_RUN_PATH,
+    HELD_ORDERS_PATH,
+    POWER,
+    USAGE_PATH,
+    ACCEPT_FINDING_PATH,
+    CONNECT,
 ];
 /// No user's number.
 pub(super) const NOBODY: u32 = u32::MAX;
@@ -74,7 +92,7 @@ pub(crate) struct Shared {
     pub(crate) members: Members,
     pub(super) workload_history: SharedHistory,
     /// The orders that wait for a second operator.
-    pub(super) waiting: Mutex<WaitingOrders>,
+    pub(super) waiting: Mutex<HeldOrderStore>,
     stories: Arc<Semaphore>,
     /// A page that reads the whole history must not keep `palisade why` out.
     histories: Arc<Semaphore>,
@@ -191,20 +209,20 @@ where
 async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> Result<Reply, Refusal> {
     let path = request.uri().path().to_owned();
     let (ordered, asks_losses) =
-        path.strip_suffix(LOSSES).map_or((path.as_str(), false), |ordered| (ordered, true));
+        path.strip_suffix(PROTECTION_LOSSES_SUFFIX).map_or((path.as_str(), false), |ordered| (ordered, true));
     let verb = OrderKind::ALL.iter().copied().find(|verb| verb.path == ordered);
-    let note = path.strip_prefix(NOTES).and_then(|rest| rest.strip_prefix('/'));
+    let note = path.strip_prefix(NOTES_PATH).and_then(|rest| rest.strip_prefix('/'));
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
-        _ if (note.is_some() || path == WAITING) && request.method() == Method::POST => Method::POST,
-        PUSH | ACCEPT | CONNECT => Method::POST,
+        _ if (note.is_some() || path == HELD_ORDERS_PATH) && request.method() == Method::POST => Method::POST,
+        PUSH_PATH | ACCEPT_FINDING_PATH | CONNECT => Method::POST,
         path if is_between_hosts
-            || [PLANS, OUTLOOK, VERDICT, INVENTORY].contains(&path)
+            || [PLANS_PATH, CRASH_FORECASTS_PATH, VERDICT_PATH, INVENTORY_PATH].contains(&path)
             || is_for_monitoring(path) =>
         {
             Method::GET
         }
-        RELOAD => Method::POST,
+        RELOAD_PATH => Method::POST,
         _ if verb.is_some() => Method::POST,
         _ => return Err(Refusal(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}"))),
     };
@@ -223,18 +241,21 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     if let Some(verb) = verb {
         let at = at.filter(|_| [OrderKind::Exempt, OrderKind::EndExempt].contains(&verb));
         let confirm = query
-            .map(|query| ConfirmOptions { even_if_on: query.even_if_on, along_with: query.names })
+            .map(|query| ConfirmOptions {
+                even_if_powered_on: query.even_if_on,
+                hosts_confirmed_next: query.names,
+            })
             .unwrap_or_default();
         return orders::order(request, verb, asks_losses, caller, at, confirm, shared).await;
     }
-    if path == WAITING && allowed == Method::POST {
+    if path == HELD_ORDERS_PATH && allowed == Method::POST {
         return waiting::change(request, caller, at, shared).await;
     }
     if path == CONNECT {
         return peer_checks::connect(&body_of(request, peer_checks::REQUEST_MAX).await?, &caller, shared)
             .await;
     }
-    if path == ACCEPT {
+    if path == ACCEPT_FINDING_PATH {
         is_root(&caller)?;
         let (_, body) = (query?, body_of(request, findings::REQUEST_MAX).await?);
         return match at {
@@ -242,9 +263,10 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
             None => findings::accept(&body, &caller, shared).await,
         };
     }
-    if path == PUSH || (note.is_some() && allowed == Method::POST) {
+    if path == PUSH_PATH || (note.is_some() && allowed == Method::POST) {
         is_root(&caller)?;
-        let (_, body) = (query?, body_of(request, note.map_or(push::REQUEST_MAX, |_| NOTE_MAX)).await?);
+        let (_, body) =
+            (query?, body_of(request, note.map_or(push::REQUEST_BYTES_MAX, |_| NOTE_BYTES_MAX)).await?);
         return match (at, note) {
             (Some(host), _) => forward::pass(&host, path.clone(), caller, body.to_vec(), shared).await,
             (None, Some(name)) => notes::store(name, body, shared).await,
@@ -261,37 +283,37 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         return runs_here(name, &status(shared).await?);
     }
     match path.as_str() {
-        WHY => read_why(query?, shared).await,
-        MARKS => read_marks(query?, shared).await,
-        RECORDS => read_records(query?, shared).await,
-        HISTORY => {
+        RECENT_RECORDS_PATH => read_why(query?, shared).await,
+        JOURNAL_MARKS_PATH => read_marks(query?, shared).await,
+        RECORDS_PATH => read_records(query?, shared).await,
+        HISTORY_PATH => {
             let from = query?.from;
             let read = move |journal: &Path| {
                 Ok(json(StatusCode::OK, &palisade_journal::history::read(journal, from)?))
             };
             long_read(&shared.histories, shared, Box::new(read)).await
         }
-        LAST_RUN => read_last_run(query?, shared).await,
-        WAITING => Ok(waiting::list(shared)),
-        NOTES => notes::list(shared).await,
-        PLANS => Ok(json(StatusCode::OK, &plans(shared))),
-        USAGE => Ok(json(StatusCode::OK, &shared.health.usage())),
-        INVENTORY => {
+        LAST_RUN_PATH => read_last_run(query?, shared).await,
+        HELD_ORDERS_PATH => Ok(waiting::list(shared)),
+        NOTES_PATH => notes::list(shared).await,
+        PLANS_PATH => Ok(json(StatusCode::OK, &plans(shared))),
+        USAGE_PATH => Ok(json(StatusCode::OK, &shared.health.usage())),
+        INVENTORY_PATH => {
             Ok(json(StatusCode::OK, &shared.peers.membership().map(|here| Inventory::from(&*here.cluster))))
         }
-        LACKS => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
-        SAVING => match jobs::saving() {
+        MISSING_REQUIREMENTS_PATH => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
+        RUNNING_BACKUPS_PATH => match jobs::saving() {
             Ok(backups) => Ok(json(StatusCode::OK, &backups)),
             Err(why) => Err(Refusal(StatusCode::BAD_GATEWAY, why)),
         },
         POWER => read_power(query?, &caller, shared).await,
-        PREDICTION => {
+        FORECAST_PATH => {
             let Query { host, site, how, .. } = query?;
             forecast::predict(host, site, how, shared).await
         }
-        OUTLOOK => forecast::outlook(shared).await,
-        VERDICT => forecast::verdict(shared).await,
-        RELOAD => orders::reload(request, caller, shared).await,
+        CRASH_FORECASTS_PATH => forecast::outlook(shared).await,
+        VERDICT_PATH => forecast::verdict(shared).await,
+        RELOAD_PATH => orders::reload(request, caller, shared).await,
         "/healthz" => status(shared).await.map(|_| text("ok\n")),
         "/ready" => status(shared).await.map(|status| ready(&status)),
         "/metrics" => status(shared).await.map(|status| {
@@ -356,14 +378,14 @@ pub(super) async fn described_status(shared: &Shared) -> Result<Status, Refusal>
     }
     if let Some(itself) = status.hosts.iter_mut().find(|host| host.name == status.host) {
         itself.unprotected_guests =
-            shared.peers.membership().map(|here| unprotected::read(&here.cluster, here.me));
+            shared.peers.membership().map(|here| unprotected_guests::find(&here.cluster, here.me));
     }
     Ok(status)
 }
 
-fn plans(shared: &Shared) -> Vec<PlanText> {
+fn plans(shared: &Shared) -> Vec<PrintablePlan> {
     let plans = shared.peers.membership().map(|here| here.cluster.all_plans());
-    plans.iter().flatten().map(PlanText::from).collect()
+    plans.iter().flatten().map(PrintablePlan::from).collect()
 }
 
 /// Ready is who may act and is counted; the reasons against it are the body.
@@ -415,17 +437,17 @@ impl Query {
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             // A name needs no escape, so an escape is no name.
             match part.split_once('=') {
-                Some(("at", name)) if is_name(name) => parsed.at = Some(name.to_owned()),
-                Some(("host", name)) if is_name(name) => parsed.host = Some(name.to_owned()),
-                Some(("site", name)) if is_name(name) => parsed.site = Some(name.to_owned()),
+                Some(("at", name)) if is_valid_name(name) => parsed.at = Some(name.to_owned()),
+                Some(("host", name)) if is_valid_name(name) => parsed.host = Some(name.to_owned()),
+                Some(("site", name)) if is_valid_name(name) => parsed.site = Some(name.to_owned()),
                 Some(("how", name))
                     if let Some(how) = DepartureKind::ALL.into_iter().find(|how| how.name() == name) =>
                 {
                     parsed.how = Some(how);
                 }
-                Some(("plan", name)) if is_name(name) => name.clone_into(&mut parsed.plan),
+                Some(("plan", name)) if is_valid_name(name) => name.clone_into(&mut parsed.plan),
                 Some(("names", names))
-                    if names.split(',').all(is_name) && names.split(',').count() <= NAMES_MAX =>
+                    if names.split(',').all(is_valid_name) && names.split(',').count() <= NAMES_MAX =>
                 {
                     parsed.names = names.split(',').map(str::to_owned).collect();
                 }

@@ -242,8 +242,8 @@ fn the_socket_serves_and_outlives_garbage() {
             }
             let order = br#"{"host":"b","reason":"x"}"#;
             (
-                palisade_client::ask(&path, "/v1/status", None).unwrap(),
-                palisade_client::ask(&path, "/v1/fence", Some(order)).unwrap(),
+                palisade_client::send_request(&path, "/v1/status", None).unwrap(),
+                palisade_client::send_request(&path, "/v1/fence", Some(order)).unwrap(),
             )
         });
         let (seen, fenced) = answers.await.unwrap();
@@ -261,7 +261,7 @@ fn who_says_nothing_keeps_no_operator_out() {
     let path = agent(&dir);
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666)).unwrap();
     let order = br#"{"host":"b","reason":"x"}"#;
-    let no_place = |answer: palisade_client::Response| {
+    let no_place = |answer: palisade_client::AgentResponse| {
         let said = String::from_utf8(answer.body).unwrap();
         assert_eq!(answer.status, 503, "{said}");
         assert!(said.starts_with("{\"error\":\"the agent has too many open connections"), "{said}");
@@ -269,13 +269,13 @@ fn who_says_nothing_keeps_no_operator_out() {
     let socket = path.clone();
     let (idle, told) = as_somebody(move || {
         let idle: Vec<UnixStream> = (0..60).map(|_| UnixStream::connect(&socket).unwrap()).collect();
-        (idle, palisade_client::ask(&socket, "/v1/status", None))
+        (idle, palisade_client::send_request(&socket, "/v1/status", None))
     });
     no_place(told.unwrap());
-    assert_eq!(palisade_client::ask(&path, "/v1/fence", Some(order)).unwrap().status, 202);
+    assert_eq!(palisade_client::send_request(&path, "/v1/fence", Some(order)).unwrap().status, 202);
     // Root's own are not without end, and whoever finds none is told so.
     let of_root: Vec<UnixStream> = (0..4).map(|_| UnixStream::connect(&path).unwrap()).collect();
-    no_place(palisade_client::ask(&path, "/v1/fence", Some(order)).unwrap());
+    no_place(palisade_client::send_request(&path, "/v1/fence", Some(order)).unwrap());
     drop((idle, of_root));
 }
 
@@ -382,8 +382,9 @@ fn promtool_finds_nothing_to_say_about_the_metrics() {
 #[ignore = "needs root"]
 fn a_client_without_an_agent_is_told_what_to_do() {
     let dir = TempDir::new();
-    let said =
-        palisade_client::ask(&dir.path().join("agent.sock"), "/v1/status", None).unwrap_err().to_string();
+    let said = palisade_client::send_request(&dir.path().join("agent.sock"), "/v1/status", None)
+        .unwrap_err()
+        .to_string();
     assert!(said.contains("no agent runs on this host. "), "{said}");
     assert!(std::fs::metadata(dir.path()).unwrap().uid() == 0, "this test needs root");
 }
@@ -391,10 +392,10 @@ fn a_client_without_an_agent_is_told_what_to_do() {
 proptest! {
     #[test]
     fn no_answer_of_a_stranger_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        drop(palisade_client::parse(&bytes));
+        drop(palisade_client::parse_response(&bytes));
         let mut answer = b"HTTP/1.1 ".to_vec();
         answer.extend(bytes);
         answer.extend(b"\r\n\r\n");
-        drop(palisade_client::parse(&answer));
+        drop(palisade_client::parse_response(&answer));
     }
 }

@@ -6,10 +6,12 @@ use std::time::SystemTime;
 
 use http_body_util::BodyExt as _;
 use hyper::{Request, StatusCode};
-use palisade_client::order::is_name;
-use palisade_client::order::waiting::{Act, Change, Held, WAITING, WaitingOrders, WaitingRequest};
-use palisade_client::tokens::Role;
-use palisade_client::{Outcome, join_with_and};
+use palisade_client::order::is_valid_name;
+use palisade_client::order::waiting::{
+    HELD_ORDERS_PATH, HeldOrder, HeldOrderAction, HeldOrderChange, HeldOrderRequest, HeldOrderStore,
+};
+use palisade_client::tokens::TokenRole;
+use palisade_client::{OrderResponse, join_with_and};
 use palisade_os::sync::lock;
 
 use super::orders::{self, BODY_MAX};
@@ -25,15 +27,15 @@ fn file() -> Result<StateFile, String> {
 }
 
 /// The orders that the previous process of this boot has left.
-pub(super) fn load() -> Option<WaitingOrders> {
+pub(super) fn load() -> Option<HeldOrderStore> {
     serde_json::from_slice(&file().ok()?.load().ok()??).ok()
 }
 
 /// SAFE-7: a change counts only once it is stored, so that no restart lets an order be approved twice.
 fn store(
     shared: &Shared,
-    change: impl FnOnce(&mut WaitingOrders) -> Result<Held, String>,
-) -> Result<Held, String> {
+    change: impl FnOnce(&mut HeldOrderStore) -> Result<HeldOrder, String>,
+) -> Result<HeldOrder, String> {
     let mut kept = kept(shared);
     let mut changed = kept.clone();
     let held = change(&mut changed)?;
@@ -43,7 +45,7 @@ fn store(
     Ok(held)
 }
 
-fn kept(shared: &Shared) -> MutexGuard<'_, WaitingOrders> {
+fn kept(shared: &Shared) -> MutexGuard<'_, HeldOrderStore> {
     lock(&shared.waiting)
 }
 
@@ -52,7 +54,7 @@ fn conflict(why: String) -> Refusal {
 }
 
 pub(super) fn list(shared: &Shared) -> Reply {
-    json(StatusCode::OK, &kept(shared).all(boottime_ms()))
+    json(StatusCode::OK, &kept(shared).recent(boottime_ms()))
 }
 
 /// `at`: the other host that keeps the order.
@@ -63,38 +65,42 @@ pub(super) async fn change(
     shared: &Shared,
 ) -> Result<Reply, Refusal> {
     let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, what);
-    let request = serde_json::from_slice::<WaitingRequest>(&body_of(request, BODY_MAX).await?).ok();
-    let WaitingRequest { id, token: secret, act } = request
-        .filter(|request| is_name(&request.id))
+    let request = serde_json::from_slice::<HeldOrderRequest>(&body_of(request, BODY_MAX).await?).ok();
+    let HeldOrderRequest { id, token: secret, action: act } = request
+        .filter(|request| is_valid_name(&request.id))
         .ok_or_else(|| bad("the request's body is not valid".to_owned()))?;
-    if let Act::Tell(change) = act {
+    if let HeldOrderAction::ReportChange(change) = act {
         // SAFE-7: the name of an operator counts only from an agent that has checked the token.
         is_root(&caller)?;
         return Ok(json(StatusCode::OK, &tell(None, &id, change, shared).await?));
     }
     let (tokens, now, at) = (operators::read_tokens(shared).await?, SystemTime::now(), at.as_deref());
-    let token = tokens.holder(&secret, now).map_err(|why| Refusal(StatusCode::FORBIDDEN, why.to_string()))?;
+    let token =
+        tokens.authenticate(&secret, now).map_err(|why| Refusal(StatusCode::FORBIDDEN, why.to_string()))?;
     // Hosts of the previous release know no higher role, and no order that waits needs one.
-    let role = token.role.min(Role::Operate);
+    let role = token.role.min(TokenRole::Operate);
     let held = match act {
-        Act::Hold(wanted) => {
-            let wanted = wanted.checked().map_err(bad)?;
-            operators::operators(&tokens, &[secret], wanted.verb, 1, now)?;
+        HeldOrderAction::Hold(wanted) => {
+            let wanted = wanted.validate().map_err(bad)?;
+            operators::operators(&tokens, &[secret], wanted.kind, 1, now)?;
             store(shared, |all| all.hold(&id, wanted, (&token.name, &token.sha256), boottime_ms()))
                 .map_err(conflict)?
         }
-        Act::Withdraw | Act::Tell(_) => {
-            tell(at, &id, Change::Withdrawn(token.name.clone(), role), shared).await?
+        HeldOrderAction::Withdraw | HeldOrderAction::ReportChange(_) => {
+            tell(at, &id, HeldOrderChange::Withdrawn(token.name.clone(), role), shared).await?
         }
-        Act::Approve => {
-            let Held { wanted, by, .. } =
-                tell(at, &id, Change::Approved(token.name.clone(), role), shared).await?;
+        HeldOrderAction::Approve => {
+            let HeldOrder { order: wanted, given_by: by, .. } =
+                tell(at, &id, HeldOrderChange::Approved(token.name.clone(), role), shared).await?;
             let by = Caller { uid: 0, operators: Some(join_with_and(&by).into()), ..caller };
             let answer =
-                orders::carry_out(wanted.verb, wanted.body(), false, by, None, Default::default(), shared)
+                orders::carry_out(wanted.kind, wanted.to_body(), false, by, None, Default::default(), shared)
                     .await?;
-            let outcome: Outcome = read(answer).await?;
-            let change = Change::Answered(matches!(outcome, Outcome::Accepted { .. }), outcome.message());
+            let outcome: OrderResponse = read(answer).await?;
+            let change = HeldOrderChange::Answered(
+                matches!(outcome, OrderResponse::Accepted { .. }),
+                outcome.message(),
+            );
             // The order is carried out, whatever the host that keeps it says.
             tell(at, &id, change, shared)
                 .await
@@ -104,25 +110,36 @@ pub(super) async fn change(
     tracing::info!(
         "{} has changed the command {id} ({}) to {:?}",
         token.name,
-        held.wanted.words(),
+        held.order.describe(),
         held.state
     );
     Ok(json(StatusCode::OK, &held))
 }
 
 /// Has the agent that keeps the order change it.
-async fn tell(at: Option<&str>, id: &str, change: Change, shared: &Shared) -> Result<Held, Refusal> {
+async fn tell(
+    at: Option<&str>,
+    id: &str,
+    change: HeldOrderChange,
+    shared: &Shared,
+) -> Result<HeldOrder, Refusal> {
     if let Some(host) = at {
-        let request = WaitingRequest { id: id.to_owned(), token: String::new(), act: Act::Tell(change) };
+        let request = HeldOrderRequest {
+            id: id.to_owned(),
+            token: String::new(),
+            action: HeldOrderAction::ReportChange(change),
+        };
         let body = serde_json::to_vec(&request).unwrap_or_default();
-        return read(forward::pass(host, WAITING.to_owned(), Caller::local(0, None), body, shared).await?)
-            .await;
+        return read(
+            forward::pass(host, HELD_ORDERS_PATH.to_owned(), Caller::local(0, None), body, shared).await?,
+        )
+        .await;
     }
     let tokens = operators::read_tokens(shared).await?.tokens;
     let is_valid = |sha256: &str| {
-        tokens.iter().any(|token| token.sha256 == sha256 && token.expires() > SystemTime::now())
+        tokens.iter().any(|token| token.sha256 == sha256 && token.expires_at() > SystemTime::now())
     };
-    store(shared, |all| all.change(id, change, is_valid, boottime_ms())).map_err(conflict)
+    store(shared, |all| all.apply_change(id, change, is_valid, boottime_ms())).map_err(conflict)
 }
 
 async fn read<T: serde::de::DeserializeOwned>(answer: Reply) -> Result<T, Refusal> {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use palisade_client::format::WORKLOAD_HISTORY;
+use palisade_client::format_versions::WORKLOAD_HISTORY;
 use palisade_client::time::now_ms;
 use palisade_core::config::Cluster;
 use palisade_core::status::{CheckState, LocalWorkloadState, PeerCheckState, Status};

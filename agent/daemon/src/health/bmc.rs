@@ -25,7 +25,7 @@ const GUID_LIMIT: Duration = Duration::from_secs(1);
 
 impl Look for probe::Bmc {
     async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        let found = || context.parts.findings().of_bmc(Health::now());
+        let found = || context.parts.findings().bmc_finding(Health::now());
         // After the agent's start, the first reading is under way.
         drop(tokio::time::timeout(timeout, context.parts.alarms().wait_for(|_| found().is_some())).await);
         found().map_or_else(

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
-use palisade_client::inventory::Used;
+use palisade_client::inventory::Utilization;
 use palisade_core::health::CapacitySample;
 use palisade_os::file;
 use sysinfo::{Components, MemoryRefreshKind, System};
@@ -34,7 +34,7 @@ fn look(disks: &[PathBuf]) -> CapacitySample {
     let disks = disks.iter().filter_map(|disk| Some((disk.display().to_string(), taken(disk)?)));
     CapacitySample {
         load_permille: load,
-        memory_permille: memory().and_then(|Used { used, total }| permille(used, total)),
+        memory_permille: memory().and_then(|Utilization { used, total }| permille(used, total)),
         pressure_permille: pressure.collect(),
         disk_permille: disks.collect(),
         temperature_millicelsius: temperatures(),
@@ -42,11 +42,11 @@ fn look(disks: &[PathBuf]) -> CapacitySample {
     }
 }
 
-pub(super) fn memory() -> Option<Used> {
+pub(super) fn memory() -> Option<Utilization> {
     let mut system = System::new().ok()?;
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     let total = system.total_memory();
-    Some(Used { used: total.saturating_sub(system.available_memory()), total })
+    Some(Utilization { used: total.saturating_sub(system.available_memory()), total })
 }
 
 /// `some avg60` of a pressure stall file (Documentation/accounting/psi.rst).

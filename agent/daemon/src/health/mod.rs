@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use palisade_client::inventory::{Usage, Used};
+use palisade_client::inventory::{HostUsage, Utilization};
 use palisade_core::EngineInput;
 use palisade_core::action::StorageHealth;
 use palisade_core::config::job::JobStatus;
@@ -77,20 +77,26 @@ impl Health {
     }
 
     /// Processor and memory now, and the last results of the probes. It waits for no disk.
-    pub(crate) fn usage(&self) -> Usage {
+    pub(crate) fn usage(&self) -> HostUsage {
         let processor =
-            std::fs::read_to_string("/proc/stat").ok().and_then(|stat| Used::of_processors(&stat));
+            std::fs::read_to_string("/proc/stat").ok().and_then(|stat| Utilization::from_proc_stat(&stat));
         let (memory, board) = (capacity::memory(), self.board());
         let values = board.last_measurements().map(|(name, value)| (name.to_owned(), value)).collect();
         let probes = board.level_reports(Self::now()).into_iter().flat_map(|level| level.probes).collect();
         drop(board);
-        Usage { processor, memory, values, probes, parts: self.parts.findings().rows(Self::now()) }
+        HostUsage {
+            cpu_ticks: processor,
+            memory,
+            probe_values: values,
+            probes,
+            parts: self.parts.findings().part_reports(Self::now()),
+        }
     }
 
     /// The four levels, in which each check of the host's parts stands beside the probes.
     pub(crate) fn levels(&self) -> Vec<HealthLevelReport> {
         let mut levels = self.board().level_reports(Self::now());
-        for (of_check, mut report) in self.parts.findings().reports(Self::now()) {
+        for (of_check, mut report) in self.parts.findings().probe_reports(Self::now()) {
             if levels.iter().flat_map(|level| &level.probes).any(|probe| probe.name == report.name) {
                 report.name += " (built-in)";
             }
@@ -175,7 +181,7 @@ pub(crate) async fn run(
                 Ok(()) = alarms.changed() => {
                     // Placement prefers other hosts. The probes report what is not healthy by themselves.
                     let class = if alarms.borrow().is_empty() { HealthClass::Healthy } else { HealthClass::Degraded };
-                    let repels = alarms.borrow().iter().any(|alarm| alarm.repels);
+                    let repels = alarms.borrow().iter().any(|alarm| alarm.blocks_placement);
                     if std::mem::replace(&mut told, (class, repels)) != (class, repels) {
                         for news in [EngineInput::Health(class, 0), EngineInput::AboutToFail(repels)] {
                             if findings.send(news).await.is_err() {

@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use palisade_client::format::ACCEPTED_FINDINGS;
-use palisade_client::health::{Alarm, Findings, Item};
+use palisade_client::format_versions::ACCEPTED_FINDINGS;
+use palisade_client::health::{FindingTracker, PartAlarm, PartReading};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::sync::lock;
 use tokio::sync::watch;
@@ -22,29 +22,29 @@ pub(crate) struct Parts(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    findings: Mutex<Findings>,
+    findings: Mutex<FindingTracker>,
     /// The name of this host, and whether its workloads leave by themselves.
     host: Mutex<(String, bool)>,
     /// The run loop reads them without the lock of the findings.
-    alarms: watch::Sender<Vec<Alarm>>,
+    alarms: watch::Sender<Vec<PartAlarm>>,
     /// Held while the acceptances are written, so that an older list never replaces a newer one.
     writing: Mutex<()>,
 }
 
 impl Parts {
     /// Locks the findings. The caller must drop the guard at once.
-    pub(crate) fn findings(&self) -> MutexGuard<'_, Findings> {
+    pub(crate) fn findings(&self) -> MutexGuard<'_, FindingTracker> {
         lock(&self.0.findings)
     }
 
     /// It changes with each result, also if the alarms stay the same.
-    pub(crate) fn alarms(&self) -> watch::Receiver<Vec<Alarm>> {
+    pub(crate) fn alarms(&self) -> watch::Receiver<Vec<PartAlarm>> {
         self.0.alarms.subscribe()
     }
 
     pub(super) fn configure(&self, host: String, drains: bool) {
         *lock(&self.0.host) = (host, drains);
-        self.findings().hurry();
+        self.findings().make_all_due();
         self.announce();
     }
 
@@ -56,7 +56,7 @@ impl Parts {
     }
 
     /// Accepts the findings at a part, until the agent ends. [`Self::store_accepted`] makes that last.
-    pub(crate) fn accept(&self, id: &str) -> Result<Vec<Item>, String> {
+    pub(crate) fn accept(&self, id: &str) -> Result<Vec<PartReading>, String> {
         let accepted = self.findings().accept(id, Health::now())?;
         self.announce();
         self.keep_for_this_boot();
@@ -67,7 +67,7 @@ impl Parts {
     pub(crate) fn store_accepted(&self) -> io::Result<()> {
         let _writing = lock(&self.0.writing);
         let content = ACCEPTED_FINDINGS.encode(self.findings().accepted())?;
-        ACCEPTED_FINDINGS.check_file(Path::new(ACCEPTED))?;
+        ACCEPTED_FINDINGS.check_file_version(Path::new(ACCEPTED))?;
         file::replace(Path::new(ACCEPTED), &content, FileAccess::Private, Durability::PowerFailure)
     }
 
@@ -85,7 +85,7 @@ impl Parts {
             *self.findings() = earlier;
         }
         match ACCEPTED_FINDINGS.read(Path::new(ACCEPTED)) {
-            Ok(accepted) => self.findings().restore(accepted.unwrap_or_default()),
+            Ok(accepted) => self.findings().restore_accepted(accepted.unwrap_or_default()),
             Err(error) => tracing::warn!("findings that were accepted raise alarms again: {error}"),
         }
         self.announce();

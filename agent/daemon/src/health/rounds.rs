@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palisade_client::health::{CheckResult, FOLDER, Group, Item, MeasureKind, Round, State};
+use palisade_client::health::{
+    CheckResult, HostCheckRequest, MeasureKind, PartGroup, PartHealth, PartReading, STATE_FOLDER,
+};
 use palisade_core::config::{Cluster, HostCheckSettings, ProbeLevel};
 use palisade_os::time::duration_ms;
 use palisade_proto::{HostId, Time};
@@ -41,7 +43,7 @@ pub(super) async fn run(
     health: Health,
 ) {
     let parts = health.parts.clone();
-    drop(std::fs::create_dir(FOLDER));
+    drop(std::fs::create_dir(STATE_FOLDER));
     let loading = tokio::task::spawn_blocking(move || parts.load());
     sleep(FIRST_AFTER).await;
     // A disk that hangs must be found by the checks.
@@ -49,14 +51,17 @@ pub(super) async fn run(
     let mut under_way = JoinSet::new();
     loop {
         let cluster = clusters.borrow_and_update().clone();
-        let round = Round::of(&cluster, me, &config);
-        let tick = Duration::from_millis(round.every_ms.min(round.capacity_every_ms) / 2);
+        let round = HostCheckRequest::for_host(&cluster, me, &config);
+        let tick = Duration::from_millis(round.interval_ms.min(round.capacity_interval_ms) / 2);
         loop {
             while under_way.try_join_next().is_some() {}
             let now = Health::now();
             let until = now.after(palisade_proto::Duration(duration_ms(tick / 2)));
             if health.parts.findings().is_due(until) && under_way.len() < UNDER_WAY_MAX {
-                let round = Round { skip: health.parts.findings().not_due(until), ..round.clone() };
+                let round = HostCheckRequest {
+                    skipped_checks: health.parts.findings().checks_not_due(until),
+                    ..round.clone()
+                };
                 let taker =
                     Taker { health: health.clone(), settings: cluster.host_checks, round, begun: now };
                 under_way.spawn_local(taker.run());
@@ -74,7 +79,7 @@ pub(super) async fn run(
 struct Taker {
     health: Health,
     settings: HostCheckSettings,
-    round: Round,
+    round: HostCheckRequest,
     begun: Time,
 }
 
@@ -87,15 +92,19 @@ impl Taker {
             let what = format!(
                 "this host's hardware and disks are not checked, because `palisade` does not run: {why}"
             );
-            Item::ok(Group::Services, "health checks", "").with(State::Fault, "", &what)
+            PartReading::ok(PartGroup::Services, "health checks", "").with_finding(
+                PartHealth::Fault,
+                "",
+                &what,
+            )
         };
         let items = started.as_ref().err().map(item).into_iter().collect();
         self.take(CheckResult {
             check: ROUNDS.to_owned(),
             level: ProbeLevel::Liveness,
-            every_ms: self.round.every_ms,
+            next_run_in_ms: self.round.interval_ms,
             is_complete: true,
-            items,
+            parts: items,
         });
         let Ok((mut results, child)) = started else { return };
         let mut line = Vec::new();
@@ -123,8 +132,9 @@ impl Taker {
     }
 
     fn take(&self, result: CheckResult) {
-        for measure in result.items.iter().flat_map(|item| &item.measures) {
-            let critical = if let MeasureKind::Below(limit) = measure.kind { Some(limit) } else { None };
+        for measure in result.parts.iter().flat_map(|item| &item.measurements) {
+            let critical =
+                if let MeasureKind::CriticalTemperature(limit) = measure.kind { Some(limit) } else { None };
             self.health.board().add_measurement(
                 measure.metric.clone(),
                 measure.value,
@@ -132,9 +142,9 @@ impl Taker {
                 Health::now(),
             );
         }
-        let (parts, soon) = (self.health.parts.clone(), palisade_proto::Duration(self.round.every_ms / 2));
+        let (parts, soon) = (self.health.parts.clone(), palisade_proto::Duration(self.round.interval_ms / 2));
         let accepted = parts.findings().accepted().clone();
-        parts.findings().take(result, &self.settings, soon, self.begun);
+        parts.findings().record_result(result, &self.settings, soon, self.begun);
         parts.announce();
         if *parts.findings().accepted() != accepted {
             tokio::task::spawn_blocking(move || {
@@ -155,7 +165,7 @@ async fn start(now: Time) -> Result<(UnixStream, Option<Child>), String> {
     };
     let (ours, theirs) = pair().map_err(|error: std::io::Error| error.to_string())?;
     let program = copies::program();
-    if !palisade_client::processes::has_units() {
+    if !palisade_client::job_processes::uses_systemd_units() {
         let child =
             process::companion(&program, COMMAND, theirs).map_err(|error| format!("{program}: {error}"))?;
         return Ok((ours, Some(child)));

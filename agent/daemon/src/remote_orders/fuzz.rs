@@ -3,7 +3,7 @@
 
 use std::sync::OnceLock;
 
-use palisade_client::order::signed::{Written, split};
+use palisade_client::order::signed::{SignableOrder, split_signatures};
 use palisade_proto::fuzz::assert_printable;
 
 use super::judge::{Judged, judge};
@@ -45,15 +45,15 @@ fn cluster() -> &'static Cluster {
 pub fn remote_order(bytes: &[u8]) {
     let now = humantime::parse_rfc3339("2026-11-01T07:01:00Z").unwrap();
     let message = std::str::from_utf8(bytes).unwrap_or_default();
-    let (text, _) = split(message);
-    if let Ok(written) = Written::parse(text) {
+    let (text, _) = split_signatures(message);
+    if let Ok(written) = SignableOrder::parse(text) {
         assert_eq!(written.text(), text);
-        assert_printable(&written.words());
+        assert_printable(&written.describe());
     }
     match judge(bytes, cluster(), "h0", now) {
         Judged::NotOurs => {}
         Judged::Sound(sound) => {
-            assert!(text == SIGNED && sound.text == message && sound.wanted.checked().is_ok());
+            assert!(text == SIGNED && sound.text == message && sound.wanted.validate().is_ok());
         }
         Judged::Refused { refusal, by, text: kept, .. } => {
             assert_printable(&refusal);

@@ -6,9 +6,11 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use palisade_client::order::signed::{COUNTS_MAX, MESSAGE_MAX, PURPOSE, Written, split};
-use palisade_client::order::{Wanted, operators_needed};
-use palisade_client::statement::{self, signer};
+use palisade_client::host_off_statement::{self, verify_signer};
+use palisade_client::order::signed::{
+    MESSAGE_BYTES_MAX, SIGNATURE_NAMESPACE, SignableOrder, VALIDITY_MAX, split_signatures,
+};
+use palisade_client::order::{UnresolvedOrder, operators_needed};
 use palisade_core::config::{Cluster, Operator, OrderKind};
 
 use crate::counters::OrderRefused;
@@ -29,7 +31,7 @@ pub(super) enum Judged {
     Refused {
         refusal: Refusal,
         /// The order, if the message is one.
-        written: Option<Written>,
+        written: Option<SignableOrder>,
         /// Who has signed it, and the whole of it, if an operator has.
         by: Option<String>,
         text: Option<String>,
@@ -39,8 +41,8 @@ pub(super) enum Judged {
 /// An order to be taken, unless it was before.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Sound {
-    pub(super) written: Written,
-    pub(super) wanted: Wanted,
+    pub(super) written: SignableOrder,
+    pub(super) wanted: UnresolvedOrder,
     /// Who signed it.
     pub(super) by: String,
     /// Word by word, with the signatures.
@@ -65,7 +67,7 @@ pub(crate) enum Refusal {
     /// Nobody signed.
     Unsigned,
     /// A signature under it is none of an operator's over this text.
-    Signature(statement::Refusal),
+    Signature(host_off_statement::StatementError),
     /// The policy asks for more people.
     TooFew {
         /// Who has signed.
@@ -145,7 +147,7 @@ impl fmt::Display for Refusal {
                 write!(
                     f,
                     "the command is valid for too long: at most {} min are allowed. Make a new command",
-                    COUNTS_MAX.as_secs() / 60
+                    VALIDITY_MAX.as_secs() / 60
                 )
             }
             Self::Early { made, now } => write!(
@@ -181,15 +183,16 @@ impl fmt::Display for Refusal {
 
 pub(super) fn judge(message: &[u8], cluster: &Cluster, host: &str, now: SystemTime) -> Judged {
     let refused = |refusal, written| Judged::Refused { refusal, written, by: None, text: None };
-    let Some(message) = std::str::from_utf8(message).ok().filter(|text| text.len() <= MESSAGE_MAX) else {
+    let Some(message) = std::str::from_utf8(message).ok().filter(|text| text.len() <= MESSAGE_BYTES_MAX)
+    else {
         return refused(Refusal::NoOrder { line: 0 }, None);
     };
-    let (text, signatures) = split(message);
-    let written = match Written::parse(text) {
+    let (text, signatures) = split_signatures(message);
+    let written = match SignableOrder::parse(text) {
         Ok(written) => written,
         Err(line) => return refused(Refusal::NoOrder { line }, None),
     };
-    if written.to != host {
+    if written.recipient_host != host {
         return Judged::NotOurs;
     }
     let by = match signers(cluster, text, &signatures) {
@@ -216,7 +219,8 @@ fn signers<'a>(cluster: &'a Cluster, text: &str, signatures: &[&str]) -> Result<
     }
     let mut by: Vec<&Operator> = Vec::new();
     for signature in signatures {
-        let operator = signer(PURPOSE, &cluster.operators, text, signature).map_err(Refusal::Signature)?;
+        let operator = verify_signer(SIGNATURE_NAMESPACE, &cluster.operators, text, signature)
+            .map_err(Refusal::Signature)?;
         if !by.contains(&operator) {
             by.push(operator);
         }
@@ -225,19 +229,29 @@ fn signers<'a>(cluster: &'a Cluster, text: &str, signatures: &[&str]) -> Result<
 }
 
 fn allowed(
-    written: &Written,
+    written: &SignableOrder,
     cluster: &Cluster,
     by: &[&Operator],
     now: SystemTime,
-) -> Result<Wanted, Refusal> {
-    let Written { verb, about, length_ms, at, question, reason, made, expires, .. } = written;
+) -> Result<UnresolvedOrder, Refusal> {
+    let SignableOrder {
+        kind: verb,
+        subject: about,
+        duration_ms: length_ms,
+        restore_point: at,
+        question,
+        reason,
+        created_at: made,
+        expires_at: expires,
+        ..
+    } = written;
     if written.cluster != cluster.name {
         return Err(Refusal::OtherCluster { says: written.cluster.clone() });
     }
     let counts = expires.duration_since(*made).map_err(|_| Refusal::Expired { expires: *expires, now })?;
     // SAFE-7: wherever this host's clock is off by more, nothing is done: it fails closed.
     match () {
-        () if counts > COUNTS_MAX => return Err(Refusal::CountsTooLong),
+        () if counts > VALIDITY_MAX => return Err(Refusal::CountsTooLong),
         () if *made > now + AHEAD_MAX => return Err(Refusal::Early { made: *made, now }),
         () => still_counts(written, now)?,
     }
@@ -248,21 +262,21 @@ fn allowed(
     if by.len() < needed {
         return Err(Refusal::TooFew { by: named(by), verb: *verb });
     }
-    let wanted = Wanted {
-        verb: *verb,
-        name: about.clone(),
-        to: String::new(),
-        length_ms: *length_ms,
-        at: at.clone(),
+    let wanted = UnresolvedOrder {
+        kind: *verb,
+        subject: about.clone(),
+        target_host: String::new(),
+        duration_ms: *length_ms,
+        restore_point: at.clone(),
         question: *question,
         reason: reason.clone(),
     };
-    wanted.checked().map_err(Refusal::Incomplete)
+    wanted.validate().map_err(Refusal::Incomplete)
 }
 
 /// Whether its time is not over.
-pub(super) fn still_counts(written: &Written, now: SystemTime) -> Result<(), Refusal> {
-    let expires = written.expires;
+pub(super) fn still_counts(written: &SignableOrder, now: SystemTime) -> Result<(), Refusal> {
+    let expires = written.expires_at;
     if expires < now { Err(Refusal::Expired { expires, now }) } else { Ok(()) }
 }
 

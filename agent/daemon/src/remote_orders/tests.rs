@@ -1,8 +1,8 @@
 use std::path::Path;
 
-use palisade_client::order::Wanted;
-use palisade_client::order::signed::{PURPOSE, Written, split};
-use palisade_client::statement;
+use palisade_client::host_off_statement;
+use palisade_client::order::UnresolvedOrder;
+use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder, split_signatures};
 use palisade_core::config::OrderKind;
 
 use super::*;
@@ -16,22 +16,22 @@ fn at(time: &str) -> SystemTime {
     humantime::parse_rfc3339(&format!("2026-11-01T{time}Z")).unwrap()
 }
 
-fn written() -> Written {
+fn written() -> SignableOrder {
     let [cluster, to, about, reason, nonce] =
         ["edge-7", "h0", "h1", "its BMC burnt", "000102030405060708090a0b0c0d0e0f"].map(str::to_owned);
     let (made, expires) = (at("07:00:00"), at("07:05:00"));
-    Written {
+    SignableOrder {
         cluster,
-        to,
-        verb: OrderKind::Fence,
-        about,
-        length_ms: 0,
-        at: None,
+        recipient_host: to,
+        kind: OrderKind::Fence,
+        subject: about,
+        duration_ms: 0,
+        restore_point: None,
         question: None,
         reason,
         nonce,
-        made,
-        expires,
+        created_at: made,
+        expires_at: expires,
     }
 }
 
@@ -55,7 +55,7 @@ impl People {
     }
 
     fn signed(&self, text: &str, by: &[&str]) -> String {
-        let signatures = by.iter().map(|name| keys::sign(&self.dir, name, PURPOSE, text));
+        let signatures = by.iter().map(|name| keys::sign(&self.dir, name, SIGNATURE_NAMESPACE, text));
         text.to_owned() + &signatures.collect::<String>()
     }
 
@@ -74,11 +74,16 @@ impl People {
 #[test]
 fn the_text_is_written_and_read_letter_by_letter() {
     assert_eq!(written().text(), TEXT);
-    assert_eq!(Written::parse(TEXT), Ok(written()));
-    assert_eq!(written().words(), "fence h1 (its BMC burnt)");
-    let long = Written { verb: OrderKind::Disarm, about: String::new(), length_ms: 5_400_000, ..written() };
-    assert_eq!(Written::parse(&long.text()), Ok(long.clone()));
-    assert_eq!(long.words(), "disarm for 1h 30m (its BMC burnt)");
+    assert_eq!(SignableOrder::parse(TEXT), Ok(written()));
+    assert_eq!(written().describe(), "fence h1 (its BMC burnt)");
+    let long = SignableOrder {
+        kind: OrderKind::Disarm,
+        subject: String::new(),
+        duration_ms: 5_400_000,
+        ..written()
+    };
+    assert_eq!(SignableOrder::parse(&long.text()), Ok(long.clone()));
+    assert_eq!(long.describe(), "disarm for 1h 30m (its BMC burnt)");
     for (from, to, line) in [
         ("version 1", "version 2", 1),
         ("cluster: edge-7\n", "", 2),
@@ -95,7 +100,7 @@ fn the_text_is_written_and_read_letter_by_letter() {
         ("07:05:00Z\n", "07:05:00Z", 11),
         ("07:05:00Z\n", "07:05:00Z\nmore\n", 11),
     ] {
-        assert_eq!(Written::parse(&TEXT.replacen(from, to, 1)), Err(line), "{from:?} {to:?}");
+        assert_eq!(SignableOrder::parse(&TEXT.replacen(from, to, 1)), Err(line), "{from:?} {to:?}");
     }
 }
 
@@ -108,13 +113,13 @@ fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
     let (people, now) = (People::new("\"plan-run\""), "07:01:00");
     let message = people.signed(TEXT, &["anna", "bert"]);
     let Judged::Sound(Sound { wanted, .. }) = people.judge(&message, now) else { panic!("refused") };
-    assert_eq!(wanted.at.unwrap().time(), Some(at("06:30:00")));
+    assert_eq!(wanted.restore_point.unwrap().time(), Some(at("06:30:00")));
     assert!(matches!(people.refusal(&people.signed(TEXT, &["anna"]), now), Refusal::TooFew { .. }));
     assert!(matches!(people.refusal(&message.replace("06:30", "06:59"), now), Refusal::Signature(_)));
     let fence = people.signed(&TEXT.replace("plan-next", "fence"), &["anna", "bert"]);
     assert!(matches!(people.refusal(&fence, now), Refusal::Incomplete(_)));
     for (from, to, line) in [("version 2", "version 1", 1), ("2026-11-01T06:30:00Z", "10 min ago", 11)] {
-        assert_eq!(Written::parse(&TEXT.replace(from, to)), Err(line));
+        assert_eq!(SignableOrder::parse(&TEXT.replace(from, to)), Err(line));
     }
 
     let answer = TEXT.replace("version 2", "version 3") + "question: 4.1.0\n";
@@ -124,7 +129,7 @@ fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
         assert_eq!(wanted.question, "4.1.0".parse().ok());
         assert!(matches!(people.refusal(&message.replace("4.1.0", "4.2.1"), now), Refusal::Signature(_)));
     }
-    assert_eq!(Written::parse(&answer.replace("4.1.0", "4")), Err(12));
+    assert_eq!(SignableOrder::parse(&answer.replace("4.1.0", "4")), Err(12));
 }
 
 /// SAFE-7
@@ -140,12 +145,12 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
         let name = "h1".to_owned();
         assert_eq!(
             wanted,
-            Wanted {
-                verb: OrderKind::Fence,
-                name,
-                to: String::new(),
-                length_ms: 0,
-                at: None,
+            UnresolvedOrder {
+                kind: OrderKind::Fence,
+                subject: name,
+                target_host: String::new(),
+                duration_ms: 0,
+                restore_point: None,
                 question: None,
                 reason: "its BMC burnt".to_owned()
             }
@@ -154,7 +159,7 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
     }
     let elsewhere = people.signed(&TEXT.replacen("to: h0", "to: h1", 1), &["anna"]);
     assert_eq!(people.judge(&elsewhere, "07:01:00"), Judged::NotOurs);
-    assert_eq!(split(&message).1.len(), 1);
+    assert_eq!(split_signatures(&message).1.len(), 1);
 }
 
 /// SAFE-7: unsigned, wrongly signed, altered, of another purpose, another cluster, too old, too young: nothing of it is done.
@@ -170,17 +175,27 @@ fn everything_else_is_refused_by_name() {
     let judged = judge(b"\xff", &people.cluster, "h0", at(now));
     assert!(matches!(judged, Judged::Refused { refusal: Refusal::NoOrder { line: 0 }, .. }));
     let forged = sound.replacen("about: h1", "about: h0", 1);
-    let anna = Refusal::Signature(statement::Refusal::Forged { operator: "anna".to_owned() });
+    let anna = Refusal::Signature(host_off_statement::StatementError::Forged { operator: "anna".to_owned() });
     assert_eq!(people.refusal(&forged, now), anna);
     let stranger = people.signed(TEXT, &["mallory"]);
-    assert_eq!(people.refusal(&stranger, now), Refusal::Signature(statement::Refusal::NoOperator));
+    assert_eq!(
+        people.refusal(&stranger, now),
+        Refusal::Signature(host_off_statement::StatementError::UnknownSigner)
+    );
     // One good signature does not carry a bad one.
     let both = people.signed(TEXT, &["anna", "mallory"]);
-    assert_eq!(people.refusal(&both, now), Refusal::Signature(statement::Refusal::NoOperator));
-    let purpose = TEXT.to_owned() + &keys::sign(&people.dir, "anna", statement::NAMESPACE, TEXT);
+    assert_eq!(
+        people.refusal(&both, now),
+        Refusal::Signature(host_off_statement::StatementError::UnknownSigner)
+    );
+    let purpose =
+        TEXT.to_owned() + &keys::sign(&people.dir, "anna", host_off_statement::STATEMENT_NAMESPACE, TEXT);
     assert!(people.refusal(&purpose, now).to_string().contains("made for another purpose"));
     let cut = &sound[..sound.len() - 40];
-    assert!(matches!(people.refusal(cut, now), Refusal::Signature(statement::Refusal::NoSignature { .. })));
+    assert!(matches!(
+        people.refusal(cut, now),
+        Refusal::Signature(host_off_statement::StatementError::InvalidSignature { .. })
+    ));
     let elsewhere = people.signed(&TEXT.replacen("edge-7", "edge-8", 1), &["anna"]);
     assert_eq!(people.refusal(&elsewhere, now), Refusal::OtherCluster { says: "edge-8".to_owned() });
     let nobody = people.signed(&TEXT.replacen("about: h1", "about: -", 1), &["anna"]);
@@ -234,9 +249,14 @@ fn path(dir: &TempDir, name: &str) -> &'static Path {
     Box::leak(dir.path().join(name).into_boxed_path())
 }
 
-fn numbered(nonce: u32, made: &str) -> Written {
+fn numbered(nonce: u32, made: &str) -> SignableOrder {
     let made = at(made);
-    Written { nonce: format!("{nonce:032x}"), made, expires: made + Duration::from_secs(300), ..written() }
+    SignableOrder {
+        nonce: format!("{nonce:032x}"),
+        created_at: made,
+        expires_at: made + Duration::from_secs(300),
+        ..written()
+    }
 }
 
 /// SAFE-7: over a restart of the agent, and whatever its clock does.
@@ -283,7 +303,7 @@ fn an_order_that_cannot_be_noted_is_not_taken() {
 }
 
 /// The orders that the run loop of the test received: the order, its signer, its words, and when it came.
-type Handed = mpsc::UnboundedReceiver<(Result<Wanted, String>, String, String, Time)>;
+type Handed = mpsc::UnboundedReceiver<(Result<UnresolvedOrder, String>, String, String, Time)>;
 
 /// Takes these messages; what was handed to the run loop, what was said back, and the counters.
 fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Arc<Counters>) {
@@ -310,8 +330,8 @@ fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Ar
                 asked.recv().await
             {
                 let outcome = match &wanted {
-                    Ok(_) => Outcome::Accepted { message: "the fence of h1 has begun".to_owned() },
-                    Err(why) => Outcome::refused(why.clone()),
+                    Ok(_) => OrderResponse::Accepted { message: "the fence of h1 has begun".to_owned() },
+                    Err(why) => OrderResponse::refused(why.clone()),
                 };
                 hand.send((wanted, by, order, given)).unwrap();
                 reply.send(outcome).unwrap();
@@ -329,7 +349,7 @@ fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Ar
 
 fn fresh() -> String {
     let made = SystemTime::now();
-    Written { made, expires: made + Duration::from_secs(300), ..written() }.text()
+    SignableOrder { created_at: made, expires_at: made + Duration::from_secs(300), ..written() }.text()
 }
 
 #[test]
@@ -392,7 +412,8 @@ fn an_order_that_the_disk_held_back_past_its_end_is_refused() {
     let people = People::new("");
     let made = SystemTime::now();
     let expires = made + Duration::from_secs(2);
-    let message = people.signed(&Written { made, expires, ..written() }.text(), &["anna"]);
+    let message = people
+        .signed(&SignableOrder { created_at: made, expires_at: expires, ..written() }.text(), &["anna"]);
     // Reading it blocks until somebody writes.
     let disk = path(&people.dir, "orders");
     nix::unistd::mkfifo(disk, nix::sys::stat::Mode::S_IRWXU).unwrap();

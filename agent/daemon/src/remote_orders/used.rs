@@ -9,8 +9,8 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
-use palisade_client::format::ACCEPTED_ORDERS;
-use palisade_client::order::signed::Written;
+use palisade_client::format_versions::ACCEPTED_ORDERS;
+use palisade_client::order::signed::SignableOrder;
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::time::{duration_ms, from_unix_ms, unix_ms};
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ impl Used {
     ///
     /// # Errors
     /// It was before; or nobody could know the next time.
-    pub(super) fn note(&mut self, written: &Written, now: SystemTime) -> Result<(), Refusal> {
+    pub(super) fn note(&mut self, written: &SignableOrder, now: SystemTime) -> Result<(), Refusal> {
         let before = match self.content.take() {
             Some(content) => content,
             None => read(self.path).map_err(Refusal::NotNoted)?,
@@ -78,8 +78,8 @@ impl Used {
 }
 
 impl Content {
-    fn with(&self, written: &Written, now: SystemTime) -> Result<Self, Refusal> {
-        let (made_ms, now_ms) = (unix_ms(written.made), unix_ms(now));
+    fn with(&self, written: &SignableOrder, now: SystemTime) -> Result<Self, Refusal> {
+        let (made_ms, now_ms) = (unix_ms(written.created_at), unix_ms(now));
         let ahead_ms = duration_ms(AHEAD_MAX);
         if now_ms.saturating_add(ahead_ms) < self.newest_ms {
             let newest = from_unix_ms(self.newest_ms);
@@ -101,7 +101,7 @@ impl Content {
                 "the limit of {KEPT_MAX} commands within ten minutes is reached. Wait ten minutes, then make a new command"
             )));
         }
-        taken.push(Taken { nonce: written.nonce.clone(), expires_ms: unix_ms(written.expires) });
+        taken.push(Taken { nonce: written.nonce.clone(), expires_ms: unix_ms(written.expires_at) });
         Ok(Self { newest_ms, taken })
     }
 }
@@ -113,7 +113,7 @@ fn read(path: &Path) -> Result<Content, String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Content::default()),
         Err(error) => return Err(format!("{}: {error}", path.display())),
     };
-    ACCEPTED_ORDERS.check(&bytes).map_err(|newer| format!("{}: {newer}", path.display()))?;
+    ACCEPTED_ORDERS.check_version(&bytes).map_err(|newer| format!("{}: {newer}", path.display()))?;
     serde_json::from_slice(&bytes).map_err(|error| {
         let path = path.display();
         format!("{path} is damaged ({error}). Wait until ten minutes have passed since the last signed command, then delete the file")

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use palisade_client::copies::CopyDetails;
-use palisade_client::span;
+use palisade_client::format_duration;
+use palisade_client::replication::ReplicaDetails;
 use palisade_core::EngineInput;
 use palisade_core::action::ReplicaReport;
 use palisade_core::record::{AlarmCode, AlarmSubject};
@@ -21,9 +21,9 @@ const SILENT_MS: u64 = 5000;
 const AGE_PRECISION_MS: u64 = 2000;
 
 impl Agent {
-    pub(super) fn take_copy_details(&mut self, id: WorkloadId, details: CopyDetails, now: Time) {
+    pub(super) fn take_copy_details(&mut self, id: WorkloadId, details: ReplicaDetails, now: Time) {
         if self.cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(id)) {
-            let server = details.server.as_ref().filter(|_| details.cannot_take_over.is_none());
+            let server = details.server.as_ref().filter(|_| details.takeover_obstacle.is_none());
             let delay_ms = server.and_then(|server| server.replay_delay_ms);
             self.tell(EngineInput::ReplicaReport(id, ReplicaReport::ReadableWithDelay(delay_ms)), now);
         }
@@ -41,7 +41,8 @@ impl Agent {
             let Some((details, at)) = self.copies.get(&WorkloadId(workload.id)) else { continue };
             let name = |host| self.cluster.host(host).map(|host| host.name.as_str());
             for copy in &mut copies.replicas {
-                let behind = details.behind.iter().find(|(host, _)| name(**host) == Some(&*copy.host));
+                let behind =
+                    details.bytes_behind_by_host.iter().find(|(host, _)| name(**host) == Some(&*copy.host));
                 copy.behind_bytes = behind.map(|(_, bytes)| *bytes);
                 if copy.host == status.host {
                     describe(copy, details, now.since(*at).0);
@@ -84,14 +85,14 @@ impl Agent {
 }
 
 /// Adds what the program that keeps this host's copy has said `ago_ms` ago.
-fn describe(copy: &mut ReplicaStatus, details: &CopyDetails, ago_ms: u64) {
+fn describe(copy: &mut ReplicaStatus, details: &ReplicaDetails, ago_ms: u64) {
     let is_silent = details.server.is_some() && ago_ms > SILENT_MS;
-    let silent =
-        is_silent.then(|| format!("the keeper of the replica has not reported for {}", span(ago_ms)));
+    let silent = is_silent
+        .then(|| format!("the keeper of the replica has not reported for {}", format_duration(ago_ms)));
     copy.has_host_answered = true;
-    copy.activity = Some(details.does.clone()).filter(|does| !does.is_empty());
+    copy.activity = Some(details.activity.clone()).filter(|does| !does.is_empty());
     copy.newest_write_ms = details.newest_write_ms;
-    copy.set_aside_folders.clone_from(&details.kept_aside);
+    copy.set_aside_folders.clone_from(&details.set_aside_folders);
     copy.restart_pending.clone_from(&details.restart_pending);
     copy.notes.clone_from(&details.notes);
     copy.server.clone_from(&details.server);
@@ -100,8 +101,8 @@ fn describe(copy: &mut ReplicaStatus, details: &CopyDetails, ago_ms: u64) {
         copy.replay_behind_bytes = details.replay_behind_bytes;
         // The engine has said what keeps the host itself from a start, and for how long.
         copy.takeover_obstacle =
-            silent.or_else(|| details.cannot_take_over.clone()).or(copy.takeover_obstacle.take());
-        let delays = copy.max_takeover_ms.into_iter().chain(details.takeover_ms);
+            silent.or_else(|| details.takeover_obstacle.clone()).or(copy.takeover_obstacle.take());
+        let delays = copy.max_takeover_ms.into_iter().chain(details.max_takeover_ms);
         copy.max_takeover_ms =
             delays.reduce(u64::saturating_add).filter(|_| copy.takeover_obstacle.is_none());
     }
@@ -158,8 +159,9 @@ fn how_old(own: &ReplicaStatus, now: SystemTime) -> String {
     let newest = own.newest_write_ms.map(from_unix_ms);
     let newest = newest.map(|time| format!("this replica has the writes until {}", utc(time)));
     let began = own.out_of_sync_for_ms.and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
-    let began = began
-        .map(|(ms, time)| format!("this replica has not followed for {}, since {}", span(ms), utc(time)));
+    let began = began.map(|(ms, time)| {
+        format!("this replica has not followed for {}, since {}", format_duration(ms), utc(time))
+    });
     match (newest, began) {
         (Some(newest), Some(began)) => format!("As far as {here} knows, {began}, and {newest}"),
         (Some(one), None) | (None, Some(one)) => format!("As far as {here} knows, {one}"),

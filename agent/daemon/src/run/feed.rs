@@ -2,8 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use palisade_client::order::Wanted;
-use palisade_client::statement::{NAMESPACE, NO_LIFE, Refusal, Statement, signer};
+use palisade_client::host_off_statement::{
+    HostOffStatement, STATEMENT_NAMESPACE, StatementError, UNKNOWN_INCARNATION, verify_signer,
+};
+use palisade_client::order::UnresolvedOrder;
 use palisade_core::action::{OrderRequest, VerifiedStatement as Word};
 use palisade_core::action::{ServiceHealth, WorkloadReport};
 use palisade_core::config::Host;
@@ -15,7 +17,7 @@ use palisade_proto::{Time, WorkloadId};
 use super::input::{Asked, Input};
 use super::slow::Control;
 use super::{Agent, copies};
-use crate::api::{ApiRequest, Order, Outcome, Question, RemoteOrder, Stated};
+use crate::api::{ApiRequest, Order, OrderResponse, Question, RemoteOrder, Stated};
 use crate::fences;
 use crate::identity::boottime_ms;
 use crate::journal::JournalHealth;
@@ -120,7 +122,7 @@ impl Agent {
                     Ok(()) => self.order(&order, now),
                     Err(message) => {
                         tracing::warn!(order = ?order.wanted, "an operator's command was not carried out: {message}");
-                        Outcome::refused(message)
+                        OrderResponse::refused(message)
                     }
                 };
                 // Whoever asked may have gone.
@@ -128,7 +130,7 @@ impl Agent {
             }
             ApiRequest::Losses { wanted, reports, reply } => {
                 // The order itself is told that there is nothing of that name.
-                let request = wanted.request(&self.cluster, String::new()).ok();
+                let request = wanted.into_request(&self.cluster, String::new()).ok();
                 let losses = request.map(|request| {
                     if let OrderRequest::AcceptLoss { workload, .. } = request {
                         return copies::lost_writes(&self.status(now), workload, SystemTime::now());
@@ -138,7 +140,7 @@ impl Agent {
                 drop(reply.send(losses.unwrap_or_default()));
             }
             ApiRequest::ExecutingHost { wanted, reply } => {
-                let request = wanted.request(&self.cluster, String::new()).ok();
+                let request = wanted.into_request(&self.cluster, String::new()).ok();
                 let executing_host = request.and_then(|request| self.engine.executing_host(&request, now));
                 let name =
                     executing_host.and_then(|host| self.cluster.host(host)).map(|host| host.name.clone());
@@ -167,12 +169,13 @@ impl Agent {
                         self.record(None, Box::new(record::Configuration { outcome }.into()));
                     }
                 }
-                Err(message) => drop(reply.send(Outcome::refused(message))),
+                Err(message) => drop(reply.send(OrderResponse::refused(message))),
             },
             ApiRequest::RemoteOrder(RemoteOrder { wanted, by, order, text, given, reply }) => {
                 let wanted = wanted.and_then(|wanted| in_time(given, Time(boottime_ms())).map(|()| wanted));
-                let request = wanted
-                    .and_then(|wanted| wanted.request(&self.cluster, by.clone()).map_err(Outcome::message));
+                let request = wanted.and_then(|wanted| {
+                    wanted.into_request(&self.cluster, by.clone()).map_err(OrderResponse::message)
+                });
                 let order = palisade_core::action::ReceivedRemoteOrder {
                     request,
                     signed_by: by,
@@ -185,15 +188,15 @@ impl Agent {
         }
     }
 
-    fn order(&mut self, order: &Order, now: Time) -> Outcome {
-        let mut request = match order.wanted.clone().request(&self.cluster, order.by.to_string()) {
+    fn order(&mut self, order: &Order, now: Time) -> OrderResponse {
+        let mut request = match order.wanted.clone().into_request(&self.cluster, order.by.to_string()) {
             Ok(request) => request,
             Err(unknown) => return unknown,
         };
         if let OrderRequest::AcceptLoss { generation_nonce: loss, .. } = &mut request {
             match copies::new_loss() {
                 Ok(new) => *loss = new,
-                Err(why) => return Outcome::refused(why),
+                Err(why) => return OrderResponse::refused(why),
             }
         }
         if let OrderRequest::ConfirmDead { host, reason, statement, .. } = &mut request {
@@ -212,32 +215,32 @@ impl Agent {
     }
 
     /// The statement of a confirmation, and which of the configured operators has signed it.
-    pub(super) fn stated(&self, order: &Order, now: Time) -> Result<Option<Word>, Refusal> {
+    pub(super) fn stated(&self, order: &Order, now: Time) -> Result<Option<Word>, StatementError> {
         let Some(Stated { text, signature }) = &order.stated else { return Ok(None) };
         let status = self.engine.status(now);
-        let Wanted { name, reason, .. } = &order.wanted;
+        let UnresolvedOrder { subject: name, reason, .. } = &order.wanted;
         let life = status.hosts.iter().find(|host| host.name == *name);
-        let life = life.and_then(|host| host.incarnation.as_deref()).unwrap_or(NO_LIFE);
-        let statement = Statement::parse(text)?;
-        statement.is_about([&self.cluster.name, name, life, reason], SystemTime::now())?;
+        let life = life.and_then(|host| host.incarnation.as_deref()).unwrap_or(UNKNOWN_INCARNATION);
+        let statement = HostOffStatement::parse(text)?;
+        statement.check_matches([&self.cluster.name, name, life, reason], SystemTime::now())?;
         let operators = &self.cluster.operators;
         // Where none is named, nobody here knows whose a signature is; it is kept.
         let signature = signature.as_deref().unwrap_or_default();
         let signer = (!signature.is_empty() && !operators.is_empty())
-            .then(|| signer(NAMESPACE, operators, text, signature))
+            .then(|| verify_signer(STATEMENT_NAMESPACE, operators, text, signature))
             .transpose()?
             .map(|operator| operator.name.clone());
-        Ok(Some(Word { text: format!("{text}{signature}"), evidence: statement.checked, signer }))
+        Ok(Some(Word { text: format!("{text}{signature}"), evidence: statement.evidence, signer }))
     }
 
-    fn request(&mut self, request: OrderRequest, now: Time) -> Outcome {
+    fn request(&mut self, request: OrderRequest, now: Time) -> OrderResponse {
         self.outcome(palisade_core::EngineInput::Request(request), now)
     }
 
-    fn outcome(&mut self, asked: palisade_core::EngineInput, now: Time) -> Outcome {
+    fn outcome(&mut self, asked: palisade_core::EngineInput, now: Time) -> OrderResponse {
         match self.engine.take(asked, now) {
-            Ok(message) => Outcome::Accepted { message },
-            Err(message) => Outcome::refused(message),
+            Ok(message) => OrderResponse::Accepted { message },
+            Err(message) => OrderResponse::refused(message),
         }
     }
 
@@ -252,7 +255,7 @@ impl Agent {
                 host_part: Some(alarm.part.clone()),
                 ..AlarmSubject::default()
             };
-            status.add_alarm_about(alarm.code, about, alarm.what.clone());
+            status.add_alarm_about(alarm.code, about, alarm.message.clone());
         }
         for workload in &mut status.workloads {
             workload.killed_ago_ms = self.killed.get(&WorkloadId(workload.id)).map(|at| now.since(*at).0);
@@ -267,8 +270,9 @@ impl Agent {
         // Each status counts, so that a program also learns the end of a state that only it has seen.
         if self.announced.as_ref().is_none_or(|before| status.has_changed_since(before)) {
             self.commands.news.notify_one();
-            self.announced =
-                std::fs::File::create(palisade_client::news::FILE).is_ok().then(|| status.clone());
+            self.announced = std::fs::File::create(palisade_client::status_watch::TRIGGER_FILE)
+                .is_ok()
+                .then(|| status.clone());
         }
         status
     }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_client::seconds;
+use palisade_client::format_seconds;
 use palisade_core::config::Workload;
 use palisade_core::record::{self, Event, WorkloadChangeReason, WorkloadState};
 use palisade_core::status::{Status, WorkloadStatus};
@@ -58,7 +58,7 @@ impl Incidents {
         };
         let what = format!(
             "workload {name} has missed its target: it was back {} after the loss of its host, and the target is {target}. `palisade why {name}` shows what took the time",
-            seconds(took_ms)
+            format_seconds(took_ms)
         );
         tracing::warn!("{what}");
         self.missed.insert(workload.id, (what, now_us.saturating_add(MISSED_US)));

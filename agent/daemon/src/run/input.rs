@@ -2,7 +2,7 @@
 
 use std::io;
 
-use palisade_client::copies::CopyDetails;
+use palisade_client::replication::ReplicaDetails;
 use palisade_core::action::JournalTicket;
 use palisade_proto::WorkloadId;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -29,7 +29,7 @@ pub(super) enum Input {
     /// A workload that is about to be reported as failed was last seen to be well at this time.
     LastWell(WorkloadId, palisade_proto::Time),
     /// About this host's copy of a workload's data, for people.
-    CopyDetails(WorkloadId, Box<CopyDetails>),
+    CopyDetails(WorkloadId, Box<ReplicaDetails>),
     /// The configuration was read again.
     Setup(Result<Box<Setup>, String>),
 }

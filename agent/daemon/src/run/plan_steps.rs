@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::jobs::{JobFiles, plans_of_this_boot};
-use palisade_client::processes;
+use palisade_client::job_processes;
+use palisade_client::jobs::{JobFiles, plan_jobs_since_boot};
 use palisade_core::Engine;
 use palisade_core::action::EngineAction;
 use palisade_os::wait;
@@ -106,7 +106,7 @@ impl PlanSteps {
 
 /// `None`: no plan has run since the boot, which is the usual case. This reads only /run, which lies in memory.
 fn begin_to_end() -> Option<oneshot::Receiver<()>> {
-    if plans_of_this_boot().is_ok_and(|plans| plans.is_empty()) {
+    if plan_jobs_since_boot().is_ok_and(|plans| plans.is_empty()) {
         return None;
     }
     let (gone, ending) = oneshot::channel();
@@ -142,15 +142,15 @@ fn end_all(gone: oneshot::Sender<()>) {
 /// Kills the runs of all plans. Returns what it has found of them.
 fn kill_all() -> io::Result<Option<String>> {
     let mut left = None;
-    for job in plans_of_this_boot()? {
-        let pids = processes::of_job(&job)?;
+    for job in plan_jobs_since_boot()? {
+        let pids = job_processes::job_pids(&job)?;
         for pid in &pids {
             // The next reading tells whether it has ended.
             let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
         // A run that was started by hand is known only by its lock. It ends by itself when its host has left.
         let found = pids.first().map(|pid| format!("process {pid} of the job {job}"));
-        left = left.or(found).or_else(|| JobFiles(&job).runs().then(|| format!("the job {job}")));
+        left = left.or(found).or_else(|| JobFiles(&job).is_running().then(|| format!("the job {job}")));
     }
     Ok(left)
 }

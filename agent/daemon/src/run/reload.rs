@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::slow::{Brokered, Control};
 use super::{Agent, Setup};
-use crate::api::Outcome;
+use crate::api::OrderResponse;
 use crate::api::peers::Membership;
 use crate::fences;
 use crate::systemd;
@@ -78,8 +78,8 @@ impl Agent {
         systemd::ready("configuration read");
         if let Some(asked) = self.reload_asked.take() {
             let outcome = match taken {
-                Ok(()) => Outcome::Accepted { message: "the new configuration is in use".to_owned() },
-                Err(why) => Outcome::refused(format!("still using the previous configuration: {why}")),
+                Ok(()) => OrderResponse::Accepted { message: "the new configuration is in use".to_owned() },
+                Err(why) => OrderResponse::refused(format!("still using the previous configuration: {why}")),
             };
             // Whoever asked may have gone.
             drop(asked.send(outcome));

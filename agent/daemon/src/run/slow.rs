@@ -70,7 +70,7 @@ pub(crate) struct Events {
     pub(crate) health: mpsc::Receiver<EngineInput>,
     pub(crate) jobs: tokio::sync::watch::Receiver<health::Jobs>,
     /// The alarms about this host's parts.
-    pub(crate) part_alarms: tokio::sync::watch::Receiver<Vec<palisade_client::health::Alarm>>,
+    pub(crate) part_alarms: tokio::sync::watch::Receiver<Vec<palisade_client::health::PartAlarm>>,
     /// The heads of the notes of `palisade-jobs`.
     pub(crate) notes: tokio::sync::watch::Receiver<Vec<NoteHead>>,
     pub(crate) answers: mpsc::Receiver<EngineInput>,

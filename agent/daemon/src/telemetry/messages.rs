@@ -10,7 +10,7 @@
 use std::time::SystemTime;
 
 use palisade_client::readiness::Readiness;
-use palisade_client::verdict::{Judged, Verdict};
+use palisade_client::verdict::{ClusterVerdict, StatusWithVerdict};
 use palisade_core::health::{HealthLevelReport, ProbeReport};
 use palisade_core::record::Event;
 use palisade_core::status::Status;
@@ -130,7 +130,7 @@ pub(super) struct StateMessage<'a> {
     pub(super) agent: &'static str,
     pub(super) time_ms: u64,
     pub(super) readiness: Readiness,
-    pub(super) verdict: &'a Verdict,
+    pub(super) verdict: &'a ClusterVerdict,
     #[serde(flatten)]
     pub(super) status: &'a Status,
 }
@@ -145,8 +145,8 @@ pub(super) struct GoneMessage<'a> {
 }
 
 /// The state as it is told.
-pub(super) fn state(Judged { verdict, status }: &Judged, time: SystemTime) -> Vec<u8> {
-    let (time_ms, readiness) = (unix_ms(time), Readiness::of(status));
+pub(super) fn state(StatusWithVerdict { verdict, status }: &StatusWithVerdict, time: SystemTime) -> Vec<u8> {
+    let (time_ms, readiness) = (unix_ms(time), Readiness::from_status(status));
     let message = StateMessage { schema: SCHEMA, agent: "running", time_ms, readiness, verdict, status };
     serde_json::to_vec(&message).unwrap_or_default()
 }

@@ -10,7 +10,7 @@ use std::io::{self, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use palisade_client::format::SPOOL;
+use palisade_client::format_versions::SPOOL;
 use palisade_journal::files::{Lines, numbered};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};

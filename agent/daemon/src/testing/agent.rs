@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use palisade_client::Outcome;
-use palisade_client::order::Wanted;
+use palisade_client::OrderResponse;
+use palisade_client::order::UnresolvedOrder;
 use palisade_core::config::OrderKind;
 use palisade_core::status::{ClusterConcern, Forecast, QuorumForecast, VoteSufficiency};
 pub use palisade_testing::status;
@@ -46,36 +46,37 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
                 ApiRequest::RemoteOrder(order) => drop(order.reply),
                 ApiRequest::ExecutingHost { reply, .. } => drop(reply.send(None)),
                 ApiRequest::Losses { wanted, reply, .. } => {
-                    let last = wanted.verb == OrderKind::Drain && wanted.name == "c";
+                    let last = wanted.kind == OrderKind::Drain && wanted.subject == "c";
                     drop(reply.send(last.then(|| "db stays on c".to_owned()).into_iter().collect()));
                 }
                 ApiRequest::Reload { reply, .. } => {
                     let message = "still using the previous configuration: lease".to_owned();
-                    drop(reply.send(Outcome::refused(message)));
+                    drop(reply.send(OrderResponse::refused(message)));
                 }
                 ApiRequest::Order(order) => {
-                    let Wanted { verb, name, length_ms, reason, .. } = order.wanted;
+                    let UnresolvedOrder { kind: verb, subject: name, duration_ms: length_ms, reason, .. } =
+                        order.wanted;
                     drop(
                         told.send(format!(
                             "{verb:?} {name} for {length_ms} because {reason} by {}",
                             order.by
                         )),
                     );
-                    let accepted = |message: &str| Outcome::Accepted { message: message.to_owned() };
-                    let known = |known: &str| Outcome::UnknownHost {
+                    let accepted = |message: &str| OrderResponse::Accepted { message: message.to_owned() };
+                    let known = |known: &str| OrderResponse::UnknownHost {
                         name: name.clone(),
                         known: vec![known.to_owned()],
                     };
                     let outcome = match (verb, name.as_str()) {
                         // A stopping agent drops it unanswered.
                         (OrderKind::Confirm | OrderKind::Unfence, _) => continue,
-                        (_, "c") => Outcome::refused("c is healthy"),
+                        (_, "c") => OrderResponse::refused("c is healthy"),
                         (OrderKind::Fence, "b") => accepted("fencing b"),
                         (OrderKind::Stop | OrderKind::Start, "db")
                         | (OrderKind::Disarm | OrderKind::Arm, "")
                         | (_, "b") => accepted("done"),
                         (OrderKind::Stop | OrderKind::Start, _) => known("db"),
-                        _ => Outcome::UnknownHost {
+                        _ => OrderResponse::UnknownHost {
                             name: name.clone(),
                             known: vec!["a".to_owned(), "b".to_owned()],
                         },

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use palisade_client::format::WATCHDOG_TEST;
+use palisade_client::format_versions::WATCHDOG_TEST;
 use palisade_core::config::WatchdogSettings;
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_proto::Duration;

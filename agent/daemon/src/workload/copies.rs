@@ -15,7 +15,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use async_trait::async_trait;
 use link::{BEGIN_TIMEOUT, Keeper, Link};
-use palisade_client::copies::{CopyCommand, CopyHost, CopySettings, data, keeper_socket};
+use palisade_client::replication::{
+    ReplicaHost, ReplicaKeeperCommand, ReplicaSettings, data_locator, keeper_socket,
+};
 use palisade_core::action::ReplicaOrder;
 use palisade_core::config::{Cluster, PartKind, Workload, part};
 use palisade_os::sync::lock;
@@ -56,7 +58,7 @@ impl Connect for part::CustomReplica {
 
 impl Copied {
     fn new(of: &Of<'_>, start_conf: Option<PathBuf>) -> Self {
-        let (kind, data) = (of.part.kind.name(), data(&of.part.kind));
+        let (kind, data) = (of.part.kind.name(), data_locator(&of.part.kind));
         let socket = keeper_socket(&of.host.options.run_dir, kind, &of.part.kind.instance_name());
         let argv = ["start", "stop", "status"].map(|verb| {
             let words = [&program(), "keep-copy", verb, kind, &data, &socket.display().to_string()];
@@ -81,7 +83,7 @@ impl Drive for Copied {
     async fn start(&self) -> Result<(), StartError> {
         Ok(self
             .link
-            .ask(CopyCommand::Promote, BEGIN_TIMEOUT, self.limits.start)
+            .ask(ReplicaKeeperCommand::Promote, BEGIN_TIMEOUT, self.limits.start)
             .await
             .map_err(String::from)??)
     }
@@ -92,7 +94,7 @@ impl Drive for Copied {
     }
 
     async fn stop(&self) -> Result<(), String> {
-        self.link.ask(CopyCommand::Demote, BEGIN_TIMEOUT, self.limits.stop).await?
+        self.link.ask(ReplicaKeeperCommand::Demote, BEGIN_TIMEOUT, self.limits.stop).await?
     }
 
     async fn kill(&self) -> Result<(), String> {
@@ -194,16 +196,16 @@ impl Copies {
     }
 }
 
-fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySettings, String> {
+fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<ReplicaSettings, String> {
     let host = |host: &HostId| {
         let there = cluster.host(*host)?;
-        Some((*host, CopyHost { name: there.name.clone(), address: there.link_addresses.first()?.ip() }))
+        Some((*host, ReplicaHost { name: there.name.clone(), address: there.link_addresses.first()?.ip() }))
     };
     let key = cluster.keys.first().ok_or("the configuration has no key")?;
     let key = secret::load_key(&key.secret).map_err(|error| error.to_string())?;
     let hosts = workload.hosts.iter().filter_map(host).collect();
     let part = workload.parts.iter().find(|part| part.kind.is_replicated());
-    let data = part.map(|part| data(&part.kind)).unwrap_or_default();
+    let data = part.map(|part| data_locator(&part.kind)).unwrap_or_default();
     let reports_age = workload.max_data_loss != palisade_proto::Duration::default()
         || workload.recovery_target.max_loss.is_some()
         || cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(workload.id));
@@ -212,16 +214,16 @@ fn settings(cluster: &Cluster, workload: &Workload, me: HostId) -> Result<CopySe
     let archive = backup.map(|backup| backup.name.clone());
     let postgres =
         part.and_then(|part| if let PartKind::Postgres(own) = &part.kind { Some(own) } else { None });
-    Ok(CopySettings {
-        me,
+    Ok(ReplicaSettings {
+        local_host: me,
         hosts,
-        data,
+        data_locator: data,
         password: password(key.expose(), &cluster.name),
-        reports_age,
-        archive,
-        asks_others: true,
+        reports_data_age: reports_age,
+        wal_archive_backup: archive,
+        supports_ask_others: true,
         machine: cluster.host(me).map(|host| host.machine_id.to_string()),
-        is_strict: postgres.is_some_and(|own| own.synchronous_strict),
+        is_synchronous_strict: postgres.is_some_and(|own| own.synchronous_strict),
         hang_timeout_ms: postgres.map(|own| own.hang_timeout.0),
     })
 }

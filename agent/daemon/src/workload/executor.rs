@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palisade_client::guests::{FromKeeper, has_arrived};
+use palisade_client::guests::{GuestKeeperMessage, has_arrived_by_migration};
 use palisade_core::action::{ReplicaOrder, WorkloadAction};
 use palisade_core::config::{Cluster, PartKind};
 use palisade_core::guest::GuestCondition;
@@ -226,7 +226,7 @@ struct Executor {
     guests: Readings,
     /// The reports about the new guests of a configuration. The engine gets them before any look at these guests.
     unread: Vec<Report>,
-    from_keeper: (mpsc::Sender<FromKeeper>, mpsc::Receiver<FromKeeper>),
+    from_keeper: (mpsc::Sender<GuestKeeperMessage>, mpsc::Receiver<GuestKeeperMessage>),
     /// The workloads of which a part may have ended.
     changed: (mpsc::Sender<WorkloadId>, mpsc::Receiver<WorkloadId>),
     packages: Packages,
@@ -343,21 +343,21 @@ impl Executor {
         self.host.copies.order(workload, &self.host.options.run_dir, order);
     }
 
-    fn take_from_keeper(&mut self, message: FromKeeper) -> Option<Report> {
+    fn take_from_keeper(&mut self, message: GuestKeeperMessage) -> Option<Report> {
         match message {
-            FromKeeper::Read(domain, reading) => {
+            GuestKeeperMessage::NewReading(domain, reading) => {
                 let report = self.guests.take(&domain, reading);
                 for id in self.guests.no_longer_awaited() {
                     self.begin_if_idle(id, Task::Order(WorkloadAction::PollState));
                 }
                 report
             }
-            FromKeeper::Memory(bytes) => Some(Report::GuestMemory(bytes)),
-            FromKeeper::Changed(domain) => {
+            GuestKeeperMessage::MemoryForGuests(bytes) => Some(Report::GuestMemory(bytes)),
+            GuestKeeperMessage::StateChanged(domain) => {
                 self.look_again(self.guests.workload_of(&domain)?);
                 None
             }
-            FromKeeper::Answer(..) => None,
+            GuestKeeperMessage::StepResult(..) => None,
         }
     }
 
@@ -492,7 +492,9 @@ impl Executor {
         let may_run_here =
             |id: &WorkloadId| self.cluster.workload(*id).is_some_and(|one| one.hosts.contains(&self.me));
         let is_visited = |id: &WorkloadId| match self.cluster.workload(*id).map(|one| one.parts.as_slice()) {
-            Some([part]) => matches!(&part.kind, PartKind::Libvirt(guest) if has_arrived(&guest.domain)),
+            Some([part]) => {
+                matches!(&part.kind, PartKind::Libvirt(guest) if has_arrived_by_migration(&guest.domain))
+            }
             Some(_) | None => false,
         };
         let here = self.entries.iter().filter(|(id, entry)| {

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_client::guests::{Start, Step, unwritten_file, waits_in_migration};
+use palisade_client::guests::{GuestStartMethod, GuestStep, is_waiting_in_migration, pending_writes_file};
 use palisade_core::config::part;
 use palisade_core::guest::GuestCondition;
 use palisade_libvirt::{DomainRef, DomainState, LIST_ALL_ARGS, PauseReason, STATUS_FOLDER, SYSTEM_URI};
@@ -109,7 +109,7 @@ impl Drive for Domain {
             | DomainState::Paused(_)
             | DomainState::Other => {}
         }
-        let start = self.host.keeper.ask(self.name(), Step::Prepare, self.limits.start).await?;
+        let start = self.host.keeper.ask(self.name(), GuestStep::PrepareStart, self.limits.start).await?;
         *self.journey.lock().await = Journey::by_start(false);
         let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
         *self.journey.lock().await = Journey::by_start(true);
@@ -280,7 +280,7 @@ impl Drive for Domain {
 impl Domain {
     /// The state, without a question to libvirt where its files tell.
     async fn look(&self) -> Result<DomainState, String> {
-        if self.virsh.uri == SYSTEM_URI && waits_in_migration(self.name()) {
+        if self.virsh.uri == SYSTEM_URI && is_waiting_in_migration(self.name()) {
             return Ok(DomainState::Paused(PauseReason::Transient));
         }
         let answers =
@@ -302,7 +302,7 @@ impl Domain {
     /// SAFE-1: whether writes of a guest that has ended may still reach its storage. The keeper needs a moment to rule that out.
     async fn leaves_writes(&self) -> bool {
         let written = async {
-            while unwritten_file(self.name()).exists() {
+            while pending_writes_file(self.name()).exists() {
                 sleep(WRITTEN_WITHIN / 20).await;
             }
         };
@@ -349,7 +349,7 @@ impl Domain {
         if was_saved && journey::saved_memory(&self.virsh).exists() {
             let list = self.virsh.run(&LIST_ALL_ARGS, STATUS_TIMEOUT).await?;
             if let Some(uuid) = DomainRef::find_in_list(&list, self.name()) {
-                self.create(&Start::Defined(uuid.to_string())).await?;
+                self.create(&GuestStartMethod::AlreadyDefined(uuid.to_string())).await?;
             }
         }
         Ok(())
@@ -357,26 +357,28 @@ impl Domain {
 
     /// A failure has an alarm of its own, and does not keep the guest from stopping.
     async fn save(&self) {
-        if let Err(why) = self.host.keeper.ask(self.name(), Step::Save, SAVE).await {
+        if let Err(why) = self.host.keeper.ask(self.name(), GuestStep::SaveState, SAVE).await {
             tracing::warn!("the state of guest {} is not saved: {why}", self.name());
         }
     }
 
     /// SAFE-1: `virsh create` is waited for and never killed. libvirt does what it was asked whether or not somebody waits, and a
     /// domain that reads as absent meanwhile comes up later. Returns whether libvirt lists the domain as running afterwards.
-    async fn create(&self, start: &Start) -> Result<bool, String> {
+    async fn create(&self, start: &GuestStartMethod) -> Result<bool, String> {
         let mut creation = self.creation.lock().await;
         if let Some(process) = creation.as_mut().and_then(Unkillable::going_on) {
             return Err(self.unanswered(process));
         }
         let (commands, xml) = match start {
-            Start::Defined(uuid) => {
+            GuestStartMethod::AlreadyDefined(uuid) => {
                 let domain = DomainRef::by_uuid(uuid).ok_or_else(|| format!("{uuid} is not a valid UUID"))?;
                 (domain.command_args(&["start"]).join(" "), "")
             }
             // `virsh` goes on after a command that fails. Unlike `start`, `create` can then not use an earlier definition.
-            Start::Define(xml) => ("define /dev/stdin; create /dev/stdin".to_owned(), xml.as_str()),
-            Start::Create(xml) => ("create /dev/stdin".to_owned(), xml.as_str()),
+            GuestStartMethod::DefineAndStart(xml) => {
+                ("define /dev/stdin; create /dev/stdin".to_owned(), xml.as_str())
+            }
+            GuestStartMethod::CreateTransient(xml) => ("create /dev/stdin".to_owned(), xml.as_str()),
         };
         // The guest is created from the XML that was checked, and virsh cannot hang on the storage of the file.
         let input = in_memory(xml)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use palisade_client::guests::Guest;
+use palisade_client::guests::GuestSpec;
 use palisade_core::action::WorkloadReport;
 use palisade_core::config::{Cluster, Workload};
 use palisade_core::guest::{GuestReading, GuestReport};
@@ -24,9 +24,9 @@ pub(super) struct Readings {
 
 impl Readings {
     /// Takes the guests of a configuration, and reports the new ones as unread.
-    pub(super) fn reload(&mut self, cluster: &Cluster, guests: Vec<Guest>) -> Vec<Report> {
+    pub(super) fn reload(&mut self, cluster: &Cluster, guests: Vec<GuestSpec>) -> Vec<Report> {
         let (mut old, mut reports) = (std::mem::take(&mut self.each), Vec::new());
-        for Guest { domain, workload, .. } in guests {
+        for GuestSpec { domain, workload, .. } in guests {
             let Some(id) = cluster.workload_named(&workload).map(|workload| workload.id) else { continue };
             let known = old.remove(&domain).filter(|(before, _)| *before == id);
             reports.extend(

@@ -1,6 +1,6 @@
 //! The reports about workloads, and how they follow from the state that was read after a task.
 
-use palisade_client::copies::CopyDetails;
+use palisade_client::replication::ReplicaDetails;
 use palisade_core::action::{ReplicaReport, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_proto::WorkloadId;
 
@@ -16,7 +16,7 @@ pub(crate) enum Report {
     /// About the copies of a workload's data, for the engine.
     Copy(WorkloadId, ReplicaReport),
     /// About this host's copy of a workload's data, for people.
-    Details(WorkloadId, Box<CopyDetails>),
+    Details(WorkloadId, Box<ReplicaDetails>),
     /// The bytes of memory that the guests of this host may use together, for the engine.
     GuestMemory(u64),
     /// Why a start of a workload may fail on this host, for the status.

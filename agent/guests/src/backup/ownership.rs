@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use palisade_client::guests::Guest;
+use palisade_client::guests::GuestSpec;
 use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 use palisade_libvirt::{DEFINITIONS_FOLDER, STATUS_FOLDER};
 use palisade_os::file;
@@ -20,7 +20,7 @@ use crate::state::{LocalGuestState, OWN, RestoredOn, State, is_standby};
 ///
 /// # Errors
 /// The device is not a disk of this guest.
-pub fn check_device(me: &str, guest: Guest, device: &Path) -> Result<(), String> {
+pub fn check_device(me: &str, guest: GuestSpec, device: &Path) -> Result<(), String> {
     let custody = Custody::new(me, guest, std::sync::Arc::default());
     let Some(folder) = custody.own.place().map(|place| PathBuf::from(place.folder)) else { return Ok(()) };
     let state = match present(&custody.own) {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_client::guests::Guest;
+use palisade_client::guests::GuestSpec;
 use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 
 use super::devices::present;
@@ -15,7 +15,7 @@ use crate::state::{BESIDE_DISKS, LocalGuestState, State};
 ///
 /// # Errors
 /// What only the repository says.
-pub fn check_origin(guest: &Guest, state: Option<&[u8]>, paths: &[&Path]) -> Result<(), String> {
+pub fn check_origin(guest: &GuestSpec, state: Option<&[u8]>, paths: &[&Path]) -> Result<(), String> {
     let name = &guest.domain;
     let own = LocalGuestState::of(name);
     // A damaged state is a reason for a restore, and only fails to vouch for the backup.
@@ -41,7 +41,7 @@ pub fn check_origin(guest: &Guest, state: Option<&[u8]>, paths: &[&Path]) -> Res
         let DiskSource::File(image) = &disk.source else { continue };
         places.extend([image.clone(), image.with_file_name(BESIDE_DISKS).join(name)]);
     }
-    places.extend(own.place().map(|place| place.folder.into()).or(guest.configured_state()));
+    places.extend(own.place().map(|place| place.folder.into()).or(guest.configured_state_path()));
     places.extend(guest.storage.iter().map(|storage| storage.join(BESIDE_DISKS).join(name)));
     match paths.iter().find(|path| places.iter().all(|place| place != *path)) {
         Some(path) => {
@@ -55,7 +55,7 @@ pub fn check_origin(guest: &Guest, state: Option<&[u8]>, paths: &[&Path]) -> Res
 ///
 /// # Errors
 /// What this host lacks.
-pub fn check_start(guest: &Guest, state: &[u8]) -> Result<Vec<String>, String> {
+pub fn check_start(guest: &GuestSpec, state: &[u8]) -> Result<Vec<String>, String> {
     // That file is not restored.
     if guest.xml.is_some() {
         return Ok(Vec::new());

@@ -280,7 +280,7 @@ pub fn offer(layout: &Layout, disk: &str) -> Result<String, String> {
     }
 }
 
-/// The name under which a running guest has a volume. The name changes with the disk's bus, so only `is_volume` tells which disk that is.
+/// The name under which a running guest has a volume. The name changes with the disk's bus, so only `is_drbd_volume` tells which disk that is.
 /// `None`: the volume is new, and may be attached as `disk`.
 fn attached_as<'a>(
     disk: &str,

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::time::Instant;
 
-use palisade_client::guests::Start;
+use palisade_client::guests::GuestStartMethod;
 use palisade_libvirt::definition::{GuestDefinition, MAX_XML_LEN};
 use ring::digest::{SHA256, digest};
 
@@ -97,7 +97,7 @@ impl Custody {
     }
 
     /// Gives libvirt the state of a guest that the agent is about to start, and claims the state. The agent waits until `deadline`.
-    pub(crate) fn prepare(&mut self, deadline: Instant) -> Result<Start, String> {
+    pub(crate) fn prepare(&mut self, deadline: Instant) -> Result<GuestStartMethod, String> {
         // The last regular reading may be older than the deletion of the guest.
         self.host.read_disks(self.name()).map_or(Ok(()), Err)?;
         let mut found = self.find()?;
@@ -143,9 +143,9 @@ impl Custody {
         let may_go_unclaimed = is_at_home || (!self.travels() && (is_new || !has_more));
         self.claim(&mut saved).or_else(|why| if may_go_unclaimed { Ok(()) } else { Err(why) })?;
         Ok(match guest.uuid {
-            _ if !self.travels() => Start::Create(guest.xml),
-            Some(uuid) if is_defined => Start::Defined(uuid),
-            Some(_) | None => Start::Define(guest.xml),
+            _ if !self.travels() => GuestStartMethod::CreateTransient(guest.xml),
+            Some(uuid) if is_defined => GuestStartMethod::AlreadyDefined(uuid),
+            Some(_) | None => GuestStartMethod::DefineAndStart(guest.xml),
         })
     }
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::news::{self, News};
 use palisade_client::status::{LocalWorkloadState, WorkloadStatus};
-use palisade_client::{SOCKET, Status, routes};
+use palisade_client::status_watch::{self, StatusWatcher};
+use palisade_client::{AGENT_SOCKET, Status, routes};
 use palisade_core::guest::GuestStateLocation;
 use palisade_os::sync::lock;
 
@@ -36,7 +36,7 @@ pub(super) struct Cluster {
 }
 
 fn status() -> Option<Status> {
-    routes::status().send(Path::new(SOCKET)).ok()
+    routes::status().send(Path::new(AGENT_SOCKET)).ok()
 }
 
 /// Whether the agent has accepted a workload as running on this host, and on no other.
@@ -55,7 +55,7 @@ pub(super) fn runs_here(keeper: &Keeper, workload: &str) -> bool {
 
 pub(super) fn follow(keeper: &Keeper) {
     let (mut asked, mut interval, mut places) = (None::<Instant>, ASK_INTERVAL, BTreeMap::new());
-    let mut news = News::of(news::FILE);
+    let mut news = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
         let mut pause = POLL_INTERVAL;
         if let Some(status) = status() {
@@ -105,7 +105,8 @@ pub(super) fn follow(keeper: &Keeper) {
 fn places_of_others(own: &Status) -> BTreeMap<String, (bool, GuestStateLocation)> {
     let mut places = BTreeMap::<String, (bool, GuestStateLocation)>::new();
     let others = own.view.iter().filter(|host| **host != own.host);
-    for there in others.filter_map(|host| routes::status().at(host).send(Path::new(SOCKET)).ok()) {
+    for there in others.filter_map(|host| routes::status().for_host(host).send(Path::new(AGENT_SOCKET)).ok())
+    {
         for workload in &there.workloads {
             let runs_it = workload.running_host() == Some(&there.host);
             for place in workload.guest.iter().flat_map(|guest| &guest.state_locations) {

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use palisade_client::guests::{FromKeeper, Start, Step, is_volume, waits_in_migration};
+use palisade_client::guests::{
+    GuestKeeperMessage, GuestStartMethod, GuestStep, is_drbd_volume, is_waiting_in_migration,
+};
 use palisade_core::guest::GuestReading;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{DEFINITIONS_FOLDER, STATUS_FOLDER};
@@ -47,7 +49,7 @@ pub(super) enum Message {
     Read,
     Configure(Box<Custody>),
     /// The number of a step, the step, and until when the agent waits for it.
-    Ask(u64, Step, Instant),
+    Ask(u64, GuestStep, Instant),
 }
 
 pub(super) struct GuestThread {
@@ -138,7 +140,7 @@ impl GuestThread {
                         (self.custody, self.read_at) = (*custody, Instant::now());
                     }
                     Message::Ask(number, step, deadline) => {
-                        tell(&FromKeeper::Answer(number, self.take_step(step, deadline)))
+                        tell(&GuestKeeperMessage::StepResult(number, self.take_step(step, deadline)))
                     }
                 }
             }
@@ -155,9 +157,9 @@ impl GuestThread {
         self.keeper.with(self.name(), |kept| kept.busy_since = since);
     }
 
-    fn take_step(&mut self, step: Step, deadline: Instant) -> Result<Option<Start>, String> {
+    fn take_step(&mut self, step: GuestStep, deadline: Instant) -> Result<Option<GuestStartMethod>, String> {
         (self.released, self.saved) = (None, None);
-        if step == Step::Prepare {
+        if step == GuestStep::PrepareStart {
             self.unless_locked()?;
             let now = Instant::now();
             let before = lock(&self.keeper.last_start).replace(now);
@@ -173,14 +175,14 @@ impl GuestThread {
             Some(saved) if is_standby(&saved.folder) => return Ok(None),
             Some(saved) if self.custody.own.holds(&saved.state)? => saved,
             // The agent migrates only a guest that it runs.
-            found if step == Step::Release => match self.custody.take_over(found) {
+            found if step == GuestStep::PrepareMigration => match self.custody.take_over(found) {
                 // A guest with `xml` needs no state for its migration.
                 Err(_) if !self.custody.travels() => return Ok(None),
                 taken => taken?,
             },
             Some(_) | None => return Ok(None),
         };
-        if step == Step::Release {
+        if step == GuestStep::PrepareMigration {
             // A guest that has just ended has no process, and each later one has another number than 0.
             self.released = Some(libvirt::process_of(self.name()).unwrap_or(0));
             // A host that has not rescanned a device refuses the guest only when it has read the new size.
@@ -233,7 +235,7 @@ impl GuestThread {
     /// Lets the state be read with the disks, so that a change by another host wakes this thread.
     fn watch_state(&self) {
         let folder = self.custody.own.place().map(|place| PathBuf::from(place.folder));
-        let folder = folder.filter(|folder| !is_volume(folder) && !self.custody.guest.gets_disks_later);
+        let folder = folder.filter(|folder| !is_drbd_volume(folder) && !self.custody.guest.gets_disks_later);
         let used = folder.map(|folder| Used {
             place: Place::State(folder.join(FILE)),
             disk: None,
@@ -291,7 +293,7 @@ impl GuestThread {
             (self.seen, self.tell_at) = (seen, self.tell_at.or(Some(now + SETTLE)));
         }
         // The end of the wait changes libvirt's file.
-        if now < self.read_at && waits_in_migration(self.name()) {
+        if now < self.read_at && is_waiting_in_migration(self.name()) {
             self.tell_change(now);
             return self.next_regular_look();
         }
@@ -327,7 +329,7 @@ impl GuestThread {
 
     fn tell_change(&mut self, now: Instant) {
         if self.tell_at.take_if(|at| now >= *at).is_some() {
-            tell(&FromKeeper::Changed(self.name().to_owned()));
+            tell(&GuestKeeperMessage::StateChanged(self.name().to_owned()));
         }
     }
 

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use palisade_client::guests::unwritten_file;
+use palisade_client::guests::pending_writes_file;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};
@@ -48,7 +48,7 @@ impl Unwritten {
 
     /// What an earlier process has left.
     pub(super) fn of(domain: &str) -> Option<Self> {
-        serde_json::from_slice(&fs::read(unwritten_file(domain)).ok()?).ok()
+        serde_json::from_slice(&fs::read(pending_writes_file(domain)).ok()?).ok()
     }
 
     fn note(&mut self, domain: &str) {
@@ -56,11 +56,11 @@ impl Unwritten {
         if let Some(connections) = &mut self.connections {
             connections.extend(connections_of(self.pid));
         }
-        if *self != before || !unwritten_file(domain).exists() {
+        if *self != before || !pending_writes_file(domain).exists() {
             let bytes = serde_json::to_vec(self).unwrap_or_default();
             // If /run is full, this is tried again at the next look.
             drop(file::replace(
-                &unwritten_file(domain),
+                &pending_writes_file(domain),
                 &bytes,
                 FileAccess::Private,
                 Durability::ProcessCrash,
@@ -72,7 +72,7 @@ impl Unwritten {
     pub(super) fn follow(mut self, domain: &str, has_storage: impl Fn() -> bool) {
         while has_threads(self.pid) {
             if has_storage() && libvirt::is_active(domain) {
-                return drop(PrivateFiles.remove(&unwritten_file(domain)));
+                return drop(PrivateFiles.remove(&pending_writes_file(domain)));
             }
             self.note(domain);
             wait::pause(POLL_INTERVAL);
@@ -85,7 +85,7 @@ impl Unwritten {
             drop(program::output(&mut program::command("ss", &ends), TimeLimit::QUICK_QUERY));
             wait::pause(POLL_INTERVAL / 10);
         }
-        drop(PrivateFiles.remove(&unwritten_file(domain)));
+        drop(PrivateFiles.remove(&pending_writes_file(domain)));
     }
 }
 

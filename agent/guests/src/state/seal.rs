@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::Mutex;
 
-use palisade_client::guests::SealKeys;
+use palisade_client::guests::GuestStateKeys;
 use palisade_core::config::SecretRef;
 use palisade_os::config_file::CONFIG_PATH;
 use palisade_os::config_file::accepted::load_usable;
@@ -26,7 +26,7 @@ const SEAL_BYTES: usize = FIELD.len() + 64 + 2;
 const CREDENTIALS: [&str; 3] =
     ["/run/credentials/palisade.service", "/run/palisade/credentials", "/etc/credstore"];
 
-static KEYS: Mutex<Option<SealKeys>> = Mutex::new(None);
+static KEYS: Mutex<Option<GuestStateKeys>> = Mutex::new(None);
 
 /// What vouches for a state that was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,11 +43,11 @@ pub(crate) enum Seal {
 }
 
 /// The agent tells its program the keys. A command reads them by itself.
-pub(crate) fn use_keys(keys: SealKeys) {
+pub(crate) fn use_keys(keys: GuestStateKeys) {
     *lock(&KEYS) = Some(keys);
 }
 
-fn keys() -> Result<SealKeys, String> {
+fn keys() -> Result<GuestStateKeys, String> {
     let load = |secret: &SecretRef| {
         let file = match secret {
             SecretRef::File(_) => None,
@@ -58,9 +58,10 @@ fn keys() -> Result<SealKeys, String> {
         load_key(file.map(SecretRef::File).as_ref().unwrap_or(secret)).map_err(|error| error.to_string())
     };
     let mut known = lock(&KEYS);
-    let keys = known
-        .clone()
-        .map_or_else(|| SealKeys::of(load_usable(Path::new(CONFIG_PATH))?.config.cluster(), load), Ok)?;
+    let keys = known.clone().map_or_else(
+        || GuestStateKeys::derive(load_usable(Path::new(CONFIG_PATH))?.config.cluster(), load),
+        Ok,
+    )?;
     Ok(known.insert(keys).clone())
 }
 
@@ -76,7 +77,7 @@ fn sealed(key: &[u8], guest: &str, json: &[u8]) -> Vec<u8> {
 }
 
 /// The number of the key that has sealed these bytes.
-fn sealed_by(keys: &SealKeys, guest: &str, bytes: &[u8]) -> Option<usize> {
+fn sealed_by(keys: &GuestStateKeys, guest: &str, bytes: &[u8]) -> Option<usize> {
     let (body, seal) = bytes.split_at_checked(bytes.len().checked_sub(SEAL_BYTES)?)?;
     // Hashes are compared, so the time tells nothing about the right seal.
     let is_by = |key: &Vec<u8>| {
@@ -87,7 +88,7 @@ fn sealed_by(keys: &SealKeys, guest: &str, bytes: &[u8]) -> Option<usize> {
 }
 
 /// `is_known`: this host has accepted these very bytes before.
-fn judge(keys: &SealKeys, guest: &str, bytes: &[u8], is_known: bool) -> Seal {
+fn judge(keys: &GuestStateKeys, guest: &str, bytes: &[u8], is_known: bool) -> Seal {
     let end = bytes.len().checked_sub(SEAL_BYTES).and_then(|end| bytes.get(end..));
     match sealed_by(keys, guest, bytes) {
         Some(0) => Seal::Current,
@@ -134,8 +135,10 @@ mod tests {
 
     #[test]
     fn a_seal_holds_for_one_guest_and_for_these_bytes() {
-        let (keys, bytes) =
-            (SealKeys(vec![b"new".to_vec(), b"old".to_vec()]), sealed(b"old", "erp", br#"{"format":1}"#));
+        let (keys, bytes) = (
+            GuestStateKeys(vec![b"new".to_vec(), b"old".to_vec()]),
+            sealed(b"old", "erp", br#"{"format":1}"#),
+        );
         // `printf 'erp\0{"format":1' | openssl dgst -sha256 -hmac old`
         assert_eq!(
             String::from_utf8_lossy(&bytes),
@@ -158,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_state_without_a_valid_seal_counts_only_where_it_was_accepted_before() {
-        let (keys, plain) = (SealKeys(vec![b"new".to_vec(), b"old".to_vec()]), br#"{"format":1}"#);
+        let (keys, plain) = (GuestStateKeys(vec![b"new".to_vec(), b"old".to_vec()]), br#"{"format":1}"#);
         for (bytes, expected) in [
             (sealed(b"new", "erp", plain), [Seal::Current; 2]),
             (sealed(b"old", "erp", plain), [Seal::Earlier; 2]),

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use palisade_client::guests::is_volume;
+use palisade_client::guests::is_drbd_volume;
 use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
 use ring::digest::{SHA256, digest};
@@ -110,7 +110,7 @@ pub(super) fn write(volume: &Path, state: &[u8]) -> Result<(), String> {
 
 /// Whether this place of a state is a volume that this host cannot write now.
 pub(crate) fn is_standby(place: &Path) -> bool {
-    is_volume(place) && File::open(place).is_err()
+    is_drbd_volume(place) && File::open(place).is_err()
 }
 
 #[derive(Default)]

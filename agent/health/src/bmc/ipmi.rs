@@ -4,7 +4,7 @@ use ipmi_rs_core::app::GetDeviceId;
 use ipmi_rs_core::connection::{IpmiCommand, Message, NetFn};
 use ipmi_rs_core::storage::sel::GetSelInfo;
 
-use super::{Group, Item, Memory, Role, Sensed, State, Unread, meaning};
+use super::{Memory, PartGroup, PartHealth, PartReading, Role, Sensed, Unread, meaning};
 use crate::MeasureKind;
 
 /// The name of the BMC itself among the parts.
@@ -53,7 +53,8 @@ pub(super) fn read(ask: Ask<'_>, memory: &mut Memory) -> Result<Vec<Sensed>, Unr
     if !device.device_available {
         return Err("the BMC is starting or being updated".to_owned().into());
     }
-    let mut all = vec![Sensed { item: Item::ok(Group::Board, NAME, "answers"), role: Role::Plain }];
+    let mut all =
+        vec![Sensed { item: PartReading::ok(PartGroup::Board, NAME, "answers"), role: Role::Plain }];
     if device.sdr_repository_support {
         for sensor in memory.repository.sensors(ask)? {
             let question = Message::new_request(NetFn::SensorEvent, GET_SENSOR_READING, vec![sensor.number]);
@@ -73,15 +74,15 @@ pub(super) fn read(ask: Ask<'_>, memory: &mut Memory) -> Result<Vec<Sensed>, Unr
     Ok(all)
 }
 
-fn event_log(entries: u16, free: u16, has_overflowed: bool) -> Item {
+fn event_log(entries: u16, free: u16, has_overflowed: bool) -> PartReading {
     let taken = u64::from(entries) * LOG_ENTRY;
-    let item = Item::ok(Group::Board, "event log", &format!("{entries} entries"));
-    let item = item.measuring("bmc event log entries", entries.into(), MeasureKind::Plain);
+    let item = PartReading::ok(PartGroup::Board, "event log", &format!("{entries} entries"));
+    let item = item.with_measurement("bmc event log entries", entries.into(), MeasureKind::Plain);
     if !has_overflowed && taken * 100 / (taken + u64::from(free)).max(1) < LOG_FULL {
         return item;
     }
-    item.with(
-        State::Warning,
+    item.with_finding(
+        PartHealth::Warning,
         "full",
         "the BMC's event log is full, or nearly so. Later events may be lost: run `ipmitool sel clear`",
     )

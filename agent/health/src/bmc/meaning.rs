@@ -3,10 +3,10 @@
 //! Only states that are a fault on every make count. Sound servers report absent parts, an open case and unplugged ports, and their makers
 //! use "asserted" for good and for bad.
 
-use palisade_client::health::State::{Failing, Fault, Warning};
+use palisade_client::health::PartHealth::{Fault, HostFailing, Warning};
 
 use super::sdr::Described;
-use super::{Group, Item, Role, Sensed, State};
+use super::{PartGroup, PartHealth, PartReading, Role, Sensed};
 use crate::MeasureKind;
 
 /// The types of readings.
@@ -38,19 +38,19 @@ pub(super) const MAY_CRASH: &str = "The host may crash at any moment";
 pub(super) const TOO_HOT: &str = "The host may switch itself off";
 
 /// The offset of a state, its meaning, and its words.
-type Meanings = &'static [(u8, State, &'static str)];
+type Meanings = &'static [(u8, PartHealth, &'static str)];
 
 fn meanings(kind: u8, reading_type: u8) -> Meanings {
     match (reading_type, kind) {
         (SENSOR_SPECIFIC, PROCESSOR) => &[
-            (0, Failing, "has had an internal error"),
-            (1, Failing, "has overheated"),
+            (0, HostFailing, "has had an internal error"),
+            (1, HostFailing, "has overheated"),
             (2, Fault, "has failed its self-test"),
             (3, Fault, "hung during the boot"),
             (4, Fault, "has not started"),
             (5, Fault, "is configured wrongly"),
-            (6, Failing, "has had an uncorrectable error"),
-            (11, Failing, "has had an uncorrectable machine check"),
+            (6, HostFailing, "has had an uncorrectable error"),
+            (11, HostFailing, "has had an uncorrectable machine check"),
         ],
         (SENSOR_SPECIFIC, SUPPLY) => &[
             (1, Fault, "has failed"),
@@ -62,13 +62,13 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
         ],
         (SENSOR_SPECIFIC, POWER_UNIT) => &[(6, Fault, "has failed"), (7, Warning, "expects to fail")],
         (SENSOR_SPECIFIC, MEMORY) => &[
-            (1, Failing, "has had an uncorrectable error"),
-            (2, Failing, "has had a parity error"),
-            (3, Failing, "has a stuck bit"),
+            (1, HostFailing, "has had an uncorrectable error"),
+            (2, HostFailing, "has had a parity error"),
+            (3, HostFailing, "has a stuck bit"),
             (4, Warning, "is disabled"),
             (5, Warning, "has had too many corrected errors"),
             (7, Fault, "is configured wrongly"),
-            (10, Failing, "has overheated"),
+            (10, HostFailing, "has overheated"),
         ],
         (SENSOR_SPECIFIC, DRIVE) => &[
             (1, Fault, "has failed"),
@@ -101,13 +101,13 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
     }
 }
 
-fn group(kind: u8) -> Option<Group> {
+fn group(kind: u8) -> Option<PartGroup> {
     match kind {
-        TEMPERATURE | FAN | COOLING => Some(Group::Cooling),
-        VOLTAGE | CURRENT | SUPPLY | POWER_UNIT => Some(Group::Power),
-        MEMORY => Some(Group::Memory),
-        DRIVE => Some(Group::Drives),
-        PROCESSOR | BATTERY => Some(Group::Board),
+        TEMPERATURE | FAN | COOLING => Some(PartGroup::Cooling),
+        VOLTAGE | CURRENT | SUPPLY | POWER_UNIT => Some(PartGroup::Power),
+        MEMORY => Some(PartGroup::Memory),
+        DRIVE => Some(PartGroup::Drives),
+        PROCESSOR | BATTERY => Some(PartGroup::Board),
         _ => None,
     }
 }
@@ -150,26 +150,25 @@ pub(super) fn of_event(kind: u8, offset: u8, record: u16, time: u32) -> Option<S
         _ => return None,
     };
     let (_, state, words) = meanings(kind, SENSOR_SPECIFIC).iter().find(|(known, ..)| *known == offset)?;
-    let consequence = if *state == Failing { MAY_CRASH } else { "It may be failing" };
+    let consequence = if *state == HostFailing { MAY_CRASH } else { "It may be failing" };
     let what = format!(
         "{subject} {words}, says the BMC's event log. {consequence}. `ipmitool sel get {record}` shows which"
     );
-    let item = Item::ok(group(kind)?, subject, "").with_id(&format!("event {kind}.{offset}")).with(
-        *state,
-        &format!("{record} {time}"),
-        &what,
-    );
+    let item = PartReading::ok(group(kind)?, subject, "")
+        .with_id(&format!("event {kind}.{offset}"))
+        .with_finding(*state, &format!("{record} {time}"), &what);
     Some(Sensed { item, role: Role::Plain })
 }
 
-fn item(sensor: &Described, name: &str, value: &str) -> Item {
-    let group = group(sensor.kind).unwrap_or(if sensor.unit() == "W" { Group::Power } else { Group::Board });
+fn item(sensor: &Described, name: &str, value: &str) -> PartReading {
+    let group =
+        group(sensor.kind).unwrap_or(if sensor.unit() == "W" { PartGroup::Power } else { PartGroup::Board });
     let id = if sensor.shares_name {
         format!("{} {}.{}", sensor.name, sensor.lun, sensor.number)
     } else {
         sensor.name.clone()
     };
-    Item::ok(group, name, value).with_id(&id)
+    PartReading::ok(group, name, value).with_id(&id)
 }
 
 fn of_thresholds(sensor: &Described, raw: u8, crossed: u16) -> Sensed {
@@ -182,7 +181,7 @@ fn of_thresholds(sensor: &Described, raw: u8, crossed: u16) -> Sensed {
     let item = with_value(item(sensor, &name, ""), value, unit, sensor.upper_critical());
     // From the lowest bit on: non-critical, critical and non-recoverable below, and the same above.
     let (below, above) = (crossed & 0b111, crossed >> 3 & 0b111);
-    let item = Item { fails_probe: (below | above) > 1, ..item };
+    let item = PartReading { fails_bmc_probe: (below | above) > 1, ..item };
     let item = match () {
         () if below > 0 => with_limit(item, sensor.kind == FAN, Beyond::Lower, below > 1),
         // A fan at full speed is doing its work.
@@ -198,17 +197,24 @@ fn of_thresholds(sensor: &Described, raw: u8, crossed: u16) -> Sensed {
 }
 
 /// Adds a number, under its name in the metrics.
-pub(super) fn with_value(item: Item, value: Option<f64>, unit: &str, critical: Option<f64>) -> Item {
-    let Some(value) = value else { return Item { value: "within its limits".to_owned(), ..item } };
+pub(super) fn with_value(
+    item: PartReading,
+    value: Option<f64>,
+    unit: &str,
+    critical: Option<f64>,
+) -> PartReading {
+    let Some(value) = value else { return PartReading { value: "within its limits".to_owned(), ..item } };
     let (metric, kind) = match unit {
         "°C" => (
             format!("temperature {}", item.name),
-            critical.filter(|limit| *limit > 0.0).map_or(MeasureKind::Plain, MeasureKind::Below),
+            critical
+                .filter(|limit| *limit > 0.0)
+                .map_or(MeasureKind::Plain, MeasureKind::CriticalTemperature),
         ),
         unit => (format!("bmc {} {unit}", item.name), MeasureKind::Plain),
     };
     let shown = format!("{} {unit}", (value * 100.0).round() / 100.0).trim_end().to_owned();
-    Item { value: shown, ..item }.measuring(&metric, value, kind)
+    PartReading { value: shown, ..item }.with_measurement(&metric, value, kind)
 }
 
 /// The limit that a value has crossed.
@@ -221,19 +227,19 @@ pub(super) enum Beyond {
     Either,
 }
 
-pub(super) fn with_limit(item: Item, is_fan: bool, beyond: Beyond, is_critical: bool) -> Item {
+pub(super) fn with_limit(item: PartReading, is_fan: bool, beyond: Beyond, is_critical: bool) -> PartReading {
     let state = if is_critical { Fault } else { Warning };
     let (state, words, consequence) = match beyond {
-        Beyond::Hot if is_critical => (Failing, "is critically hot", TOO_HOT),
+        Beyond::Hot if is_critical => (HostFailing, "is critically hot", TOO_HOT),
         Beyond::Hot => (state, "is too warm", "Check the cooling"),
         _ if is_fan => (state, "is too slow, or has failed", "The host has less cooling"),
         Beyond::Lower => (state, "is too low", "The part may be failing"),
         Beyond::Upper => (state, "is too high", "The part may be failing"),
         Beyond::Either => (state, "is outside its limits", "The part may be failing"),
     };
-    let value = if item.measures.is_empty() { String::new() } else { format!(" ({})", item.value) };
+    let value = if item.measurements.is_empty() { String::new() } else { format!(" ({})", item.value) };
     let what = format!("{}{} {words}{value}. {consequence}", if is_fan { "the fan " } else { "" }, item.name);
-    item.with(state, words, &what)
+    item.with_finding(state, words, &what)
 }
 
 fn of_states(sensor: &Described, states: u16) -> Option<Sensed> {
@@ -263,14 +269,14 @@ fn of_states(sensor: &Described, states: u16) -> Option<Sensed> {
         let state = if (sensor.reading_type, *state) == (SEVERITY, Fault)
             && [MEMORY, TEMPERATURE].contains(&sensor.kind)
         {
-            Failing
+            HostFailing
         } else {
             *state
         };
         let words = asserted.iter().map(|(.., words)| *words).collect::<Vec<_>>().join(" and ");
         let consequence = match (state, sensor.kind) {
-            (Failing, TEMPERATURE) => format!(". {TOO_HOT}"),
-            (Failing, _) => format!(". {MAY_CRASH}"),
+            (HostFailing, TEMPERATURE) => format!(". {TOO_HOT}"),
+            (HostFailing, _) => format!(". {MAY_CRASH}"),
             (Fault, DRIVE) => ". Its array has lost redundancy, or data".to_owned(),
             (Fault, FAN | COOLING) => ". The host has less cooling".to_owned(),
             (Fault, SUPPLY | POWER_UNIT) if sensor.reading_type == REDUNDANCY => {
@@ -279,7 +285,7 @@ fn of_states(sensor: &Described, states: u16) -> Option<Sensed> {
             _ => String::new(),
         };
         let what = format!("{} {words}{consequence}", item.name);
-        item = item.with(state, &words, &what);
+        item = item.with_finding(state, &words, &what);
     }
     Some(Sensed { item, role })
 }

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::meaning::{Beyond, MAY_CRASH, with_limit, with_value};
-use super::{Group, Item, Role, Sensed, State, Unread};
+use super::{PartGroup, PartHealth, PartReading, Role, Sensed, Unread};
 
 /// The most resources of one reading (SAFE-12). A service needs about a second for each.
 const RESOURCES_MAX: usize = 48;
@@ -18,7 +18,7 @@ enum Kind {
     Voltage,
     Fan,
     Temperature,
-    Redundancy(Group),
+    Redundancy(PartGroup),
     Memory,
     Processors,
     Storage,
@@ -60,10 +60,10 @@ impl Service<'_> {
             let subsystem = self.follow(field(chassis, "PowerSubsystem"))?;
             let supplies = self.members(field(&subsystem, "PowerSupplies"))?;
             self.add_all(Kind::Supply, &supplies.into());
-            self.add_all(Kind::Redundancy(Group::Power), field(&subsystem, "PowerSupplyRedundancy"));
+            self.add_all(Kind::Redundancy(PartGroup::Power), field(&subsystem, "PowerSupplyRedundancy"));
         }
         self.add_all(Kind::Supply, field(&power, "PowerSupplies"));
-        self.add_all(Kind::Redundancy(Group::Power), field(&power, "Redundancy"));
+        self.add_all(Kind::Redundancy(PartGroup::Power), field(&power, "Redundancy"));
         self.add_all(Kind::Voltage, field(&power, "Voltages"));
         Ok(())
     }
@@ -82,7 +82,7 @@ impl Service<'_> {
         }
         self.add_all(Kind::Temperature, field(&thermal, "Temperatures"));
         self.add_all(Kind::Fan, field(&thermal, "Fans"));
-        self.add_all(Kind::Redundancy(Group::Cooling), field(&thermal, "Redundancy"));
+        self.add_all(Kind::Redundancy(PartGroup::Cooling), field(&thermal, "Redundancy"));
         Ok(())
     }
 
@@ -93,7 +93,7 @@ impl Service<'_> {
     fn at(&mut self, path: &Value) -> Result<Value, Unread> {
         let Some(path) = path.as_str() else { return Ok(Value::Null) };
         if self.left == 0 {
-            let item = Item::ok(Group::Board, "further parts", "")
+            let item = PartReading::ok(PartGroup::Board, "further parts", "")
                 .not_checked("the BMC has more parts than one reading covers");
             self.found.retain(|one| one.item.id != item.id);
             self.found.push(Sensed { item, role: Role::Plain });
@@ -138,15 +138,15 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
         .filter_map(severity)
         .max();
     let (group, role) = match kind {
-        Kind::Supply => (Group::Power, Role::Supply),
-        Kind::Voltage => (Group::Power, Role::Plain),
-        Kind::Fan | Kind::Temperature => (Group::Cooling, Role::Plain),
+        Kind::Supply => (PartGroup::Power, Role::Supply),
+        Kind::Voltage => (PartGroup::Power, Role::Plain),
+        Kind::Fan | Kind::Temperature => (PartGroup::Cooling, Role::Plain),
         Kind::Redundancy(group) => (group, Role::Summary),
-        Kind::Memory => (Group::Memory, Role::Plain),
-        Kind::Storage => (Group::Drives, Role::Plain),
-        Kind::Processors | Kind::System => (Group::Board, Role::Plain),
+        Kind::Memory => (PartGroup::Memory, Role::Plain),
+        Kind::Storage => (PartGroup::Drives, Role::Plain),
+        Kind::Processors | Kind::System => (PartGroup::Board, Role::Plain),
     };
-    let item = Item::ok(group, name, "no fault").with_id(name.trim_start_matches("the "));
+    let item = PartReading::ok(group, name, "no fault").with_id(name.trim_start_matches("the "));
     match word("State").as_str() {
         "absent" if kind == Kind::Supply => return Some(Sensed { item, role: Role::NoSupply }),
         // Pulling a failed fan out must not end its alarm.
@@ -178,7 +178,7 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
         Some(0) => return Some(Sensed { item, role }),
         Some(health) => health == 2,
     };
-    let state = if is_critical { State::Fault } else { State::Warning };
+    let state = if is_critical { PartHealth::Fault } else { PartHealth::Warning };
     let (state, words) = match kind {
         Kind::Temperature | Kind::Fan | Kind::Voltage => {
             // A temperature is also critical if the room is too cold.
@@ -189,9 +189,9 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
                 if is_hot { Beyond::Hot } else { Beyond::Either },
                 is_critical,
             );
-            return Some(Sensed { item: Item { fails_probe: is_critical, ..item }, role });
+            return Some(Sensed { item: PartReading { fails_bmc_probe: is_critical, ..item }, role });
         }
-        Kind::Memory if is_critical => (State::Failing, format!("is critical. {MAY_CRASH}")),
+        Kind::Memory if is_critical => (PartHealth::HostFailing, format!("is critical. {MAY_CRASH}")),
         Kind::Supply if is_critical => (state, "has failed, or has no input power".to_owned()),
         Kind::Redundancy(_) => (state, "is lost or reduced".to_owned()),
         Kind::Supply | Kind::Memory | Kind::Processors | Kind::Storage | Kind::System => (
@@ -203,7 +203,7 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
         ),
     };
     let what = format!("{} {words}", item.name);
-    Some(Sensed { item: item.with(state, "", &what), role })
+    Some(Sensed { item: item.with_finding(state, "", &what), role })
 }
 
 /// Services differ in the case of some names, such as `HealthRollUp`.

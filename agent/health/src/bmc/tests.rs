@@ -47,7 +47,7 @@ impl FakeBmc {
         self.log.push([id, 0, 2, time, 0, 0, 0, 0xb1, 0, 4, kind, 2, reading_type, 0xa0 | offset, 0, 0]);
     }
 
-    fn read(&mut self) -> Vec<Item> {
+    fn read(&mut self) -> Vec<PartReading> {
         let Self { sensors, log, memory } = self;
         let next = |at: usize, all: usize, first: usize| {
             if at + 1 < all { u16::try_from(at + 1 + first).unwrap() } else { u16::MAX }.to_le_bytes()
@@ -80,8 +80,8 @@ impl FakeBmc {
     }
 }
 
-fn alarms(items: &[Item]) -> Vec<String> {
-    let alarming = items.iter().filter(|item| item.state.is_finding() && !item.has_no_alarm);
+fn alarms(items: &[PartReading]) -> Vec<String> {
+    let alarming = items.iter().filter(|item| item.state.is_finding() && !item.is_alarm_redundant);
     alarming.map(|item| format!("{}: {}", item.state.name(), item.finding)).collect()
 }
 
@@ -187,7 +187,10 @@ fn sound_servers_of_eight_makers_raise_no_alarm() {
     ];
     for (server, sensors) in servers {
         let items = FakeBmc::with(sensors).read();
-        assert!(items.len() > 2 && items.iter().all(|item| item.state == State::Ok), "{server}: {items:?}");
+        assert!(
+            items.len() > 2 && items.iter().all(|item| item.state == PartHealth::Ok),
+            "{server}: {items:?}"
+        );
     }
 }
 
@@ -255,7 +258,8 @@ fn one_record_can_describe_many_drives() {
 #[test]
 fn only_an_event_since_the_boot_counts() {
     let mut bmc = FakeBmc::default();
-    let failing = |bmc: &mut FakeBmc| bmc.read().iter().filter(|item| item.state == State::Failing).count();
+    let failing =
+        |bmc: &mut FakeBmc| bmc.read().iter().filter(|item| item.state == PartHealth::HostFailing).count();
     bmc.log(0x0c, 0x6f, 1, 1);
     assert_eq!([failing(&mut bmc), failing(&mut bmc)], [0, 0]);
     // A corrected error, the end of a state, and a supply.
@@ -283,7 +287,7 @@ fn the_last_sessions_are_left_to_the_fences() {
     }
 }
 
-fn by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<Item> {
+fn by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<PartReading> {
     together(sensed_by_redfish(system, power, thermal), &mut BTreeSet::new())
 }
 

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use super::ledger::Ledger;
 use super::tool::{self, Identity, Tool};
-use super::{BackupHere, Owner, Snapshot, keep, repository, size};
+use super::{BackupHere, Owner, Snapshot, format_size, keep, repository};
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::time;
@@ -115,7 +115,7 @@ impl BackupHere {
         let last = sizes.last.as_ref()?;
         Some((
             sizes.hold()?.to_owned(),
-            format!("{} in the backup of {}", size(last.bytes), time::shown_ms(last.time_ms)),
+            format!("{} in the backup of {}", format_size(last.bytes), time::format_utc_ms(last.time_ms)),
         ))
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_client::span;
+use palisade_client::format_duration;
 
 use super::BackupHere;
 use super::tool::Tool;
@@ -41,7 +41,7 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         && let Err(why) = first.switch_log(run)
         && let late_s @ LATE_S.. = waiting_s()?
     {
-        let time = span(late_s * 1000);
+        let time = format_duration(late_s * 1000);
         let late = format!(
             "the WAL of PostgreSQL has not reached the repository for {time}, so later writes are in no backup"
         );

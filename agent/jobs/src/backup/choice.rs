@@ -83,7 +83,7 @@ pub(super) fn for_restore(
             Ok(Chosen { snapshot, .. }) if snapshot.time <= chosen.snapshot.time => {}
             Ok(Chosen { snapshot, .. }) => chosen.remarks.push(format!(
                 "The other repository has a newer backup, of {}. To restore that one, add --repository {there}",
-                time::shown(snapshot.time)
+                time::format_utc(snapshot.time)
             )),
             Err(why) => chosen.remarks.push(format!("No newer backup was found in {there}: {why}")),
         }
@@ -153,7 +153,7 @@ fn choose(
         (_, [_, ..], _) => {}
     }
     all.retain(|one| one.proven || !which.proven);
-    let oldest = all.first().map(|oldest| time::shown(oldest.time));
+    let oldest = all.first().map(|oldest| time::format_utc(oldest.time));
     // People type the whole seconds that `palisade backup list` shows.
     all.retain(|one| at.is_none_or(|at| time::unix_seconds(one.time) <= time::unix_seconds(at)));
     let rank = |one: &&Snapshot| {
@@ -176,7 +176,7 @@ fn choose(
     if let Some(newer) = all.iter().rfind(|one| one.time > snapshot.time) {
         remarks.push(format!(
             "The newer backup of {} is passed over, because it {}. To restore that one, add --snapshot {}",
-            time::shown(newer.time),
+            time::format_utc(newer.time),
             flaws(newer, now).next().unwrap_or_default(),
             newer.short_id()
         ));

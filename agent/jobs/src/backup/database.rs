@@ -15,7 +15,7 @@ use std::time::SystemTime;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
-use palisade_client::copies::COPY_FILE;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_core::config::part::Postgres;
 use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file::{self, Durability, FileAccess};
@@ -165,11 +165,11 @@ impl Database {
         if let Some(newest) = timelines(staged)?.into_iter().max() {
             let history = staged.join(format!("pg_wal/{newest:08X}.history"));
             let text = read_file(&history).map_err(with_path(&history))?;
-            let now = crate::time::shown(SystemTime::now());
+            let now = crate::time::format_utc(SystemTime::now());
             write_as_postgres(&history, &format!("{}{RESTORED_AT}{now}\n", text.trim_end()))?;
         }
         // SAFE-13: the file describes this host's part in the replication, so the one in the backup is outdated.
-        let (from, to) = (live.join(COPY_FILE), staged.join(COPY_FILE));
+        let (from, to) = (live.join(REPLICA_FILE), staged.join(REPLICA_FILE));
         if file::exists(&from)? {
             write_as_postgres(&to, &fs::read_to_string(&from).map_err(with_path(&from))?)?;
         }

@@ -7,7 +7,7 @@ use palisade_client::jobs::{JobFailureCause, JobFiles};
 use palisade_core::config::BackupTask;
 
 use super::ledger::Ledger;
-use super::restore::RESTORE;
+use super::restore::RESTORE_JOB;
 use super::tool::Tool;
 use super::{BackupHere, Owner, Snapshot, keep};
 use crate::job::Stopped;
@@ -75,7 +75,7 @@ fn tell_deleted(
     result: &mut String,
 ) -> Result<(), String> {
     let names: Vec<String> =
-        gone.iter().map(|one| format!("{} of {}", one.short_id(), time::shown(one.time))).collect();
+        gone.iter().map(|one| format!("{} of {}", one.short_id(), time::format_utc(one.time))).collect();
     if let Some(first) = names.chunks(NAMED_MAX).next() {
         *result += &format!(". Retention has deleted {}", first.join(", "));
     }
@@ -96,7 +96,7 @@ pub(super) fn future(all: &[Snapshot]) -> Option<String> {
     Some(format!(
         "backup {} is dated {}, in the future{effect}. Correct the clock of this host, or delete that backup",
         future.short_id(),
-        time::shown(future.time)
+        time::format_utc(future.time)
     ))
 }
 
@@ -150,5 +150,5 @@ pub(super) fn unclaimed(backup: &BackupHere, all: &[Snapshot]) -> String {
 fn is_being_read(backup: &BackupHere) -> bool {
     backup.runs(BackupTask::RestoreTest)
         || backup.runs(BackupTask::VerifyRepository)
-        || JobFiles(RESTORE).runs()
+        || JobFiles(RESTORE_JOB).is_running()
 }

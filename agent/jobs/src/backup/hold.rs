@@ -85,11 +85,11 @@ impl BackupHere {
     /// /run is full.
     pub fn set_next_is_routine(&self, is_routine: bool) -> std::io::Result<()> {
         self.take_is_routine();
-        if is_routine { JobFiles(&self.routine_request()).ask() } else { Ok(()) }
+        if is_routine { JobFiles(&self.routine_request()).request_run() } else { Ok(()) }
     }
 
     pub(super) fn take_is_routine(&self) -> bool {
-        JobFiles(&self.routine_request()).take_asked()
+        JobFiles(&self.routine_request()).take_run_request()
     }
 
     /// Pins the backup with this `id`, or the newest one in each repository. Without a `note`, it leaves them to `keep` instead. Returns
@@ -97,7 +97,7 @@ impl BackupHere {
     #[must_use]
     pub fn set_pin(&self, id: Option<&str>, note: Option<&str>, by: &str) -> Vec<Result<Snapshot, Stopped>> {
         let run = Run::for_questions();
-        let note = note.map(|note| crate::one_line(note, NOTE_MAX));
+        let note = note.map(|note| crate::truncate_line(note, NOTE_MAX));
         let set = |tool: &dyn tool::Tool| {
             let list = || repository::list(self, tool, &Ledger::read(self), &run);
             let mut all = list()?;
@@ -133,7 +133,7 @@ impl BackupHere {
             None => (Hold::Released, "unpinned".to_owned()),
         };
         let record =
-            format!("the backup {name} of {} in {repository} was {change}, {by}", time::shown(one.time));
+            format!("the backup {name} of {} in {repository} was {change}, {by}", time::format_utc(one.time));
         Ledger::change(self, Some(&record), |ledger| {
             let stored = ledger.stored_mut(self, repository);
             stored.holds.set(one, hold.clone());

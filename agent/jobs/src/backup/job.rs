@@ -66,14 +66,14 @@ impl Job for BackupJob {
     }
 
     fn share(&self, record: &mut JobRecord) {
-        let mut serial = record.serial;
+        let mut serial = record.finished_run_count;
         let shared = self
             .backup
             .follows_workload(self.task)
             .then(|| Ledger::change(&self.backup, None, |ledger| serial = ledger.share(&self.name, record)));
         match shared {
             Some(Err(why)) => eprintln!("palisade-jobs: the other hosts do not learn of this run: {why}"),
-            Some(Ok(_)) | None => record.serial = serial,
+            Some(Ok(_)) | None => record.finished_run_count = serial,
         }
     }
 
@@ -89,7 +89,7 @@ impl Job for BackupJob {
             Some(_)
                 if self.task == BackupTask::Save
                     && self.backup.has_stopped_guest(status)
-                    && (files.is_asked() || files.runs()) =>
+                    && (files.is_run_requested() || files.is_running()) =>
             {
                 RunsHere::Yes
             }
@@ -101,8 +101,9 @@ impl Job for BackupJob {
     fn begins(&self, is_due: bool) -> bool {
         // Before the first backup, each of these would only repeat the alarm of the backup.
         let has_backup = || {
-            let record = JobFiles(&BackupTask::Save.job_name(&self.backup.settings.name)).record();
-            record.is_ok_and(|record| record.succeeded.is_some() || record.memory.saved.is_some())
+            let record = JobFiles(&BackupTask::Save.job_name(&self.backup.settings.name)).read_record();
+            record
+                .is_ok_and(|record| record.last_success_at.is_some() || record.history.last_backup.is_some())
         };
         match self.task {
             BackupTask::Save | BackupTask::Scrub => is_due,

@@ -96,7 +96,7 @@ fn chain(snapshot: &Snapshot) -> &str {
 
 /// Names the hour, day, week, month or year of a backup.
 fn period(rule: &str, snapshot: &Snapshot) -> String {
-    let begin = |example: &str| time::shown(snapshot.time).chars().take(example.len()).collect();
+    let begin = |example: &str| time::format_utc(snapshot.time).chars().take(example.len()).collect();
     match rule {
         "hourly" => begin("2026-12-24T15"),
         "daily" => begin("2026-12-24"),

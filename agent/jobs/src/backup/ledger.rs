@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use palisade_client::backups::{LEDGER, Listed, Listing, Scope};
-use palisade_client::format;
+use palisade_client::backups::{BackupListing, BackupScope, LEDGER_NOTE_PREFIX, ListedBackup};
+use palisade_client::format_versions;
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
 use palisade_client::status::NoteState;
@@ -39,9 +39,9 @@ pub(super) struct Ledger {
     series: BTreeMap<String, Series>,
     /// The last runs of the jobs that follow the workload, by their names.
     jobs: BTreeMap<String, JobRecord>,
-    /// See [`Listing`].
-    listed: BTreeMap<String, Vec<Listed>>,
-    scope: Option<Scope>,
+    /// See [`BackupListing`].
+    listed: BTreeMap<String, Vec<ListedBackup>>,
+    scope: Option<BackupScope>,
     /// Why the note cannot be read, if a later release has written it.
     #[serde(skip)]
     newer: Option<String>,
@@ -145,8 +145,10 @@ impl Ledger {
     /// The newest version that a member has. Without an agent, that on this host's disk: a restore must work then, too.
     pub(super) fn read(backup: &BackupHere) -> Self {
         let name = note(&backup.settings);
-        let on_disk =
-            || format::NOTE.read_if_intact::<Note<Self>>(&Path::new(NOTES_DIR).join(format!("{name}.json")));
+        let on_disk = || {
+            format_versions::NOTE
+                .read_if_intact::<Note<Self>>(&Path::new(NOTES_DIR).join(format!("{name}.json")))
+        };
         let read = match notes::newest(&name) {
             Ok(ledger) => Ok(ledger),
             Err(Unchanged::Refused(newer)) => Err(newer),
@@ -237,19 +239,19 @@ impl Ledger {
     pub(super) fn note_listed(&mut self, backup: &BackupHere, place: &str, all: &[Snapshot]) {
         let usable =
             all.iter().rev().filter(|one| one.complete && is_offered(one, backup.settings.tool.paths()));
-        let listed = |one: &Snapshot| Listed {
+        let listed = |one: &Snapshot| ListedBackup {
             id: one.short_id().to_owned(),
             time_ms: one.time_ms(),
-            proven: one.proven,
-            shrunk: one.shrunk,
+            is_restore_tested: one.proven,
+            has_shrunk: one.shrunk,
         };
-        self.scope = Some(Scope {
+        self.scope = Some(BackupScope {
             repositories: backup.settings.repositories.iter().map(|one| one.location.clone()).collect(),
             paths: usable.clone().next().map(|newest| newest.paths.clone()).unwrap_or_default(),
-            has_log: backup.settings.archives_wal(),
+            has_wal_archive: backup.settings.archives_wal(),
         });
         self.listed.retain(|known, _| backup.settings.repositories.iter().any(|one| one.location == *known));
-        self.listed.insert(place.to_owned(), usable.take(Listing::MAX).map(listed).collect());
+        self.listed.insert(place.to_owned(), usable.take(BackupListing::MAX_BACKUPS).map(listed).collect());
     }
 
     /// The newest proof of a backup counts.
@@ -264,7 +266,9 @@ impl Ledger {
         add_time(now, snapshot);
         *has_new_marks |= snapshot.stored_marks.is_some_and(|stored| stored.proven != has_passed);
         let listed = self.listed.get_mut(&snapshot.repository).into_iter().flatten();
-        listed.filter(|one| one.time_ms == snapshot.time_ms()).for_each(|one| one.proven = has_passed);
+        listed
+            .filter(|one| one.time_ms == snapshot.time_ms())
+            .for_each(|one| one.is_restore_tested = has_passed);
     }
 
     /// Notes a verdict for all backups in a repository.
@@ -291,7 +295,7 @@ impl Ledger {
                     .get_mut(place)
                     .into_iter()
                     .flatten()
-                    .for_each(|one| one.proven &= verdict == Verdict::Sound);
+                    .for_each(|one| one.is_restore_tested &= verdict == Verdict::Sound);
             })?;
         }
         Ok(())
@@ -323,8 +327,13 @@ impl Ledger {
 
     /// Notes the end of a job's run, so that the next host of the workload goes on from there.
     pub(super) fn share(&mut self, job: &str, record: &JobRecord) -> u64 {
-        let serial = self.jobs.get(job).map_or(0, |known| known.serial).max(record.serial).saturating_add(1);
-        self.jobs.insert(job.to_owned(), JobRecord { serial, ..record.clone() });
+        let serial = self
+            .jobs
+            .get(job)
+            .map_or(0, |known| known.finished_run_count)
+            .max(record.finished_run_count)
+            .saturating_add(1);
+        self.jobs.insert(job.to_owned(), JobRecord { finished_run_count: serial, ..record.clone() });
         serial
     }
 
@@ -332,7 +341,9 @@ impl Ledger {
     pub(super) fn show_runs(&self, backup: &BackupHere) {
         let shared = backup.settings.tasks().filter(|task| backup.follows_workload(*task));
         for job in shared.map(|task| task.job_name(&backup.settings.name)) {
-            if let Some(Err(error)) = self.jobs.get(&job).map(|record| JobFiles(&job).keep_shared(record)) {
+            if let Some(Err(error)) =
+                self.jobs.get(&job).map(|record| JobFiles(&job).write_shared_record(record))
+            {
                 eprintln!("warning: the last run of {job} on another host is not shown: {error}");
             }
         }
@@ -341,7 +352,7 @@ impl Ledger {
 
 /// The name of the note.
 pub(super) fn note(backup: &Backup) -> String {
-    format!("{LEDGER}{}", backup.name)
+    format!("{LEDGER_NOTE_PREFIX}{}", backup.name)
 }
 
 fn id_of(tool: &dyn Tool) -> String {

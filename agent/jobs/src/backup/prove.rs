@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::jobs::{JobFailureCause, PassedRestoreTest};
-use palisade_client::{CONFIG_PATH, span};
+use palisade_client::{CONFIG_PATH, format_duration};
 use palisade_core::config::{Cluster, RestoreTest};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, WORK_NAME_MARKER};
 use palisade_os::time::duration_ms;
@@ -46,14 +46,14 @@ pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopp
         let result = format!(
             "restored snapshot {} in {}. Its data was {} old",
             proof.snapshot,
-            span(proof.recovery_ms),
-            span(proof.data_age_ms)
+            format_duration(proof.recovery_ms),
+            format_duration(proof.data_age_ms)
         );
         // A restore may need the slower repository.
         worst = worst.take().into_iter().chain([proof]).max_by_key(|proof| proof.recovery_ms);
         Ok(result.into())
     })?;
-    let proofs = &mut run.memory.borrow_mut().proofs;
+    let proofs = &mut run.memory.borrow_mut().passed_restore_tests;
     proofs.extend(worst);
     proofs.drain(..proofs.len().saturating_sub(PROOFS_MAX));
     Ok(proven)
@@ -176,7 +176,7 @@ impl Check<'_> {
         let mut check = program::command_from_argv(words);
         check
             .env("PALISADE_FOLDER", self.scratch)
-            .env("PALISADE_TIME", time::shown(self.reached))
+            .env("PALISADE_TIME", time::format_utc(self.reached))
             .envs(variables.iter().copied());
         let mut last = String::new();
         let ended = run.program(&mut sandbox.command(&check)?, &mut |line| {

@@ -140,10 +140,10 @@ pub(super) fn list(
     let mut snapshots = tool.snapshots(run)?;
     // Version 0.3 has noted its proofs only in the record of their job.
     let proofs = JobFiles(&BackupTask::RestoreTest.job_name(&backup.settings.name))
-        .record()
+        .read_record()
         .unwrap_or_default()
-        .memory
-        .proofs;
+        .history
+        .passed_restore_tests;
     for one in snapshots.iter_mut().filter(|one| one.maker.is_none() && one.owner == Owner::Unclaimed) {
         one.proven |= proofs.iter().any(|proof| proof.snapshot == one.short_id());
     }
@@ -196,7 +196,7 @@ impl BackupHere {
             match tool.periods_with_log(&Run::for_questions()) {
                 Ok(periods) => sentences.extend(periods.iter().map(|period| {
                     let [from, until] = [period.start(), period.end()]
-                        .map(|second| crate::time::shown_ms(second.saturating_mul(1000)));
+                        .map(|second| crate::time::format_utc_ms(second.saturating_mul(1000)));
                     format!("Every second from {from} to {until} can be restored from {place}")
                 })),
                 Err(why) => sentences.push(format!("The WAL in {place} cannot be listed: {why}")),

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use palisade_client::jobs::JobFailureCause;
-pub use palisade_client::restore::RESTORE;
+pub use palisade_client::restore::RESTORE_JOB;
 use palisade_core::config::BackupTool;
 
 use super::attributes::Attributes;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use palisade_client::format_duration;
 use palisade_client::jobs::JobFailureCause;
-use palisade_client::span;
 use palisade_core::config::Schedule;
 use palisade_os::time::duration_ms;
 
@@ -13,7 +13,7 @@ use super::hold::{BY_HAND_DAYS, Hold};
 use super::ledger::Ledger;
 use super::shrink::Measured;
 use super::tool::{self, Identity, Snapshot, Tool};
-use super::{BackupHere, Owner, expire, guest, hooks, marks, new_guest, repository, size, sources};
+use super::{BackupHere, Owner, expire, format_size, guest, hooks, marks, new_guest, repository, sources};
 use crate::job::{Stopped, Succeeded};
 use crate::run::Run;
 use crate::trouble::Trouble;
@@ -140,13 +140,15 @@ impl Saving<'_> {
         let is_recent = |age: &Duration| match &backup.settings.schedule {
             // The next run of this host is never quite an interval after its own backup.
             Schedule::Every(every) => *age < Duration::from_millis(every.0).mul_f32(0.9),
-            Schedule::At(times) => due::at_times(times, *age, SystemTime::now(), &time::zone()).is_none(),
+            Schedule::At(times) => {
+                due::at_times(times, *age, SystemTime::now(), &time::local_zone()).is_none()
+            }
         };
         Ok(match last.and_then(Snapshot::age).filter(|age| !run.is_asked && is_recent(age)) {
             Some(age) => {
                 let result = format!(
                     "the last backup was made {} ago, so the next one is not due yet",
-                    span(duration_ms(age))
+                    format_duration(duration_ms(age))
                 );
                 Turn::Ended(Ok(Succeeded { done_ago: Some(age), ..result.into() }))
             }
@@ -213,11 +215,13 @@ impl Saving<'_> {
             }
         })
         .map_err(|why| format!("snapshot {} was saved, but {why}", saved.id))?;
-        run.memory.borrow_mut().saved = Some((saved.id.clone(), saved.bytes));
-        let added =
-            saved.new_bytes.map(|bytes| format!(", of which {} are new", size(bytes))).unwrap_or_default();
-        let mut result = format!("saved {} in snapshot {}{added}", size(saved.bytes), new.short_id());
-        result.extend(saved.read_bytes.map(|bytes| format!(", after reading {}", size(bytes))));
+        run.memory.borrow_mut().last_backup = Some((saved.id.clone(), saved.bytes));
+        let added = saved
+            .new_bytes
+            .map(|bytes| format!(", of which {} are new", format_size(bytes)))
+            .unwrap_or_default();
+        let mut result = format!("saved {} in snapshot {}{added}", format_size(saved.bytes), new.short_id());
+        result.extend(saved.read_bytes.map(|bytes| format!(", after reading {}", format_size(bytes))));
         self.warnings.extend(saved.warning.map(Trouble::from));
         if backup.is_by_hand && backup.settings.retention.is_some() {
             result += &format!(". It stays for at least {BY_HAND_DAYS} days");

@@ -11,7 +11,7 @@ use palisade_drbd::VolumeStates;
 use palisade_postgres::files::CORRUPT_FILE;
 
 use super::database::{Database, write_as_postgres};
-use super::{BackupHere, size};
+use super::{BackupHere, format_size};
 use crate::job::{RunsHere, Stopped, Succeeded};
 use crate::program;
 use crate::run::Run;
@@ -116,7 +116,7 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
 /// Gives the order of `palisade copy rebuild`.
 fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
     let reason: String = reason.chars().take(200).collect();
-    let body = OrderBody { to: host.to_owned(), ..OrderBody::new(workload, &reason) };
+    let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(workload, &reason) };
     crate::agent::order(OrderKind::RebuildReplica, &body, None)
         .map(drop)
         .map_err(|why| format!("{reason}. It cannot be rebuilt: {why}"))
@@ -144,7 +144,7 @@ fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
                 JobFailureCause::Corrupt,
                 format!(
                     "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade replica rebuild {workload} HOST --reason corrupt` for the standby's host",
-                    size(kib * 1024)
+                    format_size(kib * 1024)
                 ),
             )),
         };

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Snapshot, size};
+use super::{Snapshot, format_size};
 use crate::time;
 
 /// Below this size, a backup halves when a single file is tidied up.
@@ -134,9 +134,9 @@ fn halves(before: u64, now: u64) -> bool {
 }
 
 fn loss(usual: &Measured, new: &Measured, empty: &[PathBuf]) -> Option<String> {
-    let time = time::shown_ms(new.time_ms);
+    let time = time::format_utc_ms(new.time_ms);
     if halves(usual.bytes, new.bytes) {
-        let (now, before) = (size(new.bytes), size(usual.bytes));
+        let (now, before) = (format_size(new.bytes), format_size(usual.bytes));
         return Some(format!(
             "the backup of {time} has {now}, so it is less than half as large as the one before ({before})"
         ));

@@ -70,8 +70,8 @@ impl Swap {
     /// The workload is left with a part of the previous files. The caller tries again later.
     pub(crate) fn undo(&self) -> Result<Option<String>, String> {
         // An agent that does not answer may run the workload.
-        let is_asked =
-            self.workload.is_some() && !palisade_client::is_absent(Path::new(palisade_client::SOCKET));
+        let is_asked = self.workload.is_some()
+            && !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET));
         let status = is_asked.then(crate::agent::status).transpose()?;
         let workload =
             status.as_ref().zip(self.workload.as_ref()).and_then(|(all, name)| all.workload_named(name));
@@ -131,7 +131,7 @@ pub(super) fn kept_name(target: &Path, is_mount: bool, time: SystemTime) -> Path
 }
 
 fn free_name(target: &Path, is_mount: bool, words: &str, time: SystemTime) -> PathBuf {
-    let time = time::shown(time);
+    let time = time::format_utc(time);
     let (folder, name) = if is_mount {
         (target, String::new())
     } else {

@@ -47,7 +47,7 @@ impl Watch {
         if has_changed && !cluster.backups.is_empty() {
             self.settings = Some(cluster.backups.clone());
             // Otherwise, the job runs within a day.
-            drop(JobFiles(BACKUP_READINESS_JOB).ask());
+            drop(JobFiles(BACKUP_READINESS_JOB).request_run());
         }
     }
 }

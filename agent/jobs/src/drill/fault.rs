@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use palisade_client::Status;
-use palisade_client::drills::{Drill, DrillKind, Stage};
+use palisade_client::drills::{Drill, DrillKind, DrillStage};
 use palisade_core::config::Cluster;
 use palisade_os::file;
 use palisade_os::program::{TimeLimit, output};
@@ -87,7 +87,9 @@ impl Job for Fault {
     /// SAFE-8: only the life whose fence the members do not count, and only for that time. A site that is cut off leaves without a fence.
     fn runs_here(&self, status: &Status) -> RunsHere {
         match &status.budget_exemption {
-            _ if read(self.number).is_ok_and(|drill| drill.lives.contains_key(&status.host)) => RunsHere::Yes,
+            _ if read(self.number).is_ok_and(|drill| drill.site_incarnations.contains_key(&status.host)) => {
+                RunsHere::Yes
+            }
             Some(exempt) if exempt.incarnation == status.incarnation => RunsHere::Yes,
             Some(_) | None => RunsHere::No("the drill has no fault on this host".to_owned()),
         }
@@ -96,13 +98,14 @@ impl Job for Fault {
     fn begins(&self, _: bool) -> bool {
         let is_over_here = |drill: &Drill| {
             let is_meant = |status: Status| {
-                drill.lives.get(&status.host) == Some(&status.incarnation)
-                    && !drill.ready.contains(&status.host)
+                drill.site_incarnations.get(&status.host) == Some(&status.incarnation)
+                    && !drill.hosts_ready_for_cut.contains(&status.host)
             };
             drill.fault.kind == DrillKind::SiteCut && !agent::status().is_ok_and(is_meant)
         };
-        read(self.number)
-            .is_ok_and(|drill| drill.stage == Stage::Fault && !drill.has_fault_ended && !is_over_here(&drill))
+        read(self.number).is_ok_and(|drill| {
+            drill.stage == DrillStage::InjectingFault && !drill.has_fault_ended && !is_over_here(&drill)
+        })
     }
 
     fn pause(&self) -> Duration {
@@ -139,7 +142,7 @@ impl Job for Fault {
         run.will_remove(Leftover::DrillRules)?;
         let ended = match drill.fault.kind == DrillKind::Host {
             true => self.silence(run),
-            false => self.cut_links(&drill.fault.about, &members, run),
+            false => self.cut_links(&drill.fault.target, &members, run),
         };
         remove_rules()?;
         change(self.number, |drill, status| {
@@ -164,7 +167,8 @@ impl Fault {
             .budget_exemption
             .as_ref()
             .is_some_and(|exempt| Duration::from_millis(exempt.remaining_ms) > needed);
-        let is_meant = drill.stage == Stage::Fault && drill.incarnation.as_ref() == Some(&status.incarnation);
+        let is_meant = drill.stage == DrillStage::InjectingFault
+            && drill.incarnation.as_ref() == Some(&status.incarnation);
         match () {
             () if drill.has_fault_begun => {
                 Some(format!("the program that caused the fault on {host} was interrupted"))
@@ -234,17 +238,17 @@ impl Fault {
         let mut drill = change(self.number, |drill, status| {
             if !status.quorate || status.view != status.electorate {
                 abort(drill, &format!("{me} does not reach every member"));
-            } else if drill.stage == Stage::Fault
-                && drill.ready.insert(me.clone())
-                && drill.ready.len() == drill.lives.len()
+            } else if drill.stage == DrillStage::InjectingFault
+                && drill.hosts_ready_for_cut.insert(me.clone())
+                && drill.hosts_ready_for_cut.len() == drill.site_incarnations.len()
             {
                 drill.has_fault_begun = true;
-                add_event(drill, event(&format!("site {} is cut off", drill.fault.about)));
+                add_event(drill, event(&format!("site {} is cut off", drill.fault.target)));
             }
             Ok(())
         })?;
         while !drill.has_fault_begun {
-            if drill.stage != Stage::Fault {
+            if drill.stage != DrillStage::InjectingFault {
                 return Ok("no fault was caused".to_owned().into());
             }
             run.pause(POLL_INTERVAL)?;
@@ -252,7 +256,7 @@ impl Fault {
         }
         run.will_remove(Leftover::DrillRules)?;
         run.pause(ALL_KNOW)?;
-        let far = self.cluster.hosts.iter().filter(|host| host.site.as_ref() != Some(&drill.fault.about));
+        let far = self.cluster.hosts.iter().filter(|host| host.site.as_ref() != Some(&drill.fault.target));
         let (begun, length) = (Instant::now(), cut_length(&self.cluster));
         nft(
             &site_rules(
@@ -266,7 +270,7 @@ impl Fault {
     }
 
     fn is_ending(&self) -> bool {
-        read(self.number).is_ok_and(|drill| drill.stage != Stage::Fault)
+        read(self.number).is_ok_and(|drill| drill.stage != DrillStage::InjectingFault)
     }
 }
 

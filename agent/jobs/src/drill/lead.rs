@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use palisade_client::drills::{Drill, DrillKind, DrillVerdict, Stage};
+use palisade_client::drills::{Drill, DrillKind, DrillStage, DrillVerdict};
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::{HostState, SiteState};
 use palisade_client::{OrderBody, Status};
@@ -75,14 +75,18 @@ impl Job for Lead {
                 _ if leader != status.host => {
                     abort(drill, &format!("host {leader}, which led the drill, was lost"))
                 }
-                Stage::Ordered if !is_late => drill.stage = Stage::Preparing,
-                Stage::Ordered | Stage::Preparing | Stage::Fault | Stage::Ending | Stage::Ended => {
+                DrillStage::Ordered if !is_late => drill.stage = DrillStage::Preparing,
+                DrillStage::Ordered
+                | DrillStage::Preparing
+                | DrillStage::InjectingFault
+                | DrillStage::Recovering
+                | DrillStage::Ended => {
                     abort(drill, &format!("the program that led the drill on {leader} was interrupted"));
                 }
             }
             Ok(())
         })?;
-        if drill.stage == Stage::Preparing {
+        if drill.stage == DrillStage::Preparing {
             match self.measure(&drill, run) {
                 Err(Stopped::Failed(why)) => drop(change(self.number, |drill, _| {
                     abort(drill, &why.text);
@@ -102,13 +106,13 @@ impl Lead {
         let round = |is_return| Round { cluster: &self.cluster, drill, run, is_return };
         round(false).measure(|| Ok(self.cause_fault(drill).map(|()| None)?))?;
         if let Some(site) = drill.fault.site() {
-            for host in drill.lives.keys() {
+            for host in drill.site_incarnations.keys() {
                 self.note_host(&self.wait_for(host, drill, run)?)?;
             }
             round(true).measure(|| self.bring_home(site, run))?;
         }
         change(self.number, |drill, _| {
-            drill.stage = Stage::Ending;
+            drill.stage = DrillStage::Recovering;
             Ok(())
         })?;
         Ok(())
@@ -118,7 +122,9 @@ impl Lead {
         let (begun, mut told) = (Instant::now(), Vec::new());
         loop {
             let backups = outlook::backups(&drill.fault, &agent::status()?);
-            if backups.is_empty() || begun.elapsed() > BACKUP || read(self.number)?.stage != Stage::Preparing
+            if backups.is_empty()
+                || begun.elapsed() > BACKUP
+                || read(self.number)?.stage != DrillStage::Preparing
             {
                 return Ok(());
             }
@@ -156,24 +162,26 @@ impl Lead {
         if !objections.is_empty() {
             return Err(order::in_words(&objections));
         }
-        let body = OrderBody::new(&drill.fault.about, &format!("drill {}", self.number));
+        let body = OrderBody::new(&drill.fault.target, &format!("drill {}", self.number));
         let length_ms = duration_ms(EXEMPT_MAX.min(EXEMPT + fault::fence_delay(&self.cluster)));
         for host in status.view.iter().filter(|_| drill.fault.host().is_some()) {
-            let body = OrderBody { length_ms, ..OrderBody::new(&body.host, &body.reason) };
+            let body = OrderBody { duration_ms: length_ms, ..OrderBody::new(&body.subject, &body.reason) };
             agent::order(OrderKind::Exempt, &body, Some(host))
                 .map_err(|why| format!("{host} cannot be told of the drill: {why}"))?;
         }
         let order = match drill.fault.kind {
-            DrillKind::Workload => Some((OrderKind::Kill, format!("{} is killed", body.host))),
-            DrillKind::Site => Some((OrderKind::SiteAway, format!("the workloads leave site {}", body.host))),
+            DrillKind::Workload => Some((OrderKind::Kill, format!("{} is killed", body.subject))),
+            DrillKind::Site => {
+                Some((OrderKind::SiteAway, format!("the workloads leave site {}", body.subject)))
+            }
             // The job `drill-fault` causes these.
             DrillKind::Host | DrillKind::Link | DrillKind::SiteCut => None,
         };
         change(self.number, |drill, _| {
-            if drill.stage != Stage::Preparing {
+            if drill.stage != DrillStage::Preparing {
                 return Err("it was ended before its fault".to_owned());
             }
-            drill.stage = Stage::Fault;
+            drill.stage = DrillStage::InjectingFault;
             if let Some((_, text)) = &order {
                 (drill.has_fault_begun, drill.has_fault_ended) = (true, true);
                 add_event(drill, event(text));
@@ -185,7 +193,7 @@ impl Lead {
 
     /// By the command of an operator, which waits for copies and backups. Returns why it has failed.
     fn bring_home(&self, site: &str, run: &Run<'_>) -> Result<Option<String>, Stopped> {
-        read(self.number)?.aborted.map_or(Ok(()), Err)?;
+        read(self.number)?.abort_reason.map_or(Ok(()), Err)?;
         self.tell(&format!("the workloads of site {site} fail back"))?;
         let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
         let reason = format!("drill {}", self.number);
@@ -227,12 +235,12 @@ impl Lead {
             if !drill.has_fault_begun {
                 add_event(drill, event("no fault was caused"));
             }
-            drill.writes.clear();
+            drill.test_writes.clear();
             let failed = drill.failure.iter().map(|_| DrillVerdict::Failed);
-            let aborted = drill.aborted.iter().map(|_| DrillVerdict::Aborted);
+            let aborted = drill.abort_reason.iter().map(|_| DrillVerdict::Aborted);
             let worst = drill.workloads.iter().map(|one| one.verdict).chain(failed).chain(aborted).max();
             (drill.stage, drill.verdict, drill.ended_ms) =
-                (Stage::Ended, worst.or(Some(DrillVerdict::Passed)), Some(now_ms()));
+                (DrillStage::Ended, worst.or(Some(DrillVerdict::Passed)), Some(now_ms()));
             Ok(())
         })?;
         // A drill with an alarm is sent as an incident.
@@ -249,7 +257,7 @@ impl Lead {
             let (status, noted) =
                 (agent::status().unwrap_or_default(), read(self.number).unwrap_or_else(|_| drill.clone()));
             let state = status.host_named(host).map(|host| &host.state);
-            match (state, drill.has_ended(host, &status)) {
+            match (state, drill.has_incarnation_ended(host, &status)) {
                 // It need not have booted: a host also leaves by itself when it hears of its fence.
                 (Some(HostState::Member), true) => return Ok(Ok(format!("{host} is a member again"))),
                 // A host that has just fallen silent still counts as a member.

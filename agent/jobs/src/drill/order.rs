@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::Status;
-use palisade_client::drills::{Drill, DrillKind, DrillVerdict, Fault, Stage};
+use palisade_client::drills::{Drill, DrillFault, DrillKind, DrillStage, DrillVerdict};
 use palisade_client::notes::NoteHead;
 use palisade_client::status::WorkloadStatus;
 use palisade_core::config::Cluster;
@@ -11,7 +11,7 @@ use palisade_core::config::Cluster;
 use super::{abort, change, event, note, outlook, recorded};
 use crate::notes::{self, Change, Needs};
 use crate::time::now_ms;
-use crate::{agent, one_line};
+use crate::{agent, truncate_line};
 
 /// The most objections in a message. The first ones are usually the cause of the others.
 const OBJECTIONS_MAX: usize = 4;
@@ -19,7 +19,7 @@ const OBJECTIONS_MAX: usize = 4;
 const SCHEDULE: &str = "the schedule in [drills]";
 
 /// An operator's order.
-pub(crate) fn begin(cluster: &Cluster, fault: Fault, by: &str, reason: &str) -> Result<String, String> {
+pub(crate) fn begin(cluster: &Cluster, fault: DrillFault, by: &str, reason: &str) -> Result<String, String> {
     let status = allowed(cluster, &fault)?;
     let drill = create(new(&status, fault, by, reason), &status)?;
     Ok(format!(
@@ -29,19 +29,19 @@ pub(crate) fn begin(cluster: &Cluster, fault: Fault, by: &str, reason: &str) -> 
 }
 
 /// The schedule's order. A drill that is refused gets a report too, because no operator would see the reason otherwise. Returns whether it began.
-pub(super) fn begin_scheduled(cluster: &Cluster, fault: Fault, status: &Status) -> Result<bool, String> {
+pub(super) fn begin_scheduled(cluster: &Cluster, fault: DrillFault, status: &Status) -> Result<bool, String> {
     let refusal = allowed(cluster, &fault).err();
     let mut drill = Drill { is_scheduled: true, ..new(status, fault, SCHEDULE, "a regular drill") };
     if let Some(why) = &refusal {
         abort(&mut drill, &format!("it did not begin, because {why}"));
         (drill.stage, drill.verdict, drill.ended_ms) =
-            (Stage::Ended, Some(DrillVerdict::Aborted), Some(now_ms()));
+            (DrillStage::Ended, Some(DrillVerdict::Aborted), Some(now_ms()));
     }
     create(drill, status)?;
     Ok(refusal.is_none())
 }
 
-fn allowed(cluster: &Cluster, fault: &Fault) -> Result<Status, String> {
+fn allowed(cluster: &Cluster, fault: &DrillFault) -> Result<Status, String> {
     notes::catch_up(&agent::status()?);
     // Before the outlook: a drill that begins in between takes the same number, so one of the two is refused.
     let status = agent::status()?;
@@ -60,7 +60,7 @@ pub(super) fn in_words(objections: &[String]) -> String {
 }
 
 /// This host, unless the fault hits it. A host that takes no workload over comes first, because its clients come from outside.
-fn leader(status: &Status, fault: &Fault) -> String {
+fn leader(status: &Status, fault: &DrillFault) -> String {
     let hit = fault.hosts(status);
     let takes_over = |host: &String| {
         let is_moved = |one: &&WorkloadStatus| {
@@ -75,23 +75,25 @@ fn leader(status: &Status, fault: &Fault) -> String {
     spared.min_by_key(|host| takes_over(host)).unwrap_or(&status.host).clone()
 }
 
-fn new(status: &Status, fault: Fault, by: &str, reason: &str) -> Drill {
-    let cut = status.hosts_at(&fault.about).filter(|_| fault.kind == DrillKind::SiteCut);
+fn new(status: &Status, fault: DrillFault, by: &str, reason: &str) -> Drill {
+    let cut = status.hosts_at(&fault.target).filter(|_| fault.kind == DrillKind::SiteCut);
     Drill {
         number: status.newest_drill().and_then(NoteHead::drill_number).unwrap_or(0).saturating_add(1),
-        by: one_line(by, 200),
+        ordered_by: truncate_line(by, 200),
         reason: reason.to_owned(),
         is_scheduled: false,
         led_by: leader(status, &fault),
         incarnation: fault.host().and_then(|host| status.host_named(host)?.incarnation.clone()),
-        lives: cut.filter_map(|host| Some((host.name.clone(), host.incarnation.clone()?))).collect(),
-        ready: BTreeSet::new(),
-        writes: BTreeMap::new(),
-        stage: Stage::Ordered,
+        site_incarnations: cut
+            .filter_map(|host| Some((host.name.clone(), host.incarnation.clone()?)))
+            .collect(),
+        hosts_ready_for_cut: BTreeSet::new(),
+        test_writes: BTreeMap::new(),
+        stage: DrillStage::Ordered,
         began_ms: now_ms(),
         ended_ms: None,
         verdict: None,
-        aborted: None,
+        abort_reason: None,
         failure: None,
         has_fault_begun: false,
         has_fault_ended: false,
@@ -107,7 +109,7 @@ fn create(drill: Drill, status: &Status) -> Result<Drill, String> {
         return Err(running.summary.clone());
     }
     let created = notes::change(&note(drill.number), Needs::Quorum, |other: Option<Drill>, _| match other {
-        Some(other) if other != drill => Err(format!("{} has just begun another drill", other.by)),
+        Some(other) if other != drill => Err(format!("{} has just begun another drill", other.ordered_by)),
         Some(_) | None => Ok(recorded(drill.clone())),
     });
     Ok(created?)
@@ -121,7 +123,7 @@ pub(crate) fn stop(by: &str) -> Result<String, String> {
     {
         change(number, |drill, status| {
             // A drill that is ending already may have lost its program. This host then writes the report, and waits for nothing.
-            if drill.stage == Stage::Ending && status.quorate {
+            if drill.stage == DrillStage::Recovering && status.quorate {
                 (drill.led_by, drill.is_dismissed) = (status.host.clone(), true);
             }
             abort(drill, &format!("{by} has ended it"));

@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use palisade_client::drills::{DrillKind, Fault};
-use palisade_client::forecast::{Going, predict};
+use palisade_client::drills::{DrillFault, DrillKind};
+use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{DepartureKind, Forecast, SiteState, WorkloadStatus};
-use palisade_client::verdict::{Condition, Problem, Topic, Verdict, unmanaged};
-use palisade_client::{RunningBackups, SOCKET, Status, seconds};
+use palisade_client::verdict::{ClusterCondition, ClusterVerdict, Problem, ProblemTopic, unmanaged_message};
+use palisade_client::{AGENT_SOCKET, RunningBackups, Status, format_seconds};
 use palisade_core::config::{CHECK_PLANS_JOB, Cluster, ClusterProbe, Host, PowerAfterFence, ProbeKind};
 use palisade_core::record::AlarmCode;
 use palisade_os::time::duration_ms;
@@ -16,7 +16,7 @@ use palisade_os::time::duration_ms;
 use super::question::{self, Question};
 use super::{fault, writes};
 use crate::agent;
-use crate::time::{local, now_ms};
+use crate::time::{local_weekday_and_minute, now_ms};
 
 /// The outlook of one drill.
 #[derive(Debug, Default)]
@@ -39,8 +39,9 @@ impl Outlook {
 }
 
 /// The backups that are being made on the hosts of a fault.
-pub(super) fn backups(fault: &Fault, status: &Status) -> Vec<String> {
-    let on = |host: &str| backups_on(host, routes::saving().at(host).send(Path::new(SOCKET)));
+pub(super) fn backups(fault: &DrillFault, status: &Status) -> Vec<String> {
+    let on =
+        |host: &str| backups_on(host, routes::running_backups().for_host(host).send(Path::new(AGENT_SOCKET)));
     let is_hit =
         |host: &&str| fault.kind != DrillKind::Link && status.view.iter().any(|member| member == host);
     fault.hosts(status).into_iter().filter(is_hit).flat_map(on).collect()
@@ -70,7 +71,7 @@ struct Facts<'a> {
 ///
 /// # Errors
 /// The fault names something that is not configured, or this host's agent does not answer.
-pub fn of(cluster: &Cluster, fault: &Fault) -> Result<Outlook, String> {
+pub fn of(cluster: &Cluster, fault: &DrillFault) -> Result<Outlook, String> {
     let status = agent::status()?;
     let mut outlook = without_the_newest(cluster, fault, &status)?;
     if let Some(running) = status.newest_drill().filter(|head| head.runs_on.is_some()) {
@@ -83,13 +84,13 @@ pub fn of(cluster: &Cluster, fault: &Fault) -> Result<Outlook, String> {
 /// The outlook for the drill that is running.
 pub(super) fn without_the_newest(
     cluster: &Cluster,
-    fault: &Fault,
+    fault: &DrillFault,
     status: &Status,
 ) -> Result<Outlook, String> {
     let names = names(cluster, fault.kind);
-    if !names.contains(&fault.about.as_str()) {
+    if !names.contains(&fault.target.as_str()) {
         let what = fault.host().map(|_| "host").or(fault.site().map(|_| "site")).unwrap_or("workload");
-        return Err(format!("there is no {what} `{}`. Configured: {}", fault.about, names.join(", ")));
+        return Err(format!("there is no {what} `{}`. Configured: {}", fault.target, names.join(", ")));
     }
     if !status.quorate {
         return Ok(Outlook { objections: vec!["this host has no quorum".to_owned()], ..Outlook::default() });
@@ -106,13 +107,14 @@ pub(super) fn without_the_newest(
         unknown.extend(hosts.iter().flat_map(|host| agent::lacks_at(host, None)));
     }
     let going = match fault.kind {
-        DrillKind::Site => Some((Going::Site(&fault.about), DepartureKind::Drain)),
-        DrillKind::SiteCut => Some((Going::Site(&fault.about), DepartureKind::PowerOutage)),
+        DrillKind::Site => Some((HostsToLose::Site(&fault.target), DepartureKind::Drain)),
+        DrillKind::SiteCut => Some((HostsToLose::Site(&fault.target), DepartureKind::PowerOutage)),
         DrillKind::Host | DrillKind::Link | DrillKind::Workload => {
-            hosts.first().map(|host| (Going::Host(host), DepartureKind::Drill))
+            hosts.first().map(|host| (HostsToLose::Host(host), DepartureKind::Drill))
         }
     };
-    let prediction = going.map(|(going, departure)| predict(Path::new(SOCKET), going, departure));
+    let prediction =
+        going.map(|(going, departure)| request_forecast(Path::new(AGENT_SOCKET), going, departure));
     let prediction = prediction.and_then(|prediction| prediction.map_err(|why| unknown.push(why)).ok());
     let facts = Facts { cluster, status, members: &members, is_within_hours: is_within_hours(cluster) };
     let mut outlook = facts.outlook(fault, prediction.as_ref());
@@ -131,31 +133,31 @@ pub(super) fn names(cluster: &Cluster, kind: DrillKind) -> Vec<&str> {
 }
 
 pub(super) fn is_within_hours(cluster: &Cluster) -> bool {
-    local(now_ms()).is_some_and(|(day, minute)| cluster.drills.hours.contains(day, minute))
+    local_weekday_and_minute(now_ms()).is_some_and(|(day, minute)| cluster.drills.hours.contains(day, minute))
 }
 
 impl Facts<'_> {
     /// `prediction` is about the host of the fault, or about the host that runs its workload.
-    fn outlook(&self, fault: &Fault, prediction: Option<&Forecast>) -> Outlook {
+    fn outlook(&self, fault: &DrillFault, prediction: Option<&Forecast>) -> Outlook {
         let mut outlook = Outlook { objections: self.anything_else(), ..Outlook::default() };
         let hosts = fault.hosts(self.status);
         let is_hit = |workload: &&WorkloadStatus| match fault.kind {
-            DrillKind::Workload => workload.name == fault.about,
+            DrillKind::Workload => workload.name == fault.target,
             DrillKind::Host | DrillKind::Link | DrillKind::Site | DrillKind::SiteCut => {
                 let fails_back = fault.site().is_some() && workload.home_site.as_deref() == fault.site();
                 fails_back || workload.busy_hosts.iter().any(|host| hosts.contains(&host.as_str()))
             }
         };
-        outlook.objections.extend(self.status.workloads.iter().filter(is_hit).filter_map(unmanaged));
-        let host = self.cluster.host_named(&fault.about);
-        match (fault.kind, host, self.status.workload_named(&fault.about)) {
+        outlook.objections.extend(self.status.workloads.iter().filter(is_hit).filter_map(unmanaged_message));
+        let host = self.cluster.host_named(&fault.target);
+        match (fault.kind, host, self.status.workload_named(&fault.target)) {
             (DrillKind::Host, Some(host), _) => self.of_host(host, prediction, &mut outlook),
             (DrillKind::Link, Some(host), _) => self.of_links(host, prediction, &mut outlook),
             (DrillKind::Workload, _, Some(workload)) => self.of_workload(workload, prediction, &mut outlook),
             (DrillKind::Site | DrillKind::SiteCut, ..) => self.of_site(fault, prediction, &mut outlook),
             _ => outlook
                 .objections
-                .push(format!("the agent does not know {} yet. Run `palisade reload`", fault.about)),
+                .push(format!("the agent does not know {} yet. Run `palisade reload`", fault.target)),
         }
         outlook
     }
@@ -184,27 +186,30 @@ impl Facts<'_> {
             self.cluster.probes.iter().any(|probe| probe.name == name && is_ignored(&probe.kind))
         };
         let is_harmless = |problem: &Problem| match &problem.topic {
-            _ if problem.condition == Condition::Well => true,
-            Topic::Alarm(code, _) => codes.contains(code) || problem.planned,
-            Topic::Probe(name) => {
+            _ if problem.condition == ClusterCondition::Well => true,
+            ProblemTopic::Alarm(code, _) => codes.contains(code) || problem.planned,
+            ProblemTopic::FailingProbe(name) => {
                 is_ignored(name)
                     || name == CHECK_PLANS_JOB
                     || Some(name.as_str()) == self.cluster.reminders.job_name()
             }
             // The drill has its own forecast, and needs no fence budget.
-            Topic::Uncovered(..) => true,
-            Topic::Down(_) | Topic::Missing(_) | Topic::Named(_) | Topic::Other => false,
+            ProblemTopic::CoverageGap(..) => true,
+            ProblemTopic::Down(_)
+            | ProblemTopic::HostMissing(_)
+            | ProblemTopic::NamedState(_)
+            | ProblemTopic::Other => false,
         };
         let mut problems: Vec<(&str, String)> = Vec::new();
         for member in self.members {
-            for problem in Verdict::of_cluster(member, |_| true)
+            for problem in ClusterVerdict::for_cluster(member, |_| true)
                 .problems
                 .into_iter()
-                .flat_map(|problem| [problem.follows.clone(), vec![problem]].concat())
+                .flat_map(|problem| [problem.consequences.clone(), vec![problem]].concat())
                 .filter(|problem| !is_harmless(problem))
             {
-                if problems.iter().all(|(_, known)| *known != problem.what) {
-                    problems.push((&member.host, problem.what));
+                if problems.iter().all(|(_, known)| *known != problem.description) {
+                    problems.push((&member.host, problem.description));
                 }
             }
         }
@@ -227,7 +232,8 @@ impl Facts<'_> {
                 .push(format!("{name} would stay off, because [fencing] has `after_off = \"off\"`"));
         }
         let delay_ms = self.cluster.timing.fence_delay.0;
-        let after = if delay_ms == 0 { String::new() } else { format!(" after {}", seconds(delay_ms)) };
+        let after =
+            if delay_ms == 0 { String::new() } else { format!(" after {}", format_seconds(delay_ms)) };
         outlook
             .effects
             .push(format!("{name} falls silent, and the cluster powers it off and on again{after}"));
@@ -278,8 +284,8 @@ impl Facts<'_> {
         }
     }
 
-    fn of_site(&self, fault: &Fault, prediction: Option<&Forecast>, outlook: &mut Outlook) {
-        let (name, is_cut) = (&fault.about, fault.kind == DrillKind::SiteCut);
+    fn of_site(&self, fault: &DrillFault, prediction: Option<&Forecast>, outlook: &mut Outlook) {
+        let (name, is_cut) = (&fault.target, fault.kind == DrillKind::SiteCut);
         for site in self.status.sites.iter().filter(|site| site.state != SiteState::Up) {
             outlook.objections.push(format!("site {} is {}", site.name, site.state.name()));
         }
@@ -295,7 +301,7 @@ impl Facts<'_> {
                 .push(format!("site {name} would go on if the link broke. Name the other site"));
         }
         if is_cut {
-            let length = seconds(duration_ms(fault::cut_length(self.cluster)));
+            let length = format_seconds(duration_ms(fault::cut_length(self.cluster)));
             outlook.effects.push(format!("site {name} is cut off for {length}. Its hosts leave the cluster, and join again without a reboot"));
         }
         let Some(prediction) = prediction else { return };
@@ -439,7 +445,7 @@ mod tests {
             let members = std::slice::from_ref(&status);
             let facts = Facts { cluster: &cluster, status: &status, members, is_within_hours: true };
             let found = facts
-                .outlook(&Fault { kind: *kind, about: (*about).to_owned() }, Some(&prediction))
+                .outlook(&DrillFault { kind: *kind, target: (*about).to_owned() }, Some(&prediction))
                 .objections;
             assert_eq!(found.len(), usize::from(expected.is_some()), "{kind:?} {about}: {found:?}");
             assert!(expected.is_none_or(|expected| found[0].contains(expected)), "{found:?}");
@@ -447,14 +453,15 @@ mod tests {
 
         let (cluster, status) = (cluster("[drills]\nhours = \"22:00-06:00\"\ndays = [\"Sat\"]"), well());
         let facts = Facts { cluster: &cluster, status: &status, members: &[], is_within_hours: false };
-        let found = facts.outlook(&Fault { kind: DrillKind::Host, about: "b".into() }, Some(&harmless()));
+        let found =
+            facts.outlook(&DrillFault { kind: DrillKind::Host, target: "b".into() }, Some(&harmless()));
         assert_eq!(found.objections, ["[drills] allows drills only from 22:00 to 06:00 on sat"]);
     }
 
     #[test]
     fn a_host_that_cannot_be_asked_may_be_making_a_backup() {
         let after =
-            |status| backups_on("b", Err(AgentError::Refused { status, why: "no answer".to_owned() }));
+            |status| backups_on("b", Err(AgentError::Refused { status, reason: "no answer".to_owned() }));
         assert_eq!(after(502), ["a backup may be running on b: no answer"]);
         assert_eq!(after(404), [""; 0]);
     }

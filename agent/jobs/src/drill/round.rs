@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use palisade_client::drills::{Drill, DrillEvent, DrillKind, Measured, Writes, WritesStage};
+use palisade_client::drills::{
+    Drill, DrillEvent, DrillKind, TestWrites, TestWritesStage, WorkloadMeasurement,
+};
 use palisade_client::status::WorkloadStatus;
-use palisade_client::{Status, join_with_and, seconds};
+use palisade_client::{Status, format_seconds, join_with_and};
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::time::duration_ms;
 
@@ -72,17 +74,17 @@ impl Round<'_> {
             no_entrance: clients.no_entrance.as_deref(),
         };
         let measured = watched.iter().filter_map(|one| one.measured(&seen(one))).filter(|_| followed.is_ok());
-        let mut measured: Vec<Measured> =
-            measured.map(|one| Measured { is_return: self.is_return, ..one }).collect();
+        let mut measured: Vec<WorkloadMeasurement> =
+            measured.map(|one| WorkloadMeasurement { is_failback: self.is_return, ..one }).collect();
         measured.sort_by_key(|one| std::cmp::Reverse(one.verdict));
         measured.truncate(if self.drill.fault.site().is_some() { MEASURED_MAX / 2 } else { MEASURED_MAX });
         failure = failure.or(followed.as_ref().ok().cloned().flatten());
         change(number, |drill, _| {
             events.iter().for_each(|event| add_event(drill, event.clone()));
-            drill.workloads.retain(|one| one.is_return != self.is_return);
+            drill.workloads.retain(|one| one.is_failback != self.is_return);
             drill.workloads.extend(measured.iter().cloned());
             drill.failure = drill.failure.take().or_else(|| failure.clone());
-            drill.writes.clear();
+            drill.test_writes.clear();
             Ok(())
         })?;
         followed.map(drop)
@@ -125,9 +127,11 @@ impl Round<'_> {
             .as_ref()
             .is_some_and(|copies| hosts.iter().any(|host| copies.replica_on(host).is_some()));
         match fault.kind {
-            _ if self.is_return && !is_there && state.home_site.as_ref() == Some(&fault.about) => Blow::Moved,
+            _ if self.is_return && !is_there && state.home_site.as_ref() == Some(&fault.target) => {
+                Blow::Moved
+            }
             _ if self.is_return => Blow::Spared,
-            DrillKind::Workload if workload.name == fault.about => Blow::Killed,
+            DrillKind::Workload if workload.name == fault.target => Blow::Killed,
             DrillKind::Host | DrillKind::SiteCut if is_there => Blow::Killed,
             DrillKind::Host | DrillKind::SiteCut if has_copy_there => Blow::LosesCopy,
             DrillKind::Site if is_there => Blow::Moved,
@@ -179,55 +183,55 @@ impl Round<'_> {
             let hosts = one.workload.hosts.iter().filter_map(|id| Some(&self.cluster.host(*id)?.name));
             let spared = hosts.filter(|host| before.view.contains(host) && !lost.contains(&host.as_str()));
             let writes = match spared.max_by_key(|host| one.before.running_host() != Some(host)) {
-                Some(host) => Writes { by: host.clone(), stage: WritesStage::Wanted },
-                None => Writes {
-                    by: String::new(),
-                    stage: WritesStage::Failed("no other host has a replica".to_owned()),
+                Some(host) => TestWrites { writer_host: host.clone(), stage: TestWritesStage::Requested },
+                None => TestWrites {
+                    writer_host: String::new(),
+                    stage: TestWritesStage::Failed("no other host has a replica".to_owned()),
                 },
             };
             (one.workload.name.clone(), writes)
         });
-        let wanted: BTreeMap<String, Writes> = wanted.collect();
+        let wanted: BTreeMap<String, TestWrites> = wanted.collect();
         if wanted.is_empty() {
             return Ok(());
         }
         self.change_writes(
             |writes| writes.clone_from(&wanted),
-            |stage| !matches!(stage, WritesStage::Wanted | WritesStage::Prepared),
+            |stage| !matches!(stage, TestWritesStage::Requested | TestWritesStage::Prepared),
         )
         .map(drop)
     }
 
-    fn end_writes(&self) -> Result<BTreeMap<String, Writes>, Stopped> {
-        if read(self.drill.number)?.writes.is_empty() {
+    fn end_writes(&self) -> Result<BTreeMap<String, TestWrites>, Stopped> {
+        if read(self.drill.number)?.test_writes.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let stop = |all: &mut BTreeMap<String, Writes>| {
+        let stop = |all: &mut BTreeMap<String, TestWrites>| {
             all.values_mut()
-                .filter(|one| one.stage == WritesStage::Writing)
-                .for_each(|one| one.stage = WritesStage::Stopping);
+                .filter(|one| one.stage == TestWritesStage::Writing)
+                .for_each(|one| one.stage = TestWritesStage::Stopping);
         };
-        self.change_writes(stop, |stage| *stage != WritesStage::Stopping)
+        self.change_writes(stop, |stage| *stage != TestWritesStage::Stopping)
     }
 
     /// Changes the stages, and waits for a while until all of them have gone on.
     fn change_writes(
         &self,
-        apply: impl Fn(&mut BTreeMap<String, Writes>),
-        has_gone_on: impl Fn(&WritesStage) -> bool,
-    ) -> Result<BTreeMap<String, Writes>, Stopped> {
+        apply: impl Fn(&mut BTreeMap<String, TestWrites>),
+        has_gone_on: impl Fn(&TestWritesStage) -> bool,
+    ) -> Result<BTreeMap<String, TestWrites>, Stopped> {
         let begun = Instant::now();
         let mut drill = change(self.drill.number, |drill, _| {
-            apply(&mut drill.writes);
+            apply(&mut drill.test_writes);
             Ok(())
         })?;
-        while !drill.writes.values().all(|one| has_gone_on(&one.stage))
+        while !drill.test_writes.values().all(|one| has_gone_on(&one.stage))
             && begun.elapsed() < writes::SETTLE_TIMEOUT * 2
         {
             self.run.pause(POLL_INTERVAL)?;
             drill = read(self.drill.number)?;
         }
-        Ok(drill.writes)
+        Ok(drill.test_writes)
     }
 
     /// The hosts that the fault takes out of the cluster.
@@ -256,7 +260,7 @@ impl Round<'_> {
             let (now, noted) = (agent::status()?, read(drill.number)?);
             events.extend(changes(&last, &now, drill, &lost));
             last = now.clone();
-            if let Some(why) = noted.aborted.or_else(|| real_fault(before, &now, &lost, watched)) {
+            if let Some(why) = noted.abort_reason.or_else(|| real_fault(before, &now, &lost, watched)) {
                 return Err(why.into());
             }
             if !noted.has_fault_begun && begun.elapsed() > LATE {
@@ -266,12 +270,12 @@ impl Round<'_> {
                 )
                 .into());
             }
-            let are_lost = lost.iter().all(|host| drill.has_ended(host, &now));
+            let are_lost = lost.iter().all(|host| drill.has_incarnation_ended(host, &now));
             let is_over = match drill.fault.kind {
                 _ if self.is_return => true,
                 DrillKind::Host => are_lost || noted.has_fault_ended,
                 DrillKind::Link if are_lost => {
-                    return Ok(Some(format!("{} was lost with one of its links", drill.fault.about)));
+                    return Ok(Some(format!("{} was lost with one of its links", drill.fault.target)));
                 }
                 DrillKind::Link => noted.has_fault_ended,
                 // Until the kill has taken effect, the workload seems to run on.
@@ -288,7 +292,7 @@ impl Round<'_> {
                 if begun.elapsed() > limit {
                     return Ok(Some(format!(
                         "the drill had no effect within {}",
-                        seconds(duration_ms(limit))
+                        format_seconds(duration_ms(limit))
                     )));
                 }
                 continue;
@@ -344,7 +348,7 @@ fn changes(last: &Status, now: &Status, drill: &Drill, lost: &[&str]) -> Vec<Dri
                 .then(|| format!("the other hosts have noticed the loss of {host}")),
         );
         texts.extend(
-            (!drill.has_ended(host, last) && drill.has_ended(host, now))
+            (!drill.has_incarnation_ended(host, last) && drill.has_incarnation_ended(host, now))
                 .then(|| format!("{host} is confirmed off")),
         );
     }

@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 
 use palisade_client::Status;
-use palisade_client::drills::Fault;
+use palisade_client::drills::DrillFault;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::NoteState;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{order, outlook};
 use crate::notes::{self, Change, Content, Needs};
 use crate::notify;
-use crate::time::{local, now_ms, shown_ms};
+use crate::time::{format_utc_ms, local_weekday_and_minute, now_ms};
 
 const NOTE: &str = "schedule";
 const MINUTE_MS: u64 = 60_000;
@@ -41,7 +41,7 @@ impl Content for Schedule {
     fn head(&self) -> NoteHead {
         let summary = match self.next_ms {
             None => "no drill is scheduled".to_owned(),
-            Some(next_ms) if self.is_open => format!("the next drill begins at {}", shown_ms(next_ms)),
+            Some(next_ms) if self.is_open => format!("the next drill begins at {}", format_utc_ms(next_ms)),
             Some(_) => "the next drill is not announced".to_owned(),
         };
         NoteHead {
@@ -66,7 +66,8 @@ pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
     let plan = |new: &mut Schedule, earliest_ms: u64| {
         let earliest_ms = earliest_ms.max(now_ms + settings.announce_before.map_or(0, |announce| announce.0));
         let random = settings.announce_before.is_none().then(|| RandomState::new().hash_one(now_ms));
-        new.next_ms = next(&cluster.drills.hours, earliest_ms, settings.interval.0, random, local);
+        new.next_ms =
+            next(&cluster.drills.hours, earliest_ms, settings.interval.0, random, local_weekday_and_minute);
         (new.is_open, new.is_announced) = (settings.announce_before.is_some(), false);
     };
     let written = settings.storage_key(&cluster.drills.hours);
@@ -97,7 +98,7 @@ pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
     {
         let text = format!(
             "a drill of {fault} begins at {}. To prevent it, remove `every` from [drills]",
-            shown_ms(next_ms)
+            format_utc_ms(next_ms)
         );
         notify::post(cluster, NotifyEvent::Drill, &format!("announce {next_ms}"), &text)?;
         return replace(old.as_ref(), Schedule { is_announced: true, ..new });
@@ -114,11 +115,13 @@ fn replace(old: Option<&Schedule>, new: Schedule) -> Result<(), String> {
 }
 
 /// Each host and each workload has its turn.
-fn fault(cluster: &Cluster, settings: &DrillSchedule, turn: usize) -> Option<Fault> {
+fn fault(cluster: &Cluster, settings: &DrillSchedule, turn: usize) -> Option<DrillFault> {
     let mut all = Vec::new();
     for kind in settings.kinds.iter().copied() {
         all.extend(
-            outlook::names(cluster, kind).into_iter().map(|name| Fault { kind, about: name.to_owned() }),
+            outlook::names(cluster, kind)
+                .into_iter()
+                .map(|name| DrillFault { kind, target: name.to_owned() }),
         );
     }
     all.get(turn.checked_rem(all.len())?).cloned()

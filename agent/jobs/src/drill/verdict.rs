@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use palisade_client::drills::{DrillVerdict, Measured, Writes, WritesStage};
+use palisade_client::drills::{DrillVerdict, TestWrites, TestWritesStage, WorkloadMeasurement};
 use palisade_client::status::WorkloadStatus;
-use palisade_client::{Status, seconds};
+use palisade_client::{Status, format_seconds};
 use palisade_core::config::Workload;
 
 use super::attempts::Attempts;
@@ -35,7 +35,7 @@ pub(super) enum Blow {
 /// What the clients have seen by the end of a round.
 pub(super) struct RoundObservation<'a> {
     pub(super) attempts: &'a [Attempts],
-    pub(super) writes: Option<&'a Writes>,
+    pub(super) writes: Option<&'a TestWrites>,
     /// The status of the host that leads the drill.
     pub(super) after: &'a Status,
     /// The hosts that the fault has taken out of the cluster.
@@ -48,9 +48,9 @@ pub(super) struct RoundObservation<'a> {
 
 impl Watched<'_> {
     /// `None`: the fault has spared the workload, and its clients have noticed nothing.
-    pub(super) fn measured(&self, seen: &RoundObservation<'_>) -> Option<Measured> {
+    pub(super) fn measured(&self, seen: &RoundObservation<'_>) -> Option<WorkloadMeasurement> {
         let (name, target) = (&self.workload.name, &self.workload.recovery_target);
-        let counted = seen.writes.and_then(Writes::counted);
+        let counted = seen.writes.and_then(TestWrites::counts);
         let outages = self.attempts(seen).map(|(_, attempts)| attempts.outage_ms());
         let recovery_ms = outages.chain(counted.map(|counted| counted.outage_ms)).max();
         let (verdict, why) = match (self.failure(seen, recovery_ms), self.gap(seen)) {
@@ -61,23 +61,23 @@ impl Watched<'_> {
         let is_affected =
             self.blow != Blow::Spared || verdict == DrillVerdict::Failed || recovery_ms > Some(0);
         let is_back = self.attempts(seen).all(|(_, attempts)| attempts.is_steady())
-            && counted.is_none_or(|counted| counted.is_steady);
+            && counted.is_none_or(|counted| counted.has_recovered);
         let by_copy = || {
             self.was_complete(seen)
                 .and_then(|complete| complete.then_some(0))
                 .filter(|_| seen.writes.is_none())
         };
-        is_affected.then(|| Measured {
+        is_affected.then(|| WorkloadMeasurement {
             name: name.clone(),
             verdict,
             recovery_ms: recovery_ms.filter(|_| verdict != DrillVerdict::NoData && is_back),
             recovery_target_ms: target.max_downtime.map(|target| target.0),
-            loss_ms: counted.map(|counted| counted.lost_ms).or_else(by_copy),
+            loss_ms: counted.map(|counted| counted.loss_window_ms).or_else(by_copy),
             loss_target_ms: target.max_loss.map(|target| target.0),
-            why,
-            asked: self.asked(seen),
+            reason: why,
+            request_description: self.asked(seen),
             lost_writes: counted.map(|counted| counted.lost),
-            is_return: false,
+            is_failback: false,
         })
     }
 
@@ -117,7 +117,7 @@ impl Watched<'_> {
     }
 
     fn failure(&self, seen: &RoundObservation<'_>, recovery_ms: Option<u64>) -> Option<String> {
-        let (target, counted) = (&self.workload.recovery_target, seen.writes.and_then(Writes::counted));
+        let (target, counted) = (&self.workload.recovery_target, seen.writes.and_then(TestWrites::counts));
         let may_lose_ms = target.max_loss.unwrap_or(self.workload.max_data_loss).0;
         let late = target.max_downtime.zip(recovery_ms).filter(|(target, took_ms)| *took_ms > target.0);
         Some(match (counted, late) {
@@ -131,15 +131,19 @@ impl Watched<'_> {
             _ if self.attempts(seen).any(|(_, attempts)| !attempts.is_steady()) => {
                 "does not answer its clients".to_owned()
             }
-            (Some(counted), _) if !counted.is_steady => "does not acknowledge writes".to_owned(),
-            (Some(counted), _) if counted.lost_ms > may_lose_ms => {
+            (Some(counted), _) if !counted.has_recovered => "does not acknowledge writes".to_owned(),
+            (Some(counted), _) if counted.loss_window_ms > may_lose_ms => {
                 format!("has lost {} acknowledged writes", counted.lost)
             }
             (None, _) if self.was_complete(seen) == Some(false) => {
                 "runs with a replica that lacked acknowledged writes".to_owned()
             }
             (_, Some((target, took_ms))) => {
-                format!("was back after {}, but its target is {}", seconds(took_ms), seconds(target.0))
+                format!(
+                    "was back after {}, but its target is {}",
+                    format_seconds(took_ms),
+                    format_seconds(target.0)
+                )
             }
             (_, None) => return None,
         })
@@ -154,8 +158,8 @@ impl Watched<'_> {
         });
         Some(match (&self.clients, seen.writes.map(|writes| &writes.stage)) {
             (Err(why), _) => why.clone(),
-            (_, Some(WritesStage::Failed(why))) => format!("its numbered writes have failed: {why}"),
-            (_, Some(stage)) if !matches!(stage, WritesStage::Counted(_)) => "its numbered writes were not counted".to_owned(),
+            (_, Some(TestWritesStage::Failed(why))) => format!("its numbered writes have failed: {why}"),
+            (_, Some(stage)) if !matches!(stage, TestWritesStage::Counted(_)) => "its numbered writes were not counted".to_owned(),
             (_, None) if self.blow == Blow::LosesCopy && !has_program => {
                 "its writes may have waited for the lost replica, and no client writes. Add a `program` that does to its `target`".to_owned()
             }
@@ -184,10 +188,10 @@ impl Watched<'_> {
             format!("{from} has asked {name} by {questions}{}", entered.unwrap_or_default())
         });
         let writes = seen.writes.and_then(|writes| {
-            let counted = writes.counted()?;
+            let counted = writes.counts()?;
             Some(format!(
                 "{} has written {} numbered rows to {name}, of which {} are lost",
-                writes.by, counted.acknowledged, counted.lost
+                writes.writer_host, counted.acknowledged, counted.lost
             ))
         });
         clients.into_iter().chain(writes).reduce(|clients, writes| format!("{clients}. {writes}"))
@@ -196,7 +200,7 @@ impl Watched<'_> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_client::drills::Counted;
+    use palisade_client::drills::WriteCounts;
 
     use super::*;
 
@@ -208,12 +212,12 @@ mod tests {
         let outage = |ms| vec![(0, Some(1)), (10, None), (ms, Some(ms)), (ms + 2000, Some(ms + 2001))];
         let unbroken = || vec![(0, Some(1))];
         let wrote = |lost, outage_ms| {
-            Some(WritesStage::Counted(Counted {
+            Some(TestWritesStage::Counted(WriteCounts {
                 acknowledged: 9,
                 lost,
-                lost_ms: lost as u64,
+                loss_window_ms: lost as u64,
                 outage_ms,
-                is_steady: true,
+                has_recovered: true,
             }))
         };
         // Host a leads the drill of host c.
@@ -226,7 +230,7 @@ mod tests {
             (Killed, "a", outage(500), None, Some("monitor"), None, Some(Passed)),
             (Killed, "a", outage(1500), None, None, None, Some(Failed)),
             (Killed, "b", outage(500), None, None, wrote(1, 500), Some(Failed)),
-            (Killed, "b", outage(500), None, None, Some(WritesStage::Stopping), Some(NoData)),
+            (Killed, "b", outage(500), None, None, Some(TestWritesStage::Stopping), Some(NoData)),
             (Spared, "a", unbroken(), None, None, None, None),
             (LosesCopy, "b", unbroken(), None, None, None, Some(NoData)),
             (LosesCopy, "b", unbroken(), None, None, wrote(0, 900), Some(Passed)),
@@ -240,7 +244,7 @@ mod tests {
             let after = Status { host: "a".to_owned(), workloads: vec![state.clone()], ..Status::default() };
             let clients = Ok((0..).zip(Question::all_for(&workload)).collect());
             let attempts = &[Attempts { ended, entered_by: entered_by.map(str::to_owned) }];
-            let writes = writes.map(|stage| Writes { by: "a".to_owned(), stage });
+            let writes = writes.map(|stage| TestWrites { writer_host: "a".to_owned(), stage });
             let seen = RoundObservation {
                 attempts,
                 writes: writes.as_ref(),

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use palisade_client::Status;
-use palisade_client::drills::{Counted, Drill, WritesStage};
+use palisade_client::drills::{Drill, TestWritesStage, WriteCounts};
 use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{TimeLimit, output};
 use palisade_os::time::duration_ms;
@@ -22,7 +22,7 @@ use super::attempts::STEADY_MS;
 use super::{change, read};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::run::Run;
-use crate::{agent, one_line};
+use crate::{agent, truncate_line};
 
 /// In the database `postgres`.
 const TABLE: &str = "public.palisade_drill";
@@ -94,42 +94,45 @@ impl Job for Writer {
 
 impl Writer {
     /// The databases whose next stage is the work of this host.
-    fn due(&self) -> Vec<(&Workload, WritesStage)> {
-        let (Ok(Drill { writes, .. }), Ok(status)) = (read(self.number), agent::status()) else {
+    fn due(&self) -> Vec<(&Workload, TestWritesStage)> {
+        let (Ok(Drill { test_writes: writes, .. }), Ok(status)) = (read(self.number), agent::status()) else {
             return Vec::new();
         };
         let due = writes.into_iter().filter(|(name, writes)| match writes.stage {
-            WritesStage::Wanted => {
+            TestWritesStage::Requested => {
                 status.workload_named(name).and_then(|state| state.running_host()) == Some(&status.host)
             }
-            WritesStage::Prepared => writes.by == status.host,
-            WritesStage::Writing
-            | WritesStage::Stopping
-            | WritesStage::Counted(_)
-            | WritesStage::Failed(_) => false,
+            TestWritesStage::Prepared => writes.writer_host == status.host,
+            TestWritesStage::Writing
+            | TestWritesStage::Stopping
+            | TestWritesStage::Counted(_)
+            | TestWritesStage::Failed(_) => false,
         });
         due.filter_map(|(name, writes)| Some((self.cluster.workload_named(&name)?, writes.stage))).collect()
     }
 
-    fn work(&self, workload: &Workload, stage: &WritesStage) {
+    fn work(&self, workload: &Workload, stage: &TestWritesStage) {
         let Some(database) = database(workload) else { return };
-        let next = match stage == &WritesStage::Wanted {
-            true => prepare(&database).map(|()| WritesStage::Prepared),
-            false => self.write(&workload.name, &database).map(WritesStage::Counted),
+        let next = match stage == &TestWritesStage::Requested {
+            true => prepare(&database).map(|()| TestWritesStage::Prepared),
+            false => self.write(&workload.name, &database).map(TestWritesStage::Counted),
         };
-        self.set(&workload.name, &next.unwrap_or_else(|why| WritesStage::Failed(one_line(&why, 200))));
+        self.set(
+            &workload.name,
+            &next.unwrap_or_else(|why| TestWritesStage::Failed(truncate_line(&why, 200))),
+        );
     }
 
     /// The leader does not wait for ever if this fails.
-    fn set(&self, name: &str, stage: &WritesStage) {
+    fn set(&self, name: &str, stage: &TestWritesStage) {
         drop(change(self.number, |drill, _| {
-            drill.writes.get_mut(name).into_iter().for_each(|writes| writes.stage = stage.clone());
+            drill.test_writes.get_mut(name).into_iter().for_each(|writes| writes.stage = stage.clone());
             Ok(())
         }));
     }
 
     /// Writes until the leader has seen enough, and then looks which rows are there.
-    fn write(&self, name: &str, database: &Database) -> Result<Counted, String> {
+    fn write(&self, name: &str, database: &Database) -> Result<WriteCounts, String> {
         let (begun, mut acknowledged) = (Instant::now(), Vec::<(u64, u64)>::new());
         let (mut session, mut number, mut looked) = (None::<Session>, 0, begun);
         let (mut gap_ms, mut stops_at) = (None, Some(begun + SETTLE_TIMEOUT));
@@ -156,15 +159,15 @@ impl Writer {
                     Some(GAP_MIN_MS.max(3 * gaps(&acknowledged).map(|(_, gap)| gap).max().unwrap_or(0))),
                     None,
                 );
-                self.set(name, &WritesStage::Writing);
+                self.set(name, &TestWritesStage::Writing);
                 acknowledged.clear();
             }
             if let Some(gap_ms) = gap_ms.filter(|_| looked.elapsed() > POLL_INTERVAL) {
                 looked = Instant::now();
                 // The note is missing while the agent restarts.
-                let stage =
-                    read(self.number).map(|mut drill| drill.writes.remove(name).map(|writes| writes.stage));
-                if stage.is_ok_and(|stage| stage != Some(WritesStage::Writing)) {
+                let stage = read(self.number)
+                    .map(|mut drill| drill.test_writes.remove(name).map(|writes| writes.stage));
+                if stage.is_ok_and(|stage| stage != Some(TestWritesStage::Writing)) {
                     stops_at.get_or_insert(looked + SETTLE_TIMEOUT);
                 }
                 if stops_at.is_some() && is_steady(&acknowledged, gap_ms, duration_ms(begun.elapsed())) {
@@ -286,17 +289,20 @@ fn is_steady(acknowledged: &[(u64, u64)], gap_ms: u64, now_ms: u64) -> bool {
 }
 
 /// `acknowledged` has the number and the time of each write.
-fn count(acknowledged: &[(u64, u64)], stored: &BTreeSet<u64>, gap_ms: u64, end_ms: u64) -> Counted {
+fn count(acknowledged: &[(u64, u64)], stored: &BTreeSet<u64>, gap_ms: u64, end_ms: u64) -> WriteCounts {
     let lost: Vec<u64> =
         acknowledged.iter().filter(|(number, _)| !stored.contains(number)).map(|(_, at)| *at).collect();
     let open = acknowledged.last().map(|(_, last)| end_ms - last);
     let outages = gaps(acknowledged).map(|(_, gap)| gap).chain(open).filter(|gap| *gap > gap_ms);
-    Counted {
+    WriteCounts {
         acknowledged: acknowledged.len(),
         lost: lost.len(),
-        lost_ms: lost.last().zip(lost.first()).map_or(0, |(last, first)| last - first + duration_ms(EVERY)),
+        loss_window_ms: lost
+            .last()
+            .zip(lost.first())
+            .map_or(0, |(last, first)| last - first + duration_ms(EVERY)),
         outage_ms: outages.map(|gap| gap - duration_ms(EVERY)).sum(),
-        is_steady: is_steady(acknowledged, gap_ms, end_ms),
+        has_recovered: is_steady(acknowledged, gap_ms, end_ms),
     }
 }
 
@@ -314,8 +320,8 @@ mod tests {
             (&[1, 2, 3, 5, 6], 9580, (0, 0, 9500)),
         ] {
             let counted = count(&acknowledged, &stored.iter().copied().collect(), 250, end_ms);
-            assert_eq!((counted.lost, counted.lost_ms, counted.outage_ms), expected);
-            assert!(!counted.is_steady);
+            assert_eq!((counted.lost, counted.loss_window_ms, counted.outage_ms), expected);
+            assert!(!counted.has_recovered);
         }
         assert!(is_steady(&[(1, 0), (2, 1000), (3, 2000), (4, 3000)], 1000, 3100));
     }

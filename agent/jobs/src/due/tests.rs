@@ -1,4 +1,4 @@
-use palisade_client::jobs::RunEnd;
+use palisade_client::jobs::RunOutcome;
 use palisade_core::config::Schedule;
 
 use super::*;
@@ -7,14 +7,18 @@ use crate::time;
 #[test]
 fn a_job_runs_once_at_its_time_and_sooner_after_a_failure() {
     const HOUR: u64 = 3_600_000;
-    let moment = |boot: &str, unix_ms: u64, up_ms: u64| Moment { unix_ms, boot: boot.to_owned(), up_ms };
+    let moment = |boot: &str, unix_ms: u64, up_ms: u64| DualTimestamp {
+        unix_ms,
+        boot_id: boot.to_owned(),
+        uptime_ms: up_ms,
+    };
     let begun = moment("one", 100 * HOUR, HOUR);
     let ended = |failure: Option<&str>| {
         let failure = failure.map(str::to_owned);
-        let end = RunEnd { took_ms: 60_000, failure, ..RunEnd::default() };
-        JobRecord { begun: Some(begun.clone()), ended: Some(end), ..JobRecord::default() }
+        let end = RunOutcome { took_ms: 60_000, failure, ..RunOutcome::default() };
+        JobRecord { last_started_at: Some(begun.clone()), outcome: Some(end), ..JobRecord::default() }
     };
-    let interrupted = JobRecord { begun: Some(begun.clone()), ..JobRecord::default() };
+    let interrupted = JobRecord { last_started_at: Some(begun.clone()), ..JobRecord::default() };
     let after = |minutes: u64| moment("one", 7, HOUR + minutes * 60_000);
     for (record, now, due, case) in [
         (JobRecord::default(), after(0), true, "it has never run"),
@@ -59,7 +63,8 @@ fn a_time_of_day_comes_once_on_its_days_also_when_the_clocks_change() {
         let first = time::unix_seconds(time::parse(&format!("{from}T12:00Z")).unwrap()) * 1000;
         let (mut record, mut begun) = (JobRecord::default(), Vec::new());
         for up_ms in (0..days * 86_400_000).step_by(1_800_000) {
-            let now = Moment { unix_ms: first + up_ms + 3000, boot: String::new(), up_ms };
+            let now =
+                DualTimestamp { unix_ms: first + up_ms + 3000, boot_id: String::new(), uptime_ms: up_ms };
             if overdue(
                 &record,
                 When::At { times: &times, zone: &berlin, idle: Some(Duration::from_millis(up_ms)) },
@@ -67,8 +72,9 @@ fn a_time_of_day_comes_once_on_its_days_also_when_the_clocks_change() {
             )
             .is_some()
             {
-                begun.push(time::shown_ms(now.unix_ms)[5..16].to_owned());
-                record = JobRecord { begun: Some(now), ended: Some(RunEnd::default()), ..record };
+                begun.push(time::format_utc_ms(now.unix_ms)[5..16].to_owned());
+                record =
+                    JobRecord { last_started_at: Some(now), outcome: Some(RunOutcome::default()), ..record };
             }
         }
         assert_eq!(begun.join(" "), runs, "{settings}");

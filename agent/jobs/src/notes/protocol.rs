@@ -76,7 +76,7 @@ pub(crate) async fn change<T: Content>(
             hosts.pause(ROUND_DELAY).await;
         }
     } else if let Ok(status) = hosts.status().await {
-        taken.write.is_exclusive = false;
+        taken.write.requires_higher_version = false;
         for host in members(&status) {
             // A member that misses this version fetches it later.
             drop(hosts.store(host, &taken.write).await);
@@ -113,7 +113,7 @@ async fn offer<T: Content>(
     // Rule 4: so a lost host is at most one such version ahead, and cannot set a run back when it returns.
     let gives_work = needs == Needs::Quorum && offer.write.note.head.runs_on.is_some();
     if let Some(note) = newest.filter(|_| (gives_work || needs == Needs::EveryDisk) && !is_repeated) {
-        let write = NoteWrite { note, is_exclusive: false, record: None };
+        let write = NoteWrite { note, requires_higher_version: false, journal_record: None };
         for host in &behind {
             hosts.store(host, &write).await.map_err(|why| unreachable(host, &why))?;
         }
@@ -185,7 +185,11 @@ fn next<T: Content>(
     };
     let record = record.map(|record| record::Job { note_name: name.to_owned(), ..record });
     Offer {
-        write: NoteWrite { note: Note { head, content }, is_exclusive: true, record },
+        write: NoteWrite {
+            note: Note { head, content },
+            requires_higher_version: true,
+            journal_record: record,
+        },
         base,
         waits_for_suspects,
     }
@@ -235,7 +239,10 @@ pub(crate) async fn catch_up<T>(hosts: &impl Hosts<T>, status: &Status) -> bool 
         for head in theirs.iter().filter(is_news) {
             is_complete &= match hosts.fetch(host, &head.name).await {
                 Ok(Some(note)) => hosts
-                    .store(&status.host, &NoteWrite { note, is_exclusive: false, record: None })
+                    .store(
+                        &status.host,
+                        &NoteWrite { note, requires_higher_version: false, journal_record: None },
+                    )
                     .await
                     .is_ok(),
                 Ok(None) => true,

@@ -2,7 +2,7 @@
 //!
 //! The messages about an incident become rarer, unless something goes down that the last message has not called down.
 
-use palisade_client::notices::{Delivery, Item, Notice, Notices};
+use palisade_client::notices::{Notice, NoticeDelivery, NoticeProblem, Notices};
 use palisade_core::config::{NotifyChannel, NotifyTransport, WebhookFormat};
 
 use super::incidents::{UNRESOLVED_MS, is_urgent};
@@ -55,14 +55,15 @@ pub(super) fn all<'a>(
 }
 
 fn is_due(notice: &Notice, channel: &NotifyChannel, now_ms: u64) -> bool {
-    let items = || notice.items.iter().filter(|item| channel.events.contains(&item.event));
+    let items = || notice.problems.iter().filter(|item| channel.events.contains(&item.event));
     let (is_open, sent) = (items().any(|item| !item.is_over), notice.deliveries.get(&channel.name));
     // Also if the channel no longer wants the event of its alert.
-    let is_unresolved = !is_open && sent.is_some_and(|sent| sent.is_open);
-    let Some(changed) = items().map(|item| item.changed).max().or(is_unresolved.then_some(0)) else {
+    let is_unresolved = !is_open && sent.is_some_and(|sent| sent.has_open_alert);
+    let Some(changed) = items().map(|item| item.changed_in_revision).max().or(is_unresolved.then_some(0))
+    else {
         return false;
     };
-    let stale_ms = if sent.is_some_and(|sent| sent.is_open) { UNRESOLVED_MS } else { STALE_MS };
+    let stale_ms = if sent.is_some_and(|sent| sent.has_open_alert) { UNRESOLVED_MS } else { STALE_MS };
     if !is_open && now_ms.saturating_sub(notice.changed_ms) > stale_ms {
         return false;
     }
@@ -72,11 +73,11 @@ fn is_due(notice: &Notice, channel: &NotifyChannel, now_ms: u64) -> bool {
     if items().any(|item| is_untold(item, sent)) {
         return true;
     }
-    let since_ms = now_ms.abs_diff(sent.time_ms);
-    let acknowledged = notice.acknowledged.as_ref().map(|(_, revision)| *revision);
+    let since_ms = now_ms.abs_diff(sent.last_attempt_ms);
+    let acknowledged = notice.acknowledged_by.as_ref().map(|(_, revision)| *revision);
     let has_news =
-        is_unresolved || changed.max(acknowledged.filter(|_| is_open).unwrap_or(0)) > sent.revision;
-    let pause_ms = (PAUSE_MS << sent.count.saturating_sub(1).min(16)).min(PAUSE_MAX_MS);
+        is_unresolved || changed.max(acknowledged.filter(|_| is_open).unwrap_or(0)) > sent.delivered_revision;
+    let pause_ms = (PAUSE_MS << sent.delivered_count.saturating_sub(1).min(16)).min(PAUSE_MAX_MS);
     // Alertmanager forgets its alerts when it restarts, and has silences of its own.
     let forgets =
         channel.webhook().and_then(|webhook| webhook.known_format()) == Some(WebhookFormat::Alertmanager);
@@ -87,13 +88,16 @@ fn is_due(notice: &Notice, channel: &NotifyChannel, now_ms: u64) -> bool {
 }
 
 /// Whether it needs a person, who does not know of it from the last message.
-pub(super) fn is_untold(item: &Item, sent: &Delivery) -> bool {
-    is_urgent(item.event) && item.added.max(item.returned) > sent.revision && !sent.open.contains(&item.added)
+pub(super) fn is_untold(item: &NoticeProblem, sent: &NoticeDelivery) -> bool {
+    is_urgent(item.event)
+        && item.added_in_revision.max(item.returned_in_revision) > sent.delivered_revision
+        && !sent.open_problem_revisions.contains(&item.added_in_revision)
 }
 
 /// For how long a message has to be due before the host `me` sends it. `members` are the ids of the hosts, in the order of their turns.
-pub(super) fn wait_ms(sent: Option<&Delivery>, members: &[u8], me: u8) -> u64 {
-    let (failed_on, failures) = sent.map_or((0, 0), |sent| (sent.failed_on, sent.failures));
+pub(super) fn wait_ms(sent: Option<&NoticeDelivery>, members: &[u8], me: u8) -> u64 {
+    let (failed_on, failures) =
+        sent.map_or((0, 0), |sent| (sent.failed_hosts_mask, sent.consecutive_failures));
     // The hosts before one that has failed have had their turn.
     let next = members.iter().rposition(|id| failed_on & bit(*id) != 0).map_or(0, |last| last + 1);
     let (failed, untried) = members.split_at(next);
@@ -115,36 +119,40 @@ pub(super) fn note_delivery(
     now_ms: u64,
 ) {
     let name = &channel.name;
-    let Some(notice) = notices.all.iter_mut().find(|notice| notice.is(told)) else { return };
+    let Some(notice) = notices.all.iter_mut().find(|notice| notice.is_same_notice(told)) else { return };
     let delivery = notice.deliveries.entry(name.clone()).or_default();
     if fault.is_some()
-        && delivery.revision >= told.revision
-        && delivery.time_ms > told.deliveries.get(name).map_or(0, |before| before.time_ms)
+        && delivery.delivered_revision >= told.revision
+        && delivery.last_attempt_ms > told.deliveries.get(name).map_or(0, |before| before.last_attempt_ms)
         && !delivery.has_failed
     {
         // Another host has sent it meanwhile.
         return;
     }
-    (delivery.has_failed, delivery.time_ms, delivery.answer) = (fault.is_some(), now_ms, answer.to_owned());
+    (delivery.has_failed, delivery.last_attempt_ms, delivery.answer) =
+        (fault.is_some(), now_ms, answer.to_owned());
     // The second attempt of a host begins the next round.
-    let is_again = delivery.failed_on & bit(by) != 0;
+    let is_again = delivery.failed_hosts_mask & bit(by) != 0;
     if fault.is_some() || is_again || notices.services.contains_key(name) {
         let service = notices.services.entry(name.clone()).or_default();
         service.is_down |= is_again || matches!(fault, Some(Fault::Service(_)));
         match fault {
             Some(Fault::Service(pause_ms)) => service.busy_until_ms = now_ms + pause_ms.min(BUSY_MAX_MS),
-            None if service.is_down => (service.is_down, service.back_ms) = (false, now_ms),
+            None if service.is_down => (service.is_down, service.recovered_at_ms) = (false, now_ms),
             Some(Fault::Unknown) | None => {}
         }
     }
     if fault.is_some() {
-        let earlier = if is_again { 0 } else { delivery.failed_on };
-        (delivery.failed_on, delivery.failures) = (earlier | bit(by), delivery.failures.saturating_add(1));
+        let earlier = if is_again { 0 } else { delivery.failed_hosts_mask };
+        (delivery.failed_hosts_mask, delivery.consecutive_failures) =
+            (earlier | bit(by), delivery.consecutive_failures.saturating_add(1));
         return;
     }
-    let open = || told.items.iter().filter(|item| !item.is_over);
-    delivery.is_open = open().any(|item| channel.events.contains(&item.event));
-    delivery.open = open().filter(|_| told.acknowledged.is_none()).map(|item| item.added).collect();
-    (delivery.revision, delivery.count) = (told.revision, delivery.count.saturating_add(1));
-    (delivery.failed_on, delivery.failures) = (0, 0);
+    let open = || told.problems.iter().filter(|item| !item.is_over);
+    delivery.has_open_alert = open().any(|item| channel.events.contains(&item.event));
+    delivery.open_problem_revisions =
+        open().filter(|_| told.acknowledged_by.is_none()).map(|item| item.added_in_revision).collect();
+    (delivery.delivered_revision, delivery.delivered_count) =
+        (told.revision, delivery.delivered_count.saturating_add(1));
+    (delivery.failed_hosts_mask, delivery.consecutive_failures) = (0, 0);
 }

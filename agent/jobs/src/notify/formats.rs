@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use palisade_client::format::NOTIFICATION;
+use palisade_client::format_versions::NOTIFICATION;
 use palisade_client::notices::{NoticeState, NotifyEvent};
 use palisade_core::config::{TemplatePiece, Webhook, WebhookFormat};
 use palisade_os::time::from_unix_ms;
@@ -78,7 +78,7 @@ pub(super) fn posts(
 
 /// The JSON that a server without a format and a `command` get.
 pub(super) fn own_json(message: &Message) -> Result<String, String> {
-    serde_json::to_string(&NOTIFICATION.numbered(message)).map_err(|error| error.to_string())
+    serde_json::to_string(&NOTIFICATION.versioned(message)).map_err(|error| error.to_string())
 }
 
 fn is_outage(event: NotifyEvent) -> bool {

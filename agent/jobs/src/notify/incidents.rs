@@ -3,9 +3,9 @@
 //! Problems that begin close together are one incident. The workloads that go down together for one cause are one of its problems.
 
 use palisade_client::join_with_and;
-use palisade_client::notices::{Item, Notice, Notices, NotifyEvent};
+use palisade_client::notices::{Notice, NoticeProblem, Notices, NotifyEvent};
 
-use crate::one_line;
+use crate::truncate_line;
 
 /// A problem joins the last incident if that has changed within this time.
 const TOGETHER_MS: u64 = 600_000;
@@ -38,10 +38,10 @@ pub(super) struct Observation {
 impl Observation {
     pub(super) fn new(key: &str, event: NotifyEvent, what: &str, more: &str) -> Self {
         Self {
-            key: one_line(key, KEY_MAX),
+            key: truncate_line(key, KEY_MAX),
             event,
-            what: one_line(what, WHAT_MAX),
-            more: one_line(more, MORE_MAX),
+            what: truncate_line(what, WHAT_MAX),
+            more: truncate_line(more, MORE_MAX),
             has_remedy: false,
             workloads: Vec::new(),
         }
@@ -78,8 +78,8 @@ fn down_in_words(names: &[String]) -> String {
 }
 
 /// The workloads that an open problem says are down.
-pub(super) fn workloads_of(item: &Item) -> impl Iterator<Item = &str> {
-    let names = item.key.strip_prefix(DOWN).into_iter().chain(item.workloads.iter().map(String::as_str));
+pub(super) fn workloads_of(item: &NoticeProblem) -> impl Iterator<Item = &str> {
+    let names = item.key.strip_prefix(DOWN).into_iter().chain(item.workloads_down.iter().map(String::as_str));
     names.filter(|_| !item.is_over)
 }
 
@@ -90,13 +90,14 @@ pub(super) fn add_outages(notices: &mut Notices, causes: &[Observation], now_ms:
         let mut names = cause.workloads.clone();
         names.retain(|name| fresh.iter().all(|(_, others)| !others.contains(name)));
         for notice in &mut notices.all {
-            for item in &mut notice.items {
+            for item in &mut notice.problems {
                 let count = names.len();
                 names.retain(|name| workloads_of(item).all(|told| told != name));
                 // The way out is often known only after the first message.
                 if names.len() < count && cause.has_remedy && !item.has_remedy {
                     notice.revision += 1;
-                    (item.more, item.has_remedy, item.changed) = (cause.more.clone(), true, notice.revision);
+                    (item.reason_and_remedy, item.has_remedy, item.changed_in_revision) =
+                        (cause.more.clone(), true, notice.revision);
                 }
             }
         }
@@ -113,9 +114,9 @@ pub(super) fn add_outages(notices: &mut Notices, causes: &[Observation], now_ms:
 
 /// Gives a problem the key under which it is open already. Release 0.3 has made some keys from the words of the problem.
 pub(super) fn recognise(notices: &Notices, seen: &mut Observation) {
-    let mut open = notices.all.iter().flat_map(|notice| &notice.items).filter(|item| !item.is_over);
+    let mut open = notices.all.iter().flat_map(|notice| &notice.problems).filter(|item| !item.is_over);
     if open.clone().all(|item| item.key != seen.key)
-        && let Some(item) = open.find(|item| item.event == seen.event && item.what == seen.what)
+        && let Some(item) = open.find(|item| item.event == seen.event && item.description == seen.what)
     {
         seen.key.clone_from(&item.key);
     }
@@ -123,47 +124,55 @@ pub(super) fn recognise(notices: &Notices, seen: &mut Observation) {
 
 /// Takes in a problem that has lasted long enough. False: no incident has room for it.
 pub(super) fn add(notices: &mut Notices, seen: &Observation, now_ms: u64) -> bool {
-    let is_recent = |notice: &Notice| !notice.is_message && now_ms.abs_diff(notice.changed_ms) < TOGETHER_MS;
+    let is_recent =
+        |notice: &Notice| !notice.is_one_off_message && now_ms.abs_diff(notice.changed_ms) < TOGETHER_MS;
     for notice in notices.all.iter_mut().rev() {
         let may_return = is_recent(notice);
         // A key may be cut short, so the workloads of an open problem can be others.
-        let is_same = |item: &&mut Item| {
+        let is_same = |item: &&mut NoticeProblem| {
             item.key == seen.key
                 && if item.is_over {
-                    may_return && (item.what == seen.what || !is_urgent(seen.event))
+                    may_return && (item.description == seen.what || !is_urgent(seen.event))
                 } else {
                     seen.workloads.is_empty()
                 }
         };
-        let Some(item) = notice.items.iter_mut().find(is_same) else { continue };
+        let Some(item) = notice.problems.iter_mut().find(is_same) else { continue };
         // The way out is often known only after the first message.
         if item.is_over || (seen.has_remedy && !item.has_remedy) {
             notice.revision += 1;
-            let returned = if item.is_over { notice.revision } else { item.returned };
+            let returned = if item.is_over { notice.revision } else { item.returned_in_revision };
             if item.is_over {
                 notice.changed_ms = now_ms;
-                notice.acknowledged.take_if(|_| is_urgent(seen.event));
+                notice.acknowledged_by.take_if(|_| is_urgent(seen.event));
             }
-            *item = Item { added: item.added, returned, ..item_of(seen, notice.revision) };
+            *item = NoticeProblem {
+                added_in_revision: item.added_in_revision,
+                returned_in_revision: returned,
+                ..item_of(seen, notice.revision)
+            };
         }
         return true;
     }
     let Some(notice) = place_for(notices, seen.event, now_ms) else { return false };
     (notice.revision, notice.changed_ms) = (notice.revision + 1, now_ms);
-    notice.acknowledged.take_if(|_| is_urgent(seen.event));
-    notice.items.push(item_of(seen, notice.revision));
+    notice.acknowledged_by.take_if(|_| is_urgent(seen.event));
+    notice.problems.push(item_of(seen, notice.revision));
     true
 }
 
 /// The incident that takes a new problem: the last one if it is recent, or a new one, or any other. If all are full, an outage takes the
 /// place of a problem that is over, or of an alarm.
 fn place_for(notices: &mut Notices, event: NotifyEvent, now_ms: u64) -> Option<&mut Notice> {
-    let is_told = |item: &Item, notice: &Notice| {
+    let is_told = |item: &NoticeProblem, notice: &Notice| {
         let mut sent = notice.deliveries.values().peekable();
-        item.is_over && sent.peek().is_some() && sent.all(|sent| sent.revision >= item.changed)
+        item.is_over
+            && sent.peek().is_some()
+            && sent.all(|sent| sent.delivered_revision >= item.changed_in_revision)
     };
-    let is_less = |item: &Item, _: &Notice| is_urgent(event) && (item.is_over || !is_urgent(item.event));
-    let last = notices.all.iter_mut().enumerate().rfind(|(_, notice)| !notice.is_message);
+    let is_less =
+        |item: &NoticeProblem, _: &Notice| is_urgent(event) && (item.is_over || !is_urgent(item.event));
+    let last = notices.all.iter_mut().enumerate().rfind(|(_, notice)| !notice.is_one_off_message);
     let mut place = last
         .filter(|(_, notice)| now_ms.abs_diff(notice.changed_ms) < TOGETHER_MS)
         .and_then(|(at, notice)| make_room(notice, &is_told).then_some(at));
@@ -171,7 +180,7 @@ fn place_for(notices: &mut Notices, event: NotifyEvent, now_ms: u64) -> Option<&
         begin(notices, false, now_ms);
         return notices.all.last_mut();
     }
-    for may_go in [&is_told as &dyn Fn(&Item, &Notice) -> bool, &is_less] {
+    for may_go in [&is_told as &dyn Fn(&NoticeProblem, &Notice) -> bool, &is_less] {
         let has_room = |notice: &mut Notice| is_needed(notice, now_ms) && make_room(notice, may_go);
         place = place.or_else(|| notices.all.iter_mut().rposition(has_room));
     }
@@ -179,18 +188,18 @@ fn place_for(notices: &mut Notices, event: NotifyEvent, now_ms: u64) -> Option<&
 }
 
 /// Whether the incident has room for a problem, after the least important one that `may_go` has gone.
-fn make_room(notice: &mut Notice, may_go: &dyn Fn(&Item, &Notice) -> bool) -> bool {
-    if notice.items.len() < ITEMS_MAX {
+fn make_room(notice: &mut Notice, may_go: &dyn Fn(&NoticeProblem, &Notice) -> bool) -> bool {
+    if notice.problems.len() < ITEMS_MAX {
         return true;
     }
-    let least = notice.items.iter().enumerate().filter(|(_, item)| may_go(item, notice));
+    let least = notice.problems.iter().enumerate().filter(|(_, item)| may_go(item, notice));
     let least = least.max_by_key(|(_, item)| (item.is_over, item.event)).map(|(at, _)| at);
-    least.map(|at| notice.items.remove(at)).is_some()
+    least.map(|at| notice.problems.remove(at)).is_some()
 }
 
 /// Whether it is open, here or in a channel.
 fn is_needed(notice: &Notice, now_ms: u64) -> bool {
-    let is_shown = notice.deliveries.values().any(|sent| sent.is_open);
+    let is_shown = notice.deliveries.values().any(|sent| sent.has_open_alert);
     notice.is_open() || (is_shown && now_ms.abs_diff(notice.changed_ms) <= UNRESOLVED_MS)
 }
 
@@ -199,27 +208,28 @@ pub(super) fn count_unlisted(notices: &mut Notices, count: usize) {
     let mut count = u32::try_from(count).unwrap_or(u32::MAX);
     for notice in notices.all.iter_mut().rev() {
         let unlisted = if notice.is_open() { std::mem::take(&mut count) } else { 0 };
-        if unlisted > notice.unlisted {
+        if unlisted > notice.unlisted_problem_count {
             notice.revision += 1;
             notice
-                .items
+                .problems
                 .iter_mut()
                 .filter(|item| !item.is_over)
-                .for_each(|item| item.changed = notice.revision);
+                .for_each(|item| item.changed_in_revision = notice.revision);
         }
-        notice.unlisted = unlisted;
+        notice.unlisted_problem_count = unlisted;
     }
 }
 
 /// Ends the problems and the outages of workloads for whose key `is_over` says so.
 pub(super) fn end(notices: &mut Notices, is_over: impl Fn(&str) -> bool, now_ms: u64) {
     for notice in &mut notices.all {
-        for item in notice.items.iter_mut().filter(|item| !item.is_over) {
-            let back = item.workloads.extract_if(.., |name| is_over(&down_key(name))).count();
-            item.is_over = item.workloads.is_empty() && (back > 0 || is_over(&item.key));
+        for item in notice.problems.iter_mut().filter(|item| !item.is_over) {
+            let back = item.workloads_down.extract_if(.., |name| is_over(&down_key(name))).count();
+            item.is_over = item.workloads_down.is_empty() && (back > 0 || is_over(&item.key));
             if item.is_over || back > 0 {
                 (notice.revision, notice.changed_ms) = (notice.revision + 1, now_ms);
-                (item.changed, item.back) = (notice.revision, item.back + u32::try_from(back).unwrap_or(0));
+                (item.changed_in_revision, item.recovered_workload_count) =
+                    (notice.revision, item.recovered_workload_count + u32::try_from(back).unwrap_or(0));
             }
         }
     }
@@ -230,32 +240,36 @@ pub(super) fn post(notices: &mut Notices, event: NotifyEvent, key: &str, text: &
     let seen = Observation::new(key, event, text, "");
     if !has(notices, &seen.key) {
         begin(notices, true, now_ms);
-        let item = Item { is_over: true, ..item_of(&seen, 1) };
+        let item = NoticeProblem { is_over: true, ..item_of(&seen, 1) };
         notices
             .all
             .last_mut()
             .into_iter()
-            .for_each(|notice| (notice.revision, notice.items) = (1, vec![item.clone()]));
+            .for_each(|notice| (notice.revision, notice.problems) = (1, vec![item.clone()]));
     }
 }
 
 /// Whether a notice tells this, also if it is over.
 pub(super) fn has(notices: &Notices, key: &str) -> bool {
-    notices.all.iter().flat_map(|notice| &notice.items).any(|item| item.key == key)
+    notices.all.iter().flat_map(|notice| &notice.problems).any(|item| item.key == key)
 }
 
 /// The problem with this key, while it lasts.
-pub(super) fn open_item(notices: &Notices, is_its: impl Fn(&str) -> bool) -> Option<(&Notice, &Item)> {
-    let mut all = notices.all.iter().flat_map(|notice| notice.items.iter().map(move |item| (notice, item)));
+pub(super) fn open_item(
+    notices: &Notices,
+    is_its: impl Fn(&str) -> bool,
+) -> Option<(&Notice, &NoticeProblem)> {
+    let mut all =
+        notices.all.iter().flat_map(|notice| notice.problems.iter().map(move |item| (notice, item)));
     all.find(|(_, item)| !item.is_over && is_its(&item.key))
 }
 
 /// Returns the labels of the incidents that have waited for it.
 pub(super) fn acknowledge(notices: &mut Notices, by: &str) -> Vec<String> {
-    let waiting = notices.all.iter_mut().filter(|notice| notice.waits());
+    let waiting = notices.all.iter_mut().filter(|notice| notice.awaits_acknowledgement());
     let acknowledged = waiting.map(|notice| {
         notice.revision += 1;
-        notice.acknowledged = Some((one_line(by, KEY_MAX), notice.revision));
+        notice.acknowledged_by = Some((truncate_line(by, KEY_MAX), notice.revision));
         notice.label()
     });
     acknowledged.collect()
@@ -266,21 +280,21 @@ pub(super) fn is_urgent(event: NotifyEvent) -> bool {
     [NotifyEvent::WorkloadOrQuorumDown, NotifyEvent::HostLost, NotifyEvent::Plan].contains(&event)
 }
 
-pub(super) fn item_of(seen: &Observation, revision: u32) -> Item {
+pub(super) fn item_of(seen: &Observation, revision: u32) -> NoticeProblem {
     let Observation { key, event, what, more, has_remedy, workloads } = seen.clone();
     let (added, changed) = (revision, revision);
-    Item {
+    NoticeProblem {
         key,
         event,
-        what,
-        more,
+        description: what,
+        reason_and_remedy: more,
         has_remedy,
         is_over: false,
-        added,
-        changed,
-        returned: 0,
-        workloads,
-        back: 0,
+        added_in_revision: added,
+        changed_in_revision: changed,
+        returned_in_revision: 0,
+        workloads_down: workloads,
+        recovered_workload_count: 0,
     }
 }
 
@@ -289,10 +303,10 @@ pub(super) fn adopt(notices: &mut Notices, own: &Notices, now_ms: u64) -> Vec<u3
     let mut numbers = Vec::new();
     for notice in &own.all {
         // The host may have been interrupted before it has forgotten them.
-        notices.all.retain(|known| !known.is(notice));
+        notices.all.retain(|known| !known.is_same_notice(notice));
         if may_begin(notices, NotifyEvent::WorkloadOrQuorumDown, now_ms) {
-            let dropped = notice.dropped.saturating_add(drop_least(notices, now_ms));
-            notices.all.insert(0, Notice { dropped, ..notice.clone() });
+            let dropped = notice.dropped_notice_count.saturating_add(drop_least(notices, now_ms));
+            notices.all.insert(0, Notice { dropped_notice_count: dropped, ..notice.clone() });
             numbers.push(notice.number);
         }
     }
@@ -315,18 +329,18 @@ fn drop_least(notices: &mut Notices, now_ms: u64) -> u32 {
     let least =
         all.min_by_key(|(_, notice)| (notice.is_open(), is_needed(notice, now_ms), is_unsent(notice)));
     let gone = notices.all.remove(least.map_or(0, |(at, _)| at));
-    if is_unsent(&gone) { gone.dropped.saturating_add(1) } else { 0 }
+    if is_unsent(&gone) { gone.dropped_notice_count.saturating_add(1) } else { 0 }
 }
 
 fn begin(notices: &mut Notices, is_message: bool, now_ms: u64) {
     let dropped = drop_least(notices, now_ms);
-    notices.last += 1;
+    notices.newest_number += 1;
     notices.all.push(Notice {
-        number: notices.last,
-        is_message,
+        number: notices.newest_number,
+        is_one_off_message: is_message,
         began_ms: now_ms,
         changed_ms: now_ms,
-        dropped,
+        dropped_notice_count: dropped,
         ..Notice::default()
     });
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
-use palisade_client::notices::{NOTICES, Notice, Notices};
+use palisade_client::notices::{NOTICES_NOTE, Notice, Notices};
 use palisade_core::config::{Cluster, NotifyChannel, NotifyTransport, Webhook};
 
 use super::due::{self, Fault};
@@ -41,7 +41,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
             link: cluster.web_url.clone(),
         },
         host_id: status.host_named(&status.host).map_or(0, |host| host.id),
-        note: if status.quorate { NOTICES.to_owned() } else { super::own_note(status) },
+        note: if status.quorate { NOTICES_NOTE.to_owned() } else { super::own_note(status) },
         is_coordinator: status.quorate && status.coordinator.as_ref() == Some(&status.host),
     };
     cluster.notify_channels.iter().map(|channel| Box::new(job(channel)) as Box<dyn Job>).collect()
@@ -52,7 +52,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 /// # Errors
 /// /run is full.
 pub fn ask_for_test(channel: &NotifyChannel) -> std::io::Result<()> {
-    JobFiles(&(channel.job_name() + TEST)).ask()
+    JobFiles(&(channel.job_name() + TEST)).request_run()
 }
 
 impl Notify {
@@ -62,7 +62,7 @@ impl Notify {
 
     fn read(&self) -> Result<Notices, String> {
         let read = |note| notes::read::<Notices>(note).map(Option::unwrap_or_default);
-        Ok(Notices { mute: read(NOTICES)?.mute, ..read(&self.note)? })
+        Ok(Notices { mute: read(NOTICES_NOTE)?.mute, ..read(&self.note)? })
     }
 
     /// Sends a message, and has every member record what came of it. A test has no `notice`.
@@ -78,7 +78,7 @@ impl Notify {
             Ok(Accepted::Wholly(answer) | Accepted::InPart(answer)) => ("has sent", answer, None),
             Err(Refusal { why, fault }) => ("could not send", &why.text, Some(*fault)),
         };
-        let answer = crate::one_line(answer, ANSWER_MAX);
+        let answer = crate::truncate_line(answer, ANSWER_MAX);
         let text = format!("{host} {did} {what} to channel {channel}: {answer}");
         change(&self.note, |notices| {
             if let Some(notice) = notice {
@@ -107,10 +107,10 @@ impl Notify {
         let mut items = notices
             .all
             .iter()
-            .flat_map(|notice| &notice.items)
+            .flat_map(|notice| &notice.problems)
             .filter(|_| notices.mute_at(now_ms()).is_none());
         match items.find(|item| !item.is_over && self.channel.events.contains(&item.event)) {
-            Some(item) => Ok(format!("no ping was sent, because {}", item.what)),
+            Some(item) => Ok(format!("no ping was sent, because {}", item.description)),
             None => send::ping(webhook, run),
         }
     }
@@ -120,7 +120,8 @@ impl Notify {
         // The newest first. A message that the server rejects does not keep the others back.
         for notice in due::all(&notices, &self.channel, now_ms()).collect::<Vec<_>>().into_iter().rev() {
             let message = Message::of(notice, &self.channel, &self.sender, now_ms());
-            let failures = notice.deliveries.get(&self.channel.name).map_or(0, |sent| sent.failures);
+            let failures =
+                notice.deliveries.get(&self.channel.name).map_or(0, |sent| sent.consecutive_failures);
             match self.deliver(&message, Some(notice), run) {
                 Err(Refusal { why, fault: Fault::Service(1..) }) if failures < PAUSES_MAX => {
                     let text = format!("the service of channel {} has asked for a pause", self.channel.name);
@@ -153,7 +154,7 @@ impl Job for Notify {
     fn runs_here(&self, _: &Status) -> RunsHere {
         match self.is_ping()
             && !self.is_coordinator
-            && !JobFiles(&(self.channel.job_name() + TEST)).is_asked()
+            && !JobFiles(&(self.channel.job_name() + TEST)).is_run_requested()
         {
             true => RunsHere::No("the coordinator pings".to_owned()),
             false => RunsHere::Yes,
@@ -170,7 +171,7 @@ impl Job for Notify {
     }
 
     fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        if JobFiles(&(self.channel.job_name() + TEST)).take_asked() {
+        if JobFiles(&(self.channel.job_name() + TEST)).take_run_request() {
             let test = Message::test(&self.sender, now_ms());
             return self.deliver(&test, None, run).map_err(|refusal| refusal.why.into());
         }

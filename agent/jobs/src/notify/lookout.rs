@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_client::notices::{Item, Notices};
+use palisade_client::notices::{NoticeProblem, Notices};
 use palisade_core::config::NotifyChannel;
 
 use super::due;
@@ -58,7 +58,7 @@ impl Lookout {
         &mut self,
         problems: &[(Observation, u64)],
         notices: &Notices,
-        may_end: impl Fn(&Item) -> bool,
+        may_end: impl Fn(&NoticeProblem) -> bool,
         now_ms: u64,
     ) -> Findings {
         let (mut findings, before) = (Findings::default(), std::mem::take(&mut self.seen));
@@ -85,9 +85,12 @@ impl Lookout {
                 findings.outages.push(Observation { workloads: lasting, what, ..seen.clone() });
             }
         }
-        let open =
-            notices.all.iter().flat_map(|notice| &notice.items).filter(|item| !item.is_over && may_end(item));
-        let keys = open.flat_map(|item| match item.workloads.as_slice() {
+        let open = notices
+            .all
+            .iter()
+            .flat_map(|notice| &notice.problems)
+            .filter(|item| !item.is_over && may_end(item));
+        let keys = open.flat_map(|item| match item.workloads_down.as_slice() {
             [] => vec![item.key.clone()],
             names => names.iter().map(|name| down_key(name)).collect(),
         });
@@ -115,7 +118,8 @@ impl Lookout {
         let mut is_my_turn = |channel: &NotifyChannel| {
             let turns = due::all(notices, channel, unix_ms).map(|notice| {
                 let sent = notice.deliveries.get(&channel.name);
-                let (count, attempt) = sent.map_or((0, 0), |sent| (sent.count, sent.time_ms));
+                let (count, attempt) =
+                    sent.map_or((0, 0), |sent| (sent.delivered_count, sent.last_attempt_ms));
                 let (key, turn_ms) =
                     ((channel.name.clone(), notice.label(), count), now_ms + due::wait_ms(sent, members, me));
                 // The failure of another host never puts this host's turn off.

@@ -2,15 +2,15 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use palisade_client::notices::{Delivery, Item, Notice, NoticeState, NotifyEvent};
+use palisade_client::notices::{Notice, NoticeDelivery, NoticeProblem, NoticeState, NotifyEvent};
 use palisade_core::config::NotifyChannel;
 use palisade_proto::Duration;
 use serde::Serialize;
 
 use super::due::is_untold;
 use super::incidents::{Observation, item_of};
-use crate::one_line;
-use crate::time::shown_ms;
+use crate::time::format_utc_ms;
+use crate::truncate_line;
 
 /// The most bytes of a problem in a subject.
 const SUBJECT_MAX: usize = 100;
@@ -73,13 +73,13 @@ impl Message {
     /// The notice, as far as the channel wants its events.
     pub(super) fn of(notice: &Notice, channel: &NotifyChannel, sender: &Sender, now_ms: u64) -> Self {
         let mut notice = notice.clone();
-        let is_wanted = |item: &Item| channel.events.contains(&item.event);
+        let is_wanted = |item: &NoticeProblem| channel.events.contains(&item.event);
         // A channel that no longer wants its problems has to resolve their alerts.
-        let is_known = notice.deliveries.get(&channel.name).is_some_and(|sent| sent.is_open);
-        if is_known && !notice.items.iter().any(is_wanted) {
-            notice.items.iter_mut().for_each(|item| item.is_over = true);
+        let is_known = notice.deliveries.get(&channel.name).is_some_and(|sent| sent.has_open_alert);
+        if is_known && !notice.problems.iter().any(is_wanted) {
+            notice.problems.iter_mut().for_each(|item| item.is_over = true);
         } else {
-            notice.items.retain(is_wanted);
+            notice.problems.retain(is_wanted);
         }
         let sent = notice.deliveries.remove(&channel.name).unwrap_or_default();
         Self::new(notice, &sent, channel.repeat_interval, sender, now_ms)
@@ -95,52 +95,59 @@ impl Message {
             );
             item_of(&Observation::new("", NotifyEvent::WorkloadOrQuorumDown, &what, &more), number)
         };
-        let notice = Notice { began_ms: now_ms, items: (0..7).map(item).collect(), ..Notice::default() };
-        let real = Self::new(notice, &Delivery { revision: 7, ..Delivery::default() }, None, sender, now_ms);
+        let notice = Notice { began_ms: now_ms, problems: (0..7).map(item).collect(), ..Notice::default() };
+        let real = Self::new(
+            notice,
+            &NoticeDelivery { delivered_revision: 7, ..NoticeDelivery::default() },
+            None,
+            sender,
+            now_ms,
+        );
         Self { id: format!("{}-test-{now_ms}", sender.cluster), state: NoticeState::Test, ..real }
     }
 
     fn new(
         mut notice: Notice,
-        sent: &Delivery,
+        sent: &NoticeDelivery,
         repeat: Option<Duration>,
         Sender { cluster, host, link }: &Sender,
         now_ms: u64,
     ) -> Self {
-        notice.items.sort_by_key(|item| (!is_untold(item, sent), item.is_over, item.event));
-        let (state, number, began) = (notice.state(), notice.number, shown_ms(notice.began_ms));
-        let (event, what) = notice.worst().map_or((NotifyEvent::Alarm, ""), |item| (item.event, &item.what));
+        notice.problems.sort_by_key(|item| (!is_untold(item, sent), item.is_over, item.event));
+        let (state, number, began) = (notice.state(), notice.number, format_utc_ms(notice.began_ms));
+        let (event, what) =
+            notice.worst_problem().map_or((NotifyEvent::Alarm, ""), |item| (item.event, &item.description));
         let label = if matches!(state, NoticeState::Open | NoticeState::Message) {
             event.to_string()
         } else {
             state.to_string()
         };
-        let others = notice.items.iter().filter(|item| !item.is_over).count().saturating_sub(1);
+        let others = notice.problems.iter().filter(|item| !item.is_over).count().saturating_sub(1);
         let others = if others > 0 { format!(" (and {others} more)") } else { String::new() };
         let subject =
-            format!("[{cluster}] {}: {}{others}", label.to_uppercase(), one_line(what, SUBJECT_MAX));
-        let kind = if notice.is_message { "Message" } else { "Incident" };
+            format!("[{cluster}] {}: {}{others}", label.to_uppercase(), truncate_line(what, SUBJECT_MAX));
+        let kind = if notice.is_one_off_message { "Message" } else { "Incident" };
         let mut footer = String::new();
-        if notice.unlisted > 0 {
+        if notice.unlisted_problem_count > 0 {
             footer += &format!(
                 "\nProblems that no message has room for: {}. `palisade status` shows them.\n",
-                notice.unlisted
+                notice.unlisted_problem_count
             );
         }
-        if notice.dropped > 0 {
+        if notice.dropped_notice_count > 0 {
             footer += &format!(
                 "\nEarlier notifications that were given up, because a channel did not take them: {}.\n",
-                notice.dropped
+                notice.dropped_notice_count
             );
         }
-        let (owner, id) = match &notice.alone {
+        let (owner, id) = match &notice.host_without_quorum {
             Some(alone) => {
                 (format!("host {alone} in cluster {cluster}"), format!("{cluster}-{alone}-{number}"))
             }
             None => (format!("cluster {cluster}"), format!("{cluster}-{number}")),
         };
         footer += &format!("\n{kind} {number} of {owner}, since {began}. Sent by host {host}.\n");
-        match (&notice.acknowledged, repeat) {
+        match (&notice.acknowledged_by, repeat) {
             (Some((by, _)), _) => footer += &format!("Acknowledged by {by}.\n"),
             (None, Some(repeat)) if notice.is_open() => {
                 footer += &format!(
@@ -150,9 +157,17 @@ impl Message {
             (None, _) => {}
         }
         footer.extend(link.iter().map(|link| format!("{link}\n")));
-        let calls_anew =
-            sent.count == 0 || notice.items.iter().any(|item| !item.is_over && is_untold(item, sent));
-        let told = |Item { event, what, more, is_over, added, back, .. }| {
+        let calls_anew = sent.delivered_count == 0
+            || notice.problems.iter().any(|item| !item.is_over && is_untold(item, sent));
+        let told = |NoticeProblem {
+                        event,
+                        description: what,
+                        reason_and_remedy: more,
+                        is_over,
+                        added_in_revision: added,
+                        recovered_workload_count: back,
+                        ..
+                    }| {
             let what =
                 if back > 0 && !is_over { format!("{what}. Of these, {back} run again") } else { what };
             ReportedProblem { event, what, more, is_over, number: added }
@@ -168,7 +183,7 @@ impl Message {
             began,
             sent_by: host.to_owned(),
             link: link.clone(),
-            problems: notice.items.into_iter().map(told).collect(),
+            problems: notice.problems.into_iter().map(told).collect(),
             began_ms: notice.began_ms.min(now_ms),
             sent_ms: now_ms,
             calls_anew,
@@ -208,7 +223,7 @@ impl Message {
         sizes
             .map(text)
             .find(|text| text.len() <= max)
-            .unwrap_or_else(|| one_line(&escape(&self.subject), max))
+            .unwrap_or_else(|| truncate_line(&escape(&self.subject), max))
     }
 
     /// How a record names it.
@@ -269,7 +284,7 @@ mod tests {
             incidents::add(&mut notices, &Observation::new("k", NotifyEvent::Alarm, said, said), 0);
             let message = Message::new(
                 notices.all.remove(0),
-                &Delivery::default(),
+                &NoticeDelivery::default(),
                 None,
                 &super::super::tests::sender("edge"),
                 7,

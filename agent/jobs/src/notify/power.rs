@@ -1,7 +1,7 @@
 //! The incident of a UPS that has run out. It has to be sent before the last host is off, and is resolved when all of them are back.
 
 use palisade_client::Status;
-use palisade_client::notices::{Item, NOTICES, NotifyEvent};
+use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, NotifyEvent};
 use palisade_client::plans::PlanRun;
 use palisade_core::config::{NotifyChannel, NotifyTransport, POWER_DOWN_PLAN};
 
@@ -19,20 +19,20 @@ pub(super) fn observed(status: &Status) -> Option<Observation> {
         .iter()
         .find(|head| head.plan_name() == Some(POWER_DOWN_PLAN) && head.runs_on.is_some())?;
     let run = notes::read::<PlanRun>(&head.name).ok()??;
-    let hosts: Vec<&str> = run.lives.keys().map(String::as_str).collect();
+    let hosts: Vec<&str> = run.shutdown_incarnations.keys().map(String::as_str).collect();
     let more = format!(
         "The order is from {}: {}. The workloads start by themselves when the power returns",
-        run.by, run.reason
+        run.ordered_by, run.reason
     );
     // Hosts that stay on leave the run. By its words, the problem keeps its first key.
     let what = "the UPS is empty, and its hosts shut down";
-    (run.within_ms.is_some() && !hosts.is_empty()).then(|| {
+    (run.ups_stop_timeout_ms.is_some() && !hosts.is_empty()).then(|| {
         Observation::new(&format!("{KEY}{}", hosts.join(" ")), NotifyEvent::WorkloadOrQuorumDown, what, &more)
     })
 }
 
 /// The hosts that were told to shut down, if it is this problem.
-pub(super) fn hosts_of(item: &Item) -> impl Iterator<Item = &str> {
+pub(super) fn hosts_of(item: &NoticeProblem) -> impl Iterator<Item = &str> {
     item.key.strip_prefix(KEY).into_iter().flat_map(|hosts| hosts.split(' '))
 }
 
@@ -46,14 +46,13 @@ pub(crate) fn is_unsent(channels: &[NotifyChannel]) -> bool {
         return false;
     };
     let notes =
-        [NOTICES, &super::own_note(&status)].map(|note| super::read(note, &status).unwrap_or_default());
+        [NOTICES_NOTE, &super::own_note(&status)].map(|note| super::read(note, &status).unwrap_or_default());
     let has_got = |channel: &NotifyChannel| {
         notes.iter().filter_map(|notices| incidents::open_item(notices, |key| key.starts_with(KEY))).any(
             |(notice, item)| {
-                notice
-                    .deliveries
-                    .get(&channel.name)
-                    .is_some_and(|sent| sent.revision >= item.added.max(item.returned))
+                notice.deliveries.get(&channel.name).is_some_and(|sent| {
+                    sent.delivered_revision >= item.added_in_revision.max(item.returned_in_revision)
+                })
             },
         )
     };

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_client::notices::{Mute, NOTICES, Notices, NotifyEvent, notices_of};
+use palisade_client::notices::{MutePeriod, NOTICES_NOTE, Notices, NotifyEvent, host_note_name};
 use palisade_core::config::NotifyChannel;
 use proptest::prelude::*;
 use serde_json::Value;
@@ -138,12 +138,12 @@ impl World {
         members.iter().for_each(|host| self.notes[usize::from(*host)].extend(all.clone()));
         let Some(&first) = members.first() else { return };
         let now_ms = self.now_ms;
-        let mut notices = self.read(first, NOTICES);
+        let mut notices = self.read(first, NOTICES_NOTE);
         if self.phase.is_muted {
-            notices.mute = Some(Mute {
+            notices.mute = Some(MutePeriod {
                 from_ms: now_ms,
                 until_ms: now_ms + self.phase.steps * STEP_MS,
-                by: String::new(),
+                operator_and_reason: String::new(),
             });
         }
         if self.phase.has_message {
@@ -155,7 +155,7 @@ impl World {
                 now_ms,
             );
         }
-        self.write(first, NOTICES, notices);
+        self.write(first, NOTICES_NOTE, notices);
     }
 
     /// The outages that a host sees, by their words.
@@ -185,12 +185,12 @@ impl World {
             senders: if is_quorate { members } else { vec![host] },
         };
         let (note, mut own, mut shared) =
-            (seat.note(), self.read(host, &notices_of(host)), self.read(host, NOTICES));
+            (seat.note(), self.read(host, &host_note_name(host)), self.read(host, NOTICES_NOTE));
         if is_quorate && !own.all.is_empty() {
             let taken = incidents::adopt(&mut shared, &own, now_ms);
             own.all.retain(|notice| !taken.contains(&notice.number));
-            self.write(host, NOTICES, shared.clone());
-            self.write(host, &notices_of(host), own);
+            self.write(host, NOTICES_NOTE, shared.clone());
+            self.write(host, &host_note_name(host), own);
         }
         let alarms = (0..self.phase.alarms).filter(|_| seat.rank() == Some(0));
         let alarms = alarms.map(|at| {
@@ -239,7 +239,7 @@ impl World {
     /// The outages that have to have an alert soon, because a host that sees them can send.
     fn due_outages(&self) -> BTreeSet<String> {
         let can_send = |host: &u8| {
-            let mute = self.notes[usize::from(*host)].get(NOTICES);
+            let mute = self.notes[usize::from(*host)].get(NOTICES_NOTE);
             self.phase.failing & (1 << host) == 0
                 && mute.is_none_or(|(_, notices)| notices.mute_at(self.now_ms).is_none())
         };

@@ -4,7 +4,7 @@
 //! be resolved, and the next incident would get its id. So a host without a quorum has a note and ids of its own, and hands these incidents
 //! to the cluster when it is back.
 
-use palisade_client::notices::{NOTICES, Notices, notices_of};
+use palisade_client::notices::{NOTICES_NOTE, Notices, host_note_name};
 
 /// So many members look for outages. Each gives the one before it a look's time, because the coordinator knows more about the cause.
 const LOOKOUTS: usize = 3;
@@ -21,7 +21,7 @@ pub(super) struct Seat {
 impl Seat {
     /// The name of the note in which this host keeps incidents now.
     pub(super) fn note(&self) -> String {
-        if self.is_quorate { NOTICES.to_owned() } else { notices_of(self.id) }
+        if self.is_quorate { NOTICES_NOTE.to_owned() } else { host_note_name(self.id) }
     }
 
     /// Its place among the hosts that add problems. The first one sees all of them.
@@ -37,7 +37,7 @@ impl Seat {
     /// Gives the incidents of a host without a quorum its name.
     pub(super) fn sign(&self, notices: &mut Notices) {
         for notice in notices.all.iter_mut().filter(|_| !self.is_quorate) {
-            notice.alone = Some(self.name.clone());
+            notice.host_without_quorum = Some(self.name.clone());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Three hosts that watch one cluster and share the note, second by second.
 
-use palisade_client::notes::NOTE_MAX;
-use palisade_client::notices::{Mute, NoticeState, Notices, NotifyEvent};
+use palisade_client::notes::NOTE_BYTES_MAX;
+use palisade_client::notices::{MutePeriod, NoticeState, Notices, NotifyEvent};
 use palisade_core::config::{Cluster, NotifyChannel};
 use proptest::prelude::*;
 
@@ -258,7 +258,8 @@ fn a_channel_that_no_longer_wants_an_event_resolves_its_alert() {
 #[test]
 fn a_mute_ends_and_then_only_what_lasts_is_sent() {
     let mut bench = Bench::new("repeat = 'never'", SOUND);
-    bench.notices.mute = Some(Mute { from_ms: 0, until_ms: 2_000_000, by: String::new() });
+    bench.notices.mute =
+        Some(MutePeriod { from_ms: 0, until_ms: 2_000_000, operator_and_reason: String::new() });
     bench.lasts(100, &["db"]);
     bench.lasts(1000, &[]);
     bench.lasts(2000, &["web"]);
@@ -268,7 +269,7 @@ fn a_mute_ends_and_then_only_what_lasts_is_sent() {
 #[test]
 fn safe_12_the_note_fits_into_a_request_and_keeps_the_worst() {
     let (mut notices, long) = (Notices::default(), "ä".repeat(2000));
-    let (mut channel, answer) = (channel("mail = ['root']"), crate::one_line(&long, super::ANSWER_MAX));
+    let (mut channel, answer) = (channel("mail = ['root']"), crate::truncate_line(&long, super::ANSWER_MAX));
     for round in 0..20 {
         let now_ms = round * 600_000;
         for at in 0..40 {
@@ -297,10 +298,10 @@ fn safe_12_the_note_fits_into_a_request_and_keeps_the_worst() {
         }
         incidents::post(&mut notices, NotifyEvent::Plan, &format!("{round} {long}"), &long, now_ms);
     }
-    let items = notices.all.iter().flat_map(|notice| &notice.items);
+    let items = notices.all.iter().flat_map(|notice| &notice.problems);
     assert_eq!(items.flat_map(incidents::workloads_of).count(), 256);
     let bytes = serde_json::to_vec(&notices).unwrap().len();
-    assert!(bytes + 2048 < NOTE_MAX, "{bytes}");
+    assert!(bytes + 2048 < NOTE_BYTES_MAX, "{bytes}");
 }
 
 fn senders() -> impl Strategy<Value = [Sender; 3]> {

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use palisade_client::jobs::{JobFiles, JobStatus};
-use palisade_client::notices::{Item, NOTICES, Notices, NotifyEvent, notices_of};
+use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, Notices, NotifyEvent, host_note_name};
 use palisade_client::status::{CoverageGapCause, HostHealth, HostState, NoteHead};
-use palisade_client::verdict::{Problem, STARTS, Topic, Verdict};
+use palisade_client::verdict::{ClusterVerdict, Problem, ProblemTopic, STARTING_TOPIC_PREFIX};
 use palisade_client::{Status, routes};
 use palisade_core::config::{Cluster, NotifyChannel};
 use palisade_core::record::{AlarmCode, Event, ProofBasis};
@@ -88,7 +88,7 @@ impl Watch {
         }
         self.read_journal(status);
         let (now, seat) = (duration_ms(self.begun.get_or_insert_with(Instant::now).elapsed()), seat(status));
-        if seat.is_quorate && hand_over(&notices_of(seat.id), status)? {
+        if seat.is_quorate && hand_over(&host_note_name(seat.id), status)? {
             self.shared = None;
         }
         let (note, shared) = (seat.note(), self.read_shared(status)?);
@@ -101,7 +101,7 @@ impl Watch {
                 || seen.event != NotifyEvent::Alarm
                 || incidents::open_item(&shared, |key| key == seen.key).is_none()
         });
-        let may_end = |item: &Item| seat.ends() && !is_still_away(item, status);
+        let may_end = |item: &NoticeProblem| seat.ends() && !is_still_away(item, status);
         let mut findings = self.lookout.look(&problems, &before, may_end, now);
         let losses = self
             .losses
@@ -129,9 +129,12 @@ impl Watch {
         let mut turns = self.lookout.turns(&after, channels, (&seat.senders, seat.id), (now, now_ms()));
         turns.extend(channels.iter().filter(|channel| has_void_failure(channel, &after)));
         // A run that is under way has not noted its messages yet.
-        let jobs: Vec<String> =
-            turns.into_iter().map(NotifyChannel::job_name).filter(|job| !JobFiles(job).runs()).collect();
-        jobs.iter().try_for_each(|job| JobFiles(job).ask()).map_err(|error| error.to_string())?;
+        let jobs: Vec<String> = turns
+            .into_iter()
+            .map(NotifyChannel::job_name)
+            .filter(|job| !JobFiles(job).is_running())
+            .collect();
+        jobs.iter().try_for_each(|job| JobFiles(job).request_run()).map_err(|error| error.to_string())?;
         let has_read_all = self.journal_read.is_some()
             && self.hosts.as_ref().is_some_and(|(_, changed)| changed.elapsed() > JOURNAL_INTERVAL);
         let soon_ms = now_ms() + duration_ms(crate::scheduler::POLL_INTERVAL);
@@ -160,9 +163,9 @@ impl Watch {
     }
 
     fn read_shared(&mut self, status: &Status) -> Result<Notices, String> {
-        let head = status.notes.iter().find(|head| head.name == NOTICES).cloned();
+        let head = status.notes.iter().find(|head| head.name == NOTICES_NOTE).cloned();
         let known = self.shared.take().filter(|(before, _)| *before == head);
-        let notices = known.map_or_else(|| super::read(NOTICES, status), |(_, notices)| Ok(notices))?;
+        let notices = known.map_or_else(|| super::read(NOTICES_NOTE, status), |(_, notices)| Ok(notices))?;
         self.shared = Some((head, notices.clone()));
         Ok(notices)
     }
@@ -212,10 +215,12 @@ fn shows_each_outage(status: &Status) -> bool {
 /// Returns whether there were any.
 fn hand_over(note: &str, status: &Status) -> Result<bool, String> {
     let (own, mut taken) = (super::read(note, status)?, Vec::new());
-    if own.all.is_empty() || incidents::adopt(&mut super::read(NOTICES, status)?, &own, now_ms()).is_empty() {
+    if own.all.is_empty()
+        || incidents::adopt(&mut super::read(NOTICES_NOTE, status)?, &own, now_ms()).is_empty()
+    {
         return Ok(false);
     }
-    super::change(NOTICES, |notices| {
+    super::change(NOTICES_NOTE, |notices| {
         taken = incidents::adopt(notices, &own, now_ms());
         Ok(None)
     })?;
@@ -231,14 +236,14 @@ fn has_void_failure(channel: &NotifyChannel, notices: &Notices) -> bool {
     let Some(service) = notices.services.get(&channel.name).filter(|service| !service.is_down) else {
         return false;
     };
-    let record = JobFiles(&channel.job_name()).record().unwrap_or_default();
-    record.ended.is_some_and(|end| end.failure.is_some())
-        && record.begun.is_some_and(|begun| begun.unix_ms < service.back_ms)
+    let record = JobFiles(&channel.job_name()).read_record().unwrap_or_default();
+    record.outcome.is_some_and(|end| end.failure.is_some())
+        && record.last_started_at.is_some_and(|begun| begun.unix_ms < service.recovered_at_ms)
         && due::all(notices, channel, now_ms()).next().is_none()
 }
 
 /// Whether a host that was lost, or has shut down for its UPS, is not back yet.
-fn is_still_away(item: &Item, status: &Status) -> bool {
+fn is_still_away(item: &NoticeProblem, status: &Status) -> bool {
     let lost = item.key.strip_prefix(LOST).and_then(|rest| rest.split(' ').next());
     let mut hosts = lost.into_iter().chain(power::hosts_of(item)).filter_map(|name| status.host_named(name));
     hosts.any(|host| !matches!(host.state, HostState::Member | HostState::Maintenance))
@@ -290,9 +295,11 @@ fn problems(status: &Status, rank: usize) -> Vec<(Observation, u64)> {
         .for_each(|there| known.merge_guests_from(&there));
     let elsewhere = known.workloads.iter_mut().filter(|one| one.running_host() != Some(&status.host));
     elsewhere.filter_map(|one| one.guest.as_mut()).for_each(|guest| guest.pause_reason = None);
-    let of_cluster = Verdict::of_cluster(&known, |name| others.iter().any(|other| other.host == name));
-    let verdicts =
-        [(status, of_cluster)].into_iter().chain(others.iter().map(|other| (other, Verdict::of_host(other))));
+    let of_cluster =
+        ClusterVerdict::for_cluster(&known, |name| others.iter().any(|other| other.host == name));
+    let verdicts = [(status, of_cluster)]
+        .into_iter()
+        .chain(others.iter().map(|other| (other, ClusterVerdict::for_host(other))));
     let mut all: Vec<(Observation, u64)> =
         power::observed(status).map(|seen| (seen, duration_ms(EVERY) * rank as u64)).into_iter().collect();
     for (reporter, verdict) in verdicts {
@@ -339,14 +346,14 @@ fn may_be_mended(job: &JobStatus) -> bool {
 
 fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
     // A long text is cut at its end, so the remedy comes first.
-    let more = [&problem.remedy, &problem.why].into_iter().flatten();
+    let more = [&problem.remedy, &problem.reason].into_iter().flatten();
     // The forecast changes with each step of a failover. Such a change must not cause another message.
-    let is_lasting = |one: &&Problem| !matches!(one.topic, Topic::Uncovered(..));
+    let is_lasting = |one: &&Problem| !matches!(one.topic, ProblemTopic::CoverageGap(..));
     let more: Vec<&str> = more
-        .chain(problem.follows.iter().filter(is_lasting).map(|one| &one.what))
+        .chain(problem.consequences.iter().filter(is_lasting).map(|one| &one.description))
         .map(String::as_str)
         .collect();
-    let (more, host, what) = (more.join(". "), &status.host, &problem.what);
+    let (more, host, what) = (more.join(". "), &status.host, &problem.description);
     // The drill tells its result by itself.
     let is_drill = status.newest_drill().is_some_and(|drill| drill.runs_on.is_some());
     let one = |key: String, event, what: &str, hold| {
@@ -367,18 +374,18 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             .find(|head| head.alarm == Some(code) && name.is_none_or(|name| head.name == *name))
     };
     match &problem.topic {
-        Topic::Down(_) if !status.quorate => one(
+        ProblemTopic::Down(_) if !status.quorate => one(
             format!("quorum {host}"),
             NotifyEvent::WorkloadOrQuorumDown,
             what,
             if status.admitted { without_quorum(status) } else { UNDER_WAY },
         ),
-        Topic::Down(names) => {
+        ProblemTopic::Down(names) => {
             let is_under_way = names.iter().filter_map(|name| status.workload_named(name)).all(|workload| {
                 workload.is_down()
                     && workload.awaits_fencing_of.is_empty()
                     && !workload.busy_hosts.is_empty()
-                    && problem.why.is_none()
+                    && problem.reason.is_none()
             });
             let hold = match () {
                 () if is_under_way => UNDER_WAY,
@@ -389,26 +396,26 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
                 one(incidents::down_key(&names.join(" ")), NotifyEvent::WorkloadOrQuorumDown, what, hold);
             (Observation { workloads: names.clone(), ..seen }, hold)
         }
-        Topic::Alarm(code @ AlarmCode::PlanWaits, about) => {
+        ProblemTopic::Alarm(code @ AlarmCode::PlanWaits, about) => {
             // Each question and each halt is a version of its own.
             let key = note(*code, about.plan_or_drill.as_ref())
                 .map(|head| format!("{} {}", head.name, head.version));
             one(format!("waits {}", key.unwrap_or_default()), NotifyEvent::Plan, what, Duration::ZERO)
         }
-        Topic::Alarm(code @ AlarmCode::DrillFailed, about) => one(
+        ProblemTopic::Alarm(code @ AlarmCode::DrillFailed, about) => one(
             format!("failed {}", note(*code, about.plan_or_drill.as_ref()).map_or("", |head| &head.name)),
             NotifyEvent::Drill,
             what,
             Duration::ZERO,
         ),
         // Both hosts have this alarm.
-        Topic::Alarm(code @ AlarmCode::SplitBrain, about) => one(
+        ProblemTopic::Alarm(code @ AlarmCode::SplitBrain, about) => one(
             format!("{} {}", code.stored_key(), about.workload.as_deref().unwrap_or_default()),
             NotifyEvent::WorkloadOrQuorumDown,
             what,
             Duration::ZERO,
         ),
-        Topic::Alarm(code, about) => {
+        ProblemTopic::Alarm(code, about) => {
             let about = [
                 &about.site,
                 &about.host,
@@ -427,13 +434,13 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             one(format!("{} {}", code.stored_key(), about.join(" ")), NotifyEvent::Alarm, &of_host(), hold)
         }
         // A server needs minutes to boot.
-        Topic::Missing(name) => one(
+        ProblemTopic::HostMissing(name) => one(
             format!("{MISSING}{name}"),
             NotifyEvent::Alarm,
             what,
             if is_drill { UNDER_WAY * 3 } else { ALARM_DELAY },
         ),
-        Topic::Probe(name) => {
+        ProblemTopic::FailingProbe(name) => {
             let hold = match () {
                 () if is_drill => UNDER_WAY * 3,
                 () if status.jobs.iter().any(|job| job.name == *name && may_be_mended(job)) => UNDER_WAY,
@@ -441,7 +448,7 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             };
             one(format!("probe {host} {name}"), NotifyEvent::Alarm, &of_host(), hold)
         }
-        Topic::Uncovered(cause, workloads) => {
+        ProblemTopic::CoverageGap(cause, workloads) => {
             let hold = match () {
                 // The budget is spent after each fence, which has been told.
                 () if *cause == CoverageGapCause::FenceBudgetSpent || is_drill => UNDER_WAY * 3,
@@ -452,11 +459,13 @@ fn seen(problem: &Problem, status: &Status) -> (Observation, Duration) {
             one(format!("uncovered {} {first}", serde_json::json!(cause)), NotifyEvent::Alarm, what, hold)
         }
         // The start has a time limit, after which the workload is down.
-        Topic::Named(name) if name.starts_with(STARTS) => {
+        ProblemTopic::NamedState(name) if name.starts_with(STARTING_TOPIC_PREFIX) => {
             one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), UNDER_WAY)
         }
-        Topic::Named(name) => one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
-        Topic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
+        ProblemTopic::NamedState(name) => {
+            one(format!("state {name}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY)
+        }
+        ProblemTopic::Other => one(format!("other {host}"), NotifyEvent::Alarm, &of_host(), ALARM_DELAY),
     }
 }
 
@@ -488,7 +497,10 @@ mod tests {
 
     #[test]
     fn the_failure_of_a_job_is_not_sent_right_after_its_repair() {
-        let problem = Problem { topic: Topic::Probe("backup-shop".to_owned()), ..Problem::alarm("failed") };
+        let problem = Problem {
+            topic: ProblemTopic::FailingProbe("backup-shop".to_owned()),
+            ..Problem::alarm("failed")
+        };
         for (name, has_failed, succeeded_ms, hold) in [
             ("backup-shop", false, 17_000, UNDER_WAY),
             ("backup-shop", true, 17_000, ALARM_DELAY),
@@ -516,7 +528,7 @@ mod tests {
                 ..AlarmSubject::default()
             };
             status.add_alarm_about(AlarmCode::SplitBrain, about, "split brain".to_owned());
-            let (seen, hold) = seen(Verdict::of(&status).problems.first().unwrap(), &status);
+            let (seen, hold) = seen(ClusterVerdict::from_status(&status).problems.first().unwrap(), &status);
             (seen.key, seen.event, hold)
         });
         assert_eq!((&of_a.0, of_a.1, of_a.2), (&of_b.0, NotifyEvent::WorkloadOrQuorumDown, Duration::ZERO));

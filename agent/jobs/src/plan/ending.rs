@@ -6,7 +6,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::jobs::JobFiles;
 use palisade_client::plans::{PlanRun, StepState};
-use palisade_client::{Status, processes};
+use palisade_client::{Status, job_processes};
 use palisade_core::record::AlarmCode;
 
 use super::rules;
@@ -32,7 +32,7 @@ impl EndPlans {
         let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
         let is_ours =
             |host: &String| *host == status.host || (is_coordinator && notes::is_gone(host, status));
-        notes::read::<PlanRun>(note).ok()?.filter(|run| run.ends_on.as_ref().is_some_and(is_ours))
+        notes::read::<PlanRun>(note).ok()?.filter(|run| run.step_may_run_on.as_ref().is_some_and(is_ours))
     }
 
     /// The hosts that a stopped run has left drained, and that are drained no longer. A later drain is not that of the run.
@@ -55,7 +55,9 @@ impl EndPlans {
         let change = |plan: Option<PlanRun>, _: &Status| {
             let mut plan = plan.filter(PlanRun::is_over).ok_or("the plan has begun again")?;
             let steps = plan.steps.iter_mut().filter(|step| rules::has_effect(step.state));
-            for step in steps.filter(|step| hosts.iter().any(|host| step.host_for("drain") == Some(host))) {
+            for step in
+                steps.filter(|step| hosts.iter().any(|host| step.host_for_action("drain") == Some(host)))
+            {
                 (step.state, step.result) = (StepState::Undone, "an operator has ended the drain".to_owned());
             }
             Ok(Change::silent(plan))
@@ -67,17 +69,17 @@ impl EndPlans {
         let begun = Instant::now();
         loop {
             // In this order, so that no process of the next run is killed.
-            let left = processes::of_job(note).map_err(|error| format!("/proc: {error}"))?;
+            let left = job_processes::job_pids(note).map_err(|error| format!("/proc: {error}"))?;
             let Some(ending) = self.ending(note) else { return Ok(()) };
             if left.is_empty() {
                 let change = |plan: Option<PlanRun>, _: &Status| {
                     let plan = plan.filter(|plan| *plan == ending).ok_or("the plan has begun again")?;
-                    let text = format!("plan {}: no program of {} is left", plan.plan, plan.step());
-                    Ok(Change::told(PlanRun { ends_on: None, ..plan }, text))
+                    let text = format!("plan {}: no program of {} is left", plan.plan, plan.describe_step());
+                    Ok(Change::told(PlanRun { step_may_run_on: None, ..plan }, text))
                 };
                 return Ok(notes::change(note, Needs::Quorum, change).map(drop).map_err(String::from)?);
             }
-            if begun.elapsed() > PATIENCE || !JobFiles(note).runs() {
+            if begun.elapsed() > PATIENCE || !JobFiles(note).is_running() {
                 // It may have ended by itself.
                 left.into_iter().for_each(|pid| _ = kill(Pid::from_raw(pid), Signal::SIGKILL));
             }

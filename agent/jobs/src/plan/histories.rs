@@ -9,7 +9,7 @@ mod world;
 use std::pin::Pin;
 use std::task::{Context, Waker};
 
-use palisade_client::plans::RunState;
+use palisade_client::plans::PlanRunState;
 use palisade_core::config::Plan;
 
 use super::answer::Answer;
@@ -95,7 +95,7 @@ impl<'a> History<'a> {
                 match self.world.agreed() {
                     Some(None) => return,
                     Some(Some(run)) if run.is_over() => return,
-                    Some(Some(run)) if run.waits() => self.answer(0, Answer::Next),
+                    Some(Some(run)) if run.awaits_operator() => self.answer(0, Answer::Next),
                     Some(Some(_)) | None => {}
                 }
             }
@@ -165,12 +165,12 @@ impl<'a> History<'a> {
             return;
         }
         match self.world.run(host).map(|run| run.state) {
-            None | Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) => {
+            None | Some(PlanRunState::Done | PlanRunState::Undone | PlanRunState::StoppedBy(_)) => {
                 self.start(host, false, programs::begin(link, self.plan, self.turn));
             }
             Some(_) if self.world.one_in(40) => self.answer(host, Answer::Stop),
-            Some(RunState::Running) => {}
-            Some(RunState::Asks(_) | RunState::Halted(_)) => {
+            Some(PlanRunState::Running) => {}
+            Some(PlanRunState::AwaitsAnswer(_) | PlanRunState::Halted(_)) => {
                 let answers =
                     [Answer::Next, Answer::Next, Answer::Next, Answer::Again, Answer::Again, Answer::Undo];
                 self.answer(host, answers[self.world.below(answers.len())]);

@@ -40,14 +40,16 @@ fn steps_in(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     let steps = named(cluster, &run.plan).ok()?.steps;
     let mut pairs = run.steps.iter().zip(&steps);
     let is_same = steps.len() == run.steps.len()
-        && pairs
-            .all(|(noted, step)| noted.is(step) && (noted.digest.is_empty() || noted.digest == digest(step)));
+        && pairs.all(|(noted, step)| {
+            noted.matches_step(step) && (noted.digest.is_empty() || noted.digest == digest(step))
+        });
     is_same.then_some(steps)
 }
 
 /// `None`: the name has come from another host, and is not valid.
 fn file(run: &PlanRun) -> Option<PathBuf> {
-    palisade_client::order::is_name(&run.plan).then(|| Path::new(FOLDER).join(format!("{}.toml", run.plan)))
+    palisade_client::order::is_valid_name(&run.plan)
+        .then(|| Path::new(FOLDER).join(format!("{}.toml", run.plan)))
 }
 
 fn kept(run: &PlanRun) -> Option<Vec<PlanStep>> {
@@ -63,9 +65,10 @@ pub(super) fn steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
 fn earlier_power_down(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     let names = || cluster.workloads.iter().map(|workload| workload.name.clone());
     let step = |noted: &StepRun| {
-        let is_off = noted.is(&PlanStep::PowerOff) || noted.words.starts_with("shut down every host");
+        let is_off =
+            noted.matches_step(&PlanStep::PowerOff) || noted.description.starts_with("shut down every host");
         let mut others = names().map(PlanStep::Stop).chain(names().map(PlanStep::WaitUnlessStopped));
-        is_off.then_some(PlanStep::PowerOff).or_else(|| others.find(|step| noted.is(step)))
+        is_off.then_some(PlanStep::PowerOff).or_else(|| others.find(|step| noted.matches_step(step)))
     };
     run.steps.iter().map(step).collect::<Option<_>>().filter(|_| run.plan == POWER_DOWN_PLAN)
 }

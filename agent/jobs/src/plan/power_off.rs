@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_client::plans::{PlanRun, RunState};
+use palisade_client::plans::{PlanRun, PlanRunState};
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Cluster, NotifyChannel, OrderKind, POWER_DOWN_PLAN};
 use palisade_os::systemd::systemctl;
@@ -17,7 +17,7 @@ use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::notes::{self, Change, Needs};
 use crate::run::Run;
 use crate::time::now_ms;
-use crate::{agent, notify, one_line};
+use crate::{agent, notify, truncate_line};
 
 const JOB: &str = "power-off";
 /// An operator's power-down has mains, so each workload gets its own time to stop.
@@ -53,9 +53,9 @@ impl PowerOff {
     fn wanted_by(&self, status: &Status) -> Option<PlanRun> {
         let mut plans = self.notes.iter().filter_map(|note| notes::read::<PlanRun>(note).ok().flatten());
         plans.find(|plan| {
-            plan.state == RunState::Running
-                && !plan.undoes
-                && plan.lives.get(&status.host) == Some(&status.incarnation)
+            plan.state == PlanRunState::Running
+                && !plan.is_undoing
+                && plan.shutdown_incarnations.get(&status.host) == Some(&status.incarnation)
         })
     }
 }
@@ -94,7 +94,7 @@ impl Job for PowerOff {
             return Ok("no plan wants this host off".to_owned().into());
         };
         let mut shutdown =
-            Shutdown::new(plan.within_ms.map(Duration::from_millis), &plan.reason, &self.channels);
+            Shutdown::new(plan.ups_stop_timeout_ms.map(Duration::from_millis), &plan.reason, &self.channels);
         let mut is_wanted = true;
         let next = shutdown.prepare(run, |supply| {
             // An agent that restarts does not answer for a moment.
@@ -103,7 +103,7 @@ impl Job for PowerOff {
             match (supply, wanted.flatten()) {
                 _ if !is_wanted => Some("the plan was ended"),
                 (Some(supply), _) if !supply.is_critical => Some("its UPS is not empty"),
-                (None, Some(plan)) if plan.has_mains => Some("the mains are back"),
+                (None, Some(plan)) if plan.ups_has_mains => Some("the mains are back"),
                 (Some(_) | None, _) => None,
             }
         })?;
@@ -114,7 +114,9 @@ impl Job for PowerOff {
         };
         let text = format!("{} stays on, because {why}", status.host);
         if is_wanted {
-            change(&format!("plan {}: {text}", plan.plan), |plan| drop(plan.lives.remove(&status.host)))?;
+            change(&format!("plan {}: {text}", plan.plan), |plan| {
+                drop(plan.shutdown_incarnations.remove(&status.host))
+            })?;
         }
         Ok(text.into())
     }
@@ -163,7 +165,8 @@ fn tell_other_hosts(cluster: &Cluster, reason: &str) -> Result<(), String> {
 /// Changes a run that waits for hosts to shut down. Its steps may be repeated, so this needs no quorum.
 fn change(text: &str, apply: impl Fn(&mut PlanRun)) -> Result<(), String> {
     notes::change(&note(POWER_DOWN_PLAN), Needs::Nothing, |plan: Option<PlanRun>, _| {
-        let mut plan = plan.filter(|plan| !plan.lives.is_empty()).ok_or("the plan has gone on")?;
+        let mut plan =
+            plan.filter(|plan| !plan.shutdown_incarnations.is_empty()).ok_or("the plan has gone on")?;
         apply(&mut plan);
         Ok(Change::told(plan, text.to_owned()))
     })?;
@@ -193,7 +196,7 @@ struct Shutdown<'a> {
 
 impl<'a> Shutdown<'a> {
     fn new(within: Option<Duration>, reason: &str, channels: &'a [NotifyChannel]) -> Self {
-        let reason = one_line(reason, palisade_client::order::REASON_MAX);
+        let reason = truncate_line(reason, palisade_client::order::REASON_CHARS_MAX);
         Self {
             within,
             reason,
@@ -210,8 +213,10 @@ impl<'a> Shutdown<'a> {
     }
 
     fn tell_agent(&mut self) {
-        let body =
-            OrderBody { length_ms: duration_ms(self.time_left()).max(1), ..OrderBody::new("", &self.reason) };
+        let body = OrderBody {
+            duration_ms: duration_ms(self.time_left()).max(1),
+            ..OrderBody::new("", &self.reason)
+        };
         self.is_told = agent::order(OrderKind::PowerDown, &body, None).is_ok();
     }
 
@@ -272,7 +277,7 @@ impl<'a> Shutdown<'a> {
                 if had_mains { "gone again" } else { "back" }
             );
             // They shut down if they do not hear of it.
-            std::thread::spawn(move || drop(change(&text, |plan| plan.has_mains = has_mains)));
+            std::thread::spawn(move || drop(change(&text, |plan| plan.ups_has_mains = has_mains)));
         }
     }
 

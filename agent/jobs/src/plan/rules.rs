@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use palisade_client::plans::{PlanRun, RunState, StepRun, StepState};
+use palisade_client::plans::{PlanRun, PlanRunState, StepRun, StepState};
 use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Plan, PlanStep};
 
 use super::step::Steps;
 use super::{RESULT_MAX, kept, mark};
 use crate::notes::{Change, is_gone, lives};
-use crate::one_line;
+use crate::truncate_line;
 
 /// More answers than operators give to one run.
 const ANSWERS_MAX: u32 = 1000;
@@ -31,40 +31,40 @@ impl Order<'_> {
     pub(super) fn new_run(&self, last: Option<PlanRun>, status: &Status) -> Result<Change<PlanRun>, String> {
         let Self { plan, point, by, reason, time_ms } = *self;
         if let Some(last) = last.as_ref().filter(|last| !last.is_over() && !gives_way(last, status)) {
-            return Err(format!("{} has already begun this plan: {}", last.by, last.summary()));
+            return Err(format!("{} has already begun this plan: {}", last.ordered_by, last.summary()));
         }
         let open = |step: &PlanStep| StepRun {
             key: step.storage_key(),
             digest: kept::digest(step),
-            words: step.to_string(),
-            state: StepState::Open,
+            description: step.to_string(),
+            state: StepState::Pending,
             result: String::new(),
         };
         let wanted = status.workloads.iter().filter(|workload| workload.should_run());
         let run = PlanRun {
             plan: plan.name.clone(),
             number: last.map_or(1, |last| last.number.saturating_add(1)),
-            by: one_line(by, 200),
+            ordered_by: truncate_line(by, 200),
             reason: reason.to_owned(),
             began_ms: time_ms,
-            state: RunState::Running,
+            state: PlanRunState::Running,
             host: status.host.clone(),
-            at: 0,
-            undoes: false,
+            step_index: 0,
+            is_undoing: false,
             steps: plan.steps.iter().map(open).collect(),
-            ran_on: wanted
+            last_host_by_workload: wanted
                 .map(|workload| {
                     (workload.name.clone(), workload.running_host().unwrap_or_default().to_owned())
                 })
                 .collect(),
-            lives: BTreeMap::new(),
-            members: members(status),
-            restores: point.cloned(),
-            takes_time: false,
-            answers: past_unseen_answers(0, status),
-            ends_on: None,
-            within_ms: None,
-            has_mains: false,
+            shutdown_incarnations: BTreeMap::new(),
+            member_incarnations: members(status),
+            restore_point: point.cloned(),
+            accepts_restore_point: false,
+            answer_count: past_unseen_answers(0, status),
+            step_may_run_on: None,
+            ups_stop_timeout_ms: None,
+            ups_has_mains: false,
         };
         let text = format!("plan {}: {by} begins run {} ({reason})", plan.name, run.number);
         Ok(Change::told(run, text))
@@ -78,7 +78,7 @@ impl Order<'_> {
         status: &Status,
     ) -> Result<Change<PlanRun>, String> {
         let under_way =
-            last.as_ref().filter(|last| last.state == RunState::Running && shuts_down_first(last));
+            last.as_ref().filter(|last| last.state == PlanRunState::Running && shuts_down_first(last));
         let mut going: BTreeMap<_, _> = under_way.iter().flat_map(|last| still_up(last, status)).collect();
         if let Some(last) = under_way.filter(|_| going.contains_key(&status.host)) {
             return Ok(Change::silent(last.clone()));
@@ -86,12 +86,11 @@ impl Order<'_> {
         let is_near = |(host, _): &(String, String)| status.site_of(host) == status.site_of(&status.host);
         going.extend(members(status).into_iter().filter(is_near));
         going.insert(status.host.clone(), status.incarnation.clone());
-        let last =
-            last.map(
-                |last| if shuts_down_first(&last) { PlanRun { state: RunState::Done, ..last } } else { last },
-            );
+        let last = last.map(|last| {
+            if shuts_down_first(&last) { PlanRun { state: PlanRunState::Done, ..last } } else { last }
+        });
         let mut change = self.new_run(last, status)?;
-        (change.content.lives, change.content.within_ms) = (going, Some(within_ms));
+        (change.content.shutdown_incarnations, change.content.ups_stop_timeout_ms) = (going, Some(within_ms));
         begin(&mut change.content);
         Ok(change)
     }
@@ -99,18 +98,19 @@ impl Order<'_> {
 
 /// A power-down of an earlier release first stops the workloads for good, and has to start them again.
 pub(super) fn shuts_down_first(run: &PlanRun) -> bool {
-    run.steps.first().is_some_and(|step| step.is(&PlanStep::PowerOff))
+    run.steps.first().is_some_and(|step| step.matches_step(&PlanStep::PowerOff))
 }
 
 /// The hosts that the run wants off, and that have not shut down yet.
 fn still_up(run: &PlanRun, status: &Status) -> impl Iterator<Item = (String, String)> {
-    members(status).into_iter().filter(|(host, life)| run.lives.get(host) == Some(life))
+    members(status).into_iter().filter(|(host, life)| run.shutdown_incarnations.get(host) == Some(life))
 }
 
 /// A power-down that only watches the return does not keep the next one from beginning.
 fn gives_way(run: &PlanRun, status: &Status) -> bool {
-    let has_gone_on = run.at > 0 || (!run.lives.is_empty() && still_up(run, status).next().is_none());
-    shuts_down_first(run) && (has_gone_on || run.waits())
+    let has_gone_on = run.step_index > 0
+        || (!run.shutdown_incarnations.is_empty() && still_up(run, status).next().is_none());
+    shuts_down_first(run) && (has_gone_on || run.awaits_operator())
 }
 
 /// The first change of each process that works on a run. It makes a version of its own also on the same host, because a lost host may have
@@ -120,36 +120,43 @@ pub(super) fn take_over(
     steps: &[PlanStep],
     status: &Status,
 ) -> Result<Change<PlanRun>, String> {
-    let mut run = run.filter(|run| run.state == RunState::Running).ok_or("the plan is not running")?;
+    let mut run = run.filter(|run| run.state == PlanRunState::Running).ok_or("the plan is not running")?;
     let before = std::mem::replace(&mut run.host, status.host.clone());
     if before != status.host && !is_gone(&before, status) {
         return Err(format!("host {before} works on the plan"));
     }
-    let has_rebooted = !run.members.is_empty() && !stayed(&run, status).any(|host| *host == status.host);
+    let has_rebooted =
+        !run.member_incarnations.is_empty() && !stayed(&run, status).any(|host| *host == status.host);
     // A host that is only suspect may have taken the run over already.
     let waits_for_suspects = before != status.host || has_rebooted;
     match may_be_ahead(&run, status) {
         // The previous members stay in the run until the next change has outranked the absent host.
         Some(absent) => {
             doubt(&mut run, steps, absent);
-            run.answers = past_unseen_answers(run.answers, status);
+            run.answer_count = past_unseen_answers(run.answer_count, status);
         }
-        None => run.members = members(status),
+        None => run.member_incarnations = members(status),
     }
-    let text =
-        format!("plan {}: {} goes on at {}, because {before} is gone", run.plan, status.host, run.step());
+    let text = format!(
+        "plan {}: {} goes on at {}, because {before} is gone",
+        run.plan,
+        status.host,
+        run.describe_step()
+    );
     let change = if before == status.host { Change::silent(run) } else { Change::told(run, text) };
     Ok(Change { waits_for_suspects, ..change })
 }
 
 /// The members that have been members ever since a host last worked on the run.
 fn stayed<'a>(run: &PlanRun, status: &'a Status) -> impl Iterator<Item = &'a String> {
-    lives(status).filter(|(host, life)| run.members.get(*host) == Some(*life)).map(|(host, _)| host)
+    lives(status)
+        .filter(|(host, life)| run.member_incarnations.get(*host) == Some(*life))
+        .map(|(host, _)| host)
 }
 
 /// An absent host that may have gone on with the run alone, because every member has been away since this version.
 fn may_be_ahead<'a>(run: &PlanRun, status: &'a Status) -> Option<&'a String> {
-    absent(status).filter(|_| !run.members.is_empty() && stayed(run, status).next().is_none())
+    absent(status).filter(|_| !run.member_incarnations.is_empty() && stayed(run, status).next().is_none())
 }
 
 fn absent(status: &Status) -> Option<&String> {
@@ -170,13 +177,13 @@ fn past_unseen_answers(answers: u32, status: &Status) -> u32 {
 fn doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
     let (begun, _) = states(run);
     for (at, (noted, step)) in run.steps.iter_mut().zip(steps).enumerate() {
-        let is_in_doubt = match run.undoes {
+        let is_in_doubt = match run.is_undoing {
             true => {
-                at <= run.at
+                at <= run.step_index
                     && has_effect(noted.state)
                     && Steps::inverse(step).is_some_and(|back| runs_once(&back))
             }
-            false => at >= run.at && noted.state == StepState::Open && runs_once(step),
+            false => at >= run.step_index && noted.state == StepState::Pending && runs_once(step),
         };
         if is_in_doubt {
             (noted.state, noted.result) = (begun, format!("it may have run on {absent}"));
@@ -198,10 +205,10 @@ pub(super) enum Turn {
 /// `step` is the present step, or its inverse while the run is undone. `is_done` is a reading. `None`: the step has none.
 pub(super) fn turn(run: &PlanRun, step: &PlanStep, is_done: Option<bool>) -> Turn {
     let (begun, done) = states(run);
-    match (is_done, run.steps.get(run.at).is_some_and(|noted| noted.state == begun)) {
+    match (is_done, run.steps.get(run.step_index).is_some_and(|noted| noted.state == begun)) {
         (Some(true), true) => Turn::End(done, "it was found done after an interruption"),
         (Some(true), false) => {
-            Turn::End(if run.undoes { done } else { StepState::Skipped }, "there was nothing to do")
+            Turn::End(if run.is_undoing { done } else { StepState::Skipped }, "there was nothing to do")
         }
         (None, true) if !Steps::may_be_repeated(step) => Turn::Halt(
             "the step was interrupted, and may or may not be done. Check it, because it has no `done` that tells",
@@ -223,7 +230,7 @@ pub(super) fn has_effect(state: StepState) -> bool {
 
 /// The states of a step that has begun and of one that has ended, in the direction of the run.
 pub(super) fn states(run: &PlanRun) -> (StepState, StepState) {
-    if run.undoes { (StepState::Undoing, StepState::Undone) } else { (StepState::Begun, StepState::Done) }
+    if run.is_undoing { (StepState::Undoing, StepState::Undone) } else { (StepState::Begun, StepState::Done) }
 }
 
 /// Notes that the present step begins on the host of the run.
@@ -235,9 +242,9 @@ pub(super) fn begin(run: &mut PlanRun) {
 /// Leaves the present step to an operator.
 pub(super) fn halt(run: &mut PlanRun, why: &str) {
     // A step that has not begun has nothing to be undone.
-    let state = run.steps.get(run.at).map_or(StepState::Open, |step| step.state);
+    let state = run.steps.get(run.step_index).map_or(StepState::Pending, |step| step.state);
     mark(run, if state == StepState::Begun { StepState::Failed } else { state }, why);
-    run.state = RunState::Halted(one_line(why, RESULT_MAX));
+    run.state = PlanRunState::Halted(truncate_line(why, RESULT_MAX));
 }
 
 /// One change by the host that works on a run, over all attempts to write it.
@@ -263,18 +270,19 @@ impl<'a> Progress<'a> {
     ) -> Result<Change<PlanRun>, String> {
         let mut run = match newest {
             Some(run) if self.offered.as_ref() == Some(&run) => return Ok(Change::silent(run)),
-            Some(run) if run == *self.known && run.state == RunState::Running => run,
+            Some(run) if run == *self.known && run.state == PlanRunState::Running => run,
             Some(_) | None => return Err("an operator or another host has changed the run".to_owned()),
         };
         let outranks_absent = may_be_ahead(&run, status).is_some();
         apply(&mut run, status);
-        run.members = members(status);
+        run.member_incarnations = members(status);
         self.offered = Some(run.clone());
-        let end = if run.is_over() { format!(". The plan is {}", run.state_word()) } else { String::new() };
+        let end = if run.is_over() { format!(". The plan is {}", run.note_state()) } else { String::new() };
         let change = match text {
-            Some(text) => {
-                Change::told(run, format!("plan {}: {} {text}{end}", self.known.plan, self.known.step()))
-            }
+            Some(text) => Change::told(
+                run,
+                format!("plan {}: {} {text}{end}", self.known.plan, self.known.describe_step()),
+            ),
             None => Change::silent(run),
         };
         Ok(Change { outranks_absent, ..change })

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::plans::{PlanRun, RunState, StepState};
+use palisade_client::plans::{PlanRun, PlanRunState, StepState};
 use palisade_core::config::{Cluster, PlanStep};
 
 use super::rules::{self, Progress, Turn};
@@ -12,7 +12,7 @@ use super::{go_on, kept, mark};
 use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
 use crate::notes::{self, Change, Needs, Unchanged};
 use crate::run::Run;
-use crate::{agent, leftovers, one_line};
+use crate::{agent, leftovers, truncate_line};
 
 pub(super) struct Runner {
     pub(super) cluster: Cluster,
@@ -55,8 +55,8 @@ impl Job for Runner {
         })
         .map_err(|why| Stopped::NotHere(why.into()))?;
         let me = plan.host.clone();
-        while plan.state == RunState::Running && plan.host == me {
-            run.step(&plan.step());
+        while plan.state == PlanRunState::Running && plan.host == me {
+            run.step(&plan.describe_step());
             plan = match self.turn(&plan, run) {
                 Err(Stopped::Failed(why)) => self.halt(&self.newest(&plan)?, &why.text, run)?,
                 turned => turned?,
@@ -70,7 +70,8 @@ impl Runner {
     /// One step, or one step back. A failure halts the plan.
     fn turn(&self, plan: &PlanRun, run: &Run<'_>) -> Result<PlanRun, Stopped> {
         let steps = kept::steps(&self.cluster, plan).unwrap_or_default();
-        let Some((step, state)) = steps.get(plan.at).zip(plan.steps.get(plan.at).map(|step| step.state))
+        let Some((step, state)) =
+            steps.get(plan.step_index).zip(plan.steps.get(plan.step_index).map(|step| step.state))
         else {
             let host = &plan.host;
             return Err(format!("cluster.toml or the release on {host} has other steps than this run").into());
@@ -78,7 +79,7 @@ impl Runner {
         let work = Steps { cluster: &self.cluster, plan, run };
         let has_effect = rules::has_effect(state);
         let back = Steps::inverse(step).filter(|_| has_effect);
-        let step = match (plan.undoes, &back) {
+        let step = match (plan.is_undoing, &back) {
             (false, _) => step,
             (true, Some(back)) => back,
             (true, None) => {
@@ -90,11 +91,11 @@ impl Runner {
                 );
             }
         };
-        if matches!(step, PlanStep::RestoreChosen(_)) && plan.restores.is_none() {
+        if matches!(step, PlanStep::RestoreChosen(_)) && plan.restore_point.is_none() {
             // A host of release 0.3 has answered the question with yes, or has dropped the answer.
             let back = |plan: &mut PlanRun, _: &Status| {
-                plan.at = plan.at.saturating_sub(1);
-                mark(plan, StepState::Open, "");
+                plan.step_index = plan.step_index.saturating_sub(1);
+                mark(plan, StepState::Pending, "");
             };
             return self.write(plan, run, back, Some("has no time to restore to, so the plan asks again"));
         }
@@ -124,17 +125,21 @@ impl Runner {
             return self.write(
                 plan,
                 run,
-                |plan, _| plan.state = RunState::Asks(question.clone()),
+                |plan, _| plan.state = PlanRunState::AwaitsAnswer(question.clone()),
                 Some("waits for an answer"),
             );
         }
         if let PlanStep::AskRestoreTime(name) = step {
             let ask = |plan: &mut PlanRun, _: &Status| {
-                plan.state = RunState::Asks(format!("To which time should the backup {name} be restored?"));
-                plan.takes_time = true;
+                plan.state = PlanRunState::AwaitsAnswer(format!(
+                    "To which time should the backup {name} be restored?"
+                ));
+                plan.accepts_restore_point = true;
             };
-            return match &plan.restores {
-                Some(point) => end(plan, done, &format!("{} has chosen {}", plan.by, point.words())),
+            return match &plan.restore_point {
+                Some(point) => {
+                    end(plan, done, &format!("{} has chosen {}", plan.ordered_by, point.describe()))
+                }
                 None => self.write(plan, run, ask, Some("waits for an answer")),
             };
         }
@@ -142,7 +147,7 @@ impl Runner {
             // The hosts must not be told a second time.
             return work.wait_until_done(step).and_then(|()| end(plan, done, "the hosts have shut down"));
         }
-        let begin_text = if plan.undoes { "is being undone" } else { "begins" };
+        let begin_text = if plan.is_undoing { "is being undone" } else { "begins" };
         match rules::turn(plan, step, work.is_done(step)?) {
             Turn::End(state, result) => return end(plan, state, result),
             Turn::Halt(why) => return Err(why.to_owned().into()),
@@ -168,16 +173,16 @@ impl Runner {
     }
 
     fn halt(&self, plan: &PlanRun, why: &str, run: &Run<'_>) -> Result<PlanRun, Stopped> {
-        let why = one_line(why, super::RESULT_MAX);
+        let why = truncate_line(why, super::RESULT_MAX);
         let is_restore = |step: &PlanStep| {
             matches!(step, PlanStep::RestoreChosen(_))
-                && plan.steps.get(plan.at).is_some_and(|its| its.is(step))
+                && plan.steps.get(plan.step_index).is_some_and(|its| its.matches_step(step))
         };
-        let takes_time = !plan.undoes
+        let takes_time = !plan.is_undoing
             && kept::steps(&self.cluster, plan).is_some_and(|steps| steps.iter().any(is_restore));
         let halt = |plan: &mut PlanRun, _: &Status| {
             rules::halt(plan, &why);
-            plan.takes_time = takes_time;
+            plan.accepts_restore_point = takes_time;
         };
         self.write(plan, run, halt, Some(&format!("has halted: {why}")))
     }
@@ -185,7 +190,9 @@ impl Runner {
     /// This host's version of the same run.
     fn newest(&self, plan: &PlanRun) -> Result<PlanRun, String> {
         Ok(notes::read::<PlanRun>(&self.note)?
-            .filter(|newest| (newest.number, newest.at, &newest.host) == (plan.number, plan.at, &plan.host))
+            .filter(|newest| {
+                (newest.number, newest.step_index, &newest.host) == (plan.number, plan.step_index, &plan.host)
+            })
             .unwrap_or_else(|| plan.clone()))
     }
 

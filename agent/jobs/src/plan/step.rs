@@ -3,18 +3,18 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::effect::Effect;
 use palisade_client::notices::NotifyEvent;
+use palisade_client::order_effect::OrderEffect;
 use palisade_client::plans::PlanRun;
 use palisade_client::status::DesiredState;
-use palisade_client::{SOCKET, Status};
+use palisade_client::{AGENT_SOCKET, Status};
 use palisade_core::config::{Cluster, PlanStep, ProgramStep, UpdateStep};
 
 use super::power_off::WITH_MAINS;
 use super::{note, rules, update};
 use crate::job::Stopped;
 use crate::run::Run;
-use crate::{agent, notes, notify, one_line, program};
+use crate::{agent, notes, notify, program, truncate_line};
 
 /// The commands of Palisade end by themselves. A first backup may take days.
 const COMMAND: Duration = Duration::from_secs(31 * 24 * 3600);
@@ -84,9 +84,9 @@ impl Steps<'_> {
             .workloads
             .iter()
             .filter_map(|workload| Some((workload.name.clone(), workload.running_host()?.to_owned())));
-        plan.ran_on.extend(running);
+        plan.last_host_by_workload.extend(running);
         if *step == PlanStep::PowerOff {
-            plan.lives = status
+            plan.shutdown_incarnations = status
                 .view
                 .iter()
                 .filter_map(|host| Some((host.clone(), status.host_named(host)?.incarnation.clone()?)))
@@ -101,7 +101,7 @@ impl Steps<'_> {
             let last_primary = state.replication.as_ref().and_then(|copies| copies.last_primary.as_deref());
             let last = self
                 .plan
-                .ran_on
+                .last_host_by_workload
                 .get(name)
                 .map(String::as_str)
                 .filter(|host| status.view.iter().any(|member| member == host));
@@ -144,37 +144,37 @@ impl Steps<'_> {
             return program.done_check.as_deref().map(ask).transpose();
         }
         // An agent that restarts tells nothing, and an order does no harm then.
-        let has_effect = |mut effect: Effect<'_>| {
-            effect
-                .read_status(Path::new(SOCKET))
-                .is_ok_and(|status| effect.outcome(&status, |host| agent::status_at(host).ok()).is_done())
+        let has_effect = |mut effect: OrderEffect<'_>| {
+            effect.read_status(Path::new(AGENT_SOCKET)).is_ok_and(|status| {
+                effect.overall_progress(&status, |host| agent::status_at(host).ok()).is_done()
+            })
         };
         Ok(Some(match step {
-            PlanStep::Stop(name) => has_effect(Effect::Stopped(name)),
+            PlanStep::Stop(name) => has_effect(OrderEffect::Stopped(name)),
             PlanStep::WaitUnlessStopped(name)
-                if !self.plan.ran_on.contains_key(name) && !self.plan.undoes =>
+                if !self.plan.last_host_by_workload.contains_key(name) && !self.plan.is_undoing =>
             {
                 true
             }
             PlanStep::WaitUnlessStopped(name) if rules::shuts_down_first(self.plan) && is_stopped(name) => {
                 true
             }
-            PlanStep::Start(name) | PlanStep::WaitUnlessStopped(name) => has_effect(Effect::Runs(name)),
+            PlanStep::Start(name) | PlanStep::WaitUnlessStopped(name) => has_effect(OrderEffect::Runs(name)),
             // The command waits for the answer, and rejects a move to the workload's present host.
             PlanStep::Move(workload, host) => agent::status()
-                .is_ok_and(|status| Effect::RunsOn { workload, host }.progress(&status).is_done()),
+                .is_ok_and(|status| OrderEffect::RunsOn { workload, host }.progress(&status).is_done()),
             PlanStep::Drain(name) | PlanStep::UpdateHost(name, UpdateStep::Drain) => {
-                has_effect(Effect::Drained(name))
+                has_effect(OrderEffect::Drained(name))
             }
             PlanStep::Undrain(name) | PlanStep::UpdateHost(name, UpdateStep::Undrain) => {
-                has_effect(Effect::Undrained(name))
+                has_effect(OrderEffect::Undrained(name))
             }
             // Another host goes on with this step only when the host has left.
             PlanStep::UpdateHost(name, UpdateStep::Reboot) => {
                 *name != self.plan.host || !update::wants_reboot()
             }
             PlanStep::ReplaceHost(name) | PlanStep::UpdateHost(name, UpdateStep::AwaitRejoin) => {
-                has_effect(Effect::Member(name))
+                has_effect(OrderEffect::Member(name))
             }
             PlanStep::PowerOff => {
                 let status = agent::status().unwrap_or_default();
@@ -182,7 +182,9 @@ impl Steps<'_> {
                     notes::is_gone(name, &status)
                         || status.host_named(name).is_some_and(|host| host.incarnation.as_ref() != Some(life))
                 };
-                status.quorate && !self.plan.lives.is_empty() && self.plan.lives.iter().all(has_ended)
+                status.quorate
+                    && !self.plan.shutdown_incarnations.is_empty()
+                    && self.plan.shutdown_incarnations.iter().all(has_ended)
             }
             PlanStep::Backup(_)
             | PlanStep::RestoreTest(_)
@@ -201,7 +203,8 @@ impl Steps<'_> {
 
     /// Returns the last line of the program.
     pub(super) fn carry_out(&self, step: &PlanStep) -> Result<Option<String>, Stopped> {
-        let PlanRun { plan, number, at, by, reason, restores, .. } = self.plan;
+        let PlanRun { plan, number, step_index: at, ordered_by: by, reason, restore_point: restores, .. } =
+            self.plan;
         if let PlanStep::Notify(text) = step {
             notify::post(
                 self.cluster,
@@ -211,7 +214,7 @@ impl Steps<'_> {
             )?;
         }
         let reason =
-            one_line(&format!("step {} of plan {plan}, begun by {by}: {reason}", at + 1), REASON_MAX);
+            truncate_line(&format!("step {} of plan {plan}, begun by {by}: {reason}", at + 1), REASON_MAX);
         if let PlanStep::UpdateHost(host, step) = step
             && let Some(done) = (update::Updating { steps: *self, host, reason: &reason }).carry_out(*step)
         {
@@ -220,7 +223,7 @@ impl Steps<'_> {
         let words = if let PlanStep::RestoreChosen(name) = step {
             let point = restores.as_ref().ok_or_else(|| "no operator has chosen a time".to_owned())?;
             let newest = PlanStep::Restore(name.clone()).command(&reason);
-            newest.map(|words| words.into_iter().chain(point.option()).collect())
+            newest.map(|words| words.into_iter().chain(point.command_option()).collect())
         } else {
             step.command(&reason)
         };
@@ -255,7 +258,7 @@ impl Steps<'_> {
     }
 
     pub(super) fn wait_until_done(&self, step: &PlanStep) -> Result<(), Stopped> {
-        let stops = self.plan.within_ms.map_or(WITH_MAINS, Duration::from_millis);
+        let stops = self.plan.ups_stop_timeout_ms.map_or(WITH_MAINS, Duration::from_millis);
         let (begun, limit) = (
             Instant::now(),
             if *step == PlanStep::PowerOff { stops + SETTLE_TIMEOUT } else { SETTLE_TIMEOUT },

@@ -6,12 +6,12 @@ mod obstacles;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::effect::{Effect, Progress};
-use palisade_client::forecast::{Going, predict};
+use palisade_client::forecast::{HostsToLose, request_forecast};
+use palisade_client::order_effect::{EffectProgress, OrderEffect};
 use palisade_client::plans::{PlanRun, StepState};
 use palisade_client::status::DepartureKind;
-use palisade_client::verdict::Reboot;
-use palisade_client::{SOCKET, Status, routes};
+use palisade_client::verdict::RebootVerdict;
+use palisade_client::{AGENT_SOCKET, Status, routes};
 use palisade_core::config::{Cluster, PartKind, RebootPolicy, UpdateStep};
 use palisade_os::systemd::systemctl;
 
@@ -45,7 +45,7 @@ pub(super) fn wants_reboot() -> bool {
 
 /// Whether the step has to run on the host that it is about.
 pub(super) fn runs_on(host: &str, step: UpdateStep, plan: &PlanRun, status: &Status) -> bool {
-    let has_begun = plan.steps.get(plan.at).is_some_and(|noted| noted.state == StepState::Begun);
+    let has_begun = plan.steps.get(plan.step_index).is_some_and(|noted| noted.state == StepState::Begun);
     match step {
         UpdateStep::Install | UpdateStep::Verify => true,
         UpdateStep::Reboot => !has_begun || status.view.iter().any(|member| member == host),
@@ -79,7 +79,7 @@ impl Updating<'_> {
             UpdateStep::Reboot => self.reboot(),
             UpdateStep::AwaitRejoin => self
                 .until(Duration::from_millis(self.steps.cluster.update.boot_timeout.0), || {
-                    Ok(pending(Effect::Member(self.host))?.map(Obstacle::Fault).into_iter().collect())
+                    Ok(pending(OrderEffect::Member(self.host))?.map(Obstacle::Fault).into_iter().collect())
                 }),
             UpdateStep::Verify => self.verify(),
             UpdateStep::Drain | UpdateStep::Undrain | UpdateStep::MoveWorkloadsHome => return None,
@@ -191,14 +191,15 @@ fn against_leaving(cluster: &Cluster, host: &str, is_first: bool) -> Result<Vec<
     let status = agent::status()?;
     let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
     let mut found = obstacles::of_cluster(host, &members, is_first);
-    let mut forecast = predict(Path::new(SOCKET), Going::Host(host), DepartureKind::Leave);
+    let mut forecast =
+        request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(host), DepartureKind::Leave);
     // Only a reboot stops an unprotected guest.
     if let (Ok(forecast), RebootPolicy::Never) = (&mut forecast, cluster.update.reboot_policy) {
         forecast.unprotected_guests.clear();
     }
-    found.extend(Reboot::of(host, forecast).against.into_iter().map(Obstacle::Fault));
+    found.extend(RebootVerdict::from_forecast(host, forecast).objections.into_iter().map(Obstacle::Fault));
     // A move or a reboot would end a backup.
-    let saving = agent::send(&routes::saving().at(host))?.jobs;
+    let saving = agent::send(&routes::running_backups().for_host(host))?.jobs;
     found.extend(saving.into_iter().map(|job| Obstacle::Work(format!("{job} is running on {host}"))));
     Ok(found)
 }
@@ -211,9 +212,9 @@ pub fn against_update(cluster: &Cluster, host: &str) -> Vec<String> {
 }
 
 /// Why an effect is not there.
-fn pending(mut effect: Effect<'_>) -> Result<Option<String>, String> {
+fn pending(mut effect: OrderEffect<'_>) -> Result<Option<String>, String> {
     Ok(match effect.progress(&agent::status()?) {
-        Progress::Done(_) => None,
-        Progress::Failed(why) | Progress::Pending(why) | Progress::Stuck(why) => Some(why),
+        EffectProgress::Done(_) => None,
+        EffectProgress::Failed(why) | EffectProgress::Pending(why) | EffectProgress::Stuck(why) => Some(why),
     })
 }

@@ -1,7 +1,7 @@
 //! The operators' words in the records, and whose signature is under each.
 
-use palisade_client::order::signed::{PURPOSE, Written, split};
-use palisade_client::statement::{self, Refusal, Statement};
+use palisade_client::host_off_statement::{self, HostOffStatement, StatementError};
+use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder, split_signatures};
 use palisade_core::config::Operator;
 use palisade_core::record::{self, Event};
 
@@ -29,21 +29,22 @@ pub fn words(entries: &[Line], operators: &[Operator]) -> Result<Vec<Word>, (usi
         else {
             continue;
         };
-        let (text, signatures) = split(&stated);
-        let order = Written::parse(text).ok();
-        let purpose = if order.is_some() { PURPOSE } else { statement::NAMESPACE };
+        let (text, signatures) = split_signatures(&stated);
+        let order = SignableOrder::parse(text).ok();
+        let purpose =
+            if order.is_some() { SIGNATURE_NAMESPACE } else { host_off_statement::STATEMENT_NAMESPACE };
         let deed = match order {
-            Some(order) => format!("gave the command `{}`", order.words()),
+            Some(order) => format!("gave the command `{}`", order.describe()),
             None => {
-                let parsed = Statement::parse(text).map_err(|refusal| (at, refusal.to_string()))?;
-                format!("stated that host {} is off (checked: {})", parsed.host, parsed.checked)
+                let parsed = HostOffStatement::parse(text).map_err(|refusal| (at, refusal.to_string()))?;
+                format!("stated that host {} is off (checked: {})", parsed.host, parsed.evidence)
             }
         };
         let (mut signers, mut unknown_key) = (Vec::new(), false);
         for signature in signatures {
-            match statement::signer(purpose, operators, text, signature) {
+            match host_off_statement::verify_signer(purpose, operators, text, signature) {
                 Ok(operator) => signers.push(operator.name.as_str()),
-                Err(Refusal::NoOperator) => unknown_key = true,
+                Err(StatementError::UnknownSigner) => unknown_key = true,
                 Err(refusal) => return Err((at, refusal.to_string())),
             }
         }

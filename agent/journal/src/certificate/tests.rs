@@ -2,8 +2,8 @@ use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
-use palisade_client::order::signed::{PURPOSE, Written};
-use palisade_client::statement::{NAMESPACE, Statement};
+use palisade_client::host_off_statement::{HostOffStatement, STATEMENT_NAMESPACE};
+use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder};
 use palisade_core::config::OrderKind;
 use palisade_core::record::{self, AlarmSubject, Event, LostHost, NamedIncarnation};
 use palisade_testing::{TempDir, keys};
@@ -195,11 +195,11 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
             .unwrap()
     };
     let (anna, bert) = (key("anna"), key("bert"));
-    let statement = Statement {
+    let statement = HostOffStatement {
         cluster: "edge".to_owned(),
         host: "b".to_owned(),
-        life: b().life,
-        checked: "both cords are out".to_owned(),
+        incarnation: b().life,
+        evidence: "both cords are out".to_owned(),
         reason: "burnt".to_owned(),
         time: UNIX_EPOCH + Duration::from_secs(1_800_000_000),
     };
@@ -207,7 +207,7 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
     let message = dir.path().join("message");
     std::fs::write(&message, &text).unwrap();
     let mut signing = Command::new("ssh-keygen");
-    signing.args(["-q", "-Y", "sign", "-n", NAMESPACE, "-f"]).arg(dir.path().join("anna"));
+    signing.args(["-q", "-Y", "sign", "-n", STATEMENT_NAMESPACE, "-f"]).arg(dir.path().join("anna"));
     let signed =
         signing.stdin(std::fs::File::open(&message).unwrap()).stderr(Stdio::inherit()).output().unwrap();
     let signature = String::from_utf8(signed.stdout).unwrap();
@@ -239,21 +239,21 @@ fn a_remote_order_is_held_against_its_signatures() {
         .map(|name| Operator::from_public_key(name, &keys::key(&dir, name, "ed25519")).unwrap());
     let made = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
     let [cluster, to, about, reason] = ["edge", "a", "b", "hangs"].map(str::to_owned);
-    let written = Written {
+    let written = SignableOrder {
         cluster,
-        to,
-        verb: OrderKind::Fence,
-        about,
-        length_ms: 0,
-        at: None,
+        recipient_host: to,
+        kind: OrderKind::Fence,
+        subject: about,
+        duration_ms: 0,
+        restore_point: None,
         question: None,
         reason,
         nonce: "0".repeat(32),
-        made,
-        expires: made + Duration::from_secs(60),
+        created_at: made,
+        expires_at: made + Duration::from_secs(60),
     };
     let text = written.text();
-    let sign = |name: &str| keys::sign(&dir, name, PURPOSE, &text);
+    let sign = |name: &str| keys::sign(&dir, name, SIGNATURE_NAMESPACE, &text);
     let whole = format!("{text}{}{}", sign("anna"), sign("bert"));
     let shown = |text: &str, operators: &[Operator]| {
         let (lines, newest) = lines(&[stated(text)]);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_client::plain;
+use palisade_client::sanitize_line;
 use palisade_core::record::{Event, NamedWorkload};
 use palisade_core::with_record;
 use serde::Serialize;
@@ -83,7 +83,7 @@ fn sentence(moment: &Moment, host: &str) -> String {
 }
 
 fn new(by: &str, n: Option<u64>, text: String, weight: u8) -> Step {
-    Step { at_ms: 0, after_ms: 0, by: by.to_owned(), n, text: plain(&text), times: 1, weight }
+    Step { at_ms: 0, after_ms: 0, by: by.to_owned(), n, text: sanitize_line(&text), times: 1, weight }
 }
 
 /// A state of the quorum that another one follows at once.

@@ -1,6 +1,6 @@
 //! The actions that were not done, and why. They are as important as those that were done.
 
-use palisade_client::plain;
+use palisade_client::sanitize_line;
 use palisade_core::record::{
     Alarm, AlarmCode, ClaimDropped, FenceFailed, Operator, ProofBasis, Quorum, Withheld, WithheldReason,
 };
@@ -13,7 +13,7 @@ use super::words::undone as words;
 pub(super) fn tell(facts: &Facts<'_>) -> Vec<String> {
     let mut told: Vec<(String, usize)> = Vec::new();
     let mut add = |text: String| {
-        let text = plain(&text);
+        let text = sanitize_line(&text);
         match told.iter_mut().find(|(said, _)| *said == text) {
             Some((_, times)) => *times += 1,
             None => told.push((text, 1)),

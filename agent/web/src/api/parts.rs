@@ -1,7 +1,7 @@
 //! One host or one workload, with all that its page shows.
 
 use axum::extract::{Path, Query, State};
-use palisade_client::backups::Listing;
+use palisade_client::backups::BackupListing;
 use serde_json::{Value, json};
 
 use super::{Answer, Shared, Which, about, summary};
@@ -81,7 +81,7 @@ pub(super) fn backups(view: &View<'_>, part: Part<'_>) -> Value {
             "age_ms": backup.report.age_ms(view.now),
             "backup": backup.save,
             "prove": backup.prove,
-            "snapshots": view.cluster.notes.listings.get(backup.name).map(Listing::newest_first).unwrap_or_default(),
+            "snapshots": view.cluster.notes.listings.get(backup.name).map(BackupListing::newest_first).unwrap_or_default(),
         })
     })
     .collect()

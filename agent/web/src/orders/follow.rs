@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::effect::Progress;
 use palisade_client::notes::NoteHead;
-use palisade_client::plans::RunState;
-use palisade_client::restore::RESTORE;
-use palisade_client::{routes, span};
+use palisade_client::order_effect::EffectProgress;
+use palisade_client::plans::PlanRunState;
+use palisade_client::restore::RESTORE_JOB;
+use palisade_client::{format_duration, routes};
 use palisade_core::record::{Dead, Event};
 use palisade_journal::incident::Moment;
 use palisade_os::sync::lock;
@@ -48,14 +48,14 @@ pub(crate) async fn follow(app: &App) {
             } else if let Some(Reading { progress, share, limit }) = read(app, &mut order).await {
                 let is_late = limit.is_some_and(|limit| order.age() > limit);
                 (order.ending, order.reading) = match progress {
-                    Progress::Done(words) => (Ending::Done, words),
-                    Progress::Failed(words) => (Ending::Failed, words),
-                    Progress::Pending(words) | Progress::Stuck(words) if is_late => {
-                        let limit = span(duration_ms(limit.unwrap_or_default()));
+                    EffectProgress::Done(words) => (Ending::Done, words),
+                    EffectProgress::Failed(words) => (Ending::Failed, words),
+                    EffectProgress::Pending(words) | EffectProgress::Stuck(words) if is_late => {
+                        let limit = format_duration(duration_ms(limit.unwrap_or_default()));
                         (Ending::Failed, format!("after {limit}, {words}. The action is not taken back"))
                     }
-                    Progress::Pending(words) => (Ending::Open, words),
-                    Progress::Stuck(words) => {
+                    EffectProgress::Pending(words) => (Ending::Open, words),
+                    EffectProgress::Stuck(words) => {
                         let since: Instant = was_stuck.get(&order.id).copied().unwrap_or_else(Instant::now);
                         stuck.insert(order.id.clone(), since);
                         (if since.elapsed() > STUCK { Ending::Failed } else { Ending::Open }, words)
@@ -78,12 +78,13 @@ pub(crate) async fn follow(app: &App) {
 
 async fn read(app: &App, order: &mut Order) -> Option<Reading> {
     let (is_given, age) = ([Stage::Accepted, Stage::Unknown].contains(&order.stage), order.age());
-    let unread = |why: String| Reading::of(Progress::Pending(why));
+    let unread = |why: String| Reading::of(EffectProgress::Pending(why));
     if let (Some(task), Source::Agent(socket), true) =
-        (order.wanted.verb.backup_task(), &app.source, is_given)
+        (order.wanted.kind.backup_task(), &app.source, is_given)
     {
-        let (request, host) = (routes::last_run(&task.job_name(&order.wanted.name)), &order.wanted.to);
-        let run = agent::send(socket, if host.is_empty() { request } else { request.at(host) }).await;
+        let (request, host) =
+            (routes::last_run(&task.job_name(&order.wanted.subject)), &order.wanted.target_host);
+        let run = agent::send(socket, if host.is_empty() { request } else { request.for_host(host) }).await;
         return Some(
             run.map_or_else(|error| unread(error.to_string()), |run| Reading::of_run(run, order.age())),
         );
@@ -105,13 +106,14 @@ async fn read(app: &App, order: &mut Order) -> Option<Reading> {
 /// How far the restore of a plan is, while it runs.
 async fn read_restore(app: &App, order: &Order) -> Option<Reading> {
     let Source::Agent(socket) = &app.source else { return None };
-    let run = lock(&app.clusters).all.get(&order.cluster)?.notes.runs.get(&order.wanted.name)?.clone();
-    if order.wanted.at.is_none() || run.state != RunState::Running {
+    let run = lock(&app.clusters).all.get(&order.cluster)?.notes.runs.get(&order.wanted.subject)?.clone();
+    if order.wanted.restore_point.is_none() || run.state != PlanRunState::Running {
         return None;
     }
-    let progress = agent::send(socket, routes::last_run(RESTORE).at(&run.host)).await.ok()?.progress?;
+    let progress =
+        agent::send(socket, routes::last_run(RESTORE_JOB).for_host(&run.host)).await.ok()?.progress?;
     let share = Share { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes };
-    Some(Reading::working(format!("{}: {}", run.state_in_words(), progress.step), Some(share)))
+    Some(Reading::working(format!("{}: {}", run.describe_state(), progress.step), Some(share)))
 }
 
 /// The records of all hosts about the subject of an order, since it was given.
@@ -121,7 +123,7 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
     }
     let texts =
         lock(&app.clusters).all.get(&order.cluster).map(|one| one.records.after(order.before.records));
-    let (verb, name) = (order.wanted.verb, order.wanted.name.as_str());
+    let (verb, name) = (order.wanted.kind, order.wanted.subject.as_str());
     let is_its_note = |note: &str| match verb.is_drill() {
         true => note.starts_with(NoteHead::DRILL_PREFIX),
         false => note.strip_prefix(NoteHead::PLAN_PREFIX) == Some(name),

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use palisade_client::order::signed::{Written, split};
-use palisade_client::order::waiting::{Act, Held, WaitingRequest};
-use palisade_client::order::{Wanted, one_line};
-use palisade_client::plans::Question;
-use palisade_client::routes::{self, AgentError, ConfirmOptions, Request};
-use palisade_client::statement::{NO_LIFE, Statement};
-use palisade_client::time::point;
-use palisade_client::{OrderBody, Outcome};
+use palisade_client::host_off_statement::{HostOffStatement, UNKNOWN_INCARNATION};
+use palisade_client::order::signed::{SignableOrder, split_signatures};
+use palisade_client::order::waiting::{HeldOrder, HeldOrderAction, HeldOrderRequest};
+use palisade_client::order::{UnresolvedOrder, check_reason};
+use palisade_client::plans::QuestionId;
+use palisade_client::routes::{self, AgentError, AgentRequest, ConfirmOptions};
+use palisade_client::time::restore_point;
+use palisade_client::{OrderBody, OrderResponse};
 use palisade_core::config::OrderKind;
 use palisade_os::sync::lock;
 use serde::Deserialize;
@@ -34,7 +34,7 @@ pub(crate) struct NewOrder {
     pub(crate) length_ms: u64,
     /// The data that a plan restores, as people type it.
     pub(crate) at: Option<String>,
-    pub(crate) question: Option<Question>,
+    pub(crate) question: Option<QuestionId>,
     pub(crate) reason: String,
     pub(crate) signed: String,
     /// What the operator has checked before confirming that a host is off.
@@ -57,12 +57,15 @@ pub(crate) fn verb(app: &App, name: &str) -> Result<OrderKind, Refusal> {
 }
 
 /// An order by its parts.
-pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<Wanted, Refusal> {
+pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<UnresolvedOrder, Refusal> {
     let NewOrder { order, about: name, mut to, length_ms, at, question, reason, .. } = new;
     let verb = verb(app, &order)?;
     visitor.may_give(verb)?;
     // Now, so that a second operator approves the same moment.
-    let at = at.map(|at| point::typed(&at, SystemTime::now())).transpose().map_err(not_valid)?;
+    let at = at
+        .map(|at| restore_point::parse_user_input(&at, SystemTime::now()))
+        .transpose()
+        .map_err(not_valid)?;
     if verb.backup_task().is_some() && to.is_empty() {
         let clusters = lock(&app.clusters);
         let all = clusters.view(None, Instant::now())?.backups();
@@ -77,7 +80,17 @@ pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<Want
             }
         }
     }
-    Wanted { verb, name, to, length_ms, at, question, reason }.checked().map_err(not_valid)
+    UnresolvedOrder {
+        kind: verb,
+        subject: name,
+        target_host: to,
+        duration_ms: length_ms,
+        restore_point: at,
+        question,
+        reason,
+    }
+    .validate()
+    .map_err(not_valid)
 }
 
 /// Gives an order, and returns its id.
@@ -93,10 +106,10 @@ pub(crate) async fn give(
             "this server has no connection to a broker. Send a signed command with `palisade order send FILE`",
         )),
         Source::Agent(socket) => {
-            let options = ConfirmOptions { even_if_on: new.even_if_on, ..ConfirmOptions::default() };
+            let options = ConfirmOptions { even_if_powered_on: new.even_if_on, ..ConfirmOptions::default() };
             let (checked, wanted) = (new.checked.clone(), wanted(app, visitor, new)?);
             let statement =
-                (wanted.verb == OrderKind::Confirm).then(|| statement(app, &wanted, &checked)).transpose()?;
+                (wanted.kind == OrderKind::Confirm).then(|| statement(app, &wanted, &checked)).transpose()?;
             let order = begin(app, visitor, None, wanted, key)?;
             let id = order.id.clone();
             // A task of its own notes the answer also if the visitor has gone.
@@ -125,12 +138,21 @@ pub(crate) async fn give(
         Source::Broker(outbox) => {
             // Browsers send the lines of a form with CRLF.
             let message = new.signed.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
-            let Written { cluster, verb, about, length_ms, at, question, reason, nonce, .. } =
-                Written::parse(split(&message).0).map_err(|line| {
-                    not_valid(format!(
-                        "line {line} of the signed command is not valid. Make it with `palisade order make`"
-                    ))
-                })?;
+            let SignableOrder {
+                cluster,
+                kind: verb,
+                subject: about,
+                duration_ms: length_ms,
+                restore_point: at,
+                question,
+                reason,
+                nonce,
+                ..
+            } = SignableOrder::parse(split_signatures(&message).0).map_err(|line| {
+                not_valid(format!(
+                    "line {line} of the signed command is not valid. Make it with `palisade order make`"
+                ))
+            })?;
             if let Some(trouble) = &lock(&app.clusters).trouble {
                 return Err(
                     Reason::Unavailable.because(format!("the command was not sent, because {trouble}"))
@@ -140,9 +162,17 @@ pub(crate) async fn give(
                 .try_reserve()
                 .map_err(|_| Reason::Unavailable.because("the broker is busy. Try again"))?;
             visitor.may_give(verb)?;
-            let wanted = Wanted { verb, name: about, to: String::new(), length_ms, at, question, reason };
+            let wanted = UnresolvedOrder {
+                kind: verb,
+                subject: about,
+                target_host: String::new(),
+                duration_ms: length_ms,
+                restore_point: at,
+                question,
+                reason,
+            };
             let order =
-                begin(app, visitor, Some(&cluster), wanted.checked().map_err(not_valid)?, Some(nonce))?;
+                begin(app, visitor, Some(&cluster), wanted.validate().map_err(not_valid)?, Some(nonce))?;
             place.send(broker::Outgoing { cluster, message });
             Ok(order.id)
         }
@@ -150,37 +180,49 @@ pub(crate) async fn give(
 }
 
 /// SAFE-7: the agent accepts it only for the life of the host that this server has shown.
-fn statement(app: &App, Wanted { name, reason, .. }: &Wanted, checked: &str) -> Result<String, Refusal> {
-    let checked =
-        one_line(checked).map_err(|_| not_valid("`checked` must say in one line what you have checked"))?;
+fn statement(
+    app: &App,
+    UnresolvedOrder { subject: name, reason, .. }: &UnresolvedOrder,
+    checked: &str,
+) -> Result<String, Refusal> {
+    let checked = check_reason(checked)
+        .map_err(|_| not_valid("`checked` must say in one line what you have checked"))?;
     let clusters = lock(&app.clusters);
     let view = clusters.view(None, Instant::now())?;
-    let life = view.host(name)?.1.incarnation.clone().unwrap_or_else(|| NO_LIFE.to_owned());
+    let life = view.host(name)?.1.incarnation.clone().unwrap_or_else(|| UNKNOWN_INCARNATION.to_owned());
     let (cluster, host, reason) = (view.name.to_owned(), name.clone(), reason.clone());
-    Ok(Statement { cluster, host, life, checked, reason, time: SystemTime::now() }.text())
+    Ok(HostOffStatement {
+        cluster,
+        host,
+        incarnation: life,
+        evidence: checked,
+        reason,
+        time: SystemTime::now(),
+    }
+    .text())
 }
 
 /// A second operator agrees to an order that waits.
 pub(crate) async fn approve(app: &App, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
-    change(app, visitor, id, Act::Approve).await
+    change(app, visitor, id, HeldOrderAction::Approve).await
 }
 
 /// An operator takes back an order that waits.
 pub(crate) async fn withdraw(app: &App, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
-    change(app, visitor, id, Act::Withdraw).await
+    change(app, visitor, id, HeldOrderAction::Withdraw).await
 }
 
-async fn change(app: &App, visitor: &Visitor, id: &str, act: Act) -> Result<(), Refusal> {
+async fn change(app: &App, visitor: &Visitor, id: &str, act: HeldOrderAction) -> Result<(), Refusal> {
     visitor.may_order()?;
     let order = lock(&app.orders).find(id)?.clone();
-    visitor.may_give(order.wanted.verb)?;
+    visitor.may_give(order.wanted.kind)?;
     let (Source::Agent(socket), Stage::Waiting, Some(host)) = (&app.source, order.stage, &order.kept_by)
     else {
         return Err(Reason::Replayed.because("this action does not wait for an approval"));
     };
     let asked = SystemTime::now();
     let held = change_held_order(socket, Some(host), id, act, visitor).await.map_err(|error| match error
-        .may_have_effect()
+        .may_have_taken_effect()
     {
         true => Reason::Unavailable.because(format!("{error}. Look at the action before you try again")),
         false => Reason::Rejected.because(error.to_string()),
@@ -195,20 +237,21 @@ async fn change_held_order(
     socket: &Path,
     host: Option<&str>,
     id: &str,
-    act: Act,
+    act: HeldOrderAction,
     visitor: &Visitor,
-) -> Result<Held, AgentError> {
-    let mut body = WaitingRequest { id: id.to_owned(), token: visitor.token.as_str().to_owned(), act };
-    let request = routes::change_waiting(&body);
+) -> Result<HeldOrder, AgentError> {
+    let mut body =
+        HeldOrderRequest { id: id.to_owned(), token: visitor.token.as_str().to_owned(), action: act };
+    let request = routes::change_held_order(&body);
     body.token.zeroize();
-    agent::send(socket, if let Some(host) = host { request.at(host) } else { request }).await
+    agent::send(socket, if let Some(host) = host { request.for_host(host) } else { request }).await
 }
 
 fn begin(
     app: &App,
     visitor: &Visitor,
     cluster: Option<&str>,
-    wanted: Wanted,
+    wanted: UnresolvedOrder,
     key: Option<String>,
 ) -> Result<Order, Refusal> {
     let known = lock(&app.clusters)
@@ -223,14 +266,14 @@ fn begin(
 }
 
 pub(super) fn request<T>(
-    route: impl FnOnce(OrderKind, &OrderBody) -> Request<T>,
-    wanted: &Wanted,
+    route: impl FnOnce(OrderKind, &OrderBody) -> AgentRequest<T>,
+    wanted: &UnresolvedOrder,
     statement: Option<String>,
     visitor: &Visitor,
-) -> Request<T> {
-    let mut body = OrderBody { statement, ..wanted.body() };
+) -> AgentRequest<T> {
+    let mut body = OrderBody { statement, ..wanted.to_body() };
     body.tokens.push(visitor.token.as_str().to_owned());
-    let request = route(wanted.verb, &body);
+    let request = route(wanted.kind, &body);
     body.tokens.zeroize();
     request
 }
@@ -244,18 +287,22 @@ async fn send(
     visitor: Visitor,
 ) {
     let route = |verb, body: &OrderBody| {
-        if verb == OrderKind::Confirm { routes::confirm(body, &options) } else { routes::order(verb, body) }
+        if verb == OrderKind::Confirm {
+            routes::confirm_host_off(body, &options)
+        } else {
+            routes::order(verb, body)
+        }
     };
     let (stage, message) = match agent::send(&socket, request(route, &wanted, statement, &visitor)).await {
-        Ok(Outcome::Accepted { message }) => (Stage::Accepted, message),
+        Ok(OrderResponse::Accepted { message }) => (Stage::Accepted, message),
         Ok(refused) => (Stage::Rejected, refused.message()),
-        Err(error) if error.needs_operator() => {
-            match change_held_order(&socket, None, &id, Act::Hold(wanted), &visitor).await {
+        Err(error) if error.needs_second_operator() => {
+            match change_held_order(&socket, None, &id, HeldOrderAction::Hold(wanted), &visitor).await {
                 Ok(_) => (Stage::Waiting, error.to_string()),
                 Err(unkept) => (Stage::Rejected, format!("{error}, and the agent cannot keep it: {unkept}")),
             }
         }
-        Err(error) if error.may_have_effect() => (Stage::Unknown, error.to_string()),
+        Err(error) if error.may_have_taken_effect() => (Stage::Unknown, error.to_string()),
         Err(error) => (Stage::Rejected, error.to_string()),
     };
     let here = lock(&app.clusters).here.clone();

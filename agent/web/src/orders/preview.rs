@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use palisade_client::RestorePoint;
-use palisade_client::backups::Listing;
-use palisade_client::forecast::Going;
-use palisade_client::order::Wanted;
-use palisade_client::plans::{PlanRun, RunState};
+use palisade_client::backups::BackupListing;
+use palisade_client::forecast::HostsToLose;
+use palisade_client::host_off_statement::SILENCE_WARNING;
+use palisade_client::order::UnresolvedOrder;
+use palisade_client::plans::{PlanRun, PlanRunState};
 use palisade_client::routes;
-use palisade_client::statement::SILENCE_IS_NO_PROOF;
 use palisade_client::status::{
     DepartureKind, Forecast, HostStatus, Status, WorkloadStatus, join_with_and, join_with_or,
 };
-use palisade_client::verdict::could_start_on;
+use palisade_client::verdict::candidate_hosts;
 use palisade_core::config::OrderKind;
 use palisade_os::sync::lock;
 use palisade_os::time::from_unix_ms;
@@ -66,7 +66,7 @@ impl Preview {
             kept.pop_if(|last| is_unit && last.trim_start_matches('(').parse::<f64>().is_ok());
             kept.push(word);
         }
-        palisade_client::tokens::hash(&kept.join("/"))
+        palisade_client::tokens::hash_secret(&kept.join("/"))
     }
 
     fn say(&mut self, sentence: impl Into<String>) {
@@ -78,23 +78,23 @@ pub(crate) async fn preview(
     app: &App,
     visitor: &Visitor,
     cluster: Option<&str>,
-    wanted: &Wanted,
+    wanted: &UnresolvedOrder,
 ) -> Result<Preview, Refusal> {
     let (mut preview, mut prediction) = (Preview::default(), None);
     let mut present = None;
     if let Source::Agent(socket) = &app.source {
-        match agent::send(socket, request(routes::losses, wanted, None, visitor)).await {
-            Ok(answer) if wanted.verb.is_for_jobs() => preview.consequences = answer.losses,
+        match agent::send(socket, request(routes::protection_losses, wanted, None, visitor)).await {
+            Ok(answer) if wanted.kind.is_for_jobs() => preview.consequences = answer.losses,
             Ok(answer) => preview.losses = answer.losses,
             Err(why) => preview.losses.push(format!("what this action takes away is unknown: {why}")),
         }
         if let Some((going, how)) = departure(wanted) {
-            prediction = agent::send(socket, routes::prediction(going, how)).await.ok();
+            prediction = agent::send(socket, routes::forecast(going, how)).await.ok();
         }
         // The last report can be older than a colleague's order. If the agent does not answer, the losses above say so.
         present = agent::send(socket, routes::status()).await.ok();
     }
-    preview.warnings.extend(wanted.verb.warning.map(|warning| warning.replace("{}", &wanted.name)));
+    preview.warnings.extend(wanted.kind.warning.map(|warning| warning.replace("{}", &wanted.subject)));
     let clusters = lock(&app.clusters);
     let view = clusters.view(cluster, Instant::now())?;
     if let Some(report) = view.report {
@@ -106,18 +106,20 @@ pub(crate) async fn preview(
 }
 
 /// The hosts that an order takes away. A fence brings its proof at once, as if the host had left.
-fn departure(Wanted { verb, name, .. }: &Wanted) -> Option<(Going<'_>, DepartureKind)> {
+fn departure(
+    UnresolvedOrder { kind: verb, subject: name, .. }: &UnresolvedOrder,
+) -> Option<(HostsToLose<'_>, DepartureKind)> {
     let all = [
-        (OrderKind::Drain, Going::Host(name), DepartureKind::Drain),
-        (OrderKind::MaintenanceOn, Going::Host(name), DepartureKind::Leave),
-        (OrderKind::Fence, Going::Host(name), DepartureKind::Leave),
-        (OrderKind::SiteAway, Going::Site(name), DepartureKind::Drain),
+        (OrderKind::Drain, HostsToLose::Host(name), DepartureKind::Drain),
+        (OrderKind::MaintenanceOn, HostsToLose::Host(name), DepartureKind::Leave),
+        (OrderKind::Fence, HostsToLose::Host(name), DepartureKind::Leave),
+        (OrderKind::SiteAway, HostsToLose::Site(name), DepartureKind::Drain),
     ];
     all.into_iter().find_map(|(known, going, how)| (known == *verb).then_some((going, how)))
 }
 
 impl Preview {
-    fn add_departure(&mut self, wanted: &Wanted, prediction: Option<&Forecast>, status: &Status) {
+    fn add_departure(&mut self, wanted: &UnresolvedOrder, prediction: Option<&Forecast>, status: &Status) {
         if let Some(prediction) = prediction {
             for workload in &prediction.workloads {
                 let to = workload.starts_on.as_ref().and_then(|to| status.host_named(to));
@@ -132,7 +134,8 @@ impl Preview {
                 .extend(prediction.unprotected_guests.iter().filter_map(|on| on.note(prediction.departure)));
         } else if departure(wanted).is_some() {
             // The broker has no forecast.
-            let is_meant = |host: &String| *host == wanted.name || status.site_of(host) == Some(&wanted.name);
+            let is_meant =
+                |host: &String| *host == wanted.subject || status.site_of(host) == Some(&wanted.subject);
             for workload in
                 status.workloads.iter().filter(|workload| workload.busy_hosts.iter().any(is_meant))
             {
@@ -141,8 +144,8 @@ impl Preview {
         }
     }
 
-    fn add_own(&mut self, wanted: &Wanted, view: &View<'_>, status: &Status) {
-        let Wanted { verb, name, .. } = wanted;
+    fn add_own(&mut self, wanted: &UnresolvedOrder, view: &View<'_>, status: &Status) {
+        let UnresolvedOrder { kind: verb, subject: name, .. } = wanted;
         if [OrderKind::Fence, OrderKind::Confirm].contains(verb) {
             self.life = status.host_named(name).and_then(|host| host.incarnation.clone());
         }
@@ -181,7 +184,7 @@ impl Preview {
             format!(
                 "Its workloads then start on other hosts, unless a power device reports `on`. If {name} is still running, both write to the same data, and destroy it."
             ),
-            SILENCE_IS_NO_PROOF.to_owned(),
+            SILENCE_WARNING.to_owned(),
         ];
         if !status.quorate {
             let host = &status.host;
@@ -219,12 +222,12 @@ impl Preview {
 
     fn add_move(
         &mut self,
-        Wanted { verb, name, to, .. }: &Wanted,
+        UnresolvedOrder { kind: verb, subject: name, target_host: to, .. }: &UnresolvedOrder,
         workload: &WorkloadStatus,
         view: &View<'_>,
     ) {
         let from = workload.running_host().unwrap_or("no host");
-        let mut others = could_start_on(workload).unwrap_or_default();
+        let mut others = candidate_hosts(workload).unwrap_or_default();
         if others.is_empty() || !to.is_empty() {
             others.extend(view.hosts_to_retry(workload));
         }
@@ -268,45 +271,47 @@ impl Preview {
             }
             return;
         };
-        self.say(format!("{}. {}", plan.headline(), plan.tested()));
+        self.say(format!("{}. {}", plan.headline(), plan.describe_restore_test()));
         let paths: Vec<String> = plan.paths.iter().map(|path| path.display().to_string()).collect();
         self.say(format!("The restore replaces {}.", join_with_and(&paths)));
         self.say("The workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back.");
     }
 
-    fn add_plan(&mut self, wanted: &Wanted, view: &View<'_>) {
-        let run = view.cluster.notes.runs.get(&wanted.name).filter(|_| wanted.verb != OrderKind::PlanRun);
+    fn add_plan(&mut self, wanted: &UnresolvedOrder, view: &View<'_>) {
+        let run = view.cluster.notes.runs.get(&wanted.subject).filter(|_| wanted.kind != OrderKind::PlanRun);
         self.consequences.extend(run.and_then(|run| answered(run, wanted)));
-        if let Some(point) = &wanted.at {
-            self.add_restore(view, &wanted.name, point);
+        if let Some(point) = &wanted.restore_point {
+            self.add_restore(view, &wanted.subject, point);
         }
-        let listing = restore::listing(view, &wanted.name);
-        if let (Some(time), Some(oldest_ms)) =
-            (wanted.at.as_ref().and_then(RestorePoint::time), listing.and_then(Listing::oldest_ms))
-            && time + Duration::from_secs(1) <= from_unix_ms(oldest_ms)
+        let listing = restore::listing(view, &wanted.subject);
+        if let (Some(time), Some(oldest_ms)) = (
+            wanted.restore_point.as_ref().and_then(RestorePoint::time),
+            listing.and_then(BackupListing::oldest_ms),
+        ) && time + Duration::from_secs(1) <= from_unix_ms(oldest_ms)
         {
             self.obstacle = Some("No backup is that old. Choose a later time. For a backup of another cluster, run `palisade restore` on a host".to_owned());
         }
-        let Ok(plan) = view.plan(&wanted.name) else {
-            return self.warnings.push(format!("The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.", wanted.name));
+        let Ok(plan) = view.plan(&wanted.subject) else {
+            return self.warnings.push(format!("The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.", wanted.subject));
         };
-        if wanted.verb == OrderKind::PlanStop {
+        if wanted.kind == OrderKind::PlanStop {
             return self.say("the plan ends. The steps that are done are not taken back");
-        } else if wanted.verb == OrderKind::PlanUndo {
+        } else if wanted.kind == OrderKind::PlanUndo {
             return self
                 .say("the steps that are done are taken back, the last one first, as far as they can be");
         }
-        let first = run
-            .map_or(0, |run| run.at + usize::from(wanted.verb == OrderKind::PlanNext && wanted.at.is_none()));
+        let first = run.map_or(0, |run| {
+            run.step_index + usize::from(wanted.kind == OrderKind::PlanNext && wanted.restore_point.is_none())
+        });
         for (at, step) in plan.steps.iter().enumerate().skip(first) {
             self.warnings.extend(step.warning.clone());
-            self.say(format!("step {}: {}", at + 1, step.words));
+            self.say(format!("step {}: {}", at + 1, step.description));
         }
     }
 }
 
 fn could_start(workload: &WorkloadStatus) -> String {
-    match could_start_on(workload) {
+    match candidate_hosts(workload) {
         None => "it is unknown which host can start it".to_owned(),
         Some(hosts) if hosts.is_empty() => "no other host can start it now".to_owned(),
         Some(hosts) => format!("it can start on {}", join_with_or(&hosts)),
@@ -314,14 +319,16 @@ fn could_start(workload: &WorkloadStatus) -> String {
 }
 
 /// What an order to a plan answers.
-fn answered(run: &PlanRun, wanted: &Wanted) -> Option<String> {
-    let step = run.step();
+fn answered(run: &PlanRun, wanted: &UnresolvedOrder) -> Option<String> {
+    let step = run.describe_step();
     Some(match (&run.state, run.question() == Some(wanted.question?)) {
-        (RunState::Asks(text), true) => format!("The plan asks: {text}"),
-        (RunState::Halted(why), true) if wanted.verb == OrderKind::PlanNext && wanted.at.is_none() => {
+        (PlanRunState::AwaitsAnswer(text), true) => format!("The plan asks: {text}"),
+        (PlanRunState::Halted(why), true)
+            if wanted.kind == OrderKind::PlanNext && wanted.restore_point.is_none() =>
+        {
             format!("This skips {step}, which has failed: {why}")
         }
-        (RunState::Halted(why), true) => format!("The plan waits at {step}: {why}"),
+        (PlanRunState::Halted(why), true) => format!("The plan waits at {step}: {why}"),
         _ => format!("This answer will be rejected, because the plan has gone on. Now {}", run.summary()),
     })
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use palisade_client::effect::{EFFECT_TIMEOUT, Effect, FenceOrder, Progress};
 use palisade_client::jobs::LastRun;
 use palisade_client::notes::NoteHead;
-use palisade_client::notices::NOTICES;
-use palisade_client::order::Wanted;
-use palisade_client::plans::RunState;
+use palisade_client::notices::NOTICES_NOTE;
+use palisade_client::order::UnresolvedOrder;
+use palisade_client::order_effect::{AcceptedFenceOrder, EFFECT_TIMEOUT, EffectProgress, OrderEffect};
+use palisade_client::plans::PlanRunState;
 use palisade_client::status::{NoteState, Status};
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::SubjectKind;
@@ -50,36 +50,39 @@ pub(super) struct Before {
 
 /// One look at an order.
 pub(super) struct Reading {
-    pub(super) progress: Progress,
+    pub(super) progress: EffectProgress,
     pub(super) share: Option<Share>,
     /// For how long after the order it may stay without its effect. `None`: the work goes on, and has limits of its own.
     pub(super) limit: Option<Duration>,
 }
 
 impl Reading {
-    pub(super) fn of(progress: Progress) -> Self {
+    pub(super) fn of(progress: EffectProgress) -> Self {
         Self { progress, share: None, limit: Some(EFFECT_TIMEOUT) }
     }
 
     pub(super) fn working(words: String, share: Option<Share>) -> Self {
         Self {
-            progress: Progress::Pending(words),
+            progress: EffectProgress::Pending(words),
             share: share.filter(|share| share.total_bytes > 0),
             limit: None,
         }
     }
 
     /// Of an order that is so old, and has started a job.
-    pub(super) fn of_run(LastRun { begun_ms, progress, end }: LastRun, age: Duration) -> Self {
+    pub(super) fn of_run(
+        LastRun { started_ago_ms: begun_ms, progress, outcome: end }: LastRun,
+        age: Duration,
+    ) -> Self {
         match (end, progress) {
             _ if begun_ms.is_none_or(|begun_ms| begun_ms > duration_ms(age)) => Self {
                 limit: Some(BEGIN_TIME),
-                ..Self::of(Progress::Pending("the run has not begun".to_owned()))
+                ..Self::of(EffectProgress::Pending("the run has not begun".to_owned()))
             },
             (Some(end), _) => Self::of(match (end.failure, end.warning) {
-                (Some(why), _) => Progress::Failed(why),
-                (None, Some(warning)) => Progress::Done(format!("{}. Warning: {warning}", end.result)),
-                (None, None) => Progress::Done(end.result),
+                (Some(why), _) => EffectProgress::Failed(why),
+                (None, Some(warning)) => EffectProgress::Done(format!("{}. Warning: {warning}", end.result)),
+                (None, None) => EffectProgress::Done(end.result),
             }),
             (None, progress) => {
                 let progress = progress.unwrap_or_default();
@@ -93,24 +96,24 @@ impl Reading {
 }
 
 /// The head of the note that an order for `palisade-jobs` changes, and its number.
-fn note<'a>(wanted: &Wanted, status: &'a Status) -> Option<(&'a NoteHead, u64)> {
-    if wanted.verb.is_drill() {
+fn note<'a>(wanted: &UnresolvedOrder, status: &'a Status) -> Option<(&'a NoteHead, u64)> {
+    if wanted.kind.is_drill() {
         return status.newest_drill().and_then(|head| Some((head, head.drill_number()?.into())));
     }
-    let is_meant = |head: &&NoteHead| match wanted.verb.subject_kind() == SubjectKind::Plan {
-        true => head.plan_name() == Some(&wanted.name),
-        false => head.name == NOTICES,
+    let is_meant = |head: &&NoteHead| match wanted.kind.subject_kind() == SubjectKind::Plan {
+        true => head.plan_name() == Some(&wanted.subject),
+        false => head.name == NOTICES_NOTE,
     };
     status.notes.iter().find(is_meant).map(|head| (head, head.version))
 }
 
 impl Before {
-    pub(super) fn of(wanted: &Wanted, view: &View<'_>) -> Self {
+    pub(super) fn of(wanted: &UnresolvedOrder, view: &View<'_>) -> Self {
         let Some(status) = view.report.map(|report| report.status()) else { return Self::default() };
-        let place = match wanted.verb.subject_kind() == SubjectKind::Host {
-            true => FenceOrder::life_of(status, &wanted.name),
+        let place = match wanted.kind.subject_kind() == SubjectKind::Host {
+            true => AcceptedFenceOrder::incarnation_of(status, &wanted.subject),
             false => {
-                status.workload_named(&wanted.name).and_then(|one| one.running_host()).map(str::to_owned)
+                status.workload_named(&wanted.subject).and_then(|one| one.running_host()).map(str::to_owned)
             }
         };
         Self {
@@ -122,18 +125,23 @@ impl Before {
     }
 
     /// `None`: no report is newer than the order, which is so old.
-    pub(super) fn read(&mut self, wanted: &Wanted, age: Duration, view: &View<'_>) -> Option<Reading> {
+    pub(super) fn read(
+        &mut self,
+        wanted: &UnresolvedOrder,
+        age: Duration,
+        view: &View<'_>,
+    ) -> Option<Reading> {
         let newer = |host: &str| Some(view.fresh(host).filter(|report| report.age(view.now) < age)?.status());
         let status = newer(&view.report?.host)?;
-        let Some(mut effect) = Effect::of(wanted, self.place.clone()) else {
+        let Some(mut effect) = OrderEffect::from_order(wanted, self.place.clone()) else {
             return Some(self.of_note(wanted, status, view));
         };
         // Only its own host knows how the migration of a guest goes.
-        let status = effect.host_with_guests(status).and_then(newer).unwrap_or(status);
+        let status = effect.migration_source(status).and_then(newer).unwrap_or(status);
         effect.set_age(age);
         let mut all = status.hosts.iter().filter_map(|host| newer(&host.name));
         let status =
-            effect.fence_order().and_then(|order| all.find(|one| order.is_known_to(one))).unwrap_or(status);
+            effect.fence_order().and_then(|order| all.find(|one| order.is_handled_by(one))).unwrap_or(status);
         if let Some((name, migration)) = effect.migrations(status).first() {
             let share = Share {
                 done_bytes: migration.total_bytes.saturating_sub(migration.remaining_bytes),
@@ -144,46 +152,56 @@ impl Before {
                 Some(share),
             ));
         }
-        if let Effect::Moved { left, .. } = &mut effect {
+        if let OrderEffect::Moved { has_left_source: left, .. } = &mut effect {
             *left = self.has_left;
         }
-        let mut progress = match effect.outcome(status, |host| newer(host).cloned()) {
-            Progress::Done(lines) => {
-                let kills = effect.kills(status, age, |host| newer(host).cloned());
-                Progress::Done(lines.lines().map(str::to_owned).chain(kills).collect::<Vec<_>>().join("; "))
+        let mut progress = match effect.overall_progress(status, |host| newer(host).cloned()) {
+            EffectProgress::Done(lines) => {
+                let kills = effect.kill_warnings(status, age, |host| newer(host).cloned());
+                EffectProgress::Done(
+                    lines.lines().map(str::to_owned).chain(kills).collect::<Vec<_>>().join("; "),
+                )
             }
-            other @ (Progress::Failed(_) | Progress::Pending(_) | Progress::Stuck(_)) => other,
+            other @ (EffectProgress::Failed(_) | EffectProgress::Pending(_) | EffectProgress::Stuck(_)) => {
+                other
+            }
         };
-        self.has_left = matches!(effect, Effect::Moved { left: true, .. });
-        if let Progress::Pending(_) = progress
-            && let Some(alarm) =
-                status.view.iter().filter_map(|host| newer(host)).find_map(|there| effect.alarm(there))
+        self.has_left = matches!(effect, OrderEffect::Moved { has_left_source: true, .. });
+        if let EffectProgress::Pending(_) = progress
+            && let Some(alarm) = status
+                .view
+                .iter()
+                .filter_map(|host| newer(host))
+                .find_map(|there| effect.start_failure(there))
         {
-            progress = Progress::Stuck(alarm.to_owned());
+            progress = EffectProgress::Stuck(alarm.to_owned());
         }
         // A server boots for minutes.
-        let times = if matches!(effect, Effect::Member(_) | Effect::Returned(_)) { 3 } else { 1 };
+        let times = if matches!(effect, OrderEffect::Member(_) | OrderEffect::Returned(_)) { 3 } else { 1 };
         Some(Reading { limit: Some(EFFECT_TIMEOUT * times), ..Reading::of(progress) })
     }
 
-    fn of_note(&self, wanted: &Wanted, status: &Status, view: &View<'_>) -> Reading {
-        let verb = wanted.verb;
+    fn of_note(&self, wanted: &UnresolvedOrder, status: &Status, view: &View<'_>) -> Reading {
+        let verb = wanted.kind;
         let Some((head, _)) =
             note(wanted, status).filter(|(_, number)| *number > self.number || verb == OrderKind::DrillStop)
         else {
-            return Reading::of(Progress::Pending("the cluster has not recorded the action yet".to_owned()));
+            return Reading::of(EffectProgress::Pending(
+                "the cluster has not recorded the action yet".to_owned(),
+            ));
         };
         let words = head.summary.clone();
         if verb.is_drill() || verb.subject_kind() == SubjectKind::Plan {
-            let run = view.cluster.notes.runs.get(&wanted.name).filter(|run| run.summary() == head.summary);
-            let words = run.map_or(words, |run| run.state_in_words());
+            let run =
+                view.cluster.notes.runs.get(&wanted.subject).filter(|run| run.summary() == head.summary);
+            let words = run.map_or(words, |run| run.describe_state());
             let is_stop = matches!(verb, OrderKind::DrillStop | OrderKind::PlanStop);
             let is_done = match (&head.state, run.map(|run| &run.state)) {
                 _ if head.runs_on.is_some() => None,
                 _ if is_stop => Some(true),
                 (NoteState::Passed | NoteState::Done, _) => Some(true),
                 (NoteState::Undone, _) => Some(verb == OrderKind::PlanUndo),
-                (NoteState::Waiting, Some(RunState::Halted(_))) => Some(false),
+                (NoteState::Waiting, Some(PlanRunState::Halted(_))) => Some(false),
                 // An answer has done its part when the plan asks its next question.
                 (NoteState::Waiting, Some(_)) => (verb != OrderKind::PlanRun).then_some(true),
                 (NoteState::Waiting, None) => None,
@@ -191,14 +209,14 @@ impl Before {
             };
             return match is_done {
                 None => Reading::working(words, None),
-                Some(true) => Reading::of(Progress::Done(words)),
-                Some(false) => Reading::of(Progress::Failed(words)),
+                Some(true) => Reading::of(EffectProgress::Done(words)),
+                Some(false) => Reading::of(EffectProgress::Failed(words)),
             };
         }
         let is_there = match verb == OrderKind::Acknowledge {
             true => head.state != NoteState::Waiting,
             false => (head.state == NoteState::Muted) == (verb == OrderKind::Mute),
         };
-        Reading::of(if is_there { Progress::Done(words) } else { Progress::Pending(words) })
+        Reading::of(if is_there { EffectProgress::Done(words) } else { EffectProgress::Pending(words) })
     }
 }

@@ -5,9 +5,9 @@ use std::time::Instant;
 use axum::extract::{Form, Query};
 use axum::response::Response;
 use maud::{Markup, html};
-use palisade_client::command_line;
-use palisade_client::order::{REASON_MAX, Wanted, one_line};
-use palisade_client::plans::{PlanRun, Question};
+use palisade_client::format_command;
+use palisade_client::order::{REASON_CHARS_MAX, UnresolvedOrder, check_reason};
+use palisade_client::plans::{PlanRun, QuestionId};
 use palisade_core::config::{OrderKind, parse_duration};
 use palisade_os::sync::lock;
 use serde::Deserialize;
@@ -41,7 +41,7 @@ pub(super) struct Filled {
     /// The data that a plan restores. If it is empty, the page asks for it.
     at: Option<String>,
     /// The wait of a plan at which the operator has chosen the answer.
-    question: Option<Question>,
+    question: Option<QuestionId>,
     reason: String,
     signed: String,
     /// The digest of the preview that the operator has read.
@@ -113,12 +113,12 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
             .map(|length| length.0)
             .ok_or_else(|| format!("`{length}` is not a valid length of time. Write it like 30min or 2h")),
     };
-    let length_ms = match one_line(reason).and(length_ms) {
+    let length_ms = match check_reason(reason).and(length_ms) {
         Ok(length_ms) => length_ms,
         Err(fault) => return page(&visit, &filled, Some(&fault)).await,
     };
     if filled.order == OrderKind::Confirm.name
-        && (filled.typed.trim() != filled.about || one_line(&filled.checked).is_err())
+        && (filled.typed.trim() != filled.about || check_reason(&filled.checked).is_err())
     {
         let fault =
             format!("Nothing was done. Say what you have checked, and type the name `{}`", filled.about);
@@ -139,7 +139,7 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
     order::show(visit, &id)
 }
 
-async fn preview(visit: &Visit, filled: &Filled) -> Result<(Wanted, Preview), Refusal> {
+async fn preview(visit: &Visit, filled: &Filled) -> Result<(UnresolvedOrder, Preview), Refusal> {
     // The agent tells the losses only of a complete order.
     let lasts = orders::verb(&visit.app, &filled.order)?.has_duration;
     let length_ms = parse_duration(LENGTH).filter(|_| lasts).map_or(0, |length| length.0);
@@ -197,26 +197,26 @@ pub(super) fn consequences(preview: &Preview) -> Markup {
     }
 }
 
-fn hidden_fields(wanted: &Wanted, form: &str, preview: &Preview) -> Markup {
+fn hidden_fields(wanted: &UnresolvedOrder, form: &str, preview: &Preview) -> Markup {
     html! {
         input type="hidden" name="form" value=(form);
         input type="hidden" name="forecast" value=(preview.digest());
-        input type="hidden" name="order" value=(wanted.verb.name);
-        input type="hidden" name="about" value=(wanted.name);
-        input type="hidden" name="to" value=(wanted.to);
-        @if let Some(at) = &wanted.at { input type="hidden" name="at" value=(at); }
+        input type="hidden" name="order" value=(wanted.kind.name);
+        input type="hidden" name="about" value=(wanted.subject);
+        input type="hidden" name="to" value=(wanted.target_host);
+        @if let Some(at) = &wanted.restore_point { input type="hidden" name="at" value=(at); }
         @if let Some(question) = wanted.question { input type="hidden" name="question" value=(question); }
     }
 }
 
 /// `is_first`: a form that is shown again gets no focus, so that a second Enter does not send it unread.
-fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview, is_first: bool) -> Markup {
+fn own_fields(wanted: &UnresolvedOrder, filled: &Filled, preview: &Preview, is_first: bool) -> Markup {
     let is_short = preview.losses.len() + preview.consequences.len() <= SENTENCES_MAX;
     html! {
-        @if wanted.verb == OrderKind::Confirm {
+        @if wanted.kind == OrderKind::Confirm {
             label for="checked" { "What have you checked?" }
             p.hint #checks { "Such as: both power cords are out." }
-            input #checked name="checked" value=(filled.checked) required maxlength=(REASON_MAX) autocomplete="off" aria-describedby="checks";
+            input #checked name="checked" value=(filled.checked) required maxlength=(REASON_CHARS_MAX) autocomplete="off" aria-describedby="checks";
             label for="even_if_on" { "If a power device reports on" }
             p.hint #power { "A PDU also reports on after the power cords are pulled. The audit log records an override." }
             select #even_if_on name="even_if_on" aria-describedby="power" {
@@ -226,23 +226,23 @@ fn own_fields(wanted: &Wanted, filled: &Filled, preview: &Preview, is_first: boo
             label for="typed" { "Type the name of the host" }
             input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
         }
-        @if wanted.verb.has_duration { label for="length" { "For how long" } p.hint { "The text above assumes " (LENGTH) "." } input #length name="length" value=(filled.length) required autocomplete="off"; }
+        @if wanted.kind.has_duration { label for="length" { "For how long" } p.hint { "The text above assumes " (LENGTH) "." } input #length name="length" value=(filled.length) required autocomplete="off"; }
         label for="reason" { "Reason" @if !preview.is_dangerous() { " (optional)" } }
         p.hint #hint { "The audit log keeps it, with your name and the time." }
-        input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short && is_first && wanted.verb != OrderKind::Confirm]
-            maxlength=(REASON_MAX) autocomplete="off" aria-describedby="hint";
+        input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short && is_first && wanted.kind != OrderKind::Confirm]
+            maxlength=(REASON_CHARS_MAX) autocomplete="off" aria-describedby="hint";
     }
 }
 
-fn signed_fields(view: &View<'_>, wanted: &Wanted, filled: &Filled) -> Markup {
+fn signed_fields(view: &View<'_>, wanted: &UnresolvedOrder, filled: &Filled) -> Markup {
     let hosts = view.report.iter().flat_map(|report| &report.status().view);
     // A host does not fence itself.
-    let to = hosts.into_iter().find(|host| **host != wanted.name).map_or("HOST", String::as_str);
-    let lasts = if wanted.verb.has_duration { " --for 1h" } else { "" };
-    let at = wanted.at.as_ref().map(|at| command_line(&["--at".to_owned(), at.to_string()]));
+    let to = hosts.into_iter().find(|host| **host != wanted.subject).map_or("HOST", String::as_str);
+    let lasts = if wanted.kind.has_duration { " --for 1h" } else { "" };
+    let at = wanted.restore_point.as_ref().map(|at| format_command(&["--at".to_owned(), at.to_string()]));
     let at = at.map(|at| format!(" {at}")).unwrap_or_default();
     let question = wanted.question.map(|question| format!(" --question {question}")).unwrap_or_default();
-    let what = format!("{} {}", wanted.verb.name, wanted.name);
+    let what = format!("{} {}", wanted.kind.name, wanted.subject);
     html! {
         label for="signed" { "Signed command" }
         p.hint #hint {

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use palisade_client::span;
+use palisade_client::format_duration;
 use palisade_core::config::job::JobStatus;
 
 use super::parts::{ago, label, prose, rating, some_of, table, text, value};
@@ -70,7 +70,8 @@ fn row(visit: &Visit, view: &View<'_>, backup: &Backup<'_>) -> Vec<Markup> {
         @else if let Some(progress) = &save.progress { (progress.step) " on " (report.host) }
         @else { "runs on " (report.host) }
     };
-    let took = prove.and_then(|job| job.last_restore_test.as_ref()).map(|proof| span(proof.recovery_ms));
+    let took =
+        prove.and_then(|job| job.last_restore_test.as_ref()).map(|proof| format_duration(proof.recovery_ms));
     vec![
         text(name),
         save.workload

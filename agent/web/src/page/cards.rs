@@ -1,12 +1,12 @@
 //! The picture of a cluster: a card for each host, by site, and one for the witness.
 
 use maud::{Markup, html};
-use palisade_client::duration::length;
-use palisade_client::inventory::Used;
+use palisade_client::duration::format_whole_duration;
+use palisade_client::inventory::Utilization;
 use palisade_client::status::{
     HostHealth, HostState, HostStatus, ReplicaRole, SiteState, SiteStatus, Status, WorkloadStatus,
 };
-use palisade_client::verdict::{Topic, could_start_on};
+use palisade_client::verdict::{ProblemTopic, candidate_hosts};
 use palisade_core::record::AlarmCode;
 
 use super::Visit;
@@ -58,11 +58,13 @@ impl Cards<'_> {
     fn is_well(&self, host: &HostStatus) -> bool {
         let name = &host.name;
         let has_alarm = self.view.findings.iter().any(|finding| match &finding.problem.topic {
-            Topic::Alarm(_, about) if about.host.is_some() => about.host.as_ref() == Some(name),
-            Topic::Alarm(..) | Topic::Probe(_) => finding.reported_by == [name],
-            Topic::Down(_) | Topic::Missing(_) | Topic::Uncovered(..) | Topic::Named(_) | Topic::Other => {
-                false
-            }
+            ProblemTopic::Alarm(_, about) if about.host.is_some() => about.host.as_ref() == Some(name),
+            ProblemTopic::Alarm(..) | ProblemTopic::FailingProbe(_) => finding.reported_by == [name],
+            ProblemTopic::Down(_)
+            | ProblemTopic::HostMissing(_)
+            | ProblemTopic::CoverageGap(..)
+            | ProblemTopic::NamedState(_)
+            | ProblemTopic::Other => false,
         });
         let is_troubled = |one: &WorkloadStatus| {
             comes_to(one, name) || (one.running_host() == Some(name) && self.view.outage(one).is_some())
@@ -125,9 +127,13 @@ impl Cards<'_> {
     fn host(&self, host: &HostStatus) -> Markup {
         let (state, mut words) = protection::of_host(host);
         if let Some(ms) = host.heard_ago_ms.filter(|_| is_unreachable(host) && !host.is_heard()) {
-            words += &format!(" for {}", length(ms));
+            words += &format!(" for {}", format_whole_duration(ms));
         } else if let Some(left) = host.maintenance_remaining_ms {
-            words += &if left == 0 { ", overdue".to_owned() } else { format!(", {} left", length(left)) };
+            words += &if left == 0 {
+                ", overdue".to_owned()
+            } else {
+                format!(", {} left", format_whole_duration(left))
+            };
         }
         let heading = html! {
             (label(state, &words))
@@ -150,14 +156,14 @@ impl Cards<'_> {
             one.guest
                 .as_ref()
                 .and_then(|guest| guest.memory_bytes)
-                .or_else(|| self.view.cluster.inventory.workloads.get(&one.name)?.memory)
+                .or_else(|| self.view.cluster.inventory.workloads.get(&one.name)?.memory_bytes)
         };
         let soon: u64 =
             self.status.workloads.iter().filter(|one| comes_to(one, &host.name)).filter_map(needs).sum();
         let gib = |bytes: u64| format!("{:.*}", usize::from(bytes < 10 << 30), (bytes >> 20) as f64 / 1024.0);
         let memory = load.and_then(|load| load.usage.memory).and_then(|now| {
             let more = if soon == 0 { String::new() } else { format!(" + {}", gib(soon)) };
-            let later = Used { used: now.used.saturating_add(soon), ..now };
+            let later = Utilization { used: now.used.saturating_add(soon), ..now };
             Some((
                 now.percent()?,
                 later.percent()?,
@@ -253,7 +259,7 @@ impl Cards<'_> {
             @if devices.is_empty() { "fence device " @if may_have_device { (label(State::Unknown, "unknown")) } @else { (label(State::Alarm, "none")) } }
             @if !host.is_out_of_cluster() {
                 " · watchdog " @if has_watchdog { "armed" } @else { span.warn { "none" } }
-                @if let Some(links) = self.view.cluster.inventory.links.get(&host.name) {
+                @if let Some(links) = self.view.cluster.inventory.link_counts.get(&host.name) {
                     " · "
                     @if is_unreachable(host) { span.bad { "0 of " (links) " links" } }
                     @else if self.view.alarm(AlarmCode::LinkSilent, &host.name).is_some() { span.warn { "a link is down" } }
@@ -269,7 +275,7 @@ fn comes_to(workload: &WorkloadStatus, host: &String) -> bool {
     let is_first = || {
         workload.should_run()
             && !workload.awaits_fencing_of.is_empty()
-            && could_start_on(workload).unwrap_or_default().first() == Some(host)
+            && candidate_hosts(workload).unwrap_or_default().first() == Some(host)
     };
     workload.is_down()
         && workload.unmanaged_remaining_ms.is_none()

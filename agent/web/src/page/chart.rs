@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use maud::{Markup, html};
-use palisade_client::duration::length;
-use palisade_client::span;
+use palisade_client::duration::format_whole_duration;
+use palisade_client::format_duration;
 use palisade_journal::incident::outages::Past;
 
 use super::rfc3339;
@@ -29,7 +29,7 @@ pub(super) fn of(past: &Past, days: i64, now_ms: i64) -> Markup {
             small {
                 @match whole.percent {
                     Some(percent) if whole.known_ms == days * DAY_MS => { (percent) " % available" }
-                    Some(percent) if whole.known_ms >= DAY_MS => { (percent) " % available in the " (length(whole.known_ms.unsigned_abs())) " on record" }
+                    Some(percent) if whole.known_ms >= DAY_MS => { (percent) " % available in the " (format_whole_duration(whole.known_ms.unsigned_abs())) " on record" }
                     Some(_) | None => { "less than a day on record" }
                 }
             }
@@ -66,15 +66,15 @@ pub(super) fn strip(past: &Past, now_ms: i64) -> Markup {
         }
         " "
         @if known_ms == 0 { "no record" }
-        @else if down_ms > 0 { (length(down_ms.unsigned_abs().max(1000))) " down" }
-        @else { "no outage" @if known_days < days { " in " (length(known_ms.unsigned_abs())) } }
+        @else if down_ms > 0 { (format_whole_duration(down_ms.unsigned_abs().max(1000))) " down" }
+        @else { "no outage" @if known_days < days { " in " (format_whole_duration(known_ms.unsigned_abs())) } }
     }
 }
 
 fn bar(class: &str, x: i64, width: i64, ms: i64, words: &str) -> Markup {
     let lines = 1.0 + Duration::from_millis(ms.unsigned_abs()).as_secs_f64().log(60.0);
     let height = (lines * HEIGHT / 4.0).clamp(4.0, HEIGHT).round();
-    html! { @if ms > 0 { rect class=(class) x=(x) y=(HEIGHT - height) width=(width) height=(height) { title { (words) " " (span(ms.unsigned_abs())) } } } }
+    html! { @if ms > 0 { rect class=(class) x=(x) y=(HEIGHT - height) width=(width) height=(height) { title { (words) " " (format_duration(ms.unsigned_abs())) } } } }
 }
 
 fn day(time_ms: i64) -> String {
@@ -82,7 +82,7 @@ fn day(time_ms: i64) -> String {
 }
 
 fn words(Availability { known_ms, down_ms, planned_ms, outages, .. }: &Availability, days: i64) -> String {
-    let length = |ms: &i64| span(ms.unsigned_abs());
+    let length = |ms: &i64| format_duration(ms.unsigned_abs());
     let mut words = match outages {
         _ if *known_ms == 0 => return "The audit logs do not show that the workload has run.".to_owned(),
         0 => "No outage.".to_owned(),

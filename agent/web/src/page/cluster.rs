@@ -1,11 +1,11 @@
 //! The overview of a cluster: the verdict with what helps, then the hosts, then the protection of each workload.
 
 use maud::{Markup, html};
-use palisade_client::duration::length;
+use palisade_client::duration::format_whole_duration;
 use palisade_client::notes::NoteHead;
-use palisade_client::notices::{NOTICES, Notice, notices_of};
+use palisade_client::notices::{NOTICES_NOTE, Notice, host_note_name};
 use palisade_client::status::{HostState, HostStatus, NoteState};
-use palisade_client::verdict::{Problem, outlook, spared_ms, without_watchdog};
+use palisade_client::verdict::{Problem, describe_coverage, fence_delay_left_ms, no_watchdog_note};
 use palisade_core::config::OrderKind;
 use palisade_core::record::AlarmCode;
 
@@ -102,7 +102,7 @@ fn content(visit: &Visit, view: &View<'_>, trouble: Option<&str>, orders: &Marku
             (alarms(visit, view, view.findings.iter().filter(|finding| finding.state != State::Down)))
             (notices)
             (incident::section(visit, view, Part::All, LISTED))
-            @if let Some(note) = status.as_ref().and_then(without_watchdog) { p.quiet #watchdog { (prose(&note)) } }
+            @if let Some(note) = status.as_ref().and_then(no_watchdog_note) { p.quiet #watchdog { (prose(&note)) } }
             @for note in status.iter().flat_map(|status| status.untested_notes()) { p.quiet { (prose(&note)) } }
         }
     }
@@ -189,21 +189,21 @@ fn reason(view: &View<'_>) -> String {
             && status.workloads.iter().any(|one| one.is_down() && one.awaits_fencing_of.contains(host))
     };
     let awaited: Vec<&String> = status.hosts.iter().map(|host| &host.name).filter(is_awaited).collect();
-    let Some(Finding { problem, .. }) = worst else { return outlook(status) };
+    let Some(Finding { problem, .. }) = worst else { return describe_coverage(status) };
     let first = |text: &str| format!("{}.", text.split(". ").next().unwrap_or(text));
-    let spared = status.hosts.iter().find_map(|host| Some((&host.name, spared_ms(status, host)?)));
+    let spared = status.hosts.iter().find_map(|host| Some((&host.name, fence_delay_left_ms(status, host)?)));
     if let Some((host, left_ms)) = spared.filter(|_| view.state != State::Down) {
         return format!(
             "Host {host} is unreachable. If it is not back in {}, it is fenced.",
-            length(left_ms)
+            format_whole_duration(left_ms)
         );
     }
     match awaited.as_slice() {
-        [] if view.state == State::Down => {
-            first(problem.why.as_ref().or(problem.now.as_ref()).unwrap_or(&problem.what))
-        }
-        [] if view.state == State::Planned => first(&problem.what),
-        [] => format!("No workload is down, but {}", first(&problem.what)),
+        [] if view.state == State::Down => first(
+            problem.reason.as_ref().or(problem.cluster_response.as_ref()).unwrap_or(&problem.description),
+        ),
+        [] if view.state == State::Planned => first(&problem.description),
+        [] => format!("No workload is down, but {}", first(&problem.description)),
         [host] => format!(
             "Host {host} is unreachable. Its workloads cannot start elsewhere until {host} is known to be off."
         ),
@@ -227,12 +227,12 @@ fn outages(visit: &Visit, view: &View<'_>, is_open: bool) -> Markup {
             details open[is_open] {
                 summary { "Details, and what you can do on a host" }
                 @for (at, problem) in down.iter().enumerate() {
-                    @if down.len() > 1 { h2 { (problem.what) } }
+                    @if down.len() > 1 { h2 { (problem.description) } }
                     dl.facts {
-                        @for (name, words) in [("Why", &problem.why), ("Now", &problem.now), ("You can", &problem.remedy)] {
+                        @for (name, words) in [("Why", &problem.reason), ("Now", &problem.cluster_response), ("You can", &problem.remedy)] {
                             @if let Some(words) = words { dt { (name) } dd { (prose(words)) } }
                         }
-                        @for one in &problem.follows { dt { "Also" } dd { (prose(&one.what)) } }
+                        @for one in &problem.consequences { dt { "Also" } dd { (prose(&one.description)) } }
                     }
                     @if at > 0 { (visit.actions(&actions::of_problem(view, problem))) }
                 }
@@ -245,24 +245,26 @@ fn outages(visit: &Visit, view: &View<'_>, is_open: bool) -> Markup {
 fn notifications(view: &View<'_>) -> (Markup, bool) {
     // A host without a quorum has incidents of its own.
     let status = view.report.map(|report| report.status()).filter(|status| !status.quorate);
-    let own = status.and_then(|status| Some(notices_of(status.host_named(&status.host)?.id)));
+    let own = status.and_then(|status| Some(host_note_name(status.host_named(&status.host)?.id)));
     let named = |name: &str| view.heads().iter().find(|head| head.name == name);
-    let head =
-        own.and_then(|own| named(&own)).filter(|head| head.state == NoteState::Waiting).or(named(NOTICES));
+    let head = own
+        .and_then(|own| named(&own))
+        .filter(|head| head.state == NoteState::Waiting)
+        .or(named(NOTICES_NOTE));
     let open: Vec<&Notice> =
         view.cluster.notes.notices.all.iter().filter(|notice| notice.is_open()).collect();
-    let waits =
-        head.is_some_and(|head| head.state == NoteState::Waiting) || open.iter().any(|notice| notice.waits());
+    let waits = head.is_some_and(|head| head.state == NoteState::Waiting)
+        || open.iter().any(|notice| notice.awaits_acknowledgement());
     let section = html! {
         @if let Some(head) = head.filter(|_| view.state != State::Unknown && (waits || !open.is_empty())) {
             section {
                 h2 { "Notifications " @if head.state == NoteState::Waiting { small { (head.summary) } } }
                 ul.list {
                     @for notice in open {
-                        @if let Some((by, _)) = &notice.acknowledged { li { "Incident " (notice.label()) " is acknowledged by " (prose(by)) } }
-                        @for (channel, sent) in notice.deliveries.iter().filter(|_| notice.waits()) {
+                        @if let Some((by, _)) = &notice.acknowledged_by { li { "Incident " (notice.label()) " is acknowledged by " (prose(by)) } }
+                        @for (channel, sent) in notice.deliveries.iter().filter(|_| notice.awaits_acknowledgement()) {
                             li {
-                                "Incident " (notice.label()) " to " (channel) " at " (moment(sent.time_ms)) ": "
+                                "Incident " (notice.label()) " to " (channel) " at " (moment(sent.last_attempt_ms)) ": "
                                 @if sent.has_failed { (label(State::Alarm, "not sent")) " " } (prose(&sent.answer))
                             }
                         }
@@ -320,7 +322,7 @@ pub(super) fn alarms<'a>(
                         li {
                             span {
                                 (label(*state, match state { State::Planned => "planned", State::Down => "down", State::Well | State::Alarm | State::Unknown => "alarm" }))
-                                @if let Some(ms) = problem.for_ms { " for " (length(ms)) }
+                                @if let Some(ms) = problem.duration_ms { " for " (format_whole_duration(ms)) }
                                 @if !reported_by.is_empty() && *state != State::Planned { span.quiet { " reported by " (some_of(reported_by)) } }
                             }
                             (alarm(visit, view, problem))
@@ -336,12 +338,14 @@ pub(super) fn alarms<'a>(
 fn alarm(visit: &Visit, view: &View<'_>, problem: &Problem) -> Markup {
     let buttons = actions::of_problem(view, problem);
     let has_button = buttons.iter().any(|button| visit.may_give(button.verb));
-    let mut sentences = problem.what.splitn(if has_button { 2 } else { 1 }, ". ");
+    let mut sentences = problem.description.splitn(if has_button { 2 } else { 1 }, ". ");
     let first = sentences.next().unwrap_or_default();
-    let advice = [&problem.why, &problem.now, &problem.remedy].into_iter().filter_map(Option::as_deref);
+    let advice = [&problem.reason, &problem.cluster_response, &problem.remedy]
+        .into_iter()
+        .filter_map(Option::as_deref);
     let rest = html! {
         @for more in sentences.chain(advice) { p.quiet { (prose(more)) } }
-        @for one in &problem.follows { p.quiet { "As a result: " (prose(&one.what)) } }
+        @for one in &problem.consequences { p.quiet { "As a result: " (prose(&one.description)) } }
     };
     let is_folded = has_button && !rest.0.is_empty();
     html! {

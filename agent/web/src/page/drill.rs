@@ -23,7 +23,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
                     h1 { "Drills" }
                     @for head in view.heads().iter().filter(is_told) { p { (prose(&head.summary)) } }
                     @if visit.app.source.is_fleet() { p { (prose("For all reports, run `palisade drill report` on a host.")) } }
-                    @if visit.visitor.role.may_give(OrderKind::DrillHost) { p { "A drill begins on the page of its host or workload." } }
+                    @if visit.visitor.role.can_give(OrderKind::DrillHost) { p { "A drill begins on the page of its host or workload." } }
                 }
                 @if !visit.app.source.is_fleet() { (all(&drills, |drill| Some(visit.link(&format!("/drills/{}", drill.number))))) }
             };
@@ -63,7 +63,7 @@ pub(crate) fn all(drills: &[&Drill], link: impl Fn(&Drill) -> Option<String>) ->
             verdict(drill.verdict),
             moment(drill.began_ms),
             text(drill.fault.to_string()),
-            prose(&drill.result()),
+            prose(&drill.describe_result()),
         ]
     };
     let columns = [("Drill", ""), ("Verdict", ""), ("Began", ""), ("Fault", ""), ("Result", "")];
@@ -77,7 +77,10 @@ pub(crate) fn all(drills: &[&Drill], link: impl Fn(&Drill) -> Option<String>) ->
 
 pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Markup {
     let measured = drill.workloads.iter().map(|one| {
-        [text(one.label()), verdict(Some(one.verdict))].into_iter().chain(one.cells().map(text)).collect()
+        [text(one.label()), verdict(Some(one.verdict))]
+            .into_iter()
+            .chain(one.table_cells().map(text))
+            .collect()
     });
     let measured: Vec<Vec<Markup>> = measured.collect();
     let since =
@@ -88,9 +91,9 @@ pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Mar
         section.verdict {
             h1 { "Drill " (drill.number) " of " (cluster) ": " (drill.fault) }
             dl.facts {
-                dt { "Verdict" } dd { span role="status" { (verdict(drill.verdict)) } ": " (prose(&drill.result())) }
+                dt { "Verdict" } dd { span role="status" { (verdict(drill.verdict)) } ": " (prose(&drill.describe_result())) }
                 dt { "When" } dd { (moment(drill.began_ms)) @if let Some(end) = drill.ended_ms { " to " (moment(end)) } }
-                dt { "By" } dd { (prose(&drill.by)) ", with the reason “" (drill.reason) "”" }
+                dt { "By" } dd { (prose(&drill.ordered_by)) ", with the reason “" (drill.reason) "”" }
             }
             @if let Some(order) = order { p.act.offers { (order) } }
         }
@@ -99,7 +102,7 @@ pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Mar
                 section {
                     h2 { "Recovery and data loss " small { "as the clients have seen it" } }
                     (table("Recovery and data loss", "fold", &[("Workload", ""), ("Verdict", ""), ("Clients back after", ""), ("Data lost", "")], &measured))
-                    @for why in drill.workloads.iter().flat_map(|one| one.asked.iter().chain(&one.why)) { p { (prose(why)) } }
+                    @for why in drill.workloads.iter().flat_map(|one| one.request_description.iter().chain(&one.reason)) { p { (prose(why)) } }
                 }
             }
             section {

@@ -1,10 +1,10 @@
 //! Where a failover stands, in five steps. Their times count from the last contact with the host.
 
 use maud::{Markup, html};
-use palisade_client::duration::length;
-use palisade_client::span;
+use palisade_client::duration::format_whole_duration;
+use palisade_client::format_duration;
 use palisade_client::status::{HostState, HostStatus, Status};
-use palisade_client::verdict::spared_ms;
+use palisade_client::verdict::fence_delay_left_ms;
 
 use super::parts::some_of;
 use crate::incidents::{Incident, Phase};
@@ -29,7 +29,7 @@ pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&Incide
 fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Step; 5] {
     let (name, is_back) = (&host.name, host.state == HostState::Member);
     let after = |ms: Option<i64>| {
-        ms.map_or_else(|| "done".to_owned(), |ms| format!("after {}", span(ms.unsigned_abs())))
+        ms.map_or_else(|| "done".to_owned(), |ms| format!("after {}", format_duration(ms.unsigned_abs())))
     };
     let time_of = |phase| Some(incident?.reached(phase)?.at_ms);
     let is_off = !protection::is_unreachable(host);
@@ -54,12 +54,18 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
             (format!("{name} was isolated"), true, after(time_of(Phase::Isolated)))
         }
         _ if is_off => (format!("{name} confirmed off"), true, after(time_of(Phase::Off))),
-        _ if let Some(ms) = spared_ms(status, host) => {
-            (format!("Power off {name}"), false, format!("in {}, unless it returns", length(ms)))
+        _ if let Some(ms) = fence_delay_left_ms(status, host) => (
+            format!("Power off {name}"),
+            false,
+            format!("in {}, unless it returns", format_whole_duration(ms)),
+        ),
+        (Some(ms), _) => {
+            (format!("Power off {name}"), false, format!("by its watchdog in {}", format_whole_duration(ms)))
         }
-        (Some(ms), _) => (format!("Power off {name}"), false, format!("by its watchdog in {}", length(ms))),
         (None, Some(..1000)) => (format!("Power off {name}"), false, "next attempt now".to_owned()),
-        (None, Some(ms)) => (format!("Power off {name}"), false, format!("next attempt in {}", length(ms))),
+        (None, Some(ms)) => {
+            (format!("Power off {name}"), false, format!("next attempt in {}", format_whole_duration(ms)))
+        }
         (None, None) => (format!("Power off {name}"), false, "not confirmed yet".to_owned()),
     };
     let own = status.workloads.iter().filter(|one| {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use maud::html;
-use palisade_client::duration::length;
+use palisade_client::duration::format_whole_duration;
 use palisade_os::sync::lock;
 use serde::Deserialize;
 
@@ -74,7 +74,7 @@ pub(super) fn page(visit: &Visit, filter: &Filter) -> Page {
                             span { (value(true, &label(view.state, word(view.state)))) }
                             a href={ "?cluster=" (view.name) } { (view.name) }
                             span { (summary(view)) }
-                            span { (view.for_ms().map(length).unwrap_or_default()) }
+                            span { (view.for_ms().map(format_whole_duration).unwrap_or_default()) }
                         }
                     }
                 }
@@ -107,7 +107,7 @@ fn summary(view: &View<'_>) -> String {
     let whole = view.findings.first().map_or_else(
         || view.last_word(),
         |worst| {
-            [Some(&*worst.problem.what), worst.problem.why.as_deref()]
+            [Some(&*worst.problem.description), worst.problem.reason.as_deref()]
                 .into_iter()
                 .flatten()
                 .collect::<Vec<_>>()

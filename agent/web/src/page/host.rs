@@ -44,7 +44,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
 
 fn facts(cards: &Cards<'_>, host: &HostStatus) -> Markup {
     let view = cards.view;
-    let values = || view.load(&host.name).into_iter().flat_map(|load| &load.usage.values);
+    let values = || view.load(&host.name).into_iter().flat_map(|load| &load.usage.probe_values);
     // The cast saturates.
     let disks =
         values().filter_map(|(name, percent)| Some((name.strip_prefix("disk ")?, percent.round() as u64)));
@@ -83,13 +83,16 @@ const VALUES_SHOWN: usize = 6;
 
 fn parts(view: &View<'_>, host: &str) -> Markup {
     let Some(load) = view.load(host).filter(|load| !load.usage.parts.is_empty()) else { return html! {} };
-    let row = |group: summary::Summary| {
+    let row = |group: summary::GroupSummary| {
         let state = match group.state {
-            health::State::Ok => State::Well,
-            health::State::NotChecked => State::Unknown,
-            health::State::Warning | health::State::Fault | health::State::Failing => State::Alarm,
+            health::PartHealth::Ok => State::Well,
+            health::PartHealth::NotChecked => State::Unknown,
+            health::PartHealth::Warning | health::PartHealth::Fault | health::PartHealth::HostFailing => {
+                State::Alarm
+            }
         };
-        let (first, rest) = group.values.split_at(group.values.len().min(VALUES_SHOWN));
+        let (first, rest) =
+            group.healthy_part_values.split_at(group.healthy_part_values.len().min(VALUES_SHOWN));
         let details = html! {
             @for note in &group.notes { div { (prose(note)) } }
             @if !first.is_empty() { div { (first.join(" · ")) } }
@@ -99,11 +102,11 @@ fn parts(view: &View<'_>, host: &str) -> Markup {
         };
         vec![
             text(capital(group.group.name())),
-            value(load.is_fresh(view.now), &label(state, group.title)),
+            value(load.is_fresh(view.now), &label(state, group.state_label)),
             details,
         ]
     };
-    let rows: Vec<_> = summary::of(&load.usage.parts).into_iter().map(row).collect();
+    let rows: Vec<_> = summary::summarize(&load.usage.parts).into_iter().map(row).collect();
     titled("Health", &[("Part", ""), ("State", ""), ("Readings", "")], &rows)
 }
 
@@ -129,6 +132,6 @@ fn probes(view: &View<'_>, host: &str) -> Markup {
             ]
         };
     let probes = view.load(host).into_iter().flat_map(|load| &load.usage.probes);
-    let rows: Vec<_> = probes.filter(|probe| summary::shows(probe)).map(row).collect();
+    let rows: Vec<_> = probes.filter(|probe| summary::should_show_probe(probe)).map(row).collect();
     titled("Probes", &[("Probe", ""), ("State", ""), ("If it fails", ""), ("Checked", "")], &rows)
 }

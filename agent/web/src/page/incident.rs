@@ -6,7 +6,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::duration::decimal_seconds;
-use palisade_client::{join_with_and, span};
+use palisade_client::{format_duration, join_with_and};
 use palisade_journal::incident::{Account, Cause, Step};
 
 use super::parts::{capital, nothing, prose, some_of, table, text};
@@ -105,7 +105,7 @@ fn facts(incident: &Incident) -> [(&'static str, Option<Markup>); 4] {
     [
         ("Began", incident.began.as_deref().map(date)),
         ("Moved", (!moves.is_empty()).then(|| text(moves.join("; ")))),
-        ("Failover took", incident.failover_ms().map(|ms| text(span(ms.unsigned_abs())))),
+        ("Failover took", incident.failover_ms().map(|ms| text(format_duration(ms.unsigned_abs())))),
         ("Operator", incident.order.as_ref().map(|order| prose(&order.ordered_by))),
     ]
 }

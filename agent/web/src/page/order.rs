@@ -3,8 +3,8 @@
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
-use palisade_client::plans::{PlanRun, RunState};
-use palisade_client::{join_with_and, span};
+use palisade_client::plans::{PlanRun, PlanRunState};
+use palisade_client::{format_duration, join_with_and};
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::SubjectKind;
 use palisade_os::sync::lock;
@@ -128,7 +128,7 @@ pub(super) async fn one(
     let order = lock(&visit.app.orders).find(&id)?.clone();
     visit.cluster = visit.app.source.is_fleet().then_some(order.cluster);
     // The second operator reads the same as the first one.
-    let preview = match order.stage == Stage::Waiting && visit.may_give(order.wanted.verb) {
+    let preview = match order.stage == Stage::Waiting && visit.may_give(order.wanted.kind) {
         true => Some(orders::preview(&visit.app, &visit.visitor, None, &order.wanted).await?),
         false => None,
     };
@@ -141,7 +141,7 @@ pub(super) async fn one(
         let words = capital(&order.words());
         // That answer only names the command that follows the job, as this page does.
         let has_begun_job = order.stage == Stage::Accepted
-            && (order.wanted.verb == OrderKind::PlanRun || order.wanted.verb.is_drill());
+            && (order.wanted.kind == OrderKind::PlanRun || order.wanted.kind.is_drill());
         visit.page(Tab::Orders, |view, _| {
             let main = html! {
                 section.verdict.down[order.ending == Ending::Failed && order.stage != Stage::Withdrawn] {
@@ -153,7 +153,7 @@ pub(super) async fn one(
                             dd #result { span role="status" { (ending(order.ending)) } p { (prose(&order.reading)) " " @if let Some(part) = order.share { (share(part)) } @else if restores(view, &order) { progress aria-label="Progress" {} } } }
                         }
                         dt { "Started" } dd { (origin(&order)) }
-                        @if order.wanted.verb.has_duration { dt { "For" } dd { (span(order.wanted.length_ms)) } }
+                        @if order.wanted.kind.has_duration { dt { "For" } dd { (format_duration(order.wanted.duration_ms)) } }
                         dt { "Reason" } dd { (order.wanted.reason) }
                     }
                     @if let Some(preview) = preview {
@@ -188,19 +188,21 @@ fn second_operator(visit: &Visit, order: &Order, preview: &Preview) -> Markup {
 
 /// Whether the order's restore is at work.
 fn restores(view: &View<'_>, order: &Order) -> bool {
-    let run = view.cluster.notes.runs.get(&order.wanted.name);
+    let run = view.cluster.notes.runs.get(&order.wanted.subject);
     order.ending == Ending::Open
-        && run.is_some_and(|run| run.restores.is_some() && run.state == RunState::Running)
+        && run.is_some_and(|run| run.restore_point.is_some() && run.state == PlanRunState::Running)
 }
 
 /// The answers to the question that the page shows. A yes to the last one has no consequence but the end of the plan, so it needs no page
 /// of its own.
 fn answers(visit: &Visit, view: &View<'_>, order: &Order) -> Markup {
-    let name = &order.wanted.name;
-    let is_shown = |run: &&PlanRun| order.stage == Stage::Accepted && order.reading == run.state_in_words();
+    let name = &order.wanted.subject;
+    let is_shown = |run: &&PlanRun| order.stage == Stage::Accepted && order.reading == run.describe_state();
     let run = view.cluster.notes.runs.get(name).filter(is_shown);
     let Some((run, question)) = run.zip(run.and_then(PlanRun::question)) else { return Markup::default() };
-    let is_last = matches!(run.state, RunState::Asks(_)) && !run.asks_time() && run.at + 1 == run.steps.len();
+    let is_last = matches!(run.state, PlanRunState::AwaitsAnswer(_))
+        && !run.asks_restore_time()
+        && run.step_index + 1 == run.steps.len();
     if !is_last || !visit.may_give(OrderKind::PlanNext) {
         return super::plan::buttons(visit, name, Some(run));
     }
@@ -215,9 +217,9 @@ fn answers(visit: &Visit, view: &View<'_>, order: &Order) -> Markup {
 }
 
 fn onward(visit: &Visit, order: &Order) -> Markup {
-    let name = escaped(&order.wanted.name);
-    let (path, words) = match order.wanted.verb.subject_kind() {
-        _ if order.wanted.verb.is_drill() => ("/drills".to_owned(), "To the drills"),
+    let name = escaped(&order.wanted.subject);
+    let (path, words) = match order.wanted.kind.subject_kind() {
+        _ if order.wanted.kind.is_drill() => ("/drills".to_owned(), "To the drills"),
         SubjectKind::Plan if !visit.app.source.is_fleet() => (format!("/plans/{name}"), "To the plan"),
         SubjectKind::Host => (format!("/hosts/{name}"), "To the host"),
         SubjectKind::Workload => (format!("/workloads/{name}"), "To the workload"),

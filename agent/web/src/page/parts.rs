@@ -1,8 +1,8 @@
 //! The pieces that all pages are made of.
 
 use maud::{Markup, html};
-use palisade_client::duration::length;
-use palisade_client::size;
+use palisade_client::duration::format_whole_duration;
+use palisade_client::format_size;
 
 use super::time::dated;
 use crate::orders::Share;
@@ -68,7 +68,7 @@ pub(super) fn ago(ms: Option<u64>) -> String {
     match ms {
         None => "never".to_owned(),
         Some(0..1000) => "just now".to_owned(),
-        Some(ms) => format!("{} ago", length(ms)),
+        Some(ms) => format!("{} ago", format_whole_duration(ms)),
     }
 }
 
@@ -120,7 +120,7 @@ pub(super) fn titled(title: &str, columns: &[(&str, &str)], rows: &[Vec<Markup>]
 pub(super) fn share(Share { done_bytes, total_bytes }: Share) -> Markup {
     html! {
         @if let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes) {
-            progress max="100" value=(percent.min(100)) aria-label="Progress" {} " " (percent.min(100)) " % of " (size(total_bytes))
+            progress max="100" value=(percent.min(100)) aria-label="Progress" {} " " (percent.min(100)) " % of " (format_size(total_bytes))
         }
     }
 }

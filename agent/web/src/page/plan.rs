@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use palisade_client::plans::{PlanRun, PlanText, RunState, StepState};
+use palisade_client::plans::{PlanRun, PlanRunState, PrintablePlan, StepState};
 use palisade_core::config::OrderKind;
 
 use super::parts::{label, prose, table, text, value};
@@ -16,12 +16,12 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
     live::respond(visit, live::SLOW, |visit| {
         visit.page(Tab::Plans, |view, _| {
             let notes = &view.cluster.notes;
-            let row = |plan: &PlanText| {
+            let row = |plan: &PrintablePlan| {
                 let last = notes.runs.get(&plan.name);
                 vec![
                     html! { a href=(visit.link(&format!("/plans/{}", plan.name))) { (plan.name) } },
                     last.map_or_else(|| text("never run"), |run| value(view.state != State::Unknown, &state(run))),
-                    text(&plan.about),
+                    text(&plan.purpose),
                     last.map(|run| moment(run.began_ms)).unwrap_or_default(),
                 ]
             };
@@ -48,9 +48,9 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
             let now = html! {
                 @if let Some(run) = run {
                     dl.facts {
-                        dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.state_in_words())) } }
-                        dt { "Run " (run.number) } dd { "by " (prose(&run.by)) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
-                        @if let Some(point) = &run.restores { dt { "Restores" } dd { (prose(&point.words())) } }
+                        dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.describe_state())) } }
+                        dt { "Run " (run.number) } dd { "by " (prose(&run.ordered_by)) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
+                        @if let Some(point) = &run.restore_point { dt { "Restores" } dd { (prose(&point.describe())) } }
                     }
                 }
                 (buttons(visit, &name, run))
@@ -63,22 +63,22 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
 /// The orders that a plan takes now.
 pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Markup {
     let orders: &[(OrderKind, &str)] = match run.map(|run| &run.state) {
-        Some(RunState::Running) => &[(OrderKind::PlanStop, "End the plan")],
-        Some(RunState::Asks(_)) if run.is_some_and(PlanRun::asks_time) => {
+        Some(PlanRunState::Running) => &[(OrderKind::PlanStop, "End the plan")],
+        Some(PlanRunState::AwaitsAnswer(_)) if run.is_some_and(PlanRun::asks_restore_time) => {
             &[(OrderKind::PlanNext, "Choose the time"), (OrderKind::PlanStop, "End the plan")]
         }
-        Some(RunState::Asks(_)) => &[
+        Some(PlanRunState::AwaitsAnswer(_)) => &[
             (OrderKind::PlanNext, "Yes"),
             (OrderKind::PlanStop, "No, end the plan"),
             (OrderKind::PlanUndo, "Undo the plan"),
         ],
-        Some(RunState::Halted(_)) => &[
+        Some(PlanRunState::Halted(_)) => &[
             (OrderKind::PlanAgain, "Try again"),
             (OrderKind::PlanNext, "Skip the step"),
             (OrderKind::PlanUndo, "Undo the plan"),
             (OrderKind::PlanStop, "End the plan"),
         ],
-        Some(RunState::Done | RunState::Undone | RunState::Stopped(_)) | None => {
+        Some(PlanRunState::Done | PlanRunState::Undone | PlanRunState::StoppedBy(_)) | None => {
             &[(OrderKind::PlanRun, "Run the plan")]
         }
     };
@@ -87,7 +87,7 @@ pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Marku
         .map_or_else(|| name.to_owned(), |question| format!("{name}&question={question}"));
     html! {
         p.act.offers {
-            @if run.is_some_and(|run| run.takes_time && !run.asks_time()) { (visit.order_link(OrderKind::PlanAgain, &format!("{about}&at="), "Choose another time")) }
+            @if run.is_some_and(|run| run.accepts_restore_point && !run.asks_restore_time()) { (visit.order_link(OrderKind::PlanAgain, &format!("{about}&at="), "Choose another time")) }
             @for (verb, words) in orders { (visit.order_link(*verb, &about, words)) }
         }
     }
@@ -95,31 +95,31 @@ pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Marku
 
 fn state(run: &PlanRun) -> Markup {
     let state = match () {
-        () if run.waits() => State::Alarm,
+        () if run.awaits_operator() => State::Alarm,
         () if run.is_over() => State::Well,
         () => State::Planned,
     };
-    label(state, run.state_word().name())
+    label(state, run.note_state().name())
 }
 
 /// The steps, each with the commands that do it by hand. `now` stands below the title.
-pub(crate) fn steps(plan: &PlanText, cluster: &str, run: Option<&PlanRun>, now: &Markup) -> Markup {
+pub(crate) fn steps(plan: &PrintablePlan, cluster: &str, run: Option<&PlanRun>, now: &Markup) -> Markup {
     html! {
-        section.verdict { h1 { "Plan " (plan.name) " of " (cluster) } p { (plan.about) } (now) }
+        section.verdict { h1 { "Plan " (plan.name) " of " (cluster) } p { (plan.purpose) } (now) }
         section.card {
             h2 { "Steps " small { "with the commands that do them by hand, as root" } }
             ol.steps aria-label="Steps" {
                 @for (at, step) in plan.steps.iter().enumerate() {
                     // The plan may have been changed since its last run.
-                    @let done = run.and_then(|run| run.steps.get(at)).filter(|done| done.words == step.words && done.state != StepState::Open);
-                    li.now[run.is_some_and(|run| !run.is_over() && run.at == at)] {
+                    @let done = run.and_then(|run| run.steps.get(at)).filter(|done| done.description == step.description && done.state != StepState::Pending);
+                    li.now[run.is_some_and(|run| !run.is_over() && run.step_index == at)] {
                         span { (at + 1) }
                         span {
-                            strong { (step.words) }
+                            strong { (step.description) }
                             @if let Some(done) = done {
                                 " " (label(if done.state == StepState::Failed { State::Down } else { State::Planned }, &done.state.to_string())) " " (prose(&done.result))
                             }
-                            @for (what, command) in [("", &step.command), ("It is done if this succeeds: ", &step.done), ("To undo it: ", &step.undo)] {
+                            @for (what, command) in [("", &step.command), ("It is done if this succeeds: ", &step.done_check_command), ("To undo it: ", &step.undo_command)] {
                                 @if let Some(command) = command { br; (what) code { (command) } }
                             }
                         }

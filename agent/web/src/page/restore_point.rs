@@ -4,9 +4,9 @@ use std::time::SystemTime;
 
 use maud::{Markup, html};
 use palisade_client::RestorePoint;
-use palisade_client::backups::{Listed, Listing};
-use palisade_client::plans::{PlanRun, Question};
-use palisade_client::time::point;
+use palisade_client::backups::{BackupListing, ListedBackup};
+use palisade_client::plans::{PlanRun, QuestionId};
+use palisade_client::time::restore_point;
 use palisade_core::config::OrderKind;
 
 use super::Visit;
@@ -20,31 +20,37 @@ const SHOWN_MAX: usize = 8;
 
 /// Whether this order about a plan should say which data to restore.
 pub(super) fn is_asked(view: &View<'_>, verb: OrderKind, plan: &str) -> bool {
-    (verb == OrderKind::PlanRun && view.plan(plan).is_ok_and(|plan| plan.asks_time))
-        || (verb == OrderKind::PlanNext && view.cluster.notes.runs.get(plan).is_some_and(PlanRun::asks_time))
+    (verb == OrderKind::PlanRun && view.plan(plan).is_ok_and(|plan| plan.asks_restore_time))
+        || (verb == OrderKind::PlanNext
+            && view.cluster.notes.runs.get(plan).is_some_and(PlanRun::asks_restore_time))
 }
 
 /// The operator's answer. The error is empty if there is no answer yet.
 pub(super) fn read(typed: &str) -> Result<RestorePoint, String> {
-    if typed.is_empty() { Err(String::new()) } else { point::typed(typed, SystemTime::now()) }
+    if typed.is_empty() {
+        Err(String::new())
+    } else {
+        restore_point::parse_user_input(typed, SystemTime::now())
+    }
 }
 
 /// Without a WAL, a time means the last backup before it. The order names that backup's own time, also for `newest`, so that it
 /// restores the backup that the page has shown.
 pub(super) fn exact(view: &View<'_>, plan: &str, typed: &str) -> Option<String> {
     let point = read(typed).ok().filter(|point| point.snapshot().is_none())?;
-    let plan = restore::plan(view, plan, &point).filter(|plan| plan.writes.is_none())?;
-    Some(palisade_client::time::shown(plan.time))
+    let plan = restore::plan(view, plan, &point).filter(|plan| plan.wal_replay.is_none())?;
+    Some(palisade_client::time::format_utc(plan.backup_time))
 }
 
-fn choices(title: &str, backups: &[&Listed]) -> Markup {
-    let row = |Listed { id, time_ms, proven, shrunk }: &&Listed| {
-        vec![
-            html! { (moment(*time_ms)) @if *shrunk { ", much smaller than before" } },
-            text(if *proven { "yes" } else { "no" }),
-            html! { button name="at" value={ (RestorePoint::SNAPSHOT) " " (id) } { "Choose " (id) } },
-        ]
-    };
+fn choices(title: &str, backups: &[&ListedBackup]) -> Markup {
+    let row =
+        |ListedBackup { id, time_ms, is_restore_tested: proven, has_shrunk: shrunk }: &&ListedBackup| {
+            vec![
+                html! { (moment(*time_ms)) @if *shrunk { ", much smaller than before" } },
+                text(if *proven { "yes" } else { "no" }),
+                html! { button name="at" value={ (RestorePoint::SNAPSHOT_PREFIX) " " (id) } { "Choose " (id) } },
+            ]
+        };
     table(
         title,
         "fold",
@@ -59,7 +65,7 @@ pub(super) fn question(
     view: &View<'_>,
     order: &str,
     plan: &str,
-    question: Option<Question>,
+    question: Option<QuestionId>,
     typed: &str,
     fault: &str,
 ) -> (String, Markup) {
@@ -72,7 +78,7 @@ pub(super) fn question(
         input type="hidden" name="order" value=(order);
         @if let Some(question) = question { input type="hidden" name="question" value=(question); }
     };
-    let backups = restore::listing(view, plan).map(Listing::newest_first).unwrap_or_default();
+    let backups = restore::listing(view, plan).map(BackupListing::newest_first).unwrap_or_default();
     let (newest, older) = backups.split_at(backups.len().min(SHOWN_MAX));
     let main = html! {
         section.verdict {
@@ -89,7 +95,7 @@ pub(super) fn question(
                     (prose("You can also write `newest`, or `snapshot ID`."))
                 }
                 @if !fault.is_empty() { (super::ask::rejected(fault)) }
-                input #at name="at" value=(typed) required autofocus maxlength=(point::TYPED_MAX) autocomplete="off"
+                input #at name="at" value=(typed) required autofocus maxlength=(restore_point::INPUT_BYTES_MAX) autocomplete="off"
                     aria-invalid=[(!fault.is_empty()).then_some("true")] aria-describedby={ "hint" @if !fault.is_empty() { " fault" } };
                 div.act { button { "Continue" } " " a href=(visit.link("/")) { "Do nothing" } }
             }

@@ -1,7 +1,7 @@
 //! Times. The server writes them in UTC, and the script shows each `<time>` in the zone of the reader.
 
 use maud::{Markup, html};
-use palisade_client::duration::length;
+use palisade_client::duration::format_whole_duration;
 use palisade_os::time::{checked_unix_ms, from_unix_ms, now_ms};
 
 use super::parts::{prose, text};
@@ -49,7 +49,7 @@ pub(super) fn clock(ago_ms: u64) -> Markup {
 
 /// `for 6 min, since 13:57:01 UTC`.
 pub(super) fn lasting(ms: Option<u64>) -> Markup {
-    html! { @if let Some(ms) = ms { " " small { "for " (length(ms)) ", since " (clock(ms)) } } }
+    html! { @if let Some(ms) = ms { " " small { "for " (format_whole_duration(ms)) ", since " (clock(ms)) } } }
 }
 
 /// A text whose times, such as `2026-12-23T14:03:21Z`, are shown like all others.

@@ -3,11 +3,11 @@
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
-use palisade_client::backups::Listed;
-use palisade_client::duration::length;
+use palisade_client::backups::ListedBackup;
+use palisade_client::duration::format_whole_duration;
 use palisade_client::status::{ReplicaRole, ReplicaStatus, WorkloadStatus};
-use palisade_client::verdict::spared_host;
-use palisade_client::{RestorePoint, copy_words, join_with_and, span};
+use palisade_client::verdict::host_in_fence_delay;
+use palisade_client::{RestorePoint, format_duration, join_with_and, replica_wording};
 use palisade_core::config::OrderKind;
 use palisade_journal::incident::outages::Outage;
 
@@ -36,7 +36,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
                 _ if !report.status().quorate => (State::Unknown, format!("The state of {name} is unknown")),
                 _ if view.down.contains(&name.as_str()) => (State::Down, format!("{name} is down")),
                 _ if workload.unmanaged_remaining_ms.is_some() => (State::Planned, format!("{name} is unmanaged")),
-                None if let Some(host) = spared_host(report.status(), workload) => {
+                None if let Some(host) = host_in_fence_delay(report.status(), workload) => {
                     (State::Alarm, format!("{name} may still be running on {}, which is unreachable", host.name))
                 }
                 Some(host) => (State::Well, format!("{name} runs on {host}")),
@@ -80,7 +80,7 @@ fn facts(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
                 @if let Some(inventory) = inventory { dt { "Its hosts" } dd { (names(&inventory.hosts, "none")) } }
                 @if let Some(host) = workload.running_host() {
                     dt { "Runs on" }
-                    dd { (value(is_fresh, &html! { (visit.host_link(host)) @if let Some(ms) = workload.running_for_ms { ", for " (length(ms)) } })) }
+                    dd { (value(is_fresh, &html! { (visit.host_link(host)) @if let Some(ms) = workload.running_for_ms { ", for " (format_whole_duration(ms)) } })) }
                 }
                 @if let Some(one) = migration {
                     dt { "Migrates to" } dd { (one.target_host) " " (share(Share { done_bytes: one.total_bytes.saturating_sub(one.remaining_bytes), total_bytes: one.total_bytes })) }
@@ -103,8 +103,10 @@ fn replicas(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup
                 is_fresh,
                 &if copy.state == ReplicaRole::Primary { text("primary") } else { rating(&of_replica(copy)) },
             ),
-            copy_words::behind(copy).map(|behind| value(is_fresh, &text(behind))).unwrap_or_default(),
-            prose(&copy_words::remarks(&workload.name, copy).join(". ")),
+            replica_wording::describe_lag(copy)
+                .map(|behind| value(is_fresh, &text(behind)))
+                .unwrap_or_default(),
+            prose(&replica_wording::remarks(&workload.name, copy).join(". ")),
         ]
     };
     let rows: Vec<_> = workload.replication.iter().flat_map(|all| &all.replicas).map(row).collect();
@@ -113,11 +115,11 @@ fn replicas(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup
 
 /// The backups that can be restored.
 fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
-    let of = |name: &str, all: &[&Listed]| {
+    let of = |name: &str, all: &[&ListedBackup]| {
         let plan = format!("restore-{name}");
-        let row = |Listed { id, time_ms, proven, .. }: &&Listed| {
-            let about = format!("{}&at={}+{}", escaped(&plan), RestorePoint::SNAPSHOT, escaped(id));
-            let is_offered = view.plan(&plan).is_ok_and(|plan| plan.asks_time);
+        let row = |ListedBackup { id, time_ms, is_restore_tested: proven, .. }: &&ListedBackup| {
+            let about = format!("{}&at={}+{}", escaped(&plan), RestorePoint::SNAPSHOT_PREFIX, escaped(id));
+            let is_offered = view.plan(&plan).is_ok_and(|plan| plan.asks_restore_time);
             let restore = html! { @if is_offered { (visit.order_link(OrderKind::PlanRun, &about, &format!("Restore {id}"))) } };
             vec![
                 moment(*time_ms),
@@ -134,7 +136,7 @@ fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
     };
     html! {
         @for backup in view.backups().iter().filter(|backup| part.has_backup(backup)) {
-            @if let Some(listing) = view.cluster.notes.listings.get(backup.name).filter(|listing| !listing.listed.is_empty()) {
+            @if let Some(listing) = view.cluster.notes.listings.get(backup.name).filter(|listing| !listing.by_repository.is_empty()) {
                 @let all = listing.newest_first();
                 @let (newest, older) = all.split_at(all.len().min(SNAPSHOTS_SHOWN));
                 section {
@@ -151,7 +153,7 @@ fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Marku
     let now_ms = now_ms();
     let past = view.past(workload, now_ms);
     let row = |Outage { from_ms, until_ms, planned, why }: &Outage| {
-        let lasted = span(until_ms.unwrap_or(now_ms).abs_diff(*from_ms));
+        let lasted = format_duration(until_ms.unwrap_or(now_ms).abs_diff(*from_ms));
         vec![
             moment(from_ms.unsigned_abs()),
             html! { (lasted) @if until_ms.is_none() { " so far" } },

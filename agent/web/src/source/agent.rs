@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use palisade_client::backups::LEDGER;
+use palisade_client::backups::LEDGER_NOTE_PREFIX;
 use palisade_client::notes::{Note, NoteHead};
-use palisade_client::notices::NOTICES;
-use palisade_client::routes::{self, AgentError, Request};
+use palisade_client::notices::NOTICES_NOTE;
+use palisade_client::routes::{self, AgentError, AgentRequest};
 use palisade_client::{ClientError, Status};
 use palisade_os::sync::lock;
 use serde_json::{Value, from_value};
@@ -146,11 +146,11 @@ impl Asker {
         }
     }
 
-    async fn get_at<T>(&self, host: Option<&str>, request: Request<T>) -> Option<T> {
+    async fn get_at<T>(&self, host: Option<&str>, request: AgentRequest<T>) -> Option<T> {
         let _question = self.app.pace.question();
         let Some(host) = host else { return send(&self.socket, request).await.ok() };
         let _place = self.forwarded.acquire().await;
-        send(&self.socket, request.at(host)).await.ok()
+        send(&self.socket, request.for_host(host)).await.ok()
     }
 
     async fn follow_state(self: Arc<Self>, host: String) {
@@ -182,12 +182,12 @@ impl Asker {
             }
             last = Some(Instant::now());
             let asked = SystemTime::now();
-            if let Some(held) = self.get_at(host.as_deref(), routes::waiting()).await
+            if let Some(held) = self.get_at(host.as_deref(), routes::held_orders()).await
                 && let Some((cluster, host)) = self.names(host.as_deref())
             {
                 lock(&self.app.orders).take_held(&cluster, &host, held, asked);
             }
-            if let Some(usage) = self.get_at(host.as_deref(), routes::usage()).await
+            if let Some(usage) = self.get_at(host.as_deref(), routes::host_usage()).await
                 && let Some((name, host)) = self.names(host.as_deref())
                 && let Some(cluster) = lock(&self.app.clusters).all.get_mut(&name)
             {
@@ -208,7 +208,7 @@ impl Asker {
                 continue;
             }
             last = Some(Instant::now());
-            let predictions = self.get_at(None, routes::outlook()).await.unwrap_or_default();
+            let predictions = self.get_at(None, routes::crash_forecasts()).await.unwrap_or_default();
             if let Some(cluster) = lock(&self.app.clusters).all.values_mut().next() {
                 cluster.predictions = predictions;
             }
@@ -257,11 +257,11 @@ impl Asker {
                 (_, Some(plan)) => {
                     notes.runs.extend(from_value(content).ok().map(|run| (plan.to_owned(), run)))
                 }
-                (None, None) if head.name == NOTICES => {
+                (None, None) if head.name == NOTICES_NOTE => {
                     notes.notices = from_value(content).unwrap_or_default()
                 }
                 (None, None) => {
-                    let backup = head.name.strip_prefix(LEDGER).map(str::to_owned);
+                    let backup = head.name.strip_prefix(LEDGER_NOTE_PREFIX).map(str::to_owned);
                     notes.listings.extend(backup.zip(from_value(content).ok()));
                 }
             });
@@ -277,9 +277,9 @@ impl Asker {
     }
 }
 
-/// [`Request::send`], without a thread that waits.
-pub(crate) async fn send<T>(socket: &Path, request: Request<T>) -> Result<T, AgentError> {
-    let bytes = request.bytes();
+/// [`AgentRequest::send`], without a thread that waits.
+pub(crate) async fn send<T>(socket: &Path, request: AgentRequest<T>) -> Result<T, AgentError> {
+    let bytes = request.encode();
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(&bytes).await?;
@@ -290,7 +290,8 @@ pub(crate) async fn send<T>(socket: &Path, request: Request<T>) -> Result<T, Age
     let whole = timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
     let answer =
         whole.map_err(|source| ClientError::Socket { path: socket.to_owned(), source }).and_then(|whole| {
-            palisade_client::parse(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
+            palisade_client::parse_response(&whole)
+                .ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
         });
-    request.read(&answer.map_err(AgentError::Unreachable)?)
+    request.parse_response(&answer.map_err(AgentError::Unreachable)?)
 }

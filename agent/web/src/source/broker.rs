@@ -11,7 +11,7 @@ use miniz_oxide::DataFormat;
 use miniz_oxide::deflate::core::{CompressorOxide, TDEFLFlush, compress_to_output};
 use palisade_broker::{Session, Settings, Talk};
 use palisade_client::Status;
-use palisade_client::order::is_name;
+use palisade_client::order::is_valid_name;
 use palisade_client::order::signed::OrderAnswer;
 use palisade_core::config::Telemetry;
 use palisade_journal::Line;
@@ -285,7 +285,7 @@ impl Talk for Listener<'_> {
     /// A message that is not valid changes nothing. So its host becomes unknown in time.
     fn hear(&mut self, publish: Publish) {
         let levels: Vec<&str> = publish.topic.split('/').collect();
-        if !levels.iter().all(|level| is_name(level)) {
+        if !levels.iter().all(|level| is_valid_name(level)) {
             return;
         }
         match levels.as_slice() {

@@ -74,8 +74,8 @@ fn in_words(adoption: &Adoption<'_>) -> String {
         text += &format!(
             "  Backups to adopt: {}, from {} to {}\n  Backups that `keep` deletes after the next one: at least {outdated}\n",
             snapshots.len(),
-            time::shown(first.time),
-            time::shown(last.time)
+            time::format_utc(first.time),
+            time::format_utc(last.time)
         );
     }
     text

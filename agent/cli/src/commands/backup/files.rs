@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::time;
 use palisade_jobs::Run;
-use palisade_jobs::backup::restore::RESTORE;
+use palisade_jobs::backup::restore::RESTORE_JOB;
 use palisade_jobs::backup::{BackupHere, GuestFiles};
 
 use crate::backups::choice::Choice;
@@ -43,7 +43,7 @@ fn absolute(path: &str) -> Result<String, String> {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let backup = Backups::of_this_host()?.named(&options.name)?;
-    let run = Run::begin(RESTORE)?;
+    let run = Run::begin(RESTORE_JOB)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
     run.clean_up_earlier()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = read(options, &backup, &run);
@@ -61,7 +61,7 @@ fn read(
     let (at, which) = choice.of(backup)?;
     let files = GuestFiles::open(backup, at, which, filesystem.as_deref(), run)
         .map_err(|why| Failure::failed(why.to_string()))?;
-    let time = time::shown(files.snapshot.time);
+    let time = time::format_utc(files.snapshot.time);
     eprintln!("reading the backup of {time} in {}", files.snapshot.repository);
     files.remarks.iter().for_each(|remark| eprintln!("{remark}"));
     let Some(folder) = folder else {

@@ -6,14 +6,14 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
-use palisade_client::{size, time};
+use palisade_client::{format_size, time};
 use palisade_core::config::{BACKUP_READINESS_JOB, Backup, BackupTask};
 use palisade_jobs::backup::{BackupHere, Owner, Snapshot};
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;
 
 use crate::backups::{Backups, bar};
-use crate::command::{Ended, Failure, ago, failed, print, span, table};
+use crate::command::{Ended, Failure, ago, failed, format_duration, print, table};
 
 /// Show each backup with its last result, its last restore test and its progress. With NAME, show the backups in the repository.
 #[derive(Debug, Args)]
@@ -101,18 +101,27 @@ fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<Stri
         table(&[vec![heads.iter().map(|head| (*head).to_owned()).collect()], rows].concat())
     };
     let cells = |one: &Snapshot| {
-        let bytes = one.bytes.map_or_else(|| "-".to_owned(), size);
-        vec![time::shown(one.time), one.short_id().to_owned(), bytes, one.repository.clone(), marks(one)]
+        let bytes = one.bytes.map_or_else(|| "-".to_owned(), format_size);
+        vec![time::format_utc(one.time), one.short_id().to_owned(), bytes, one.repository.clone(), marks(one)]
     };
     let mut text =
         with_heads(&["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""], snapshots.iter().map(cells).collect());
     text.extend(backup.periods_with_log().into_iter().map(|sentence| sentence + "\n"));
     backup.catch_up();
-    let proofs = JobFiles(&BackupTask::RestoreTest.job_name(name)).record().unwrap_or_default().memory.proofs;
+    let proofs = JobFiles(&BackupTask::RestoreTest.job_name(name))
+        .read_record()
+        .unwrap_or_default()
+        .history
+        .passed_restore_tests;
     if !proofs.is_empty() {
-        let time = |ms| time::shown(from_unix_ms(ms));
+        let time = |ms| time::format_utc(from_unix_ms(ms));
         let rows = proofs.into_iter().map(|one| {
-            vec![time(one.started_unix_ms), one.snapshot, span(one.recovery_ms), span(one.data_age_ms)]
+            vec![
+                time(one.started_unix_ms),
+                one.snapshot,
+                format_duration(one.recovery_ms),
+                format_duration(one.data_age_ms),
+            ]
         });
         text += &with_heads(&["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
     }
@@ -137,7 +146,9 @@ fn marks(one: &Snapshot) -> String {
     let hold = match one.pinned.as_deref() {
         Some("") => Some("pinned".to_owned()),
         Some(note) => Some(format!("pinned: {note}")),
-        None => one.kept_until(SystemTime::now()).map(|until| format!("kept until {}", time::shown(until))),
+        None => {
+            one.kept_until(SystemTime::now()).map(|until| format!("kept until {}", time::format_utc(until)))
+        }
     };
     let marks = [(one.proven, "proven"), (!one.complete, "incomplete"), (one.shrunk, "shrunk")];
     marks
@@ -169,8 +180,9 @@ fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
     };
     let jobs =
         backup.tasks().filter(|task| *task != BackupTask::Save).map(status).collect::<Result<_, _>>()?;
-    let is_queued =
-        |job: &String| JobFiles(job).plan().is_ok_and(|plan| plan.is_some_and(|plan| plan.is_queued));
+    let is_queued = |job: &String| {
+        JobFiles(job).read_scheduling().is_ok_and(|plan| plan.is_some_and(|plan| plan.is_queued))
+    };
     let queued = backup.tasks().map(|task| task.job_name(&backup.name)).filter(is_queued).collect();
     Ok(Row { workload: here.workload, save, jobs, queued })
 }
@@ -186,7 +198,7 @@ fn render(rows: &[Row]) -> String {
         vec![
             save.name.clone(),
             saves,
-            span(save.interval_ms),
+            format_duration(save.interval_ms),
             ago(save.last_success_ago_ms),
             ago(proven_ms),
             state(save, queued.contains(&BackupTask::Save.job_name(&save.name))),

@@ -95,7 +95,7 @@ fn misplaced(cluster: &Cluster) -> Vec<String> {
 /// The workloads that run on this host and that the first start of the agent would end, because nobody knows then where else they run.
 /// If an agent already runs, there is no first start.
 fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
-    if UnixStream::connect(palisade_client::SOCKET).is_ok() {
+    if UnixStream::connect(palisade_client::AGENT_SOCKET).is_ok() {
         return Vec::new();
     }
     let cluster = parts_here(cluster);

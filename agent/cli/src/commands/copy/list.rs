@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::status::ReplicationStatus;
 use serde::Serialize;
 
@@ -31,7 +31,7 @@ struct Copied<'a> {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     let mut status = socket::status(socket)?;
     if let Some(name) = &options.workload {
         let names: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();

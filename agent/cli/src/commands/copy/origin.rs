@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use palisade_agent::identity;
-use palisade_client::SOCKET;
-use palisade_client::copies::data;
+use palisade_client::AGENT_SOCKET;
+use palisade_client::replication::data_locator;
 use palisade_client::status::{ReplicaRole, Status};
 use palisade_os::wait;
 
@@ -28,7 +28,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let name = &options.workload;
-    let read = || socket::status(Path::new(SOCKET));
+    let read = || socket::status(Path::new(AGENT_SOCKET));
     wait::until_true(KEEPERS_START, POLL_INTERVAL, || {
         !read().is_ok_and(|status| awaits_keeper(&status, name))
     });
@@ -63,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         };
         return Err(Failure::failed(why));
     }
-    palisade_copies::declare_origin(part.kind.name(), &data(&part.kind), me.id)?;
+    palisade_copies::declare_origin(part.kind.name(), &data_locator(&part.kind), me.id)?;
     generation::await_origin(name, &me.name, copies.data_generation)?;
     print(&format!(
         "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",

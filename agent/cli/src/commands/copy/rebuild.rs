@@ -28,6 +28,6 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { workload, host, reason, yes } = options;
-    let body = OrderBody { to: host.clone(), ..OrderBody::new(workload, reason) };
+    let body = OrderBody { target_host: host.clone(), ..OrderBody::new(workload, reason) };
     orders::give_agreed(OrderKind::RebuildReplica, &body, *yes)
 }

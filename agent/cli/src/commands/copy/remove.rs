@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
 use palisade_postgres::Cluster as Database;
 
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{changed, file_to_push, push_confirmed};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::terminal::ask;
 use crate::{hand_back, orders, socket, tasks};
@@ -54,7 +54,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     ));
     ask(options.yes)?;
     orders::give(OrderKind::Stop, name, REASON, true)?;
-    Waiting::default().until(Effect::Stopped(name))?;
+    Waiting::default().until(OrderEffect::Stopped(name))?;
     let pushed = replica_on(&replicas, name, false)
         .and_then(|primary| push_confirmed(&hosts, &new, REASON).map(|()| primary));
     let primary = pushed.map_err(|failure| {
@@ -114,7 +114,7 @@ fn database_of<'a>(cluster: &Cluster, workload: &'a Workload) -> Result<(&'a Par
 
 /// The host of the last primary. With `must_run`, it has to be the primary now.
 fn replica_on<'a>(replicas: &[&'a Host], name: &str, must_run: bool) -> Result<&'a Host, Failure> {
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     let copies =
         status.workloads.iter().find(|one| one.name == name).and_then(|one| one.replication.as_ref());
     let runs =

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::status::{ReplicaRole, ReplicaStatus};
-use palisade_client::{SOCKET, join_with_and};
+use palisade_client::{AGENT_SOCKET, join_with_and};
 
 use super::servers::{Reading, Servers};
 use crate::command::{Ended, Failure, print};
@@ -86,7 +86,7 @@ fn plan(now: &Reading, in_place: bool) -> Result<Plan, String> {
         return Err(why);
     }
     let standbys: Vec<&ReplicaStatus> = now.copies().into_iter().filter(|copy| !copy.is_primary()).collect();
-    let status = socket::status(Path::new(SOCKET)).map_err(|failure| failure.message)?;
+    let status = socket::status(Path::new(AGENT_SOCKET)).map_err(|failure| failure.message)?;
     let can_run = |copy: &&&ReplicaStatus| {
         copy.is_in_sync && now.0.takeover_candidates.iter().flatten().any(|host| *host == copy.host)
     };

@@ -8,8 +8,8 @@ use clap::Args;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use palisade_client::status::Status;
-use palisade_client::versions::{VERSION, in_words, outdated_keepers};
-use palisade_client::{SOCKET, join_with_and};
+use palisade_client::versions::{VERSION, describe_version, outdated_keepers};
+use palisade_client::{AGENT_SOCKET, join_with_and};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
@@ -31,22 +31,22 @@ pub(crate) fn run(_: &Options) -> Ended {
     let mut ended = Vec::new();
     let mut restarted: Vec<String> = Vec::new();
     loop {
-        let status = socket::status(Path::new(SOCKET))?;
+        let status = socket::status(Path::new(AGENT_SOCKET))?;
         if status.version.as_deref() != Some(VERSION) {
             return Err(Failure::failed(format!(
                 "the agent runs {}, and version {VERSION} is installed. Run `systemctl restart palisade` first",
-                in_words(status.version.as_deref())
+                describe_version(status.version.as_deref())
             )));
         }
         let mut remaining = unreported(&status);
         for outdated in outdated_keepers(&status) {
             let pid = outdated.keeper.pid;
-            if outdated.obstacle.is_none() && !ended.contains(&pid) {
+            if outdated.restart_obstacle.is_none() && !ended.contains(&pid) {
                 end(pid)?;
                 ended.push(pid);
                 restarted.extend(outdated.workloads.iter().map(|&name| name.to_owned()));
             }
-            let why = outdated.obstacle.as_deref().unwrap_or("no new keeper has reported");
+            let why = outdated.restart_obstacle.as_deref().unwrap_or("no new keeper has reported");
             remaining.push(format!(
                 "the keeper of {} has not restarted: {why}",
                 join_with_and(&outdated.workloads)

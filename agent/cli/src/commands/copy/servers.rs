@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_client::status::{DatabaseServerStatus, ReplicaRole, ReplicaStatus, WorkloadStatus};
-use palisade_client::{OrderBody, SOCKET};
+use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_core::config::{OrderKind, Part, PartKind};
 use palisade_os::wait::{self, PollResult, WaitError};
 
 use crate::command::Failure;
-use crate::effect::Effect;
+use crate::effect::OrderEffect;
 use crate::files::{CONFIG_PATH, configuration};
 use crate::status_report::replicas::ask_others;
 use crate::{orders, socket};
@@ -61,7 +61,7 @@ impl Reading {
 impl Servers<'_> {
     /// Asks all hosts.
     pub(super) fn read(&self) -> Result<Reading, Failure> {
-        let socket = Path::new(SOCKET);
+        let socket = Path::new(AGENT_SOCKET);
         let mut status = socket::status(socket)?;
         let names: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
         status.workloads.retain(|workload| workload.name == self.name);
@@ -112,17 +112,17 @@ impl Servers<'_> {
 
     /// Gives an order about the copy on `host`, or about a move there.
     pub(super) fn order(&self, verb: OrderKind, host: &str) -> Result<(), Failure> {
-        let body = OrderBody { to: host.to_owned(), ..OrderBody::new(self.name, self.reason) };
+        let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(self.name, self.reason) };
         let unknown = |name: &str, known: &[String]| orders::unknown_name("host or workload", name, known);
-        socket::give(Path::new(SOCKET), verb, &body, unknown).map(drop)
+        socket::give(Path::new(AGENT_SOCKET), verb, &body, unknown).map(drop)
     }
 
     /// Returns as soon as `host` runs the workload. `false`: it has not done so promptly.
     pub(super) fn takes_over(&self, host: &str) -> bool {
         let (interval, limit) = SWITCHOVER_POLL;
         wait::until_true(limit, interval, || {
-            let mut effect = Effect::RunsOn { workload: self.name, host };
-            socket::status(Path::new(SOCKET)).is_ok_and(|status| effect.progress(&status).is_done())
+            let mut effect = OrderEffect::RunsOn { workload: self.name, host };
+            socket::status(Path::new(AGENT_SOCKET)).is_ok_and(|status| effect.progress(&status).is_done())
         })
     }
 

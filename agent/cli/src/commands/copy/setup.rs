@@ -9,12 +9,12 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Args;
-use palisade_client::{SOCKET, is_absent, size};
+use palisade_client::{AGENT_SOCKET, format_size, is_agent_absent};
 use palisade_copies::setup::{DatabaseFacts, Origin};
 use palisade_os::time;
 use plan::Plan;
 
-use crate::command::{Ended, Failure, print, span};
+use crate::command::{Ended, Failure, format_duration, print};
 use crate::files::written;
 use crate::hosts::{Host, Hosts, of_cluster};
 use crate::{socket, tasks, terminal};
@@ -79,7 +79,11 @@ pub(crate) fn run(options: &Options) -> Ended {
     let all = of_cluster(before.cluster())?;
     let here = all.iter().find(|host| host.at.is_none()).cloned();
     let here = here.ok_or_else(|| Failure::failed("this host is not in the configuration"))?;
-    let status = if is_absent(Path::new(SOCKET)) { None } else { Some(socket::status(Path::new(SOCKET))?) };
+    let status = if is_agent_absent(Path::new(AGENT_SOCKET)) {
+        None
+    } else {
+        Some(socket::status(Path::new(AGENT_SOCKET))?)
+    };
     let plan = plan::plan(options, before, &here.name, status.as_ref())?;
     if status.is_some_and(|status| !status.quorate) {
         return Err(Failure::failed(
@@ -149,9 +153,9 @@ fn in_words(plan: &Plan, copies: &Copies<'_>, origin: &Origin, speed: u64) -> St
          - {} of data is copied to {others} while PostgreSQL runs. At {} a second, as measured now, this takes {}.\n\
          - When the replica is in sync, each commit waits until {others} has it too.\n\
          - From now on, only Palisade starts PostgreSQL {title}, also after a reboot.\n",
-        size(bytes),
-        size(speed),
-        span(bytes.saturating_mul(1000) / speed)
+        format_size(bytes),
+        format_size(speed),
+        format_duration(bytes.saturating_mul(1000) / speed)
     );
     if !plan.lines.is_empty() {
         text += &format!("cluster.toml changes on every host:\n{}", plan.lines);

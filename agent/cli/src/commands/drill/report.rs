@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::drills::Drill;
 use palisade_client::notes::NoteHead;
-use palisade_client::time::{now_ms, shown_ms};
+use palisade_client::time::{format_utc_ms, now_ms};
 use palisade_jobs::{drill, notes};
 
 use crate::command::{Ended, Failure, print, table, write_new};
@@ -41,7 +41,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         .map(milliseconds)
         .transpose()?
         .map_or(0, |length_ms| now_ms().saturating_sub(length_ms));
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     let mut numbers: Vec<u32> = notes::heads()?.iter().filter_map(NoteHead::drill_number).collect();
     numbers.retain(|one| number.is_none_or(|number| number == *one));
     numbers.sort_unstable();
@@ -61,7 +61,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         let page = palisade_web::printable::drills(
             &status.cluster,
             &all.iter().rev().collect::<Vec<_>>(),
-            &shown_ms(now_ms()),
+            &format_utc_ms(now_ms()),
         );
         write_new(path, page.as_bytes())?;
         print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
@@ -93,10 +93,10 @@ fn list(drills: &[Drill]) -> String {
     let row = |drill: &Drill| {
         vec![
             drill.number.to_string(),
-            shown_ms(drill.began_ms),
+            format_utc_ms(drill.began_ms),
             drill.state().to_string(),
             drill.fault.to_string(),
-            drill.result(),
+            drill.describe_result(),
         ]
     };
     let head = ["DRILL", "BEGAN", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use palisade_client::Status;
-use palisade_client::forecast::{Going, predict};
+use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::{
     DepartureKind, FenceObstacle, FindingTopic, Forecast, VoteSufficiency, WorkloadForecast,
 };
@@ -25,7 +25,12 @@ pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
             config.display()
         ))
     })?;
-    print(&report(&cluster, &status, host, predict(socket, Going::Host(name), DepartureKind::Crash)));
+    print(&report(
+        &cluster,
+        &status,
+        host,
+        request_forecast(socket, HostsToLose::Host(name), DepartureKind::Crash),
+    ));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::Args;
-use palisade_client::SOCKET;
-use palisade_client::guests::Guest;
+use palisade_client::AGENT_SOCKET;
+use palisade_client::guests::GuestSpec;
 use palisade_client::status::Status;
 use palisade_client::versions::VERSION;
 use palisade_core::config::ConfigWithText;
@@ -75,7 +75,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         )));
     }
     let before = file_to_push()?;
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
@@ -135,7 +135,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// Whether all members run the agent of this version. An earlier one may go on running after the package is installed.
 fn is_upgraded(status: &Status) -> bool {
-    let version = |host: &String| socket::status_at(Path::new(SOCKET), host).ok()?.version;
+    let version = |host: &String| socket::status_at(Path::new(AGENT_SOCKET), host).ok()?.version;
     status.view.iter().all(|host| version(host).as_deref() == Some(VERSION))
 }
 
@@ -154,7 +154,7 @@ fn complete_push(
     status: &Status,
     options: &Options,
 ) -> Result<(), Failure> {
-    let is_unknown = |guest: &Guest| {
+    let is_unknown = |guest: &GuestSpec| {
         (options.all || options.names.contains(&guest.domain))
             && status.workload_named(&guest.workload).is_none_or(|workload| workload.guest.is_none())
     };
@@ -169,7 +169,7 @@ fn complete_push(
 
 /// Notes the disks of `--same-disk` for the guests that are protected already.
 fn vouch(hosts: &Hosts, file: &ConfigWithText, status: &Status, options: &Options) -> Result<(), Failure> {
-    let is_meant = |guest: &Guest| {
+    let is_meant = |guest: &GuestSpec| {
         !options.same_disk.is_empty() && guest.xml.is_none() && options.names.contains(&guest.domain)
     };
     for guest in configured(file.cluster()).into_iter().filter(is_meant) {
@@ -259,7 +259,7 @@ fn await_protection(guests: &[Added<'_>]) -> Ended {
                 && (!seen.has_fit_host || one.takeover_candidates.iter().flatten().next().is_some())
         })
     };
-    let read = || socket::status(Path::new(SOCKET));
+    let read = || socket::status(Path::new(AGENT_SOCKET));
     wait::until_true(CHECKED_WITHIN, POLL_INTERVAL, || {
         read().is_ok_and(|status| guests.iter().all(|seen| is_protected(&status, seen)))
     });

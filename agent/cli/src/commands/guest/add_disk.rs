@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::size;
+use palisade_client::format_size;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::written;
@@ -49,7 +49,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     layout.unused = Some(disk.clone());
     let bytes = layout.volumes.last().map_or(*bytes, |volume| volume.bytes);
     copied.layout = layout;
-    print(&format!("{name} gets the empty disk {disk} with {}.\n", size(bytes)));
+    print(&format!("{name} gets the empty disk {disk} with {}.\n", format_size(bytes)));
     let disk = copied.offer(&hosts, &disk, || ask(*yes))?;
     (copied.layout.unused, copied.layout.zeroed_bytes) = (None, None);
     crate::guests::copied::configure(&hosts, &copied.layout)?;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG_PATH, configuration};
@@ -24,7 +24,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let guest = guests::named(&configuration(Path::new(CONFIG_PATH))?, &options.guest)?;
-    let (status, name) = (socket::status(Path::new(SOCKET))?, &guest.workload);
+    let (status, name) = (socket::status(Path::new(AGENT_SOCKET))?, &guest.workload);
     if let Some(xml) = &guest.xml {
         return Err(Failure::failed(format!(
             "guest {} starts from {}. Edit that file on every host",

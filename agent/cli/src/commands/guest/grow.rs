@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::size;
+use palisade_client::format_size;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::written;
@@ -42,20 +42,20 @@ pub(crate) fn run(options: &Options) -> Ended {
     if *bytes < volume.bytes {
         return Err(Failure::usage(format!(
             "disk {disk} already has {}, and a disk never shrinks. Write the new size, not the difference",
-            size(volume.bytes)
+            format_size(volume.bytes)
         )));
     }
     print(&format!(
         "Disk {disk} of {name} grows from {} to {}. This cannot be undone.\n",
-        size(volume.bytes),
-        size(*bytes)
+        format_size(volume.bytes),
+        format_size(*bytes)
     ));
     volume.bytes = *bytes;
     let in_layout = volume.disk.clone();
     copied.offer(&hosts, &in_layout, || ask(*yes))?;
     print(&format!(
         "disk {disk} of {name} has {} now. Enlarge its partition and its file system inside the guest\n",
-        size(*bytes)
+        format_size(*bytes)
     ));
     Ok(ExitCode::SUCCESS)
 }

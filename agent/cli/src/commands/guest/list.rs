@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{Status, WorkloadStatus};
 use palisade_core::config::{BackupTask, Cluster};
 use serde::Serialize;
@@ -39,7 +39,7 @@ struct Listed<'a> {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (cluster, socket) = (configuration(Path::new(CONFIG_PATH))?, Path::new(SOCKET));
+    let (cluster, socket) = (configuration(Path::new(CONFIG_PATH))?, Path::new(AGENT_SOCKET));
     let mut status = socket::status(socket)?;
     let others = status
         .view

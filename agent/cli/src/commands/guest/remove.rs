@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::guests::{Guest, is_volume};
+use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::config::{OrderKind, Workload};
 use palisade_guests::adoption::Found;
 use palisade_guests::deletion::Deleted;
 
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{changed, file_to_push, push_confirmed};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::hosts::{Hosts, of_cluster};
 use crate::terminal::ask;
 use crate::{guests, orders, tasks};
@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Ended {
                 guest.domain
             )));
         }
-        let is_copied = guest.state.as_deref().is_some_and(is_volume);
+        let is_copied = guest.state_setting.as_deref().is_some_and(is_drbd_volume);
         let is_alone = |one: &Workload| one.is_plain_libvirt_guest() || (is_copied && one.parts.len() == 2);
         if !before.cluster().workload_named(workload).is_some_and(is_alone) {
             return Err(Failure::failed(format!(
@@ -87,7 +87,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             guest.domain
         ));
     }
-    let copied = removed.iter().filter(|guest| guest.state.as_deref().is_some_and(is_volume));
+    let copied = removed.iter().filter(|guest| guest.state_setting.as_deref().is_some_and(is_drbd_volume));
     let copied = copied
         .map(|guest| copy::Leaving::read(&hosts, before.cluster(), guest, &options.to))
         .collect::<Result<Vec<_>, _>>()?;
@@ -134,7 +134,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Those of the guests that were deleted with their disks.
-fn deleted(hosts: &Hosts, guests: &[Guest]) -> Result<Vec<Deleted>, Failure> {
+fn deleted(hosts: &Hosts, guests: &[GuestSpec]) -> Result<Vec<Deleted>, Failure> {
     let remains = hosts.ask_all(&tasks::remains_of_guests(guests))?;
     let check = |(at, guest)| {
         let its: Vec<_> = remains.iter().filter_map(|of_host| of_host.get(at)).collect();
@@ -147,13 +147,13 @@ fn deleted(hosts: &Hosts, guests: &[Guest]) -> Result<Vec<Deleted>, Failure> {
 fn end_starts(workload: &str) -> Result<(), Failure> {
     // A cluster that takes no such order, as for an unmanaged workload, does not start it either.
     if orders::give(OrderKind::Stop, workload, REASON, true).is_ok() {
-        Waiting::default().until(Effect::Stopped(workload))?;
+        Waiting::default().until(OrderEffect::Stopped(workload))?;
     }
     Ok(())
 }
 
 /// A stopped guest is defined only on its last host. After the removal, no command would define it on another one.
-fn check_defined(hosts: &Hosts, guests: &[Guest]) -> Result<(), Failure> {
+fn check_defined(hosts: &Hosts, guests: &[GuestSpec]) -> Result<(), Failure> {
     if hosts.absent().is_empty() {
         return Ok(());
     }

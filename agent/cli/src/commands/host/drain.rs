@@ -4,7 +4,7 @@ use clap::Args;
 use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::orders;
 
 /// Move the host's workloads to other hosts, and start no workload on this host. The host stays a member of the cluster.
@@ -28,5 +28,5 @@ pub(crate) struct Options {
 
 pub(super) fn run(Options { host, reason, yes, waiting }: &Options) -> Ended {
     orders::give(OrderKind::Drain, host, reason, *yes)?;
-    waiting.until(Effect::Drained(host))
+    waiting.until(OrderEffect::Drained(host))
 }

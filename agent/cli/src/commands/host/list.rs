@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 
 use crate::command::{Ended, Failure, print};
 use crate::{socket, status_report};
@@ -18,7 +18,7 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> Ended {
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     let text = match options.json {
         true => serde_json::to_string(&status.hosts).map_err(Failure::unreadable)?,
         false => status_report::hosts(&status),

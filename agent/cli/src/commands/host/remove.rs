@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::run::in_force;
-use palisade_client::forecast::Going;
+use palisade_client::forecast::HostsToLose;
 use palisade_core::config::ConfigEditor;
 
 use crate::command::{Ended, print};
@@ -28,7 +28,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let (before, name) = (written()?, options.host.as_str());
     if let Some(gone) = before.cluster().host_named(name) {
-        return remove(&before, Going::Host(name), &[gone], options.yes);
+        return remove(&before, HostsToLose::Host(name), &[gone], options.yes);
     }
     let is_in_use = in_force().is_some_and(|used| used.cluster().host_named(name).is_some());
     if !is_in_use && ConfigEditor::parse(before.text()).is_some_and(|file| file.has_removed_host(name)) {

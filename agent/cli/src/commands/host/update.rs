@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
-use palisade_client::forecast::{Going, predict};
+use palisade_client::AGENT_SOCKET;
+use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
-use palisade_client::verdict::Reboot;
+use palisade_client::verdict::RebootVerdict;
 use palisade_core::config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
 use palisade_jobs::plan::against_update;
 
@@ -53,7 +53,8 @@ pub(super) fn run(options: &Options) -> Ended {
     let mut is_safe = true;
     for step in &plan.steps {
         let PlanStep::UpdateHost(host, UpdateStep::Check) = step else { continue };
-        let forecast = predict(Path::new(SOCKET), Going::Host(host), DepartureKind::Leave);
+        let forecast =
+            request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(host), DepartureKind::Leave);
         let moves = forecast.iter().flat_map(|forecast| &forecast.workloads);
         let moves: Vec<String> = moves
             .filter_map(|one| Some(format!("{} moves to {}", one.name, one.starts_on.as_ref()?)))
@@ -62,7 +63,8 @@ pub(super) fn run(options: &Options) -> Ended {
             "{host}: {}\n",
             if moves.is_empty() { "no workload moves".to_owned() } else { moves.join(", ") }
         ));
-        let (against, notes) = (against_update(&cluster, host), Reboot::of(host, forecast).notes);
+        let (against, notes) =
+            (against_update(&cluster, host), RebootVerdict::from_forecast(host, forecast).notes);
         against.iter().for_each(|why| print(&format!("  NOT SAFE: {why}\n")));
         notes.iter().for_each(|note| print(&format!("  note: {note}\n")));
         is_safe &= against.is_empty();

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::time::{now_ms, shown_ms};
+use palisade_client::time::{format_utc_ms, now_ms};
 use palisade_jobs::notify;
 
 use crate::command::{Ended, Failure, print};
@@ -23,39 +23,42 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(mute) = notices.mute_at(now_ms()) {
-        print(&format!("MUTED until {} by {}\n", shown_ms(mute.until_ms), mute.by));
+        print(&format!("MUTED until {} by {}\n", format_utc_ms(mute.until_ms), mute.operator_and_reason));
     }
     if notices.all.is_empty() {
         print("there was no notification yet\n");
     }
     for notice in &notices.all {
-        let by =
-            notice.acknowledged.as_ref().map(|(by, _)| format!(", acknowledged by {by}")).unwrap_or_default();
-        let kind = if notice.is_message {
+        let by = notice
+            .acknowledged_by
+            .as_ref()
+            .map(|(by, _)| format!(", acknowledged by {by}"))
+            .unwrap_or_default();
+        let kind = if notice.is_one_off_message {
             "message"
         } else if notice.is_open() {
             "open incident"
         } else {
             "resolved incident"
         };
-        print(&format!("{kind} {}, since {}{by}\n", notice.label(), shown_ms(notice.began_ms)));
-        for item in &notice.items {
+        print(&format!("{kind} {}, since {}{by}\n", notice.label(), format_utc_ms(notice.began_ms)));
+        for item in &notice.problems {
             print(&format!(
                 "  {}: {}{}\n",
                 item.event,
-                item.what,
-                if item.is_over && !notice.is_message { " (over)" } else { "" }
+                item.description,
+                if item.is_over && !notice.is_one_off_message { " (over)" } else { "" }
             ));
         }
-        if notice.unlisted > 0 {
-            print(&format!("  problems that have found no room: {}\n", notice.unlisted));
+        if notice.unlisted_problem_count > 0 {
+            print(&format!("  problems that have found no room: {}\n", notice.unlisted_problem_count));
         }
         for (channel, sent) in &notice.deliveries {
             let result = if sent.has_failed { "NOT SENT" } else { "sent" };
             print(&format!(
                 "  channel {channel} has got {}. {result} at {}: {}\n",
-                sent.count,
-                shown_ms(sent.time_ms),
+                sent.delivered_count,
+                format_utc_ms(sent.last_attempt_ms),
                 sent.answer
             ));
         }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use palisade_broker::{Session, Settings, Talk};
 use palisade_client::Status;
-use palisade_client::effect::{EFFECT_TIMEOUT, Effect, FenceOrder, Progress};
-use palisade_client::order::signed::Written;
+use palisade_client::order::signed::SignableOrder;
+use palisade_client::order_effect::{AcceptedFenceOrder, EFFECT_TIMEOUT, EffectProgress, OrderEffect};
 use palisade_core::config::OrderKind;
 use rumqttc::{AsyncClient, Publish};
 use tokio::sync::{mpsc, watch};
@@ -17,22 +17,25 @@ use crate::command::{Ended, Failure, print};
 const UNREPORTED: Duration = Duration::from_secs(25);
 
 /// `sent`: when the order was first sent.
-pub(super) async fn to_its_end(written: &Written, settings: Settings, sent: Instant) -> Ended {
-    let order = FenceOrder::new(&written.about, None);
+pub(super) async fn to_its_end(written: &SignableOrder, settings: Settings, sent: Instant) -> Ended {
+    let order = AcceptedFenceOrder::new(&written.subject, None);
     let effect = match () {
-        () if written.verb == OrderKind::Fence => Effect::Fenced(order),
-        () if written.verb == OrderKind::Unfence => Effect::PoweredOn(order),
+        () if written.kind == OrderKind::Fence => OrderEffect::Fenced(order),
+        () if written.kind == OrderKind::Unfence => OrderEffect::PoweredOn(order),
         () => return Ok(ExitCode::SUCCESS),
     };
     let (newest, states) = watch::channel(None);
-    let talk = States { topic: format!("palisade/{}/host/{}/state", written.cluster, written.to), newest };
+    let talk = States {
+        topic: format!("palisade/{}/host/{}/state", written.cluster, written.recipient_host),
+        newest,
+    };
     let (session, (_silent, outbox)) = (Session::default(), mpsc::channel(1));
     let ended = tokio::select! {
         ended = result(effect, states, sent) => ended,
         () = palisade_broker::keep(settings, &session, outbox, talk) => None,
     };
     ended.unwrap_or_else(|| {
-        let Written { to, about, .. } = written;
+        let SignableOrder { recipient_host: to, subject: about, .. } = written;
         eprintln!("warning: the result is unknown, because the broker has no state of {to} that shows it. Run `palisade why {about}` on {to}");
         Ok(ExitCode::SUCCESS)
     })
@@ -40,7 +43,7 @@ pub(super) async fn to_its_end(written: &Written, settings: Settings, sent: Inst
 
 /// `None`: no state has ever shown the order.
 async fn result(
-    mut effect: Effect<'_>,
+    mut effect: OrderEffect<'_>,
     mut states: watch::Receiver<Option<Status>>,
     sent: Instant,
 ) -> Option<Ended> {
@@ -57,17 +60,17 @@ async fn result(
         effect.set_age(sent.elapsed());
         let status = states.borrow_and_update().clone();
         let Some(status) =
-            status.filter(|status| effect.fence_order().is_some_and(|order| order.is_known_to(status)))
+            status.filter(|status| effect.fence_order().is_some_and(|order| order.is_handled_by(status)))
         else {
             continue;
         };
         match effect.progress(&status) {
-            Progress::Done(done) => {
+            EffectProgress::Done(done) => {
                 print(&format!("{done}\n"));
                 return Some(Ok(ExitCode::SUCCESS));
             }
-            Progress::Failed(why) => return Some(Err(Failure::failed(why))),
-            Progress::Pending(state) | Progress::Stuck(state) => pending = Some(state),
+            EffectProgress::Failed(why) => return Some(Err(Failure::failed(why))),
+            EffectProgress::Pending(state) | EffectProgress::Stuck(state) => pending = Some(state),
         }
     }
 }

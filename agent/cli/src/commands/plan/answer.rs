@@ -1,7 +1,7 @@
 //! `palisade plan answer`.
 
 use clap::{Args, ValueEnum};
-use palisade_client::plans::{PlanRun, Question, RunState};
+use palisade_client::plans::{PlanRun, PlanRunState, QuestionId};
 use palisade_core::config::OrderKind;
 use palisade_jobs::{notes, plan};
 
@@ -19,7 +19,7 @@ pub(crate) struct Options {
     /// The question that you answer, as the plan has named it, such as 4.2.0. If the plan has gone on since, the answer is rejected. By
     /// default, the question at which the plan waits now.
     #[arg(long, value_name = "ID")]
-    question: Option<Question>,
+    question: Option<QuestionId>,
     #[command(flatten)]
     choice: Choice,
     /// The reason, for the audit log.
@@ -49,7 +49,7 @@ pub(crate) fn run(Options { name, answer, question, choice, reason, following }:
         return Err(Failure::usage("only the answers yes and again accept --at and --snapshot"));
     }
     let run = notes::read::<PlanRun>(&plan::note(name))?;
-    let asks = run.as_ref().is_some_and(|run| matches!(run.state, RunState::Asks(_)));
+    let asks = run.as_ref().is_some_and(|run| matches!(run.state, PlanRunState::AwaitsAnswer(_)));
     let question = question.or_else(|| run.as_ref()?.question());
     let answer = answer.unwrap_or(if asks { Answer::Yes } else { Answer::Again });
     // Yes and skip are one order, and the question tells which one is meant. So this host has to know that question.

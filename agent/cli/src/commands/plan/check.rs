@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::jobs::JobFiles;
 use palisade_core::config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, UpgradeStep};
 use palisade_jobs::Run;
@@ -33,7 +33,7 @@ pub(crate) fn run(options: &Options) -> Ended {
             "the configuration has no [[plan]]. To check a shipped plan, add its name from `palisade plan list`",
         ));
     }
-    let (status, mut has_fault) = (socket::status(Path::new(SOCKET))?, false);
+    let (status, mut has_fault) = (socket::status(Path::new(AGENT_SOCKET))?, false);
     for plan in &plans {
         let faults = [
             lacks_of_members(&status, &plan.name),
@@ -51,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     // So that this host's alarm follows the result soon. Without it, the job runs at its time.
     if !cluster.plans.is_empty() {
-        drop(JobFiles(CHECK_PLANS_JOB).ask());
+        drop(JobFiles(CHECK_PLANS_JOB).request_run());
     }
     Ok(if has_fault { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
-use palisade_client::time::shown_ms;
+use palisade_client::AGENT_SOCKET;
+use palisade_client::time::format_utc_ms;
 
 use crate::command::{Ended, print, table};
 use crate::files::{CONFIG_PATH, configuration};
@@ -17,7 +17,7 @@ pub(crate) struct Options {}
 
 pub(crate) fn run(_: &Options) -> Ended {
     // The plans can be read on the day without a cluster.
-    let heads = socket::status(Path::new(SOCKET)).ok().map(|status| status.notes);
+    let heads = socket::status(Path::new(AGENT_SOCKET)).ok().map(|status| status.notes);
     let mut rows = vec![["PLAN", "STEPS", "LAST RUN", "ABOUT"].map(str::to_owned).to_vec()];
     for plan in configuration(Path::new(CONFIG_PATH))?.all_plans() {
         let last = match heads
@@ -26,7 +26,7 @@ pub(crate) fn run(_: &Options) -> Ended {
         {
             None => "unknown".to_owned(),
             Some(None) => "never".to_owned(),
-            Some(Some(head)) => format!("{}, {}", head.state, shown_ms(head.time_ms)),
+            Some(Some(head)) => format!("{}, {}", head.state, format_utc_ms(head.time_ms)),
         };
         rows.push(vec![plan.name, plan.steps.len().to_string(), last, plan.description]);
     }

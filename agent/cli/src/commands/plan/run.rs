@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
-use palisade_client::order::one_line;
+use palisade_client::AGENT_SOCKET;
+use palisade_client::order::check_reason;
 use palisade_core::config::{OrderKind, PlanStep};
 use palisade_jobs::plan::power_off::for_empty_ups;
 use palisade_jobs::plan::takes_time;
@@ -36,7 +36,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Options) -> Ended {
-    let (socket, (cluster, plan)) = (Path::new(SOCKET), plans::named(name)?);
+    let (socket, (cluster, plan)) = (Path::new(AGENT_SOCKET), plans::named(name)?);
     let point = choice.point()?;
     crate::orders::check_reason(reason)?;
     if point.is_some() {
@@ -44,13 +44,13 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
     }
     if !yes {
         (1..).zip(&plan.steps).for_each(|(number, step)| print(&format!("{number:>3}. {step}\n")));
-        point.iter().for_each(|point| print(&format!("The plan restores {}\n", point.words())));
+        point.iter().for_each(|point| print(&format!("The plan restores {}\n", point.describe())));
         if !terminal::agrees("Type yes to run the plan: ")? {
             return Err(Failure::failed("nothing was done, because you did not answer yes"));
         }
     }
     if *join && plan.steps.first() == Some(&PlanStep::PowerOff) {
-        let reason = one_line(reason).map_err(Failure::usage)?;
+        let reason = check_reason(reason).map_err(Failure::usage)?;
         print(&format!("{}\n", for_empty_ups(&cluster, &reason)?));
         return Ok(ExitCode::SUCCESS);
     }

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::plans::{PlanRun, PlanText};
-use palisade_client::time::{now_ms, shown_ms};
+use palisade_client::plans::{PlanRun, PrintablePlan};
+use palisade_client::time::{format_utc_ms, now_ms};
 use palisade_jobs::{notes, plan};
 
 use crate::command::{Ended, print, write_new};
@@ -26,23 +26,28 @@ pub(crate) struct Options {
 
 pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
     let (cluster, plan) = plans::named(name)?;
-    let text = PlanText::from(&plan);
+    let text = PrintablePlan::from(&plan);
     if let Some(path) = html {
-        write_new(path, palisade_web::printable::plan(&cluster.name, &text, &shown_ms(now_ms())).as_bytes())?;
+        write_new(
+            path,
+            palisade_web::printable::plan(&cluster.name, &text, &format_utc_ms(now_ms())).as_bytes(),
+        )?;
         print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
         return Ok(ExitCode::SUCCESS);
     }
     let run = notes::read::<PlanRun>(&plan::note(name));
     if *json {
         let question = run.as_ref().ok().and_then(|run| run.as_ref()?.question());
-        let all = serde_json::json!({ "name": text.name, "about": text.about, "steps": text.steps, "asks_time": text.asks_time, "question": question, "last_run": run? });
+        let all = serde_json::json!({ "name": text.name, "about": text.purpose, "steps": text.steps, "asks_time": text.asks_restore_time, "question": question, "last_run": run? });
         print(&format!("{all}\n"));
         return Ok(ExitCode::SUCCESS);
     }
-    print(&format!("Plan {name}. {}\n", text.about));
+    print(&format!("Plan {name}. {}\n", text.purpose));
     for (number, step) in (1..).zip(&text.steps) {
-        print(&format!("{number:>3}. {}\n", step.words));
-        for (what, command) in [("", &step.command), ("done if: ", &step.done), ("undo: ", &step.undo)] {
+        print(&format!("{number:>3}. {}\n", step.description));
+        for (what, command) in
+            [("", &step.command), ("done if: ", &step.done_check_command), ("undo: ", &step.undo_command)]
+        {
             command.iter().for_each(|command| print(&format!("       {what}{command}\n")));
         }
     }
@@ -53,8 +58,8 @@ pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
             print(&format!(
                 "\nRun {}, begun at {} by {} ({})\n",
                 run.number,
-                shown_ms(run.began_ms),
-                run.by,
+                format_utc_ms(run.began_ms),
+                run.ordered_by,
                 run.reason
             ));
             run.steps.iter().enumerate().for_each(|(at, step)| print(&plans::step(at, step)));

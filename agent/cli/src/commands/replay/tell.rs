@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use palisade_agent::recording::{Ending, Head};
 use palisade_client::duration::decimal_seconds;
-use palisade_client::plain;
+use palisade_client::sanitize_line;
 use palisade_core::EngineInput;
 use palisade_core::config::TimingOverride;
 use palisade_core::record::Event;
@@ -204,7 +204,7 @@ fn parted(head: &Head, parting: &ReplayDivergence) -> String {
 }
 
 fn words(event: &Event) -> String {
-    plain(&event.to_string())
+    sanitize_line(&event.to_string())
 }
 
 /// An input in a few words, without what would act on a terminal.
@@ -274,7 +274,7 @@ fn describe(input: &EngineInput) -> String {
         EngineInput::Restart => "the agent is about to restart".to_owned(),
         EngineInput::ConfigReloaded(_) => "new configuration".to_owned(),
     };
-    plain(&words)
+    sanitize_line(&words)
 }
 
 fn time(head: &Head, at: Time) -> String {

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_core::config::OrderKind;
 
 use crate::command::{Ended, NO_REASON};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::{orders, socket};
 
 /// Move all workloads away from a site. Its hosts stay members, and take no workloads until `palisade site back`.
@@ -30,7 +30,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { site, reason, yes, waiting } = options;
-    orders::known_site(&socket::status(Path::new(SOCKET))?, site)?;
+    orders::known_site(&socket::status(Path::new(AGENT_SOCKET))?, site)?;
     orders::give(OrderKind::SiteAway, site, reason, *yes)?;
-    waiting.until(Effect::Away(site))
+    waiting.until(OrderEffect::SiteDrained(site))
 }

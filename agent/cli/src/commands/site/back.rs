@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::status::Status;
-use palisade_client::{SOCKET, join_with_and};
+use palisade_client::{AGENT_SOCKET, join_with_and};
 use palisade_core::config::{Cluster, OrderKind, Workload};
 
 use crate::command::{Ended, Failure, print};
-use crate::effect::{self, Effect, Waiting};
+use crate::effect::{self, OrderEffect, Waiting};
 use crate::files::{CONFIG_PATH, configuration};
 use crate::{backups, orders, socket};
 
@@ -27,7 +27,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { site, reason } = options;
-    orders::known_site(&socket::status(Path::new(SOCKET))?, site)?;
+    orders::known_site(&socket::status(Path::new(AGENT_SOCKET))?, site)?;
     let cluster = configuration(Path::new(CONFIG_PATH))?;
     orders::give(OrderKind::SiteBack, site, reason, true)?;
     let is_its = |workload: &&Workload| cluster.home_site(workload).is_some_and(|home| home.name == *site);
@@ -51,12 +51,12 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Result<(), Failure> {
-    let (Options { site, reason }, name, socket) = (options, &workload.name, Path::new(SOCKET));
+    let (Options { site, reason }, name, socket) = (options, &workload.name, Path::new(AGENT_SOCKET));
     let mut status = socket::status(socket)?;
-    let left_alone = status.workload_named(name).and_then(palisade_client::verdict::unmanaged);
+    let left_alone = status.workload_named(name).and_then(palisade_client::verdict::unmanaged_message);
     if left_alone.is_none() && status.workload_named(name).is_some_and(|workload| workload.is_down()) {
         // It may be starting, at either site.
-        Waiting::default().until(Effect::Runs(name))?;
+        Waiting::default().until(OrderEffect::Runs(name))?;
         status = socket::status(socket)?;
     }
     let runs_on = status.workload_named(name).and_then(|workload| workload.running_host());
@@ -65,7 +65,7 @@ fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Resu
         return Err(Failure::failed(why));
     }
     backups::wait_for_backups(name);
-    Waiting::default().until(Effect::MayRunAt { workload: name, site, from })?;
+    Waiting::default().until(OrderEffect::SiteCanTakeOver { workload: name, site, current_host: from })?;
     let to = host_at_home(cluster, workload, &socket::status_at(socket, from)?)
         .ok_or_else(|| Failure::failed(format!("no host of site {site} can run workload {name} any more")))?;
     let moved = effect::moved(name, Some(&to));

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::run::in_force;
-use palisade_client::SOCKET;
-use palisade_client::forecast::{Going, predict};
+use palisade_client::AGENT_SOCKET;
+use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::{self, DepartureKind};
 use palisade_core::config::WitnessSharedFate;
 use serde::Serialize;
@@ -37,7 +37,7 @@ struct Finding {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let (socket, name) = (Path::new(SOCKET), &options.site);
+    let (socket, name) = (Path::new(AGENT_SOCKET), &options.site);
     let status = socket::status(socket)?;
     orders::known_site(&status, name)?;
     let finding = |status::ForecastFinding { topic: about, is_met: holds, detail }| Finding {
@@ -45,12 +45,17 @@ pub(crate) fn run(options: &Options) -> Ended {
         holds,
         detail,
     };
-    let mut findings: Vec<Finding> = match predict(socket, Going::Site(name), DepartureKind::PowerOutage) {
-        Ok(prediction) => prediction.findings().into_iter().map(finding).collect(),
-        Err(why) => {
-            vec![Finding { about: "workloads".to_owned(), holds: false, detail: format!("unknown: {why}") }]
-        }
-    };
+    let mut findings: Vec<Finding> =
+        match request_forecast(socket, HostsToLose::Site(name), DepartureKind::PowerOutage) {
+            Ok(prediction) => prediction.findings().into_iter().map(finding).collect(),
+            Err(why) => {
+                vec![Finding {
+                    about: "workloads".to_owned(),
+                    holds: false,
+                    detail: format!("unknown: {why}"),
+                }]
+            }
+        };
     findings.extend(shared_fate(name));
     let holds = findings.iter().all(|finding| finding.holds);
     if options.json {

@@ -1,7 +1,7 @@
 //! `palisade site remove`.
 
 use clap::Args;
-use palisade_client::forecast::Going;
+use palisade_client::forecast::HostsToLose;
 
 use crate::command::{Ended, Failure};
 use crate::files::written;
@@ -33,5 +33,5 @@ pub(crate) fn run(options: &Options) -> Ended {
             }
         }));
     };
-    remove(&before, Going::Site(name), &cluster.hosts_at(site).collect::<Vec<_>>(), options.yes)
+    remove(&before, HostsToLose::Site(name), &cluster.hosts_at(site).collect::<Vec<_>>(), options.yes)
 }

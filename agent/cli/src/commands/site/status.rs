@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 
 use crate::command::{Ended, Failure, print};
 use crate::status_report::sites::{Shown, lines};
@@ -19,7 +19,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     if status.sites.is_empty() {
         return Err(orders::no_sites());
     }

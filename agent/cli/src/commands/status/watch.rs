@@ -13,12 +13,12 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 use palisade_client::status::{Status, WitnessStatus};
-use palisade_client::verdict::Judged;
-use palisade_client::{plain, routes};
+use palisade_client::verdict::StatusWithVerdict;
+use palisade_client::{routes, sanitize_line};
 use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, ago, span, table};
+use crate::command::{Ended, Failure, ago, format_duration, table};
 use crate::socket;
 use crate::status_report::{self, desired, here, on};
 use crate::terminal::{self, clip};
@@ -37,7 +37,7 @@ const ROWS_MIN: usize = 6;
 const VERDICT_MIN: usize = 2;
 
 /// The answer of the agent, which a thread of its own asks.
-type Asked = Result<Box<Judged>, String>;
+type Asked = Result<Box<StatusWithVerdict>, String>;
 
 pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
     if !std::io::stdout().is_terminal() {
@@ -121,7 +121,7 @@ impl Asking {
 }
 
 fn status(socket: &Path) -> Asked {
-    socket::send(socket, &routes::last_verdict())
+    socket::send(socket, &routes::cached_verdict())
         .map(|(judged, _)| Box::new(judged))
         .map_err(|failure| failure.message)
 }
@@ -183,7 +183,7 @@ fn draw(lines: &[String]) {
 struct Watch {
     interval: Duration,
     /// The last status, and when it came.
-    answered: Option<(Box<Judged>, SystemTime)>,
+    answered: Option<(Box<StatusWithVerdict>, SystemTime)>,
     /// Since when the agent has not answered, and why.
     silent: Option<(Instant, SystemTime, String)>,
 }
@@ -204,7 +204,7 @@ impl Watch {
         let foot = self.foot(now, wall);
         match &self.answered {
             Some((judged, _)) => {
-                let Judged { verdict, status } = &**judged;
+                let StatusWithVerdict { verdict, status } = &**judged;
                 let most = (rows.saturating_sub(foot.len()) / 3).max(VERDICT_MIN);
                 let told = match self.silent {
                     Some(_) => vec![format!("Unknown. The last verdict was: {}", verdict.title)],
@@ -223,18 +223,21 @@ impl Watch {
         lines.truncate(rows.saturating_sub(foot.len()));
         lines.resize(rows.saturating_sub(foot.len()), String::new());
         lines.extend(foot);
-        lines.iter().map(|line| clip(&plain(line), columns)).collect()
+        lines.iter().map(|line| clip(&sanitize_line(line), columns)).collect()
     }
 
     fn foot(&self, now: Instant, wall: SystemTime) -> Vec<String> {
-        let every =
-            format!("{} UTC, refreshed every {}; q quits", time(wall), span(duration_ms(self.interval)));
+        let every = format!(
+            "{} UTC, refreshed every {}; q quits",
+            time(wall),
+            format_duration(duration_ms(self.interval))
+        );
         let Some((since, said, why)) = &self.silent else { return vec![every] };
         let old = match &self.answered {
             Some((_, at)) => format!("; last answer at {}", time(*at)),
             None => String::new(),
         };
-        let lasts = span(duration_ms(now.saturating_duration_since(*since)));
+        let lasts = format_duration(duration_ms(now.saturating_duration_since(*since)));
         let what = format!("THE AGENT HAS NOT ANSWERED since {} ({lasts}){old}", time(*said));
         vec![what, why.clone(), every]
     }
@@ -266,7 +269,7 @@ fn head(status: &Status) -> Vec<String> {
 fn witness(witness: &WitnessStatus) -> String {
     match (witness.configured, witness.answered_ago_ms) {
         (false, _) => "no witness".to_owned(),
-        (true, Some(age)) => format!("witness {} ago", span(age)),
+        (true, Some(age)) => format!("witness {} ago", format_duration(age)),
         (true, None) if witness.is_silent() => "NO ANSWER from the witness".to_owned(),
         (true, None) => "witness not asked yet".to_owned(),
     }
@@ -363,7 +366,10 @@ mod tests {
             "alarms": (0..alarms).map(|at| format!("thing {at} \u{1b}[2J is wrong")).collect::<Vec<_>>(),
         }));
         let status: Status = status.unwrap();
-        let judged = Box::new(Judged { verdict: palisade_client::verdict::Verdict::of(&status), status });
+        let judged = Box::new(StatusWithVerdict {
+            verdict: palisade_client::verdict::ClusterVerdict::from_status(&status),
+            status,
+        });
         Watch {
             interval: Duration::from_secs(1),
             answered: Some((judged, SystemTime::UNIX_EPOCH)),

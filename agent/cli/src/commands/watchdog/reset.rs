@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_client::SOCKET;
-use palisade_client::forecast::{Going, predict};
+use palisade_client::AGENT_SOCKET;
+use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
-use palisade_client::verdict::Reboot;
+use palisade_client::verdict::RebootVerdict;
 use palisade_core::config::OrderKind;
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};
 
 use crate::command::{Failure, print};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::host_watchdog::{Test, WatchdogFacts};
 use crate::hosts::{Host, Hosts};
 use crate::{orders, socket, tasks};
@@ -37,17 +37,17 @@ impl Reset<'_> {
         let name = self.host.name.as_str();
         self.await_safe()?;
         let was_drained =
-            socket::status(Path::new(SOCKET))?.host_named(name).is_some_and(|host| host.drained);
+            socket::status(Path::new(AGENT_SOCKET))?.host_named(name).is_some_and(|host| host.drained);
         let order =
             |verb| if was_drained { Ok(()) } else { orders::give(verb, name, REASON, true).map(drop) };
         order(OrderKind::Drain)?;
         let tested = Waiting::default()
-            .until(Effect::Drained(name))
+            .until(OrderEffect::Drained(name))
             .and_then(|_| self.agent("stop"))
             .and_then(|()| self.of_idle_host());
         let returned = self
             .agent("start")
-            .and_then(|()| Waiting::default().until(Effect::Member(name)))
+            .and_then(|()| Waiting::default().until(OrderEffect::Member(name)))
             .and_then(|_| order(OrderKind::Undrain));
         let is_left_drained = returned.is_err() && !was_drained;
         tested.and(returned).map_err(|failure| {
@@ -96,10 +96,12 @@ impl Reset<'_> {
         let name = &self.host.name;
         let mut is_shown = false;
         let read = || {
-            let against =
-                Reboot::of(name, predict(Path::new(SOCKET), Going::Host(name), DepartureKind::Leave))
-                    .against
-                    .join("; ");
+            let against = RebootVerdict::from_forecast(
+                name,
+                request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(name), DepartureKind::Leave),
+            )
+            .objections
+            .join("; ");
             if against.is_empty() {
                 return PollResult::Done(());
             }

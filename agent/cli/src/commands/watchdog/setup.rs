@@ -9,7 +9,7 @@ use palisade_client::join_with_and;
 use palisade_core::config::{Cluster, ConfigEditor, ConfigWithText, FencingMode, quote_toml};
 
 use super::reset::Reset;
-use crate::command::{Ended, Failure, print, span, table};
+use crate::command::{Ended, Failure, format_duration, print, table};
 use crate::config_change::push;
 use crate::facts::{HostFacts, have_configuration, look_at};
 use crate::files::{CONFIG_PATH, written};
@@ -236,7 +236,7 @@ fn results(hosts: &[Host], facts: &[WatchdogFacts]) -> String {
         let result = match facts.test {
             Test::Missing => "not tested".to_owned(),
             Test::Failed => "FAILED its last test".to_owned(),
-            Test::Reset { after_ms, .. } => format!("reset the host after {}", span(after_ms)),
+            Test::Reset { after_ms, .. } => format!("reset the host after {}", format_duration(after_ms)),
         };
         rows.push(vec![host.name.clone(), result]);
     }

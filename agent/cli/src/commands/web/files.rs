@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::unistd::{User, geteuid};
-use palisade_client::tokens::{self, Tokens};
+use palisade_client::tokens::{self, TokenStore};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::systemd::{self, SYSTEMCTL};
 
@@ -38,13 +38,13 @@ impl Folder {
         Ok(Self { _lock: open().map_err(|error| failed(FOLDER, &error))?, user })
     }
 
-    pub(super) fn tokens(&self) -> Result<Tokens, Failure> {
-        Ok(Tokens::read(Path::new(tokens::FILE))?)
+    pub(super) fn tokens(&self) -> Result<TokenStore, Failure> {
+        Ok(TokenStore::read(Path::new(tokens::TOKENS_FILE))?)
     }
 
-    pub(super) fn write_tokens(&self, tokens: &Tokens) -> Result<(), Failure> {
-        let text = tokens.text().map_err(|error| Failure::failed(error.to_string()))?;
-        self.write(tokens::FILE, format!("{text}\n").as_bytes())
+    pub(super) fn write_tokens(&self, tokens: &TokenStore) -> Result<(), Failure> {
+        let text = tokens.to_json().map_err(|error| Failure::failed(error.to_string()))?;
+        self.write(tokens::TOKENS_FILE, format!("{text}\n").as_bytes())
     }
 
     pub(super) fn write(&self, path: &str, content: &[u8]) -> Result<(), Failure> {

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::order::is_name;
-use palisade_client::tokens::{Role, TOKENS_MAX, Token, hash, new_secret};
+use palisade_client::order::is_valid_name;
+use palisade_client::tokens::{TOKENS_MAX, Token, TokenRole, hash_secret, new_secret};
 use palisade_os::time::unix_now;
 
 use super::files::Folder;
@@ -20,7 +20,7 @@ pub(crate) struct Options {
     name: String,
     /// view: may read everything. drill: may also run drills. operate: may also give commands, such as a fence. admin: may also confirm that a host is off.
     #[arg(long, default_value = "view")]
-    role: Role,
+    role: TokenRole,
     /// How long the token is valid.
     #[arg(long, value_name = "TIME", default_value = VALID)]
     valid: String,
@@ -31,8 +31,8 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Only the token goes to standard output, so that a script can take it from there.
-pub(super) fn make(folder: &Folder, name: &str, role: Role, valid: &str) -> Result<(), Failure> {
-    if !is_name(name) {
+pub(super) fn make(folder: &Folder, name: &str, role: TokenRole, valid: &str) -> Result<(), Failure> {
+    if !is_valid_name(name) {
         return Err(Failure::usage(
             "the name of a token must be 1 to 64 letters, digits, dots, underscores and hyphens",
         ));
@@ -48,8 +48,9 @@ pub(super) fn make(folder: &Folder, name: &str, role: Role, valid: &str) -> Resu
         )));
     }
     let secret = new_secret().ok_or_else(|| Failure::failed("the kernel gives no random numbers"))?;
-    let token = Token { name: name.to_owned(), role, sha256: hash(&secret), expires_s };
-    let until = humantime::format_rfc3339_seconds(token.expires());
+    let token =
+        Token { name: name.to_owned(), role, sha256: hash_secret(&secret), expires_at_unix_s: expires_s };
+    let until = humantime::format_rfc3339_seconds(token.expires_at());
     all.tokens.push(token);
     folder.write_tokens(&all)?;
     eprintln!("The token of {name} has the role {role}, and is valid until {until}. It is shown only now:");

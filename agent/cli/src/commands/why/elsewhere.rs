@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::order::is_name;
-use palisade_client::routes::{self, Request};
+use palisade_client::order::is_valid_name;
+use palisade_client::routes::{self, AgentRequest};
 use palisade_journal::excerpt::{NEWEST_FOR_NAME, Source, excerpt};
 use palisade_journal::incident::story::Story;
 use palisade_journal::incident::{Account, Cause, Names, last_began, merge};
@@ -101,9 +101,9 @@ struct AgentJournal<'a> {
 }
 
 impl AgentJournal<'_> {
-    fn get<T>(&self, request: Request<T>) -> Result<T, Failure> {
+    fn get<T>(&self, request: AgentRequest<T>) -> Result<T, Failure> {
         match self.host {
-            Some(host) => socket::send(self.socket, &request.at(host)),
+            Some(host) => socket::send(self.socket, &request.for_host(host)),
             None => socket::send(self.socket, &request),
         }
     }
@@ -116,7 +116,7 @@ impl Source for AgentJournal<'_> {
         let (mut page, began) = (Story::default(), Instant::now());
         loop {
             let first = page.entries.first().map(|line| line.n).or(before);
-            let Story { mut entries, left_out } = self.get(routes::why(None, first))?;
+            let Story { mut entries, left_out } = self.get(routes::recent_records(None, first))?;
             let done = entries.is_empty() || left_out == 0;
             entries.append(&mut page.entries);
             page = Story { entries, left_out };
@@ -129,12 +129,12 @@ impl Source for AgentJournal<'_> {
 
     fn marks(&self, names: &[String], before: u64) -> Result<Marks, Failure> {
         // The agent rejects a word that cannot be a name, and no record has such a name.
-        if !is_name(self.name) {
+        if !is_valid_name(self.name) {
             return Ok(Marks::default());
         }
-        self.get(routes::marks(names, before)).or_else(|_| {
+        self.get(routes::journal_marks(names, before)).or_else(|_| {
             // An agent of release 0.3.0 cannot search. It has the story of a host, for which it parses its whole journal.
-            let story: Story = self.get(routes::why(Some(self.name), Some(before)))?;
+            let story: Story = self.get(routes::recent_records(Some(self.name), Some(before)))?;
             let moments = merge(vec![story.entries]);
             let began = last_began(&moments, self.name, self.names).map(|line| line.n);
             Ok(Marks { numbers: Vec::from_iter(began), endings: Vec::new() })

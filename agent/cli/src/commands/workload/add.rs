@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use plan::{Check, Plan};
 use trial::Trial;
 
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{file_to_push, outdated, push_with};
 use crate::containers::{Presence, Subject};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::facts::{HostFacts, look_at};
 use crate::files::CONFIG_PATH;
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster, together};
@@ -82,7 +82,7 @@ pub(super) fn run(options: &Options) -> Ended {
     let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
     let facts = look_at_services(&hosts, options)?;
     let is_started = facts.iter().any(|host| host.agent);
-    if is_started && !socket::status(Path::new(SOCKET))?.quorate {
+    if is_started && !socket::status(Path::new(AGENT_SOCKET))?.quorate {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
     let facts: Vec<_> = hosts.all().iter().map(|host| host.name.as_str()).zip(&facts).collect();
@@ -122,7 +122,7 @@ pub(super) fn run(options: &Options) -> Ended {
         "The workload stays in {CONFIG_PATH}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \
          `palisade workload start {name}`"
     );
-    options.waiting.until(Effect::Runs(name)).map_err(|failure| failure.with(true, &way_out))
+    options.waiting.until(OrderEffect::Runs(name)).map_err(|failure| failure.with(true, &way_out))
 }
 
 /// Asks each host about the units and the containers of the new workload.

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_client::verdict::Judged;
-use palisade_client::{OrderBody, SOCKET, join_with_and};
+use palisade_client::verdict::StatusWithVerdict;
+use palisade_client::{AGENT_SOCKET, OrderBody, join_with_and};
 use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
 
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{changed, file_to_push, outdated, push_confirmed};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::facts::look_at;
 use crate::hosts::{Hosts, of_cluster};
 use crate::services::ServiceStates;
@@ -108,10 +108,10 @@ pub(super) fn run(options: &Options) -> Ended {
 /// Stops a workload, and waits until no host can be running it. An agent rejects the removal of a workload that it runs.
 pub(super) fn stop(name: &str, reason: &str) -> Result<(), Failure> {
     let order = OrderBody::new(name, reason);
-    socket::give(Path::new(SOCKET), OrderKind::Stop, &order, |name, known| {
+    socket::give(Path::new(AGENT_SOCKET), OrderKind::Stop, &order, |name, known| {
         orders::unknown_name("workload", name, known)
     })?;
-    Waiting::default().until(Effect::Stopped(name)).map(drop)
+    Waiting::default().until(OrderEffect::Stopped(name)).map(drop)
 }
 
 /// Guests and databases have commands of their own, which keep their state.
@@ -138,14 +138,14 @@ fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Failure
 
 /// The host that runs the workload, or is starting it.
 fn current_host(name: &str) -> Result<Option<String>, Failure> {
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
     let known: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
     let workload =
         status.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &known))?;
-    if let Some(why) = palisade_client::verdict::unmanaged(workload) {
+    if let Some(why) = palisade_client::verdict::unmanaged_message(workload) {
         return Err(Failure::failed(why));
     }
     Ok(workload.running_host().filter(|_| workload.should_run()).map(str::to_owned))
@@ -153,7 +153,7 @@ fn current_host(name: &str) -> Result<Option<String>, Failure> {
 
 /// The member on which a stopped workload has run last. `None` if a host is absent, because that host may have run it later.
 fn last_host(name: &str) -> Option<String> {
-    let (Judged { status, .. }, _) = socket::verdict(Path::new(SOCKET)).ok()?;
+    let (StatusWithVerdict { status, .. }, _) = socket::verdict(Path::new(AGENT_SOCKET)).ok()?;
     if status.view.len() < status.hosts.len() {
         return None;
     }

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use palisade_client::effect::EFFECT_TIMEOUT;
-use palisade_client::{OrderBody, SOCKET, home};
+use palisade_client::order_effect::EFFECT_TIMEOUT;
+use palisade_client::{AGENT_SOCKET, OrderBody, home_host};
 use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, print};
-use crate::effect::{Effect, Waiting, warn_of_kills};
+use crate::effect::{OrderEffect, Waiting, warn_of_kills};
 use crate::files::{CONFIG_PATH, configuration};
 use crate::orders::{self, Order};
 use crate::{socket, terminal};
@@ -35,7 +35,7 @@ pub(crate) struct Options {
 
 pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Options) -> Ended {
     orders::check_reason(reason)?;
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     let (cluster, status) = (configuration(Path::new(CONFIG_PATH))?, socket::status(socket)?);
     let Some(workload) = status.workload_named(name) else {
         let names: Vec<String> = status.workloads.iter().map(|one| one.name.clone()).collect();
@@ -51,7 +51,7 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
     let body = OrderBody::new(name, reason);
     let mut warnings = orders::losses(socket, OrderKind::Stop, &body);
     // Replicated data keeps its primary.
-    let away = home::away(&cluster, &status)
+    let away = home_host::away_workloads(&cluster, &status)
         .into_iter()
         .find(|away| away.workload.name == *name && workload.replication.is_none());
     warnings.extend(away.map(|away| {
@@ -74,18 +74,19 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
     // Nothing is printed before the start, because the terminal may be gone or blocked.
     let mut has_stopped = false;
     wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || {
-        has_stopped = socket::status(socket).is_ok_and(|now| Effect::Stopped(name).progress(&now).is_done());
+        has_stopped =
+            socket::status(socket).is_ok_and(|now| OrderEffect::Stopped(name).progress(&now).is_done());
         has_stopped || matches!(signals.read_signal(), Ok(Some(_)))
     });
     give(OrderKind::Start)
         .map_err(|failure| failure.with(true, &format!("Workload {name} stays stopped until you {start}")))?;
     let _ = ends.thread_unblock();
-    warn_of_kills(&Effect::Stopped(name), sent);
+    warn_of_kills(&OrderEffect::Stopped(name), sent);
     if !has_stopped {
         return Err(Failure::failed(format!(
             "workload {name} had not stopped yet, so it may not be restarted. It is set to run again. See `palisade status`"
         )));
     }
 
-    Waiting::default().until(Effect::Runs(name))
+    Waiting::default().until(OrderEffect::Runs(name))
 }

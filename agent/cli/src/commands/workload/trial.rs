@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use palisade_client::effect::EFFECT_TIMEOUT;
+use palisade_client::order_effect::EFFECT_TIMEOUT;
 use palisade_client::status::{Status, WorkloadStatus};
-use palisade_client::{OrderBody, SOCKET, jobs, join_with_and, span};
+use palisade_client::{AGENT_SOCKET, OrderBody, format_duration, jobs, join_with_and};
 use palisade_core::config::{Cluster, ConfigWithText, OrderKind, PartKind, Workload};
 use palisade_os::wait;
 
@@ -46,7 +46,7 @@ pub(super) fn run(options: &Options) -> Ended {
     let cluster = file.cluster();
     let workload = super::named(cluster, &options.workload)?;
     let name = &workload.name;
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     let hosts = host_names(cluster, workload);
     if let [only] = hosts.as_slice() {
         return Err(Failure::failed(format!("{name} cannot fail over, because {only} is its only host")));
@@ -123,7 +123,7 @@ pub(super) fn why_unavailable(status: &Status, host: &str) -> Option<&'static st
 
 /// Moves a running workload to each of these hosts, and last to `end`. The error names the host that has failed, and the cause.
 pub(super) fn visit_hosts(name: &str, hosts: &[String], end: &str) -> Result<(), Failure> {
-    let start = current_host(&socket::status(Path::new(SOCKET))?, name)?;
+    let start = current_host(&socket::status(Path::new(AGENT_SOCKET))?, name)?;
     let others = hosts.iter().map(String::as_str).filter(|host| *host != start && *host != end);
     for host in others.chain([end]) {
         go_to(name, host).map_err(|failure| failed_on(name, host, failure))?;
@@ -139,7 +139,7 @@ pub(super) fn visit_hosts(name: &str, hosts: &[String], end: &str) -> Result<(),
 
 /// Moves the workload unless it runs there already, and waits until it answers.
 fn go_to(name: &str, host: &str) -> Result<(), Failure> {
-    let socket = Path::new(SOCKET);
+    let socket = Path::new(AGENT_SOCKET);
     let status = socket::status(socket)?;
     let from = current_host(&status, name)?;
     if from == host {
@@ -153,7 +153,7 @@ fn go_to(name: &str, host: &str) -> Result<(), Failure> {
     });
     let moved = effect::moved(name, Some(host));
     let sent = Instant::now();
-    let order = OrderBody { to: host.to_owned(), ..OrderBody::new(name, REASON) };
+    let order = OrderBody { target_host: host.to_owned(), ..OrderBody::new(name, REASON) };
     socket::give(socket, OrderKind::Move, &order, |name, known| {
         orders::unknown_name("workload", name, known)
     })?;
@@ -169,7 +169,7 @@ fn go_to(name: &str, host: &str) -> Result<(), Failure> {
 /// Prints how long the workload took to leave a host.
 fn report_stop(name: &str, host: &str, sent: Instant, has_ended: &AtomicBool) {
     let has_left = || {
-        let status = socket::status(Path::new(SOCKET));
+        let status = socket::status(Path::new(AGENT_SOCKET));
         status.is_ok_and(|status| {
             status
                 .workload_named(name)
@@ -180,7 +180,7 @@ fn report_stop(name: &str, host: &str, sent: Instant, has_ended: &AtomicBool) {
     if has_left() {
         print(&format!(
             "workload {name} stopped on {host} after {}\n",
-            span(jobs::duration_ms(sent.elapsed()))
+            format_duration(jobs::duration_ms(sent.elapsed()))
         ));
     }
 }
@@ -196,7 +196,7 @@ pub(super) fn failed_on(name: &str, host: &str, failure: Failure) -> Failure {
 }
 
 fn read_workload(name: &str, host: &str) -> Option<WorkloadStatus> {
-    socket::status_at(Path::new(SOCKET), host).ok()?.workload_named(name).cloned()
+    socket::status_at(Path::new(AGENT_SOCKET), host).ok()?.workload_named(name).cloned()
 }
 
 fn current_host(status: &Status, name: &str) -> Result<String, Failure> {
@@ -204,7 +204,7 @@ fn current_host(status: &Status, name: &str) -> Result<String, Failure> {
         return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
     let workload = status.workload_named(name);
-    if let Some(why) = workload.and_then(palisade_client::verdict::unmanaged) {
+    if let Some(why) = workload.and_then(palisade_client::verdict::unmanaged_message) {
         return Err(Failure::failed(why));
     }
     let host = workload.and_then(WorkloadStatus::running_host).map(str::to_owned);

@@ -168,7 +168,7 @@ impl Agent {
                     }
                     (Some(name), Some(write)) => {
                         notes.insert(name.to_owned(), write["note"].clone());
-                        (200, json!(palisade_client::Outcome::Accepted { message: String::new() }))
+                        (200, json!(palisade_client::OrderResponse::Accepted { message: String::new() }))
                     }
                 };
                 let body = body.to_string();

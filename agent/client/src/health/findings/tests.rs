@@ -5,44 +5,47 @@ const EVERY: Duration = Duration::secs(30);
 /// One check with one part, read every 30 s.
 #[derive(Default)]
 struct Bench {
-    findings: Findings,
+    findings: FindingTracker,
     now: Time,
 }
 
 impl Bench {
-    fn take(&mut self, items: Vec<Item>, is_complete: bool) {
+    fn take(&mut self, items: Vec<PartReading>, is_complete: bool) {
         let mut settings = HostCheckSettings::default();
         (settings.failure_threshold, settings.recovery_threshold) = (3, 3);
         self.now = self.now.after(EVERY);
         let result = CheckResult {
-            check: BMC.to_owned(),
+            check: BMC_CHECK.to_owned(),
             level: ProbeLevel::Readiness,
-            every_ms: EVERY.0,
+            next_run_in_ms: EVERY.0,
             is_complete,
-            items,
+            parts: items,
         };
-        self.findings.take(result, &settings, Duration::secs(15), self.now);
+        self.findings.record_result(result, &settings, Duration::secs(15), self.now);
     }
 
     /// Readings: `o` ok, `f` a fault, `g` another fault, `!` failing, `?` not checked, `-` gone, `x` the check has failed, `1` and `2` its links, and `A` is an
     /// acceptance. After each: `.` no alarm, `f` faulty, `r` recovered, `!` failing.
     fn play(&mut self, readings: &str) -> String {
-        let item = || Item::ok(Group::Cooling, "CPU Temp", "");
+        let item = || PartReading::ok(PartGroup::Cooling, "CPU Temp", "");
         let mut after = |reading| {
             match reading {
                 'o' => self.take(vec![item()], true),
-                'f' | 'g' => self.take(vec![item().with(State::Fault, &format!("{reading}"), "bad")], true),
-                '!' => self.take(vec![item().with(State::Failing, "hot", "hot")], true),
+                'f' | 'g' => self
+                    .take(vec![item().with_finding(PartHealth::Fault, &format!("{reading}"), "bad")], true),
+                '!' => self.take(vec![item().with_finding(PartHealth::HostFailing, "hot", "hot")], true),
                 '?' => self.take(vec![item().with_id("unknown").not_checked("asleep")], true),
-                '1' | '2' => self
-                    .take(vec![Item { members: Some(if reading == '1' { 1 } else { 2 }), ..item() }], true),
+                '1' | '2' => self.take(
+                    vec![PartReading { link_count: Some(if reading == '1' { 1 } else { 2 }), ..item() }],
+                    true,
+                ),
                 '-' | 'x' => self.take(Vec::new(), reading == '-'),
                 _ => drop(self.findings.accept("cpu temp", self.now).unwrap()),
             }
             match self.findings.alarms("a", true, self.now).first() {
                 None => '.',
                 Some(alarm) if alarm.code == AlarmCode::HostFailing => '!',
-                Some(_) if self.findings.rows(self.now)[0].has_recovered => 'r',
+                Some(_) if self.findings.part_reports(self.now)[0].has_recovered => 'r',
                 Some(_) => 'f',
             }
         };
@@ -83,14 +86,14 @@ fn a_restart_keeps_the_findings_and_a_reboot_keeps_the_acceptances() {
     bench.play("!!!ooo");
     bench.findings = serde_json::from_slice(&serde_json::to_vec(&bench.findings).unwrap()).unwrap();
     assert_eq!(bench.play("o"), "r");
-    assert!(bench.findings.rows(bench.now)[0].repels());
-    bench.now = bench.now.after(REST);
+    assert!(bench.findings.part_reports(bench.now)[0].blocks_placement());
+    bench.now = bench.now.after(RETURN_DELAY);
     assert_eq!(bench.play("offfA"), "...f.");
     let mut rebooted = Bench::default();
-    rebooted.findings.restore(bench.findings.accepted().clone());
+    rebooted.findings.restore_accepted(bench.findings.accepted().clone());
     assert_eq!(rebooted.play("xoffff"), "......");
     let mut repaired = Bench::default();
-    repaired.findings.restore(bench.findings.accepted().clone());
+    repaired.findings.restore_accepted(bench.findings.accepted().clone());
     assert_eq!(repaired.play("---fff"), ".....f");
 }
 
@@ -104,7 +107,7 @@ fn a_change_is_read_again_soon_and_an_old_reading_does_not_pass() {
         bench.play(readings);
         assert_eq!(is_due_soon(&bench), is_due, "{readings}");
     }
-    let verdict = |after| bench.findings.reports(bench.now.after(Duration::secs(after)))[0].1.verdict;
+    let verdict = |after| bench.findings.probe_reports(bench.now.after(Duration::secs(after)))[0].1.verdict;
     assert_eq!([verdict(200), verdict(220)], [ProbeVerdict::Healthy, ProbeVerdict::Unknown]);
 }
 
@@ -114,17 +117,21 @@ fn a_disk_that_fills_and_a_module_that_wears_are_named() {
     for round in 0..1000 {
         let round = f64::from(round);
         let disk = |name, from: f64| {
-            Item::ok(Group::Storage, name, "").measuring("disk", from + round / 200.0, MeasureKind::Fills)
+            PartReading::ok(PartGroup::Storage, name, "").with_measurement(
+                "disk",
+                from + round / 200.0,
+                MeasureKind::FillPercent,
+            )
         };
-        let module = Item::ok(Group::Memory, "DIMM A1", "").measuring(
+        let module = PartReading::ok(PartGroup::Memory, "DIMM A1", "").with_measurement(
             "errors",
             500.0 + round / 50.0,
-            MeasureKind::Errors,
+            MeasureKind::CorrectedErrors,
         );
         bench.take(vec![disk("/srv", 70.0), disk("/new", 10.0), module], true);
     }
     let alarms: Vec<String> =
-        bench.findings.alarms("a", true, bench.now).into_iter().map(|alarm| alarm.what).collect();
+        bench.findings.alarms("a", true, bench.now).into_iter().map(|alarm| alarm.message).collect();
     assert_eq!(
         alarms,
         [
@@ -139,13 +146,16 @@ fn many_findings_of_one_check_raise_few_alarms_and_twins_are_told_apart() {
     let mut bench = Bench::default();
     for _ in 0..3 {
         bench.take(
-            vec![Item::ok(Group::Drives, "Status", "").with(State::Fault, "", "bad"); 2 * ITEMS_MAX],
+            vec![
+                PartReading::ok(PartGroup::Drives, "Status", "").with_finding(PartHealth::Fault, "", "bad");
+                2 * PARTS_MAX
+            ],
             true,
         );
     }
     let alarms = bench.findings.alarms("a", false, bench.now);
     assert_eq!((alarms.len(), alarms[1].part.as_str()), (ALARMS_MAX, "Status#2"));
-    assert!(alarms[ALARMS_MAX - 1].what.ends_with("shows 392 more of this kind"));
+    assert!(alarms[ALARMS_MAX - 1].message.ends_with("shows 392 more of this kind"));
     assert_eq!(bench.findings.accept("Status#2", bench.now).unwrap().len(), 1);
     assert!(
         bench
@@ -160,21 +170,24 @@ fn many_findings_of_one_check_raise_few_alarms_and_twins_are_told_apart() {
 fn a_probe_of_kind_bmc_fails_only_by_a_threshold() {
     for (fails_probe, verdict) in [(false, ProbeVerdict::Degraded), (true, ProbeVerdict::Failed)] {
         let mut bench = Bench::default();
-        assert_eq!(bench.findings.of_bmc(bench.now), None);
+        assert_eq!(bench.findings.bmc_finding(bench.now), None);
         for _ in 0..3 {
             bench.take(
-                vec![Item { fails_probe, ..Item::ok(Group::Power, "x", "").with(State::Fault, "", "bad") }],
+                vec![PartReading {
+                    fails_bmc_probe: fails_probe,
+                    ..PartReading::ok(PartGroup::Power, "x", "").with_finding(PartHealth::Fault, "", "bad")
+                }],
                 true,
             );
         }
-        assert_eq!(bench.findings.of_bmc(bench.now).unwrap().verdict, verdict);
+        assert_eq!(bench.findings.bmc_finding(bench.now).unwrap().verdict, verdict);
     }
 }
 
 #[test]
 fn a_lost_redundancy_is_accepted_with_its_cause_and_a_later_one_is_not() {
-    let fault = |name| Item::ok(Group::Power, name, "").with(State::Fault, "", "bad");
-    let lost = || Item { has_no_alarm: true, ..fault("Redundancy") };
+    let fault = |name| PartReading::ok(PartGroup::Power, name, "").with_finding(PartHealth::Fault, "", "bad");
+    let lost = || PartReading { is_alarm_redundant: true, ..fault("Redundancy") };
     for (at_acceptance, later, alarms, verdict) in [
         (vec![fault("PS2"), lost()], vec![fault("PS2"), lost()], "", ProbeVerdict::Healthy),
         (vec![fault("PS2")], vec![fault("PS2"), lost()], "Redundancy", ProbeVerdict::Failed),
@@ -192,7 +205,7 @@ fn a_lost_redundancy_is_accepted_with_its_cause_and_a_later_one_is_not() {
         (0..3).for_each(|_| bench.take(later.clone(), true));
         let parts: String =
             bench.findings.alarms("a", true, bench.now).into_iter().map(|alarm| alarm.part).collect();
-        assert_eq!((parts.as_str(), bench.findings.reports(bench.now)[0].1.verdict), (alarms, verdict));
+        assert_eq!((parts.as_str(), bench.findings.probe_reports(bench.now)[0].1.verdict), (alarms, verdict));
     }
 }
 
@@ -200,9 +213,12 @@ fn a_lost_redundancy_is_accepted_with_its_cause_and_a_later_one_is_not() {
 fn a_bridge_whose_last_port_is_removed_cuts_off_until_that_is_accepted() {
     let mut bench = Bench::default();
     for (ports, cuts_off) in [(0, false), (2, false), (1, false), (0, true)] {
-        bench.take(vec![Item { members: Some(ports), ..Item::ok(Group::Network, "br0", "") }], true);
-        assert_eq!(bench.findings.rows(bench.now)[0].cuts_off(), cuts_off, "{ports}");
+        bench.take(
+            vec![PartReading { link_count: Some(ports), ..PartReading::ok(PartGroup::Network, "br0", "") }],
+            true,
+        );
+        assert_eq!(bench.findings.part_reports(bench.now)[0].may_break_network(), cuts_off, "{ports}");
     }
     bench.findings.accept("br0", bench.now).unwrap();
-    assert!(!bench.findings.rows(bench.now)[0].cuts_off());
+    assert!(!bench.findings.part_reports(bench.now)[0].may_break_network());
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_postgres::files::HOST_FILE;
 
 use super::ledger::Ledger;
@@ -45,7 +45,7 @@ impl Follower {
     pub(in crate::postgres) fn fetch(
         &mut self,
         there: &mut Connection,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
     ) -> Result<(), String> {
         let mut read = |bytes: u64| -> Result<(Vec<u8>, String, String), String> {
             let query = format!(

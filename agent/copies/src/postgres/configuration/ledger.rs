@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use palisade_client::format::COPY_MARKS;
+use palisade_client::format_versions::REPLICA_MARKERS;
 use palisade_postgres::files::LEDGER_FILE;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -26,13 +26,13 @@ pub(in crate::postgres) struct Ledger {
 impl Ledger {
     /// Without a readable file, nothing counts as shared.
     pub(in crate::postgres) fn read(site: &Instance) -> Result<Self, String> {
-        let read = COPY_MARKS.read_if_intact(&site.cluster.config_folder().join(LEDGER_FILE));
+        let read = REPLICA_MARKERS.read_if_intact(&site.cluster.config_folder().join(LEDGER_FILE));
         read.map(Option::unwrap_or_default).map_err(|error| error.to_string())
     }
 
     pub(in crate::postgres) fn write(&self, site: &Instance) -> Result<(), String> {
-        let text =
-            serde_json::to_string_pretty(&COPY_MARKS.numbered(self)).map_err(|error| error.to_string())?;
+        let text = serde_json::to_string_pretty(&REPLICA_MARKERS.versioned(self))
+            .map_err(|error| error.to_string())?;
         write_if_changed(&site.cluster.config_folder().join(LEDGER_FILE), &(text + "\n"), 0o600)
     }
 }

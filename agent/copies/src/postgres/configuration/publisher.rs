@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 
 use super::ledger::{Ledger, digest_of};
 use super::{CONFIRMS, Group, Offer, collect, own_lines, replace, sealed, trial};
@@ -42,7 +42,7 @@ impl Publisher {
         &mut self,
         site: &Instance,
         here: &mut Connection,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         slots: BTreeSet<String>,
         shared: &Shared,
     ) -> Result<bool, String> {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_core::action::ReplicaReport;
 use palisade_core::status::{ReplicaStatus, WalPosition};
 use palisade_postgres::Lsn;
@@ -206,10 +206,10 @@ impl Primary {
 
     /// Before a stop, which would wait a minute for each connection to a host that has died. A replica that counts keeps its newest
     /// connection, and so does an asynchronous one that makes progress.
-    pub(super) fn end_idle_senders(&self, settings: &CopySettings, now: Instant) -> Vec<Step> {
+    pub(super) fn end_idle_senders(&self, settings: &ReplicaSettings, now: Instant) -> Vec<Step> {
         let is_moving = |host: &HostId| self.followers.get(host).is_some_and(|one| one.is_moving(now));
         let is_needed =
-            |host: &HostId| self.waits_for.contains(host) || (settings.reports_age && is_moving(host));
+            |host: &HostId| self.waits_for.contains(host) || (settings.reports_data_age && is_moving(host));
         let mut spared = BTreeSet::new();
         let mut is_spared = |sender: &Sender| {
             sender.standby(settings).is_some_and(|one| is_needed(&one.host) && spared.insert(one.host))
@@ -230,7 +230,7 @@ impl Primary {
     fn take_replication(
         &mut self,
         reading: &Replication,
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         now: Instant,
     ) -> Vec<Step> {
         self.end = reading.end;
@@ -256,7 +256,7 @@ impl Primary {
     fn own_standbys(
         &mut self,
         senders: &[Sender],
-        settings: &CopySettings,
+        settings: &ReplicaSettings,
         now: Instant,
     ) -> (Vec<Standby>, Vec<Step>) {
         let mut standbys: Vec<Standby> = Vec::new();
@@ -281,7 +281,7 @@ impl Primary {
     }
 
     /// Reports which standbys follow.
-    fn judge(&mut self, standbys: &[Standby], settings: &CopySettings, now: Instant) -> Vec<Step> {
+    fn judge(&mut self, standbys: &[Standby], settings: &ReplicaSettings, now: Instant) -> Vec<Step> {
         if standbys.iter().any(|standby| standby.is_streaming) {
             self.streamed = now;
         }
@@ -291,7 +291,7 @@ impl Primary {
         }
         self.followers.retain(|host, _| settings.hosts.contains_key(host));
         let mut steps = Vec::new();
-        for host in settings.hosts.keys().copied().filter(|host| *host != settings.me) {
+        for host in settings.hosts.keys().copied().filter(|host| *host != settings.local_host) {
             let is_waited_for = self.waits_for.contains(&host)
                 || self.test.as_ref().is_some_and(|test| test.hosts.contains(&host));
             // A replica that has left this primary's history streams too, but gets no further. Clients must not wait for its gate.
@@ -348,7 +348,7 @@ impl Primary {
     }
 
     /// Commits do not wait for a previous primary that is still archiving. It counts again when it has caught up.
-    fn release_archiving(&mut self, others: &[ReplicaStatus], settings: &CopySettings) {
+    fn release_archiving(&mut self, others: &[ReplicaStatus], settings: &ReplicaSettings) {
         let archives = |name: &str| {
             others
                 .iter()

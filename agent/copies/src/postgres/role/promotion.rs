@@ -131,7 +131,7 @@ impl Replica {
         let has_streamed =
             matches!(found.server, Process::Standby { pid, .. } if before.streamed_as == Some(pid));
         let needs_positions = !has_streamed;
-        let phase = match self.settings.asks_others && (needs_positions || full_disk.is_some()) {
+        let phase = match self.settings.supports_ask_others && (needs_positions || full_disk.is_some()) {
             true => Phase::Asking { needs_positions, full_disk },
             false => Phase::Starting,
         };
@@ -165,7 +165,7 @@ impl Replica {
             }
             (phase, PromotionReading::Others(others)) => {
                 if let Phase::Asking { needs_positions: true, .. } = phase {
-                    let me = self.settings.me;
+                    let me = self.settings.local_host;
                     let generation = promotion.file.sync_set.generation();
                     let peers = others.into_iter().filter(|copy| !is_superseded(copy, generation));
                     promotion.expected = peers.filter_map(|copy| expected_by(copy, me)).collect();

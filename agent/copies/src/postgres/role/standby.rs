@@ -365,7 +365,7 @@ impl Replica {
             StandbyReading::Unexpected(waits_for) => self.adopt(waits_for, now),
             StandbyReading::Stopped { data, has_files } => standby.at_stopped(file, data, *has_files, now),
             StandbyReading::Archives { files_left } => {
-                standby.at_archiving(*files_left, self.settings.is_strict, now)
+                standby.at_archiving(*files_left, self.settings.is_synchronous_strict, now)
             }
             StandbyReading::Silent => Vec::new(),
             StandbyReading::Hangs => vec![Step::Kill("the standby hangs".to_owned())],
@@ -394,7 +394,7 @@ impl Replica {
         let source = standby.link.connected().filter(|_| stream.replay.is_receiving);
         if file.state == ReplicaState::Partial && source.is_some() && source == self.positions.source {
             // It answers, so it has all that it needs for a start. SAFE-13: its source is on the disk before it counts.
-            let file = CopyFile::new(self.settings.me, ReplicaState::Usable, SyncSet::default());
+            let file = CopyFile::new(self.settings.local_host, ReplicaState::Usable, SyncSet::default());
             steps.extend([Step::SavePositions(Saving::AndWait), Step::Write(file.clone())]);
             steps.extend(self.report(&file));
         }
@@ -463,9 +463,9 @@ impl Replica {
         let was_primary = found.file.state == ReplicaState::Usable && self.positions.source.is_none();
         // With `max_loss`, the configuration accepts such a loss. Debian's own database on a new host has never had the workload's clients.
         let has_lost_writes =
-            was_alone && found.file.is_made && old == Old::Keep && !self.settings.reports_age;
+            was_alone && found.file.is_made && old == Old::Keep && !self.settings.reports_data_age;
         self.role = Role::Rebuilding(Rebuilding { primary: from, retry_delay: standby.retry_delay });
-        self.positions = Positions::of(self.settings.me);
+        self.positions = Positions::of(self.settings.local_host);
         let mut steps = Vec::from_iter(was_primary.then_some(Step::NoteUnarchived));
         steps.push(Step::Rebuild { from, old, has_lost_writes });
         steps

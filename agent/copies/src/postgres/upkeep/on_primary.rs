@@ -1,6 +1,6 @@
 //! One round on the primary.
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_os::sync::lock;
 
 use super::{Connection, Findings, Instance, Lasting, Shared, Work};
@@ -9,7 +9,7 @@ use crate::postgres::slots::{self, LostSlots, OwnSlots};
 
 pub(super) struct OnPrimary {
     site: Instance,
-    settings: CopySettings,
+    settings: ReplicaSettings,
     here: Connection,
     publisher: Publisher,
     own_slots: OwnSlots,
@@ -22,7 +22,7 @@ pub(super) struct OnPrimary {
 }
 
 impl OnPrimary {
-    pub(super) fn new(site: Instance, settings: CopySettings) -> Self {
+    pub(super) fn new(site: Instance, settings: ReplicaSettings) -> Self {
         Self {
             here: Connection::here(&site, "postgres"),
             publisher: Publisher::default(),

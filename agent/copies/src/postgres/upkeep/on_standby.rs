@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use palisade_client::copies::CopySettings;
+use palisade_client::replication::ReplicaSettings;
 use palisade_proto::HostId;
 
 use super::{Connection, Findings, Instance, Lasting, Shared, Work};
@@ -13,7 +13,7 @@ use crate::postgres::slots::{self, ExpectedSlots, Mirror, Slot};
 
 pub(super) struct OnStandby {
     site: Instance,
-    settings: CopySettings,
+    settings: ReplicaSettings,
     /// The name of the primary's host, and the connection to it. `None`: the configuration no longer has that host.
     primary: Option<(String, Connection)>,
     here: Connection,
@@ -30,7 +30,7 @@ pub(super) struct OnStandby {
 }
 
 impl OnStandby {
-    pub(super) fn new(site: Instance, settings: CopySettings, primary: HostId) -> Self {
+    pub(super) fn new(site: Instance, settings: ReplicaSettings, primary: HostId) -> Self {
         let primary = settings.hosts.get(&primary);
         Self {
             primary: primary.map(|host| {
@@ -66,7 +66,7 @@ impl OnStandby {
             shared.has_changed_files.store(true, Ordering::Relaxed);
         }
         let primary = slots::Primary { name, slots: &self.slots_there, drops_own_slots: is_published };
-        let mirrored = self.mirror.keep(site, (here, there), &primary, self.settings.me, shared);
+        let mirrored = self.mirror.keep(site, (here, there), &primary, self.settings.local_host, shared);
         let confirmed = self.follower.confirm(there);
         // Other alarms report a server that does not answer.
         if let Ok(difference) = compare_formats(here, there) {
@@ -119,12 +119,12 @@ impl Work for OnStandby {
 /// Takes the files from any host that runs a primary.
 pub(super) struct BeforeStart {
     site: Instance,
-    settings: CopySettings,
+    settings: ReplicaSettings,
     follower: Follower,
 }
 
 impl BeforeStart {
-    pub(super) fn new(site: Instance, settings: CopySettings) -> Self {
+    pub(super) fn new(site: Instance, settings: ReplicaSettings) -> Self {
         Self { site, settings, follower: Follower::default() }
     }
 }
@@ -132,7 +132,8 @@ impl BeforeStart {
 impl Work for BeforeStart {
     fn poll(&mut self, shared: &Shared) -> bool {
         let Self { site, settings, follower } = self;
-        let mut others = settings.hosts.iter().filter(|(id, _)| **id != settings.me).map(|(_, host)| host);
+        let mut others =
+            settings.hosts.iter().filter(|(id, _)| **id != settings.local_host).map(|(_, host)| host);
         let primary = others.find(|host| {
             follower
                 .fetch(&mut Connection::there(host.address, site.port, &settings.password), settings)

@@ -10,7 +10,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// The longest request: an order with a signed statement, and its path (SAFE-12).
-pub(super) const REQUEST_MAX: usize = palisade_client::notes::NOTE_MAX + (8 << 10);
+pub(super) const REQUEST_MAX: usize = palisade_client::notes::NOTE_BYTES_MAX + (8 << 10);
 /// The longest answer: 500 records of a journal (SAFE-12).
 pub(super) const ANSWER_MAX: usize = 1 << 20;
 

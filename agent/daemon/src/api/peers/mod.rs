@@ -95,7 +95,7 @@ impl PeerRequest {
         let (head, body) = bytes.split_at_checked(end).unwrap_or_default();
         let Head { path, uid, pid, operators } = serde_json::from_slice(head)?;
         let body = body.get(1..).unwrap_or_default().to_vec();
-        let operators = operators.map(|names| palisade_client::plain(&names).into());
+        let operators = operators.map(|names| palisade_client::sanitize_line(&names).into());
         Ok(Self { path, by: Caller { operators, ..Caller::local(uid, pid) }, body })
     }
 }

@@ -106,9 +106,9 @@ fn every_field_of_a_message_is_documented() {
             assert!(text.contains(&format!("`{field}`")), "{name}: `{field}` is not documented");
         }
     }
-    let readiness = palisade_client::readiness::Readiness::of(&crate::testing::agent::status());
+    let readiness = palisade_client::readiness::Readiness::from_status(&crate::testing::agent::status());
     for part in readiness.parts {
-        let line = format!("| `{}` | {} |", part.part, part.weight);
+        let line = format!("| `{}` | {} |", part.name, part.weight);
         assert!(text.contains(&line), "no {line} in manual/reference/metrics.md");
     }
 }

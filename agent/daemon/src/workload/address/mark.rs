@@ -5,7 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use palisade_client::format::ADDRESS;
+use palisade_client::format_versions::ADDRESS_RECORD;
 use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,7 @@ impl Mark {
     pub(super) fn read(run_dir: &Path, ip: IpAddr) -> Option<Self> {
         let text = std::fs::read(path(run_dir, ip)).ok()?;
         // Without its times it says still that an agent has added the address.
-        Some(ADDRESS.decode(&text).unwrap_or_default())
+        Some(ADDRESS_RECORD.decode(&text).unwrap_or_default())
     }
 
     /// The address is about to be added.
@@ -40,10 +40,10 @@ impl Mark {
     }
 
     fn write(self, run_dir: &Path, ip: IpAddr) -> io::Result<()> {
-        ADDRESS.check_file(&path(run_dir, ip))?;
+        ADDRESS_RECORD.check_file_version(&path(run_dir, ip))?;
         file::replace(
             &path(run_dir, ip),
-            &ADDRESS.encode(&self)?,
+            &ADDRESS_RECORD.encode(&self)?,
             FileAccess::Private,
             Durability::ProcessCrash,
         )

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use palisade_client::copies::{CopyCommand, KeepResource, SIGN_OF_LIFE_INTERVAL, minors_file, open_mark};
+use palisade_client::replication::{
+    KEEPALIVE_INTERVAL, KeepResourceRequest, ReplicaKeeperCommand, drbd_minors_file, open_marker_file,
+};
 use palisade_core::config::part;
 use palisade_drbd::VolumeStates;
 use palisade_os::sync::lock;
@@ -83,7 +85,7 @@ impl SharedKeeper {
     /// every later one until the next boot (`drbd_thread_start`).
     pub(super) async fn kill_if_all_hang(&self) {
         let _only_one = self.starting.lock().await;
-        if lock(&self.answered).elapsed() < SIGN_OF_LIFE_INTERVAL * 3 / 2
+        if lock(&self.answered).elapsed() < KEEPALIVE_INTERVAL * 3 / 2
             || lock(&self.progress).goes_on(Instant::now())
         {
             return;
@@ -101,7 +103,7 @@ impl SharedKeeper {
         if UnixStream::connect(&self.socket).await.is_err() {
             self.start().await?;
         }
-        let resource = KeepResource { name, socket: socket.to_owned() };
+        let resource = KeepResourceRequest { name, socket: socket.to_owned() };
         let asked = async {
             loop {
                 match UnixStream::connect(&self.socket).await {
@@ -131,7 +133,7 @@ impl Connect for part::Drbd {
 
 impl Resource {
     fn is_primary(&self) -> Option<bool> {
-        let minors = std::fs::read_to_string(minors_file(&self.copied.socket)).unwrap_or_default();
+        let minors = std::fs::read_to_string(drbd_minors_file(&self.copied.socket)).unwrap_or_default();
         // SAFE-1: after a failed reading, `palisade keep-copy status` decides, and reports the reason if it cannot tell either.
         is_primary(&VolumeStates::read().ok()?, &minors)
     }
@@ -150,7 +152,7 @@ impl Drive for Resource {
     /// SAFE-1: no earlier order may make the resource primary afterwards. The program takes its orders one after the other. If it does
     /// not answer and has such an order, it is killed. The other resources go on meanwhile, and get their orders again.
     async fn kill(&self) -> Result<(), String> {
-        match self.copied.link.ask(CopyCommand::Demote, PROMPT, self.copied.limits.stop).await {
+        match self.copied.link.ask(ReplicaKeeperCommand::Demote, PROMPT, self.copied.limits.stop).await {
             Ok(demoted) => demoted,
             Err(late @ NoAnswer::TookLongerThan(_)) => Err(late.into()),
             Err(NoAnswer::Hangs | NoAnswer::HasEnded) => {
@@ -175,7 +177,7 @@ impl Drive for Resource {
     }
 
     fn is_open_for_guest(&self) -> bool {
-        open_mark(&self.copied.socket).exists()
+        open_marker_file(&self.copied.socket).exists()
     }
 
     /// The program that keeps the copy refuses a resource that DRBD itself promotes at boot.

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use palisade_client::copies::{
-    CopyCommand, CopyDetails, CopyMessage, CopySettings, SIGN_OF_LIFE, SIGN_OF_LIFE_INTERVAL, supervisor_lock,
+use palisade_client::replication::{
+    KEEPALIVE_COMMAND_NUMBER, KEEPALIVE_INTERVAL, ReplicaDetails, ReplicaKeeperCommand, ReplicaKeeperMessage,
+    ReplicaSettings, supervisor_lock_file,
 };
 use palisade_core::action::{ReplicaOrder, ReplicaReport, ReplicaTask};
 use palisade_os::sync::lock;
@@ -71,9 +72,9 @@ pub(super) enum Keeper {
 
 pub(super) struct Link {
     socket: PathBuf,
-    commands: mpsc::UnboundedSender<CopyCommand>,
+    commands: mpsc::UnboundedSender<ReplicaKeeperCommand>,
     /// Locked by the task that keeps the connection.
-    received: tokio::sync::Mutex<mpsc::UnboundedReceiver<CopyCommand>>,
+    received: tokio::sync::Mutex<mpsc::UnboundedReceiver<ReplicaKeeperCommand>>,
     state: Mutex<State>,
     /// Tells the executor that a workload may have ended.
     ended: Arc<Notify>,
@@ -87,13 +88,13 @@ struct Asked {
 
 struct State {
     keeper: Option<Keeper>,
-    settings: Option<CopySettings>,
+    settings: Option<ReplicaSettings>,
     /// The workload, and the task that keeps the connection for it.
     task: Option<(WorkloadId, AbortHandle)>,
     asked: BTreeMap<u64, Asked>,
     orders: Orders,
     /// What the program has told last.
-    details: CopyDetails,
+    details: ReplicaDetails,
     /// The program is reported as hanging.
     hangs: bool,
 }
@@ -118,7 +119,7 @@ impl Link {
             task: None,
             asked: BTreeMap::new(),
             orders: Orders::new(socket.exists()),
-            details: CopyDetails::default(),
+            details: ReplicaDetails::default(),
             hangs: false,
         });
         Self { socket, commands, received, state, ended }
@@ -136,13 +137,13 @@ impl Link {
     pub(super) fn begin(
         self: &Arc<Self>,
         id: WorkloadId,
-        settings: CopySettings,
+        settings: ReplicaSettings,
         reports: mpsc::Sender<Report>,
     ) {
         let mut state = self.state();
         let old = state.settings.replace(settings.clone());
         if old.is_some_and(|old| old != settings) {
-            self.send(CopyCommand::Configure(settings));
+            self.send(ReplicaKeeperCommand::Configure(settings));
         }
         // The part may have been given to another workload.
         if let Some((_, task)) = state.task.take_if(|(old, _)| *old != id) {
@@ -167,7 +168,9 @@ impl Link {
         tokio::spawn(async move {
             // If nothing listens on the socket, the program has already ended.
             let Ok(stream) = UnixStream::connect(&socket).await else { return };
-            if let Err(error) = send(&stream, &CopyCommand::Order(ReplicaOrder::StopReplicating)).await {
+            if let Err(error) =
+                send(&stream, &ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating)).await
+            {
                 tracing::warn!(socket = %socket.display(), %error, "cannot end the keeper of a replica");
             }
         });
@@ -175,10 +178,10 @@ impl Link {
 
     pub(super) fn order(&self, order: ReplicaOrder) {
         self.state().orders.give(&order);
-        self.send(CopyCommand::Order(order));
+        self.send(ReplicaKeeperCommand::Order(order));
     }
 
-    fn send(&self, command: CopyCommand) {
+    fn send(&self, command: ReplicaKeeperCommand) {
         // The receiver ends with the agent.
         drop(self.commands.send(command));
     }
@@ -196,7 +199,7 @@ impl Link {
     /// Gives a command and waits for its result. The program has to begin within `prompt`.
     pub(super) async fn ask(
         &self,
-        command: fn(u64) -> CopyCommand,
+        command: fn(u64) -> ReplicaKeeperCommand,
         prompt: Duration,
         limit: Duration,
     ) -> Result<Done, NoAnswer> {
@@ -277,7 +280,7 @@ impl Link {
                                 state: ReplicaState::Absent,
                                 sync_set: SyncSet::default(),
                             };
-                            self.hear(id, CopyMessage::Report(absent), &reports).await;
+                            self.hear(id, ReplicaKeeperMessage::Report(absent), &reports).await;
                         }
                         tokio::time::sleep(LATER).await;
                     }
@@ -290,7 +293,7 @@ impl Link {
     }
 
     fn is_supervised(&self) -> bool {
-        let lock = std::fs::File::open(supervisor_lock(&self.socket));
+        let lock = std::fs::File::open(supervisor_lock_file(&self.socket));
         lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
     }
 
@@ -298,12 +301,12 @@ impl Link {
         &self,
         id: WorkloadId,
         stream: &UnixStream,
-        commands: &mut mpsc::UnboundedReceiver<CopyCommand>,
+        commands: &mut mpsc::UnboundedReceiver<ReplicaKeeperCommand>,
         reports: &mpsc::Sender<Report>,
     ) -> std::io::Result<()> {
         let first = {
             let state = self.state();
-            let settings = state.settings.clone().map(CopyCommand::Configure);
+            let settings = state.settings.clone().map(ReplicaKeeperCommand::Configure);
             settings
                 .into_iter()
                 .chain(state.orders.on_connecting(std::iter::from_fn(|| commands.try_recv().ok())))
@@ -313,7 +316,7 @@ impl Link {
         }
         let pid = stream.peer_cred()?.pid();
         let (mut read, mut silence) = (Vec::new(), Silence::default());
-        let mut signs = tokio::time::interval(SIGN_OF_LIFE_INTERVAL);
+        let mut signs = tokio::time::interval(KEEPALIVE_INTERVAL);
         signs.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -337,10 +340,10 @@ impl Link {
                     while let Some(end) = read.iter().position(|byte| *byte == b'\n') {
                         let line: Vec<u8> = read.drain(..=end).collect();
                         let mut message = serde_json::from_slice(&line)?;
-                        if let CopyMessage::Details(details) = &mut message {
+                        if let ReplicaKeeperMessage::Details(details) = &mut message {
                             details.pid = pid;
                         }
-                        silence.end(matches!(message, CopyMessage::Begun(SIGN_OF_LIFE)));
+                        silence.end(matches!(message, ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER)));
                         self.hear(id, message, reports).await;
                     }
                     if read.len() > LINE_MAX {
@@ -351,7 +354,7 @@ impl Link {
         }
     }
 
-    async fn pass_on(&self, stream: &UnixStream, command: &CopyCommand) -> std::io::Result<()> {
+    async fn pass_on(&self, stream: &UnixStream, command: &ReplicaKeeperCommand) -> std::io::Result<()> {
         let is_to_send = self.state().orders.is_to_send(command);
         if is_to_send { send(stream, command).await } else { Ok(()) }
     }
@@ -374,7 +377,7 @@ impl Link {
         if let Some(mut details) = news {
             if hangs {
                 details.problem = Some(HANGS.to_owned());
-                details.cannot_take_over = Some(NoAnswer::Hangs.into());
+                details.takeover_obstacle = Some(NoAnswer::Hangs.into());
             }
             drop(reports.send(Report::Details(id, Box::new(details))).await);
         }
@@ -385,38 +388,38 @@ impl Link {
         if hangs { keeper.kill_if_all_hang().await } else { keeper.note_answer() }
     }
 
-    async fn hear(&self, id: WorkloadId, message: CopyMessage, reports: &mpsc::Sender<Report>) {
+    async fn hear(&self, id: WorkloadId, message: ReplicaKeeperMessage, reports: &mpsc::Sender<Report>) {
         self.state().orders.hear(&message);
         match message {
-            CopyMessage::Report(report) => {
+            ReplicaKeeperMessage::Report(report) => {
                 // The channel is closed only when the agent ends.
                 drop(reports.send(Report::Copy(id, report)).await);
             }
-            CopyMessage::Begun(number) => {
+            ReplicaKeeperMessage::CommandStarted(number) => {
                 let mut state = self.state();
                 if let Some(begun) = state.asked.get_mut(&number).and_then(|asked| asked.begun.take()) {
                     // The time limit may have passed.
                     let _ = begun.send(());
                 }
             }
-            CopyMessage::Done(number, result) => {
+            ReplicaKeeperMessage::CommandDone(number, result) => {
                 let asked = self.state().asked.remove(&number);
                 if let Some(asked) = asked {
                     // The time limit may have passed.
                     drop(asked.done.send(result));
                 }
             }
-            CopyMessage::AskOthers => {
+            ReplicaKeeperMessage::AskOthers => {
                 let commands = self.commands.clone();
                 tokio::spawn(async move {
                     // Without an answer, the program asks again.
                     if let Some(others) = super::others::ask(id).await {
-                        drop(commands.send(CopyCommand::Others(others)));
+                        drop(commands.send(ReplicaKeeperCommand::OtherReplicas(others)));
                     }
                 });
             }
-            CopyMessage::Ended => self.ended.notify_one(),
-            CopyMessage::Details(details) => {
+            ReplicaKeeperMessage::StoppedUnexpectedly => self.ended.notify_one(),
+            ReplicaKeeperMessage::Details(details) => {
                 self.state().details.clone_from(&details);
                 drop(reports.send(Report::Details(id, details)).await);
             }
@@ -449,7 +452,7 @@ mod tests {
     #[tokio::test]
     async fn a_program_that_returns_never_gets_the_promotion_of_a_start_that_has_failed() {
         let link = Link::new(PathBuf::new(), Arc::default());
-        for command in [CopyCommand::Promote, CopyCommand::Demote] {
+        for command in [ReplicaKeeperCommand::Promote, ReplicaKeeperCommand::Demote] {
             assert!(matches!(link.ask(command, Duration::ZERO, BEGIN_TIMEOUT).await, Err(NoAnswer::Hangs)));
         }
         assert!(link.may_promote());
@@ -461,7 +464,7 @@ mod tests {
             ended = link.speak(id, &ours, &mut commands, &reports) => panic!("{ended:?}"),
         }
         for (result, may_promote) in [(Err("the device is open".to_owned()), true), (Ok(()), false)] {
-            link.hear(id, CopyMessage::Done(1, result), &reports).await;
+            link.hear(id, ReplicaKeeperMessage::CommandDone(1, result), &reports).await;
             assert_eq!(link.may_promote(), may_promote);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_client::copies::{CopyCommand, CopyMessage};
+use palisade_client::replication::{ReplicaKeeperCommand, ReplicaKeeperMessage};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 
 /// What the agent has told one keeper.
@@ -60,11 +60,11 @@ impl Orders {
     }
 
     /// Gives a promotion or a demotion its number, before it is queued.
-    pub(super) fn ask(&mut self, command: fn(u64) -> CopyCommand) -> u64 {
+    pub(super) fn ask(&mut self, command: fn(u64) -> ReplicaKeeperCommand) -> u64 {
         let number = self.next_number;
         self.next_number += 1;
         self.awaited.insert(number);
-        if matches!(command(number), CopyCommand::Promote(_)) {
+        if matches!(command(number), ReplicaKeeperCommand::Promote(_)) {
             self.may_promote_until = Some(number);
         }
         number
@@ -76,31 +76,36 @@ impl Orders {
     }
 
     /// What a new connection begins with: the open orders, and then the commands that were `queued` meanwhile.
-    pub(super) fn on_connecting(&self, queued: impl IntoIterator<Item = CopyCommand>) -> Vec<CopyCommand> {
+    pub(super) fn on_connecting(
+        &self,
+        queued: impl IntoIterator<Item = ReplicaKeeperCommand>,
+    ) -> Vec<ReplicaKeeperCommand> {
         // SAFE-13: after the open orders, one that they have replaced would set the keeper back.
-        let is_replaced = |command: &CopyCommand| {
-            matches!(command, CopyCommand::Order(order @ (ReplicaOrder::StoreSyncSet(_) | ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
+        let is_replaced = |command: &ReplicaKeeperCommand| {
+            matches!(command, ReplicaKeeperCommand::Order(order @ (ReplicaOrder::StoreSyncSet(_) | ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
                 if !self.open.contains(order))
         };
-        let repeated = self.open.iter().cloned().map(CopyCommand::Order);
+        let repeated = self.open.iter().cloned().map(ReplicaKeeperCommand::Order);
         repeated.chain(queued.into_iter().filter(|command| !is_replaced(command))).collect()
     }
 
     /// Whether a queued command is still to be sent. SAFE-1: a kill may have ended a start while the keeper was away.
-    pub(super) fn is_to_send(&self, command: &CopyCommand) -> bool {
-        !matches!(command, CopyCommand::Promote(number) if !self.awaited.contains(number))
+    pub(super) fn is_to_send(&self, command: &ReplicaKeeperCommand) -> bool {
+        !matches!(command, ReplicaKeeperCommand::Promote(number) if !self.awaited.contains(number))
     }
 
-    pub(super) fn hear(&mut self, message: &CopyMessage) {
+    pub(super) fn hear(&mut self, message: &ReplicaKeeperMessage) {
         match message {
-            CopyMessage::Report(report) => self.open.retain(|open| stays_open(open, report)),
-            CopyMessage::Done(number, result) => {
+            ReplicaKeeperMessage::Report(report) => self.open.retain(|open| stays_open(open, report)),
+            ReplicaKeeperMessage::CommandDone(number, result) => {
                 // A demotion also fails if a promotion does not end.
                 self.may_promote_until.take_if(|until| *until <= *number && result.is_ok());
                 self.give_up(*number);
             }
-            CopyMessage::Begun(_) | CopyMessage::Ended | CopyMessage::Details(_) | CopyMessage::AskOthers => {
-            }
+            ReplicaKeeperMessage::CommandStarted(_)
+            | ReplicaKeeperMessage::StoppedUnexpectedly
+            | ReplicaKeeperMessage::Details(_)
+            | ReplicaKeeperMessage::AskOthers => {}
         }
     }
 
@@ -160,9 +165,9 @@ mod tests {
     /// An agent, its queue, the socket in both directions, and a fake keeper. The fake forgets its role at a crash, but not its disk.
     #[derive(Default)]
     struct History {
-        queue: VecDeque<CopyCommand>,
-        to_keeper: VecDeque<CopyCommand>,
-        to_agent: VecDeque<CopyMessage>,
+        queue: VecDeque<ReplicaKeeperCommand>,
+        to_keeper: VecDeque<ReplicaKeeperCommand>,
+        to_agent: VecDeque<ReplicaKeeperMessage>,
         is_connected: bool,
         /// The commands that are waited for, and the engine's last orders.
         waiting: Vec<u64>,
@@ -175,7 +180,7 @@ mod tests {
     impl History {
         fn give(&mut self, orders: &mut Orders, order: ReplicaOrder) {
             orders.give(&order);
-            self.queue.push_back(CopyCommand::Order(order));
+            self.queue.push_back(ReplicaKeeperCommand::Order(order));
         }
 
         fn step(&mut self, orders: &mut Orders, step: u8) {
@@ -202,7 +207,8 @@ mod tests {
                 // A start or a stop ends the one before.
                 3 | 4 => {
                     self.waiting.drain(..).for_each(|number| orders.give_up(number));
-                    let command = [CopyCommand::Promote, CopyCommand::Demote][usize::from(step) - 3];
+                    let command =
+                        [ReplicaKeeperCommand::Promote, ReplicaKeeperCommand::Demote][usize::from(step) - 3];
                     self.waiting.push(orders.ask(command));
                     self.queue.push_back(command(self.waiting[0]));
                 }
@@ -214,15 +220,15 @@ mod tests {
                 6 if !self.is_connected => {
                     self.is_connected = true;
                     self.queue = orders.on_connecting(std::mem::take(&mut self.queue)).into();
-                    let is_other_role = |command: &CopyCommand| {
-                        matches!(command, CopyCommand::Order(role @ (ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
+                    let is_other_role = |command: &ReplicaKeeperCommand| {
+                        matches!(command, ReplicaKeeperCommand::Order(role @ (ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
                             if Some(role) != self.wanted_role.as_ref())
                     };
                     assert!(!self.queue.iter().any(is_other_role), "{:?}", self.queue);
                 }
                 6 | 7 if self.is_connected => {
                     let next = self.queue.pop_front().filter(|command| orders.is_to_send(command));
-                    if let Some(CopyCommand::Promote(number)) = &next {
+                    if let Some(ReplicaKeeperCommand::Promote(number)) = &next {
                         assert!(
                             self.waiting.contains(number),
                             "the promotion of a start that has ended was sent"
@@ -234,8 +240,11 @@ mod tests {
                 _ => self.to_agent.pop_front().iter().for_each(|message| orders.hear(message)),
             }
             let queued = self.queue.iter().filter(|command| orders.is_to_send(command));
-            let is_under_way =
-                self.to_keeper.iter().chain(queued).any(|command| matches!(command, CopyCommand::Promote(_)));
+            let is_under_way = self
+                .to_keeper
+                .iter()
+                .chain(queued)
+                .any(|command| matches!(command, ReplicaKeeperCommand::Promote(_)));
             assert!(
                 orders.may_promote() || !is_under_way,
                 "a promotion is under way, and the agent does not know"
@@ -244,15 +253,16 @@ mod tests {
 
         fn keep(&mut self) {
             match self.to_keeper.pop_front() {
-                Some(CopyCommand::Promote(number) | CopyCommand::Demote(number)) => {
-                    self.to_agent.push_back(CopyMessage::Done(number, Ok(())));
+                Some(ReplicaKeeperCommand::Promote(number) | ReplicaKeeperCommand::Demote(number)) => {
+                    self.to_agent.push_back(ReplicaKeeperMessage::CommandDone(number, Ok(())));
                 }
-                Some(CopyCommand::Order(ReplicaOrder::StoreSyncSet(sync_set))) => {
+                Some(ReplicaKeeperCommand::Order(ReplicaOrder::StoreSyncSet(sync_set))) => {
                     self.stored_version = sync_set.version;
-                    self.to_agent.push_back(CopyMessage::Report(ReplicaReport::SyncSetStored(sync_set)));
+                    self.to_agent
+                        .push_back(ReplicaKeeperMessage::Report(ReplicaReport::SyncSetStored(sync_set)));
                 }
-                Some(CopyCommand::Order(role)) => self.role = Some(role),
-                Some(CopyCommand::Configure(_) | CopyCommand::Others(_)) | None => {}
+                Some(ReplicaKeeperCommand::Order(role)) => self.role = Some(role),
+                Some(ReplicaKeeperCommand::Configure(_) | ReplicaKeeperCommand::OtherReplicas(_)) | None => {}
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_client::{SOCKET, routes};
+use palisade_client::{AGENT_SOCKET, routes};
 use palisade_core::status::{ReplicaRole, ReplicaStatus, Status};
 use palisade_proto::WorkloadId;
 use tokio::sync::Semaphore;
@@ -15,10 +15,10 @@ pub(super) async fn ask(id: WorkloadId) -> Option<Vec<ReplicaStatus>> {
     let _place = QUESTIONS.try_acquire().ok()?;
     let copies = move |status: Status| status.workloads.into_iter().find(|one| one.id == id.0)?.replication;
     let own_word = move |host: &str| {
-        copies(routes::status().at(host).send(Path::new(SOCKET)).ok()?)?.replica_on(host).cloned()
+        copies(routes::status().for_host(host).send(Path::new(AGENT_SOCKET)).ok()?)?.replica_on(host).cloned()
     };
     let ask_all = move || {
-        let status = routes::status().send(Path::new(SOCKET)).ok()?;
+        let status = routes::status().send(Path::new(AGENT_SOCKET)).ok()?;
         let able = status
             .workloads
             .iter()

@@ -6,7 +6,7 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 
 use nix::time::{ClockId, clock_gettime};
-use palisade_client::guests::has_arrived;
+use palisade_client::guests::has_arrived_by_migration;
 use palisade_core::guest::GuestCondition;
 use palisade_libvirt::{DomainState, PauseReason, SYSTEM_URI, has_migrated};
 
@@ -66,7 +66,8 @@ impl Journey {
             (Some(true), true) | (Some(false), false) => self.is_by_migration,
             (None, true) => false,
             (Some(false), true) => {
-                (virsh.uri == SYSTEM_URI && has_arrived(&virsh.name)) || says_migration(virsh).await
+                (virsh.uri == SYSTEM_URI && has_arrived_by_migration(&virsh.name))
+                    || says_migration(virsh).await
             }
             // A domain that is not persistent is gone with its process, and libvirt forgets the reasons when it restarts.
             (Some(true), false) => has_left || says_migration(virsh).await,

@@ -7,7 +7,9 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use palisade_client::guests::{FromKeeper, Guest, SealKeys, Start, Step, ToKeeper, guests_of};
+use palisade_client::guests::{
+    GuestKeeperCommand, GuestKeeperMessage, GuestSpec, GuestStartMethod, GuestStateKeys, GuestStep, guests_of,
+};
 use palisade_core::config::Cluster;
 use palisade_core::guest::GuestReading;
 use palisade_os::secret::load_key;
@@ -29,18 +31,18 @@ const START: Duration = Duration::from_secs(20);
 const LINE_MAX: u64 = 2 << 20;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-type Answer = Result<Option<Start>, String>;
+type Answer = Result<Option<GuestStartMethod>, String>;
 
 /// A step that waits for the program.
 pub(super) struct Question {
     pub(super) domain: String,
-    pub(super) step: Step,
+    pub(super) step: GuestStep,
     within: Duration,
     pub(super) answer: oneshot::Sender<Answer>,
 }
 
 /// The name of this host, its guests, and the keys for their states.
-type Configured = (String, Vec<Guest>, SealKeys);
+type Configured = (String, Vec<GuestSpec>, GuestStateKeys);
 
 pub(in crate::workload) struct Keeper {
     configured: watch::Sender<Configured>,
@@ -70,19 +72,21 @@ impl Keeper {
         cluster: &Cluster,
         me: HostId,
         host: &Arc<Host>,
-        news: &mpsc::Sender<FromKeeper>,
-    ) -> Vec<Guest> {
+        news: &mpsc::Sender<GuestKeeperMessage>,
+    ) -> Vec<GuestSpec> {
         let guests = guests_of(cluster, me);
         let addresses =
             cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.replication_address?)));
         *lock(&self.addresses) = addresses.collect();
         let keys = match guests.is_empty() {
-            true => SealKeys::default(),
-            false => SealKeys::of(cluster, |secret| load_key(secret).map_err(|error| error.to_string()))
-                .unwrap_or_else(|why| {
-                    tracing::error!("the states of guests are sealed with the previous keys: {why}");
-                    self.configured.borrow().2.clone()
-                }),
+            true => GuestStateKeys::default(),
+            false => {
+                GuestStateKeys::derive(cluster, |secret| load_key(secret).map_err(|error| error.to_string()))
+                    .unwrap_or_else(|why| {
+                        tracing::error!("the states of guests are sealed with the previous keys: {why}");
+                        self.configured.borrow().2.clone()
+                    })
+            }
         };
         self.configured.send_replace((
             cluster.host(me).map(|host| host.name.clone()).unwrap_or_default(),
@@ -96,9 +100,11 @@ impl Keeper {
         guests
     }
 
-    pub(super) async fn ask(&self, domain: &str, step: Step, within: Duration) -> Answer {
+    pub(super) async fn ask(&self, domain: &str, step: GuestStep, within: Duration) -> Answer {
         // A person may have migrated the guest to a host that is not one of its `hosts`. That host keeps no state of it.
-        if step != Step::Prepare && self.configured.borrow().1.iter().all(|guest| guest.domain != domain) {
+        if step != GuestStep::PrepareStart
+            && self.configured.borrow().1.iter().all(|guest| guest.domain != domain)
+        {
             return Ok(None);
         }
         let (answer, answered) = oneshot::channel();
@@ -124,16 +130,16 @@ async fn keep_running(
     host: Arc<Host>,
     mut configured: watch::Receiver<Configured>,
     mut questions: mpsc::Receiver<Question>,
-    news: mpsc::Sender<FromKeeper>,
+    news: mpsc::Sender<GuestKeeperMessage>,
 ) {
     while configured.wait_for(|(_, guests, _)| !guests.is_empty()).await.is_ok() {
         let Err(why) = converse(&host, &mut configured, &mut questions, &news).await else { continue };
         tracing::warn!("`palisade keep-guests` starts again: {why}");
         let guests = configured.borrow().1.clone();
-        for Guest { domain, .. } in guests {
+        for GuestSpec { domain, .. } in guests {
             let why = Some(format!("`palisade keep-guests` does not run: {why}"));
             drop(
-                news.send(FromKeeper::Read(
+                news.send(GuestKeeperMessage::NewReading(
                     domain,
                     GuestReading {
                         start_obstacle: why.clone(),
@@ -179,7 +185,7 @@ async fn converse(
     host: &Host,
     configured: &mut watch::Receiver<Configured>,
     questions: &mut mpsc::Receiver<Question>,
-    news: &mpsc::Sender<FromKeeper>,
+    news: &mpsc::Sender<GuestKeeperMessage>,
 ) -> Result<(), String> {
     let (mut stream, _child) = start(host).await?;
     let (output, mut input) = stream.split();
@@ -194,15 +200,15 @@ async fn converse(
                 if changed.is_err() || guests.is_empty() {
                     return Ok(());
                 }
-                ToKeeper::Configure { host, guests, keys }
+                GuestKeeperCommand::Configure { host, guests, keys }
             }
             read = output.read_until(b'\n', &mut line) => {
                 if read.is_err() || line.last() != Some(&b'\n') {
                     return Err("it has ended".to_owned());
                 }
                 match serde_json::from_slice(&std::mem::take(&mut line)).map_err(|error| error.to_string())? {
-                    FromKeeper::Answer(number, result) => drop(waiting.remove(&number).map(|answer| answer.send(result))),
-                    other @ (FromKeeper::Read(..) | FromKeeper::Changed(_) | FromKeeper::Memory(_)) => drop(news.send(other).await),
+                    GuestKeeperMessage::StepResult(number, result) => drop(waiting.remove(&number).map(|answer| answer.send(result))),
+                    other @ (GuestKeeperMessage::NewReading(..) | GuestKeeperMessage::StateChanged(_) | GuestKeeperMessage::MemoryForGuests(_)) => drop(news.send(other).await),
                 }
                 output.set_limit(LINE_MAX);
                 continue;
@@ -214,7 +220,7 @@ async fn converse(
                 }
                 number += 1;
                 waiting.insert(number, answer);
-                ToKeeper::Ask { number, domain, step, within_ms: duration_ms(within) }
+                GuestKeeperCommand::RunStep { request_number: number, domain, step, timeout_ms: duration_ms(within) }
             }
         };
         let mut text = serde_json::to_vec(&message).map_err(|error| error.to_string())?;

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use palisade_client::guests::Step;
+use palisade_client::guests::GuestStep;
 use palisade_libvirt::{DomainState, STATUS_FOLDER, SYSTEM_URI, was_never_handed_over};
 use palisade_os::sync::lock;
 use tokio::time::{Instant, sleep};
@@ -33,7 +33,7 @@ impl Domain {
         }
         self.end_backup().await;
         // Without its newest state, the other host could not keep the guest's definition.
-        let released = self.host.keeper.ask(self.name(), Step::Release, SAVE).await;
+        let released = self.host.keeper.ask(self.name(), GuestStep::PrepareMigration, SAVE).await;
         let place = format!("qemu+ssh://{to}/system");
         let failure = match released {
             Err(why) => MigrateError::NotBegun(why),

@@ -99,8 +99,8 @@ fn fake_keeper(host: &Host, xml: PathBuf) {
     std::thread::spawn(move || {
         while let Some(question) = questions.blocking_recv() {
             assert!(xml.ends_with(format!("{}.xml", question.domain)));
-            let start =
-                (question.step == Step::Prepare).then(|| Start::Create(fs::read_to_string(&xml).unwrap()));
+            let start = (question.step == GuestStep::PrepareStart)
+                .then(|| GuestStartMethod::CreateTransient(fs::read_to_string(&xml).unwrap()));
             drop(question.answer.send(Ok(start)));
         }
     });

@@ -254,7 +254,7 @@ impl<'a> Scratch<'a> {
         let fatal = log
             .lines()
             .find_map(|line| Some(line.split_once("FATAL:").or_else(|| line.split_once("PANIC:"))?.1));
-        crate::one_line(fatal.or_else(|| log.lines().last()).unwrap_or("no message"), 400)
+        crate::truncate_line(fatal.or_else(|| log.lines().last()).unwrap_or("no message"), 400)
     }
 
     fn does_not_start(&self) -> Stopped {

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
+use palisade_client::format_size;
 use palisade_client::jobs::JobFailureCause;
-use palisade_client::size;
 use palisade_libvirt::{SYSTEM_URI, backup_xml, connect_args};
 use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _};
 
@@ -253,8 +253,8 @@ fn has_room(needed: u64) -> Result<(), Trouble> {
             JobFailureCause::Full,
             format!(
                 "no room in {SCRATCH} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
-                size(free),
-                size(needed)
+                format_size(free),
+                format_size(needed)
             ),
         )),
         _ => Ok(()),

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use palisade_client::span;
+use palisade_client::format_duration;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 use palisade_libvirt::{DomainRef, DomainState, SYSTEM_URI};
 use palisade_os::file;
@@ -21,7 +21,7 @@ use crate::backup::prove::Check;
 use crate::job::Stopped;
 use crate::run::Run;
 use crate::sandbox::Sandbox;
-use crate::{one_line, program, with_path};
+use crate::{program, truncate_line, with_path};
 
 /// The folders that libvirt writes to, and its settings. Images and ISO files in /var/lib/libvirt stay visible.
 const FOLDERS: [(&str, &str); 6] = [
@@ -107,7 +107,7 @@ pub(crate) fn try_out(
         if begun.elapsed() > timeout {
             return Err(format!(
                 "the restored virtual machine has shown no sign of life within {}. It has not written to a disk, and no guest agent has started in it. If it boots, raise `boot_timeout` of `prove`, or add a `check`",
-                span(duration_ms(timeout))
+                format_duration(duration_ms(timeout))
             )
             .into());
         }
@@ -158,7 +158,7 @@ impl Daemon {
         let (mut daemon, begun) = (Self(program::start(run.marked(&mut command))?), Instant::now());
         while !["run/libvirt-sock", "run/virtqemud-sock"].iter().any(|socket| own.join(socket).exists()) {
             if !daemon.runs() || begun.elapsed() > START {
-                let said = one_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);
+                let said = truncate_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);
                 return Err(format!("the libvirt of the restore test does not start: {said}").into());
             }
             run.pause(POLL_INTERVAL)?;

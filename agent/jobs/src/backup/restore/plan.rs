@@ -1,7 +1,7 @@
 //! What a restore is going to do, and what is checked before the workload stops.
 
 use palisade_client::guests::guests_of;
-use palisade_client::restore::{RestorePlan, Writes};
+use palisade_client::restore::{RestorePlan, WalReplay};
 use palisade_core::config::BackupTool;
 use palisade_guests::backup::plan::{check_origin, check_start};
 
@@ -16,13 +16,13 @@ impl Restore<'_> {
         let names_backup = self.wanted.which.snapshot.is_some();
         let at = self.wanted.at.filter(|at| !names_backup || *at != self.snapshot.time);
         RestorePlan {
-            time: self.snapshot.time,
-            id: self.snapshot.short_id().to_owned(),
+            backup_time: self.snapshot.time,
+            backup_id: self.snapshot.short_id().to_owned(),
             repository: self.snapshot.repository.clone(),
-            writes: self.backup.settings.archives_wal().then(|| Writes::of(at, names_backup)),
+            wal_replay: self.backup.settings.archives_wal().then(|| WalReplay::from_choice(at, names_backup)),
             host: self.backup.host.clone(),
             paths: self.paths.iter().map(|place| place.saved.clone()).collect(),
-            proven: self.snapshot.proven,
+            is_restore_tested: self.snapshot.proven,
         }
     }
 

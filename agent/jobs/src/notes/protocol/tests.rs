@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use palisade_client::notes::Stored;
+use palisade_client::notes::NoteWriteOutcome;
 
 use super::*;
 use crate::notes::complete;
@@ -41,11 +41,19 @@ impl Hosts<u32> for Pair {
         let mut disks = self.disks.borrow_mut();
         disks[1] = self.rival.take().or(disks[1].take());
         let disk = &mut disks[usize::from(host == "b")];
-        let stored = Stored::of(&write.note.head, disk.as_ref().map(|old| &old.head), write.is_exclusive);
-        if stored == Stored::Taken {
+        let stored = NoteWriteOutcome::decide(
+            &write.note.head,
+            disk.as_ref().map(|old| &old.head),
+            write.requires_higher_version,
+        );
+        if stored == NoteWriteOutcome::Stored {
             *disk = Some(write.note.clone());
         }
-        if self.loses_answer.take() { Err("no answer".to_owned()) } else { Ok(stored != Stored::Outdated) }
+        if self.loses_answer.take() {
+            Err("no answer".to_owned())
+        } else {
+            Ok(stored != NoteWriteOutcome::Outdated)
+        }
     }
 
     async fn pause(&self, _: Duration) {}

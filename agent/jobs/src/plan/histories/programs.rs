@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::Status;
-use palisade_client::plans::{PlanRun, RunState, StepState};
+use palisade_client::plans::{PlanRun, PlanRunState, StepState};
 use palisade_core::config::{Plan, PlanStep};
 
 use super::world::Link;
@@ -56,7 +56,7 @@ impl Steps {
     }
 
     pub(super) fn note_halt(&mut self, run: &PlanRun) {
-        if matches!(run.state, RunState::Halted(_)) {
+        if matches!(run.state, PlanRunState::Halted(_)) {
             let attempts = self.begun.get(&place(run)).copied().unwrap_or(0);
             self.halts.entry((place(run), run.summary())).or_insert(attempts);
         }
@@ -65,7 +65,7 @@ impl Steps {
     /// One attempt of a step is one question, although a host that has missed its result words it differently.
     fn is_same_question(&self, one: &PlanRun, other: &PlanRun) -> bool {
         let attempt = |run: &PlanRun| Some((place(run), self.halts.get(&(place(run), run.summary()))?));
-        (one.number, one.at, &one.state) == (other.number, other.at, &other.state)
+        (one.number, one.step_index, &one.state) == (other.number, other.step_index, &other.state)
             || (attempt(one).is_some() && attempt(one) == attempt(other))
     }
 
@@ -93,7 +93,7 @@ impl Drop for UnderWay<'_> {
 }
 
 fn place(run: &PlanRun) -> Place {
-    (run.began_ms, run.at, run.undoes)
+    (run.began_ms, run.step_index, run.is_undoing)
 }
 
 pub(super) async fn catch_up(link: Link<'_>) {
@@ -108,12 +108,13 @@ pub(super) async fn begin(link: Link<'_>, plan: &Plan, id: usize) {
 pub(super) async fn answer(link: Link<'_>, answer: Answer<'_>, seen: PlanRun, id: usize) {
     let change = |run: Option<PlanRun>, status: &Status| {
         let repeated =
-            run.as_ref().filter(|run| answer == Answer::Again || (answer == Answer::Undo && run.undoes));
+            run.as_ref().filter(|run| answer == Answer::Again || (answer == Answer::Undo && run.is_undoing));
         let repeated = repeated.map(place);
-        let undone = run.as_ref().filter(|run| answer == Answer::Undo && !run.undoes).map(|run| run.began_ms);
+        let undone =
+            run.as_ref().filter(|run| answer == Answer::Undo && !run.is_undoing).map(|run| run.began_ms);
         let is_seen = run.as_ref().is_some_and(|run| link.world.steps.borrow().is_same_question(run, &seen));
         let change = answer::change("test", run, answer, seen.question(), &format!("operator-{id}"), status)?;
-        if seen.waits() && !is_seen {
+        if seen.awaits_operator() && !is_seen {
             link.world.fail("an answer has counted for another question than the operator has seen");
         }
         if let Some(place) = repeated {
@@ -132,20 +133,20 @@ pub(super) async fn runner(link: Link<'_>, plan: &Plan) {
     let take_over = |run, status: &Status| rules::take_over(run, &plan.steps, status);
     let mut next = protocol::change(&link, NOTE, Needs::EveryDisk, take_over).await.ok();
     let me = link.world.status(link.host).host;
-    while let Some(run) = next.filter(|run| run.state == RunState::Running && run.host == me) {
-        next = turn(link, &run, &plan.steps[run.at]).await;
+    while let Some(run) = next.filter(|run| run.state == PlanRunState::Running && run.host == me) {
+        next = turn(link, &run, &plan.steps[run.step_index]).await;
     }
 }
 
 async fn turn(link: Link<'_>, run: &PlanRun, step: &PlanStep) -> Option<PlanRun> {
     let (world, back) = (link.world, step::Steps::inverse(step));
-    let step = match back.as_ref().filter(|_| rules::has_effect(run.steps[run.at].state)) {
-        _ if !run.undoes => step,
+    let step = match back.as_ref().filter(|_| rules::has_effect(run.steps[run.step_index].state)) {
+        _ if !run.is_undoing => step,
         Some(back) => back,
         None => return write(link, run, false, go_on).await,
     };
     if let PlanStep::AskOperator(question) = step {
-        return write(link, run, false, |run| run.state = RunState::Asks(question.clone())).await;
+        return write(link, run, false, |run| run.state = PlanRunState::AwaitsAnswer(question.clone())).await;
     }
     // As for a step with `on` or `beside`.
     let view = world.status(link.host).view;
@@ -177,7 +178,7 @@ async fn turn(link: Link<'_>, run: &PlanRun, step: &PlanStep) -> Option<PlanRun>
 async fn carry_out(link: Link<'_>, run: &PlanRun, has_reading: bool) -> bool {
     let world = link.world;
     link.wait().await;
-    world.log(format!("{} BEGINS {} of run {}", run.host, run.step(), run.began_ms));
+    world.log(format!("{} BEGINS {} of run {}", run.host, run.describe_step(), run.began_ms));
     let begun = world.steps.borrow_mut().begin(place(run), has_reading);
     begun.unwrap_or_else(|what| world.fail(what));
     let _under_way = UnderWay(link, run.began_ms);

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_client::notes::{Note, NoteHead, NoteWrite, Stored};
+use palisade_client::notes::{Note, NoteHead, NoteWrite, NoteWriteOutcome};
 use palisade_client::plans::PlanRun;
 use palisade_client::status::{HostState, HostStatus};
 
@@ -178,10 +178,13 @@ impl World {
 
     fn store(&self, to: usize, note: &Note<PlanRun>, is_exclusive: bool) -> bool {
         let Note { head, content: run } = note;
-        let stored =
-            Stored::of(head, self.hosts[to].disk.borrow().as_ref().map(|old| &old.head), is_exclusive);
-        if stored == Stored::Taken {
-            let (version, by, state) = (head.version, &head.written_by, run.steps[run.at].state);
+        let stored = NoteWriteOutcome::decide(
+            head,
+            self.hosts[to].disk.borrow().as_ref().map(|old| &old.head),
+            is_exclusive,
+        );
+        if stored == NoteWriteOutcome::Stored {
+            let (version, by, state) = (head.version, &head.written_by, run.steps[run.step_index].state);
             self.log(format!(
                 "{} stores {version} of {by}: run {}, {state}, {}",
                 NAMES[to], run.began_ms, head.summary
@@ -190,7 +193,7 @@ impl World {
             self.steps.borrow_mut().check_orders(run).unwrap_or_else(|what| self.fail(&what));
             self.hosts[to].disk.replace(Some(note.clone()));
         }
-        stored != Stored::Outdated
+        stored != NoteWriteOutcome::Outdated
     }
 }
 
@@ -246,9 +249,14 @@ impl Hosts<PlanRun> for Link<'_> {
     }
 
     async fn store(&self, host: &str, write: &NoteWrite<PlanRun>) -> Result<bool, String> {
-        let stored = self.ask(host, |at| self.world.store(at, &write.note, write.is_exclusive)).await;
+        let stored =
+            self.ask(host, |at| self.world.store(at, &write.note, write.requires_higher_version)).await;
         if stored.is_err() && self.world.one_in(8) {
-            self.world.late.borrow_mut().push((number(host), write.note.clone(), write.is_exclusive));
+            self.world.late.borrow_mut().push((
+                number(host),
+                write.note.clone(),
+                write.requires_higher_version,
+            ));
         }
         stored.and_then(|stored| self.passes(number(host)).map(|()| stored))
     }

@@ -82,5 +82,5 @@ fn last_line(run: &Run<'_>, invocation: &str) -> Option<String> {
     let line = run
         .ask(Command::new("journalctl").args(["--quiet", "--lines=1", "--output=cat", &of_program]))
         .ok()?;
-    Some(crate::one_line(&line, 160)).filter(|line| !line.is_empty())
+    Some(crate::truncate_line(&line, 160)).filter(|line| !line.is_empty())
 }

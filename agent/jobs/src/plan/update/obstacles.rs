@@ -2,7 +2,7 @@
 
 use palisade_client::Status;
 use palisade_client::status::{CheckState, StartRefusal};
-use palisade_client::verdict::unmanaged;
+use palisade_client::verdict::unmanaged_message;
 use palisade_core::config::Cluster;
 
 /// A reason to wait or to stop, in words.
@@ -36,7 +36,7 @@ pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<
     for Status { host: member, workloads, .. } in members {
         for workload in workloads.iter().filter(|workload| workload.should_run()) {
             let name = &workload.name;
-            if let Some(why) = unmanaged(workload) {
+            if let Some(why) = unmanaged_message(workload) {
                 // The reboot of its host would end it.
                 let is_there = member == host && workload.busy_hosts.contains(member);
                 found.extend(is_there.then_some(Obstacle::Lasting(why)));

@@ -1,6 +1,6 @@
 //! Records of fences: the decision, the orders to the fence devices, their answers and the proof.
 
-use palisade_client::duration::secs;
+use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{
     Dead, DeviceAnswerCode, FenceDecided, FenceFailed, Isolated, NamedIncarnation, OrderAnswered,
     OrderIntended, ProofBasis, Withheld, WithheldReason, WithheldStep,
@@ -97,7 +97,7 @@ impl InStory for OrderAnswered {
 
     fn step(&self, _: &str, _: &str) -> String {
         let Self { device, command, answer, took_ms, answer_code: code, .. } = self;
-        let took = secs(span_ms(*took_ms));
+        let took = format_precise_duration(span_ms(*took_ms));
         let is_reading = matches!(
             code,
             Some(DeviceAnswerCode::ReadsOn | DeviceAnswerCode::ReadsOff | DeviceAnswerCode::ReadsUnknown)
@@ -187,7 +187,7 @@ impl InStory for FenceFailed {
     fn step(&self, _: &str, host: &str) -> String {
         let next = match self.retry_in_ms {
             0 => "no further attempt follows".to_owned(),
-            ms => format!("next attempt in {}", secs(span_ms(ms))),
+            ms => format!("next attempt in {}", format_precise_duration(span_ms(ms))),
         };
         format!("NO proof that {host} is fenced: {}; {next}", failure(self))
     }

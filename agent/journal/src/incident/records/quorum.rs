@@ -1,6 +1,6 @@
 //! Records of the hosts that a host can reach, and of its quorum.
 
-use palisade_client::duration::secs;
+use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{Quorum, SelfFenced, View, Witness};
 
 use super::super::clocks::span_ms;
@@ -47,7 +47,7 @@ impl InStory for View {
         let lost = self.lost.iter().map(|lost| match span_ms(lost.silent_ms) {
             // The host announced that it leaves, or other hosts reported it.
             0..SILENT_MS => lost.incarnation.to_string(),
-            silent => format!("{} (unreachable for {})", lost.incarnation, secs(silent)),
+            silent => format!("{} (unreachable for {})", lost.incarnation, format_precise_duration(silent)),
         });
         let lost: Vec<String> = lost.collect();
         if lost.is_empty() {

@@ -1,6 +1,6 @@
 //! The first line: a head, and clauses after it.
 
-use palisade_client::duration::secs;
+use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{
     Alarm, FenceDecided, FenceFailed, FenceReason, Isolated, Operator, OrderAnswered, ProofBasis, Withheld,
     WithheldReason,
@@ -82,14 +82,14 @@ pub(in super::super) fn fenced(
 pub(in super::super) fn back_before_off(host: &str, later: i64) -> String {
     format!(
         "{host} was back {} later and left the cluster, because the command could not be recalled",
-        secs(later)
+        format_precise_duration(later)
     )
 }
 
 /// Which devices proved it, how much later, and how often that had failed.
 pub(in super::super) fn confirmed_off(devices: &[String], later: i64, failed: Option<String>) -> String {
     let failed = failed.map_or_else(String::new, |failed| format!(" ({failed})"));
-    format!("confirmed off by {} {} later{failed}", devices.join(" and "), secs(later))
+    format!("confirmed off by {} {} later{failed}", devices.join(" and "), format_precise_duration(later))
 }
 
 /// `after 2 failed attempts: bmc-b: no answer within 4000 ms`.
@@ -126,7 +126,7 @@ pub(in super::super) fn cut(cut: &Fact<'_, Isolated>) -> String {
 }
 
 pub(in super::super) fn cut_later(proven: &Fact<'_, Isolated>, later: i64) -> String {
-    format!("{} {} later", cut(proven), secs(later))
+    format!("{} {} later", cut(proven), format_precise_duration(later))
 }
 
 pub(in super::super) fn cut_before(proven: &Fact<'_, Isolated>) -> String {
@@ -144,7 +144,7 @@ pub(in super::super) fn delayed(alarm: &Fact<'_, Alarm>) -> String {
 
 /// The time that the host had to return.
 pub(in super::super) fn waited(by: &str, ms: i64) -> String {
-    format!("{by} had first waited {} for the host to return", secs(ms))
+    format!("{by} had first waited {} for the host to return", format_precise_duration(ms))
 }
 
 /// It was fenced too often, and stays off until an operator lets it return.
@@ -182,7 +182,7 @@ pub(in super::super) fn recovery(
     if let Some(last) = last.filter(|last| *last >= from) {
         let the_last = if more > 0 { ", the last" } else { "," };
         let after = if reached { format!("after {host} was last reachable") } else { "later".to_owned() };
-        told.push_str(&format!("{the_last} {} {after}", secs(last - from)));
+        told.push_str(&format!("{the_last} {} {after}", format_precise_duration(last - from)));
     }
     (!moved.is_empty()).then_some(told)
 }
@@ -192,7 +192,7 @@ pub(in super::super) fn rebooted(host: &str, at: &Moment, why: &str) -> String {
 }
 
 pub(in super::super) fn dead_later(later: i64) -> String {
-    format!("confirmed off {} later", secs(later))
+    format!("confirmed off {} later", format_precise_duration(later))
 }
 
 /// `why`: in its own words, or what is known of it elsewhere.
@@ -230,8 +230,8 @@ pub(in super::super) fn watchdog(host: &str, at: &Moment, silent_ms: u64, bound_
     format!(
         "{host} was reset by its own watchdog at {} at the latest: it had been unreachable for {}, and its watchdog resets it within {}",
         time(at),
-        secs(span_ms(silent_ms)),
-        secs(span_ms(bound_ms))
+        format_precise_duration(span_ms(silent_ms)),
+        format_precise_duration(span_ms(bound_ms))
     )
 }
 
@@ -342,7 +342,11 @@ pub(in super::super) fn drained(host: &str, at: &Moment, why: &str) -> String {
 pub(in super::super) fn no_quorum(host: &str, from: &Moment, until: Option<i64>, quorum: &str) -> String {
     match until {
         Some(until) => {
-            format!("{host} had no quorum from {} for {}{quorum}", time(from), secs(until - from.ms))
+            format!(
+                "{host} had no quorum from {} for {}{quorum}",
+                time(from),
+                format_precise_duration(until - from.ms)
+            )
         }
         None => format!("{host} has had no quorum since {}{quorum}", time(from)),
     }
@@ -363,7 +367,11 @@ pub(in super::super) fn quorum(quorum: Option<Votes<'_>>, lost: &[&str]) -> Stri
 pub(in super::super) fn lost_by(at: &Moment, silent_ms: Option<i64>) -> String {
     let by = at.writer();
     match silent_ms {
-        Some(ms) => format!("at {}, {by} had been unable to reach the host for {}", time(at), secs(ms)),
+        Some(ms) => format!(
+            "at {}, {by} had been unable to reach the host for {}",
+            time(at),
+            format_precise_duration(ms)
+        ),
         None => {
             format!(
                 "{by} no longer counted the host as a member at {}, which is normal during a restart",
@@ -389,7 +397,7 @@ pub(in super::super) fn not_fenced_without_quorum(
 }
 
 pub(in super::super) fn back_later(later: i64) -> String {
-    format!("the host was back {} later", secs(later))
+    format!("the host was back {} later", format_precise_duration(later))
 }
 
 pub(in super::super) fn lost(host: &str, seen: &str, by: &str) -> String {
@@ -427,7 +435,7 @@ pub(in super::super) fn failed_probe(host: &str, failed: &FailedProbe<'_>) -> St
             format!(
                 "nothing happened to {host}, but its probe {probe} failed at {} for {}: {why}",
                 time(at),
-                secs(until.ms - at.ms)
+                format_precise_duration(until.ms - at.ms)
             )
         }
         None => {

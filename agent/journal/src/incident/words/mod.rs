@@ -5,7 +5,7 @@ pub(super) mod headline;
 pub(super) mod undone;
 pub(super) mod workload;
 
-use palisade_client::duration::secs;
+use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{FenceDecided, FenceFailed, FenceFailure, FenceReason, Operator};
 
 use super::Moment;
@@ -64,15 +64,23 @@ pub(super) fn not_healthy(failed_probes: &[String]) -> String {
 pub(super) fn reason(decision: &FenceDecided) -> String {
     let Some(reason) = &decision.reason else { return decision.reason_text.clone() };
     match reason {
-        FenceReason::Unreachable { silent_ms } => format!("unreachable for {}", secs(span_ms(*silent_ms))),
+        FenceReason::Unreachable { silent_ms } => {
+            format!("unreachable for {}", format_precise_duration(span_ms(*silent_ms)))
+        }
         FenceReason::NeverReached => {
             "the host had been unreachable since the deciding agent started".to_owned()
         }
         FenceReason::NotAdmitted { within_ms } => {
-            format!("the host did not join the cluster within {}", secs(span_ms(*within_ms)))
+            format!(
+                "the host did not join the cluster within {}",
+                format_precise_duration(span_ms(*within_ms))
+            )
         }
         FenceReason::NotReturned { within_ms } => {
-            format!("the host's agent was restarted and did not return within {}", secs(span_ms(*within_ms)))
+            format!(
+                "the host's agent was restarted and did not return within {}",
+                format_precise_duration(span_ms(*within_ms))
+            )
         }
         FenceReason::PartlyConnected => "some members could not reach the host".to_owned(),
         FenceReason::Operator { ordered_by: by, reason } => {

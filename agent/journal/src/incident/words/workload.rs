@@ -1,6 +1,6 @@
 //! The first line about a workload.
 
-use palisade_client::duration::secs;
+use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{Alarm, DataLoss, Desired, Operator, Replicas, Workload};
 
 use super::super::Moment;
@@ -97,7 +97,8 @@ pub(in super::super) fn alarm(alarm: &Fact<'_, Alarm>) -> String {
 
 /// A takeover has lost writes.
 pub(in super::super) fn loss(loss: &Fact<'_, DataLoss>) -> String {
-    let before = |ms: u64| format!("{} before", secs(i64::try_from(ms).unwrap_or(i64::MAX)));
+    let before =
+        |ms: u64| format!("{} before", format_precise_duration(i64::try_from(ms).unwrap_or(i64::MAX)));
     format!("At {}, {}", time(loss.at), loss.describe(&before))
 }
 
@@ -136,10 +137,10 @@ pub(in super::super) fn now(course: &Course<'_>, now: &Now<'_>, since: &Moment) 
                 Some(before_ms) => {
                     format!(
                         "{} after it was last seen well",
-                        secs((back_ms - since.ms).saturating_add_unsigned(before_ms))
+                        format_precise_duration((back_ms - since.ms).saturating_add_unsigned(before_ms))
                     )
                 }
-                None => format!("{} later", secs(back_ms - since.ms)),
+                None => format!("{} later", format_precise_duration(back_ms - since.ms)),
             };
             let again = if course.from == Some(host) { " again" } else { "" };
             let answers = match answers {

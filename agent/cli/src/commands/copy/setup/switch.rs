@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_copies::setup::{self, Needs};
 use palisade_core::config::{ConfigWithText, OrderKind};
 use palisade_proto::HostId;
@@ -11,7 +11,7 @@ use super::plan::Plan;
 use super::{Copies, InitialState};
 use crate::command::{Failure, print};
 use crate::config_change::{Agree, push_with};
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::hosts::Host;
 use crate::parcel::Packed;
 use crate::{orders, socket, tasks};
@@ -121,14 +121,14 @@ fn release(plan: &Plan, here: &Host) -> Result<(), Failure> {
 
 fn stop(plan: &Plan) -> Result<(), Failure> {
     orders::give(OrderKind::Stop, &plan.workload, REASON, true)?;
-    Waiting::default().until(Effect::Stopped(&plan.workload)).map(drop)
+    Waiting::default().until(OrderEffect::Stopped(&plan.workload)).map(drop)
 }
 
 fn start(plan: &Plan, was_stopped: bool) -> Result<(), Failure> {
     if was_stopped {
         orders::give(OrderKind::Start, &plan.workload, REASON, true)?;
     }
-    Waiting::default().until(Effect::Runs(&plan.workload)).map(drop)
+    Waiting::default().until(OrderEffect::Runs(&plan.workload)).map(drop)
 }
 
 fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>, stage: Stage) -> Result<(), Failure> {
@@ -155,7 +155,7 @@ fn restore(copies: &Copies<'_>, plan: &Plan, host: &Host, starts: bool) -> Resul
 
 /// SAFE-13: the database has run for a moment, so another host may have writes that this one lacks.
 fn keeps_newest_data(plan: &Plan, here: &Host) -> Result<(), Failure> {
-    let status = socket::status(Path::new(SOCKET))?;
+    let status = socket::status(Path::new(AGENT_SOCKET))?;
     let own = status.workloads.iter().filter(|workload| workload.name == plan.workload);
     let mut copies = own.flat_map(|workload| &workload.replication).flat_map(|copies| &copies.replicas);
     match copies.find(|copy| copy.is_in_sync && copy.host != here.name) {

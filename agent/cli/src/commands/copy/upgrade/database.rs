@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{DesiredState, ReplicaStatus, ReplicationStatus, WorkloadStatus};
 use palisade_copies::upgrade::{Record, Upgrade};
 use palisade_core::config::{Backup, ConfigWithText, PartKind, Workload};
@@ -103,7 +103,7 @@ impl Database {
     }
 
     fn state(&self) -> Result<(WorkloadStatus, ReplicationStatus), Failure> {
-        let (status, name) = (socket::status(Path::new(SOCKET))?, &self.workload.name);
+        let (status, name) = (socket::status(Path::new(AGENT_SOCKET))?, &self.workload.name);
         let state = status.workload_named(name).filter(|_| status.quorate);
         state.and_then(|state| Some((state.clone(), state.replication.clone()?))).ok_or_else(|| {
             Failure::failed(format!(
@@ -177,7 +177,7 @@ impl Database {
         loop {
             let (_, copies) = self.state()?;
             let Some(copy) = copies.replicas.iter().find(|copy| !is_right(copy)) else { return Ok(()) };
-            let there = socket::status_at(Path::new(SOCKET), &copy.host).ok();
+            let there = socket::status_at(Path::new(AGENT_SOCKET), &copy.host).ok();
             let has_failed = there.is_none_or(|there| {
                 there
                     .active_alarms()

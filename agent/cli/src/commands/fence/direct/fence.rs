@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use palisade_agent::fences::access;
 use palisade_agent::journal::{Durable, Journal, JournalHealth, Options};
 use palisade_client::duration::decimal_seconds;
-use palisade_client::plain;
+use palisade_client::sanitize_line;
 use palisade_core::config::{Cluster, Device, Host};
 use palisade_core::record::{
     self, AlarmCode, AlarmSubject, Event, FenceFailure, FenceReason, NamedIncarnation, OrderKind, ProofBasis,
@@ -361,7 +361,7 @@ impl<'a> Direct<'a> {
 
     fn say(&self, text: &str) {
         let ms = self.now().0;
-        print(&format!("{:>9} s  {}\n", decimal_seconds(ms), plain(text)));
+        print(&format!("{:>9} s  {}\n", decimal_seconds(ms), sanitize_line(text)));
     }
 
     /// Writes a record that nothing waits for. It reaches the disk when the journal is closed, at the latest.

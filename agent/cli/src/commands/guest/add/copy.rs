@@ -5,8 +5,8 @@
 
 use std::process::ExitCode;
 
-use palisade_client::guests::Guest;
-use palisade_client::size;
+use palisade_client::format_size;
+use palisade_client::guests::GuestSpec;
 use palisade_core::config::{ConfigWithText, PartKind, quote_toml};
 use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side};
 
@@ -35,7 +35,7 @@ struct Copy<'a> {
     processor: Comparison,
 }
 
-pub(super) fn add(hosts: &Hosts, plan: &Plan<'_>, chosen: &[(&Host, Guest)], options: &Options) -> Ended {
+pub(super) fn add(hosts: &Hosts, plan: &Plan<'_>, chosen: &[(&Host, GuestSpec)], options: &Options) -> Ended {
     let (mut copies, mut objections) = (Vec::<Copy<'_>>::new(), plan.objections.clone());
     print(&plan.notes.iter().map(|note| format!("{note}\n")).collect::<String>());
     for (on, guest) in chosen {
@@ -65,7 +65,7 @@ pub(super) fn add(hosts: &Hosts, plan: &Plan<'_>, chosen: &[(&Host, Guest)], opt
 fn examine<'a>(
     hosts: &Hosts,
     on: &'a Host,
-    Guest { domain, workload: name, .. }: &Guest,
+    GuestSpec { domain, workload: name, .. }: &GuestSpec,
     options: &Options,
     earlier: &[Copy<'_>],
 ) -> Result<Copy<'a>, Failure> {
@@ -151,7 +151,7 @@ impl<'a> Copy<'a> {
             format!(
                 "  {}: {} from {} to {}\n",
                 disk.name,
-                size(disk.bytes),
+                format_size(disk.bytes),
                 disk.source,
                 volume.device().display()
             )
@@ -243,7 +243,7 @@ impl<'a> Copy<'a> {
             &format!("the agent has not taken the guest over. See `palisade status` on {}", on.name),
             || {
                 let status =
-                    crate::socket::status_at(std::path::Path::new(palisade_client::SOCKET), &on.name)?;
+                    crate::socket::status_at(std::path::Path::new(palisade_client::AGENT_SOCKET), &on.name)?;
                 Ok(status.workload_named(name).is_some_and(|workload| {
                     workload.running_host().is_some() && workload.starting_part.is_none()
                 }))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use palisade_client::guests::Guest;
+use palisade_client::guests::GuestSpec;
 use palisade_core::config::{ConfigWithText, quote_toml};
 use palisade_guests::adoption::{Candidate, Fitness, Found};
 
@@ -19,7 +19,7 @@ pub(super) const FITS_NOWHERE: &str = "no other host has a processor that fits i
 
 /// A running guest, as all hosts see it.
 pub(super) struct SurveyedGuest<'a> {
-    pub(super) guest: Guest,
+    pub(super) guest: GuestSpec,
     pub(super) candidate: Candidate,
     pub(super) on: &'a Host,
     pub(super) others: Vec<(&'a Host, Fitness)>,
@@ -101,7 +101,7 @@ impl<'a> SurveyedGuest<'a> {
             .collect();
         let state = self
             .guest
-            .state
+            .state_setting
             .iter()
             .map(|folder| format!(", state = {}", quote_toml(&folder.to_string_lossy())));
         let options: String = self
@@ -130,7 +130,7 @@ fn workload_name(domain: &str) -> String {
 
 pub(super) struct Plan<'a> {
     /// The guests of the configuration before the command.
-    configured: Vec<Guest>,
+    configured: Vec<GuestSpec>,
     pub(super) new: ConfigWithText,
     /// Whether all members know the setting `spread`.
     may_spread: bool,
@@ -165,7 +165,7 @@ impl<'a> Plan<'a> {
         found: &[(&'a Host, Vec<Found>)],
         names: &[String],
         state: Option<&str>,
-    ) -> Result<Vec<(&'a Host, Guest)>, Failure> {
+    ) -> Result<Vec<(&'a Host, GuestSpec)>, Failure> {
         let all = || found.iter().flat_map(|(host, guests)| guests.iter().map(move |guest| (*host, guest)));
         let known: BTreeSet<&String> = all().map(|(_, guest)| &guest.name).collect();
         if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
@@ -203,17 +203,17 @@ impl<'a> Plan<'a> {
                     None => {
                         let (domain, workload, state) =
                             (name.clone(), workload_name(name), state.map(Into::into));
-                        let new = Guest {
+                        let new = GuestSpec {
                             domain,
                             workload,
                             xml: None,
-                            state,
+                            state_setting: state,
                             storage: None,
                             gets_disks_later: false,
                         };
                         chosen.push((
                             *host,
-                            configured.map_or(new, |guest| Guest { xml: None, ..guest.clone() }),
+                            configured.map_or(new, |guest| GuestSpec { xml: None, ..guest.clone() }),
                         ));
                         continue;
                     }

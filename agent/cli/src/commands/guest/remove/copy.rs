@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_client::guests::Guest;
+use palisade_client::guests::GuestSpec;
 use palisade_core::config::Cluster;
 
 use crate::command::{Failure, print};
@@ -21,7 +21,7 @@ impl<'a> Leaving<'a> {
     pub(super) fn read(
         hosts: &'a Hosts,
         cluster: &Cluster,
-        guest: &Guest,
+        guest: &GuestSpec,
         folder: &Path,
     ) -> Result<Self, Failure> {
         if !folder.is_absolute() || folder.starts_with("/dev") {

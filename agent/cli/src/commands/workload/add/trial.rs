@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use palisade_client::SOCKET;
+use palisade_client::AGENT_SOCKET;
 use palisade_core::config::{ConfigWithText, OrderKind};
 
 use super::super::{remove, trial};
@@ -10,7 +10,7 @@ use super::Options;
 use super::plan::Plan;
 use crate::command::{Failure, print};
 use crate::config_change::push_confirmed;
-use crate::effect::{Effect, Waiting};
+use crate::effect::{OrderEffect, Waiting};
 use crate::hosts::{Host, Hosts, all_succeed, of_cluster};
 use crate::services::ServiceStates;
 use crate::{orders, socket, tasks, terminal};
@@ -45,7 +45,7 @@ impl<'a> Trial<'a> {
             ));
             return Ok(None);
         }
-        let status = socket::status(Path::new(SOCKET))?;
+        let status = socket::status(Path::new(AGENT_SOCKET))?;
         let mut available = Vec::new();
         for host in &plan.hosts {
             match trial::why_unavailable(&status, host) {
@@ -78,7 +78,7 @@ impl<'a> Trial<'a> {
     fn visit_hosts(&self) -> Result<(), Failure> {
         let Some(preferred) = self.hosts.first() else { return Ok(()) };
         Waiting::default()
-            .until(Effect::Runs(self.name))
+            .until(OrderEffect::Runs(self.name))
             .map_err(|failure| trial::failed_on(self.name, preferred, failure))?;
         trial::visit_hosts(self.name, &self.hosts, preferred)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use palisade_client::copies::CopyCommand;
+use palisade_client::replication::ReplicaKeeperCommand;
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, IncarnationId};
@@ -22,7 +22,7 @@ enum Workload {
 pub(super) struct FakeAgent {
     me: Incarnation,
     workload: Workload,
-    commands: VecDeque<CopyCommand>,
+    commands: VecDeque<ReplicaKeeperCommand>,
     /// The last `FollowPrimary` or `WaitFor`.
     role: Option<ReplicaOrder>,
     /// `None`: the keeper has not reported yet.
@@ -64,7 +64,7 @@ impl FakeAgent {
     pub(super) fn stop_workload(&mut self) {
         if self.workload == Workload::Running {
             self.workload = Workload::Stopping;
-            self.commands.push_back(CopyCommand::Demote(0));
+            self.commands.push_back(ReplicaKeeperCommand::Demote(0));
         }
     }
 
@@ -112,7 +112,7 @@ impl FakeAgent {
         if let ReplicaOrder::FollowPrimary(_) | ReplicaOrder::WaitForStandbys { .. } = order {
             self.role = Some(order.clone());
         }
-        self.commands.push_back(CopyCommand::Order(order));
+        self.commands.push_back(ReplicaKeeperCommand::Order(order));
     }
 
     fn store(&mut self, sync_set: SyncSet) {
@@ -208,7 +208,7 @@ impl FakeAgent {
     fn go_on(&mut self) {
         if self.workload == Workload::Claimed {
             self.workload = Workload::Starting;
-            self.commands.push_back(CopyCommand::Promote(0));
+            self.commands.push_back(ReplicaKeeperCommand::Promote(0));
         } else if let Some((who, asked @ None)) = &mut self.joining {
             self.last_order += 1;
             *asked = Some(self.last_order);
@@ -300,7 +300,7 @@ impl World {
         (0..2).any(|at| runs(at) && self.counts(1 - at) && self.streams(1 - at) && last(at))
     }
 
-    pub(super) fn take_command(&mut self, at: usize) -> Option<CopyCommand> {
+    pub(super) fn take_command(&mut self, at: usize) -> Option<ReplicaKeeperCommand> {
         self.hosts[at].agent.as_mut()?.commands.pop_front()
     }
 
@@ -311,7 +311,7 @@ impl World {
             return;
         };
         agent.workload = if is_primary { Workload::Running } else { Workload::Stopped };
-        agent.commands.retain(|command| matches!(command, CopyCommand::Order(_)));
+        agent.commands.retain(|command| matches!(command, ReplicaKeeperCommand::Order(_)));
         if !is_primary {
             self.hosts[at].server.take_if(|server| server.accepts_writes);
         }
@@ -331,7 +331,7 @@ impl World {
             .into_iter()
             .chain(agent.role.clone())
             .chain(catch_up);
-        agent.commands = open.map(CopyCommand::Order).collect();
+        agent.commands = open.map(ReplicaKeeperCommand::Order).collect();
         let runs = runs && agent.workload == Workload::Running;
         self.end_command(at, runs);
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use palisade_client::copies::{CopyCommand, CopyHost, CopySettings};
+use palisade_client::replication::{ReplicaHost, ReplicaKeeperCommand, ReplicaSettings};
 use palisade_core::status::{DatabaseServerStatus, ReplicaStatus, WalPosition};
 use palisade_postgres::{Lsn, State};
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -45,18 +45,18 @@ pub(super) struct FakeKeeper {
     gate: Option<(Lsn, Instant)>,
 }
 
-fn settings(at: usize) -> CopySettings {
-    let host = |at: usize| (host_id(at), CopyHost { name: at.to_string(), address: ADDRESS.into() });
-    CopySettings {
-        me: host_id(at),
+fn settings(at: usize) -> ReplicaSettings {
+    let host = |at: usize| (host_id(at), ReplicaHost { name: at.to_string(), address: ADDRESS.into() });
+    ReplicaSettings {
+        local_host: host_id(at),
         hosts: [0, 1].map(host).into(),
-        data: String::new(),
+        data_locator: String::new(),
         password: String::new(),
-        reports_age: false,
-        archive: None,
+        reports_data_age: false,
+        wal_archive_backup: None,
         machine: None,
-        is_strict: false,
-        asks_others: true,
+        is_synchronous_strict: false,
+        supports_ask_others: true,
         hang_timeout_ms: None,
     }
 }
@@ -140,13 +140,13 @@ impl World {
             self.tell(at, || format!("command {command:?}"));
             let found = self.found(&keeper.replica, at);
             keeper.next_look = now;
-            keeper.is_commanded = !matches!(command, CopyCommand::Order(_));
+            keeper.is_commanded = !matches!(command, ReplicaKeeperCommand::Order(_));
             return match command {
-                CopyCommand::Order(order) => keeper.replica.obey(order, found, now),
-                CopyCommand::Promote(_) => keeper.replica.promote(found, None, now),
-                CopyCommand::Demote(_) | CopyCommand::Configure(_) | CopyCommand::Others(_) => {
-                    keeper.replica.demote(now)
-                }
+                ReplicaKeeperCommand::Order(order) => keeper.replica.obey(order, found, now),
+                ReplicaKeeperCommand::Promote(_) => keeper.replica.promote(found, None, now),
+                ReplicaKeeperCommand::Demote(_)
+                | ReplicaKeeperCommand::Configure(_)
+                | ReplicaKeeperCommand::OtherReplicas(_) => keeper.replica.demote(now),
             };
         }
         match keeper.replica.role {

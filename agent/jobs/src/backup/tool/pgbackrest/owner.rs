@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_client::format::STANZA_OWNER;
+use palisade_client::format_versions::STANZA_OWNER;
 use palisade_client::jobs::JobFailureCause;
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +49,7 @@ impl PgBackRest<'_> {
             return Ok(None);
         }
         self.succeeded(&ended).or_else(|why| self.check_permissions(run).and(Err(why.into())))?;
-        STANZA_OWNER.check(text.as_bytes()).map_err(|newer| {
+        STANZA_OWNER.check_version(text.as_bytes()).map_err(|newer| {
             format!("the file {file} in the repository {}: {newer}", self.repository.location)
         })?;
         let owner: Owner = serde_json::from_str(&text).map_err(|error| {
@@ -69,7 +69,7 @@ impl PgBackRest<'_> {
         if is_named_alike && owner.machines.iter().any(|machine| self.backup.machines.contains(machine)) {
             return Ok(());
         }
-        let cluster = crate::one_line(&owner.cluster, 100);
+        let cluster = crate::truncate_line(&owner.cluster, 100);
         Err(match is_named_alike {
             true => self.not_ours(&format!("belongs to cluster {cluster} on other machines"), ""),
             false => self.not_ours(
@@ -146,7 +146,7 @@ impl PgBackRest<'_> {
         let owner =
             Owner { id, cluster: self.backup.maker.cluster.clone(), machines: self.backup.machines.clone() };
         let text =
-            serde_json::to_string(&STANZA_OWNER.numbered(&owner)).map_err(|error| error.to_string())? + "\n";
+            serde_json::to_string(&STANZA_OWNER.versioned(&owner)).map_err(|error| error.to_string())? + "\n";
         let mut put = self.command(&["repo-put", "--raw", &self.owner_file()])?;
         let (ended, _) = run.within(ANSWER, &mut put, text.as_bytes())?;
         self.succeeded(&ended).or_else(|why| self.check_permissions(run).and(Err(why.into())))?;

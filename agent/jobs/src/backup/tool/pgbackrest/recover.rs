@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use palisade_client::copies::COPY_FILE;
 use palisade_client::jobs::JobFailureCause;
+use palisade_client::replication::REPLICA_FILE;
 use palisade_os::time::from_unix_ms;
 
 use super::PgBackRest;
@@ -31,7 +31,7 @@ impl PgBackRest<'_> {
         if let Some(at) = fetch.at.filter(|at| *at > SystemTime::now()) {
             return Err(format!(
                 "{} is in the future. Write an earlier time, or leave out --at",
-                time::shown(at)
+                time::format_utc(at)
             )
             .into());
         }
@@ -52,7 +52,7 @@ impl PgBackRest<'_> {
         self.restore_files(backup, &mut copy, &data, run)?;
         let (reached, gap) = self.read_log(fetch, &info, backup, &mut copy, run)?;
         // SAFE-13: the file is about the copy that was saved.
-        leftovers::remove(&data.join(COPY_FILE))?;
+        leftovers::remove(&data.join(REPLICA_FILE))?;
         leftovers::remove(&data.join(palisade_postgres::files::POSITIONS_FILE))?;
 
         let mut advice: Vec<String> = Vec::new();
@@ -115,7 +115,7 @@ impl PgBackRest<'_> {
             _ if wanted.passes(end) => wanted.clone(),
             None => stored.timelines.through(end),
             Some(at) => {
-                let at = time::shown(at);
+                let at = time::format_utc(at);
                 return Err(format!("backup {label} does not lead to the data of {at}, because a restore has given up its data before that time. Choose another backup").into());
             }
         };
@@ -153,7 +153,7 @@ impl PgBackRest<'_> {
         if let Some((committed, at)) =
             committed.zip(fetch.at).filter(|(committed, at)| *committed > *at + Duration::from_millis(1))
         {
-            let (committed, at) = (time::shown(committed), time::shown(at));
+            let (committed, at) = (time::format_utc(committed), time::format_utc(at));
             return Err(format!(
                 "PostgreSQL has read the WAL until {committed} instead of {at}. Run the command again"
             )
@@ -166,7 +166,7 @@ impl PgBackRest<'_> {
             let doubt = supply.dated_too_late(end_of_log, stopped_before.unwrap_or(at));
             return Ok((if doubt.is_some() { reached } else { at }, doubt));
         }
-        let until = time::shown(reached);
+        let until = time::format_utc(reached);
         let gap = supply.gap(end_of_log).map(|why| {
             let next = info.backup.iter().find(|one| {
                 one.end().is_some_and(|end| end.position > end_of_log && supply.history.passes(end))
@@ -176,7 +176,7 @@ impl PgBackRest<'_> {
                 |next| {
                     format!(
                         "The next moment that can be restored is {}",
-                        time::shown_ms(next.timestamp.stop.saturating_mul(1000))
+                        time::format_utc_ms(next.timestamp.stop.saturating_mul(1000))
                     )
                 },
             );
@@ -197,7 +197,7 @@ impl PgBackRest<'_> {
             match fetch.at {
             Some(at) => Some(format!(
                 "the WAL in the archive ends at {until}, before {}. Either the database was not running in between, or its last writes are not in this repository",
-                time::shown(at)
+                time::format_utc(at)
             )),
             None => (supply.history != wanted).then(|| format!(
                 "the restored data ends at {until}. The archive has later data, to which backup {label} does not lead, because a restore has given up its data"

@@ -157,7 +157,7 @@ impl PgBackRest<'_> {
             (true, None) => Ok(None),
             (true, Some(at)) => Err(format!(
                 "no backup leads to the data of {}, because a restore has given up the data of all earlier backups. Write another time. `palisade backup list {}` shows the backups",
-                time::shown(at),
+                time::format_utc(at),
                 self.backup.settings.name
             )
             .into()),

@@ -68,8 +68,10 @@ impl Supply<'_> {
             Ok(()) => Ok(true),
             Err(Stopped::Failed(why)) => {
                 self.tool.info(run)?;
-                let text =
-                    format!("segment {name} in the archive is damaged ({})", crate::one_line(&why.text, 200));
+                let text = format!(
+                    "segment {name} in the archive is damaged ({})",
+                    crate::truncate_line(&why.text, 200)
+                );
                 self.damage = Some(Trouble::new(JobFailureCause::Corrupt, text));
                 Ok(false)
             }
@@ -97,8 +99,8 @@ impl Supply<'_> {
                 "the restored data can lack writes from before the wanted time. It ends before a transaction that is dated {}, but was \
                  archived by {}, so the clock of the database's host was ahead of the repository's. If only the repository's \
                  clock is wrong, nothing is missing. Check the data. A restore with --as and without --at has all writes, also the later ones",
-                time::shown(dated),
-                time::shown_ms(second.saturating_mul(1000))
+                time::format_utc(dated),
+                time::format_utc_ms(second.saturating_mul(1000))
             )
             .into()
         })

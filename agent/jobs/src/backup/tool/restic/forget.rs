@@ -82,7 +82,7 @@ impl Restic<'_> {
             );
             return Err(format!(
                 "the server lets no host change a backup. Run this command there: restic --repo DIRECTORY --password-file FILE tag {}",
-                palisade_client::command_line(&words)
+                palisade_client::format_command(&words)
             ).into());
         }
         self.tag(&words, snapshots, run)

@@ -52,9 +52,9 @@ impl LeftLock {
     pub(super) fn note(&self) -> LockNote {
         for name in (0..NOTES_MAX).map(|number| format!("{NOTE}{number}")) {
             let files = JobFiles(&name);
-            let Ok(Some(held)) = files.begin() else { continue };
-            if files.leftovers::<Leftover>().is_ok_and(|earlier| earlier.is_empty()) {
-                let is_noted = files.keep_leftovers(&[Leftover::ResticLock(self.clone())]).is_ok();
+            let Ok(Some(held)) = files.try_begin_run() else { continue };
+            if files.read_leftovers::<Leftover>().is_ok_and(|earlier| earlier.is_empty()) {
+                let is_noted = files.write_leftovers(&[Leftover::ResticLock(self.clone())]).is_ok();
                 return LockNote(is_noted.then_some((name, held)));
             }
         }
@@ -73,7 +73,7 @@ impl LockNote {
             && !errors.iter().any(|line| line.contains("error while unlocking"));
         if let Some((name, _held)) = self.0.filter(|_| is_unlocked) {
             // A note that stays only costs a question.
-            drop(JobFiles(&name).keep_leftovers::<Leftover>(&[]));
+            drop(JobFiles(&name).write_leftovers::<Leftover>(&[]));
         }
     }
 }
@@ -98,7 +98,7 @@ mod tests {
 
     use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};
-    use palisade_client::jobs::interrupted;
+    use palisade_client::jobs::interrupted_jobs;
     use palisade_os::wait;
 
     use super::*;
@@ -175,11 +175,13 @@ mod tests {
 
     /// Does what the job `clean-up` does, with this configuration. Returns the number of notes.
     fn clean_up(backup: &BackupHere) -> usize {
-        let names = interrupted();
+        let names = interrupted_jobs();
         for files in names.iter().map(|name| JobFiles(name)) {
-            let [Leftover::ResticLock(lock)] = &files.leftovers().unwrap()[..] else { panic!("{names:?}") };
+            let [Leftover::ResticLock(lock)] = &files.read_leftovers().unwrap()[..] else {
+                panic!("{names:?}")
+            };
             drop(lock.remove_in(backup));
-            files.keep_leftovers::<Leftover>(&[]).unwrap();
+            files.write_leftovers::<Leftover>(&[]).unwrap();
         }
         names.len()
     }

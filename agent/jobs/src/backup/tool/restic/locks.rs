@@ -208,7 +208,7 @@ impl Restic<'_> {
             self.remove_stale_locks(run)?;
             match self.locks(&self.lock_ids(run)?, run).next() {
                 Some((_, Lock { time, hostname, pid })) if last_attempt => {
-                    let time = crate::time::parse(&time).map_or(time, crate::time::shown);
+                    let time = crate::time::parse(&time).map_or(time, crate::time::format_utc);
                     return Err(Stopped::failed(
                         JobFailureCause::Locked,
                         format!(

@@ -8,7 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use palisade_client::format::GUEST_REPOSITORY;
+use palisade_client::format_versions::GUEST_REPOSITORY;
 use palisade_libvirt::backup_xml;
 use palisade_os::destroy::{self, OwnershipCheck as _, remove_empty_folder};
 use palisade_os::file::{self, Durability, FileAccess, ReadError};
@@ -124,13 +124,13 @@ impl Chains<'_> {
         write(
             &self.folder(chain),
             MAKER,
-            serde_json::json!(GUEST_REPOSITORY.numbered(&stamp)).to_string().as_bytes(),
+            serde_json::json!(GUEST_REPOSITORY.versioned(&stamp)).to_string().as_bytes(),
         )
     }
 
     /// A name for a chain that no other chain has, whatever the clocks say.
     pub(super) fn new_name(begun: SystemTime) -> Result<String, String> {
-        Ok(format!("{}-{:08x}", time::shown(begun).replace(':', ""), random()? as u32))
+        Ok(format!("{}-{:08x}", time::format_utc(begun).replace(':', ""), random()? as u32))
     }
 
     /// Makes the folder of a chain, unless this cluster has made it before.
@@ -279,7 +279,7 @@ impl OwnChain {
 }
 
 fn check_format(path: &Path) -> Result<(), String> {
-    GUEST_REPOSITORY.check_file(path).map_err(|error| error.to_string())
+    GUEST_REPOSITORY.check_file_version(path).map_err(|error| error.to_string())
 }
 
 /// Writes a whole file or none, also if the host fails.

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_client::format::GUEST_REPOSITORY;
+use palisade_client::format_versions::GUEST_REPOSITORY;
 
 use super::chains::Chains;
 use super::point::Point;
@@ -74,7 +74,7 @@ impl Intact {
     pub(super) fn store(&self) {
         // Without this file, the next backup reads the chain.
         let list = serde_json::json!(self.now).to_string();
-        drop(GUEST_REPOSITORY.check_file(&self.file).and_then(|()| fs::write(&self.file, list)));
+        drop(GUEST_REPOSITORY.check_file_version(&self.file).and_then(|()| fs::write(&self.file, list)));
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use palisade_client::format::GUEST_REPOSITORY;
+use palisade_client::format_versions::GUEST_REPOSITORY;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +55,7 @@ pub(super) struct LiveImage {
 impl Point {
     pub(super) fn load(path: &Path) -> Result<Self, Trouble> {
         let text = fs::read(path).map_err(|error| damaged(path, &error.to_string()))?;
-        GUEST_REPOSITORY.check(&text).map_err(|newer| format!("{}: {newer}", path.display()))?;
+        GUEST_REPOSITORY.check_version(&text).map_err(|newer| format!("{}: {newer}", path.display()))?;
         // Its names become paths on this host.
         let is_sound = |point: &Self| {
             let mut names = point

@@ -25,9 +25,9 @@ use crate::backup::save::SAVING;
 use crate::backup::tool::{Saved, Snapshot, needs_full};
 use crate::disks::bytes_in;
 use crate::job::Stopped;
-use crate::one_line;
 use crate::run::Run;
 use crate::trouble::Trouble;
+use crate::truncate_line;
 
 /// From version 2.21 on, an increment leaves out the blocks that the guest has discarded or zeroed. A restore would bring back their old data.
 const ALL_CHANGES: &str = "--no-sparse-detection";
@@ -209,5 +209,5 @@ fn reason(folder: &Path) -> Option<Trouble> {
     let errno = error.split_once("[Errno ").and_then(|(_, rest)| rest.split_once(']')?.0.parse::<i32>().ok());
     let has_no_room = errno.is_some_and(|errno| [nix::libc::ENOSPC, nix::libc::EDQUOT].contains(&errno));
     let cause = if has_no_room { JobFailureCause::Full } else { JobFailureCause::Other };
-    Some(Trouble::new(cause, format!("virtnbdbackup: {}", one_line(error, REASON_MAX))))
+    Some(Trouble::new(cause, format!("virtnbdbackup: {}", truncate_line(error, REASON_MAX))))
 }

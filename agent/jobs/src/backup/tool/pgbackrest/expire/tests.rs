@@ -70,7 +70,7 @@ impl Year {
         let Point { timeline, position } = self.end(hour);
         let new = self.end(self.now()).timeline + 1;
         self.go_on(hour, new);
-        let reason = format!("before; restored by Palisade at {}", time::shown(moment(self.now())));
+        let reason = format!("before; restored by Palisade at {}", time::format_utc(moment(self.now())));
         self.timelines
             .read(new, &format!("{timeline}\t{:X}/{:X}\t{reason}", position >> 32, position as u32));
         self.needs_full = true;

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::path::PathBuf;
 
-use palisade_client::format::GUEST_ARCHIVE;
+use palisade_client::format_versions::GUEST_ARCHIVE;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 use serde::{Deserialize, Serialize};
 

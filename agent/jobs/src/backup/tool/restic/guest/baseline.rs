@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use palisade_client::format::JOB;
-use palisade_client::jobs::RESULTS;
+use palisade_client::format_versions::JOB_RECORD;
+use palisade_client::jobs::RESULTS_FOLDER;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub(super) fn series(restic: &Restic<'_>) -> String {
 }
 
 fn file_of(restic: &Restic<'_>) -> PathBuf {
-    Path::new(RESULTS).join(format!("{}.pieces", series(restic)))
+    Path::new(RESULTS_FOLDER).join(format!("{}.pieces", series(restic)))
 }
 
 impl Baseline {
@@ -45,7 +45,7 @@ impl Baseline {
     pub(super) fn take(restic: &Restic<'_>, last: Option<&Snapshot>) -> Result<Self, String> {
         let path = file_of(restic);
         // A record that cannot be read costs only a full read.
-        let baseline: Option<Self> = JOB.read(&path).unwrap_or_default();
+        let baseline: Option<Self> = JOB_RECORD.read(&path).unwrap_or_default();
         PrivateFiles.remove(&path).map_err(with_path(&path))?;
         let tags = last.filter(|last| last.complete).and_then(|last| last.tags.as_ref());
         Ok(baseline
@@ -77,7 +77,7 @@ impl Baseline {
     /// The bitmaps do not outlast a power failure either.
     pub(super) fn keep(&self, restic: &Restic<'_>) -> Result<(), String> {
         let path = file_of(restic);
-        let bytes = JOB.encode(self).map_err(with_path(&path))?;
+        let bytes = JOB_RECORD.encode(self).map_err(with_path(&path))?;
         file::replace(&path, &bytes, FileAccess::Private, Durability::ProcessCrash).map_err(with_path(&path))
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! Decides: from a status, whether the effect is there. Never: gives an order, takes one back, or waits.
 
-mod answers;
 mod fence;
 mod kills;
+mod service_health;
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,21 +12,21 @@ use std::time::Duration;
 use palisade_core::config::OrderKind;
 use palisade_core::record::AlarmCode;
 
-use crate::order::Wanted;
+use crate::order::UnresolvedOrder;
 use crate::routes::{self, AgentError};
 use crate::status::{DesiredState, HostState, HostStatus, MigrationStatus, PinnedTo, Status, WorkloadStatus};
-use crate::words::join_with_and;
-pub use fence::FenceOrder;
+use crate::wording::join_with_and;
+pub use fence::AcceptedFenceOrder;
 
 /// For so long, an order is followed. By default, a guest may take half of it to shut down, and then has to start and answer.
 pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The advice while a host has not acknowledged that fencing is disarmed.
-pub const NOT_SAFE: &str = "Do not work on the network yet";
+pub const DISARM_PENDING_WARNING: &str = "Do not work on the network yet";
 
 /// What an order is to bring about.
 #[derive(Debug)]
-pub enum Effect<'a> {
+pub enum OrderEffect<'a> {
     /// No host runs this workload.
     Stopped(&'a str),
     /// A host runs this workload.
@@ -43,11 +43,11 @@ pub enum Effect<'a> {
         /// The workload.
         workload: &'a str,
         /// The host that ran it before the order.
-        from: Option<String>,
+        from_host: Option<String>,
         /// The host that the operator has named.
-        to: Option<&'a str>,
+        to_host: Option<&'a str>,
         /// Whether the previous host was seen without it since the order.
-        left: bool,
+        has_left_source: bool,
     },
     /// This host runs no workload that another host could run.
     Drained(&'a str),
@@ -56,44 +56,44 @@ pub enum Effect<'a> {
     /// This host is a member.
     Member(&'a str),
     /// This host is out of the cluster.
-    Out(&'a str),
+    OutOfCluster(&'a str),
     /// A fence has proven a host off, or isolated.
-    Fenced(FenceOrder<'a>),
+    Fenced(AcceptedFenceOrder<'a>),
     /// A host that may return reads `on`, if a device can power it on.
-    PoweredOn(FenceOrder<'a>),
+    PoweredOn(AcceptedFenceOrder<'a>),
     /// A host that may return is a member.
-    Returned(FenceOrder<'a>),
+    Returned(AcceptedFenceOrder<'a>),
     /// A host is off by an operator's word. It does not matter that its fence has failed.
-    Confirmed {
+    ConfirmedOff {
         /// The host.
         host: &'a str,
         /// Its life before the order.
-        life: Option<String>,
+        incarnation: Option<String>,
     },
     /// Automatic fencing is armed, or is not.
-    Armed(bool),
+    FencingArmed(bool),
     /// The host of this workload leaves it alone.
     Unmanaged(&'a str),
     /// The host of this workload looks after it again.
     Managed(&'a str),
     /// The hosts of this site may run workloads again.
-    SiteOpen(&'a str),
+    SiteUndrained(&'a str),
     /// This site runs no workload that the other site could run, and those that have left it run.
-    Away(&'a str),
+    SiteDrained(&'a str),
     /// A host of a site could take a workload over now.
-    MayRunAt {
+    SiteCanTakeOver {
         /// The workload.
         workload: &'a str,
         /// The site.
         site: &'a str,
         /// The host that runs the workload, and decides about a move.
-        from: &'a str,
+        current_host: &'a str,
     },
 }
 
 /// What a status says about an effect, with a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum EffectProgress {
     /// The effect is there.
     Done(String),
     /// The order has ended without its effect.
@@ -104,7 +104,7 @@ pub enum Progress {
     Stuck(String),
 }
 
-impl Progress {
+impl EffectProgress {
     /// Whether the effect is there.
     #[must_use]
     pub fn is_done(&self) -> bool {
@@ -112,13 +112,15 @@ impl Progress {
     }
 }
 
-impl<'a> Effect<'a> {
-    /// The effect of an order. `before` is the host that ran its workload, or [the life](FenceOrder::life_of) of its host. `None`: a status does not
+impl<'a> OrderEffect<'a> {
+    /// The effect of an order. `before` is the host that ran its workload, or [the life](AcceptedFenceOrder::incarnation_of) of its host. `None`: a status does not
     /// show the effect of this order.
     #[must_use]
-    pub fn of(wanted: &'a Wanted, before: Option<String>) -> Option<Self> {
-        let (name, to) = (wanted.name.as_str(), Some(wanted.to.as_str()).filter(|to| !to.is_empty()));
-        let moved = || Self::Moved { workload: name, from: before.clone(), to, left: false };
+    pub fn from_order(wanted: &'a UnresolvedOrder, before: Option<String>) -> Option<Self> {
+        let (name, to) =
+            (wanted.subject.as_str(), Some(wanted.target_host.as_str()).filter(|to| !to.is_empty()));
+        let moved =
+            || Self::Moved { workload: name, from_host: before.clone(), to_host: to, has_left_source: false };
         let effects = [
             (OrderKind::Stop, Self::Stopped(name)),
             (OrderKind::Start, Self::Runs(name)),
@@ -126,27 +128,27 @@ impl<'a> Effect<'a> {
             (OrderKind::Move, moved()),
             (OrderKind::Drain, Self::Drained(name)),
             (OrderKind::Undrain, Self::Undrained(name)),
-            (OrderKind::MaintenanceOn, Self::Out(name)),
+            (OrderKind::MaintenanceOn, Self::OutOfCluster(name)),
             (OrderKind::MaintenanceOff, Self::Member(name)),
-            (OrderKind::Fence, Self::Fenced(FenceOrder::new(name, before.clone()))),
-            (OrderKind::Confirm, Self::Confirmed { host: name, life: before.clone() }),
-            (OrderKind::Unfence, Self::Returned(FenceOrder::new(name, None))),
-            (OrderKind::Arm, Self::Armed(true)),
-            (OrderKind::Disarm, Self::Armed(false)),
+            (OrderKind::Fence, Self::Fenced(AcceptedFenceOrder::new(name, before.clone()))),
+            (OrderKind::Confirm, Self::ConfirmedOff { host: name, incarnation: before.clone() }),
+            (OrderKind::Unfence, Self::Returned(AcceptedFenceOrder::new(name, None))),
+            (OrderKind::Arm, Self::FencingArmed(true)),
+            (OrderKind::Disarm, Self::FencingArmed(false)),
             (OrderKind::Unmanage, Self::Unmanaged(name)),
             (OrderKind::Manage, Self::Managed(name)),
-            (OrderKind::SiteAway, Self::Away(name)),
-            (OrderKind::SiteBack, Self::SiteOpen(name)),
+            (OrderKind::SiteAway, Self::SiteDrained(name)),
+            (OrderKind::SiteBack, Self::SiteUndrained(name)),
         ];
-        effects.into_iter().find_map(|(known, effect)| (known == wanted.verb).then_some(effect))
+        effects.into_iter().find_map(|(known, effect)| (known == wanted.kind).then_some(effect))
     }
 
     /// A move, by the status before the order.
     #[must_use]
-    pub fn moved(workload: &'a str, to: Option<&'a str>, before: Option<&Status>) -> Self {
+    pub fn for_move(workload: &'a str, to: Option<&'a str>, before: Option<&Status>) -> Self {
         let from =
             before.and_then(|status| status.workload_named(workload)?.running_host()).map(str::to_owned);
-        Self::Moved { workload, from, to, left: false }
+        Self::Moved { workload, from_host: from, to_host: to, has_left_source: false }
     }
 
     /// Says how long ago the order was sent. This tells its fence from an earlier one.
@@ -158,7 +160,7 @@ impl<'a> Effect<'a> {
 
     /// The order, if it is a `fence` or an `unfence`. Only the host that carries it out knows how it goes.
     #[must_use]
-    pub fn fence_order(&self) -> Option<&FenceOrder<'a>> {
+    pub fn fence_order(&self) -> Option<&AcceptedFenceOrder<'a>> {
         if let Self::Fenced(order) | Self::PoweredOn(order) | Self::Returned(order) = self {
             return Some(order);
         }
@@ -170,16 +172,17 @@ impl<'a> Effect<'a> {
     /// # Errors
     /// That host or the local agent does not answer.
     pub fn read_status(&self, socket: &Path) -> Result<Status, AgentError> {
-        if let Self::MayRunAt { from, .. } = self {
-            return routes::status().at(from).send(socket);
+        if let Self::SiteCanTakeOver { current_host: from, .. } = self {
+            return routes::status().for_host(from).send(socket);
         }
         let own = routes::status().send(socket)?;
         if let Some(order) = self.fence_order()
-            && !order.is_known_to(&own)
+            && !order.is_handled_by(&own)
         {
-            let mut others =
-                order.passed_on_to(&own).filter_map(|host| routes::status().at(host).send(socket).ok());
-            let there = others.find(|there| order.is_known_to(there));
+            let mut others = order
+                .forwarding_candidates(&own)
+                .filter_map(|host| routes::status().for_host(host).send(socket).ok());
+            let there = others.find(|there| order.is_handled_by(there));
             drop(others);
             return Ok(there.unwrap_or(own));
         }
@@ -187,22 +190,22 @@ impl<'a> Effect<'a> {
             && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::running_host)
             && host != own.host
         {
-            return routes::status().at(host).send(socket);
+            return routes::status().for_host(host).send(socket);
         }
         // A host that goes into maintenance stops answering.
         let there = self
-            .host_with_guests(&own)
+            .migration_source(&own)
             .filter(|host| *host != own.host)
-            .map(|host| routes::status().at(host).send(socket));
+            .map(|host| routes::status().for_host(host).send(socket));
         Ok(there.and_then(Result::ok).unwrap_or(own))
     }
 
     /// The host that still has a guest which the order moves. Only that host knows how its migration goes.
     #[must_use]
-    pub fn host_with_guests(&self, status: &Status) -> Option<&str> {
+    pub fn migration_source(&self, status: &Status) -> Option<&str> {
         let (host, only) = match self {
-            Self::Moved { workload, from, .. } => (from.as_deref()?, Some(*workload)),
-            Self::Drained(host) | Self::Out(host) => (*host, None),
+            Self::Moved { workload, from_host: from, .. } => (from.as_deref()?, Some(*workload)),
+            Self::Drained(host) | Self::OutOfCluster(host) => (*host, None),
             Self::Stopped(_)
             | Self::Runs(_)
             | Self::RunsOn { .. }
@@ -211,13 +214,13 @@ impl<'a> Effect<'a> {
             | Self::Fenced(_)
             | Self::PoweredOn(_)
             | Self::Returned(_)
-            | Self::Confirmed { .. }
-            | Self::Armed(_)
+            | Self::ConfirmedOff { .. }
+            | Self::FencingArmed(_)
             | Self::Unmanaged(_)
             | Self::Managed(_)
-            | Self::SiteOpen(_)
-            | Self::Away(_)
-            | Self::MayRunAt { .. } => return None,
+            | Self::SiteUndrained(_)
+            | Self::SiteDrained(_)
+            | Self::SiteCanTakeOver { .. } => return None,
         };
         let mut guests = status
             .workloads
@@ -233,13 +236,13 @@ impl<'a> Effect<'a> {
         let guests = status
             .workloads
             .iter()
-            .filter(|one| is_meant(&one.name) && self.host_with_guests(status).is_some());
+            .filter(|one| is_meant(&one.name) && self.migration_source(status).is_some());
         guests.filter_map(|one| Some((one.name.as_str(), one.guest.as_ref()?.migration.as_ref()?))).collect()
     }
 
     /// Why a guest goes on running where it was, once no other one migrates.
     fn not_migrated(&self, status: &Status) -> Option<String> {
-        let host = self.host_with_guests(status).filter(|_| self.migrations(status).is_empty())?;
+        let host = self.migration_source(status).filter(|_| self.migrations(status).is_empty())?;
         if let Self::Moved { workload: name, .. } = self {
             let why = status.workload_named(name)?.guest.as_ref()?.move_failure.as_ref()?;
             return Some(format!(
@@ -256,7 +259,7 @@ impl<'a> Effect<'a> {
 
     /// Why a workload that is to run does not, once its hosts have tried.
     #[must_use]
-    pub fn alarm<'s>(&self, status: &'s Status) -> Option<&'s str> {
+    pub fn start_failure<'s>(&self, status: &'s Status) -> Option<&'s str> {
         let (Self::Runs(name) | Self::Moved { workload: name, .. }) = self else { return None };
         status.workload_named(name).filter(|workload| workload.busy_hosts.is_empty())?;
         let failed = status.active_alarms().find(|alarm| {
@@ -268,36 +271,38 @@ impl<'a> Effect<'a> {
         failed.map(|alarm| alarm.message)
     }
 
-    /// Whether the hosts have done their part. [`Self::outcome`] also waits for the answers of the workloads. A move remembers the earlier
+    /// Whether the hosts have done their part. [`Self::overall_progress`] also waits for the answers of the workloads. A move remembers the earlier
     /// statuses that it was given.
-    pub fn progress(&mut self, status: &Status) -> Progress {
+    pub fn progress(&mut self, status: &Status) -> EffectProgress {
         // A host that goes into maintenance gives up its quorum itself, and a fence can take it away.
-        let knows_fence = self.fence_order().is_some_and(|order| order.is_known_to(status));
-        if !status.quorate && !matches!(self, Self::Out(_)) && !knows_fence {
-            return Progress::Pending(format!(
+        let knows_fence = self.fence_order().is_some_and(|order| order.is_handled_by(status));
+        if !status.quorate && !matches!(self, Self::OutOfCluster(_)) && !knows_fence {
+            return EffectProgress::Pending(format!(
                 "{} has no quorum, and cannot tell what the other hosts run",
                 status.host
             ));
         }
         if let Some(why) = self.not_migrated(status) {
-            return Progress::Failed(why);
+            return EffectProgress::Failed(why);
         }
         let runs_on = |name: &str| status.workload_named(name).and_then(WorkloadStatus::running_host);
         match self {
             Self::Stopped(name) => stopped(status, name),
             Self::Runs(name) => runs(name, runs_on(name), |_| true),
             Self::RunsOn { workload, host } => runs(workload, runs_on(workload), |on| on == *host),
-            Self::Moved { workload: name, from, to, left } => {
+            Self::Moved { workload: name, from_host: from, to_host: to, has_left_source: left } => {
                 let on = runs_on(name);
                 *left |= on.is_none();
                 match (on, *to) {
-                    (Some(host), _) if Some(host) == from.as_deref() && *left => Progress::Failed(format!(
-                        "workload {name} was not moved, and runs on {host} again. To see the cause, run `palisade why {name}`"
-                    )),
+                    (Some(host), _) if Some(host) == from.as_deref() && *left => {
+                        EffectProgress::Failed(format!(
+                            "workload {name} was not moved, and runs on {host} again. To see the cause, run `palisade why {name}`"
+                        ))
+                    }
                     (Some(host), Some(to))
                         if host != to && from.as_deref().is_some_and(|from| from != host) =>
                     {
-                        Progress::Failed(format!(
+                        EffectProgress::Failed(format!(
                             "workload {name} runs on {host}, and not on {to}. To see the cause, run `palisade why {name}`"
                         ))
                     }
@@ -307,55 +312,55 @@ impl<'a> Effect<'a> {
             }
             Self::Drained(name) => drained(status, name),
             Self::Undrained(name) => match status.host_named(name).is_some_and(|host| !host.drained) {
-                true => Progress::Done(format!("{name} may run workloads again")),
-                false => Progress::Pending(format!("{name} is still drained")),
+                true => EffectProgress::Done(format!("{name} may run workloads again")),
+                false => EffectProgress::Pending(format!("{name} is still drained")),
             },
             Self::Member(name) if status.view.iter().any(|member| member == name) => {
-                Progress::Done(format!("{name} is a member"))
+                EffectProgress::Done(format!("{name} is a member"))
             }
-            Self::Out(name)
+            Self::OutOfCluster(name)
                 if status.host_named(name).is_some_and(|host| host.state == HostState::Maintenance) =>
             {
-                Progress::Done(format!("{name} is out of the cluster: you may switch it off"))
+                EffectProgress::Done(format!("{name} is out of the cluster: you may switch it off"))
             }
-            Self::Member(name) | Self::Out(name) => {
+            Self::Member(name) | Self::OutOfCluster(name) => {
                 let state = status.host_named(name).map_or("unknown", |host| host.state.name());
-                Progress::Pending(format!("the state of {name} is `{state}`"))
+                EffectProgress::Pending(format!("the state of {name} is `{state}`"))
             }
-            Self::Fenced(order) => order.fenced(status),
-            Self::PoweredOn(order) => order.powered_on(status),
-            Self::Returned(order) => order.returned(status),
-            Self::Confirmed { host, life } => off(status, host, life.as_ref()),
-            Self::Armed(true) if status.disarmed_remaining_ms.is_none() => {
-                Progress::Done("automatic fencing is armed".to_owned())
+            Self::Fenced(order) => order.fence_progress(status),
+            Self::PoweredOn(order) => order.power_on_progress(status),
+            Self::Returned(order) => order.return_progress(status),
+            Self::ConfirmedOff { host, incarnation: life } => power_off_progress(status, host, life.as_ref()),
+            Self::FencingArmed(true) if status.disarmed_remaining_ms.is_none() => {
+                EffectProgress::Done("automatic fencing is armed".to_owned())
             }
-            Self::Armed(true) => Progress::Pending("automatic fencing is disarmed".to_owned()),
-            Self::Armed(false) => disarmed(status),
+            Self::FencingArmed(true) => EffectProgress::Pending("automatic fencing is disarmed".to_owned()),
+            Self::FencingArmed(false) => disarm_progress(status),
             Self::Unmanaged(name) => match is_unmanaged(status, name) {
-                true => Progress::Done(format!(
+                true => EffectProgress::Done(format!(
                     "workload {name} is unmanaged: you may work on it. Afterwards, run `palisade workload manage {name}`"
                 )),
-                false => Progress::Pending(format!("workload {name} is still managed")),
+                false => EffectProgress::Pending(format!("workload {name} is still managed")),
             },
             Self::Managed(name) => match is_unmanaged(status, name) {
-                true => Progress::Pending(format!("workload {name} is still unmanaged")),
-                false => Progress::Done(format!("workload {name} is managed again")),
+                true => EffectProgress::Pending(format!("workload {name} is still unmanaged")),
+                false => EffectProgress::Done(format!("workload {name} is managed again")),
             },
-            Self::SiteOpen(site) => match status.hosts_at(site).find(|host| host.drained) {
-                Some(host) => Progress::Pending(format!("{} is still drained", host.name)),
-                None => Progress::Done(format!("site {site} may run workloads again")),
+            Self::SiteUndrained(site) => match status.hosts_at(site).find(|host| host.drained) {
+                Some(host) => EffectProgress::Pending(format!("{} is still drained", host.name)),
+                None => EffectProgress::Done(format!("site {site} may run workloads again")),
             },
-            Self::Away(site) => away(status, site),
-            Self::MayRunAt { workload: name, site, .. } => {
+            Self::SiteDrained(site) => away(status, site),
+            Self::SiteCanTakeOver { workload: name, site, .. } => {
                 let is_there = |host: &str| status.site_of(host) == Some(site);
                 match status.workload_named(name) {
                     Some(one) if can_run(one, is_there) => {
-                        Progress::Done(format!("workload {name} can run at site {site}"))
+                        EffectProgress::Done(format!("workload {name} can run at site {site}"))
                     }
-                    Some(one) if is_copied_to(status, one, is_there) => {
-                        Progress::Pending(format!("the replica of {name} at site {site} is not in sync yet"))
-                    }
-                    Some(_) | None => Progress::Stuck(format!(
+                    Some(one) if is_copied_to(status, one, is_there) => EffectProgress::Pending(format!(
+                        "the replica of {name} at site {site} is not in sync yet"
+                    )),
+                    Some(_) | None => EffectProgress::Stuck(format!(
                         "no host of site {site} can run workload {name}. To see the cause, run `palisade status`"
                     )),
                 }
@@ -366,20 +371,20 @@ impl<'a> Effect<'a> {
 
 /// How far the order to disarm is. It does not wait for a host that is unreachable, and names that host.
 #[must_use]
-pub fn disarmed(status: &Status) -> Progress {
+pub fn disarm_progress(status: &Status) -> EffectProgress {
     if status.disarmed_remaining_ms.is_none() {
-        return Progress::Pending("automatic fencing is armed".to_owned());
+        return EffectProgress::Pending("automatic fencing is armed".to_owned());
     }
     let awaited = &status.disarm_unacknowledged_by;
     let (hosts, (is, has)) =
         (join_with_and(awaited), if awaited.len() == 1 { ("is", "has") } else { ("are", "have") });
     match () {
-        () if awaited.is_empty() => Progress::Done("automatic fencing is disarmed".to_owned()),
+        () if awaited.is_empty() => EffectProgress::Done("automatic fencing is disarmed".to_owned()),
         () if awaited.iter().any(|host| status.view.contains(host)) => {
-            Progress::Pending(format!("{hosts} {has} not acknowledged it. {NOT_SAFE}"))
+            EffectProgress::Pending(format!("{hosts} {has} not acknowledged it. {DISARM_PENDING_WARNING}"))
         }
-        () => Progress::Done(format!(
-            "automatic fencing is disarmed, but {hosts} {is} unreachable, and {has} not acknowledged it. {NOT_SAFE}"
+        () => EffectProgress::Done(format!(
+            "automatic fencing is disarmed, but {hosts} {is} unreachable, and {has} not acknowledged it. {DISARM_PENDING_WARNING}"
         )),
     }
 }
@@ -388,50 +393,50 @@ fn is_unmanaged(status: &Status, name: &str) -> bool {
     status.workload_named(name).is_some_and(|workload| workload.unmanaged_remaining_ms.is_some())
 }
 
-fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> Progress {
+fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> EffectProgress {
     match on {
-        Some(host) if is_meant(host) => Progress::Done(format!("workload {name} runs on {host}")),
-        Some(host) => Progress::Pending(format!("workload {name} still runs on {host}")),
-        None => Progress::Pending(format!("workload {name} does not run yet")),
+        Some(host) if is_meant(host) => EffectProgress::Done(format!("workload {name} runs on {host}")),
+        Some(host) => EffectProgress::Pending(format!("workload {name} still runs on {host}")),
+        None => EffectProgress::Pending(format!("workload {name} does not run yet")),
     }
 }
 
 /// A host that was powered on again may be back before the next status.
-fn off(status: &Status, name: &str, life: Option<&String>) -> Progress {
+fn power_off_progress(status: &Status, name: &str, life: Option<&String>) -> EffectProgress {
     match status.host_named(name) {
-        Some(host) if host.is_out_of_cluster() => Progress::Done(format!("{name} is confirmed off")),
+        Some(host) if host.is_out_of_cluster() => EffectProgress::Done(format!("{name} is confirmed off")),
         Some(host) if life.is_some() && host.incarnation.as_ref() != life => {
-            Progress::Done(format!("{name} was off, and has started again"))
+            EffectProgress::Done(format!("{name} was off, and has started again"))
         }
-        Some(_) | None => Progress::Pending(format!("{name} is not confirmed off yet")),
+        Some(_) | None => EffectProgress::Pending(format!("{name} is not confirmed off yet")),
     }
 }
 
-fn stopped(status: &Status, name: &str) -> Progress {
+fn stopped(status: &Status, name: &str) -> EffectProgress {
     let Some(workload) = status.workload_named(name) else {
-        return Progress::Stuck(format!("the agent no longer knows workload {name}"));
+        return EffectProgress::Stuck(format!("the agent no longer knows workload {name}"));
     };
     let lost = unconfirmed(status).find(|host| host.last_workloads.contains(&workload.name));
     if !workload.busy_hosts.is_empty() {
-        Progress::Pending(format!("workload {name} still stops on {}", workload.busy_hosts.join(", ")))
+        EffectProgress::Pending(format!("workload {name} still stops on {}", workload.busy_hosts.join(", ")))
     } else if workload.desired != DesiredState::Stopped {
-        Progress::Pending(format!("workload {name} is still set to run"))
+        EffectProgress::Pending(format!("workload {name} is still set to run"))
     } else if let Some(HostStatus { name: host, .. }) = lost {
-        Progress::Pending(format!(
+        EffectProgress::Pending(format!(
             "workload {name} may still run on {host}, which is unreachable and not confirmed off"
         ))
     } else {
-        Progress::Done(format!("workload {name} is stopped"))
+        EffectProgress::Done(format!("workload {name} is stopped"))
     }
 }
 
-fn drained(status: &Status, name: &str) -> Progress {
+fn drained(status: &Status, name: &str) -> EffectProgress {
     if !status.host_named(name).is_some_and(|host| host.drained) {
-        return Progress::Pending(format!("{name} is not drained"));
+        return EffectProgress::Pending(format!("{name} is not drained"));
     }
     if let Some(lost) = unconfirmed(status).find(|host| host.name == name && !host.last_workloads.is_empty())
     {
-        return Progress::Pending(format!(
+        return EffectProgress::Pending(format!(
             "{name} is unreachable, and may still run {}",
             lost.last_workloads.join(", ")
         ));
@@ -446,19 +451,20 @@ fn drained(status: &Status, name: &str) -> Progress {
     let (stays, stuck): (Vec<_>, Vec<_>) =
         stays.into_iter().partition(|one| one.pinned_to == Some(PinnedTo::Host));
     match (leaves.as_slice(), stays.as_slice()) {
-        ([], _) if !stuck.is_empty() => Progress::Stuck(format!(
+        ([], _) if !stuck.is_empty() => EffectProgress::Stuck(format!(
             "{name} is drained, but keeps what no other host can run now: {}. `palisade status` shows why. To end the drain, run `palisade host undrain {name}`",
             names(&stuck)
         )),
-        ([], _) if !unmanaged.is_empty() => Progress::Done(format!(
+        ([], _) if !unmanaged.is_empty() => EffectProgress::Done(format!(
             "{name} is drained, but these workloads stay there, because they are unmanaged: {}",
             names(&unmanaged)
         )),
-        ([], []) => Progress::Done(format!("{name} runs no workloads")),
-        ([], stays) => {
-            Progress::Done(format!("{name} runs only workloads that have no other host: {}", names(stays)))
-        }
-        (leaves, _) => Progress::Pending(format!("{name} still runs {}", names(leaves))),
+        ([], []) => EffectProgress::Done(format!("{name} runs no workloads")),
+        ([], stays) => EffectProgress::Done(format!(
+            "{name} runs only workloads that have no other host: {}",
+            names(stays)
+        )),
+        (leaves, _) => EffectProgress::Pending(format!("{name} still runs {}", names(leaves))),
     }
 }
 
@@ -467,7 +473,7 @@ fn unconfirmed(status: &Status) -> impl Iterator<Item = &HostStatus> {
     status.hosts.iter().filter(|host| matches!(host.state, HostState::Suspect | HostState::Fencing))
 }
 
-fn away(status: &Status, site: &str) -> Progress {
+fn away(status: &Status, site: &str) -> EffectProgress {
     let is_elsewhere = |host: &str| status.site_of(host) != Some(site);
     let has_arrived = |workload: &WorkloadStatus| workload.running_host().is_some_and(is_elsewhere);
     let is_concerned =
@@ -484,16 +490,16 @@ fn away(status: &Status, site: &str) -> Progress {
         one.running_host().is_some() && (one.pinned_to.is_some() || one.unmanaged_remaining_ms.is_some())
     };
     match (moving.as_slice(), stuck.as_slice()) {
-        ([], []) => Progress::Done(format!("site {site} runs no workloads")),
-        ([], stuck) if stuck.iter().all(may_stay) => Progress::Done(format!(
+        ([], []) => EffectProgress::Done(format!("site {site} runs no workloads")),
+        ([], stuck) if stuck.iter().all(may_stay) => EffectProgress::Done(format!(
             "site {site} runs only workloads that the other site cannot run: {}",
             names(stuck)
         )),
-        ([], stuck) => Progress::Stuck(format!(
+        ([], stuck) => EffectProgress::Stuck(format!(
             "the command was accepted, but the other site does not run {}. To see the cause, run `palisade status`",
             names(stuck)
         )),
-        (moving, _) => Progress::Pending(format!("the other site does not run {} yet", names(moving))),
+        (moving, _) => EffectProgress::Pending(format!("the other site does not run {} yet", names(moving))),
     }
 }
 

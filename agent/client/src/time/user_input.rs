@@ -11,8 +11,8 @@ const EXAMPLES: &str = "Write a time such as \"2026-12-24 15:30\", \"2026-12-24 
 const TEXT_MAX: usize = 80;
 
 /// `zone` is the time zone of a text that names none.
-pub(super) fn read(text: &str, now: SystemTime, zone: &TimeZone) -> Result<SystemTime, String> {
-    let wrong = || format!("`{}` is not a valid time. {EXAMPLES}", crate::one_line(text, TEXT_MAX));
+pub(super) fn parse_in_zone(text: &str, now: SystemTime, zone: &TimeZone) -> Result<SystemTime, String> {
+    let wrong = || format!("`{}` is not a valid time. {EXAMPLES}", crate::truncate_line(text, TEXT_MAX));
     let text = text.trim().trim_matches(['\'', '"']);
     let lower = text.to_ascii_lowercase();
     if text.is_empty() || text.len() > TEXT_MAX {
@@ -88,7 +88,7 @@ fn in_zone(time: DateTime, named: &str, zone: &TimeZone) -> Result<Timestamp, St
         )),
         _ => Err(format!(
             "`{}` is not this host's time zone at {time}. Write its offset, such as +01:00, or its name, such as Europe/Berlin",
-            crate::one_line(named, TEXT_MAX)
+            crate::truncate_line(named, TEXT_MAX)
         )),
     }
 }
@@ -111,12 +111,13 @@ fn offset(text: &str) -> Option<Offset> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::{parse, shown};
+    use crate::time::{format_utc, parse};
 
     #[test]
     fn a_moment_is_read_as_people_and_programs_write_it_and_never_guessed() {
         let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-        let at = |text: &str| read(text, parse("2026-12-24T20:00Z").unwrap(), &berlin).map(shown);
+        let at =
+            |text: &str| parse_in_zone(text, parse("2026-12-24T20:00Z").unwrap(), &berlin).map(format_utc);
         for text in [
             "2026-12-24T14:30Z",
             "2026-12-24 15:30",

@@ -7,49 +7,58 @@ use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 
 /// The files that the checks keep until the next boot. The agent creates the folder.
-pub const FOLDER: &str = "/run/palisade/health";
+pub const STATE_FOLDER: &str = "/run/palisade/health";
 /// The shortest interval, because each round starts a program.
 const EVERY_MIN_MS: u64 = 2000;
 
 /// The agent's request to `palisade read-health`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Round {
+pub struct HostCheckRequest {
     /// The checks that are not due.
-    pub skip: Vec<String>,
+    #[serde(rename = "skip")]
+    pub skipped_checks: Vec<String>,
     /// The usual interval.
-    pub every_ms: u64,
+    #[serde(rename = "every_ms")]
+    pub interval_ms: u64,
     /// The interval of level 3.
-    pub capacity_every_ms: u64,
+    #[serde(rename = "capacity_every_ms")]
+    pub capacity_interval_ms: u64,
     /// The configuration, and the name of this host in it, if the host may use its fence device.
     pub remote_bmc: Option<(PathBuf, String)>,
     /// When a file system or a pool is too full.
-    pub limits: SpaceLimits,
+    #[serde(rename = "limits")]
+    pub space_limits: SpaceLimits,
     /// The paths at which a probe of kind `capacity` watches the bytes already.
-    pub probed: Vec<PathBuf>,
+    #[serde(rename = "probed")]
+    pub probed_paths: Vec<PathBuf>,
     /// The folders that have to take writes.
-    pub data: Vec<PathBuf>,
+    #[serde(rename = "data")]
+    pub writable_folders: Vec<PathBuf>,
     /// The guests that this host may run.
     pub guests: Vec<String>,
     /// The interfaces that virtual IPs name.
     pub interfaces: Vec<String>,
     /// Whether a setting does nothing without `palisade-jobs`.
-    pub needs_jobs: bool,
+    #[serde(rename = "needs_jobs")]
+    pub needs_jobs_service: bool,
 }
 
 /// In 1/1000.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceLimits {
     /// More is a warning.
-    pub warning: u32,
+    #[serde(rename = "warning")]
+    pub warning_permille: u32,
     /// More is a fault.
-    pub fault: u32,
+    #[serde(rename = "fault")]
+    pub fault_permille: u32,
 }
 
-impl Round {
+impl HostCheckRequest {
     /// All checks of the host `me`. `config` is the file of `cluster`.
     #[must_use]
-    pub fn of(cluster: &Cluster, me: HostId, config: &Path) -> Self {
+    pub fn for_host(cluster: &Cluster, me: HostId, config: &Path) -> Self {
         let settings = cluster.host_checks;
         let probes = cluster.probes.iter().filter(|probe| probe.runs_on(me));
         let capacities: Vec<&probe::Capacity> = probes
@@ -63,28 +72,30 @@ impl Round {
             capacities.iter().copied().find(|limits| limits.disks.iter().any(|disk| disk == Path::new("/")));
         let limits = of_root.unwrap_or(&usual);
         let mut round = Self {
-            every_ms: settings.interval.0.max(EVERY_MIN_MS),
-            capacity_every_ms: settings.capacity_interval.0.max(EVERY_MIN_MS),
+            interval_ms: settings.interval.0.max(EVERY_MIN_MS),
+            capacity_interval_ms: settings.capacity_interval.0.max(EVERY_MIN_MS),
             remote_bmc: cluster
                 .host(me)
                 .filter(|_| settings.uses_remote_bmc)
                 .map(|host| (config.to_owned(), host.name.clone())),
-            limits: SpaceLimits {
-                warning: limits.disk_degraded_permille,
-                fault: limits.disk_failed_permille,
+            space_limits: SpaceLimits {
+                warning_permille: limits.disk_degraded_permille,
+                fault_permille: limits.disk_failed_permille,
             },
-            probed: capacities.iter().flat_map(|limits| limits.disks.clone()).collect(),
-            data: cluster.storages.iter().map(|storage| storage.path.clone()).collect(),
-            needs_jobs: settings.drains_failing_host,
+            probed_paths: capacities.iter().flat_map(|limits| limits.disks.clone()).collect(),
+            writable_folders: cluster.storages.iter().map(|storage| storage.path.clone()).collect(),
+            needs_jobs_service: settings.drains_failing_host,
             ..Self::default()
         };
-        round.data.push("/var/lib/palisade".into());
+        round.writable_folders.push("/var/lib/palisade".into());
         let workloads = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me));
         for part in workloads.flat_map(|workload| &workload.parts) {
             if let PartKind::Libvirt(guest) = &part.kind {
                 round.guests.push(guest.domain.clone());
             } else if let PartKind::Postgres(database) = &part.kind {
-                round.data.push(format!("/var/lib/postgresql/{}/{}", database.version, database.name).into());
+                round
+                    .writable_folders
+                    .push(format!("/var/lib/postgresql/{}/{}", database.version, database.name).into());
             } else if let PartKind::Address(address) = &part.kind {
                 round.interfaces.extend(address.interface.clone());
             }
@@ -96,5 +107,5 @@ impl Round {
 /// The file in which `palisade keep-guests` notes the bridges and interfaces of a guest, one on each line.
 #[must_use]
 pub fn interfaces_file(domain: &str) -> PathBuf {
-    Path::new(FOLDER).join(format!("{}.interfaces", domain.replace('/', "_")))
+    Path::new(STATE_FOLDER).join(format!("{}.interfaces", domain.replace('/', "_")))
 }

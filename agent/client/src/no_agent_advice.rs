@@ -5,7 +5,7 @@ use std::path::Path;
 use palisade_os::config_file::{CONFIG_PATH, NO_CLUSTER_HINT, is_example};
 
 /// The way to the agent's unit, for a host that has only the programs.
-pub const NO_UNIT: &str = "palisade.service is missing, because `cargo install` installs only the programs. Install the package of Palisade, as \
+pub const NO_UNIT_HINT: &str = "palisade.service is missing, because `cargo install` installs only the programs. Install the package of Palisade, as \
      agent/manual/reference/packages.md of the sources describes";
 
 /// Where systemd finds units.
@@ -19,7 +19,7 @@ const UNITS: [&str; 5] = [
 
 /// Whether this host has the unit of the agent.
 #[must_use]
-pub fn has_unit() -> bool {
+pub fn has_agent_unit() -> bool {
     UNITS.iter().any(|folder| Path::new(folder).join("palisade.service").exists())
 }
 
@@ -34,14 +34,14 @@ pub fn is_set_up() -> bool {
 }
 
 /// The next command on this host.
-pub(crate) fn way_out() -> &'static str {
-    next(is_set_up(), has_unit())
+pub(crate) fn hint() -> &'static str {
+    next(is_set_up(), has_agent_unit())
 }
 
 fn next(is_set_up: bool, has_unit: bool) -> &'static str {
     match (is_set_up, has_unit) {
         (false, _) => NO_CLUSTER_HINT,
-        (true, false) => NO_UNIT,
+        (true, false) => NO_UNIT_HINT,
         (true, true) => "Start it with `systemctl start palisade`",
     }
 }

@@ -14,33 +14,33 @@ use palisade_core::config::Operator;
 use ring::signature::{ED25519, UnparsedPublicKey};
 
 /// The namespace of the signature (`ssh-keygen -Y sign -n`). A signature for another purpose is not valid here.
-pub const NAMESPACE: &str = "palisade";
+pub const STATEMENT_NAMESPACE: &str = "palisade";
 /// A statement that is older, or younger, is refused: an old one could be brought forward again.
 const FRESH: Duration = Duration::from_secs(600);
 /// Instead of a life that nobody knows.
-pub const NO_LIFE: &str = "-";
+pub const UNKNOWN_INCARNATION: &str = "-";
 /// Part of the warning before a statement.
-pub const SILENCE_IS_NO_PROOF: &str = "Silence does not show that a host is off: a host that is cut off from the network may keep its workloads running.";
+pub const SILENCE_WARNING: &str = "Silence does not show that a host is off: a host that is cut off from the network may keep its workloads running.";
 const TITLE: &str = "palisade statement, version 1";
 const SAYS: &str = "this host is dead and can do no more harm";
 /// PROTOCOL.sshsig: `MAGIC_PREAMBLE`, and the only version.
 const MAGIC: &[u8] = b"SSHSIG";
 const VERSION: u32 = 1;
 const ALGORITHM: &[u8] = b"ssh-ed25519";
-pub(crate) const BEGIN: &str = "-----BEGIN SSH SIGNATURE-----";
+pub(crate) const SIGNATURE_HEADER: &str = "-----BEGIN SSH SIGNATURE-----";
 const END: &str = "-----END SSH SIGNATURE-----";
 
 /// The statement of an operator that a host is dead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Statement {
+pub struct HostOffStatement {
     /// The cluster's name.
     pub cluster: String,
     /// The host's name.
     pub host: String,
     /// Its life, as `palisade status` shows it; `-` when none is known.
-    pub life: String,
+    pub incarnation: String,
     /// The evidence that the operator looked at.
-    pub checked: String,
+    pub evidence: String,
     /// Why it is stated.
     pub reason: String,
     /// When, in whole seconds.
@@ -49,7 +49,7 @@ pub struct Statement {
 
 /// Why a statement is not taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum StatementError {
     /// The text is none that this version writes.
     NoStatement {
         /// The line that is missing or otherwise, from 1.
@@ -72,12 +72,12 @@ pub enum Refusal {
         now: SystemTime,
     },
     /// The signature is not valid.
-    NoSignature {
+    InvalidSignature {
         /// The fault.
         what: &'static str,
     },
     /// The key that signed is no operator's.
-    NoOperator,
+    UnknownSigner,
     /// The signature is not one over this text.
     Forged {
         /// Whose key it names.
@@ -85,7 +85,7 @@ pub enum Refusal {
     },
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for StatementError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoStatement { line } => {
@@ -100,8 +100,8 @@ impl fmt::Display for Refusal {
                 humantime::format_rfc3339_seconds(*made),
                 humantime::format_rfc3339_seconds(*now)
             ),
-            Self::NoSignature { what } => write!(f, "the signature cannot be read: {what}"),
-            Self::NoOperator => {
+            Self::InvalidSignature { what } => write!(f, "the signature cannot be read: {what}"),
+            Self::UnknownSigner => {
                 f.write_str("the signing key belongs to no configured operator. Add it as [[operator]], or sign with another key")
             }
             Self::Forged { operator } => {
@@ -111,12 +111,12 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for StatementError {}
 
-impl Statement {
+impl HostOffStatement {
     /// The text that is signed.
     pub fn text(&self) -> String {
-        let Self { cluster, host, life, checked, reason, time } = self;
+        let Self { cluster, host, incarnation: life, evidence: checked, reason, time } = self;
         let time = humantime::format_rfc3339_seconds(*time);
         format!(
             "{TITLE}\ncluster: {cluster}\nhost: {host}\nlife: {life}\nsays: {SAYS}\nchecked: {checked}\nreason: {reason}\ntime: {time}\n"
@@ -124,43 +124,43 @@ impl Statement {
     }
 
     /// Reads the text back, letter by letter: another text says nothing.
-    pub fn parse(text: &str) -> Result<Self, Refusal> {
+    pub fn parse(text: &str) -> Result<Self, StatementError> {
         let names = ["", "cluster", "host", "life", "says", "checked", "reason", "time"];
         let [title, cluster, host, life, says, checked, reason, time] =
-            fields(text, names).map_err(|line| Refusal::NoStatement { line })?;
-        let time = humantime::parse_rfc3339(&time).map_err(|_| Refusal::NoStatement { line: 8 })?;
-        let statement = Self { cluster, host, life, checked, reason, time };
+            parse_fields(text, names).map_err(|line| StatementError::NoStatement { line })?;
+        let time = humantime::parse_rfc3339(&time).map_err(|_| StatementError::NoStatement { line: 8 })?;
+        let statement = Self { cluster, host, incarnation: life, evidence: checked, reason, time };
         match () {
-            () if title != TITLE => Err(Refusal::NoStatement { line: 1 }),
-            () if says != SAYS => Err(Refusal::NoStatement { line: 5 }),
-            () if statement.text() != text => Err(Refusal::NoStatement { line: 9 }),
+            () if title != TITLE => Err(StatementError::NoStatement { line: 1 }),
+            () if says != SAYS => Err(StatementError::NoStatement { line: 5 }),
+            () if statement.text() != text => Err(StatementError::NoStatement { line: 9 }),
             () => Ok(statement),
         }
     }
 
     /// SAFE-7: whether it is about this (the cluster, the host, its life as this agent knows it, and the reason), and made just now.
-    pub fn is_about(&self, this: [&str; 4], now: SystemTime) -> Result<(), Refusal> {
+    pub fn check_matches(&self, this: [&str; 4], now: SystemTime) -> Result<(), StatementError> {
         let says = [
             ("cluster", &self.cluster),
             ("host", &self.host),
-            ("life", &self.life),
+            ("life", &self.incarnation),
             ("reason", &self.reason),
         ];
         for ((what, says), here) in says.into_iter().zip(this) {
             if says != here {
-                return Err(Refusal::Other { what, says: says.clone(), here: here.to_owned() });
+                return Err(StatementError::Other { what, says: says.clone(), here: here.to_owned() });
             }
         }
         let apart = now.duration_since(self.time).unwrap_or_else(|error| error.duration());
         if apart > FRESH {
-            return Err(Refusal::Stale { made: self.time, now });
+            return Err(StatementError::Stale { made: self.time, now });
         }
         Ok(())
     }
 }
 
 /// The values of a text's lines, each behind its name and a colon, or bare where the name is empty; or which line, from 1, is not so.
-pub(crate) fn fields<const N: usize>(text: &str, names: [&str; N]) -> Result<[String; N], usize> {
+pub(crate) fn parse_fields<const N: usize>(text: &str, names: [&str; N]) -> Result<[String; N], usize> {
     let mut lines = text.lines();
     let mut values = Vec::with_capacity(N);
     for (at, name) in names.into_iter().enumerate() {
@@ -176,14 +176,14 @@ pub(crate) fn fields<const N: usize>(text: &str, names: [&str; N]) -> Result<[St
 }
 
 /// SAFE-7: the operator whose signature over `text` this is. `armoured` is what `ssh-keygen -Y sign -n PURPOSE` writes.
-pub fn signer<'a>(
+pub fn verify_signer<'a>(
     purpose: &str,
     operators: &'a [Operator],
     text: &str,
     armoured: &str,
-) -> Result<&'a Operator, Refusal> {
-    let no = |what| Refusal::NoSignature { what };
-    let body = armoured.trim().strip_prefix(BEGIN).and_then(|rest| rest.strip_suffix(END));
+) -> Result<&'a Operator, StatementError> {
+    let no = |what| StatementError::InvalidSignature { what };
+    let body = armoured.trim().strip_prefix(SIGNATURE_HEADER).and_then(|rest| rest.strip_suffix(END));
     let body: String =
         body.ok_or(no("the signature has no SSH SIGNATURE block"))?.split_whitespace().collect();
     let blob = STANDARD.decode(body).map_err(|_| no("the signature is not base64"))?;
@@ -210,7 +210,8 @@ pub fn signer<'a>(
     let key =
         of_ed25519(key).ok_or(no("the key is not an Ed25519 key. Make one with `ssh-keygen -t ed25519`"))?;
     let signature = of_ed25519(signature).ok_or(no("the signature is not an Ed25519 signature"))?;
-    let operator = operators.iter().find(|operator| operator.public_key == key).ok_or(Refusal::NoOperator)?;
+    let operator =
+        operators.iter().find(|operator| operator.public_key == key).ok_or(StatementError::UnknownSigner)?;
     let mut signed = MAGIC.to_vec();
     for part in [purpose.as_bytes(), b"", hash, hashed.as_ref()] {
         signed.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
@@ -218,7 +219,7 @@ pub fn signer<'a>(
     }
     UnparsedPublicKey::new(&ED25519, key)
         .verify(&signed, signature)
-        .map_err(|_| Refusal::Forged { operator: operator.name.clone() })?;
+        .map_err(|_| StatementError::Forged { operator: operator.name.clone() })?;
     Ok(operator)
 }
 
@@ -252,17 +253,17 @@ mod tests {
                         says: this host is dead and can do no more harm\nchecked: both power cords are out\n\
                         reason: its BMC burnt\ntime: 2026-11-29T07:00:00Z\n";
 
-    fn statement() -> Statement {
+    fn statement() -> HostOffStatement {
         let words = ["edge-7", "b", "b/0102030405060708", "both power cords are out", "its BMC burnt"];
         let [cluster, host, life, checked, reason] = words.map(str::to_owned);
         let time = humantime::parse_rfc3339("2026-11-29T07:00:00Z").unwrap();
-        Statement { cluster, host, life, checked, reason, time }
+        HostOffStatement { cluster, host, incarnation: life, evidence: checked, reason, time }
     }
 
     #[test]
     fn the_text_is_written_and_read_letter_by_letter() {
         assert_eq!(statement().text(), TEXT);
-        assert_eq!(Statement::parse(TEXT), Ok(statement()));
+        assert_eq!(HostOffStatement::parse(TEXT), Ok(statement()));
         for (from, to, line) in [
             ("version 1", "version 2", 1),
             ("cluster: edge-7\n", "", 2),
@@ -276,7 +277,7 @@ mod tests {
             ("00Z\n", "00Z", 9),
         ] {
             let other = TEXT.replacen(from, to, 1);
-            assert_eq!(Statement::parse(&other), Err(Refusal::NoStatement { line }), "{other}");
+            assert_eq!(HostOffStatement::parse(&other), Err(StatementError::NoStatement { line }), "{other}");
         }
     }
 
@@ -287,13 +288,13 @@ mod tests {
         let made = statement().time;
         for seconds in [0, 599] {
             let apart = Duration::from_secs(seconds);
-            assert_eq!(statement().is_about(this, made + apart), Ok(()));
-            assert_eq!(statement().is_about(this, made - apart), Ok(()));
+            assert_eq!(statement().check_matches(this, made + apart), Ok(()));
+            assert_eq!(statement().check_matches(this, made - apart), Ok(()));
         }
         let hour = Duration::from_secs(3600);
         for now in [made + hour, made - hour] {
-            let stale = statement().is_about(this, now).unwrap_err();
-            assert_eq!(stale, Refusal::Stale { made, now });
+            let stale = statement().check_matches(this, now).unwrap_err();
+            assert_eq!(stale, StatementError::Stale { made, now });
             assert!(
                 stale.to_string().contains("2026-11-29T07:00:00Z")
                     && stale.to_string().contains("set the clock")
@@ -302,8 +303,8 @@ mod tests {
         for at in 0..this.len() {
             let mut other = this;
             other[at] = "x";
-            let refused = statement().is_about(other, made).unwrap_err();
-            assert!(matches!(&refused, Refusal::Other { here, .. } if here == "x"), "{refused}");
+            let refused = statement().check_matches(other, made).unwrap_err();
+            assert!(matches!(&refused, StatementError::Other { here, .. } if here == "x"), "{refused}");
         }
     }
 
@@ -320,27 +321,38 @@ mod tests {
         key(&dir, "mallory", "ed25519");
         key(&dir, "old", "rsa");
         let known = operators(&[("anna", &anna), ("bert", &bert)]);
-        let by = |name: &str| sign(&dir, name, NAMESPACE, TEXT);
+        let by = |name: &str| sign(&dir, name, STATEMENT_NAMESPACE, TEXT);
         for name in ["anna", "bert"] {
-            assert_eq!(signer(NAMESPACE, &known, TEXT, &by(name)).unwrap().name, name);
+            assert_eq!(verify_signer(STATEMENT_NAMESPACE, &known, TEXT, &by(name)).unwrap().name, name);
         }
         let other = TEXT.replacen("host: b", "host: c", 1);
-        let forged = signer(NAMESPACE, &known, &other, &by("anna")).unwrap_err();
-        assert_eq!(forged, Refusal::Forged { operator: "anna".to_owned() });
-        assert_eq!(signer(NAMESPACE, &known, TEXT, &by("mallory")), Err(Refusal::NoOperator));
-        let no = |what| Err(Refusal::NoSignature { what });
+        let forged = verify_signer(STATEMENT_NAMESPACE, &known, &other, &by("anna")).unwrap_err();
+        assert_eq!(forged, StatementError::Forged { operator: "anna".to_owned() });
         assert_eq!(
-            signer(NAMESPACE, &known, TEXT, &by("old")),
+            verify_signer(STATEMENT_NAMESPACE, &known, TEXT, &by("mallory")),
+            Err(StatementError::UnknownSigner)
+        );
+        let no = |what| Err(StatementError::InvalidSignature { what });
+        assert_eq!(
+            verify_signer(STATEMENT_NAMESPACE, &known, TEXT, &by("old")),
             no("the key is not an Ed25519 key. Make one with `ssh-keygen -t ed25519`")
         );
         let for_git = sign(&dir, "anna", "git", TEXT);
         assert_eq!(
-            signer(NAMESPACE, &known, TEXT, &for_git),
+            verify_signer(STATEMENT_NAMESPACE, &known, TEXT, &for_git),
             no("the signature was made for another purpose. Check the option `-n` of `ssh-keygen -Y sign`")
         );
-        assert_eq!(signer(NAMESPACE, &known, TEXT, "anna"), no("the signature has no SSH SIGNATURE block"));
         assert_eq!(
-            signer(NAMESPACE, &known, TEXT, &format!("{BEGIN}\nU1NIU0lHAA==\n{END}")),
+            verify_signer(STATEMENT_NAMESPACE, &known, TEXT, "anna"),
+            no("the signature has no SSH SIGNATURE block")
+        );
+        assert_eq!(
+            verify_signer(
+                STATEMENT_NAMESPACE,
+                &known,
+                TEXT,
+                &format!("{SIGNATURE_HEADER}\nU1NIU0lHAA==\n{END}")
+            ),
             no("the signature's SSHSIG format has an unknown version")
         );
         // The other way round: what the journal keeps, OpenSSH's own verifier takes.
@@ -349,7 +361,7 @@ mod tests {
         let allowed = dir.path().join("allowed");
         std::fs::write(&allowed, format!("bert {bert}\n")).unwrap();
         let verified = Command::new("ssh-keygen")
-            .args(["-q", "-Y", "verify", "-n", NAMESPACE, "-I", "bert", "-f"])
+            .args(["-q", "-Y", "verify", "-n", STATEMENT_NAMESPACE, "-I", "bert", "-f"])
             .arg(&allowed)
             .arg("-s")
             .arg(&signature)
@@ -366,17 +378,27 @@ mod tests {
         let dir = TempDir::new();
         let anna = key(&dir, "anna", "ed25519");
         let known = operators(&[("anna", &anna)]);
-        let armoured = sign(&dir, "anna", NAMESPACE, TEXT);
-        let body: String =
-            armoured.trim().trim_start_matches(BEGIN).trim_end_matches(END).split_whitespace().collect();
+        let armoured = sign(&dir, "anna", STATEMENT_NAMESPACE, TEXT);
+        let body: String = armoured
+            .trim()
+            .trim_start_matches(SIGNATURE_HEADER)
+            .trim_end_matches(END)
+            .split_whitespace()
+            .collect();
         let blob = STANDARD.decode(body).unwrap();
-        let wrap = |blob: &[u8]| format!("{BEGIN}\n{}\n{END}\n", STANDARD.encode(blob));
-        assert!(signer(NAMESPACE, &known, TEXT, &wrap(&blob)).is_ok());
+        let wrap = |blob: &[u8]| format!("{SIGNATURE_HEADER}\n{}\n{END}\n", STANDARD.encode(blob));
+        assert!(verify_signer(STATEMENT_NAMESPACE, &known, TEXT, &wrap(&blob)).is_ok());
         for at in 0..blob.len() {
-            assert!(signer(NAMESPACE, &known, TEXT, &wrap(&blob[..at])).is_err(), "cut at {at}");
+            assert!(
+                verify_signer(STATEMENT_NAMESPACE, &known, TEXT, &wrap(&blob[..at])).is_err(),
+                "cut at {at}"
+            );
             let mut changed = blob.clone();
             changed[at] ^= 1;
-            assert!(signer(NAMESPACE, &known, TEXT, &wrap(&changed)).is_err(), "changed at {at}");
+            assert!(
+                verify_signer(STATEMENT_NAMESPACE, &known, TEXT, &wrap(&changed)).is_err(),
+                "changed at {at}"
+            );
         }
     }
 }

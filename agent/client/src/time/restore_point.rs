@@ -8,26 +8,26 @@ use palisade_os::time::truncate_to_seconds;
 use crate::{RestorePoint, time};
 
 /// The longest answer, in bytes (SAFE-12).
-pub const TYPED_MAX: usize = 200;
+pub const INPUT_BYTES_MAX: usize = 200;
 
 /// Reads `newest`, `snapshot ID`, or a time that has passed.
 ///
 /// # Errors
 /// Why the text is not valid, and how to write it.
-pub fn typed(text: &str, now: SystemTime) -> Result<RestorePoint, String> {
+pub fn parse_user_input(text: &str, now: SystemTime) -> Result<RestorePoint, String> {
     let text = text.trim();
-    if !(1..=TYPED_MAX).contains(&text.len()) || text.chars().any(char::is_control) {
+    if !(1..=INPUT_BYTES_MAX).contains(&text.len()) || text.chars().any(char::is_control) {
         return Err("write a time such as `2026-12-24 15:30`, or `snapshot ID`, or `newest`".to_owned());
     }
     let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
     let word = word.to_lowercase();
-    if [RestorePoint::NEWEST, RestorePoint::SNAPSHOT].contains(&word.as_str()) {
+    if [RestorePoint::NEWEST, RestorePoint::SNAPSHOT_PREFIX].contains(&word.as_str()) {
         return format!("{word} {}", rest.trim()).parse();
     }
     // `10 min ago` has no fraction of a second.
-    let time = time::typed(text, truncate_to_seconds(now))
+    let time = time::parse_user_input(text, truncate_to_seconds(now))
         .map_err(|why| format!("{why}. You can also write `snapshot ID` or `newest`"))?;
-    has_passed(time, now)?;
+    check_in_past(time, now)?;
     humantime::format_rfc3339_nanos(time.max(SystemTime::UNIX_EPOCH)).to_string().parse()
 }
 
@@ -35,11 +35,11 @@ pub fn typed(text: &str, now: SystemTime) -> Result<RestorePoint, String> {
 ///
 /// # Errors
 /// The time has not passed.
-pub fn has_passed(time: SystemTime, now: SystemTime) -> Result<(), String> {
+pub fn check_in_past(time: SystemTime, now: SystemTime) -> Result<(), String> {
     if time <= now {
         return Ok(());
     }
-    let shown = |time| time::shown_ms(time::unix_seconds(time).saturating_mul(1000));
+    let shown = |time| time::format_utc_ms(time::unix_seconds(time).saturating_mul(1000));
     Err(format!(
         "{} is in the future, since it is {} now. Check the time zone. For the newest data, write `newest`",
         shown(time),
@@ -66,10 +66,10 @@ mod tests {
             (" Newest ", "newest", None),
             ("Snapshot  --Yes", "snapshot --Yes", Some("--snapshot=--Yes")),
         ] {
-            let point = typed(text, now).unwrap();
-            assert_eq!((point.to_string().as_str(), point.option().as_deref()), (kept, option));
+            let point = parse_user_input(text, now).unwrap();
+            assert_eq!((point.to_string().as_str(), point.command_option().as_deref()), (kept, option));
             // The page reads the time again when the operator confirms it.
-            assert_eq!(typed(kept, now + Duration::from_secs(600)).as_ref(), Ok(&point));
+            assert_eq!(parse_user_input(kept, now + Duration::from_secs(600)).as_ref(), Ok(&point));
             assert_eq!(kept.parse(), Ok(point));
         }
         let long = format!("snapshot {}", "a".repeat(129));
@@ -83,7 +83,7 @@ mod tests {
             "a\u{1b}[2J",
             "2026-12-24T15:00:01Z",
         ] {
-            assert!(typed(text, now).is_err(), "{text}");
+            assert!(parse_user_input(text, now).is_err(), "{text}");
         }
     }
 }

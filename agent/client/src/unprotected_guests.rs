@@ -12,7 +12,7 @@ use crate::status::{UnprotectedGuest, UnprotectedGuestsReading};
 
 /// The unprotected guests of this host, whose id is `me`. A host without libvirt has none.
 #[must_use]
-pub fn read(cluster: &Cluster, me: HostId) -> UnprotectedGuestsReading {
+pub fn find(cluster: &Cluster, me: HostId) -> UnprotectedGuestsReading {
     let own = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me));
     let protected: Vec<&str> =
         own.flat_map(|workload| workload.guests()).map(|guest| guest.domain.as_str()).collect();

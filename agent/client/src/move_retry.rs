@@ -11,7 +11,7 @@ pub fn refuses_only_for_failures(there: &Status, workload: &str) -> bool {
 }
 
 /// Adds the host of `there` to `can_run_on` of each workload that a move would try again on that host.
-pub fn add_retries(status: &mut Status, there: &Status) {
+pub fn add_retry_host(status: &mut Status, there: &Status) {
     for workload in &mut status.workloads {
         if let Some(hosts) = &mut workload.takeover_candidates
             && !hosts.contains(&there.host)
@@ -44,7 +44,7 @@ mod tests {
             };
             let mut status = Status { host: "a".to_owned(), workloads: vec![web], ..Status::default() };
             let there = Status { host: "b".to_owned(), ..status.clone() };
-            add_retries(&mut status, &there);
+            add_retry_host(&mut status, &there);
             assert_eq!(status.workloads[0].takeover_candidates, Some(expected));
         }
     }

@@ -4,25 +4,31 @@ use std::collections::BTreeMap;
 
 use palisade_core::record::AlarmCode;
 
-use super::{Effect, Progress};
+use super::{EffectProgress, OrderEffect};
 use crate::status::{CheckState, LocalWorkloadState, PeerCheckState, PinnedTo, Status, WorkloadStatus};
 
 /// A result names so many workloads. More are counted by their hosts.
 const NAMED_MAX: usize = 10;
 
-impl Effect<'_> {
+impl OrderEffect<'_> {
     /// How far the order is. `status_at` reads the status of another host. The words of a result have a line for each fact.
-    pub fn outcome(&mut self, status: &Status, status_at: impl Fn(&str) -> Option<Status>) -> Progress {
+    pub fn overall_progress(
+        &mut self,
+        status: &Status,
+        status_at: impl Fn(&str) -> Option<Status>,
+    ) -> EffectProgress {
         let mut lines = match self.progress(status) {
-            Progress::Done(words) => vec![words],
-            other @ (Progress::Failed(_) | Progress::Pending(_) | Progress::Stuck(_)) => return other,
+            EffectProgress::Done(words) => vec![words],
+            other @ (EffectProgress::Failed(_) | EffectProgress::Pending(_) | EffectProgress::Stuck(_)) => {
+                return other;
+            }
         };
         // A host in maintenance knows nothing of the workloads that it has given away.
-        let needs_member = matches!(self, Self::Out(_)) && !status.quorate;
+        let needs_member = matches!(self, Self::OutOfCluster(_)) && !status.quorate;
         let others = status.hosts.iter().filter(|host| needs_member && host.name != status.host);
         let member = others.filter_map(|host| status_at(&host.name)).find(|there| there.quorate);
         if needs_member && member.is_none() {
-            return Progress::Pending("no other host reports where the workloads run".to_owned());
+            return EffectProgress::Pending("no other host reports where the workloads run".to_owned());
         }
         let status = member.as_ref().unwrap_or(status);
         let mut reports: BTreeMap<&str, Option<Status>> = BTreeMap::new();
@@ -39,7 +45,9 @@ impl Effect<'_> {
             lines.extend((!lines.contains(&runs)).then_some(runs));
             let there = there.and_then(|there| there.workload_named(name));
             let Some(there) = there.filter(|there| there.running_host() == Some(host)) else {
-                return Progress::Pending(format!("{host} has not reported whether workload {name} answers"));
+                return EffectProgress::Pending(format!(
+                    "{host} has not reported whether workload {name} answers"
+                ));
             };
             match answer(there, host) {
                 Ok(has_check) => lines.extend(has_check.then(|| format!("workload {name} answers"))),
@@ -53,7 +61,7 @@ impl Effect<'_> {
                 counts.iter().map(|(host, count)| format!("workloads that have moved to {host}: {count}")),
             );
         }
-        Progress::Done(lines.join("\n"))
+        EffectProgress::Done(lines.join("\n"))
     }
 
     /// Whether the order starts this workload. For a drain, that is each one that has stopped or started since it began.
@@ -63,23 +71,23 @@ impl Effect<'_> {
                 return workload.name == *name;
             }
             Self::Drained(name) => status.host_named(name).and_then(|host| host.drained_for_ms),
-            Self::Out(name) => status.host_named(name).and_then(|host| host.maintenance_for_ms),
-            Self::Away(site) => status.hosts_at(site).filter_map(|host| host.drained_for_ms).min(),
+            Self::OutOfCluster(name) => status.host_named(name).and_then(|host| host.maintenance_for_ms),
+            Self::SiteDrained(site) => status.hosts_at(site).filter_map(|host| host.drained_for_ms).min(),
             Self::Stopped(_)
             | Self::Undrained(_)
             | Self::Member(_)
             | Self::Fenced(_)
             | Self::PoweredOn(_)
             | Self::Returned(_)
-            | Self::Confirmed { .. }
-            | Self::Armed(_)
+            | Self::ConfirmedOff { .. }
+            | Self::FencingArmed(_)
             | Self::Unmanaged(_)
             | Self::Managed(_)
-            | Self::SiteOpen(_)
-            | Self::MayRunAt { .. } => None,
+            | Self::SiteUndrained(_)
+            | Self::SiteCanTakeOver { .. } => None,
         };
         // A maintenance stops a workload that has no other host, and has warned of that.
-        let stays_down = matches!(self, Self::Out(_)) && workload.pinned_to == Some(PinnedTo::Host);
+        let stays_down = matches!(self, Self::OutOfCluster(_)) && workload.pinned_to == Some(PinnedTo::Host);
         let changed_ms = workload.running_for_ms.or(workload.down_for_ms);
         workload.should_run()
             && workload.unmanaged_remaining_ms.is_none()
@@ -88,47 +96,49 @@ impl Effect<'_> {
     }
 }
 
-fn not_running(name: &str, status: &Status) -> Progress {
+fn not_running(name: &str, status: &Status) -> EffectProgress {
     let is_nowhere = status.workload_named(name).is_some_and(|workload| workload.busy_hosts.is_empty());
     let mut alarms = status.active_alarms().filter(|_| is_nowhere);
     match alarms.find(|alarm| alarm.code == AlarmCode::RunsNowhere && alarm.is_about_workload(name)) {
-        Some(alarm) => Progress::Stuck(alarm.message.to_owned()),
-        None => Progress::Pending(format!("workload {name} does not run yet")),
+        Some(alarm) => EffectProgress::Stuck(alarm.message.to_owned()),
+        None => EffectProgress::Pending(format!("workload {name} does not run yet")),
     }
 }
 
 /// Whether a workload that answers has a `check`, by the status of its host.
-fn answer(workload: &WorkloadStatus, host: &str) -> Result<bool, Progress> {
+fn answer(workload: &WorkloadStatus, host: &str) -> Result<bool, EffectProgress> {
     let name = &workload.name;
     if workload.local_state == LocalWorkloadState::Paused {
-        return Err(Progress::Stuck(format!("workload {name} is paused on {host}. See `palisade status`")));
+        return Err(EffectProgress::Stuck(format!(
+            "workload {name} is paused on {host}. See `palisade status`"
+        )));
     }
     let Some(check) = &workload.check else { return Ok(false) };
     let why = check.last_failure.as_deref().unwrap_or("no answer");
     match check.state {
         CheckState::Answers => answer_to_peers(workload, host).map(|()| true),
         CheckState::Waiting | CheckState::Failing => {
-            Err(Progress::Pending(format!("workload {name} does not answer on {host} yet")))
+            Err(EffectProgress::Pending(format!("workload {name} does not answer on {host} yet")))
         }
         CheckState::Hangs => {
-            Err(Progress::Stuck(format!("workload {name} runs on {host}, but does not answer: {why}")))
+            Err(EffectProgress::Stuck(format!("workload {name} runs on {host}, but does not answer: {why}")))
         }
-        CheckState::Unknown | CheckState::Other(_) => {
-            Err(Progress::Stuck(format!("workload {name} runs on {host}, but cannot be checked: {why}")))
-        }
+        CheckState::Unknown | CheckState::Other(_) => Err(EffectProgress::Stuck(format!(
+            "workload {name} runs on {host}, but cannot be checked: {why}"
+        ))),
     }
 }
 
 /// A workload that answers on its own host is not done before the other hosts have tried to connect to it.
-fn answer_to_peers(workload: &WorkloadStatus, host: &str) -> Result<(), Progress> {
+fn answer_to_peers(workload: &WorkloadStatus, host: &str) -> Result<(), EffectProgress> {
     let Some(check) = &workload.peer_check else { return Ok(()) };
     let name = &workload.name;
     match check.state {
         PeerCheckState::Reached | PeerCheckState::NeverReached | PeerCheckState::Other(_) => Ok(()),
         PeerCheckState::Waiting | PeerCheckState::Failing => {
-            Err(Progress::Pending(format!("other hosts do not reach workload {name} on {host} yet")))
+            Err(EffectProgress::Pending(format!("other hosts do not reach workload {name} on {host} yet")))
         }
-        PeerCheckState::Lost => Err(Progress::Stuck(format!(
+        PeerCheckState::Lost => Err(EffectProgress::Stuck(format!(
             "workload {name} runs on {host}, but {}. Check the firewall and the network of {host}",
             check.failure.as_deref().unwrap_or("other hosts cannot connect to it")
         ))),

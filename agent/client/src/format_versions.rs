@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The last runs of a job, its schedule and its progress.
-pub const JOB: Format = Format(1);
+pub const JOB_RECORD: Format = Format(1);
 /// What a run has to remove, with the record of a swap. Version 1 is a list, so it has no number.
-pub const LEFTOVERS: Format = Format(1);
+pub const JOB_LEFTOVERS: Format = Format(1);
 /// A note with its content: a run of a plan, a drill, their schedule, the notifications, the ledger of a backup.
 pub const NOTE: Format = Format(1);
 /// The JSON of a notification.
@@ -27,11 +27,11 @@ pub const GUEST_ARCHIVE: Format = Format(2);
 /// The saved state of a virtual machine, and a host's note of its place.
 pub const GUEST_STATE: Format = Format(1);
 /// The files beside copied data.
-pub const COPY_FILE: Format = Format(1);
+pub const REPLICA_FILE: Format = Format(1);
 /// The files beside `postgresql.conf`: what a copy has shared, and the marks of a full copy.
-pub const COPY_MARKS: Format = Format(1);
+pub const REPLICA_MARKERS: Format = Format(1);
 /// The record of a major upgrade.
-pub const UPGRADE: Format = Format(1);
+pub const MAJOR_UPGRADE: Format = Format(1);
 /// A line of the journal. Version 1 has no number, because the exact bytes of a line are documented and hashed.
 pub const JOURNAL_LINE: Format = Format(1);
 /// The telemetry spool. Its file `position` has the number for the whole folder.
@@ -45,7 +45,7 @@ pub const ACCEPTED_FINDINGS: Format = Format(1);
 /// A host's record of the workloads that it has run and reached.
 pub const WORKLOAD_HISTORY: Format = Format(1);
 /// The agent's record of an address that it has added.
-pub const ADDRESS: Format = Format(1);
+pub const ADDRESS_RECORD: Format = Format(1);
 
 /// The version of a format that this release writes, which is also the highest that it reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -53,16 +53,16 @@ pub struct Format(u32);
 
 /// A later release has written the document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Newer {
+pub struct NewerFormatError {
     found: u64,
     known: u32,
 }
 
 /// Why a document cannot be used.
 #[derive(Debug)]
-pub enum Unreadable {
+pub enum DocumentError {
     /// It must stay as it is.
-    Newer(Newer),
+    Newer(NewerFormatError),
     /// It is not a document of this format.
     Damaged(serde_json::Error),
 }
@@ -82,7 +82,7 @@ struct Version {
 
 impl Format {
     /// Adds the version to a struct.
-    pub fn numbered<T: Serialize>(self, value: &T) -> Numbered<'_, T> {
+    pub fn versioned<T: Serialize>(self, value: &T) -> Numbered<'_, T> {
         Numbered { format: self, value }
     }
 
@@ -91,28 +91,28 @@ impl Format {
     /// # Errors
     /// The value has no JSON, for example because a path is not UTF-8.
     pub fn encode<T: Serialize>(self, value: &T) -> serde_json::Result<Vec<u8>> {
-        serde_json::to_vec(&self.numbered(value))
+        serde_json::to_vec(&self.versioned(value))
     }
 
     /// Reads a document.
     ///
     /// # Errors
     /// It is newer, or damaged.
-    pub fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, Unreadable> {
-        self.check(bytes).map_err(Unreadable::Newer)?;
-        serde_json::from_slice(bytes).map_err(Unreadable::Damaged)
+    pub fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, DocumentError> {
+        self.check_version(bytes).map_err(DocumentError::Newer)?;
+        serde_json::from_slice(bytes).map_err(DocumentError::Damaged)
     }
 
     /// Checks only the version of a document.
     ///
     /// # Errors
     /// It is newer.
-    pub fn check(self, bytes: &[u8]) -> Result<(), Newer> {
+    pub fn check_version(self, bytes: &[u8]) -> Result<(), NewerFormatError> {
         // serde would also take the first item of a list for the field.
         let object = Some(bytes).filter(|bytes| bytes.trim_ascii_start().starts_with(b"{"));
         match object.and_then(|object| serde_json::from_slice(object).ok()) {
             Some(Version { format }) if format > u64::from(self.0) => {
-                Err(Newer { found: format, known: self.0 })
+                Err(NewerFormatError { found: format, known: self.0 })
             }
             Some(_) | None => Ok(()),
         }
@@ -122,17 +122,18 @@ impl Format {
     ///
     /// # Errors
     /// It is newer. The error names the file.
-    pub fn check_file(self, path: &Path) -> io::Result<()> {
-        self.check(&fs::read(path).unwrap_or_default()).map_err(|newer| Unreadable::Newer(newer).at(path))
+    pub fn check_file_version(self, path: &Path) -> io::Result<()> {
+        self.check_version(&fs::read(path).unwrap_or_default())
+            .map_err(|newer| DocumentError::Newer(newer).with_path(path))
     }
 
     /// Reads a file. `None`: it does not exist.
     ///
     /// # Errors
-    /// It cannot be read, is damaged, or [is newer](is_newer). The error names the file.
+    /// It cannot be read, is damaged, or [is newer](is_newer_format). The error names the file.
     pub fn read<T: DeserializeOwned>(self, path: &Path) -> io::Result<Option<T>> {
         match fs::read(path) {
-            Ok(bytes) => self.decode(&bytes).map(Some).map_err(|why| why.at(path)),
+            Ok(bytes) => self.decode(&bytes).map(Some).map_err(|why| why.with_path(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
         }
@@ -143,20 +144,20 @@ impl Format {
     /// # Errors
     /// It is newer.
     pub fn read_if_intact<T: DeserializeOwned>(self, path: &Path) -> io::Result<Option<T>> {
-        self.read(path).or_else(|error| if is_newer(&error) { Err(error) } else { Ok(None) })
+        self.read(path).or_else(|error| if is_newer_format(&error) { Err(error) } else { Ok(None) })
     }
 }
 
 /// Whether the error of [`Format::read`] is about a file of a later release.
 #[must_use]
-pub fn is_newer(error: &io::Error) -> bool {
+pub fn is_newer_format(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::Unsupported
 }
 
-impl Unreadable {
+impl DocumentError {
     /// The error with the name of its file.
     #[must_use]
-    pub fn at(self, path: &Path) -> io::Error {
+    pub fn with_path(self, path: &Path) -> io::Error {
         let kind = match self {
             Self::Newer(_) => io::ErrorKind::Unsupported,
             Self::Damaged(_) => io::ErrorKind::InvalidData,
@@ -165,7 +166,7 @@ impl Unreadable {
     }
 }
 
-impl fmt::Display for Newer {
+impl fmt::Display for NewerFormatError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { found, known } = self;
         write!(
@@ -175,7 +176,7 @@ impl fmt::Display for Newer {
     }
 }
 
-impl fmt::Display for Unreadable {
+impl fmt::Display for DocumentError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Newer(newer) => newer.fmt(f),
@@ -205,14 +206,14 @@ mod tests {
             ("{", false),
             ("", false),
         ] {
-            assert_eq!(JOB.check(text.as_bytes()).is_err(), is_newer, "{text}");
+            assert_eq!(JOB_RECORD.check_version(text.as_bytes()).is_err(), is_newer, "{text}");
         }
     }
 
     #[test]
     fn a_newer_file_is_neither_absent_nor_damaged() {
         let path = std::env::temp_dir().join(format!("palisade-format-{}", std::process::id()));
-        let read = || JOB.read_if_intact::<JobRecord>(&path);
+        let read = || JOB_RECORD.read_if_intact::<JobRecord>(&path);
         assert_eq!(read().unwrap(), None);
         fs::write(&path, "{").unwrap();
         assert_eq!(read().unwrap(), None);
@@ -238,7 +239,7 @@ mod tests {
                 None => assert_eq!(new, old),
             }
         }
-        whole::<JobRecord>(JOB, include_str!("golden/job-0.3.0.json"));
+        whole::<JobRecord>(JOB_RECORD, include_str!("golden/job-0.3.0.json"));
         whole::<Note<Notices>>(NOTE, include_str!("golden/notices-0.3.0.json"));
         whole::<Note<PlanRun>>(NOTE, include_str!("golden/plan-0.3.0.json"));
     }

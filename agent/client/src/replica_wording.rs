@@ -1,30 +1,32 @@
 //! The words in which commands and pages describe a copy of a workload's data.
 
-use crate::duration::span;
+use crate::duration::format_duration;
 use crate::status::{ReplicaStatus, TakeoverReadiness};
 
 /// Whether the copy has all data and can take over now. Only then does the answer begin with `yes`.
 #[must_use]
-pub fn has_all_data(copy: &ReplicaStatus) -> String {
+pub fn describe_in_sync(copy: &ReplicaStatus) -> String {
     match (copy.takeover_readiness(), copy.out_of_sync_for_ms) {
         (TakeoverReadiness::Ready, _) => "yes".to_owned(),
         (TakeoverReadiness::Slow(ms), _) => format!("yes, takes over in {} s", ms.div_ceil(1000)),
         (TakeoverReadiness::Unknown, _) => "when last heard".to_owned(),
         (TakeoverReadiness::WouldFail(_), _) => "cannot take over".to_owned(),
-        (TakeoverReadiness::OutOfSync, Some(ms)) => format!("no, for {}", span(ms)),
+        (TakeoverReadiness::OutOfSync, Some(ms)) => format!("no, for {}", format_duration(ms)),
         (TakeoverReadiness::OutOfSync, None) => "no".to_owned(),
     }
 }
 
 /// How much the copy has still to receive and to apply. Only a copy that lacks nothing reads 0.
 #[must_use]
-pub fn behind(copy: &ReplicaStatus) -> Option<String> {
+pub fn describe_lag(copy: &ReplicaStatus) -> Option<String> {
     const MIB: u64 = 1 << 20;
     /// A shorter delay of the replay comes and goes under any load.
     const SHOWN_DELAY_MS: u64 = 2000;
     let delay_ms = copy.server.as_ref().and_then(|server| server.replay_delay_ms);
-    let delay =
-        delay_ms.filter(|ms| *ms >= SHOWN_DELAY_MS).map(|ms| format!(", {}", span(ms))).unwrap_or_default();
+    let delay = delay_ms
+        .filter(|ms| *ms >= SHOWN_DELAY_MS)
+        .map(|ms| format!(", {}", format_duration(ms)))
+        .unwrap_or_default();
     copy.unapplied_bytes().map(|bytes| match bytes {
         1..MIB => format!("{} KiB{delay}", bytes.div_ceil(1024)),
         0 | MIB.. => format!("{} MiB{delay}", bytes / MIB),
@@ -77,10 +79,11 @@ mod tests {
             (ReplicaStatus { takeover_obstacle: paused, ..ready.clone() }, "cannot take over"),
             (ReplicaStatus { is_in_sync: false, ..ready.clone() }, "no"),
         ] {
-            assert_eq!(has_all_data(&copy), words);
+            assert_eq!(describe_in_sync(&copy), words);
         }
         let lags = |behind_bytes, replay_behind_bytes| {
-            behind(&ReplicaStatus { behind_bytes, replay_behind_bytes, ..ready.clone() }).unwrap_or_default()
+            describe_lag(&ReplicaStatus { behind_bytes, replay_behind_bytes, ..ready.clone() })
+                .unwrap_or_default()
         };
         assert_eq!(
             [

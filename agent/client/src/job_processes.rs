@@ -12,25 +12,25 @@ use palisade_os::systemd;
 use crate::notes::NoteHead;
 
 /// The variable that all programs of a run have.
-pub const MARK: &str = "PALISADE_JOB";
+pub const MARKER_VARIABLE: &str = "PALISADE_JOB";
 const STATE: &str = "/var/lib/palisade";
 
-/// The value of [`MARK`], which names the run and this installation.
+/// The value of [`MARKER_VARIABLE`], which names the run and this installation.
 #[must_use]
-pub fn mark(run: &str) -> String {
+pub fn marker_value(run: &str) -> String {
     let (device, inode) = fs::metadata(STATE).map(|state| (state.dev(), state.ino())).unwrap_or_default();
     format!("{run}@{device}:{inode}")
 }
 
 /// Whether each run is a unit of systemd.
 #[must_use]
-pub fn has_units() -> bool {
+pub fn uses_systemd_units() -> bool {
     systemd::is_booted()
 }
 
 /// The unit of a job's runs, whose log tells more.
 #[must_use]
-pub fn unit(job: &str) -> String {
+pub fn unit_name(job: &str) -> String {
     match job.strip_prefix(NoteHead::PLAN_PREFIX) {
         // The programs of a plan may do all that an operator may.
         Some(plan) => format!("palisade-plan@{plan}.service"),
@@ -42,8 +42,8 @@ pub fn unit(job: &str) -> String {
 ///
 /// # Errors
 /// /proc cannot be read.
-pub fn marked(run: &str) -> io::Result<Vec<i32>> {
-    let mark = format!("{MARK}={}", mark(run));
+pub fn marked_pids(run: &str) -> io::Result<Vec<i32>> {
+    let mark = format!("{MARKER_VARIABLE}={}", marker_value(run));
     others(|pid| Ok(read_process_file(pid, "environ")?.split('\0').any(|variable| variable == mark)))
 }
 
@@ -52,11 +52,11 @@ pub fn marked(run: &str) -> io::Result<Vec<i32>> {
 ///
 /// # Errors
 /// /proc cannot be read.
-pub fn of_job(job: &str) -> io::Result<Vec<i32>> {
-    if !has_units() {
-        return marked(job);
+pub fn job_pids(job: &str) -> io::Result<Vec<i32>> {
+    if !uses_systemd_units() {
+        return marked_pids(job);
     }
-    let unit = unit(job);
+    let unit = unit_name(job);
     others(|pid| {
         Ok(is_in_unit(&read_process_file(pid, "cgroup")?, &unit)
             && is_alive_here(&read_process_file(pid, "status")?))
@@ -98,7 +98,7 @@ mod tests {
             (format!("0::{slice}/palisade-plan@move-back.service\n"), false),
             ("0::/system.slice/palisade.service\n".to_owned(), false),
         ] {
-            assert_eq!(is_in_unit(&cgroups, &unit("plan-move")), expected, "{cgroups}");
+            assert_eq!(is_in_unit(&cgroups, &unit_name("plan-move")), expected, "{cgroups}");
         }
         for (status, expected) in [
             ("State:\tD (disk sleep)\nNSpid:\t70\nThreads:\t1\n", true),

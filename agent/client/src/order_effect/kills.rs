@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use palisade_os::time::duration_ms;
 
-use super::Effect;
+use super::OrderEffect;
 use crate::status::Status;
 
-impl Effect<'_> {
+impl OrderEffect<'_> {
     /// A warning for each workload that a host has killed for this order. `age` is the time since the order, and `status_at` reads the status
     /// of another host.
-    pub fn kills(
+    pub fn kill_warnings(
         &self,
         status: &Status,
         age: Duration,
@@ -20,8 +20,8 @@ impl Effect<'_> {
             Self::Stopped(name) | Self::Moved { workload: name, .. } => {
                 (status.view.iter().map(String::as_str).collect(), Some(*name))
             }
-            Self::Drained(host) | Self::Out(host) => (vec![host], None),
-            Self::Away(site) => (status.hosts_at(site).map(|host| host.name.as_str()).collect(), None),
+            Self::Drained(host) | Self::OutOfCluster(host) => (vec![host], None),
+            Self::SiteDrained(site) => (status.hosts_at(site).map(|host| host.name.as_str()).collect(), None),
             Self::Runs(_)
             | Self::RunsOn { .. }
             | Self::Undrained(_)
@@ -29,12 +29,12 @@ impl Effect<'_> {
             | Self::Fenced(_)
             | Self::PoweredOn(_)
             | Self::Returned(_)
-            | Self::Confirmed { .. }
-            | Self::Armed(_)
+            | Self::ConfirmedOff { .. }
+            | Self::FencingArmed(_)
             | Self::Unmanaged(_)
             | Self::Managed(_)
-            | Self::SiteOpen(_)
-            | Self::MayRunAt { .. } => return Vec::new(),
+            | Self::SiteUndrained(_)
+            | Self::SiteCanTakeOver { .. } => return Vec::new(),
         };
         let mut warnings = Vec::new();
         for host in hosts {

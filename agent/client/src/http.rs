@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::absent;
+use crate::no_agent_advice;
 
 /// The longest answer that is read.
 const ANSWER_MAX: u64 = 8 << 20;
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An answer of the agent.
 #[derive(Debug)]
-pub struct Response {
+pub struct AgentResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The body.
@@ -53,7 +53,7 @@ impl fmt::Display for ClientError {
             Self::Socket { path, source } => {
                 use io::ErrorKind::PermissionDenied;
                 if is_nobody(source) {
-                    return write!(f, "no agent runs on this host. {}", absent::way_out());
+                    return write!(f, "no agent runs on this host. {}", no_agent_advice::hint());
                 }
                 let way_out = if source.kind() == PermissionDenied {
                     "only root and the group `palisade` may read the agent's state. Use sudo"
@@ -89,7 +89,7 @@ fn is_nobody(error: &io::Error) -> bool {
 
 /// Whether no agent runs at `socket`.
 #[must_use]
-pub fn is_absent(socket: &Path) -> bool {
+pub fn is_agent_absent(socket: &Path) -> bool {
     UnixStream::connect(socket).is_err_and(|error| is_nobody(&error))
 }
 
@@ -97,15 +97,15 @@ pub fn is_absent(socket: &Path) -> bool {
 ///
 /// # Errors
 /// No agent answered.
-pub fn ask(socket: &Path, path: &str, body: Option<&[u8]>) -> Result<Response, ClientError> {
+pub fn send_request(socket: &Path, path: &str, body: Option<&[u8]>) -> Result<AgentResponse, ClientError> {
     let whole = exchange(socket, path, body)
         .map_err(|source| ClientError::Socket { path: socket.to_owned(), source })?;
-    parse(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
+    parse_response(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
 }
 
 /// The bytes of a GET, or with a body of a POST.
 #[must_use]
-pub fn request(path: &str, body: Option<&[u8]>) -> Vec<u8> {
+pub fn encode_request(path: &str, body: Option<&[u8]>) -> Vec<u8> {
     let method = if body.is_some() { "POST" } else { "GET" };
     let body = body.unwrap_or_default();
     let length = body.len();
@@ -119,7 +119,7 @@ fn exchange(socket: &Path, path: &str, body: Option<&[u8]>) -> io::Result<Vec<u8
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    let sent = stream.write_all(&request(path, body));
+    let sent = stream.write_all(&encode_request(path, body));
     let mut whole = Vec::new();
     let read = stream.take(ANSWER_MAX).read_to_end(&mut whole);
     // An agent without a place for one more answers and hangs up before it has read anything.
@@ -134,10 +134,10 @@ fn exchange(socket: &Path, path: &str, body: Option<&[u8]>) -> io::Result<Vec<u8
 
 /// The agent sends its bodies whole, with their length, and closes: nothing else needs to be understood.
 #[must_use]
-pub fn parse(whole: &[u8]) -> Option<Response> {
+pub fn parse_response(whole: &[u8]) -> Option<AgentResponse> {
     let head_end = whole.windows(4).position(|window| window == b"\r\n\r\n")?;
     let (head, rest) = whole.split_at_checked(head_end)?;
     let first = std::str::from_utf8(head).ok()?.lines().next()?;
     let status = first.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()?;
-    Some(Response { status, body: rest.get(4..)?.to_vec() })
+    Some(AgentResponse { status, body: rest.get(4..)?.to_vec() })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use palisade_core::record::AlarmCode;
 
-use super::{Progress, off};
+use super::{EffectProgress, power_off_progress};
 use crate::status::{HostState, ManualFenceState, ManualFenceStatus, Status};
 
 /// The agent and the caller count the age of an order from different moments.
@@ -18,14 +18,14 @@ const HEARD_MS: u64 = 5000;
 
 /// A `fence` or an `unfence` that an agent has accepted.
 #[derive(Debug)]
-pub struct FenceOrder<'a> {
+pub struct AcceptedFenceOrder<'a> {
     host: &'a str,
     life: Option<String>,
     pub(super) age: Duration,
 }
 
-impl<'a> FenceOrder<'a> {
-    /// `life` is that of [`Self::life_of`], before the order.
+impl<'a> AcceptedFenceOrder<'a> {
+    /// `life` is that of [`Self::incarnation_of`], before the order.
     #[must_use]
     pub fn new(host: &'a str, life: Option<String>) -> Self {
         Self { host, life, age: Duration::ZERO }
@@ -33,18 +33,18 @@ impl<'a> FenceOrder<'a> {
 
     /// The life of a host, unless it counts as dead already.
     #[must_use]
-    pub fn life_of(status: &Status, host: &str) -> Option<String> {
+    pub fn incarnation_of(status: &Status, host: &str) -> Option<String> {
         status.host_named(host).filter(|host| !host.is_out_of_cluster())?.incarnation.clone()
     }
 
     /// Whether this is the status of the host that carries out the order.
     #[must_use]
-    pub fn is_known_to(&self, status: &Status) -> bool {
+    pub fn is_handled_by(&self, status: &Status) -> bool {
         self.state(status).is_some()
     }
 
     /// The hosts to which the host of this status may have passed the order on.
-    pub(super) fn passed_on_to<'s>(&'s self, status: &'s Status) -> impl Iterator<Item = &'s str> {
+    pub(super) fn forwarding_candidates<'s>(&'s self, status: &'s Status) -> impl Iterator<Item = &'s str> {
         let heard = status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
         heard.map(|host| host.name.as_str()).filter(|name| *name != status.host && *name != self.host)
     }
@@ -58,14 +58,14 @@ impl<'a> FenceOrder<'a> {
         (Duration::from_millis(last.age_ms) <= self.age + AGES_DIFFER).then_some(last)
     }
 
-    pub(super) fn fenced(&self, status: &Status) -> Progress {
+    pub(super) fn fence_progress(&self, status: &Status) -> EffectProgress {
         let name = self.host;
         match self.state(status) {
-            Some(ManualFenceState::Off) => Progress::Done(format!("{name} is confirmed off")),
-            Some(ManualFenceState::Isolated) => Progress::Done(format!(
+            Some(ManualFenceState::Off) => EffectProgress::Done(format!("{name} is confirmed off")),
+            Some(ManualFenceState::Isolated) => EffectProgress::Done(format!(
                 "{name} is isolated, but no fence device has confirmed that it is off"
             )),
-            Some(ManualFenceState::Superseded) => Progress::Done(format!(
+            Some(ManualFenceState::Superseded) => EffectProgress::Done(format!(
                 "{name} counts as off by another proof, so the fence has ended. To see that proof, run `palisade why {name}`"
             )),
             Some(ManualFenceState::Failed) => {
@@ -76,7 +76,9 @@ impl<'a> FenceOrder<'a> {
                     "" => format!("To see the cause, run `palisade why {name}`"),
                     setbacks => format!("The fence devices have failed: {setbacks}"),
                 };
-                Progress::Failed(format!("the fence has ended before {name} was confirmed off. {cause}"))
+                EffectProgress::Failed(format!(
+                    "the fence has ended before {name} was confirmed off. {cause}"
+                ))
             }
             Some(
                 ManualFenceState::Fencing
@@ -85,24 +87,26 @@ impl<'a> FenceOrder<'a> {
                 | ManualFenceState::On
                 | ManualFenceState::PowerOnFailed
                 | ManualFenceState::Other(_),
-            ) => Progress::Pending(format!("{name} is not confirmed off yet")),
+            ) => EffectProgress::Pending(format!("{name} is not confirmed off yet")),
             None if !self.alarms(status, &[AlarmCode::FenceFailed]).is_empty() => {
                 self.failed(status, &[AlarmCode::FenceFailed])
             }
-            None if self.life.is_some() => off(status, name, self.life.as_ref()),
-            None => Progress::Pending(format!("{name} is not confirmed off yet")),
+            None if self.life.is_some() => power_off_progress(status, name, self.life.as_ref()),
+            None => EffectProgress::Pending(format!("{name} is not confirmed off yet")),
         }
     }
 
-    pub(super) fn powered_on(&self, status: &Status) -> Progress {
+    pub(super) fn power_on_progress(&self, status: &Status) -> EffectProgress {
         let name = self.host;
         let has_started = status.host_named(name).is_some_and(|host| host.state == HostState::Member);
         match self.state(status) {
-            Some(ManualFenceState::On) => Progress::Done(format!("{name} is powered on")),
-            Some(_) | None if has_started => Progress::Done(format!("{name} is a member")),
-            Some(ManualFenceState::MayReturn) => Progress::Done(format!("{name} joins when its agent runs")),
+            Some(ManualFenceState::On) => EffectProgress::Done(format!("{name} is powered on")),
+            Some(_) | None if has_started => EffectProgress::Done(format!("{name} is a member")),
+            Some(ManualFenceState::MayReturn) => {
+                EffectProgress::Done(format!("{name} joins when its agent runs"))
+            }
             Some(ManualFenceState::PowerOnFailed) => self.failed(status, &[AlarmCode::PowerNotRestored]),
-            None if self.age >= UNREPORTED => Progress::Done(format!(
+            None if self.age >= UNREPORTED => EffectProgress::Done(format!(
                 "no agent reports whether {name} is powered on. Run `palisade status`"
             )),
             Some(
@@ -115,23 +119,23 @@ impl<'a> FenceOrder<'a> {
                 | ManualFenceState::GivenUp
                 | ManualFenceState::Other(_),
             )
-            | None => Progress::Pending(format!("{name} is not powered on yet")),
+            | None => EffectProgress::Pending(format!("{name} is not powered on yet")),
         }
     }
 
-    pub(super) fn returned(&self, status: &Status) -> Progress {
-        match self.powered_on(status) {
-            failed @ Progress::Failed(_) => failed,
-            Progress::Done(_) | Progress::Pending(_) | Progress::Stuck(_) => {
-                super::Effect::Member(self.host).progress(status)
+    pub(super) fn return_progress(&self, status: &Status) -> EffectProgress {
+        match self.power_on_progress(status) {
+            failed @ EffectProgress::Failed(_) => failed,
+            EffectProgress::Done(_) | EffectProgress::Pending(_) | EffectProgress::Stuck(_) => {
+                super::OrderEffect::Member(self.host).progress(status)
             }
         }
     }
 
-    fn failed(&self, status: &Status, codes: &[AlarmCode]) -> Progress {
+    fn failed(&self, status: &Status, codes: &[AlarmCode]) -> EffectProgress {
         let mut sentences = self.alarms(status, codes);
         sentences.push("The command remains valid");
-        Progress::Failed(sentences.join(". "))
+        EffectProgress::Failed(sentences.join(". "))
     }
 
     fn alarms<'s>(&self, status: &'s Status, codes: &[AlarmCode]) -> Vec<&'s str> {

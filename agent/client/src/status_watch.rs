@@ -9,20 +9,20 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use palisade_os::wait;
 
 /// The agent writes this empty file within a second of any news.
-pub const FILE: &str = "/run/palisade/news";
+pub const TRIGGER_FILE: &str = "/run/palisade/news";
 /// The pause if the file cannot be watched, as beside the agent of an earlier release.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A watch on that file.
 #[derive(Debug)]
-pub struct News {
+pub struct StatusWatcher {
     file: PathBuf,
     inotify: Option<Inotify>,
 }
 
-impl News {
+impl StatusWatcher {
     /// Watches from the first wait on.
-    pub fn of(file: impl Into<PathBuf>) -> Self {
+    pub fn new(file: impl Into<PathBuf>) -> Self {
         Self { file: file.into(), inotify: None }
     }
 
@@ -62,7 +62,7 @@ mod tests {
     fn only_a_watched_file_that_nobody_has_written_means_no_news() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("news");
-        let mut news = News::of(&file);
+        let mut news = StatusWatcher::new(&file);
         let mut twice = || [(); 2].map(|()| news.wait(Duration::ZERO));
         for _ in 0..2 {
             assert_eq!(twice(), [true, true], "no file");
