@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use palisade_core::config::Operator;
 use palisade_core::record;
 use palisade_journal::certificate::{self, BYTES_MAX};
-use palisade_journal::{self as journal, Line, LineHash, incident};
+use palisade_journal::{self as journal, JournalLine, LineHash, incident};
 use palisade_os::config_file::accepted::load_usable;
 
 use crate::command::{Ended, Failure, print, write_new};
@@ -32,8 +32,8 @@ pub(crate) fn export_drill(note: &str, out: &Path) -> Ended {
     let (journal, mut first, mut end) = (Path::new(JOURNAL), None, None);
     let scanned = journal::scan_kind(journal, "job", |line| {
         if let Some(job) = job_of(&line).filter(|job| job.note_name == note) {
-            first.get_or_insert(line.n);
-            end = job.report.map(|_| (line.n, line.host, job.text)).or(end.take());
+            first.get_or_insert(line.number);
+            end = job.report.map(|_| (line.number, line.host, job.text)).or(end.take());
         }
     });
     scanned.map_err(|error| Failure::failed(format!("{JOURNAL}: {error}")))?;
@@ -61,10 +61,10 @@ pub(crate) fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Optio
         )));
     }
     let made = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let bytes = certificate::make(about, journal_of, headline, &copied.lines, first, copied.newest, &made)
+    let bytes = certificate::create(about, journal_of, headline, &copied.lines, first, copied.newest, &made)
         .map_err(|error| Failure::failed(error.to_string()))?;
     // A certificate that would not pass the verification is not handed out.
-    if let Err(flaw) = certificate::check(&bytes, &operators_here(config)) {
+    if let Err(flaw) = certificate::verify(&bytes, &operators_here(config)) {
         return Err(Failure::failed(format!(
             "no fence certificate was made, because the audit log was changed or damaged. Record {}: {flaw}. To check the whole audit log, run \
              `palisade audit verify {}`",
@@ -87,8 +87,8 @@ pub(crate) fn certify(part: &Part<'_>, journal: &Path, config: &Path, out: Optio
 }
 
 /// The job record in a line of the audit log, if the line has one.
-pub(crate) fn job_of(line: &Line) -> Option<record::Job> {
-    incident::event(line)?.as_kind::<record::Job>().cloned()
+pub(crate) fn job_of(line: &JournalLine) -> Option<record::Job> {
+    incident::parse_event(line)?.as_kind::<record::Job>().cloned()
 }
 
 /// Those of a configuration that may not be there.
@@ -123,9 +123,9 @@ fn copy(journal: &Path, first: u64) -> Result<Copied, Failure> {
     });
     scanned.map_err(failed)?;
     if is_cut {
-        let last = journal::page(journal, None, 1).map_err(failed)?.entries.pop();
+        let last = journal::read_page(journal, None, 1).map_err(failed)?.entries.pop();
         let scanned =
-            journal::scan_raw(journal, last.map_or(copied.newest.0, |line| line.n), |_, hash, n| {
+            journal::scan_raw(journal, last.map_or(copied.newest.0, |line| line.number), |_, hash, n| {
                 copied.newest = (n, hash);
                 ControlFlow::Continue(())
             });

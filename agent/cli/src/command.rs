@@ -74,7 +74,7 @@ impl Failure {
         ))
     }
 
-    /// Adds a way out to the message, if `is_one` is true.
+    /// Adds a way out to the message, if `is_certificate` is true.
     pub(crate) fn with(mut self, is_one: bool, way_out: &str) -> Self {
         if is_one {
             self.message = format!("{}. {way_out}", self.message);

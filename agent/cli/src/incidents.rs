@@ -5,10 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use palisade_core::config::Workload;
-use palisade_journal::Line;
-use palisade_journal::excerpt::{NEWEST_FOR_NAME, NEWEST_RECORDS, Source as _, excerpt};
-use palisade_journal::incident::story::Story;
-use palisade_journal::incident::{self, Account, Moment, Names, Needs};
+use palisade_journal::JournalLine;
+use palisade_journal::excerpt::{
+    JournalSource as _, NEWEST_RECORD_COUNT, NEWEST_RECORD_COUNT_FOR_NAME, read_excerpt,
+};
+use palisade_journal::incident::selection::JournalExcerpt;
+use palisade_journal::incident::{self, ClusterNames, IncidentReport, TimedRecord, WorkloadNeeds};
 use palisade_os::config_file::accepted::load_usable;
 
 use crate::command::Failure;
@@ -47,41 +49,49 @@ impl<'a> About<'a> {
 
 /// The records of every journal named, and how many older ones were not looked at.
 pub(crate) struct Records {
-    pub(crate) moments: Vec<Moment>,
+    pub(crate) moments: Vec<TimedRecord>,
     pub(crate) left_out: u64,
 }
 
 /// The incident that is asked about, of one journal, and that journal's records.
-pub(crate) fn account(journal: &Path, config: &Path, about: &str) -> Result<(Account, Vec<Line>), Failure> {
+pub(crate) fn account(
+    journal: &Path,
+    config: &Path,
+    about: &str,
+) -> Result<(IncidentReport, Vec<JournalLine>), Failure> {
     let names = names(config);
     let (records, about) = read_about(&[journal.to_owned()], &names, Some(about))?;
     let account = find(&records, &names, &about)?;
-    Ok((account, records.moments.into_iter().map(|moment| moment.entry).collect()))
+    Ok((account, records.moments.into_iter().map(|moment| moment.line).collect()))
 }
 
-fn hosts(records: &Records, names: &Names) -> Vec<String> {
+fn hosts(records: &Records, names: &ClusterNames) -> Vec<String> {
     let mut hosts = names.hosts.clone();
-    hosts.extend(incident::hosts(&records.moments));
+    hosts.extend(incident::mentioned_hosts(&records.moments));
     hosts.sort();
     hosts.dedup();
     hosts
 }
 
 /// Explains the incident that `about` selects among `records`.
-pub(crate) fn find(records: &Records, names: &Names, about: &About<'_>) -> Result<Account, Failure> {
+pub(crate) fn find(
+    records: &Records,
+    names: &ClusterNames,
+    about: &About<'_>,
+) -> Result<IncidentReport, Failure> {
     let known = hosts(records, names);
     match about {
         About::Host(host) if known.iter().any(|known| known == host) => {
-            Ok(incident::of_host(&records.moments, host, names))
+            Ok(incident::report_for_host(&records.moments, host, names))
         }
-        About::Host(name) => incident::of_workload(&records.moments, name, names)
-            .or_else(|| incident::of_site(&records.moments, name, names))
+        About::Host(name) => incident::report_for_workload(&records.moments, name, names)
+            .or_else(|| incident::report_for_site(&records.moments, name, names))
             .ok_or_else(|| {
-                let mut workloads = incident::workloads(&records.moments);
+                let mut workloads = incident::mentioned_workloads(&records.moments);
                 workloads.extend(names.workloads.keys().cloned());
                 Failure::failed(unknown_name(name, &known, &workloads))
             }),
-        About::Record(n, writer) => incident::of_record(&records.moments, *n, *writer, names)
+        About::Record(n, writer) => incident::report_for_record(&records.moments, *n, *writer, names)
             .ok_or_else(|| Failure::failed(unknown_record(*n))),
         About::Everything => Err(Failure::usage("give the name of a host or the number of an audit record")),
     }
@@ -90,24 +100,28 @@ pub(crate) fn find(records: &Records, names: &Names, about: &About<'_>) -> Resul
 /// The records that tell of the subject `word`, or else of the newest incidents.
 pub(crate) fn read_about<'a>(
     journals: &[PathBuf],
-    names: &Names,
+    names: &ClusterNames,
     word: Option<&'a str>,
 ) -> Result<(Records, About<'a>), Failure> {
     // A number may be the name of a host that only the records know.
     let is_name = matches!(About::parse(word, &names.hosts), About::Host(_) | About::Everything);
     let records = read(journals, |dir| {
-        let newest =
-            dir.page(None, if is_name && word.is_some() { NEWEST_FOR_NAME } else { NEWEST_RECORDS })?;
-        if is_name { excerpt(dir, newest, word, names) } else { Ok(newest) }
+        let newest = dir.read_page(
+            None,
+            if is_name && word.is_some() { NEWEST_RECORD_COUNT_FOR_NAME } else { NEWEST_RECORD_COUNT },
+        )?;
+        if is_name { read_excerpt(dir, newest, word, names) } else { Ok(newest) }
     })?;
     let about = About::parse(word, &hosts(&records, names));
     match about {
-        About::Record(n, _) if !records.moments.iter().any(|moment| moment.entry.n == n) => {
-            let before = n.saturating_add(NEWEST_RECORDS as u64 / 2 + 1);
-            Ok((read(journals, |dir| dir.page(Some(before), NEWEST_RECORDS))?, about))
+        About::Record(n, _) if !records.moments.iter().any(|moment| moment.line.number == n) => {
+            let before = n.saturating_add(NEWEST_RECORD_COUNT as u64 / 2 + 1);
+            Ok((read(journals, |dir| dir.read_page(Some(before), NEWEST_RECORD_COUNT))?, about))
         }
         About::Host(name) if !is_name => {
-            let read_one = |dir: &Path| excerpt(dir, dir.page(None, NEWEST_FOR_NAME)?, Some(name), names);
+            let read_one = |dir: &Path| {
+                read_excerpt(dir, dir.read_page(None, NEWEST_RECORD_COUNT_FOR_NAME)?, Some(name), names)
+            };
             Ok((read(journals, read_one)?, about))
         }
         About::Record(..) | About::Host(_) | About::Everything => Ok((records, about)),
@@ -117,20 +131,20 @@ pub(crate) fn read_about<'a>(
 /// Reads each audit log with `read_one`, and merges their records.
 pub(crate) fn read(
     journals: &[PathBuf],
-    read_one: impl Fn(&Path) -> io::Result<Story>,
+    read_one: impl Fn(&Path) -> io::Result<JournalExcerpt>,
 ) -> Result<Records, Failure> {
     let (mut all, mut left_out) = (Vec::new(), 0);
     for dir in journals {
         let story = read_one(dir).map_err(|error| Failure::failed(unreadable(dir, &error)))?;
-        left_out = story.left_out.saturating_add(left_out);
+        left_out = story.omitted_count.saturating_add(left_out);
         all.push(story.entries);
     }
-    Ok(Records { moments: incident::merge(all), left_out })
+    Ok(Records { moments: incident::merge_journals(all), left_out })
 }
 
 /// Which host each device fences and what each workload needs, if the configuration can be read. The journal can be explained without it.
-pub(crate) fn names(config: &Path) -> Names {
-    let Ok(usable) = load_usable(config) else { return Names::default() };
+pub(crate) fn names(config: &Path) -> ClusterNames {
+    let Ok(usable) = load_usable(config) else { return ClusterNames::default() };
     let cluster = usable.config.cluster();
     let host = |device: &palisade_core::config::Device| {
         Some((device.name.clone(), cluster.host(device.target_host)?.name.clone()))
@@ -138,17 +152,17 @@ pub(crate) fn names(config: &Path) -> Names {
     let workload = |workload: &Workload| {
         let hosts = workload.hosts.iter().filter_map(|id| Some(cluster.host(*id)?.name.clone()));
         let earlier = workload.start_after.iter().filter_map(|id| Some(cluster.workload(*id)?.name.clone()));
-        let needs = Needs {
+        let needs = WorkloadNeeds {
             hosts: hosts.collect(),
             storages: workload.required_storages.clone(),
-            workloads: earlier.collect(),
+            start_after: earlier.collect(),
         };
         (workload.name.clone(), needs)
     };
-    Names {
-        devices: cluster.devices.iter().filter_map(host).collect(),
+    ClusterNames {
+        host_by_device: cluster.devices.iter().filter_map(host).collect(),
         hosts: cluster.hosts.iter().map(|host| host.name.clone()).collect(),
-        sites: cluster
+        site_by_host: cluster
             .hosts
             .iter()
             .filter_map(|host| Some((host.name.clone(), host.site.clone()?)))

@@ -1,20 +1,20 @@
 //! Records as they are, one line each, with the time between them.
 
 use palisade_client::duration::decimal_seconds;
-use palisade_journal::Line;
-use palisade_journal::incident::story::Story;
+use palisade_journal::JournalLine;
+use palisade_journal::incident::selection::JournalExcerpt;
 
 /// After such a gap the clock starts anew: another incident.
 const NEW_STORY_MS: u64 = 60_000;
 
 /// Each incident under its date, its lines with the time since its first.
-pub(crate) fn render(story: &Story) -> String {
+pub(crate) fn render(story: &JournalExcerpt) -> String {
     let mut text = String::new();
-    if story.left_out > 0 {
-        text.push_str(&format!("({} older records are not shown)\n", story.left_out));
+    if story.omitted_count > 0 {
+        text.push_str(&format!("({} older records are not shown)\n", story.omitted_count));
     }
-    let mut start: Option<&Line> = None;
-    let mut last: Option<&Line> = None;
+    let mut start: Option<&JournalLine> = None;
+    let mut last: Option<&JournalLine> = None;
     for entry in &story.entries {
         let goes_on = last.is_some_and(|last| {
             last.host == entry.host
@@ -33,7 +33,7 @@ pub(crate) fn render(story: &Story) -> String {
         last = Some(entry);
         let since = entry.boot_ms.saturating_sub(first.boot_ms);
         let at = format!("+{} s", decimal_seconds(since));
-        text.push_str(&format!("{at:>12}  {}\n", entry.sentence()));
+        text.push_str(&format!("{at:>12}  {}\n", entry.describe()));
     }
     text
 }
@@ -44,13 +44,13 @@ mod tests {
 
     use super::*;
 
-    fn entry(n: u64, boot_ms: u64, text: &str) -> Line {
-        Line {
-            n,
+    fn entry(n: u64, boot_ms: u64, text: &str) -> JournalLine {
+        JournalLine {
+            number: n,
             time: format!("2026-11-20T14:00:00.{n:03}Z"),
             boot_ms,
             host: "a".into(),
-            life: "0123456789abcdef".into(),
+            incarnation: "0123456789abcdef".into(),
             event: json!({ "kind": text }),
         }
     }
@@ -64,7 +64,8 @@ mod tests {
             entry(4, 9, "boot"),
         ];
         assert_eq!(
-            render(&Story { entries, left_out: 3 }).trim_start_matches("(3 older records are not shown)\n"),
+            render(&JournalExcerpt { entries, omitted_count: 3 })
+                .trim_start_matches("(3 older records are not shown)\n"),
             "\n2026-11-20T14:00:00.001Z on host a
     +0.000 s  one
     +1.234 s  two

@@ -1,28 +1,29 @@
 //! The records of one journal that are needed to explain an incident, however old it is: the newest records, and if they do not tell,
-//! the records around each of the [`Marks`], from the newest mark back to the incident.
+//! the records around each of the [`JournalMarks`], from the newest mark back to the incident.
 //!
 //! The journal may be on this host or on another one. Its size changes neither the number of requests nor the memory (SAFE-12).
 
 use std::io;
 use std::path::Path;
 
-use crate::incident::story::Story;
-use crate::incident::{self, Names};
-use crate::{Line, Marks};
+use crate::incident::selection::JournalExcerpt;
+use crate::incident::{self, ClusterNames};
+use crate::{JournalLine, JournalMarks};
 
 /// The newest records, which are read for a question without a name: some months of a quiet cluster.
-pub const NEWEST_RECORDS: usize = 20_000;
+pub const NEWEST_RECORD_COUNT: usize = 20_000;
 /// The newest records that are read for a question about a name, for which older records can be searched.
-pub const NEWEST_FOR_NAME: usize = 2_000;
+pub const NEWEST_RECORD_COUNT_FOR_NAME: usize = 2_000;
 /// The most incidents in the list of all incidents, the newest.
 pub const INCIDENTS_MAX: usize = 20;
 /// An incident makes some hundreds of records.
-const WINDOW: Window = Window { before: 500, after: 1_000, newest: NEWEST_RECORDS as u64 };
+const WINDOW: MarkWindow =
+    MarkWindow { records_before: 500, records_after: 1_000, tail_records: NEWEST_RECORD_COUNT as u64 };
 /// The most marks around which records are read: more than a search for a name returns.
 const WINDOWS_MAX: usize = 24;
 
 /// A journal.
-pub trait Source {
+pub trait JournalSource {
     /// Why the journal cannot be read.
     type Error;
 
@@ -30,25 +31,25 @@ pub trait Source {
     ///
     /// # Errors
     /// The journal cannot be read.
-    fn page(&self, before: Option<u64>, count: usize) -> Result<Story, Self::Error>;
+    fn read_page(&self, before: Option<u64>, count: usize) -> Result<JournalExcerpt, Self::Error>;
 
-    /// See [`crate::marks()`].
+    /// See [`crate::find_marks()`].
     ///
     /// # Errors
     /// The journal cannot be read.
-    fn marks(&self, names: &[String], before: u64) -> Result<Marks, Self::Error>;
+    fn find_marks(&self, names: &[String], before: u64) -> Result<JournalMarks, Self::Error>;
 }
 
 /// The directory of a journal.
-impl Source for Path {
+impl JournalSource for Path {
     type Error = io::Error;
 
-    fn page(&self, before: Option<u64>, count: usize) -> io::Result<Story> {
-        crate::page(self, before, count)
+    fn read_page(&self, before: Option<u64>, count: usize) -> io::Result<JournalExcerpt> {
+        crate::read_page(self, before, count)
     }
 
-    fn marks(&self, names: &[String], before: u64) -> io::Result<Marks> {
-        crate::marks(self, names, before)
+    fn find_marks(&self, names: &[String], before: u64) -> io::Result<JournalMarks> {
+        crate::find_marks(self, names, before)
     }
 }
 
@@ -57,28 +58,33 @@ impl Source for Path {
 ///
 /// # Errors
 /// The journal cannot be read.
-pub fn excerpt<S: Source + ?Sized>(
+pub fn read_excerpt<S: JournalSource + ?Sized>(
     source: &S,
-    newest: Story,
+    newest: JournalExcerpt,
     name: Option<&str>,
-    names: &Names,
-) -> Result<Story, S::Error> {
-    answer(source, newest, Question { name, names, window: WINDOW, incidents: 0 })
+    names: &ClusterNames,
+) -> Result<JournalExcerpt, S::Error> {
+    extend_excerpt(
+        source,
+        newest,
+        ExcerptQuery { subject: name, cluster_names: names, window: WINDOW, incidents_found: 0 },
+    )
 }
 
-fn answer<S: Source + ?Sized>(
+fn extend_excerpt<S: JournalSource + ?Sized>(
     source: &S,
-    mut newest: Story,
-    mut question: Question<'_>,
-) -> Result<Story, S::Error> {
+    mut newest: JournalExcerpt,
+    mut question: ExcerptQuery<'_>,
+) -> Result<JournalExcerpt, S::Error> {
     let reach = question.window;
-    let Some(mut first) = newest.entries.first().map(|line| line.n) else { return Ok(newest) };
-    if newest.left_out == 0 || question.is_answered_by(&mut newest.entries) {
+    let Some(mut first) = newest.entries.first().map(|line| line.number) else { return Ok(newest) };
+    if newest.omitted_count == 0 || question.is_answered_by(&mut newest.entries) {
         return Ok(newest);
     }
-    let oldest = first.saturating_sub(newest.left_out);
-    let recent = newest.entries.last().map_or(first, |line| line.n).saturating_sub(reach.newest);
-    let Marks { mut numbers, endings } = source.marks(&question.searched(), first)?;
+    let oldest = first.saturating_sub(newest.omitted_count);
+    let recent = newest.entries.last().map_or(first, |line| line.number).saturating_sub(reach.tail_records);
+    let JournalMarks { record_numbers: mut numbers, alarm_end_records: endings } =
+        source.find_marks(&question.searched(), first)?;
     // If nothing has happened, the answer says since when.
     numbers.push(oldest);
     numbers.sort_unstable();
@@ -87,10 +93,10 @@ fn answer<S: Source + ?Sized>(
         if mark >= first.saturating_add(reach.margin()) || first <= oldest {
             continue;
         }
-        let before = if mark > recent { first } else { mark.saturating_add(reach.after).min(first) };
-        let count = before.saturating_sub(mark.saturating_sub(reach.before));
-        let mut window = source.page(Some(before), usize::try_from(count).unwrap_or_default())?.entries;
-        first = window.first().map_or(first, |line| line.n);
+        let before = if mark > recent { first } else { mark.saturating_add(reach.records_after).min(first) };
+        let count = before.saturating_sub(mark.saturating_sub(reach.records_before));
+        let mut window = source.read_page(Some(before), usize::try_from(count).unwrap_or_default())?.entries;
+        first = window.first().map_or(first, |line| line.number);
         let is_answered = question.is_answered_by(&mut window);
         entries.append(&mut window);
         windows += 1;
@@ -98,57 +104,62 @@ fn answer<S: Source + ?Sized>(
             break;
         }
     }
-    entries.extend(endings.into_iter().filter(|line| line.n > first));
-    entries.sort_by_key(|line| line.n);
-    entries.dedup_by_key(|line| line.n);
-    Ok(Story { entries, left_out: first.saturating_sub(oldest) })
+    entries.extend(endings.into_iter().filter(|line| line.number > first));
+    entries.sort_by_key(|line| line.number);
+    entries.dedup_by_key(|line| line.number);
+    Ok(JournalExcerpt { entries, omitted_count: first.saturating_sub(oldest) })
 }
 
 /// How many records are read around a mark.
 #[derive(Clone, Copy)]
-struct Window {
+struct MarkWindow {
     /// These show which hosts had a vote, and which alarms were active.
-    before: u64,
-    after: u64,
+    records_before: u64,
+    records_after: u64,
     /// From a mark among so many of the newest records, all later records are read.
-    newest: u64,
+    tail_records: u64,
 }
 
-impl Window {
+impl MarkWindow {
     /// An incident with fewer records before it may have begun earlier.
     fn margin(self) -> u64 {
-        self.before / 2
+        self.records_before / 2
     }
 }
 
-struct Question<'a> {
-    name: Option<&'a str>,
-    names: &'a Names,
-    window: Window,
+struct ExcerptQuery<'a> {
+    subject: Option<&'a str>,
+    cluster_names: &'a ClusterNames,
+    window: MarkWindow,
     /// How many incidents the records so far have, if the question has no name.
-    incidents: usize,
+    incidents_found: usize,
 }
 
-impl Question<'_> {
+impl ExcerptQuery<'_> {
     /// The names that the records of the incident may have. An order about a site names none of its hosts.
     fn searched(&self) -> Vec<String> {
-        let Some(name) = self.name else { return Vec::new() };
-        let hosts = self.names.sites.iter().filter(|(_, site)| *site == name).map(|(host, _)| host);
-        [name.to_owned()].into_iter().chain(hosts.chain(self.names.sites.get(name)).cloned()).collect()
+        let Some(name) = self.subject else { return Vec::new() };
+        let hosts =
+            self.cluster_names.site_by_host.iter().filter(|(_, site)| *site == name).map(|(host, _)| host);
+        [name.to_owned()]
+            .into_iter()
+            .chain(hosts.chain(self.cluster_names.site_by_host.get(name)).cloned())
+            .collect()
     }
 
     /// Whether the records before these consecutive `lines` are not needed. The lines stay as they are.
-    fn is_answered_by(&mut self, lines: &mut Vec<Line>) -> bool {
-        let first = lines.first().map_or(0, |line| line.n);
-        let moments = incident::merge(vec![std::mem::take(lines)]);
-        let is_answered = if let Some(name) = self.name {
-            let began = incident::last_began(&moments, name, self.names);
-            began.is_some_and(|began| began.n >= first.saturating_add(self.window.margin()))
+    fn is_answered_by(&mut self, lines: &mut Vec<JournalLine>) -> bool {
+        let first = lines.first().map_or(0, |line| line.number);
+        let moments = incident::merge_journals(vec![std::mem::take(lines)]);
+        let is_answered = if let Some(name) = self.subject {
+            let began = incident::last_incident_start(&moments, name, self.cluster_names);
+            began.is_some_and(|began| began.number >= first.saturating_add(self.window.margin()))
         } else {
-            self.incidents += incident::newest(&moments, self.names, INCIDENTS_MAX).len();
-            self.incidents >= INCIDENTS_MAX
+            self.incidents_found +=
+                incident::newest_reports(&moments, self.cluster_names, INCIDENTS_MAX).len();
+            self.incidents_found >= INCIDENTS_MAX
         };
-        lines.extend(moments.into_iter().map(|moment| moment.entry));
+        lines.extend(moments.into_iter().map(|moment| moment.line));
         is_answered
     }
 }

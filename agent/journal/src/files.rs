@@ -9,13 +9,13 @@ use palisade_client::format_versions::{DocumentError, JOURNAL_LINE};
 use crate::line::MAX_LINE_BYTES;
 
 /// `journal-000000000001.jsonl`: named after its first line.
-pub fn name(first_n: u64) -> String {
+pub fn file_name(first_n: u64) -> String {
     format!("journal-{first_n:012}.jsonl")
 }
 
 /// The journal's files, oldest first. Every reader and the writer begin here, so none of them uses a journal of a later release.
 pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let files = numbered(dir, "journal-", ".jsonl")?;
+    let files = list_numbered(dir, "journal-", ".jsonl")?;
     // A new format begins with a new file, and the newest file may still be empty.
     if let Some((path, line)) = files.iter().rev().find_map(|(_, path)| Some((path, first_line(path)?))) {
         JOURNAL_LINE.check_version(&line).map_err(|newer| DocumentError::Newer(newer).with_path(path))?;
@@ -40,8 +40,8 @@ pub(crate) fn open(path: &Path) -> io::Result<Option<File>> {
 }
 
 /// The lines of a file of the journal.
-pub fn lines<R: Read>(file: R) -> Lines<R> {
-    Lines::new(BufReader::with_capacity(64 * 1024, file), MAX_LINE_BYTES)
+pub fn lines<R: Read>(file: R) -> LineReader<R> {
+    LineReader::new(BufReader::with_capacity(64 * 1024, file), MAX_LINE_BYTES)
 }
 
 /// The files in `dir` whose names are `before`, a number and `after`, by their numbers.
@@ -49,7 +49,7 @@ pub fn lines<R: Read>(file: R) -> Lines<R> {
     clippy::disallowed_methods,
     reason = "this crate does not use palisade_os, and returns each failure"
 )]
-pub fn numbered(dir: &Path, before: &str, after: &str) -> io::Result<Vec<(u64, PathBuf)>> {
+pub fn list_numbered(dir: &Path, before: &str, after: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -68,21 +68,21 @@ pub struct RawLine<'a> {
     /// Without its newline.
     pub bytes: &'a [u8],
     /// Whether it ended with a newline.
-    pub terminated: bool,
+    pub is_terminated: bool,
     /// Where the next line begins.
-    pub end_at: u64,
+    pub end_offset: u64,
 }
 
 /// Reads a file line by line, holding no more of it than the longest line: a longer run of bytes without a newline comes in pieces, none
 /// of which is a line.
-pub struct Lines<R> {
+pub struct LineReader<R> {
     reader: BufReader<R>,
     longest: usize,
     buffer: Vec<u8>,
     at: u64,
 }
 
-impl<R: Read> Lines<R> {
+impl<R: Read> LineReader<R> {
     /// `longest` is the length of the longest line, in bytes.
     pub fn new(reader: BufReader<R>, longest: usize) -> Self {
         Self { reader, longest, buffer: Vec::new(), at: 0 }
@@ -100,7 +100,7 @@ impl<R: Read> Lines<R> {
         self.at += read as u64;
         let terminated = self.buffer.last() == Some(&b'\n');
         let bytes = self.buffer.strip_suffix(b"\n").unwrap_or(&self.buffer);
-        Ok(Some(RawLine { bytes, terminated, end_at: self.at }))
+        Ok(Some(RawLine { bytes, is_terminated: terminated, end_offset: self.at }))
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
         for (first_n, text, is_known) in
             [(1, "{\"n\":1}\n", true), (2, "{\"n\":2,\"format\":2}\n", false), (3, "", false)]
         {
-            fs::write(dir.path().join(name(first_n)), text).unwrap();
+            fs::write(dir.path().join(file_name(first_n)), text).unwrap();
             assert_eq!(list(dir.path()).is_ok(), is_known, "{text}");
         }
     }

@@ -13,9 +13,9 @@ use std::time::SystemTime;
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use serde_json::Value;
 
-use crate::line::{Draft, LineHash, check, encode};
-use crate::read::parse;
-use crate::verify::{ChainError, Summary, verify_lines};
+use crate::line::{DraftRecord, LineHash, encode, verify_hash};
+use crate::read::parse_line;
+use crate::verify::{ChainError, ChainSummary, verify_lines};
 
 pub use crate::certificate::fuzz::fence_certificate;
 
@@ -23,7 +23,7 @@ pub use crate::certificate::fuzz::fence_certificate;
 const LINES_MAX: usize = 12;
 
 /// A journal of some lines whose events the bytes tell: arbitrary JSON, or a string.
-pub fn journal(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
+pub fn arbitrary_journal(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
     let (mut out, mut prev) = (Vec::new(), LineHash::NONE);
     for n in 1..=1 + bytes.read_below(LINES_MAX) as u64 {
         let part = bytes.read_chunk();
@@ -32,12 +32,12 @@ pub fn journal(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
             Err(_) => Value::from(String::from_utf8_lossy(part)),
         };
         let bytes = serde_json::to_vec(&event).unwrap();
-        let draft = Draft { time: SystemTime::UNIX_EPOCH, boot_ms: n, event: bytes };
+        let draft = DraftRecord { time: SystemTime::UNIX_EPOCH, boot_ms: n, event: bytes };
         let start = out.len();
         prev = encode(&mut out, n, &draft, "a", "0011223344556677", prev);
-        let line = parse(out[start..].strip_suffix(b"\n").expect("a line ends"))
+        let line = parse_line(out[start..].strip_suffix(b"\n").expect("a line ends"))
             .expect("cannot read the line that was just written");
-        assert_eq!((line.n, line.boot_ms, line.host.as_str()), (n, n, "a"));
+        assert_eq!((line.number, line.boot_ms, line.host.as_str()), (n, n, "a"));
         // Fractions are rounded when read (no event of ours has one); the hash is over the bytes and does not mind.
         assert!(
             line.event == event || has_fraction(&event),
@@ -48,13 +48,13 @@ pub fn journal(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
 }
 
 /// The lines of a journal, for other targets that fuzz what is made of one.
-pub(crate) fn lines(bytes: &[u8]) -> Vec<u8> {
-    journal(&mut FuzzInput::new(bytes))
+pub(crate) fn arbitrary_journal_lines(bytes: &[u8]) -> Vec<u8> {
+    arbitrary_journal(&mut FuzzInput::new(bytes))
 }
 
 /// A sound journal of two lines.
-pub fn sample() -> Vec<u8> {
-    journal(&mut FuzzInput::new(b"\x01\x12\x00{\"kind\":\"founded\"}\x02\x00{}"))
+pub fn sample_journal() -> Vec<u8> {
+    arbitrary_journal(&mut FuzzInput::new(b"\x01\x12\x00{\"kind\":\"founded\"}\x02\x00{}"))
 }
 
 fn has_fraction(event: &Value) -> bool {
@@ -67,8 +67,8 @@ fn has_fraction(event: &Value) -> bool {
 }
 
 /// Checks the chain of a journal that has only this file.
-pub fn verified(file: &[u8]) -> Result<Summary, ChainError> {
-    let mut summary = Summary::EMPTY;
+pub fn verify_file(file: &[u8]) -> Result<ChainSummary, ChainError> {
+    let mut summary = ChainSummary::EMPTY;
     verify_lines(file, Path::new("journal-000000000001.jsonl"), 1, true, &mut summary).map(|()| summary)
 }
 
@@ -82,14 +82,14 @@ pub fn journal_line(bytes: &[u8]) {
     if bytes.read_u8().is_multiple_of(4) {
         return line(bytes.rest());
     }
-    let sound = journal(&mut bytes);
-    let summary = verified(&sound).expect("the check rejects an unchanged journal");
-    assert_eq!((summary.first_n, summary.unfinished_bytes), (1, 0));
+    let sound = arbitrary_journal(&mut bytes);
+    let summary = verify_file(&sound).expect("the check rejects an unchanged journal");
+    assert_eq!((summary.first_number, summary.unfinished_bytes), (1, 0));
     let mut damaged = sound.clone();
     for _ in 0..1 + bytes.read_below(4) {
         damage(&mut damaged, &mut bytes);
     }
-    match verified(&damaged) {
+    match verify_file(&damaged) {
         Ok(summary) => {
             let good = damaged.len() - usize::try_from(summary.unfinished_bytes).unwrap();
             assert!(sound.starts_with(&damaged[..good]), "the check accepts a changed journal");
@@ -101,13 +101,13 @@ pub fn journal_line(bytes: &[u8]) {
 
 /// Any bytes as one line: what carries its own hash loses it with any change.
 fn line(bytes: &[u8]) {
-    let stated = check(bytes);
-    assert!(stated.is_some() || parse(bytes).is_none(), "a line without a valid hash was read");
+    let stated = verify_hash(bytes);
+    assert!(stated.is_some() || parse_line(bytes).is_none(), "a line without a valid hash was read");
     if stated.is_some() {
         for at in 0..bytes.len() {
             let mut other = bytes.to_vec();
             other[at] ^= 1;
-            assert!(check(&other).is_none(), "the hash does not cover byte {at}");
+            assert!(verify_hash(&other).is_none(), "the hash does not cover byte {at}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::line::{self, Line, Unparsed};
+use crate::line::{self, JournalLine, UnparsedLine};
 use crate::{files, read};
 
 /// A part ends after so many bytes of records, or after so many bytes were passed over.
@@ -15,11 +15,12 @@ const PASSED_MAX: usize = 8 << 20;
 
 /// A part of a journal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct HistoryChunk {
     /// The records that are not routine, oldest first.
-    pub entries: Vec<Line>,
+    pub entries: Vec<JournalLine>,
     /// The number with which the next part begins.
-    pub next: u64,
+    #[serde(rename = "next")]
+    pub next_record_number: u64,
     /// Whether the journal has no more records at present.
     pub is_last: bool,
 }
@@ -31,7 +32,7 @@ fn is_routine(kind: &str, names_host: impl FnOnce() -> bool) -> bool {
 
 /// Whether [`read()`] returns this record.
 #[must_use]
-pub fn has(line: &Line) -> bool {
+pub fn is_in_history(line: &JournalLine) -> bool {
     let text = |field| line.event.get(field).and_then(Value::as_str);
     !is_routine(text("kind").unwrap_or_default(), || text("host").is_some())
 }
@@ -40,34 +41,36 @@ pub fn has(line: &Line) -> bool {
 ///
 /// # Errors
 /// The journal cannot be read.
-pub fn read(dir: &Path, from: u64) -> io::Result<Part> {
+pub fn read(dir: &Path, from: u64) -> io::Result<HistoryChunk> {
     let (files, mut part, mut kept, mut passed) =
-        (files::list(dir)?, Part { next: from, ..Part::default() }, 0, 0);
+        (files::list(dir)?, HistoryChunk { next_record_number: from, ..HistoryChunk::default() }, 0, 0);
     let older = files.partition_point(|(first, _)| *first <= from).saturating_sub(1);
     for (_, path) in files.iter().skip(older) {
         let Some(file) = files::open(path)? else { continue };
         let mut lines = files::lines(file);
         while let Some(raw) = lines.next()? {
-            let Some(n) = line::number(raw.bytes).filter(|n| *n >= part.next && raw.terminated) else {
+            let Some(n) =
+                line::parse_number(raw.bytes).filter(|n| *n >= part.next_record_number && raw.is_terminated)
+            else {
                 continue;
             };
             passed += raw.bytes.len();
             let is_wanted =
-                |line: Unparsed<'_>| !is_routine(line.kind, || line.fields.contains(r#""host":""#));
+                |line: UnparsedLine<'_>| !is_routine(line.kind, || line.fields.contains(r#""host":""#));
             let is_full = kept >= KEPT_MAX || passed >= PASSED_MAX;
             // A damaged line may have any number.
-            if (is_full || n > part.next) && line::check(raw.bytes).is_none() {
+            if (is_full || n > part.next_record_number) && line::verify_hash(raw.bytes).is_none() {
                 continue;
             }
             if is_full {
-                return Ok(Part { next: n, ..part });
+                return Ok(HistoryChunk { next_record_number: n, ..part });
             }
-            if Unparsed::of(raw.bytes).is_none_or(is_wanted) {
+            if UnparsedLine::split(raw.bytes).is_none_or(is_wanted) {
                 kept += raw.bytes.len();
-                part.entries.extend(read::parse(raw.bytes));
+                part.entries.extend(read::parse_line(raw.bytes));
             }
-            part.next = n.saturating_add(1);
+            part.next_record_number = n.saturating_add(1);
         }
     }
-    Ok(Part { is_last: true, ..part })
+    Ok(HistoryChunk { is_last: true, ..part })
 }

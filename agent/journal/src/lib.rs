@@ -16,7 +16,7 @@ mod read;
 pub mod testing;
 mod verify;
 
-pub use line::{Line, LineHash, MAX_EVENT_BYTES};
-pub use marks::{Marks, NAMES_MAX, marks};
-pub use read::{last_matching, page, scan, scan_file, scan_kind, scan_raw, tail};
-pub use verify::{Broken, ChainError, Summary, follows, verify};
+pub use line::{JournalLine, LineHash, MAX_EVENT_BYTES};
+pub use marks::{JournalMarks, NAMES_MAX, find_marks};
+pub use read::{last_matching, read_page, read_tail, scan, scan_file, scan_kind, scan_raw};
+pub use verify::{ChainError, ChainErrorKind, ChainSummary, verify, verify_line};

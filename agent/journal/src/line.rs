@@ -28,7 +28,7 @@ impl LineHash {
     pub const NONE: Self = Self([0; 32]);
 
     /// Of bytes that are no line.
-    pub(crate) fn over(bytes: &[u8]) -> Self {
+    pub(crate) fn from_content(bytes: &[u8]) -> Self {
         Self::of(&[bytes])
     }
 
@@ -57,9 +57,10 @@ impl fmt::Debug for LineHash {
 
 /// A line as read back, without what chains it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
+pub struct JournalLine {
     /// Its number in the chain, from 1.
-    pub n: u64,
+    #[serde(rename = "n")]
+    pub number: u64,
     /// The wall clock when it was appended: RFC 3339, UTC, milliseconds. For people; nothing is decided by it.
     pub time: String,
     /// CLOCK_BOOTTIME when it was appended, in milliseconds.
@@ -67,14 +68,15 @@ pub struct Line {
     /// The host that wrote it.
     pub host: String,
     /// That host's life, in hexadecimal.
-    pub life: String,
+    #[serde(rename = "life")]
+    pub incarnation: String,
     /// The record.
     pub event: Value,
 }
 
-impl Line {
+impl JournalLine {
     /// The event in words. An event that this program does not know, because a later version wrote it, is shown with its fields.
-    pub fn sentence(&self) -> String {
+    pub fn describe(&self) -> String {
         if let Ok(known) = Event::deserialize(&self.event) {
             return sanitize_line(&known.to_string());
         }
@@ -104,14 +106,14 @@ fn in_words(value: &Value) -> String {
 }
 
 /// The number with which a line begins, whatever follows.
-pub(crate) fn number(line: &[u8]) -> Option<u64> {
+pub(crate) fn parse_number(line: &[u8]) -> Option<u64> {
     let rest = line.strip_prefix(b"{\"n\":")?;
     let digits = rest.split(|byte| *byte == b',').next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
 /// The parts of a line, as a search for bytes finds them. Neither its hash nor its JSON is checked.
-pub(crate) struct Unparsed<'a> {
+pub(crate) struct UnparsedLine<'a> {
     pub(crate) whole: &'a str,
     /// The fields before the event.
     pub(crate) head: &'a str,
@@ -121,9 +123,9 @@ pub(crate) struct Unparsed<'a> {
     pub(crate) fields: &'a str,
 }
 
-impl<'a> Unparsed<'a> {
+impl<'a> UnparsedLine<'a> {
     /// `None`: these bytes are not a line whose event begins with its kind.
-    pub(crate) fn of(bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn split(bytes: &'a [u8]) -> Option<Self> {
         const CHAIN: usize = r#","prev":"","hash":""}"#.len() + 2 * 64;
         let whole = std::str::from_utf8(bytes).ok()?;
         let (head, event) = whole.get(1..whole.len().checked_sub(CHAIN)?)?.split_once('{')?;
@@ -132,7 +134,7 @@ impl<'a> Unparsed<'a> {
     }
 
     pub(crate) fn number(&self) -> Option<u64> {
-        number(self.whole.as_bytes())
+        parse_number(self.whole.as_bytes())
     }
 
     pub(crate) fn boot_ms(&self) -> Option<u64> {
@@ -142,25 +144,34 @@ impl<'a> Unparsed<'a> {
 
 /// The fields that chain one line to the next.
 #[derive(Deserialize)]
-pub struct Links {
+pub struct ChainLinks {
     /// The number of the line.
-    pub n: u64,
+    #[serde(rename = "n")]
+    pub number: u64,
     /// The hash of the previous line.
-    pub prev: String,
+    #[serde(rename = "prev")]
+    pub previous_hash: String,
 }
 
 /// A record before it has its place in the chain.
-pub struct Draft {
-    /// See [`Line::time`].
+pub struct DraftRecord {
+    /// See [`JournalLine::time`].
     pub time: SystemTime,
-    /// See [`Line::boot_ms`].
+    /// See [`JournalLine::boot_ms`].
     pub boot_ms: u64,
     /// The event as JSON.
     pub event: Vec<u8>,
 }
 
 /// Writes `draft` as line `n` after the line `prev` into `out`; returns its hash.
-pub fn encode(out: &mut Vec<u8>, n: u64, draft: &Draft, host: &str, life: &str, prev: LineHash) -> LineHash {
+pub fn encode(
+    out: &mut Vec<u8>,
+    n: u64,
+    draft: &DraftRecord,
+    host: &str,
+    life: &str,
+    prev: LineHash,
+) -> LineHash {
     let start = out.len();
     let time = humantime::format_rfc3339_millis(draft.time);
     // Host names and lives hold no character that JSON escapes: the configuration and `identity` see to it. A Vec never
@@ -179,7 +190,7 @@ pub fn encode(out: &mut Vec<u8>, n: u64, draft: &Draft, host: &str, life: &str, 
 }
 
 /// The hash that a line states, if its bytes have that hash. `line` is without its newline.
-pub fn check(line: &[u8]) -> Option<LineHash> {
+pub fn verify_hash(line: &[u8]) -> Option<LineHash> {
     const TAIL: usize = r#","hash":"""#.len() + 64 + 1;
     let (body, tail) = line.split_at_checked(line.len().checked_sub(TAIL)?)?;
     let hash = LineHash::of(&[body, b"}"]);
@@ -195,7 +206,8 @@ mod tests {
     use super::*;
 
     fn line(n: u64, event: &str, prev: LineHash) -> (Vec<u8>, LineHash) {
-        let draft = Draft { time: SystemTime::UNIX_EPOCH, boot_ms: 5, event: event.as_bytes().to_vec() };
+        let draft =
+            DraftRecord { time: SystemTime::UNIX_EPOCH, boot_ms: 5, event: event.as_bytes().to_vec() };
         let mut out = Vec::new();
         let hash = encode(&mut out, n, &draft, "a", "0011223344556677", prev);
         (out, hash)
@@ -211,9 +223,9 @@ mod tests {
         );
         assert_eq!(text, format!("{body},\"hash\":\"{hash}\"}}\n"));
         assert_eq!(LineHash::of(&[body.as_bytes(), b"}"]), hash);
-        assert_eq!(check(text.trim_end().as_bytes()), Some(hash));
-        let read: Line = serde_json::from_str(&text).unwrap();
-        assert_eq!((read.n, read.boot_ms, read.event["kind"].as_str()), (1, 5, Some("started")));
+        assert_eq!(verify_hash(text.trim_end().as_bytes()), Some(hash));
+        let read: JournalLine = serde_json::from_str(&text).unwrap();
+        assert_eq!((read.number, read.boot_ms, read.event["kind"].as_str()), (1, 5, Some("started")));
     }
 
     #[test]
@@ -224,17 +236,17 @@ mod tests {
             for bit in 0..8 {
                 let mut bad = bytes.to_vec();
                 bad[at] ^= 1 << bit;
-                assert_eq!(check(&bad), None, "bit {bit} of byte {at}");
+                assert_eq!(verify_hash(&bad), None, "bit {bit} of byte {at}");
             }
         }
         for length in 0..bytes.len() {
-            assert_eq!(check(&bytes[..length]), None, "cut at {length}");
+            assert_eq!(verify_hash(&bytes[..length]), None, "cut at {length}");
         }
     }
 
     fn sentence(event: Value) -> String {
         let (time, host, life) = Default::default();
-        Line { n: 1, time, boot_ms: 5, host, life, event }.sentence()
+        JournalLine { number: 1, time, boot_ms: 5, host, incarnation: life, event }.describe()
     }
 
     #[test]

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::incident::OUTAGE_MS;
-use crate::line::{Line, Unparsed};
+use crate::incident::MIN_QUORUM_OUTAGE_MS;
+use crate::line::{JournalLine, UnparsedLine};
 use crate::{files, read};
 
 /// The most names of one search: all hosts of a cluster, and a site.
@@ -25,11 +25,13 @@ const ENDING_BYTES_MAX: usize = 2048;
 
 /// The result of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marks {
+pub struct JournalMarks {
     /// The numbers of the records around which a reader should look.
-    pub numbers: Vec<u64>,
+    #[serde(rename = "numbers")]
+    pub record_numbers: Vec<u64>,
     /// The last record that ended each alarm. Without them, an alarm in an old part of the journal would seem to be active still.
-    pub endings: Vec<Line>,
+    #[serde(rename = "endings")]
+    pub alarm_end_records: Vec<JournalLine>,
 }
 
 /// What a record may indicate. Each sign keeps its own newest mark, so that a flood of one sign does not hide another.
@@ -61,14 +63,14 @@ enum Sign {
 ///
 /// # Errors
 /// The journal cannot be read.
-pub fn marks(dir: &Path, names: &[String], before: u64) -> io::Result<Marks> {
+pub fn find_marks(dir: &Path, names: &[String], before: u64) -> io::Result<JournalMarks> {
     let quoted = names.iter().map(|name| format!("\"{name}\"")).collect();
     let mut search = Search { quoted, ..Search::default() };
     for (_, path) in files::list(dir)?.iter().filter(|(first, _)| *first < before) {
         let Some(file) = files::open(path)? else { continue };
         let mut lines = files::lines(file);
         while let Some(raw) = lines.next()? {
-            if let Some(line) = Unparsed::of(raw.bytes) {
+            if let Some(line) = UnparsedLine::split(raw.bytes) {
                 search.take(&line, before);
             }
         }
@@ -91,7 +93,7 @@ struct Search {
 }
 
 impl Search {
-    fn take(&mut self, line: &Unparsed<'_>, before: u64) {
+    fn take(&mut self, line: &UnparsedLine<'_>, before: u64) {
         // Most records of a full journal are of these kinds.
         if matches!(line.kind, "probe" | "job" | "copies" | "witness") {
             return;
@@ -104,7 +106,7 @@ impl Search {
         }
     }
 
-    fn sign(&mut self, line: &Unparsed<'_>, n: u64) -> Option<Sign> {
+    fn sign(&mut self, line: &UnparsedLine<'_>, n: u64) -> Option<Sign> {
         let (sign, names_in) = match line.kind {
             "fence_decided" => (Sign::FenceDecided, line.fields),
             "fence_failed" => (Sign::FenceFailed, line.fields),
@@ -139,7 +141,7 @@ impl Search {
         self.quoted.is_empty() || self.quoted.iter().any(has)
     }
 
-    fn workload(&self, line: &Unparsed<'_>) -> Option<Sign> {
+    fn workload(&self, line: &UnparsedLine<'_>) -> Option<Sign> {
         let has = |code: &str| line.fields.contains(code);
         if self.is_named(line.fields) {
             let is_unchanged = has(r#""code":"found""#) || has(r#""code":"answers""#);
@@ -148,7 +150,7 @@ impl Search {
         (has(r#""code":"given_away""#) && self.is_named(line.head)).then_some(Sign::Workload)
     }
 
-    fn view(&mut self, line: &Unparsed<'_>) -> Option<Sign> {
+    fn view(&mut self, line: &UnparsedLine<'_>) -> Option<Sign> {
         let (reached, lost) = line.fields.split_once(r#""lost":["#)?;
         if lost.starts_with('{') && self.is_named(lost) {
             self.is_lost = true;
@@ -160,7 +162,7 @@ impl Search {
     }
 
     /// Each of these records repeats all orders that are in force, so only a change counts.
-    fn admin_orders(&mut self, line: &Unparsed<'_>) -> Option<Sign> {
+    fn admin_orders(&mut self, line: &UnparsedLine<'_>) -> Option<Sign> {
         if self.quoted.is_empty() {
             return Some(Sign::KeptOut);
         }
@@ -177,14 +179,14 @@ impl Search {
     }
 
     /// A host has no quorum for an instant in most changes of its view. Only a longer outage gets marks.
-    fn quorum(&mut self, line: &Unparsed<'_>, n: u64) -> Option<Sign> {
+    fn quorum(&mut self, line: &UnparsedLine<'_>, n: u64) -> Option<Sign> {
         let now_ms = self.is_named(line.head).then(|| line.boot_ms())??;
         if line.fields.contains(r#""quorate":false"#) {
             self.outage.get_or_insert((n, now_ms));
             return None;
         }
         let (began, since_ms) = self.outage.take()?;
-        (now_ms.saturating_sub(since_ms) >= OUTAGE_MS.unsigned_abs()).then(|| {
+        (now_ms.saturating_sub(since_ms) >= MIN_QUORUM_OUTAGE_MS.unsigned_abs()).then(|| {
             self.mark(Sign::Outage, began);
             Sign::Quorate
         })
@@ -212,17 +214,21 @@ impl Search {
         numbers.push(n);
     }
 
-    fn finish(self) -> Marks {
+    fn finish(self) -> JournalMarks {
         let numbers = self.marks.into_iter().flat_map(|(_, numbers)| numbers);
-        Marks {
-            numbers: numbers.chain(self.outage.map(|(began, _)| began)).collect(),
-            endings: self.endings.iter().filter_map(|(_, line)| read::parse(line.as_bytes())).collect(),
+        JournalMarks {
+            record_numbers: numbers.chain(self.outage.map(|(began, _)| began)).collect(),
+            alarm_end_records: self
+                .endings
+                .iter()
+                .filter_map(|(_, line)| read::parse_line(line.as_bytes()))
+                .collect(),
         }
     }
 }
 
 /// The code and subject of the alarm that a record ends. A restart of the agent ends all alarms.
-fn ended_alarm<'a>(line: &Unparsed<'a>) -> Option<&'a str> {
+fn ended_alarm<'a>(line: &UnparsedLine<'a>) -> Option<&'a str> {
     match line.kind {
         "alarm_cleared" => {
             Some(line.fields.split_once(r#","code":"#).map_or(line.fields, |(_, alarm)| alarm))
@@ -233,6 +239,6 @@ fn ended_alarm<'a>(line: &Unparsed<'a>) -> Option<&'a str> {
 }
 
 /// The first field of a proof. The later fields name the host that reported it.
-fn victim<'a>(line: &Unparsed<'a>) -> &'a str {
+fn victim<'a>(line: &UnparsedLine<'a>) -> &'a str {
     line.fields.split_once('}').map_or(line.fields, |(victim, _)| victim)
 }

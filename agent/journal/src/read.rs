@@ -7,15 +7,15 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use crate::files::{self, lines};
-use crate::incident::story::Story;
-use crate::line::{self, Line, LineHash, Unparsed};
+use crate::incident::selection::JournalExcerpt;
+use crate::line::{self, JournalLine, LineHash, UnparsedLine};
 
-/// The end of a journal that [`tail`] reads: about 500 records.
+/// The end of a journal that [`read_tail`] reads: about 500 records.
 const TAIL_BYTES: u64 = 256 * 1024;
 
 /// Shows every whole record, oldest first, until `f` breaks. Lines that are none (damaged, being written) are passed over:
 /// [`crate::verify()`] speaks about those.
-pub fn scan(dir: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Result<()> {
+pub fn scan(dir: &Path, mut f: impl FnMut(JournalLine) -> ControlFlow<()>) -> io::Result<()> {
     for (_, path) in files::list(dir)? {
         if let Some(file) = files::open(&path)?
             && scan_open(file, &mut f)?.is_break()
@@ -27,7 +27,7 @@ pub fn scan(dir: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Resul
 }
 
 /// The records at the end of the journal, from the number `from` on, oldest first. It is quick however large the journal is.
-pub fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
+pub fn read_tail(dir: &Path, from: u64) -> io::Result<Vec<JournalLine>> {
     let (mut found, mut left) = (Vec::new(), TAIL_BYTES);
     for (first, path) in files::list(dir)?.iter().rev() {
         let mut file = File::open(path)?;
@@ -36,7 +36,9 @@ pub fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
         file.seek(SeekFrom::Start(length.saturating_sub(left)))?;
         let (mut lines, mut own) = (lines(file), Vec::new());
         while let Some(raw) = lines.next()? {
-            own.extend(line::number(raw.bytes).filter(|n| *n >= from).and_then(|_| parse(raw.bytes)));
+            own.extend(
+                line::parse_number(raw.bytes).filter(|n| *n >= from).and_then(|_| parse_line(raw.bytes)),
+            );
         }
         found.splice(0..0, own);
         left = left.saturating_sub(length);
@@ -48,7 +50,7 @@ pub fn tail(dir: &Path, from: u64) -> io::Result<Vec<Line>> {
 }
 
 /// The last `count` records before the number `before`, or the newest ones. Damaged lines count, but are left out. No other line is parsed.
-pub fn page(dir: &Path, before: Option<u64>, count: usize) -> io::Result<Story> {
+pub fn read_page(dir: &Path, before: Option<u64>, count: usize) -> io::Result<JournalExcerpt> {
     let files = files::list(dir)?;
     let before = before.unwrap_or(u64::MAX);
     let (mut entries, mut left) = (Vec::new(), count);
@@ -64,44 +66,45 @@ pub fn page(dir: &Path, before: Option<u64>, count: usize) -> io::Result<Story> 
         file.seek(SeekFrom::Start(bytes.start))?;
         let (mut lines, mut own) = (lines(file.take(bytes.end - bytes.start)), Vec::new());
         while let Some(raw) = lines.next()? {
-            own.extend(parse(raw.bytes).filter(|line| line.n < before));
+            own.extend(parse_line(raw.bytes).filter(|line| line.number < before));
         }
         entries.splice(0..0, own);
         left -= found;
     }
-    let older = entries.first().zip(files.first()).map(|(line, (oldest, _))| line.n.saturating_sub(*oldest));
-    Ok(Story { entries, left_out: older.unwrap_or(0) })
+    let older =
+        entries.first().zip(files.first()).map(|(line, (oldest, _))| line.number.saturating_sub(*oldest));
+    Ok(JournalExcerpt { entries, omitted_count: older.unwrap_or(0) })
 }
 
 /// Where the last `count` lines of a file with a number below `before` lie, and how many they are.
 fn last_lines(file: &File, before: u64, count: usize) -> io::Result<(Range<u64>, usize)> {
     let (mut lines, mut starts, mut at, mut end) = (lines(file), VecDeque::new(), 0, 0);
     while let Some(raw) = lines.next()? {
-        match line::number(raw.bytes) {
-            Some(n) if n < before && (raw.terminated || line::check(raw.bytes).is_some()) => {
+        match line::parse_number(raw.bytes) {
+            Some(n) if n < before && (raw.is_terminated || line::verify_hash(raw.bytes).is_some()) => {
                 if starts.len() == count {
                     starts.pop_front();
                 }
                 starts.push_back(at);
-                end = raw.end_at;
+                end = raw.end_offset;
             }
             // A damaged line may have any number.
-            Some(n) if n >= before && line::check(raw.bytes).is_some() => break,
+            Some(n) if n >= before && line::verify_hash(raw.bytes).is_some() => break,
             Some(_) | None => {}
         }
-        at = raw.end_at;
+        at = raw.end_offset;
     }
     Ok((starts.front().copied().unwrap_or(0)..end, starts.len()))
 }
 
 /// Shows the whole records of one kind, oldest first. No other line is parsed.
-pub fn scan_kind(dir: &Path, kind: &str, mut f: impl FnMut(Line)) -> io::Result<()> {
+pub fn scan_kind(dir: &Path, kind: &str, mut f: impl FnMut(JournalLine)) -> io::Result<()> {
     for (_, path) in files::list(dir)? {
         let Some(file) = files::open(&path)? else { continue };
         let mut lines = lines(file);
         while let Some(raw) = lines.next()? {
-            if Unparsed::of(raw.bytes).is_some_and(|line| line.kind == kind)
-                && let Some(line) = parse(raw.bytes)
+            if UnparsedLine::split(raw.bytes).is_some_and(|line| line.kind == kind)
+                && let Some(line) = parse_line(raw.bytes)
             {
                 f(line);
             }
@@ -123,8 +126,8 @@ pub fn scan_raw(
         let Some(file) = files::open(path)? else { continue };
         let mut lines = lines(file);
         while let Some(raw) = lines.next()? {
-            if let Some(n) = line::number(raw.bytes).filter(|n| *n >= from)
-                && let Some(hash) = line::check(raw.bytes)
+            if let Some(n) = line::parse_number(raw.bytes).filter(|n| *n >= from)
+                && let Some(hash) = line::verify_hash(raw.bytes)
                 && f(raw.bytes, hash, n).is_break()
             {
                 return Ok(());
@@ -135,14 +138,17 @@ pub fn scan_raw(
 }
 
 /// Shows every whole record of one file of a journal, and returns whether `f` broke.
-pub fn scan_file(path: &Path, mut f: impl FnMut(Line) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
+pub fn scan_file(
+    path: &Path,
+    mut f: impl FnMut(JournalLine) -> ControlFlow<()>,
+) -> io::Result<ControlFlow<()>> {
     scan_open(File::open(path)?, &mut f)
 }
 
-fn scan_open(file: File, f: &mut impl FnMut(Line) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
+fn scan_open(file: File, f: &mut impl FnMut(JournalLine) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
     let mut lines = lines(file);
     while let Some(raw) = lines.next()? {
-        if let Some(line) = parse(raw.bytes)
+        if let Some(line) = parse_line(raw.bytes)
             && f(line).is_break()
         {
             return Ok(ControlFlow::Break(()));
@@ -156,8 +162,8 @@ fn scan_open(file: File, f: &mut impl FnMut(Line) -> ControlFlow<()>) -> io::Res
 pub fn last_matching(
     dir: &Path,
     needle: &str,
-    mut wanted: impl FnMut(&Line) -> bool,
-) -> io::Result<Option<Line>> {
+    mut wanted: impl FnMut(&JournalLine) -> bool,
+) -> io::Result<Option<JournalLine>> {
     let files = match files::list(dir) {
         Ok(files) => files,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -168,7 +174,7 @@ pub fn last_matching(
         let mut last = None;
         while let Some(raw) = lines.next()? {
             if contains(raw.bytes, needle.as_bytes())
-                && let Some(line) = parse(raw.bytes)
+                && let Some(line) = parse_line(raw.bytes)
                 && wanted(&line)
             {
                 last = Some(line);
@@ -181,8 +187,8 @@ pub fn last_matching(
     Ok(None)
 }
 
-pub(crate) fn parse(bytes: &[u8]) -> Option<Line> {
-    line::check(bytes)?;
+pub(crate) fn parse_line(bytes: &[u8]) -> Option<JournalLine> {
+    line::verify_hash(bytes)?;
     serde_json::from_slice(bytes).ok()
 }
 

@@ -10,53 +10,53 @@ use palisade_proto::WorkloadId;
 use serde::Deserialize as _;
 
 use crate::files;
-use crate::incident::event;
-use crate::line::{Draft, Line, LineHash, encode};
+use crate::incident::parse_event;
+use crate::line::{DraftRecord, JournalLine, LineHash, encode};
 
 /// The records of one host as the first release wrote them, each some milliseconds after the one before.
-pub struct Journal {
+pub struct JournalBuilder {
     pub(crate) host: &'static str,
     pub(crate) life: String,
-    pub(crate) ms: u64,
-    pub entries: Vec<Line>,
+    pub(crate) now_ms: u64,
+    pub entries: Vec<JournalLine>,
 }
 
-pub fn who(host: &str) -> NamedIncarnation {
+pub fn named_incarnation(host: &str) -> NamedIncarnation {
     NamedIncarnation { host: host.to_owned(), life: format!("{host}111111111111111") }
 }
 
-pub fn what(name: &str) -> NamedWorkload {
+pub fn named_workload(name: &str) -> NamedWorkload {
     NamedWorkload { id: WorkloadId(1), name: name.to_owned() }
 }
 
-pub fn all(hosts: &[&str]) -> Vec<NamedIncarnation> {
-    hosts.iter().map(|host| who(host)).collect()
+pub fn named_incarnations(hosts: &[&str]) -> Vec<NamedIncarnation> {
+    hosts.iter().map(|host| named_incarnation(host)).collect()
 }
 
-impl Journal {
-    pub fn of(host: &'static str) -> Self {
-        Self { host, life: who(host).life, ms: 10_000, entries: Vec::new() }
+impl JournalBuilder {
+    pub fn for_host(host: &'static str) -> Self {
+        Self { host, life: named_incarnation(host).life, now_ms: 10_000, entries: Vec::new() }
     }
 
-    pub fn says(mut self, after_ms: u64, event: impl Into<Event>) -> Self {
-        self.ms += after_ms;
+    pub fn with_event(mut self, after_ms: u64, event: impl Into<Event>) -> Self {
+        self.now_ms += after_ms;
         let zero = humantime::parse_rfc3339("2026-11-30T14:03:00Z").unwrap();
-        let time =
-            humantime::format_rfc3339_millis(zero + std::time::Duration::from_millis(self.ms)).to_string();
-        self.entries.push(Line {
-            n: self.entries.len() as u64 + 1,
+        let time = humantime::format_rfc3339_millis(zero + std::time::Duration::from_millis(self.now_ms))
+            .to_string();
+        self.entries.push(JournalLine {
+            number: self.entries.len() as u64 + 1,
             time,
-            boot_ms: self.ms,
+            boot_ms: self.now_ms,
             host: self.host.to_owned(),
-            life: self.life.clone(),
+            incarnation: self.life.clone(),
             event: serde_json::to_value(event.into()).unwrap(),
         });
         self
     }
 
-    pub fn stands(self, after_ms: u64, quorate: bool, votes: &[&str], needed: &str) -> Self {
-        let (votes, needed) = (all(votes), format!("{needed} votes"));
-        self.says(
+    pub fn with_quorum(self, after_ms: u64, quorate: bool, votes: &[&str], needed: &str) -> Self {
+        let (votes, needed) = (named_incarnations(votes), format!("{needed} votes"));
+        self.with_event(
             after_ms,
             record::Quorum {
                 quorate,
@@ -68,25 +68,28 @@ impl Journal {
         )
     }
 
-    pub fn views(self, after_ms: u64, view: &[&str]) -> Self {
-        self.says(after_ms, record::View { view: all(view), lost: Vec::new() })
+    pub fn with_view(self, after_ms: u64, view: &[&str]) -> Self {
+        self.with_event(after_ms, record::View { view: named_incarnations(view), lost: Vec::new() })
     }
 
-    pub fn loses(self, after_ms: u64, host: &str, silent_ms: u64, view: &[&str]) -> Self {
-        self.says(
+    pub fn with_lost_host(self, after_ms: u64, host: &str, silent_ms: u64, view: &[&str]) -> Self {
+        self.with_event(
             after_ms,
-            record::View { view: all(view), lost: vec![LostHost { incarnation: who(host), silent_ms }] },
+            record::View {
+                view: named_incarnations(view),
+                lost: vec![LostHost { incarnation: named_incarnation(host), silent_ms }],
+            },
         )
     }
 
-    pub fn decides(self, after_ms: u64, host: &str, because: &str) -> Self {
-        let (victim, because) = (who(host), because.to_owned());
-        self.says(after_ms, record::FenceDecided { victim, reason_text: because, reason: None })
+    pub fn with_fence_decision(self, after_ms: u64, host: &str, because: &str) -> Self {
+        let (victim, because) = (named_incarnation(host), because.to_owned());
+        self.with_event(after_ms, record::FenceDecided { victim, reason_text: because, reason: None })
     }
 
-    pub fn orders(self, after_ms: u64, host: &str, device: &str) -> Self {
-        let (victim, device) = (who(host), device.to_owned());
-        self.says(
+    pub fn with_off_order(self, after_ms: u64, host: &str, device: &str) -> Self {
+        let (victim, device) = (named_incarnation(host), device.to_owned());
+        self.with_event(
             after_ms,
             record::OrderIntended {
                 victim,
@@ -98,7 +101,7 @@ impl Journal {
         )
     }
 
-    pub fn answers(
+    pub fn with_device_answer(
         self,
         after_ms: u64,
         host: &str,
@@ -106,7 +109,7 @@ impl Journal {
         command: DeviceCommand,
         answer: &str,
     ) -> Self {
-        let (victim, device, answer) = (who(host), device.to_owned(), answer.to_owned());
+        let (victim, device, answer) = (named_incarnation(host), device.to_owned(), answer.to_owned());
         let answered = Event::OrderAnswered(record::OrderAnswered {
             victim,
             device,
@@ -115,17 +118,17 @@ impl Journal {
             took_ms: after_ms,
             answer_code: None,
         });
-        self.says(after_ms, answered)
+        self.with_event(after_ms, answered)
     }
 
-    pub fn proves(self, after_ms: u64, host: &str, proof: &str, evidence: &str) -> Self {
-        let (victim, proof, evidence) = (who(host), proof.to_owned(), evidence.to_owned());
-        self.says(after_ms, record::Dead { victim, proof_kind: proof, evidence, basis: None })
+    pub fn with_proof(self, after_ms: u64, host: &str, proof: &str, evidence: &str) -> Self {
+        let (victim, proof, evidence) = (named_incarnation(host), proof.to_owned(), evidence.to_owned());
+        self.with_event(after_ms, record::Dead { victim, proof_kind: proof, evidence, basis: None })
     }
 
-    pub fn withholds(self, after_ms: u64, what: &str, why: &str) -> Self {
+    pub fn with_withheld(self, after_ms: u64, what: &str, why: &str) -> Self {
         let (what, why) = (what.to_owned(), why.to_owned());
-        self.says(
+        self.with_event(
             after_ms,
             Event::Withheld(record::Withheld {
                 action: what,
@@ -137,9 +140,9 @@ impl Journal {
         )
     }
 
-    pub fn fails(self, after_ms: u64, host: &str, why: &str) -> Self {
-        let (victim, why) = (who(host), why.to_owned());
-        self.says(
+    pub fn with_fence_failure(self, after_ms: u64, host: &str, why: &str) -> Self {
+        let (victim, why) = (named_incarnation(host), why.to_owned());
+        self.with_event(
             after_ms,
             Event::FenceFailed(record::FenceFailed {
                 victim,
@@ -151,13 +154,19 @@ impl Journal {
         )
     }
 
-    pub fn runs(self, after_ms: u64, workload: &str) -> Self {
-        self.workload(after_ms, workload, WorkloadState::Running, "")
+    pub fn with_running(self, after_ms: u64, workload: &str) -> Self {
+        self.with_workload_state(after_ms, workload, WorkloadState::Running, "")
     }
 
-    pub fn workload(self, after_ms: u64, workload: &str, state: WorkloadState, detail: &str) -> Self {
-        let (workload, detail) = (what(workload), detail.to_owned());
-        self.says(
+    pub fn with_workload_state(
+        self,
+        after_ms: u64,
+        workload: &str,
+        state: WorkloadState,
+        detail: &str,
+    ) -> Self {
+        let (workload, detail) = (named_workload(workload), detail.to_owned());
+        self.with_event(
             after_ms,
             record::Workload {
                 workload,
@@ -170,8 +179,8 @@ impl Journal {
         )
     }
 
-    pub fn asked(self, after_ms: u64, asked: &str, outcome: &str) -> Self {
-        self.says(
+    pub fn with_operator_order(self, after_ms: u64, asked: &str, outcome: &str) -> Self {
+        self.with_event(
             after_ms,
             Event::Operator(record::Operator {
                 ordered_by: "root (process 12)".to_owned(),
@@ -185,25 +194,26 @@ impl Journal {
         )
     }
 
-    pub fn alarms(self, after_ms: u64, what: &str) -> Self {
-        self.says(
+    pub fn with_alarm(self, after_ms: u64, what: &str) -> Self {
+        self.with_event(
             after_ms,
             record::Alarm { message: what.to_owned(), code: None, subject: AlarmSubject::default() },
         )
     }
 
     /// So many records that are part of no incident, a minute apart.
-    pub fn idles(self, count: usize) -> Self {
-        (0..count)
-            .fold(self, |journal, _| journal.says(60_000, record::Configuration { outcome: String::new() }))
+    pub fn with_idle_records(self, count: usize) -> Self {
+        (0..count).fold(self, |journal, _| {
+            journal.with_event(60_000, record::Configuration { outcome: String::new() })
+        })
     }
 
     /// Continues with the records of `later`.
-    pub fn then(mut self, later: Self) -> Self {
+    pub fn followed_by(mut self, later: Self) -> Self {
         let mut before_ms = 0;
         for entry in later.entries {
             let event = Event::deserialize(&entry.event).unwrap();
-            self = self.in_life(&entry.life).says(entry.boot_ms - before_ms, event);
+            self = self.in_incarnation(&entry.incarnation).with_event(entry.boot_ms - before_ms, event);
             before_ms = entry.boot_ms;
         }
         self
@@ -214,45 +224,46 @@ impl Journal {
         let mut prev = LineHash::NONE;
         for entries in self.entries.chunks(per_file) {
             let mut file = Vec::new();
-            for Line { n, time, boot_ms, host, life, event } in entries {
+            for JournalLine { number: n, time, boot_ms, host, incarnation: life, event } in entries {
                 // A `Value` sorts the fields, and an agent does not.
                 let event = serde_json::to_vec(&Event::deserialize(event).unwrap()).unwrap();
-                let draft = Draft { time: humantime::parse_rfc3339(time).unwrap(), boot_ms: *boot_ms, event };
+                let draft =
+                    DraftRecord { time: humantime::parse_rfc3339(time).unwrap(), boot_ms: *boot_ms, event };
                 prev = encode(&mut file, *n, &draft, host, life, prev);
             }
-            std::fs::write(dir.join(files::name(entries[0].n)), file).unwrap();
+            std::fs::write(dir.join(files::file_name(entries[0].number)), file).unwrap();
         }
     }
 
-    pub fn in_life(mut self, life: &str) -> Self {
+    pub fn in_incarnation(mut self, life: &str) -> Self {
         self.life = life.to_owned();
         self
     }
 
     /// As an agent of now writes it.
-    pub fn typed(mut self) -> Self {
+    pub fn with_codes(mut self) -> Self {
         for entry in &mut self.entries {
-            entry.event = serde_json::to_value(event(entry).unwrap()).unwrap();
+            entry.event = serde_json::to_value(parse_event(entry).unwrap()).unwrap();
         }
         self
     }
 }
 
 /// `a` among three, quorate.
-pub fn three() -> Journal {
-    Journal::of("a").views(0, &["a", "b", "c"]).stands(0, true, &["a", "b"], "2 of 3")
+pub fn three_host_journal() -> JournalBuilder {
+    JournalBuilder::for_host("a").with_view(0, &["a", "b", "c"]).with_quorum(0, true, &["a", "b"], "2 of 3")
 }
 
 /// `a` among three, and `b` falls silent.
-pub fn silent_b() -> Journal {
-    lost_b(three())
+pub fn with_b_silent() -> JournalBuilder {
+    lose_b(three_host_journal())
 }
 
 /// `b` falls silent, and is to be fenced.
-pub fn lost_b(journal: Journal) -> Journal {
+pub fn lose_b(journal: JournalBuilder) -> JournalBuilder {
     journal
-        .loses(60_000, "b", 1_020, &["a", "c"])
-        .stands(0, false, &["a"], "1 of 3")
-        .stands(10, true, &["a", "c"], "2 of 3")
-        .decides(0, "b", "not heard for 1030 ms")
+        .with_lost_host(60_000, "b", 1_020, &["a", "c"])
+        .with_quorum(0, false, &["a"], "1 of 3")
+        .with_quorum(10, true, &["a", "c"], "2 of 3")
+        .with_fence_decision(0, "b", "not heard for 1030 ms")
 }

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::Status;
 use palisade_core::record::Operator;
-use palisade_journal::incident::outages::{self, Past};
-use palisade_journal::{Line, history, incident};
+use palisade_journal::incident::outages::{self, OutageHistory};
+use palisade_journal::{JournalLine, history, incident};
 
 use crate::incidents::{self, Incident};
 use crate::records::{Records, Texts};
@@ -34,7 +34,7 @@ pub(crate) struct Digest {
     pub(crate) incidents: Vec<Incident>,
     /// The newest first, each with its time.
     pub(crate) orders: Vec<(String, Operator)>,
-    pasts: BTreeMap<String, Past>,
+    pasts: BTreeMap<String, OutageHistory>,
 }
 
 impl History {
@@ -45,12 +45,12 @@ impl History {
     }
 
     /// Takes the records from the number `from` to the one before `next`, unless there would be a gap.
-    pub(crate) fn add(&mut self, host: &str, lines: &[Line], (from, next): (u64, u64), is_last: bool) {
+    pub(crate) fn add(&mut self, host: &str, lines: &[JournalLine], (from, next): (u64, u64), is_last: bool) {
         let known = self.next.entry(host.to_owned()).or_default();
         if from > *known {
             return;
         }
-        let new = lines.iter().filter(|line| line.n >= *known && history::has(line));
+        let new = lines.iter().filter(|line| line.number >= *known && history::is_in_history(line));
         new.for_each(|line| self.records.add(line, RECORD_BYTES));
         *known = next.max(*known);
         self.read.extend(is_last.then(|| host.to_owned()));
@@ -71,12 +71,12 @@ impl Digest {
     pub(crate) fn of(records: &Texts, status: Option<&Status>) -> Self {
         let moments = records.moments();
         let orders = moments.iter().rev().filter_map(|moment| {
-            Some((moment.entry.time.clone(), moment.event()?.as_kind::<Operator>()?.clone()))
+            Some((moment.line.time.clone(), moment.event()?.as_kind::<Operator>()?.clone()))
         });
         Self {
-            incidents: incidents::of(incident::newest_unplanned, &moments, status, LISTED_MAX),
+            incidents: incidents::of(incident::newest_unplanned_reports, &moments, status, LISTED_MAX),
             orders: orders.take(LISTED_MAX).collect(),
-            pasts: outages::all(&moments),
+            pasts: outages::by_workload(&moments),
         }
     }
 }

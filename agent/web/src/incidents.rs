@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime};
 use palisade_client::{Status, join_with_and};
 use palisade_core::config::OrderKind;
 use palisade_core::record::{Event, FenceFailed, Operator, Workload, WorkloadChangeReason, WorkloadState};
-use palisade_journal::incident::{self, Account, Moment, Names, Needs, Step};
+use palisade_journal::incident::{
+    self, ClusterNames, IncidentReport, TimedRecord, TimelineStep, WorkloadNeeds,
+};
 use palisade_os::time::checked_unix_ms;
 use serde::Serialize;
 
@@ -25,7 +27,7 @@ pub(crate) struct Incident {
     /// Whether operators did this on purpose.
     pub(crate) planned: bool,
     #[serde(flatten)]
-    pub(crate) account: Account,
+    pub(crate) account: IncidentReport,
     pub(crate) milestones: Vec<Milestone>,
     /// The last contact with the host, or the first failure of the workload. The first record may be older.
     pub(crate) began: Option<String>,
@@ -78,7 +80,7 @@ impl Incident {
     }
 
     fn first_record(&self) -> Option<SystemTime> {
-        humantime::parse_rfc3339(self.account.since.as_ref()?).ok()
+        humantime::parse_rfc3339(self.account.started_at.as_ref()?).ok()
     }
 
     pub(crate) fn reached(&self, phase: Phase) -> Option<&Milestone> {
@@ -87,7 +89,7 @@ impl Incident {
 
     /// From the last contact with the host until all of its workloads were back.
     pub(crate) fn failover_ms(&self) -> Option<i64> {
-        if self.account.moved.values().any(Option::is_none) {
+        if self.account.new_host_by_workload.values().any(Option::is_none) {
             return None;
         }
         let ends = [Phase::WorkloadsBack, Phase::ClientsBack].into_iter();
@@ -101,13 +103,16 @@ impl Incident {
 
     /// Whether both tell the same, perhaps by other records.
     fn is(&self, other: &Self) -> bool {
-        let has = |step: &Step| {
-            other.account.steps.iter().any(|its| step.n.is_some() && (its.n, &its.by) == (step.n, &step.by))
+        let has = |step: &TimelineStep| {
+            other.account.timeline.iter().any(|its| {
+                step.record_number.is_some()
+                    && (its.record_number, &its.recorded_by) == (step.record_number, &step.recorded_by)
+            })
         };
         self.id == other.id
             || (self.subject() == other.subject()
                 && self.account.cause == other.account.cause
-                && self.account.steps.iter().any(has))
+                && self.account.timeline.iter().any(has))
     }
 }
 
@@ -117,22 +122,25 @@ impl<'a> View<'a> {
         let records = &self.cluster.records;
         let newest = records.incidents.get_or_init(|| {
             let (moments, status) = (records.after(0).moments(), self.report.map(|report| report.status()));
-            let planned =
-                of(incident::newest, &moments, status, INCIDENTS_MAX).into_iter().filter(|one| one.planned);
-            planned.chain(of(incident::newest_unplanned, &moments, status, INCIDENTS_MAX)).collect()
+            let planned = of(incident::newest_reports, &moments, status, INCIDENTS_MAX)
+                .into_iter()
+                .filter(|one| one.planned);
+            planned.chain(of(incident::newest_unplanned_reports, &moments, status, INCIDENTS_MAX)).collect()
         });
         let mut all: Vec<&Incident> = newest.iter().collect();
         for old in &self.cluster.history.digest.incidents {
             match all.iter_mut().take(newest.len()).find(|known| known.is(old)) {
                 // The newest records may begin in the middle of an incident.
-                Some(known) if known.last <= old.last && known.account.since > old.account.since => {
+                Some(known)
+                    if known.last <= old.last && known.account.started_at > old.account.started_at =>
+                {
                     *known = old
                 }
                 Some(_) => {}
                 None => all.push(old),
             }
         }
-        all.sort_by(|one, other| other.account.since.cmp(&one.account.since));
+        all.sort_by(|one, other| other.account.started_at.cmp(&one.account.started_at));
         all
     }
 
@@ -154,8 +162,8 @@ impl<'a> View<'a> {
 
 /// The incidents that `find` finds.
 pub(crate) fn of(
-    find: fn(&[Moment], &Names, usize) -> Vec<Account>,
-    moments: &[Moment],
+    find: fn(&[TimedRecord], &ClusterNames, usize) -> Vec<IncidentReport>,
+    moments: &[TimedRecord],
     status: Option<&Status>,
     most: usize,
 ) -> Vec<Incident> {
@@ -163,7 +171,7 @@ pub(crate) fn of(
     accounts.into_iter().map(|account| told(account, moments, status)).collect()
 }
 
-fn names(status: &Status) -> Names {
+fn names(status: &Status) -> ClusterNames {
     let workloads = status.workloads.iter().map(|workload| {
         let hosts = workload
             .busy_hosts
@@ -171,42 +179,52 @@ fn names(status: &Status) -> Names {
             .chain(workload.takeover_candidates.iter().flatten())
             .cloned()
             .collect();
-        (workload.name.clone(), Needs { hosts, ..Needs::default() })
+        (workload.name.clone(), WorkloadNeeds { hosts, ..WorkloadNeeds::default() })
     });
-    Names {
-        devices: status
+    ClusterNames {
+        host_by_device: status
             .fence_paths
             .iter()
             .map(|path| (path.device.clone(), path.fenced_host.clone()))
             .collect(),
         hosts: status.hosts.iter().map(|host| host.name.clone()).collect(),
-        sites: status.hosts.iter().filter_map(|host| Some((host.name.clone(), host.site.clone()?))).collect(),
+        site_by_host: status
+            .hosts
+            .iter()
+            .filter_map(|host| Some((host.name.clone(), host.site.clone()?)))
+            .collect(),
         workloads: workloads.collect(),
     }
 }
 
-fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incident {
-    let own: Vec<&Moment> = account.moments.iter().filter_map(|at| moments.get(*at)).collect();
-    let time: String =
-        account.since.iter().flat_map(|time| time.chars().take(19)).filter(char::is_ascii_digit).collect();
+fn told(account: IncidentReport, moments: &[TimedRecord], status: Option<&Status>) -> Incident {
+    let own: Vec<&TimedRecord> = account.record_indices.iter().filter_map(|at| moments.get(*at)).collect();
+    let time: String = account
+        .started_at
+        .iter()
+        .flat_map(|time| time.chars().take(19))
+        .filter(char::is_ascii_digit)
+        .collect();
     let recorded = || {
-        let moment_of =
-            |step: &Step| own.iter().find(|one| one.entry.host == step.by && Some(one.entry.n) == step.n);
+        let moment_of = |step: &TimelineStep| {
+            own.iter()
+                .find(|one| one.line.host == step.recorded_by && Some(one.line.number) == step.record_number)
+        };
         account
-            .steps
+            .timeline
             .iter()
-            .filter(|step| step.at_ms >= 0)
-            .filter_map(move |step| Some((step.at_ms, moment_of(step)?)))
+            .filter(|step| step.since_start_ms >= 0)
+            .filter_map(move |step| Some((step.since_start_ms, moment_of(step)?)))
     };
     // The steps of a workload may begin with its last start.
-    let is_trouble = |moment: &&&Moment| match moment.event() {
+    let is_trouble = |moment: &&&TimedRecord| match moment.event() {
         Some(Event::Workload(workload)) => workload.state == WorkloadState::Failed,
         other => matches!(other, Some(Event::Alarm(_))),
     };
     let trouble =
         own.iter().find(is_trouble).filter(|_| account.workload.is_some() && !account.cause.is_planned());
     let began = trouble.map(|moment| (0, moment)).or(recorded().next()).and_then(|(at_ms, moment)| {
-        humantime::parse_rfc3339(&moment.entry.time)
+        humantime::parse_rfc3339(&moment.line.time)
             .ok()?
             .checked_sub(Duration::from_millis(at_ms.unsigned_abs()))
     });
@@ -224,7 +242,9 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
     Incident {
         order: order.cloned(),
         fence_answers: failure.map(|failure| failure.device_answers.clone()),
-        began: began.and_then(|time| crate::page::rfc3339(checked_unix_ms(time)?)).or(account.since.clone()),
+        began: began
+            .and_then(|time| crate::page::rfc3339(checked_unix_ms(time)?))
+            .or(account.started_at.clone()),
         decided_ms: decision.map(|(at_ms, _)| at_ms),
         rejoined_ms: rejoin.map(|(at_ms, _)| at_ms),
         id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),
@@ -235,25 +255,30 @@ fn told(account: Account, moments: &[Moment], status: Option<&Status>) -> Incide
             .chain(account.workload.clone())
             .collect(),
         milestones: milestones(&account, &own, status),
-        last: own.last().and_then(|moment| humantime::parse_rfc3339(&moment.entry.time).ok()),
+        last: own.last().and_then(|moment| humantime::parse_rfc3339(&moment.line.time).ok()),
         account,
     }
 }
 
 /// Empty unless a host was lost.
-fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -> Vec<Milestone> {
-    let event = |step: &Step| {
-        let moment =
-            moments.iter().find(|moment| moment.entry.host == step.by && Some(moment.entry.n) == step.n)?;
-        incident::event(&moment.entry)
+fn milestones(account: &IncidentReport, moments: &[&TimedRecord], status: Option<&Status>) -> Vec<Milestone> {
+    let event = |step: &TimelineStep| {
+        let moment = moments.iter().find(|moment| {
+            moment.line.host == step.recorded_by && Some(moment.line.number) == step.record_number
+        })?;
+        incident::parse_event(&moment.line)
     };
     // A link that flaps has losses before the last contact.
-    let since_contact = account.steps.iter().filter(|step| step.at_ms >= 0);
+    let since_contact = account.timeline.iter().filter(|step| step.since_start_ms >= 0);
     let mut steps = since_contact.filter_map(|step| Some((step, event(step)?)));
     let host = &account.host;
     let loses = |event: &Event| matches!(event, Event::View(view) if view.lost.iter().any(|lost| lost.incarnation.host == *host));
     let Some((noticed, _)) = steps.find(|(_, event)| loses(event)) else { return Vec::new() };
-    let by = |step: &Step, what| Milestone { at_ms: step.at_ms, what, detail: format!("by {}", step.by) };
+    let by = |step: &TimelineStep, what| Milestone {
+        at_ms: step.since_start_ms,
+        what,
+        detail: format!("by {}", step.recorded_by),
+    };
     let mut all =
         vec![Milestone { at_ms: 0, what: Phase::Lost, detail: String::new() }, by(noticed, Phase::Noticed)];
     all.extend(steps.find_map(|(step, event)| {
@@ -264,19 +289,19 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
     let runs =
         |(step, event)| if let Event::Workload(workload) = event { Some((step, workload)) } else { None };
     let has_failed_over = |run: &Workload| {
-        run.state == WorkloadState::Running && account.moved.contains_key(&run.workload.name)
+        run.state == WorkloadState::Running && account.new_host_by_workload.contains_key(&run.workload.name)
     };
-    let runs: Vec<(&Step, Workload)> =
+    let runs: Vec<(&TimelineStep, Workload)> =
         steps.filter_map(runs).filter(|(_, run)| has_failed_over(run)).collect();
     let starts = || {
         runs.iter()
             .filter(|(_, workload)| workload.reason != Some(WorkloadChangeReason::ChecksPass))
             .map(|(step, _)| *step)
     };
-    let hosts: BTreeSet<&str> = starts().map(|step| step.by.as_str()).collect();
+    let hosts: BTreeSet<&str> = starts().map(|step| step.recorded_by.as_str()).collect();
     let detail = format!("on {}", join_with_and(&Vec::from_iter(hosts)));
     all.extend(starts().next_back().map(|last| Milestone {
-        at_ms: last.at_ms,
+        at_ms: last.since_start_ms,
         what: Phase::WorkloadsBack,
         detail,
     }));
@@ -286,9 +311,11 @@ fn milestones(account: &Account, moments: &[&Moment], status: Option<&Status>) -
 
 /// When the last workload with an address or a check could be reached: at the first answer to its check, or else once its address was
 /// announced. Absent while a check has no answer.
-fn clients_back(runs: &[(&Step, Workload)], status: Option<&Status>) -> Option<Milestone> {
-    let last: BTreeMap<&str, _> =
-        runs.iter().map(|(step, run)| (run.workload.name.as_str(), (step.at_ms, &run.reason))).collect();
+fn clients_back(runs: &[(&TimelineStep, Workload)], status: Option<&Status>) -> Option<Milestone> {
+    let last: BTreeMap<&str, _> = runs
+        .iter()
+        .map(|(step, run)| (run.workload.name.as_str(), (step.since_start_ms, &run.reason)))
+        .collect();
     let (mut at_ms, mut places) = (None, Vec::new());
     for (name, (time_ms, reason)) in last {
         let address = status

@@ -122,7 +122,7 @@ impl View<'_> {
         let incident = self
             .incidents()
             .into_iter()
-            .find(|one| one.account.host == host.name && one.account.life == host.incarnation);
+            .find(|one| one.account.host == host.name && one.account.incarnation == host.incarnation);
         if let Some(answers) = incident.and_then(|one| one.fence_answers.clone()) {
             return Some(answers);
         }

@@ -4,8 +4,8 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use palisade_journal::Line;
-use palisade_journal::incident::{self, Moment};
+use palisade_journal::JournalLine;
+use palisade_journal::incident::{self, TimedRecord};
 
 use crate::incidents::Incident;
 
@@ -29,7 +29,7 @@ struct Journal {
 
 impl Records {
     /// Keeps at most `bytes_max`. The host with the most records loses its oldest ones.
-    pub(crate) fn add(&mut self, line: &Line, bytes_max: usize) {
+    pub(crate) fn add(&mut self, line: &JournalLine, bytes_max: usize) {
         let Ok(text) = serde_json::to_string(line) else { return };
         self.arrived += 1;
         self.incidents.take();
@@ -77,10 +77,10 @@ impl Records {
 pub(crate) struct Texts(Vec<Vec<Arc<str>>>);
 
 impl Texts {
-    pub(crate) fn moments(&self) -> Vec<Moment> {
+    pub(crate) fn moments(&self) -> Vec<TimedRecord> {
         let parsed = |journal: &Vec<Arc<str>>| {
             journal.iter().filter_map(|text| serde_json::from_str(text).ok()).collect()
         };
-        incident::merge(self.0.iter().map(parsed).collect())
+        incident::merge_journals(self.0.iter().map(parsed).collect())
     }
 }

@@ -10,9 +10,9 @@ use clap::{Args, Subcommand};
 use palisade_client::sanitize_line;
 use palisade_core::config::Operator;
 use palisade_core::record::{self, Event};
-use palisade_journal::certificate::{self, BYTES_MAX, Shown, Word, cross};
-use palisade_journal::incident::{self, Account};
-use palisade_journal::{self as journal, Broken, ChainError, Line};
+use palisade_journal::certificate::{self, BYTES_MAX, OperatorAction, VerifiedCertificate, cross_check};
+use palisade_journal::incident::{self, IncidentReport};
+use palisade_journal::{self as journal, ChainError, ChainErrorKind, JournalLine};
 
 use crate::certificates::{Part, RECORDS_MAX, certify, job_of, operators_here};
 use crate::command::{Ended, Failure, print};
@@ -84,7 +84,8 @@ fn export(options: &ExportOptions) -> Ended {
             account.headline
         ))
     })?;
-    let journal_of = entries.iter().find(|entry| entry.n == first).map_or("", |entry| entry.host.as_str());
+    let journal_of =
+        entries.iter().find(|entry| entry.number == first).map_or("", |entry| entry.host.as_str());
     certify(
         &Part { about: &account.host, journal_of, headline: &account.headline, first, last },
         journal,
@@ -94,13 +95,14 @@ fn export(options: &ExportOptions) -> Ended {
 }
 
 /// From the beginning of the life that tells (if that is near) to the incident's last record.
-fn range(account: &Account, entries: &[Line]) -> Option<(u64, u64)> {
-    let of_it = || account.moments.iter().filter_map(|at| entries.get(*at));
-    let (begins, last) = (of_it().map(|entry| entry.n).min()?, of_it().map(|entry| entry.n).max()?);
-    let life = &of_it().find(|entry| entry.n == begins)?.life;
+fn range(account: &IncidentReport, entries: &[JournalLine]) -> Option<(u64, u64)> {
+    let of_it = || account.record_indices.iter().filter_map(|at| entries.get(*at));
+    let (begins, last) = (of_it().map(|entry| entry.number).min()?, of_it().map(|entry| entry.number).max()?);
+    let life = &of_it().find(|entry| entry.number == begins)?.incarnation;
     let from = begins.saturating_sub(CONTEXT_RECORDS);
-    let near = entries.iter().filter(|entry| (from..=begins).contains(&entry.n) && entry.life == *life);
-    Some((near.map(|entry| entry.n).min().unwrap_or(begins), last))
+    let near =
+        entries.iter().filter(|entry| (from..=begins).contains(&entry.number) && entry.incarnation == *life);
+    Some((near.map(|entry| entry.number).min().unwrap_or(begins), last))
 }
 
 fn verify(options: &VerifyOptions) -> Ended {
@@ -127,8 +129,9 @@ fn verify(options: &VerifyOptions) -> Ended {
             }
         }
     }
-    let findings = cross::check(&shown);
-    holds &= !findings.iter().any(|finding| matches!(finding, cross::Finding::Contradict { .. }));
+    let findings = cross_check::cross_check(&shown);
+    holds &=
+        !findings.iter().any(|finding| matches!(finding, cross_check::CrossCheckResult::Contradict { .. }));
     findings.iter().for_each(|finding| text.push_str(&in_words(finding)));
     if let Some(first) = shown.first() {
         text.push_str(&limits(first, shown.len()));
@@ -143,7 +146,7 @@ fn verify(options: &VerifyOptions) -> Ended {
     }
 }
 
-fn one(path: &Path, operators: &[Operator]) -> Result<Shown, Failure> {
+fn one(path: &Path, operators: &[Operator]) -> Result<VerifiedCertificate, Failure> {
     let unreadable = |error: std::io::Error| Failure::usage(format!("{}: {error}", path.display()));
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(unreadable)?;
@@ -152,48 +155,52 @@ fn one(path: &Path, operators: &[Operator]) -> Result<Shown, Failure> {
     if bytes.len() > BYTES_MAX {
         return Err(Failure::failed(format!("not a fence certificate: larger than {BYTES_MAX} bytes")));
     }
-    let bytes = certificate::as_written(&bytes);
-    if !certificate::is_one(&bytes) && path.extension().is_some_and(|extension| extension == "jsonl") {
+    let bytes = certificate::normalize(&bytes);
+    if !certificate::is_certificate(&bytes) && path.extension().is_some_and(|extension| extension == "jsonl")
+    {
         return Err(Failure::usage(format!(
             "{}: an audit log can only be verified as a whole. Run the command with the audit log's directory instead",
             path.display()
         )));
     }
-    certificate::check(&bytes, operators).map_err(|flaw| Failure::failed(flaw.to_string()))
+    certificate::verify(&bytes, operators).map_err(|flaw| Failure::failed(flaw.to_string()))
 }
 
-fn certificate_in_words(path: &Path, shown: &Shown) -> String {
-    let Shown { head, entries, last_hash, words } = shown;
-    let last = entries.last().map_or(head.first, |entry| entry.n);
-    let moments = incident::merge(vec![entries.clone()]);
+fn certificate_in_words(path: &Path, shown: &VerifiedCertificate) -> String {
+    let VerifiedCertificate { header: head, records: entries, last_hash, operator_actions: words } = shown;
+    let last = entries.last().map_or(head.first_record_number, |entry| entry.number);
+    let moments = incident::merge_journals(vec![entries.clone()]);
     // From the records, and not as the head has it: the head is nobody's word.
     let report = entries
         .iter()
         .rev()
         .filter_map(job_of)
-        .find_map(|job| job.report.filter(|_| job.note_name == head.about));
+        .find_map(|job| job.report.filter(|_| job.note_name == head.subject_host));
     let told = match report.and_then(|report| serde_json::from_str(&report).ok()) {
         Some(drill) => drills::report(&drill).lines().map(sanitize_line).collect::<Vec<_>>().join("\n  "),
-        None => incident::of_host(&moments, &head.about, &incident::Names::default()).headline,
+        None => {
+            incident::report_for_host(&moments, &head.subject_host, &incident::ClusterNames::default())
+                .headline
+        }
     };
-    let missing = match shown.missing() {
+    let missing = match shown.omitted_records() {
         0 => "the newest record".to_owned(),
         count => format!("followed by {count} more"),
     };
     let mut text = format!(
         "{}: valid\n  audit records {} to {last} of host {}, none missing. When the certificate was made ({}), record {last} was {missing}\n  hash of record {last}: {last_hash}\n  {}\n",
         path.display(),
-        head.first,
-        head.journal_of,
-        head.made,
+        head.first_record_number,
+        head.journal_host,
+        head.created_at,
         told
     );
     words.iter().for_each(|word| text.push_str(&word_in_words(word)));
     text
 }
 
-fn word_in_words(word: &Word) -> String {
-    let Word { n, deed, signer, unknown_key } = word;
+fn word_in_words(word: &OperatorAction) -> String {
+    let OperatorAction { record_number: n, description: deed, signer, has_unknown_key: unknown_key } = word;
     let whose = match (signer, unknown_key) {
         (Some(signer), _) => format!("The statement is signed by {signer}, and the signature is valid"),
         (None, true) => {
@@ -205,25 +212,27 @@ fn word_in_words(word: &Word) -> String {
     format!("  record {n}: an operator {deed}. {whose}\n")
 }
 
-fn in_words(finding: &cross::Finding) -> String {
+fn in_words(finding: &cross_check::CrossCheckResult) -> String {
     match finding {
-        cross::Finding::Agree { teller, prover, victim, proof } => format!(
+        cross_check::CrossCheckResult::Agree { reporter: teller, prover, victim, proof } => format!(
             "hosts {teller} and {prover} agree that host {victim} is off. The certificate of {prover} has the proof ({proof}), and {teller} recorded \
              that {prover} had a proof\n"
         ),
-        cross::Finding::Contradict { teller, prover, victim } => format!(
+        cross_check::CrossCheckResult::Contradict { reporter: teller, prover, victim } => format!(
             "hosts {teller} and {prover} CONTRADICT each other. {teller} recorded that {prover} had proof that host {victim} is off, but the \
              certificate of {prover} has no such proof from that time. One of the two audit logs was changed\n"
         ),
-        cross::Finding::Unheard { teller, prover, victim } => format!(
-            "host {teller} recorded that host {prover} has proof that host {victim} is off. To see the proof, run `palisade audit export {victim}` \
+        cross_check::CrossCheckResult::ProverCertificateMissing { reporter: teller, prover, victim } => {
+            format!(
+                "host {teller} recorded that host {prover} has proof that host {victim} is off. To see the proof, run `palisade audit export {victim}` \
              on {prover}\n"
-        ),
+            )
+        }
     }
 }
 
-fn limits(shown: &Shown, count: usize) -> String {
-    let host = &shown.head.journal_of;
+fn limits(shown: &VerifiedCertificate, count: usize) -> String {
+    let host = &shown.header.journal_host;
     let more = if count > 1 {
         "If the fence certificates of several hosts agree, one host alone cannot have forged the records."
     } else {
@@ -237,13 +246,15 @@ fn limits(shown: &Shown, count: usize) -> String {
 
 /// The whole journal.
 fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
-    let summary = journal::verify(dir).map_err(|error| match error.what {
-        Broken::Read(_) if error.line == 0 => Failure::usage(error.to_string()),
-        Broken::Read(_) | Broken::Hash | Broken::Format(_) | Broken::Link | Broken::Number { .. } => {
-            Failure::failed(meaning(&error))
-        }
+    let summary = journal::verify(dir).map_err(|error| match error.kind {
+        ChainErrorKind::Unreadable(_) if error.line == 0 => Failure::usage(error.to_string()),
+        ChainErrorKind::Unreadable(_)
+        | ChainErrorKind::HashMismatch
+        | ChainErrorKind::InvalidRecord(_)
+        | ChainErrorKind::BrokenLink
+        | ChainErrorKind::UnexpectedNumber { .. } => Failure::failed(meaning(&error)),
     })?;
-    if summary.files == 0 {
+    if summary.file_count == 0 {
         return Err(Failure::usage(format!(
             "{}: there is no audit log in this directory. The Palisade agent keeps its audit log in {JOURNAL}",
             dir.display()
@@ -252,18 +263,18 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
     let mut text = format!(
         "{}: valid\n  audit records {} to {} in {} files, none missing\n  hash of the newest record: {}\n",
         dir.display(),
-        summary.first_n,
-        summary.last_n,
-        summary.files,
+        summary.first_number,
+        summary.last_number,
+        summary.file_count,
         summary.last_hash
     );
-    if summary.first_n > 1 {
+    if summary.first_number > 1 {
         text.push_str("  older audit records were deleted by rotation\n");
     }
     if summary.unfinished_bytes > 0 {
         text.push_str("  the last line of the audit log is incomplete, because the agent was still writing it or a crash cut it off\n");
     }
-    let mut stated: Vec<Line> = Vec::new();
+    let mut stated: Vec<JournalLine> = Vec::new();
     let scanned = journal::scan(dir, |line| {
         let event = serde_json::from_value(line.event.clone());
         if stated.len() < RECORDS_MAX
@@ -274,8 +285,8 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
         ControlFlow::Continue(())
     });
     scanned.map_err(|error| Failure::usage(format!("{}: {error}", dir.display())))?;
-    let words = certificate::words(&stated, operators).map_err(|(at, why)| {
-        let n = stated.get(at).map_or(0, |entry| entry.n);
+    let words = certificate::verify_operator_actions(&stated, operators).map_err(|(at, why)| {
+        let n = stated.get(at).map_or(0, |entry| entry.number);
         Failure::failed(format!("audit log record {n}: the operator's signature is not valid: {why}"))
     })?;
     words.iter().for_each(|word| text.push_str(&word_in_words(word)));
@@ -283,12 +294,12 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
 }
 
 fn meaning(error: &ChainError) -> String {
-    let means = match &error.what {
-        Broken::Read(_) => "",
-        Broken::Hash => ": the line was changed after it was written, or the disk is damaged",
-        Broken::Format(_) => ": the line was not written by a Palisade agent",
-        Broken::Link => ": the previous line was changed, or a line was added or removed",
-        Broken::Number { .. } => ": lines were removed or reordered",
+    let means = match &error.kind {
+        ChainErrorKind::Unreadable(_) => "",
+        ChainErrorKind::HashMismatch => ": the line was changed after it was written, or the disk is damaged",
+        ChainErrorKind::InvalidRecord(_) => ": the line was not written by a Palisade agent",
+        ChainErrorKind::BrokenLink => ": the previous line was changed, or a line was added or removed",
+        ChainErrorKind::UnexpectedNumber { .. } => ": lines were removed or reordered",
     };
     format!("{error}{means}")
 }

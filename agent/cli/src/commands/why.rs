@@ -9,10 +9,10 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::duration::decimal_seconds;
-use palisade_journal::Line;
-use palisade_journal::excerpt::{INCIDENTS_MAX, NEWEST_RECORDS, Source as _};
-use palisade_journal::incident::story::Story;
-use palisade_journal::incident::{self, Account, Names, Step};
+use palisade_journal::JournalLine;
+use palisade_journal::excerpt::{INCIDENTS_MAX, JournalSource as _, NEWEST_RECORD_COUNT};
+use palisade_journal::incident::selection::JournalExcerpt;
+use palisade_journal::incident::{self, ClusterNames, IncidentReport, TimelineStep};
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG_PATH, JOURNAL};
@@ -71,7 +71,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Ended {
     let Options { about, all, json, journal, config } = options;
     if about.is_none() && *all {
-        print(&everything(&read(journal, |dir| dir.page(None, NEWEST_RECORDS))?, *json)?);
+        print(&everything(&read(journal, |dir| dir.read_page(None, NEWEST_RECORD_COUNT))?, *json)?);
         return Ok(ExitCode::SUCCESS);
     }
     let names = names(config);
@@ -97,16 +97,16 @@ pub(crate) fn run(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn to_json(account: &Account, records: &Records) -> Result<String, Failure> {
+fn to_json(account: &IncidentReport, records: &Records) -> Result<String, Failure> {
     #[derive(serde::Serialize)]
     struct Incident<'a> {
         #[serde(flatten)]
-        account: &'a Account,
-        records: Vec<&'a Line>,
+        account: &'a IncidentReport,
+        records: Vec<&'a JournalLine>,
         left_out: u64,
     }
     let entries =
-        account.moments.iter().filter_map(|at| records.moments.get(*at)).map(|moment| &moment.entry);
+        account.record_indices.iter().filter_map(|at| records.moments.get(*at)).map(|moment| &moment.line);
     line(&Incident { account, records: entries.collect(), left_out: records.left_out })
 }
 
@@ -117,8 +117,8 @@ fn line(value: &impl serde::Serialize) -> Result<String, Failure> {
 }
 
 /// One line for each thing that happened, the newest last.
-fn overview(records: &Records, names: &Names, json: bool) -> Result<String, Failure> {
-    let newest = incident::newest(&records.moments, names, INCIDENTS_MAX);
+fn overview(records: &Records, names: &ClusterNames, json: bool) -> Result<String, Failure> {
+    let newest = incident::newest_reports(&records.moments, names, INCIDENTS_MAX);
     if json {
         return line(&serde_json::json!({ "incidents": newest, "left_out": records.left_out }));
     }
@@ -126,7 +126,7 @@ fn overview(records: &Records, names: &Names, json: bool) -> Result<String, Fail
         return Err(Failure::failed(page::empty()));
     };
     if newest.is_empty() {
-        let (first, last) = (&first.entry.time, &last.entry.time);
+        let (first, last) = (&first.line.time, &last.line.time);
         return Ok(page::nothing_happened(first, last) + "\n");
     }
     let lines = newest.iter().map(page::dated).chain([page::HINT.to_owned()]);
@@ -135,24 +135,24 @@ fn overview(records: &Records, names: &Names, json: bool) -> Result<String, Fail
 
 /// Every record as it is.
 fn everything(records: &Records, json: bool) -> Result<String, Failure> {
-    let entries: Vec<Line> = records.moments.iter().map(|moment| moment.entry.clone()).collect();
-    let story = Story { entries, left_out: records.left_out };
+    let entries: Vec<JournalLine> = records.moments.iter().map(|moment| moment.line.clone()).collect();
+    let story = JournalExcerpt { entries, omitted_count: records.left_out };
     if json { line(&story) } else { Ok(records::render(&story)) }
 }
 
-fn render(account: &Account, left_out: u64, sheet: Sheet) -> String {
+fn render(account: &IncidentReport, left_out: u64, sheet: Sheet) -> String {
     let mut head = match sheet.columns {
         Some(columns) => fold(&account.headline, columns),
         None => vec![account.headline.clone()],
     };
-    if account.steps.is_empty() {
+    if account.timeline.is_empty() {
         return format!("{}\n", head.join("\n"));
     }
     head.push(clipped(&page::source(account, left_out), sheet));
     head.push(String::new());
     let mut undone = not_done(account, sheet);
     let width = account
-        .steps
+        .timeline
         .iter()
         .map(|step| record(step).chars().count())
         .max()
@@ -162,8 +162,8 @@ fn render(account: &Account, left_out: u64, sheet: Sheet) -> String {
     // The title, the empty line, the word about what is left out, and the prompt that follows.
     let taken = head.len() + undone.len() + 4;
     let room = sheet.rows.map_or(usize::MAX, |rows| rows.saturating_sub(taken).max(STEPS_MIN));
-    let kept = weightiest(&account.steps, room);
-    let missing = account.steps.len() - kept.len();
+    let kept = weightiest(&account.timeline, room);
+    let missing = account.timeline.len() - kept.len();
     if missing > 0 {
         undone.push(clipped(
             &page::steps_left_out(
@@ -178,9 +178,9 @@ fn render(account: &Account, left_out: u64, sheet: Sheet) -> String {
     let mut before = None;
     for step in kept {
         // The time since the line that is shown, not since one that is not.
-        let later = before.map_or(0, |at| step.at_ms - at);
-        before = Some(step.at_ms);
-        let (at, later) = (seconds(step.at_ms), seconds(later));
+        let later = before.map_or(0, |at| step.since_start_ms - at);
+        before = Some(step.since_start_ms);
+        let (at, later) = (seconds(step.since_start_ms), seconds(later));
         let text = format!("{at:>9} {later:>8}  {:width$}  {}", record(step), page::step(step));
         lines.push(clipped(&text, sheet));
     }
@@ -190,19 +190,20 @@ fn render(account: &Account, left_out: u64, sheet: Sheet) -> String {
 }
 
 /// How the record is asked for: whose journal, and its number there.
-fn record(step: &Step) -> String {
-    step.n.map_or_else(|| step.by.clone(), |n| format!("{}:{n}", step.by))
+fn record(step: &TimelineStep) -> String {
+    step.record_number.map_or_else(|| step.recorded_by.clone(), |n| format!("{}:{n}", step.recorded_by))
 }
 
-fn not_done(account: &Account, sheet: Sheet) -> Vec<String> {
-    if account.not_done.is_empty() {
+fn not_done(account: &IncidentReport, sheet: Sheet) -> Vec<String> {
+    if account.actions_not_taken.is_empty() {
         return vec![page::NOTHING_HELD_BACK.to_owned()];
     }
     let most = if sheet.rows.is_some() { NOT_DONE_MAX } else { usize::MAX };
     let mut lines = vec![page::NOT_DONE.to_owned()];
-    lines.extend(account.not_done.iter().take(most).map(|text| clipped(&format!("- {text}"), sheet)));
-    if account.not_done.len() > most {
-        lines.push(page::more(account.not_done.len() - most));
+    lines
+        .extend(account.actions_not_taken.iter().take(most).map(|text| clipped(&format!("- {text}"), sheet)));
+    if account.actions_not_taken.len() > most {
+        lines.push(page::more(account.actions_not_taken.len() - most));
     }
     lines
 }
@@ -216,9 +217,9 @@ fn clipped(text: &str, sheet: Sheet) -> String {
 }
 
 /// The steps that say most, in their order.
-fn weightiest(steps: &[Step], room: usize) -> Vec<&Step> {
+fn weightiest(steps: &[TimelineStep], room: usize) -> Vec<&TimelineStep> {
     let mut places: Vec<usize> = (0..steps.len()).collect();
-    places.sort_by_key(|at| steps.get(*at).map(|step| std::cmp::Reverse(step.weight)));
+    places.sort_by_key(|at| steps.get(*at).map(|step| std::cmp::Reverse(step.importance)));
     places.truncate(room);
     places.sort_unstable();
     places.into_iter().filter_map(|at| steps.get(at)).collect()
@@ -234,36 +235,44 @@ fn seconds(ms: i64) -> String {
 #[cfg(test)]
 mod tests {
     use palisade_agent::testing::TempDir;
-    use palisade_journal::testing::{Journal, silent_b, three};
+    use palisade_journal::testing::{JournalBuilder, three_host_journal, with_b_silent};
     use serde_json::json;
 
     use super::*;
 
-    fn step(at_ms: i64, weight: u8) -> Step {
+    fn step(at_ms: i64, weight: u8) -> TimelineStep {
         let text = format!(
             "something of weight {weight}, told at {at_ms} and in many more words than a terminal has columns for"
         );
-        Step { at_ms, after_ms: 0, by: "host-1".to_owned(), n: Some(7), text, times: 1, weight }
+        TimelineStep {
+            since_start_ms: at_ms,
+            since_previous_ms: 0,
+            recorded_by: "host-1".to_owned(),
+            record_number: Some(7),
+            text,
+            repeat_count: 1,
+            importance: weight,
+        }
     }
 
-    fn account(steps: usize) -> Account {
-        Account {
+    fn account(steps: usize) -> IncidentReport {
+        IncidentReport {
             host: "host-2".to_owned(),
             site: None,
             workload: None,
-            life: Some("0123456789abcdef".to_owned()),
-            cause: incident::Cause::Fenced,
+            incarnation: Some("0123456789abcdef".to_owned()),
+            cause: incident::IncidentCause::Fenced,
             headline: "host-2 was fenced at 14:03:22: not heard for 1.02 s by host-1 (coordinator, quorate 2 of 3); proven off by \
                        bmc-host-2 240 ms later (after 3 tries without a proof: no level could prove: bmc-host-2: no answer within \
                        4000 ms); db runs on host-1, 1.31 s after host-2 was last heard"
                 .to_owned(),
-            since: Some("2026-11-30T14:03:22.000Z".to_owned()),
-            told_by: vec!["host-1".to_owned()],
-            steps: (0..steps).map(|at| step(i64::try_from(at).unwrap() * 17, (at % 11) as u8)).collect(),
-            not_done: (0..9).map(|at| format!("thing {at}: {}", "because ".repeat(20))).collect(),
-            moments: Vec::new(),
-            moved: Default::default(),
-            is_open: false,
+            started_at: Some("2026-11-30T14:03:22.000Z".to_owned()),
+            source_hosts: vec!["host-1".to_owned()],
+            timeline: (0..steps).map(|at| step(i64::try_from(at).unwrap() * 17, (at % 11) as u8)).collect(),
+            actions_not_taken: (0..9).map(|at| format!("thing {at}: {}", "because ".repeat(20))).collect(),
+            record_indices: Vec::new(),
+            new_host_by_workload: Default::default(),
+            needs_other_journal: false,
         }
     }
 
@@ -296,15 +305,17 @@ mod tests {
     /// Hundreds of workloads start shortly before the host is lost, and others once it is proven dead.
     #[test]
     fn the_loss_and_the_decision_always_stand() {
-        let many = |journal: Journal, name: &str| {
-            (0..200).fold(journal, |journal, at| journal.runs(20, &format!("{name}{at}")))
+        let many = |journal: JournalBuilder, name: &str| {
+            (0..200).fold(journal, |journal, at| journal.with_running(20, &format!("{name}{at}")))
         };
-        let wobbled = three().loses(1_000, "b", 0, &["a", "c"]).views(100, &["a", "b", "c"]);
-        let lost = many(wobbled, "web").loses(9_000, "b", 1_020, &["a", "c"]);
-        let fenced = lost.decides(10, "b", "not heard for 1030 ms").orders(5, "b", "bmc-b");
-        let fenced = fenced.proves(200, "b", "power_off", "bmc-b acknowledged the off and then read off");
-        let moments = incident::merge(vec![many(fenced, "db").entries]);
-        let account = incident::of_host(&moments, "b", &Names::default());
+        let wobbled =
+            three_host_journal().with_lost_host(1_000, "b", 0, &["a", "c"]).with_view(100, &["a", "b", "c"]);
+        let lost = many(wobbled, "web").with_lost_host(9_000, "b", 1_020, &["a", "c"]);
+        let fenced =
+            lost.with_fence_decision(10, "b", "not heard for 1030 ms").with_off_order(5, "b", "bmc-b");
+        let fenced = fenced.with_proof(200, "b", "power_off", "bmc-b acknowledged the off and then read off");
+        let moments = incident::merge_journals(vec![many(fenced, "db").entries]);
+        let account = incident::report_for_host(&moments, "b", &ClusterNames::default());
         let told = render(&account, 0, Sheet { columns: Some(80), rows: Some(24) });
         for step in
             ["loses b (unreachable for 1.02 s)", "decides to fence b", "PROOF power_off", "db199 is running"]
@@ -344,13 +355,21 @@ mod tests {
     fn a_fence_before_the_newest_records_is_told_on_any_host() {
         let dir = TempDir::new();
         let off = "bmc-b acknowledged the off and then read off";
-        let fenced = silent_b().orders(5, "b", "bmc-b").proves(200, "b", "power_off", off);
-        three().idles(1_010).then(fenced).idles(NEWEST_RECORDS).write(dir.path(), 5_000);
+        let fenced = with_b_silent().with_off_order(5, "b", "bmc-b").with_proof(200, "b", "power_off", off);
+        three_host_journal()
+            .with_idle_records(1_010)
+            .followed_by(fenced)
+            .with_idle_records(NEWEST_RECORD_COUNT)
+            .write(dir.path(), 5_000);
         let (here, _) = crate::incidents::account(dir.path(), Path::new("none.toml"), "b").unwrap();
-        assert_eq!(here.cause, incident::Cause::Fenced, "{}", here.headline);
+        assert_eq!(here.cause, incident::IncidentCause::Fenced, "{}", here.headline);
         let socket = palisade_agent::testing::agent::agent(&dir);
-        let story = elsewhere::read(&socket, None, "b", &Names::default()).unwrap();
-        let there = incident::of_host(&incident::merge(vec![story.entries]), "b", &Names::default());
+        let story = elsewhere::read(&socket, None, "b", &ClusterNames::default()).unwrap();
+        let there = incident::report_for_host(
+            &incident::merge_journals(vec![story.entries]),
+            "b",
+            &ClusterNames::default(),
+        );
         assert_eq!(there.headline, here.headline);
     }
 
@@ -380,15 +399,15 @@ mod tests {
         for about in [None, Some("b"), Some("2"), Some("a:2")] {
             assert_eq!(run(&options(about, dir.path())).unwrap(), ExitCode::SUCCESS, "{about:?}");
         }
-        let records = read_about(&[dir.path().to_owned()], &Names::default(), None).unwrap().0;
-        let listed = overview(&records, &Names::default(), false).unwrap();
+        let records = read_about(&[dir.path().to_owned()], &ClusterNames::default(), None).unwrap().0;
+        let listed = overview(&records, &ClusterNames::default(), false).unwrap();
         assert!(
             listed.contains(
                 "  b was NOT fenced: no fence command has been sent yet; unreachable for 1.02 s, decided by a"
             ),
             "{listed}"
         );
-        let account = incident::of_host(&records.moments, "b", &Names::default());
+        let account = incident::report_for_host(&records.moments, "b", &ClusterNames::default());
         let told: serde_json::Value = serde_json::from_str(&to_json(&account, &records).unwrap()).unwrap();
         assert_eq!(
             (told["cause"].as_str(), told["records"].as_array().map(Vec::len)),
@@ -407,7 +426,8 @@ mod tests {
         has(&told, &fields);
         has(&told["steps"][0], &["at_ms", "after_ms", "by", "n", "text", "times", "weight"]);
         has(&told["records"][0], &["n", "time", "boot_ms", "host", "life", "event"]);
-        let listed = serde_json::from_str(&overview(&records, &Names::default(), true).unwrap()).unwrap();
+        let listed =
+            serde_json::from_str(&overview(&records, &ClusterNames::default(), true).unwrap()).unwrap();
         has(&listed, &["incidents", "left_out"]);
         has(&serde_json::from_str(&everything(&records, true).unwrap()).unwrap(), &["entries", "left_out"]);
         assert!(everything(&records, false).unwrap().contains("of a later version"));

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use palisade_core::config::OrderKind;
 use palisade_core::status::Status;
-use palisade_journal::fuzz::sample;
+use palisade_journal::fuzz::sample_journal;
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -42,7 +42,7 @@ fn journal_dir() -> PathBuf {
     let make = || {
         let dir = std::env::temp_dir().join("palisade-fuzz-why");
         std::fs::create_dir_all(&dir).expect("cannot make a directory for the journal");
-        std::fs::write(dir.join("journal-000000000001.jsonl"), sample()).expect("no journal");
+        std::fs::write(dir.join("journal-000000000001.jsonl"), sample_journal()).expect("no journal");
         dir
     };
     MADE.get_or_init(make).clone()

@@ -28,7 +28,7 @@ use palisade_client::{
 use palisade_core::config::OrderKind;
 use palisade_core::status::{CheckState, DepartureKind, LocalWorkloadState, Status};
 use palisade_journal::NAMES_MAX;
-use palisade_journal::incident::story::Story;
+use palisade_journal::incident::selection::JournalExcerpt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -486,7 +486,7 @@ async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
 async fn read_marks(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let Query { names, before, .. } = query;
     let read = move |journal: &Path| {
-        Ok(json(StatusCode::OK, &palisade_journal::marks(journal, &names, before.unwrap_or(u64::MAX))?))
+        Ok(json(StatusCode::OK, &palisade_journal::find_marks(journal, &names, before.unwrap_or(u64::MAX))?))
     };
     long_read(&shared.stories, shared, Box::new(read)).await
 }
@@ -522,11 +522,11 @@ async fn long_read(places: &Arc<Semaphore>, shared: &Shared, read: LongRead) -> 
 async fn read_records(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
     let journal = shared.journal.clone();
     let entries = shared
-        .on_disk(Disk::State, READ_TIMEOUT, move || palisade_journal::tail(&journal, query.from))
+        .on_disk(Disk::State, READ_TIMEOUT, move || palisade_journal::read_tail(&journal, query.from))
         .await?;
     let unreadable =
         |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the audit log cannot be read: {error}"));
-    Ok(json(StatusCode::OK, &Story { entries: entries.map_err(unreadable)?, left_out: 0 }))
+    Ok(json(StatusCode::OK, &JournalExcerpt { entries: entries.map_err(unreadable)?, omitted_count: 0 }))
 }
 
 async fn read_last_run(query: Query, shared: &Shared) -> Result<Reply, Refusal> {

@@ -5,7 +5,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use palisade_journal::incident::story::{Chooser, Story};
+use palisade_journal::incident::selection::{HostRecordFilter, JournalExcerpt};
 
 /// The most records of one story; the newest are kept.
 pub(crate) const ENTRIES_MAX: usize = 500;
@@ -16,16 +16,16 @@ pub(crate) fn read(
     host: Option<&str>,
     before: Option<u64>,
     entries_max: usize,
-) -> io::Result<Story> {
-    let Some(host) = host else { return palisade_journal::page(dir, before, entries_max) };
+) -> io::Result<JournalExcerpt> {
+    let Some(host) = host else { return palisade_journal::read_page(dir, before, entries_max) };
     let mut newest = VecDeque::new();
     let mut left_out = 0;
-    let mut chooser = Chooser::new(host);
+    let mut chooser = HostRecordFilter::new(host);
     palisade_journal::scan(dir, |line| {
-        if before.is_some_and(|before| line.n >= before) {
+        if before.is_some_and(|before| line.number >= before) {
             return ControlFlow::Break(());
         }
-        if let Some(line) = chooser.choose(line) {
+        if let Some(line) = chooser.filter(line) {
             if newest.len() >= entries_max {
                 newest.pop_front();
                 left_out += 1;
@@ -34,7 +34,7 @@ pub(crate) fn read(
         }
         ControlFlow::Continue(())
     })?;
-    Ok(Story { entries: newest.into(), left_out })
+    Ok(JournalExcerpt { entries: newest.into(), omitted_count: left_out })
 }
 
 #[cfg(test)]
@@ -62,7 +62,7 @@ mod tests {
         dir
     }
 
-    fn kinds(story: &Story) -> Vec<&str> {
+    fn kinds(story: &JournalExcerpt) -> Vec<&str> {
         story.entries.iter().filter_map(|entry| entry.event.get("kind")?.as_str()).collect()
     }
 
@@ -92,7 +92,7 @@ mod tests {
             "the writer's own story is all"
         );
         let story = read(dir.path(), None, None, 2).unwrap();
-        assert_eq!((kinds(&story), story.left_out), (vec!["fence_decided", "after"], 2));
+        assert_eq!((kinds(&story), story.omitted_count), (vec!["fence_decided", "after"], 2));
     }
 
     #[test]

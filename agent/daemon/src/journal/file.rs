@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::libc::off_t;
-use palisade_journal::files::{lines, list, name};
-use palisade_journal::line::{self, LineHash, Links};
+use palisade_journal::files::{file_name, lines, list};
+use palisade_journal::line::{self, ChainLinks, LineHash};
 use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _, PrivateFiles, rename_no_replace};
 
 use crate::files::at;
@@ -96,7 +96,7 @@ pub(super) fn recover(dir: &Path, file_bytes: u64) -> io::Result<Found> {
                 return Ok(Found { end, current: Some(Current { path, file, len }), torn });
             }
             // Made just before a crash: nothing in it. The chain's end is in the file before, or nowhere.
-            None => DatalessFile.remove(&path).map_err(at(&dir.join(name(first_n))))?,
+            None => DatalessFile.remove(&path).map_err(at(&dir.join(file_name(first_n))))?,
         }
     }
     Ok(Found { end: End { n: 0, hash: LineHash::NONE }, current: None, torn })
@@ -107,12 +107,12 @@ fn last_whole_line(file: &File) -> io::Result<Option<(End, u64)>> {
     let mut lines = lines(file);
     let mut last = None;
     while let Some(line) = lines.next()? {
-        if let Some(hash) = line::check(line.bytes) {
-            let links: Option<Links> = serde_json::from_slice(line.bytes).ok();
-            if line.terminated
+        if let Some(hash) = line::verify_hash(line.bytes) {
+            let links: Option<ChainLinks> = serde_json::from_slice(line.bytes).ok();
+            if line.is_terminated
                 && let Some(links) = links
             {
-                last = Some((End { n: links.n, hash }, line.end_at));
+                last = Some((End { n: links.number, hash }, line.end_offset));
             }
         }
     }
@@ -174,11 +174,11 @@ fn keep_newest_torn(dir: &Path) -> io::Result<()> {
     torn.iter().take(too_many).try_for_each(|(_, path)| PrivateFiles.remove(path))
 }
 
-/// Makes the file whose first line will be `first_n`, and deletes the oldest ones so that all stay within `total_bytes`.
+/// Makes the file whose first line will be `first_number`, and deletes the oldest ones so that all stay within `total_bytes`.
 pub(super) fn begin(dir: &Path, first_n: u64, file_bytes: u64, total_bytes: u64) -> io::Result<Current> {
     let keep = usize::try_from((total_bytes / file_bytes).max(2) - 1).unwrap_or(usize::MAX);
     let files = list(dir).map_err(at(dir))?;
-    let path = dir.join(name(first_n));
+    let path = dir.join(file_name(first_n));
     let too_many = files.len().saturating_sub(keep);
     // In a folder that an operator has named for a fence by hand, all files stay.
     for (_, old) in files.iter().take(too_many).filter(|(_, old)| *old != path && PrivateFiles.owns(old)) {

@@ -9,8 +9,8 @@
 
 use std::fs;
 
-use palisade_journal::fuzz::{damage, journal, verified};
-use palisade_journal::line::check;
+use palisade_journal::fuzz::{arbitrary_journal, damage, verify_file};
+use palisade_journal::line::verify_hash;
 use palisade_journal::{files, last_matching, scan, verify};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
@@ -29,14 +29,14 @@ pub fn journal_file(bytes: &[u8]) {
     drop(PrivateFiles.remove_all(&dir));
     fs::create_dir_all(&dir).expect("cannot make a directory for the journal");
     let mut bytes = FuzzInput::new(bytes);
-    let sound = journal(&mut bytes);
+    let sound = arbitrary_journal(&mut bytes);
     let mut damaged = sound.clone();
     for _ in 0..bytes.read_below(4) {
         damage(&mut damaged, &mut bytes);
     }
-    let path = dir.join(files::name(1));
+    let path = dir.join(files::file_name(1));
     fs::write(&path, &damaged).unwrap();
-    let before = verified(&damaged);
+    let before = verify_file(&damaged);
     let found = file::recover(&dir, FILE_BYTES).expect("it opens again");
     match &found.current {
         Some(current) => {
@@ -44,9 +44,9 @@ pub fn journal_file(bytes: &[u8]) {
             assert_eq!((kept.len() as u64, kept.last()), (current.len, Some(&b'\n')));
             assert!(damaged.starts_with(&kept), "a line was changed");
             let last = kept[..kept.len() - 1].rsplit(|byte| *byte == b'\n').next().unwrap();
-            assert_eq!(check(last), Some(found.end.hash));
+            assert_eq!(verify_hash(last), Some(found.end.hash));
             if let Ok(before) = &before {
-                assert_eq!((before.last_n, before.last_hash), (found.end.n, found.end.hash));
+                assert_eq!((before.last_number, before.last_hash), (found.end.n, found.end.hash));
                 assert_eq!(before.unfinished_bytes as usize, damaged.len() - kept.len());
             }
         }
@@ -67,9 +67,13 @@ pub fn journal_file(bytes: &[u8]) {
     .unwrap();
     assert!(lines >= u64::from(found.current.is_some()));
     let last = last_matching(&dir, "\"n\":", |_| true).unwrap();
-    assert_eq!(last.map_or(0, |line| line.n), found.end.n, "the newest line is not the end of the chain");
+    assert_eq!(
+        last.map_or(0, |line| line.number),
+        found.end.n,
+        "the newest line is not the end of the chain"
+    );
     match verify(&dir) {
-        Ok(summary) => assert_eq!((summary.last_n, summary.unfinished_bytes), (found.end.n, 0)),
+        Ok(summary) => assert_eq!((summary.last_number, summary.unfinished_bytes), (found.end.n, 0)),
         Err(error) => assert_printable(&error.to_string().replace(&dir.display().to_string(), "")),
     }
     drop(PrivateFiles.remove_all(&dir));

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use palisade_journal::MAX_EVENT_BYTES;
-use palisade_journal::line::Draft;
+use palisade_journal::line::DraftRecord;
 use palisade_os::sync::lock;
 use serde::Serialize;
 
@@ -136,7 +136,7 @@ impl std::error::Error for AppendError {}
 
 /// A record on its way to the writer.
 struct Pending {
-    draft: Draft,
+    draft: DraftRecord,
     token: Option<u64>,
 }
 
@@ -217,7 +217,7 @@ impl Journal {
         if self.shared.queued_bytes.load(Ordering::Acquire).saturating_add(bytes) > QUEUE_BYTES {
             return Err(self.refuse());
         }
-        let pending = Pending { draft: Draft { time: SystemTime::now(), boot_ms, event }, token };
+        let pending = Pending { draft: DraftRecord { time: SystemTime::now(), boot_ms, event }, token };
         self.shared.queued_bytes.fetch_add(bytes, Ordering::AcqRel);
         match self.queue.as_ref().map(|queue| queue.try_send(pending)) {
             Some(Ok(())) => {

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::sync::Condvar;
 
 use nix::libc;
-use palisade_journal::{Broken, ChainError, files, last_matching, line, page, scan, tail, verify};
+use palisade_journal::{
+    ChainError, ChainErrorKind, files, last_matching, line, read_page, read_tail, scan, verify,
+};
 use serde::Serialize;
 use tokio::sync::mpsc::Receiver;
 
@@ -80,7 +82,7 @@ fn what_is_durable_is_on_the_disk_in_one_chain_across_restarts() {
     write(options(dir.path()), 100);
     write(options(dir.path()), 50);
     let summary = verify(dir.path()).unwrap();
-    assert_eq!((summary.files, summary.first_n, summary.last_n), (1, 1, 150));
+    assert_eq!((summary.file_count, summary.first_number, summary.last_number), (1, 1, 150));
     assert_eq!(summary.unfinished_bytes, 0);
     assert_eq!(events(dir.path())[149]["text"], "number 49");
 }
@@ -105,30 +107,36 @@ fn any_change_is_found_with_file_and_line() {
     let line = |n: usize| &good[starts[n - 1]..starts[n]];
     let check = |lines: &[usize]| {
         fs::write(&path, lines.iter().flat_map(|n| line(*n).to_vec()).collect::<Vec<_>>()).unwrap();
-        verify(dir.path()).map_err(|error| (error.line, error.what))
+        verify(dir.path()).map_err(|error| (error.line, error.kind))
     };
     assert!(
-        matches!(check(&[1, 2, 4, 5]), Err((3, Broken::Number { expected: 3, found: 4 }))),
+        matches!(check(&[1, 2, 4, 5]), Err((3, ChainErrorKind::UnexpectedNumber { expected: 3, found: 4 }))),
         "a line left out"
     );
-    assert!(matches!(check(&[1, 3, 2, 4, 5]), Err((2, Broken::Number { .. }))), "two lines exchanged");
     assert!(
-        matches!(check(&[2, 3, 4, 5]), Err((1, Broken::Number { expected: 1, found: 2 }))),
+        matches!(check(&[1, 3, 2, 4, 5]), Err((2, ChainErrorKind::UnexpectedNumber { .. }))),
+        "two lines exchanged"
+    );
+    assert!(
+        matches!(check(&[2, 3, 4, 5]), Err((1, ChainErrorKind::UnexpectedNumber { expected: 1, found: 2 }))),
         "the first cut off"
     );
     assert_eq!(
-        check(&[1, 2, 3]).unwrap().last_n,
+        check(&[1, 2, 3]).unwrap().last_number,
         3,
         "the end cut off is seen by whoever noted the last hash"
     );
     // A line written anew, with a right hash of its own, does not fit what follows it.
-    let draft = Draft { time: SystemTime::UNIX_EPOCH, boot_ms: 0, event: b"\"forged\"".to_vec() };
+    let draft = DraftRecord { time: SystemTime::UNIX_EPOCH, boot_ms: 0, event: b"\"forged\"".to_vec() };
     let mut forged = line(1).to_vec();
-    let first = line::check(line(1).trim_ascii_end()).unwrap();
+    let first = line::verify_hash(line(1).trim_ascii_end()).unwrap();
     line::encode(&mut forged, 2, &draft, "a", "0123456789abcdef", first);
     forged.extend_from_slice(line(3));
     fs::write(&path, forged).unwrap();
-    assert!(matches!(verify(dir.path()).unwrap_err(), ChainError { line: 3, what: Broken::Link, .. }));
+    assert!(matches!(
+        verify(dir.path()).unwrap_err(),
+        ChainError { line: 3, kind: ChainErrorKind::BrokenLink, .. }
+    ));
 }
 
 #[test]
@@ -146,7 +154,7 @@ fn a_torn_end_is_moved_aside_and_the_chain_goes_on() {
         write(options(dir.path()), 1);
         n += 2;
         let summary = verify(dir.path()).unwrap();
-        assert_eq!((summary.last_n, summary.unfinished_bytes), (n, 0));
+        assert_eq!((summary.last_number, summary.unfinished_bytes), (n, 0));
         let all = events(dir.path());
         let torn = &all[all.len() - 2];
         assert_eq!(
@@ -200,7 +208,7 @@ fn damage_before_the_end_is_left_for_the_audit() {
     OpenOptions::new().write(true).open(&path).unwrap().write_all_at(b"X", 20).unwrap();
     write(options(dir.path()), 1);
     let error = verify(dir.path()).unwrap_err();
-    assert!(matches!(error, ChainError { line: 1, what: Broken::Hash, .. }), "{error}");
+    assert!(matches!(error, ChainError { line: 1, kind: ChainErrorKind::HashMismatch, .. }), "{error}");
     assert_eq!(events(dir.path()).len(), 5, "the damaged line is passed over, the other five are read");
 }
 
@@ -211,7 +219,7 @@ fn a_file_begun_just_before_a_crash_does_not_cut_the_chain() {
     fs::write(dir.path().join("journal-000000000004.jsonl"), b"{\"n\":4,\"ti").unwrap();
     write(options(dir.path()), 2);
     let summary = verify(dir.path()).unwrap();
-    assert_eq!((summary.files, summary.last_n), (1, 6));
+    assert_eq!((summary.file_count, summary.last_number), (1, 6));
 }
 
 #[test]
@@ -225,13 +233,16 @@ fn rotation_carries_the_chain_and_drops_the_oldest() {
     let sizes = files.iter().map(|(_, path)| fs::metadata(path).unwrap().len());
     assert!(sizes.max().unwrap() <= 4096);
     let summary = verify(dir.path()).unwrap();
-    assert_eq!((summary.files, summary.last_n), (4, 200));
-    assert_eq!(summary.first_n, files[0].0);
-    assert!(summary.first_n > 100);
+    assert_eq!((summary.file_count, summary.last_number), (4, 200));
+    assert_eq!(summary.first_number, files[0].0);
+    assert!(summary.first_number > 100);
     // A file missing in the middle is a break.
     palisade_testing::remove_file(&files[2].1).unwrap();
     let error = verify(dir.path()).unwrap_err();
-    assert!(matches!(error.what, Broken::Number { .. }) && error.file == files[3].1, "{error}");
+    assert!(
+        matches!(error.kind, ChainErrorKind::UnexpectedNumber { .. }) && error.file == files[3].1,
+        "{error}"
+    );
 }
 
 #[test]
@@ -250,7 +261,7 @@ fn the_newest_matching_record_is_found_through_all_files() {
     assert!(files::list(dir.path()).unwrap().len() > 2);
     let found =
         last_matching(dir.path(), "admitted", |line| line.event["kind"] == "admitted").unwrap().unwrap();
-    assert_eq!((found.n, found.event["boot"].as_str()), (2, Some("y")));
+    assert_eq!((found.number, found.event["boot"].as_str()), (2, Some("y")));
     assert!(last_matching(dir.path(), "admitted", |line| line.event["kind"] == "never").unwrap().is_none());
 }
 
@@ -265,18 +276,18 @@ fn records_are_found_by_their_numbers_without_reading_the_others() {
     palisade_testing::remove_file(&files[0].1).unwrap();
     fs::create_dir(&files[0].1).unwrap();
     let found = |before, count| {
-        let page = page(dir.path(), before, count).unwrap();
-        (page.left_out, page.entries.iter().map(|line| line.n).collect::<Vec<_>>())
+        let page = read_page(dir.path(), before, count).unwrap();
+        (page.omitted_count, page.entries.iter().map(|line| line.number).collect::<Vec<_>>())
     };
     assert_eq!(found(None, 51), (149, (150..=200).collect()));
     assert_eq!(found(Some(102), 2), (99, vec![100, 101]));
     assert_eq!((found(Some(600), 1), found(Some(1), 9)), ((199, vec![200]), (0, vec![])));
-    let last = |from| tail(dir.path(), from).unwrap().iter().map(|line| line.n).collect::<Vec<_>>();
+    let last = |from| read_tail(dir.path(), from).unwrap().iter().map(|line| line.number).collect::<Vec<_>>();
     assert_eq!((last(150), last(200), last(201)), ((150..=200).collect(), vec![200], vec![]));
     // Of a large journal, only the end is read.
     let large = TempDir::new();
     write(options(large.path()), 2000);
-    let end: Vec<u64> = tail(large.path(), 0).unwrap().iter().map(|line| line.n).collect();
+    let end: Vec<u64> = read_tail(large.path(), 0).unwrap().iter().map(|line| line.number).collect();
     assert!((500..1500).contains(&end.len()) && end.iter().copied().eq(end[0]..=2000), "{}", end.len());
 }
 
@@ -302,7 +313,7 @@ fn safe_5_a_full_disk_shows_and_recovers_by_itself() {
     durable(&mut answers, early..=RECORDS);
     until(|| journal.health() == JournalHealth::Ok);
     close(journal);
-    assert_eq!(verify(&dir.path().join("journal")).unwrap().last_n, RECORDS + 1);
+    assert_eq!(verify(&dir.path().join("journal")).unwrap().last_number, RECORDS + 1);
     drop(mounted);
 }
 
@@ -319,7 +330,7 @@ fn a_disk_that_fails_is_found_without_a_record() {
         faults.set(Fault::None);
         until(|| journal.health() == JournalHealth::Ok);
         close(journal);
-        assert_eq!(verify(dir.path()).unwrap().last_n, 1);
+        assert_eq!(verify(dir.path()).unwrap().last_number, 1);
     }
 }
 
@@ -356,7 +367,7 @@ fn safe_5_a_stuck_disk_is_seen_by_its_age_and_never_waited_for() {
     let gaps: Vec<_> = all.iter().filter(|event| event["kind"] == "journal_gap").collect();
     assert_eq!(gaps.len(), 1);
     assert_eq!(gaps[0]["lost"], 1);
-    assert_eq!(verify(dir.path()).unwrap().last_n, taken as u64 + 4);
+    assert_eq!(verify(dir.path()).unwrap().last_number, taken as u64 + 4);
 }
 
 #[test]
@@ -395,7 +406,7 @@ fn safe_5_nothing_is_durable_before_its_sync_and_a_failed_sync_is_written_again(
     until(|| journal.health() == JournalHealth::Ok);
     assert!(faults.writes() > writes + 1, "the line was not written again");
     close(journal);
-    assert_eq!(verify(dir.path()).unwrap().last_n, 1);
+    assert_eq!(verify(dir.path()).unwrap().last_number, 1);
 }
 
 #[test]
@@ -529,5 +540,5 @@ fn two_writers_never_share_a_journal_and_the_second_goes_on_when_the_first_has_e
     close(first);
     durable(&mut answers, [2]);
     close(second);
-    assert_eq!(verify(dir.path()).unwrap().last_n, 2);
+    assert_eq!(verify(dir.path()).unwrap().last_number, 2);
 }

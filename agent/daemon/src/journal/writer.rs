@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
 use nix::fcntl::Flock;
-use palisade_journal::line::{self, Draft};
+use palisade_journal::line::{self, DraftRecord};
 use palisade_os::time::duration_ms;
 use serde::Serialize;
 
@@ -183,7 +183,7 @@ impl<S: Storage> Writer<S> {
     fn encode_own(&mut self, own: &Own) {
         // Two numbers and a path always serialise.
         let event = serde_json::to_vec(own).unwrap_or_else(|_| b"null".to_vec());
-        let draft = Draft { time: SystemTime::now(), boot_ms: boottime_ms(), event };
+        let draft = DraftRecord { time: SystemTime::now(), boot_ms: boottime_ms(), event };
         self.chain(&draft, None);
     }
 
@@ -192,7 +192,7 @@ impl<S: Storage> Writer<S> {
         self.chain(&record.draft, Some(answer));
     }
 
-    fn chain(&mut self, draft: &Draft, answer: Option<OwedReceipt>) {
+    fn chain(&mut self, draft: &DraftRecord, answer: Option<OwedReceipt>) {
         let n = self.end.n + 1;
         let mut bytes = Vec::with_capacity(draft.event.len() + 512);
         let hash = line::encode(&mut bytes, n, draft, &self.options.host, &self.life, self.end.hash);

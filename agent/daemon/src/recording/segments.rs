@@ -15,7 +15,7 @@ use super::{Options, SEGMENTS_MAX};
 /// # Errors
 /// The directory cannot be read.
 pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    files::numbered(dir, "", ".seg")
+    files::list_numbered(dir, "", ".seg")
 }
 
 /// Makes the next segment, and removes the oldest ones so that it has room within the limits.

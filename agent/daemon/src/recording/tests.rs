@@ -10,7 +10,7 @@ use palisade_core::action::ReplicaReport;
 use palisade_core::record::Event;
 use palisade_core::replay::{RecordedStep, ReplayResult, replay};
 use palisade_journal::incident;
-use palisade_journal::testing::Journal;
+use palisade_journal::testing::JournalBuilder;
 use palisade_proto::WorkloadId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
@@ -379,7 +379,9 @@ fn the_first_releases_sentences_say_what_the_engine_decides() {
         fields.as_object_mut().unwrap().retain(|name, _| codes.contains(&name.as_str()));
         fields
     };
-    let typed = |event| incident::event(&Journal::of("a").says(0, event).entries[0]).unwrap();
+    let typed = |event| {
+        incident::parse_event(&JournalBuilder::for_host("a").with_event(0, event).entries[0]).unwrap()
+    };
     let is_alarm = |event: &Event| matches!(event, Event::Alarm { .. } | Event::AlarmCleared { .. });
     let said = open().flat_map(|step| step.outcome.events).filter(|event| !is_alarm(event));
     let said: Vec<_> = said.map(|event| codes(&typed(event))).collect();

@@ -15,7 +15,7 @@ use palisade_core::persisted::{
     PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup, incarnation_id,
 };
 use palisade_core::record::{self, Event};
-use palisade_journal::Line;
+use palisade_journal::JournalLine;
 use palisade_proto::{HostId, Time, WorkloadId};
 
 use super::setup::Setup;
@@ -120,7 +120,7 @@ fn make_run_dir() -> Result<(), String> {
 /// Whether the journal holds an admission of a life of this boot. An unreadable journal is no answer: never start as new then.
 fn was_admitted(dir: &Path, boot: [u8; 16]) -> Result<bool, String> {
     match last_of_kind(dir, "admitted") {
-        Ok(line) => Ok(line.is_some_and(|line| is_of_boot(&line.life, boot))),
+        Ok(line) => Ok(line.is_some_and(|line| is_of_boot(&line.incarnation, boot))),
         Err(error) => Err(format!(
             "{}: {error}. The agent cannot start without this audit log. Repair it, or reboot this host",
             dir.display()
@@ -148,12 +148,12 @@ fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminSta
 fn owed_power(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet<HostId>> {
     let (mut orders, mut owed) = (BTreeMap::new(), BTreeSet::new());
     palisade_journal::last_matching(dir, "\"owes_power\":true", |line| {
-        orders.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.n);
+        orders.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.number);
         true
     })?;
     let Some((first, last)) = orders.values().min().zip(orders.values().max()) else { return Ok(owed) };
     palisade_journal::scan_raw(dir, *first, |bytes, _, n| {
-        let line = serde_json::from_slice::<Line>(bytes);
+        let line = serde_json::from_slice::<JournalLine>(bytes);
         if let Ok(event) = line.and_then(|line| serde_json::from_value(line.event)) {
             owed_power_on::apply_record(&mut owed, &event, cluster);
         }
@@ -173,7 +173,7 @@ fn last_orders(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
     Ok(line.and_then(|line| serde_json::from_value(line.event).ok()))
 }
 
-fn last_of_kind(dir: &Path, kind: &str) -> io::Result<Option<Line>> {
+fn last_of_kind(dir: &Path, kind: &str) -> io::Result<Option<JournalLine>> {
     palisade_journal::last_matching(dir, &format!("\"kind\":\"{kind}\""), |line| {
         line.event.get("kind").and_then(serde_json::Value::as_str) == Some(kind)
     })

@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use palisade_client::format_versions::SPOOL;
-use palisade_journal::files::{Lines, numbered};
+use palisade_journal::files::{LineReader, list_numbered};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
 use ring::digest;
@@ -137,7 +137,7 @@ impl Store for Disk {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(at(&self.dir))?;
         let position = SPOOL.read_if_intact(&self.dir.join(POSITION))?;
         let (mut segments, mut end, mut torn) = (Vec::new(), 0, 0);
-        let found = numbered(&self.dir, "", ".spool").map_err(at(&self.dir))?;
+        let found = list_numbered(&self.dir, "", ".spool").map_err(at(&self.dir))?;
         let newest = found.last().map(|(segment, _)| *segment);
         for (segment, path) in found {
             let file = OpenOptions::new().read(true).write(true).open(&path).map_err(at(&path))?;
@@ -198,14 +198,14 @@ impl Store for Disk {
         let mut damaged = 0;
         let mut lines = lines(&file, offset).map_err(at(&path))?;
         while let Some(line) = lines.next().map_err(at(&path))? {
-            match parse(line.bytes).filter(|_| line.terminated) {
+            match parse(line.bytes).filter(|_| line.is_terminated) {
                 Some((number, _)) if number < from => damaged = 0,
                 Some((number, payload)) => {
-                    let (payload, end_at) = (payload.to_vec(), offset + line.end_at);
+                    let (payload, end_at) = (payload.to_vec(), offset + line.end_offset);
                     self.reading = Some((segment, file, number + 1, end_at));
                     return Ok(Read::Event { number, payload, damaged });
                 }
-                None if line.terminated || line.bytes.len() > LINE_BYTES_MAX => damaged += 1,
+                None if line.is_terminated || line.bytes.len() > LINE_BYTES_MAX => damaged += 1,
                 // Torn, or being written.
                 None => break,
             }
@@ -225,17 +225,17 @@ fn end_of(file: &File) -> io::Result<(Option<u64>, u64)> {
     let (mut last, mut whole) = (None, 0);
     let mut lines = lines(file, 0)?;
     while let Some(line) = lines.next()? {
-        if line.terminated
+        if line.is_terminated
             && let Some((number, _)) = parse(line.bytes)
         {
-            (last, whole) = (Some(number), line.end_at);
+            (last, whole) = (Some(number), line.end_offset);
         }
     }
     Ok((last, whole))
 }
 
 /// The lines from there on. Read anew for each event: what lies behind the last whole line may be written over.
-fn lines(mut file: &File, offset: u64) -> io::Result<Lines<&File>> {
+fn lines(mut file: &File, offset: u64) -> io::Result<LineReader<&File>> {
     file.seek(SeekFrom::Start(offset))?;
-    Ok(Lines::new(BufReader::with_capacity(READ_BYTES, file), LINE_BYTES_MAX))
+    Ok(LineReader::new(BufReader::with_capacity(READ_BYTES, file), LINE_BYTES_MAX))
 }

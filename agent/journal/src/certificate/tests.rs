@@ -10,7 +10,7 @@ use palisade_testing::{TempDir, keys};
 use proptest::prelude::*;
 
 use super::*;
-use crate::line::{Draft, encode};
+use crate::line::{DraftRecord, encode};
 
 fn b() -> NamedIncarnation {
     NamedIncarnation { host: "b".to_owned(), life: "0123456789abcdef".to_owned() }
@@ -52,7 +52,7 @@ fn stated(text: &str) -> Event {
 fn lines(events: &[Event]) -> (Vec<Vec<u8>>, (u64, LineHash)) {
     let (mut lines, mut newest) = (Vec::new(), (0, LineHash::NONE));
     for (event, n) in events.iter().zip(1..) {
-        let draft = Draft { time: UNIX_EPOCH, boot_ms: n, event: serde_json::to_vec(event).unwrap() };
+        let draft = DraftRecord { time: UNIX_EPOCH, boot_ms: n, event: serde_json::to_vec(event).unwrap() };
         let mut line = Vec::new();
         newest = (n, encode(&mut line, n, &draft, "a", "0707070707070707", newest.1));
         lines.push(line.trim_ascii_end().to_vec());
@@ -61,7 +61,7 @@ fn lines(events: &[Event]) -> (Vec<Vec<u8>>, (u64, LineHash)) {
 }
 
 fn certificate(lines: &[Vec<u8>], newest: (u64, LineHash)) -> Vec<u8> {
-    make("b", "a", "b was fenced", lines, 1, newest, "2026-11-30T14:03:22Z").unwrap()
+    create("b", "a", "b was fenced", lines, 1, newest, "2026-11-30T14:03:22Z").unwrap()
 }
 
 fn sound() -> Vec<u8> {
@@ -74,17 +74,17 @@ fn sound() -> Vec<u8> {
 
 #[test]
 fn a_certificate_holds_and_shows_the_records_as_they_were() {
-    let shown = check(&sound(), &[]).unwrap();
-    let kinds: Vec<_> = shown.entries.iter().filter_map(|entry| entry.event.get("kind")?.as_str()).collect();
+    let shown = verify(&sound(), &[]).unwrap();
+    let kinds: Vec<_> = shown.records.iter().filter_map(|entry| entry.event.get("kind")?.as_str()).collect();
     assert_eq!(kinds, ["view", "fence_decided", "alarm", "dead"]);
-    assert_eq!((shown.missing(), shown.head.about.as_str()), (0, "b"));
-    assert!(is_one(&sound()) && !is_one(b"{\"n\":1}"));
+    assert_eq!((shown.omitted_records(), shown.header.subject_host.as_str()), (0, "b"));
+    assert!(is_certificate(&sound()) && !is_certificate(b"{\"n\":1}"));
     // As mail programs and editors save it.
     let text = String::from_utf8(sound()).unwrap();
     for saved in
         [text.clone(), text.replace('\n', "\r\n"), format!("\u{feff}{text}\n"), text.trim_end().to_owned()]
     {
-        assert_eq!(as_written(saved.as_bytes()), sound());
+        assert_eq!(normalize(saved.as_bytes()), sound());
     }
 }
 
@@ -96,9 +96,9 @@ fn each_byte_that_is_changed_or_cut_off_is_found() {
         for with in [1, 0x20, 0x80] {
             let mut changed = sound.clone();
             changed[at] ^= with;
-            assert!(check(&changed, &[]).is_err(), "byte {at} changed by {with}");
+            assert!(verify(&changed, &[]).is_err(), "byte {at} changed by {with}");
         }
-        assert!(check(&sound[..at], &[]).is_err(), "cut at {at}");
+        assert!(verify(&sound[..at], &[]).is_err(), "cut at {at}");
     }
 }
 
@@ -115,23 +115,23 @@ proptest! {
         }
         // Put in beside the same one, it is the same file.
         prop_assume!(changed != sound());
-        prop_assert!(check(&changed, &[]).is_err());
+        prop_assert!(verify(&changed, &[]).is_err());
     }
 
     #[test]
     fn no_bytes_at_all_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        prop_assert!(check(&bytes, &[]).is_err());
+        prop_assert!(verify(&bytes, &[]).is_err());
         let mut after = sound();
         after.extend(bytes);
-        drop(check(&after, &[]));
+        drop(verify(&after, &[]));
     }
 }
 
 /// A forgery by somebody who can compute hashes: the seal is always right.
-fn resealed(edit: impl FnOnce(&mut Vec<Vec<u8>>)) -> Result<Shown, Flaw> {
+fn resealed(edit: impl FnOnce(&mut Vec<Vec<u8>>)) -> Result<VerifiedCertificate, CertificateError> {
     let (mut lines, newest) = lines(&events());
     edit(&mut lines);
-    check(&certificate(&lines, newest), &[])
+    verify(&certificate(&lines, newest), &[])
 }
 
 #[test]
@@ -140,11 +140,11 @@ fn records_taken_out_moved_or_put_in_are_found_and_the_first_is_named() {
         let found = resealed(|lines| drop(lines.remove(at)));
         match (at, found) {
             // Without its newest record it holds, and says that one is missing.
-            (3, found) => assert_eq!(found.unwrap().missing(), 1),
+            (3, found) => assert_eq!(found.unwrap().omitted_records(), 1),
             (at, found) => {
                 let (line, n) = (at as u64 + 2, at as u64 + 1);
-                let what = FlawKind::NotNext { expected: n, found: n + 1 };
-                assert_eq!(found.unwrap_err(), Flaw { line, what });
+                let what = CertificateErrorKind::UnexpectedNumber { expected: n, found: n + 1 };
+                assert_eq!(found.unwrap_err(), CertificateError { line, kind: what });
             }
         }
     }
@@ -161,9 +161,9 @@ fn records_taken_out_moved_or_put_in_are_found_and_the_first_is_named() {
         Event::Away(record::Away {}),
     ]);
     let found = resealed(|lines| lines[2] = others[2].clone()).unwrap_err();
-    assert_eq!(found, Flaw { line: 4, what: FlawKind::Unchained });
+    assert_eq!(found, CertificateError { line: 4, kind: CertificateErrorKind::BrokenChain });
     let found = resealed(|lines| lines[3] = others[3].clone()).unwrap_err();
-    assert_eq!(found, Flaw { line: 5, what: FlawKind::Unchained });
+    assert_eq!(found, CertificateError { line: 5, kind: CertificateErrorKind::BrokenChain });
 }
 
 #[test]
@@ -172,12 +172,12 @@ fn another_chain_from_the_beginning_is_not_that_of_the_head() {
     let mut other = events();
     other[3] = Event::Away(record::Away {});
     let (rewritten, its_own) = lines(&other);
-    let found = check(&certificate(&rewritten, newest), &[]).unwrap_err();
-    assert_eq!(found, Flaw { line: 5, what: FlawKind::OtherEnd });
+    let found = verify(&certificate(&rewritten, newest), &[]).unwrap_err();
+    assert_eq!(found, CertificateError { line: 5, kind: CertificateErrorKind::WrongNewestRecord });
     // With the head rewritten as well it holds: that is what a certificate cannot show, and what other hosts' are for.
-    assert!(check(&certificate(&rewritten, its_own), &[]).is_ok());
-    let of_c = make("b", "c", "b was fenced", &rewritten, 1, its_own, "2026-11-30T14:03:22Z").unwrap();
-    assert_eq!(check(&of_c, &[]).unwrap_err().what, FlawKind::OtherHost("a".to_owned()));
+    assert!(verify(&certificate(&rewritten, its_own), &[]).is_ok());
+    let of_c = create("b", "c", "b was fenced", &rewritten, 1, its_own, "2026-11-30T14:03:22Z").unwrap();
+    assert_eq!(verify(&of_c, &[]).unwrap_err().kind, CertificateErrorKind::WrongHost("a".to_owned()));
 }
 
 #[test]
@@ -213,11 +213,11 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
     let signature = String::from_utf8(signed.stdout).unwrap();
     let shown = |text: &str, operators: &[Operator]| {
         let (lines, newest) = lines(&[stated(text)]);
-        check(&certificate(&lines, newest), operators)
+        verify(&certificate(&lines, newest), operators)
     };
     let word = |text: &str, operators: &[Operator]| {
-        let word = shown(text, operators).unwrap().words.remove(0);
-        (word.signer, word.unknown_key)
+        let word = shown(text, operators).unwrap().operator_actions.remove(0);
+        (word.signer, word.has_unknown_key)
     };
     let whole = format!("{text}{signature}");
     let both = [anna, bert.clone()];
@@ -257,11 +257,11 @@ fn a_remote_order_is_held_against_its_signatures() {
     let whole = format!("{text}{}{}", sign("anna"), sign("bert"));
     let shown = |text: &str, operators: &[Operator]| {
         let (lines, newest) = lines(&[stated(text)]);
-        check(&certificate(&lines, newest), operators).map(|shown| shown.words)
+        verify(&certificate(&lines, newest), operators).map(|shown| shown.operator_actions)
     };
     let words = shown(&whole, &operators).unwrap();
     assert_eq!(words[0].signer.as_deref(), Some("anna and bert"));
-    assert_eq!(words[0].deed, "gave the command `fence b (hangs)`");
+    assert_eq!(words[0].description, "gave the command `fence b (hangs)`");
     assert!(shown(&whole.replace("about: b", "about: c"), &operators).is_err());
 }
 
@@ -272,32 +272,47 @@ fn hosts_that_heard_of_a_proof_are_held_against_the_one_that_had_it() {
         let (proof, evidence) = (proof.to_owned(), evidence.to_owned());
         let event = Event::Dead(record::Dead { victim, proof_kind: proof, evidence, basis: None });
         let event = serde_json::to_value(event).unwrap();
-        let entry = Line { n: 1, time, boot_ms: ms, host: host.to_owned(), life: "x".to_owned(), event };
-        let head = Head {
+        let entry = JournalLine {
+            number: 1,
+            time,
+            boot_ms: ms,
+            host: host.to_owned(),
+            incarnation: "x".to_owned(),
+            event,
+        };
+        let head = CertificateHeader {
             kind: KIND.to_owned(),
             version: VERSION,
-            about: "b".to_owned(),
-            journal_of: host.to_owned(),
+            subject_host: "b".to_owned(),
+            journal_host: host.to_owned(),
             headline: String::new(),
-            first: 1,
-            newest: 1,
+            first_record_number: 1,
+            newest_record_number: 1,
             newest_hash: String::new(),
-            made: String::new(),
+            created_at: String::new(),
         };
-        Shown { head, entries: vec![entry], last_hash: LineHash::NONE, words: Vec::new() }
+        VerifiedCertificate {
+            header: head,
+            records: vec![entry],
+            last_hash: LineHash::NONE,
+            operator_actions: Vec::new(),
+        }
     };
     let any_life = || NamedIncarnation { life: "0".repeat(16), ..b() };
     let proof = |victim| of("a", victim, "power_off", "bmc-b read off", 1_000_000);
     let word = |victim, ms| of("c", victim, "gossiped", "a holds the proof", ms);
     let (teller, prover, victim) = ("c".to_owned(), "a".to_owned(), "b".to_owned());
-    let agree = cross::Finding::Agree {
-        teller: teller.clone(),
+    let agree = cross_check::CrossCheckResult::Agree {
+        reporter: teller.clone(),
         prover: prover.clone(),
         victim: victim.clone(),
         proof: "power_off".to_owned(),
     };
-    let contradict =
-        cross::Finding::Contradict { teller: teller.clone(), prover: prover.clone(), victim: victim.clone() };
+    let contradict = cross_check::CrossCheckResult::Contradict {
+        reporter: teller.clone(),
+        prover: prover.clone(),
+        victim: victim.clone(),
+    };
     // The clock of a host may have been wrong, and a life ends only once.
     for (life, ms, finding) in [
         (b(), 1_000_020, &agree),
@@ -305,8 +320,14 @@ fn hosts_that_heard_of_a_proof_are_held_against_the_one_that_had_it() {
         (any_life(), 1_000_020, &agree),
         (any_life(), 9_000_000, &contradict),
     ] {
-        assert_eq!(cross::check(&[proof(life.clone()), word(life, ms)]), std::slice::from_ref(finding));
+        assert_eq!(
+            cross_check::cross_check(&[proof(life.clone()), word(life, ms)]),
+            std::slice::from_ref(finding)
+        );
     }
-    assert_eq!(cross::check(&[proof(any_life()), word(b(), 0)]), [contradict]);
-    assert_eq!(cross::check(&[word(b(), 0)]), [cross::Finding::Unheard { teller, prover, victim }]);
+    assert_eq!(cross_check::cross_check(&[proof(any_life()), word(b(), 0)]), [contradict]);
+    assert_eq!(
+        cross_check::cross_check(&[word(b(), 0)]),
+        [cross_check::CrossCheckResult::ProverCertificateMissing { reporter: teller, prover, victim }]
+    );
 }

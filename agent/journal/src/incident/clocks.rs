@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use palisade_core::record::{Admitted, Electorate, Founded, NamedIncarnation};
 use palisade_os::time::checked_since_epoch;
 
-use super::Moment;
-use crate::Line;
+use super::TimedRecord;
+use crate::JournalLine;
 
 /// Within one boot the wall clock may be set; further apart than this, and in another life, it is another boot.
 const SAME_BOOT_MS: i64 = 1_000;
@@ -17,7 +17,7 @@ const APART_MS: i64 = 1_000;
 
 /// Puts the records of one journal on one clock, which never goes back from one record to the next boot.
 #[derive(Default)]
-pub(super) struct Clock {
+pub(super) struct JournalClock {
     /// By the host that wrote the records.
     boots: BTreeMap<String, Boot>,
     /// The wall clock at the boot clock's zero, as the last record of each boot says: a wrong clock is set sooner or later. Empty if the
@@ -35,9 +35,9 @@ struct Boot {
     zero: i64,
 }
 
-impl Clock {
+impl JournalClock {
     /// The clock for these records, which are about to be taken in this order.
-    pub(super) fn of(records: &[Line]) -> Self {
+    pub(super) fn for_records(records: &[JournalLine]) -> Self {
         let mut clock = Self::default();
         let mut corrected: BTreeMap<String, VecDeque<i64>> = BTreeMap::new();
         for record in records {
@@ -52,21 +52,22 @@ impl Clock {
                 }
                 Some(_) | None => boots.push_back(said(record)),
             }
-            clock.ms(record);
+            clock.next_time_ms(record);
         }
         Self { corrected, ..Self::default() }
     }
 
-    fn goes_on(&self, record: &Line) -> bool {
+    fn goes_on(&self, record: &JournalLine) -> bool {
         self.boots.get(&record.host).is_some_and(|boot| {
             let apart = said(record).saturating_sub(boot.said).saturating_abs();
-            boot.boot_ms <= span_ms(record.boot_ms) && (boot.life == record.life || apart < SAME_BOOT_MS)
+            boot.boot_ms <= clamp_span_ms(record.boot_ms)
+                && (boot.life == record.incarnation || apart < SAME_BOOT_MS)
         })
     }
 
     /// When the next record was written.
-    pub(super) fn ms(&mut self, record: &Line) -> i64 {
-        let (goes_on, boot_ms, said) = (self.goes_on(record), span_ms(record.boot_ms), said(record));
+    pub(super) fn next_time_ms(&mut self, record: &JournalLine) -> i64 {
+        let (goes_on, boot_ms, said) = (self.goes_on(record), clamp_span_ms(record.boot_ms), said(record));
         let before = self.boots.get(&record.host);
         let zero = match before {
             Some(boot) if goes_on => boot.zero,
@@ -76,19 +77,20 @@ impl Clock {
                 corrected.unwrap_or(said).max(ended.saturating_sub(boot_ms))
             }
         };
-        self.boots.insert(record.host.clone(), Boot { life: record.life.clone(), boot_ms, said, zero });
+        self.boots
+            .insert(record.host.clone(), Boot { life: record.incarnation.clone(), boot_ms, said, zero });
         zero.saturating_add(boot_ms)
     }
 }
 
 /// Moves the records of hosts whose clocks differ, so that those of a common event have one time. The first journal is right.
-pub(super) fn align(journals: &mut [Vec<Moment>]) {
+pub(super) fn align(journals: &mut [Vec<TimedRecord>]) {
     let mut known: BTreeMap<String, i64> = BTreeMap::new();
     for journal in journals {
         let mut later = 0;
-        for life in journal.chunk_by_mut(|one, next| one.entry.life == next.entry.life) {
+        for life in journal.chunk_by_mut(|one, next| one.line.incarnation == next.line.incarnation) {
             let common =
-                life.iter().flat_map(|moment| common(moment).into_iter().map(|key| (key, moment.ms)));
+                life.iter().flat_map(|moment| common(moment).into_iter().map(|key| (key, moment.time_ms)));
             let common: Vec<(String, i64)> = common.collect();
             let mut apart: Vec<i64> =
                 common.iter().filter_map(|(key, ms)| Some(known.get(key)? - ms)).collect();
@@ -96,7 +98,7 @@ pub(super) fn align(journals: &mut [Vec<Moment>]) {
             if let Some(median) = apart.get(apart.len() / 2) {
                 later = if median.abs() < APART_MS { 0 } else { *median };
             }
-            life.iter_mut().for_each(|moment| moment.ms = moment.ms.saturating_add(later));
+            life.iter_mut().for_each(|moment| moment.time_ms = moment.time_ms.saturating_add(later));
             for (key, ms) in common {
                 known.entry(key).or_insert(ms.saturating_add(later));
             }
@@ -105,7 +107,7 @@ pub(super) fn align(journals: &mut [Vec<Moment>]) {
 }
 
 /// What every member records at about the same time: that a host joined, or was removed.
-fn common(moment: &Moment) -> Vec<String> {
+fn common(moment: &TimedRecord) -> Vec<String> {
     let joined = |who: &NamedIncarnation| format!("joined {}", who.life);
     let members = |hosts: &[NamedIncarnation]| {
         let mut lives: Vec<&str> = hosts.iter().map(|who| who.life.as_str()).collect();
@@ -118,18 +120,18 @@ fn common(moment: &Moment) -> Vec<String> {
         return new.iter().map(joined).chain(removed).collect();
     }
     if let Some(Admitted { electorate }) = event.as_kind() {
-        return vec![members(electorate), format!("joined {}", moment.entry.life)];
+        return vec![members(electorate), format!("joined {}", moment.line.incarnation)];
     }
     event.as_kind().map(|Founded { electorate }| members(electorate)).into_iter().collect()
 }
 
 /// The wall clock at the boot clock's zero.
-fn said(record: &Line) -> i64 {
-    wall_ms(&record.time).saturating_sub(span_ms(record.boot_ms))
+fn said(record: &JournalLine) -> i64 {
+    wall_ms(&record.time).saturating_sub(clamp_span_ms(record.boot_ms))
 }
 
 /// A span of time as a record tells it. None is longer than this: a journal may be anybody's copy, and times are reckoned with.
-pub(super) fn span_ms(ms: u64) -> i64 {
+pub(super) fn clamp_span_ms(ms: u64) -> i64 {
     const LONGEST_MS: i64 = 1 << 52;
     i64::try_from(ms).map_or(LONGEST_MS, |ms| ms.min(LONGEST_MS))
 }

@@ -21,10 +21,10 @@ fn told(incident: &Path) -> String {
         .unwrap();
         entries
     };
-    let moments = merge(journals.iter().map(entries).collect());
-    let names = Names::default();
-    let line = |host: String| format!("{}\n", of_host(&moments, &host, &names).headline);
-    hosts(&moments).into_iter().map(line).collect()
+    let moments = merge_journals(journals.iter().map(entries).collect());
+    let names = ClusterNames::default();
+    let line = |host: String| format!("{}\n", report_for_host(&moments, &host, &names).headline);
+    mentioned_hosts(&moments).into_iter().map(line).collect()
 }
 
 #[test]

@@ -6,23 +6,23 @@
 
 mod cause;
 mod clocks;
-mod extent;
-mod fact;
 mod facts;
 #[cfg(test)]
 mod golden;
-mod moment;
+mod grouping;
+mod legacy_records;
+mod locations;
+mod not_done;
 pub mod outages;
-mod places;
 mod records;
+pub mod selection;
 mod site;
-mod step;
-pub mod story;
 #[cfg(test)]
 pub(crate) mod tests;
-mod undone;
-mod untyped;
-pub mod words;
+mod timed_record;
+mod timeline;
+mod typed_record;
+pub mod wording;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,49 +30,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_core::record::Operator;
 use serde::Serialize;
 
-use crate::Line;
-use extent::Incident;
-use fact::Fact;
-use facts::Facts;
-use words::headline;
-use workload::{Search, workload_of};
+use crate::JournalLine;
+use facts::IncidentFacts;
+use grouping::Incident;
+use typed_record::TypedRecord;
+use wording::headline;
+use workload::{ChangeSearch, workload_of};
 
-pub use cause::Cause;
-pub(crate) use extent::ANY_LIFE;
-pub use extent::hosts;
-pub(crate) use facts::OUTAGE_MS;
-pub use moment::{Moment, event, merge};
-pub use site::of_site;
-pub use step::Step;
-pub use workload::workloads;
+pub use cause::IncidentCause;
+pub(crate) use facts::MIN_QUORUM_OUTAGE_MS;
+pub(crate) use grouping::ANY_INCARNATION;
+pub use grouping::mentioned_hosts;
+pub use site::report_for_site;
+pub use timed_record::{TimedRecord, merge_journals, parse_event};
+pub use timeline::TimelineStep;
+pub use workload::mentioned_workloads;
 
 /// The names from the configuration; empty if it cannot be read.
 #[derive(Clone, Debug, Default)]
-pub struct Names {
+pub struct ClusterNames {
     /// Which host each device fences.
-    pub devices: BTreeMap<String, String>,
+    pub host_by_device: BTreeMap<String, String>,
     /// Every host.
     pub hosts: Vec<String>,
     /// The site of each host, if the hosts have any.
-    pub sites: BTreeMap<String, String>,
+    pub site_by_host: BTreeMap<String, String>,
     /// Every workload, with what it needs.
-    pub workloads: BTreeMap<String, Needs>,
+    pub workloads: BTreeMap<String, WorkloadNeeds>,
 }
 
 /// What a workload needs to run.
 #[derive(Clone, Debug, Default)]
-pub struct Needs {
+pub struct WorkloadNeeds {
     /// The hosts that may run it.
     pub hosts: Vec<String>,
     /// Its storages.
     pub storages: Vec<String>,
     /// The workloads that have to run before it.
-    pub workloads: Vec<String>,
+    pub start_after: Vec<String>,
 }
 
 /// One incident, told.
 #[derive(Clone, Debug, Serialize)]
-pub struct Account {
+pub struct IncidentReport {
     /// The host. If the question was about a site, the first of its hosts.
     pub host: String,
     /// The site, if the question was about one.
@@ -82,218 +82,273 @@ pub struct Account {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
     /// Which of its lives, where a record says so.
-    pub life: Option<String>,
+    #[serde(rename = "life")]
+    pub incarnation: Option<String>,
     /// The kind of incident.
-    pub cause: Cause,
+    pub cause: IncidentCause,
     /// One sentence: what happened, why, by whom, and what followed.
     pub headline: String,
     /// When the first record of it was written (wall clock, RFC 3339); `None` if there is none.
-    pub since: Option<String>,
+    #[serde(rename = "since")]
+    pub started_at: Option<String>,
     /// Whose journals tell of it.
-    pub told_by: Vec<String>,
+    #[serde(rename = "told_by")]
+    pub source_hosts: Vec<String>,
     /// The time line, oldest first.
-    pub steps: Vec<Step>,
+    #[serde(rename = "steps")]
+    pub timeline: Vec<TimelineStep>,
     /// The actions that were not done, and why.
-    pub not_done: Vec<String>,
+    #[serde(rename = "not_done")]
+    pub actions_not_taken: Vec<String>,
     /// Places among the moments, oldest first.
     #[serde(skip)]
-    pub moments: Vec<usize>,
+    pub record_indices: Vec<usize>,
     /// The workloads that the host has lost by this, each with the host that has taken it over. `None`: no record tells that it runs.
     #[serde(skip)]
-    pub moved: BTreeMap<String, Option<String>>,
+    pub new_host_by_workload: BTreeMap<String, Option<String>>,
     /// Whether the journal of another host may say more: who gave the order, why, or what followed.
     #[serde(skip)]
-    pub is_open: bool,
+    pub needs_other_journal: bool,
 }
 
 /// The last incident of `host` in which something happened to it; else the last lesser one (a restart, a refusal, an alarm); else
 /// the account of nothing.
-pub fn of_host(moments: &[Moment], host: &str, names: &Names) -> Account {
-    let found = extent::find(moments, host, names);
-    let last = found.iter().rev().find(|incident| incident.grave).or(found.last());
-    last.map_or_else(|| nothing(moments, host), |incident| account(moments, incident, names))
+pub fn report_for_host(moments: &[TimedRecord], host: &str, names: &ClusterNames) -> IncidentReport {
+    let found = grouping::find_incidents(moments, host, names);
+    let last = found.iter().rev().find(|incident| incident.is_serious).or(found.last());
+    last.map_or_else(|| empty_report(moments, host), |incident| build_report(moments, incident, names))
 }
 
 /// The first record of the last incident in which something happened to this host, to the hosts of this site, or to this workload.
-pub fn last_began<'a>(moments: &'a [Moment], name: &str, names: &Names) -> Option<&'a Line> {
+pub fn last_incident_start<'a>(
+    moments: &'a [TimedRecord],
+    name: &str,
+    names: &ClusterNames,
+) -> Option<&'a JournalLine> {
     let of_host = |host: &str| {
-        let last = extent::find(moments, host, names).into_iter().rfind(|incident| incident.grave)?;
-        last.moments.into_iter().min()
+        let last = grouping::find_incidents(moments, host, names)
+            .into_iter()
+            .rfind(|incident| incident.is_serious)?;
+        last.record_indices.into_iter().min()
     };
-    let of_site =
-        || names.sites.iter().filter(|(_, site)| *site == name).filter_map(|(host, _)| of_host(host)).max();
+    let of_site = || {
+        names
+            .site_by_host
+            .iter()
+            .filter(|(_, site)| *site == name)
+            .filter_map(|(host, _)| of_host(host))
+            .max()
+    };
     let began = if names.hosts.iter().any(|host| host == name) {
         of_host(name)
     } else {
-        of_host(name).or_else(|| Search::new(moments, names).last_began(name)).or_else(of_site)
+        of_host(name).or_else(|| ChangeSearch::new(moments, names).last_change_start(name)).or_else(of_site)
     };
-    Some(&moments.get(began?)?.entry)
+    Some(&moments.get(began?)?.line)
 }
 
 /// The incident to which the record number `n` belongs, of the journal of `writer` if several are at hand. `None`: there is no
 /// such record. A record that belongs to none is told alone.
-pub fn of_record(moments: &[Moment], n: u64, writer: Option<&str>, names: &Names) -> Option<Account> {
-    let is_it = |moment: &Moment| moment.entry.n == n && writer.is_none_or(|host| moment.entry.host == host);
+pub fn report_for_record(
+    moments: &[TimedRecord],
+    n: u64,
+    writer: Option<&str>,
+    names: &ClusterNames,
+) -> Option<IncidentReport> {
+    let is_it =
+        |moment: &TimedRecord| moment.line.number == n && writer.is_none_or(|host| moment.line.host == host);
     moments.iter().position(is_it).and_then(|at| around(moments, at, names))
 }
 
 /// The last thing that happened to this workload. `None`: neither a record nor the configuration names it.
-pub fn of_workload(moments: &[Moment], name: &str, names: &Names) -> Option<Account> {
+pub fn report_for_workload(
+    moments: &[TimedRecord],
+    name: &str,
+    names: &ClusterNames,
+) -> Option<IncidentReport> {
     let unmentioned = || names.workloads.get(name).map(|needs| unmentioned(moments, name, needs, names));
-    Search::new(moments, names).last(name).or_else(unmentioned)
+    ChangeSearch::new(moments, names).last_change(name).or_else(unmentioned)
 }
 
-fn around(moments: &[Moment], at: usize, names: &Names) -> Option<Account> {
+fn around(moments: &[TimedRecord], at: usize, names: &ClusterNames) -> Option<IncidentReport> {
     let moment = moments.get(at)?;
-    let of_workload = workload_of(moment).and_then(|name| Search::new(moments, names).around(at, name));
+    let of_workload =
+        workload_of(moment).and_then(|name| ChangeSearch::new(moments, names).change_containing(at, name));
     if of_workload.is_some() {
         return of_workload;
     }
     let mut hosts: Vec<&str> = moment.event.as_ref().map(|event| event.hosts()).unwrap_or_default();
-    hosts.extend(Fact::<Operator>::of(moment).and_then(|order| order.record.subject.host.as_deref()));
-    hosts.push(&moment.entry.host);
+    hosts.extend(
+        TypedRecord::<Operator>::from_record(moment).and_then(|order| order.record.subject.host.as_deref()),
+    );
+    hosts.push(&moment.line.host);
     hosts.extend(names.hosts.iter().map(String::as_str));
     let of_it = hosts.iter().find_map(|host| {
-        let found = extent::find(moments, host, names);
-        found.into_iter().rev().find(|incident| incident.moments.contains(&at))
+        let found = grouping::find_incidents(moments, host, names);
+        found.into_iter().rev().find(|incident| incident.record_indices.contains(&at))
     });
     Some(match of_it {
-        Some(incident) => account(moments, &incident, names),
+        Some(incident) => build_report(moments, &incident, names),
         None => alone(moment, at),
     })
 }
 
 /// The newest incidents in which something happened to a host or a workload, at most `most`, by their beginning.
-pub fn newest(moments: &[Moment], names: &Names, most: usize) -> Vec<Account> {
+pub fn newest_reports(moments: &[TimedRecord], names: &ClusterNames, most: usize) -> Vec<IncidentReport> {
     newest_of(moments, names, most, false)
 }
 
 /// The newest incidents without planned work, however much of it there was since.
-pub fn newest_unplanned(moments: &[Moment], names: &Names, most: usize) -> Vec<Account> {
+pub fn newest_unplanned_reports(
+    moments: &[TimedRecord],
+    names: &ClusterNames,
+    most: usize,
+) -> Vec<IncidentReport> {
     newest_of(moments, names, most, true)
 }
 
-fn newest_of(moments: &[Moment], names: &Names, most: usize, only_unplanned: bool) -> Vec<Account> {
-    let mut hosts = extent::hosts(moments);
+fn newest_of(
+    moments: &[TimedRecord],
+    names: &ClusterNames,
+    most: usize,
+    only_unplanned: bool,
+) -> Vec<IncidentReport> {
+    let mut hosts = grouping::mentioned_hosts(moments);
     hosts.extend(names.hosts.iter().cloned());
-    let mut found: Vec<Incident> = hosts.iter().flat_map(|host| extent::find(moments, host, names)).collect();
-    found.retain(|incident| incident.grave && !incident.is_seen_only_by_victims(moments));
-    found.sort_by_key(|incident| incident.began);
-    let hosts = found.iter().rev().map(|incident| (incident.began, account(moments, incident, names)));
+    let mut found: Vec<Incident> =
+        hosts.iter().flat_map(|host| grouping::find_incidents(moments, host, names)).collect();
+    found.retain(|incident| incident.is_serious && !incident.is_seen_only_by_victims(moments));
+    found.sort_by_key(|incident| incident.start_index);
+    let hosts =
+        found.iter().rev().map(|incident| (incident.start_index, build_report(moments, incident, names)));
     let hosts = hosts.filter(|(_, account)| !only_unplanned || !account.cause.is_planned()).take(most);
-    let mut newest: Vec<(usize, Account)> = hosts.collect();
+    let mut newest: Vec<(usize, IncidentReport)> = hosts.collect();
     newest.reverse();
-    newest.extend(Search::new(moments, names).newest(most, only_unplanned));
+    newest.extend(ChangeSearch::new(moments, names).newest_changes(most, only_unplanned));
     newest.sort_by_key(|(began, _)| *began);
     let older = newest.len().saturating_sub(most);
     newest.into_iter().skip(older).map(|(_, account)| account).collect()
 }
 
-fn account(moments: &[Moment], incident: &Incident, names: &Names) -> Account {
-    let mut facts = Facts::of(moments, incident, names);
-    facts.end_with_failover();
-    let account = of_facts(&facts, incident, cause::tell(&facts));
+fn build_report(moments: &[TimedRecord], incident: &Incident, names: &ClusterNames) -> IncidentReport {
+    let mut facts = IncidentFacts::new(moments, incident, names);
+    facts.trim_after_failover();
+    let account = of_facts(&facts, incident, cause::explain(&facts));
     // Only the host itself tells of its quorum, so its records also name its workloads.
     let moved = facts
-        .displaced()
+        .displaced_workloads()
         .iter()
-        .filter(|one| account.cause != Cause::NoQuorum || facts.knows_place_of(one.workload))
-        .map(|one| (one.workload.to_owned(), one.runs.map(|_| one.on.to_owned())))
+        .filter(|one| account.cause != IncidentCause::NoQuorum || facts.knows_location_of(one.workload))
+        .map(|one| (one.workload.to_owned(), one.running_since_ms.map(|_| one.host.to_owned())))
         .collect();
-    Account { moved, ..account }
+    IncidentReport { new_host_by_workload: moved, ..account }
 }
 
 /// The account of an incident that `tell` names.
-fn told(
-    moments: &[Moment],
+fn build_report_with(
+    moments: &[TimedRecord],
     incident: &Incident,
-    names: &Names,
-    tell: impl FnOnce(&Facts<'_>) -> (Cause, String),
-) -> Account {
-    let facts = Facts::of(moments, incident, names);
+    names: &ClusterNames,
+    tell: impl FnOnce(&IncidentFacts<'_>) -> (IncidentCause, String),
+) -> IncidentReport {
+    let facts = IncidentFacts::new(moments, incident, names);
     of_facts(&facts, incident, tell(&facts))
 }
 
-fn of_facts(facts: &Facts<'_>, incident: &Incident, (cause, headline): (Cause, String)) -> Account {
-    let first = facts.moments.first();
-    let mut told_by: Vec<String> = facts.moments.iter().map(|moment| moment.entry.host.clone()).collect();
+fn of_facts(
+    facts: &IncidentFacts<'_>,
+    incident: &Incident,
+    (cause, headline): (IncidentCause, String),
+) -> IncidentReport {
+    let first = facts.records.first();
+    let mut told_by: Vec<String> = facts.records.iter().map(|moment| moment.line.host.clone()).collect();
     told_by.sort();
     told_by.dedup();
-    Account {
+    IncidentReport {
         host: incident.host.clone(),
         site: None,
         workload: incident.workload.clone(),
-        life: incident.life.clone(),
+        incarnation: incident.incarnation.clone(),
         cause,
         headline,
-        since: first.map(|moment| moment.entry.time.clone()),
-        told_by,
-        steps: step::steps(facts),
-        not_done: undone::tell(facts),
-        moments: facts.places(),
-        moved: BTreeMap::new(),
-        is_open: cause.is_open() || facts.is_hearsay(),
+        started_at: first.map(|moment| moment.line.time.clone()),
+        source_hosts: told_by,
+        timeline: timeline::build_timeline(facts),
+        actions_not_taken: not_done::describe(facts),
+        record_indices: facts.record_indices(),
+        new_host_by_workload: BTreeMap::new(),
+        needs_other_journal: cause.is_unexplained() || facts.is_order_second_hand(),
     }
 }
 
-fn alone(moment: &Moment, at: usize) -> Account {
-    let text = moment.entry.sentence();
-    Account {
-        host: moment.entry.host.clone(),
+fn alone(moment: &TimedRecord, at: usize) -> IncidentReport {
+    let text = moment.line.describe();
+    IncidentReport {
+        host: moment.line.host.clone(),
         site: None,
         workload: None,
-        life: Some(moment.entry.life.clone()),
-        cause: Cause::Nothing,
-        headline: headline::alone(moment, &text),
-        since: Some(moment.entry.time.clone()),
-        told_by: vec![moment.entry.host.clone()],
-        steps: Vec::new(),
-        not_done: Vec::new(),
-        moments: vec![at],
-        moved: BTreeMap::new(),
-        is_open: false,
+        incarnation: Some(moment.line.incarnation.clone()),
+        cause: IncidentCause::Nothing,
+        headline: headline::unrelated_record(moment, &text),
+        started_at: Some(moment.line.time.clone()),
+        source_hosts: vec![moment.line.host.clone()],
+        timeline: Vec::new(),
+        actions_not_taken: Vec::new(),
+        record_indices: vec![at],
+        new_host_by_workload: BTreeMap::new(),
+        needs_other_journal: false,
     }
 }
 
 /// A configured workload that no record is about. A host that is lost may run it.
-fn unmentioned(moments: &[Moment], name: &str, needs: &Needs, names: &Names) -> Account {
+fn unmentioned(
+    moments: &[TimedRecord],
+    name: &str,
+    needs: &WorkloadNeeds,
+    names: &ClusterNames,
+) -> IncidentReport {
     let told_by = writers(moments);
-    let mut lost = needs.hosts.iter().flat_map(|host| extent::find(moments, host, names).pop());
-    let lost = lost.find(|incident| incident.goes_on).map(|incident| account(moments, &incident, names));
-    let since = lost.as_ref().and_then(|lost| lost.since.clone());
+    let mut lost = needs.hosts.iter().flat_map(|host| grouping::find_incidents(moments, host, names).pop());
+    let lost =
+        lost.find(|incident| incident.is_ongoing).map(|incident| build_report(moments, &incident, names));
+    let since = lost.as_ref().and_then(|lost| lost.started_at.clone());
     let host = lost.as_ref().map_or_else(String::new, |lost| lost.host.clone());
-    let headline =
-        headline::unmentioned(name, &told_by, &needs.hosts, lost.map(|lost| lost.headline).as_deref());
+    let headline = headline::workload_not_mentioned(
+        name,
+        &told_by,
+        &needs.hosts,
+        lost.map(|lost| lost.headline).as_deref(),
+    );
     let workload = Some(name.to_owned());
-    Account { workload, headline, since, ..nothing(moments, &host) }
+    IncidentReport { workload, headline, started_at: since, ..empty_report(moments, &host) }
 }
 
 /// The hosts that wrote the records.
-fn writers(moments: &[Moment]) -> Vec<String> {
-    let writers: BTreeSet<&str> = moments.iter().map(Moment::writer).collect();
+fn writers(moments: &[TimedRecord]) -> Vec<String> {
+    let writers: BTreeSet<&str> = moments.iter().map(TimedRecord::writer).collect();
     writers.into_iter().map(str::to_owned).collect()
 }
 
-fn nothing(moments: &[Moment], host: &str) -> Account {
+fn empty_report(moments: &[TimedRecord], host: &str) -> IncidentReport {
     let told_by = writers(moments);
-    let since = moments.first().map(|moment| moment.entry.time.clone());
+    let since = moments.first().map(|moment| moment.line.time.clone());
     let headline = match (&since, told_by.is_empty()) {
-        (Some(since), false) => headline::nothing_since(host, since, &told_by),
+        (Some(since), false) => headline::nothing_happened_since(host, since, &told_by),
         _ => headline::no_records(host),
     };
-    Account {
+    IncidentReport {
         host: host.to_owned(),
         site: None,
         workload: None,
-        life: None,
-        cause: Cause::Nothing,
+        incarnation: None,
+        cause: IncidentCause::Nothing,
         headline,
-        since,
-        told_by,
-        steps: Vec::new(),
-        not_done: Vec::new(),
-        moments: Vec::new(),
-        moved: BTreeMap::new(),
-        is_open: true,
+        started_at: since,
+        source_hosts: told_by,
+        timeline: Vec::new(),
+        actions_not_taken: Vec::new(),
+        record_indices: Vec::new(),
+        new_host_by_workload: BTreeMap::new(),
+        needs_other_journal: true,
     }
 }

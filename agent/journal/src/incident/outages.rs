@@ -9,11 +9,11 @@ use palisade_core::record::{
 };
 use serde::Serialize;
 
-use super::Moment;
+use super::TimedRecord;
 
 /// A time in which a workload did not serve. Times are in ms since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Outage {
+pub struct WorkloadOutage {
     /// Its beginning.
     pub from_ms: i64,
     /// Its end. `None`: no record tells of one.
@@ -21,24 +21,25 @@ pub struct Outage {
     /// Whether an operator has wanted it.
     pub planned: bool,
     /// Its cause, in a few words.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// The past of one workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Past {
+pub struct OutageHistory {
     /// When it is first known to have run. `None`: it never has.
-    pub since_ms: Option<i64>,
+    pub first_run_ms: Option<i64>,
     /// Oldest first.
-    pub outages: Vec<Outage>,
+    pub outages: Vec<WorkloadOutage>,
 }
 
 /// The past of each workload that a record is about, by its name.
 #[must_use]
-pub fn all(moments: &[Moment]) -> BTreeMap<String, Past> {
+pub fn by_workload(moments: &[TimedRecord]) -> BTreeMap<String, OutageHistory> {
     let mut cluster = Cluster::default();
     for moment in moments {
-        cluster.first_ms.entry(moment.writer()).or_insert(moment.ms);
+        cluster.first_ms.entry(moment.writer()).or_insert(moment.time_ms);
     }
     for (moment, event) in moments.iter().filter_map(|moment| Some((moment, moment.event.as_ref()?))) {
         cluster.take_host(moment, event);
@@ -62,7 +63,7 @@ struct Cluster<'a> {
 
 #[derive(Default)]
 struct Followed<'a> {
-    past: Past,
+    past: OutageHistory,
     /// The host that runs it, and the life of that host.
     on: Option<(&'a str, &'a str)>,
     migrates: bool,
@@ -72,12 +73,12 @@ struct Followed<'a> {
 }
 
 impl Followed<'_> {
-    fn open(&mut self) -> Option<&mut Outage> {
+    fn open(&mut self) -> Option<&mut WorkloadOutage> {
         self.past.outages.last_mut().filter(|outage| outage.until_ms.is_none())
     }
 
     fn up(&mut self, ms: i64) {
-        self.past.since_ms.get_or_insert(ms);
+        self.past.first_run_ms.get_or_insert(ms);
         if let Some(outage) = self.open() {
             outage.until_ms = Some(ms.max(outage.from_ms));
             self.up_ms = ms;
@@ -86,9 +87,9 @@ impl Followed<'_> {
 
     /// An outage that goes on keeps its cause.
     fn down(&mut self, ms: i64, planned: bool, why: String) {
-        if let Some(since_ms) = self.past.since_ms.filter(|_| self.open().is_none()) {
+        if let Some(since_ms) = self.past.first_run_ms.filter(|_| self.open().is_none()) {
             let from_ms = ms.max(self.up_ms).max(since_ms);
-            self.past.outages.push(Outage { from_ms, until_ms: None, planned, why });
+            self.past.outages.push(WorkloadOutage { from_ms, until_ms: None, planned, reason: why });
         }
     }
 
@@ -102,12 +103,12 @@ impl Followed<'_> {
 }
 
 impl<'a> Cluster<'a> {
-    fn take_host(&mut self, moment: &'a Moment, event: &'a Event) {
+    fn take_host(&mut self, moment: &'a TimedRecord, event: &'a Event) {
         if let Event::View(view) = event {
             for lost in &view.lost {
                 self.lost_ms
                     .entry(&lost.incarnation.life)
-                    .or_insert(moment.ms.saturating_sub_unsigned(lost.silent_ms));
+                    .or_insert(moment.time_ms.saturating_sub_unsigned(lost.silent_ms));
             }
             // Each member records the loss, and some of them after another view.
             for who in view.view.iter().filter(|who| who.host != moment.writer()) {
@@ -123,7 +124,7 @@ impl<'a> Cluster<'a> {
             };
         } else if let Event::Dead(Dead { victim, .. }) | Event::Isolated(Isolated { victim, .. }) = event {
             let (host, is_drill) = (&victim.host, self.drilled.contains(victim.host.as_str()));
-            let ms = self.lost_ms.get(victim.life.as_str()).copied().unwrap_or(moment.ms);
+            let ms = self.lost_ms.get(victim.life.as_str()).copied().unwrap_or(moment.time_ms);
             for one in
                 self.workloads.values_mut().filter(|one| one.on.is_some_and(|(_, life)| life == victim.life))
             {
@@ -140,7 +141,8 @@ impl<'a> Cluster<'a> {
             }
         } else if matches!(event, Event::Started(started) if !started.resumed) {
             // No host was left to record the loss. The outage began before this boot, at a time that nothing tells.
-            let (host, boot_ms) = (moment.writer(), moment.ms.saturating_sub_unsigned(moment.entry.boot_ms));
+            let (host, boot_ms) =
+                (moment.writer(), moment.time_ms.saturating_sub_unsigned(moment.line.boot_ms));
             for one in self.workloads.values_mut() {
                 let Some((_, life)) = one.on.take_if(|(on, _)| *on == host) else { continue };
                 match self.lost_ms.get(life) {
@@ -155,8 +157,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn take_workload(&mut self, moment: &'a Moment, event: &'a Event) {
-        let ms = moment.ms;
+    fn take_workload(&mut self, moment: &'a TimedRecord, event: &'a Event) {
+        let ms = moment.time_ms;
         if let Event::Workload(record) = event {
             self.workloads.entry(&record.workload.name).or_default().take(moment, record);
         } else if let Event::Placed(placed) = event
@@ -202,14 +204,14 @@ impl<'a> Cluster<'a> {
 impl<'a> Followed<'a> {
     fn take(
         &mut self,
-        moment: &'a Moment,
+        moment: &'a TimedRecord,
         Workload { state, reason, is_live_migration: migrates, last_healthy_ago_ms: well_before_ms, .. }: &Workload,
     ) {
         use WorkloadChangeReason::{
             ChecksPending, Evacuated, GuestShutDown, HostLeaves, KilledByDrill, MigrationFailedStopping,
             Moved, Stopped,
         };
-        let (ms, host) = (moment.ms, moment.writer());
+        let (ms, host) = (moment.time_ms, moment.writer());
         let is_here = self.on.is_some_and(|(on, _)| on == host);
         let why = || {
             reason
@@ -230,7 +232,7 @@ impl<'a> Followed<'a> {
         );
         match state {
             WorkloadState::Running => {
-                (self.on, self.migrates) = (Some((host, moment.entry.life.as_str())), false);
+                (self.on, self.migrates) = (Some((host, moment.line.incarnation.as_str())), false);
                 if *reason != Some(ChecksPending) {
                     self.up(ms);
                 }
@@ -260,20 +262,27 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::Line;
+    use crate::JournalLine;
 
     /// Each record is its second, its host, and its event. Each outage is its seconds, and whether it is planned.
     fn outages(records: &[(i64, &str, Value)]) -> Vec<(i64, Option<i64>, bool)> {
         let moment = |(second, host, event): &(i64, &str, Value)| {
             let (host, event) = ((*host).to_owned(), event.clone());
-            let entry = Line { n: 1, time: String::new(), boot_ms: 5000, life: host.clone(), host, event };
-            Moment {
-                ms: second * 1000,
-                event: Some(super::super::event(&entry).expect("a known record")),
-                entry,
+            let entry = JournalLine {
+                number: 1,
+                time: String::new(),
+                boot_ms: 5000,
+                incarnation: host.clone(),
+                host,
+                event,
+            };
+            TimedRecord {
+                time_ms: second * 1000,
+                event: Some(super::super::parse_event(&entry).expect("a known record")),
+                line: entry,
             }
         };
-        let past = all(&records.iter().map(moment).collect::<Vec<_>>()).remove("db").unwrap();
+        let past = by_workload(&records.iter().map(moment).collect::<Vec<_>>()).remove("db").unwrap();
         past.outages
             .iter()
             .map(|one| (one.from_ms / 1000, one.until_ms.map(|ms| ms / 1000), one.planned))

@@ -62,7 +62,7 @@ fn with_common(
         ("cluster", summary(view)),
         ("problems", json!(view.findings.iter().filter(|one| part.has_finding(one)).collect::<Vec<_>>())),
         ("backups", backups(view, part)),
-        ("incidents", incidents.map(|one| json!({ "id": one.id, "since": one.account.since, "planned": one.planned, "headline": one.account.headline })).collect()),
+        ("incidents", incidents.map(|one| json!({ "id": one.id, "since": one.account.started_at, "planned": one.planned, "headline": one.account.headline })).collect()),
         ("orders", actions.map(|Action { verb, about, to, .. }| json!({ "order": verb.name, "about": about, "to": to })).collect()),
     ];
     if let Some(fields) = own.as_object_mut() {

@@ -1,7 +1,7 @@
 //! How much of a time a workload has served. Planned outages count neither for nor against it.
 
 use palisade_client::status::WorkloadStatus;
-use palisade_journal::incident::outages::{Outage, Past};
+use palisade_journal::incident::outages::{OutageHistory, WorkloadOutage};
 use serde::Serialize;
 
 use crate::view::View;
@@ -23,7 +23,7 @@ pub(crate) struct Availability {
 }
 
 impl Availability {
-    pub(crate) fn of(past: &Past, from_ms: i64, until_ms: i64) -> Self {
+    pub(crate) fn of(past: &OutageHistory, from_ms: i64, until_ms: i64) -> Self {
         let within = |from: i64, until: Option<i64>| {
             (until.unwrap_or(until_ms).min(until_ms) - from.max(from_ms)).max(0)
         };
@@ -31,7 +31,7 @@ impl Availability {
             let meant = past.outages.iter().filter(move |outage| outage.planned == planned);
             meant.map(|outage| within(outage.from_ms, outage.until_ms)).filter(|ms| *ms > 0)
         };
-        let known_ms = past.since_ms.map_or(0, |since| within(since, None));
+        let known_ms = past.first_run_ms.map_or(0, |since| within(since, None));
         let (down_ms, planned_ms): (i64, i64) = (lengths(false).sum(), lengths(true).sum());
         let share = ((known_ms - planned_ms - down_ms) * 100_000).checked_div(known_ms - planned_ms);
         let percent =
@@ -42,7 +42,7 @@ impl Availability {
 
 impl View<'_> {
     /// The past of a workload up to now. The report knows the present better than the journals, of which one may be missing.
-    pub(crate) fn past(&self, workload: &WorkloadStatus, now_ms: i64) -> Past {
+    pub(crate) fn past(&self, workload: &WorkloadStatus, now_ms: i64) -> OutageHistory {
         let mut past = self.cluster.history.digest.pasts.get(&workload.name).cloned().unwrap_or_default();
         let ago = |ms: Option<u64>| now_ms.saturating_sub_unsigned(ms.unwrap_or(0));
         let is_down = self.down.contains(&workload.name.as_str());
@@ -59,22 +59,22 @@ impl View<'_> {
 }
 
 /// A host that is lost just after a move takes the record of the start with it. The planned outage of that move then seems to go on.
-fn down_since(outages: &mut Vec<Outage>, from_ms: i64, why: String) {
+fn down_since(outages: &mut Vec<WorkloadOutage>, from_ms: i64, why: String) {
     outages.retain(|one| one.from_ms < from_ms);
     match outages.last_mut() {
-        Some(Outage { until_ms: None, planned: false, .. }) => return,
+        Some(WorkloadOutage { until_ms: None, planned: false, .. }) => return,
         Some(last) => last.until_ms = Some(last.until_ms.unwrap_or(from_ms).min(from_ms)),
         None => {}
     }
-    outages.push(Outage { from_ms, until_ms: None, planned: false, why });
+    outages.push(WorkloadOutage { from_ms, until_ms: None, planned: false, reason: why });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn outage(from_ms: i64, until_ms: Option<i64>, planned: bool) -> Outage {
-        Outage { from_ms, until_ms, planned, why: String::new() }
+    fn outage(from_ms: i64, until_ms: Option<i64>, planned: bool) -> WorkloadOutage {
+        WorkloadOutage { from_ms, until_ms, planned, reason: String::new() }
     }
 
     #[test]
@@ -95,7 +95,7 @@ mod tests {
     fn only_unplanned_outages_within_the_known_time_count() {
         let outages =
             vec![outage(150, Some(250), false), outage(300, Some(500), true), outage(990, None, false)];
-        let past = Past { since_ms: Some(100), outages };
+        let past = OutageHistory { first_run_ms: Some(100), outages };
         let found = |from_ms, until_ms| {
             let Availability { known_ms, down_ms, planned_ms, outages, percent } =
                 Availability::of(&past, from_ms, until_ms);

@@ -9,7 +9,7 @@ use palisade_client::plans::PlanRunState;
 use palisade_client::restore::RESTORE_JOB;
 use palisade_client::{format_duration, routes};
 use palisade_core::record::{Dead, Event};
-use palisade_journal::incident::Moment;
+use palisade_journal::incident::TimedRecord;
 use palisade_os::sync::lock;
 use palisade_os::time::duration_ms;
 
@@ -138,23 +138,23 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
     let since = order.sent.checked_sub(SLACK).filter(|_| order.before.records == 0);
     let mut moments = texts.unwrap_or_default().moments();
     moments.retain(|moment| {
-        moment.event().is_some_and(is_about) && humantime::parse_rfc3339(&moment.entry.time).ok() >= since
+        moment.event().is_some_and(is_about) && humantime::parse_rfc3339(&moment.line.time).ok() >= since
     });
     // Every member records a step of a drill or a plan.
     moments.dedup_by(|next, first| {
-        next.entry.event == first.entry.event && matches!(next.event(), Some(Event::Job(_)))
+        next.line.event == first.line.event && matches!(next.event(), Some(Event::Job(_)))
     });
-    let step = |moment: Moment| OrderStep {
+    let step = |moment: TimedRecord| OrderStep {
         text: sentence(&moment),
-        time: moment.entry.time,
-        host: moment.entry.host,
+        time: moment.line.time,
+        host: moment.line.host,
     };
     moments.into_iter().take(STEPS_MAX).map(step).collect()
 }
 
-fn sentence(moment: &Moment) -> String {
+fn sentence(moment: &TimedRecord) -> String {
     match moment.event().and_then(Event::as_kind::<Dead>) {
         Some(Dead { victim, evidence, .. }) => format!("{} is out of the cluster: {evidence}", victim.host),
-        None => moment.entry.sentence(),
+        None => moment.line.describe(),
     }
 }

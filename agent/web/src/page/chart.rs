@@ -5,7 +5,7 @@ use std::time::Duration;
 use maud::{Markup, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::format_duration;
-use palisade_journal::incident::outages::Past;
+use palisade_journal::incident::outages::OutageHistory;
 
 use super::rfc3339;
 use crate::history::{Availability, DAY_MS, PERIODS_DAYS};
@@ -16,7 +16,7 @@ const DAYS_MAX: i64 = 60;
 const WIDTH: i64 = 10;
 const HEIGHT: f64 = 100.0;
 
-pub(super) fn of(past: &Past, days: i64, now_ms: i64) -> Markup {
+pub(super) fn of(past: &OutageHistory, days: i64, now_ms: i64) -> Markup {
     let whole = Availability::of(past, now_ms - days * DAY_MS, now_ms);
     let step_ms = if days > DAYS_MAX { 7 * DAY_MS } else { DAY_MS };
     // The last bar ends with this day, in UTC.
@@ -52,7 +52,7 @@ pub(super) fn of(past: &Past, days: i64, now_ms: i64) -> Markup {
 }
 
 /// The last days in a line: grey where nothing is on record, and red for each day with an outage.
-pub(super) fn strip(past: &Past, now_ms: i64) -> Markup {
+pub(super) fn strip(past: &OutageHistory, now_ms: i64) -> Markup {
     let [days, _] = PERIODS_DAYS;
     let since = |day: i64, until: i64| {
         Availability::of(past, now_ms - (days - day) * DAY_MS, now_ms - (days - until) * DAY_MS)

@@ -118,7 +118,9 @@ fn last_failover<'a>(view: &View<'a>) -> Option<(&'a HostStatus, Option<&'a Inci
     if let Some(host) = lost.min_by_key(|host| host.last_workloads.is_empty()) {
         return Some((
             host,
-            newest(host).filter(|one| one.account.life.is_none() || one.account.life == host.incarnation),
+            newest(host).filter(|one| {
+                one.account.incarnation.is_none() || one.account.incarnation == host.incarnation
+            }),
         ));
     }
     let is_recent = |one: &&Incident| {

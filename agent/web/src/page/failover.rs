@@ -72,7 +72,9 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
         let was_there =
             !is_back && (host.last_workloads.contains(&one.name) || one.awaits_fencing_of.contains(name));
         one.should_run()
-            && (was_there || incident.is_some_and(|incident| incident.account.moved.contains_key(&one.name)))
+            && (was_there
+                || incident
+                    .is_some_and(|incident| incident.account.new_host_by_workload.contains_key(&one.name)))
     });
     let failover_ms = incident.and_then(Incident::failover_ms);
     // After the host has rejoined, a workload that does not run may be failing back.

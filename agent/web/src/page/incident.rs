@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::{format_duration, join_with_and};
-use palisade_journal::incident::{Account, Cause, Step};
+use palisade_journal::incident::{IncidentCause, IncidentReport, TimelineStep};
 
 use super::parts::{capital, nothing, prose, some_of, table, text};
 use super::time::{date, story};
@@ -53,29 +53,29 @@ pub(super) async fn one(visit: Visit, Path(id): Path<String>) -> Result<Response
 /// What happened, in a few words.
 fn title(incident: &Incident) -> String {
     let what = match incident.account.cause {
-        Cause::Fenced => "was fenced",
-        Cause::FoundOff => "lost its power",
-        Cause::Isolated => "was isolated",
-        Cause::Left => "left the cluster",
-        Cause::Reborn | Cause::EndedUnsaid => "restarted unexpectedly",
-        Cause::Stated | Cause::ToldDead => "was confirmed off",
-        Cause::Watchdog => "was reset by its watchdog",
-        Cause::NotFenced if incident.milestones.is_empty() => "was not fenced",
-        Cause::NotFenced => "was unreachable, and not fenced",
-        Cause::Lost => "became unreachable",
-        Cause::Rebooted => "rebooted itself",
-        Cause::Drained => "was drained",
-        Cause::SelfFenced => "killed its workloads",
-        Cause::NoQuorum => "lost its quorum",
-        Cause::Restarted => "restarted its agent",
-        Cause::LetReturn | Cause::Ordered => "was changed by an operator",
-        Cause::Refused => "was left unchanged",
-        Cause::Alarm => "had an alarm",
-        Cause::WorkloadFailed => "failed",
-        Cause::GivenAway => "was moved away",
-        Cause::Waits => "was down",
-        Cause::Started => "was started",
-        Cause::Nothing => "has no incident",
+        IncidentCause::Fenced => "was fenced",
+        IncidentCause::FoundOff => "lost its power",
+        IncidentCause::Isolated => "was isolated",
+        IncidentCause::Left => "left the cluster",
+        IncidentCause::NewIncarnation | IncidentCause::EndedWithoutRecord => "restarted unexpectedly",
+        IncidentCause::ConfirmedByOperator | IncidentCause::ProvenDeadByPeer => "was confirmed off",
+        IncidentCause::WatchdogReset => "was reset by its watchdog",
+        IncidentCause::NotFenced if incident.milestones.is_empty() => "was not fenced",
+        IncidentCause::NotFenced => "was unreachable, and not fenced",
+        IncidentCause::Lost => "became unreachable",
+        IncidentCause::Rebooted => "rebooted itself",
+        IncidentCause::Drained => "was drained",
+        IncidentCause::SelfFenced => "killed its workloads",
+        IncidentCause::NoQuorum => "lost its quorum",
+        IncidentCause::AgentRestarted => "restarted its agent",
+        IncidentCause::OrderGranted | IncidentCause::WorkloadOrder => "was changed by an operator",
+        IncidentCause::OrderRefused => "was left unchanged",
+        IncidentCause::Alarm => "had an alarm",
+        IncidentCause::WorkloadFailed => "failed",
+        IncidentCause::HostGaveUpWorkload => "was moved away",
+        IncidentCause::WorkloadDown => "was down",
+        IncidentCause::UnexplainedStart => "was started",
+        IncidentCause::Nothing => "has no incident",
     };
     match (&incident.account.workload, &incident.order) {
         (_, Some(order)) if incident.planned => {
@@ -95,7 +95,7 @@ fn title(incident: &Incident) -> String {
 /// What the list and the page of an incident say about it. `None`: it does not apply.
 fn facts(incident: &Incident) -> [(&'static str, Option<Markup>); 4] {
     let mut by_host: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (workload, host) in &incident.account.moved {
+    for (workload, host) in &incident.account.new_host_by_workload {
         if let Some(host) = host {
             by_host.entry(host).or_default().push(workload);
         }
@@ -123,8 +123,8 @@ fn content(visit: &Visit, incident: &Incident) -> Markup {
                 h2 { "What happened" }
                 ul.list { @for clause in account.headline.split("; ") { li { (story(clause, incident.began.as_deref())) } } }
             }
-            @if !account.not_done.is_empty() {
-                section { h2 { "Not done, and why" } ul.list { @for line in &account.not_done { li { (prose(line)) } } } }
+            @if !account.actions_not_taken.is_empty() {
+                section { h2 { "Not done, and why" } ul.list { @for line in &account.actions_not_taken { li { (prose(line)) } } } }
             }
             (timeline(visit, account))
             @if account.workload.is_none() {
@@ -137,26 +137,26 @@ fn content(visit: &Visit, incident: &Incident) -> Markup {
     }
 }
 
-fn timeline(visit: &Visit, account: &Account) -> Markup {
-    let row = |step: &Step| {
-        let record = match step.n {
+fn timeline(visit: &Visit, account: &IncidentReport) -> Markup {
+    let row = |step: &TimelineStep| {
+        let record = match step.record_number {
             // Telemetry does not tell the numbers of records.
-            Some(n) if !visit.app.source.is_fleet() => format!("{}:{n}", step.by),
-            Some(_) | None => step.by.clone(),
+            Some(n) if !visit.app.source.is_fleet() => format!("{}:{n}", step.recorded_by),
+            Some(_) | None => step.recorded_by.clone(),
         };
         vec![
-            text(decimal_seconds(step.at_ms)),
-            text(decimal_seconds(step.after_ms)),
+            text(decimal_seconds(step.since_start_ms)),
+            text(decimal_seconds(step.since_previous_ms)),
             text(record),
             sentence(step),
         ]
     };
-    let rows: Vec<_> = account.steps.iter().map(row).collect();
+    let rows: Vec<_> = account.timeline.iter().map(row).collect();
     html! {
         section {
-            h2 { "Timeline " small { "in seconds, from the audit logs of " (join_with_and(&account.told_by)) ", whose clocks may differ" } }
+            h2 { "Timeline " small { "in seconds, from the audit logs of " (join_with_and(&account.source_hosts)) ", whose clocks may differ" } }
             ol.steps aria-label="Main steps" {
-                @for step in account.steps.iter().filter(|step| step.weight >= KEY_WEIGHT) { li { span { (decimal_seconds(step.at_ms)) } span { (sentence(step)) } } }
+                @for step in account.timeline.iter().filter(|step| step.importance >= KEY_WEIGHT) { li { span { (decimal_seconds(step.since_start_ms)) } span { (sentence(step)) } } }
             }
             details {
                 summary { "All records: " (rows.len()) }
@@ -198,8 +198,8 @@ fn phase_in_words(phase: Phase) -> &'static str {
     }
 }
 
-fn sentence(step: &Step) -> Markup {
-    html! { (prose(&step.text)) @if step.times > 1 { span.quiet { " (" (step.times) " times)" } } }
+fn sentence(step: &TimelineStep) -> Markup {
+    html! { (prose(&step.text)) @if step.repeat_count > 1 { span.quiet { " (" (step.repeat_count) " times)" } } }
 }
 
 pub(super) fn address(visit: &Visit, incident: &Incident) -> String {

@@ -9,7 +9,7 @@ use palisade_client::status::{ReplicaRole, ReplicaStatus, WorkloadStatus};
 use palisade_client::verdict::host_in_fence_delay;
 use palisade_client::{RestorePoint, format_duration, join_with_and, replica_wording};
 use palisade_core::config::OrderKind;
-use palisade_journal::incident::outages::Outage;
+use palisade_journal::incident::outages::WorkloadOutage;
 
 use super::cluster::{self, LISTED_OF_PART};
 use super::parts::{label, names, prose, rating, share, table, text, titled, value};
@@ -152,7 +152,7 @@ fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
 fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Markup {
     let now_ms = now_ms();
     let past = view.past(workload, now_ms);
-    let row = |Outage { from_ms, until_ms, planned, why }: &Outage| {
+    let row = |WorkloadOutage { from_ms, until_ms, planned, reason: why }: &WorkloadOutage| {
         let lasted = format_duration(until_ms.unwrap_or(now_ms).abs_diff(*from_ms));
         vec![
             moment(from_ms.unsigned_abs()),
@@ -164,7 +164,7 @@ fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Marku
     // Planned restarts must not push an outage out of the list.
     let newest =
         |planned: bool, most| past.outages.iter().rev().filter(move |one| one.planned == planned).take(most);
-    let mut listed: Vec<&Outage> =
+    let mut listed: Vec<&WorkloadOutage> =
         newest(false, LISTED_OF_PART).chain(newest(true, SNAPSHOTS_SHOWN)).collect();
     listed.sort_by_key(|outage| std::cmp::Reverse(outage.from_ms));
     html! {

@@ -14,7 +14,7 @@ use palisade_client::Status;
 use palisade_client::order::is_valid_name;
 use palisade_client::order::signed::OrderAnswer;
 use palisade_core::config::Telemetry;
-use palisade_journal::Line;
+use palisade_journal::JournalLine;
 use palisade_os::sync::lock;
 use palisade_os::time::checked_since_epoch;
 use rumqttc::{AsyncClient, Publish, QoS};
@@ -225,12 +225,12 @@ impl<'a> Listener<'a> {
         let EventMessage { host, life, boot_us, time_ms, event } = serde_json::from_slice(payload).ok()?;
         self.hosts.get(&(cluster.to_owned(), host.clone()))?;
         // An event does not tell the number of its record. Its time since the boot is unique too.
-        let line = Line {
-            n: boot_us,
+        let line = JournalLine {
+            number: boot_us,
             time: crate::page::rfc3339(time_ms)?,
             boot_ms: boot_us / 1000,
             host,
-            life,
+            incarnation: life,
             event,
         };
         let all = &mut lock(&self.app.clusters).all;

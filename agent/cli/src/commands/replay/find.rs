@@ -74,14 +74,15 @@ fn of_journal(path: &Path) -> io::Result<Option<Found>> {
     let mut written: BTreeMap<(String, String), Span> = BTreeMap::new();
     let _ = journal::scan_file(path, |line| {
         let at = line.boot_ms;
-        let span = written.entry((line.host, line.life.clone())).or_insert(Span { first: at, last: at });
+        let span =
+            written.entry((line.host, line.incarnation.clone())).or_insert(Span { first: at, last: at });
         span.last = span.last.max(at);
         if let Ok(mut event) = serde_json::from_value(line.event) {
             // The engine does not know this.
             if let Event::Workload(record) = &mut event {
                 record.last_healthy_ago_ms = None;
             }
-            found.records.push(Record { n: line.n, life: line.life, event });
+            found.records.push(Record { n: line.number, life: line.incarnation, event });
         }
         ControlFlow::Continue(())
     })?;

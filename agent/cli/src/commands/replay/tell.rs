@@ -9,8 +9,8 @@ use palisade_core::EngineInput;
 use palisade_core::config::TimingOverride;
 use palisade_core::record::Event;
 use palisade_core::replay::{self, ReplayDivergence, TimedDecision};
-use palisade_journal::Line;
-use palisade_journal::incident::story::Story;
+use palisade_journal::JournalLine;
+use palisade_journal::incident::selection::JournalExcerpt;
 use palisade_os::time::from_unix_ms;
 use palisade_proto::Time;
 use serde_json::{Value, json};
@@ -127,16 +127,16 @@ pub(super) fn summary(inputs: u64, decisions: usize, earlier_versions: &BTreeSet
 
 fn list_decisions(head: &Head, decisions: &[TimedDecision]) -> String {
     let entries = decisions.iter().map(|decision| entry(head, decision)).collect();
-    render(&Story { entries, left_out: 0 })
+    render(&JournalExcerpt { entries, omitted_count: 0 })
 }
 
-fn entry(head: &Head, decision: &TimedDecision) -> Line {
-    Line {
-        n: 0,
+fn entry(head: &Head, decision: &TimedDecision) -> JournalLine {
+    JournalLine {
+        number: 0,
         time: time(head, decision.time),
         boot_ms: decision.time.0,
         host: head.host.clone(),
-        life: head.life.clone(),
+        incarnation: head.life.clone(),
         event: serde_json::to_value(&decision.event).unwrap_or_default(),
     }
 }

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use palisade_client::order::is_valid_name;
 use palisade_client::routes::{self, AgentRequest};
-use palisade_journal::excerpt::{NEWEST_FOR_NAME, Source, excerpt};
-use palisade_journal::incident::story::Story;
-use palisade_journal::incident::{Account, Cause, Names, last_began, merge};
-use palisade_journal::{Line, Marks};
+use palisade_journal::excerpt::{JournalSource, NEWEST_RECORD_COUNT_FOR_NAME, read_excerpt};
+use palisade_journal::incident::selection::JournalExcerpt;
+use palisade_journal::incident::{
+    ClusterNames, IncidentCause, IncidentReport, last_incident_start, merge_journals,
+};
+use palisade_journal::{JournalLine, JournalMarks};
 
 use super::page;
 use crate::command::Failure;
@@ -21,19 +23,20 @@ const NEWEST_TIME_MAX: Duration = Duration::from_secs(1);
 const HEARD_MS: u64 = 5_000;
 
 /// Whether the account says why. If not, the journal of another host may.
-fn is_told(account: &Result<Account, Failure>) -> bool {
-    account.as_ref().is_ok_and(|account| !account.is_open)
+fn is_told(account: &Result<IncidentReport, Failure>) -> bool {
+    account.as_ref().is_ok_and(|account| !account.needs_other_journal)
 }
 
-fn is_nothing(account: &Result<Account, Failure>) -> bool {
-    account.as_ref().map_or(true, |account| account.cause == Cause::Nothing)
+fn is_nothing(account: &Result<IncidentReport, Failure>) -> bool {
+    account.as_ref().map_or(true, |account| account.cause == IncidentCause::Nothing)
 }
 
 /// Whether this account says more than the own one. That a host was not fenced does not say why it started again.
-fn explains(own: &Result<Account, Failure>, account: &Result<Account, Failure>) -> bool {
-    let is =
-        |account: &Result<Account, Failure>, cause| account.as_ref().is_ok_and(|told| told.cause == cause);
-    !(is(own, Cause::EndedUnsaid) && is(account, Cause::NotFenced))
+fn explains(own: &Result<IncidentReport, Failure>, account: &Result<IncidentReport, Failure>) -> bool {
+    let is = |account: &Result<IncidentReport, Failure>, cause| {
+        account.as_ref().is_ok_and(|told| told.cause == cause)
+    };
+    !(is(own, IncidentCause::EndedWithoutRecord) && is(account, IncidentCause::NotFenced))
 }
 
 /// Adds the journals of other hosts to the records of this one, until they say why. If they do not either, returns the account of this
@@ -41,9 +44,9 @@ fn explains(own: &Result<Account, Failure>, account: &Result<Account, Failure>) 
 pub(super) fn complete(
     socket: &Path,
     records: Records,
-    names: &Names,
+    names: &ClusterNames,
     about: &About<'_>,
-) -> (Records, Result<Account, Failure>) {
+) -> (Records, Result<IncidentReport, Failure>) {
     let mut own = find(&records, names, about);
     if is_told(&own) {
         return (records, own);
@@ -53,15 +56,16 @@ pub(super) fn complete(
         match read(socket, Some(&host), about.name(), names) {
             Ok(story) => {
                 journals.push(story.entries);
-                left_out += story.left_out;
+                left_out += story.omitted_count;
             }
             Err(failure) => {
                 eprintln!("{}", page::not_asked(&host, about.name(), &failure.message));
                 continue;
             }
         }
-        let of_this_host: Vec<Line> = records.moments.iter().map(|moment| moment.entry.clone()).collect();
-        let moments = merge([of_this_host].into_iter().chain(journals.iter().cloned()).collect());
+        let of_this_host: Vec<JournalLine> =
+            records.moments.iter().map(|moment| moment.line.clone()).collect();
+        let moments = merge_journals([of_this_host].into_iter().chain(journals.iter().cloned()).collect());
         let all = Records { moments, left_out };
         let account = find(&all, names, about);
         if is_told(&account) && explains(&own, &account) {
@@ -86,9 +90,14 @@ fn hosts(socket: &Path) -> Vec<String> {
 }
 
 /// The records that tell of `name` in the journal of `host`, or of the agent at `socket` itself.
-pub(super) fn read(socket: &Path, host: Option<&str>, name: &str, names: &Names) -> Result<Story, Failure> {
+pub(super) fn read(
+    socket: &Path,
+    host: Option<&str>,
+    name: &str,
+    names: &ClusterNames,
+) -> Result<JournalExcerpt, Failure> {
     let journal = AgentJournal { socket, host, name, names };
-    excerpt(&journal, journal.page(None, NEWEST_FOR_NAME)?, Some(name), names)
+    read_excerpt(&journal, journal.read_page(None, NEWEST_RECORD_COUNT_FOR_NAME)?, Some(name), names)
 }
 
 /// The journal of a host, as its agent gives it out.
@@ -97,7 +106,7 @@ struct AgentJournal<'a> {
     /// `None`: the host of the agent at `socket`.
     host: Option<&'a str>,
     name: &'a str,
-    names: &'a Names,
+    names: &'a ClusterNames,
 }
 
 impl AgentJournal<'_> {
@@ -109,17 +118,18 @@ impl AgentJournal<'_> {
     }
 }
 
-impl Source for AgentJournal<'_> {
+impl JournalSource for AgentJournal<'_> {
     type Error = Failure;
 
-    fn page(&self, before: Option<u64>, count: usize) -> Result<Story, Failure> {
-        let (mut page, began) = (Story::default(), Instant::now());
+    fn read_page(&self, before: Option<u64>, count: usize) -> Result<JournalExcerpt, Failure> {
+        let (mut page, began) = (JournalExcerpt::default(), Instant::now());
         loop {
-            let first = page.entries.first().map(|line| line.n).or(before);
-            let Story { mut entries, left_out } = self.get(routes::recent_records(None, first))?;
+            let first = page.entries.first().map(|line| line.number).or(before);
+            let JournalExcerpt { mut entries, omitted_count: left_out } =
+                self.get(routes::recent_records(None, first))?;
             let done = entries.is_empty() || left_out == 0;
             entries.append(&mut page.entries);
-            page = Story { entries, left_out };
+            page = JournalExcerpt { entries, omitted_count: left_out };
             if done || page.entries.len() >= count || (before.is_none() && began.elapsed() > NEWEST_TIME_MAX)
             {
                 return Ok(page);
@@ -127,17 +137,17 @@ impl Source for AgentJournal<'_> {
         }
     }
 
-    fn marks(&self, names: &[String], before: u64) -> Result<Marks, Failure> {
+    fn find_marks(&self, names: &[String], before: u64) -> Result<JournalMarks, Failure> {
         // The agent rejects a word that cannot be a name, and no record has such a name.
         if !is_valid_name(self.name) {
-            return Ok(Marks::default());
+            return Ok(JournalMarks::default());
         }
         self.get(routes::journal_marks(names, before)).or_else(|_| {
             // An agent of release 0.3.0 cannot search. It has the story of a host, for which it parses its whole journal.
-            let story: Story = self.get(routes::recent_records(Some(self.name), Some(before)))?;
-            let moments = merge(vec![story.entries]);
-            let began = last_began(&moments, self.name, self.names).map(|line| line.n);
-            Ok(Marks { numbers: Vec::from_iter(began), endings: Vec::new() })
+            let story: JournalExcerpt = self.get(routes::recent_records(Some(self.name), Some(before)))?;
+            let moments = merge_journals(vec![story.entries]);
+            let began = last_incident_start(&moments, self.name, self.names).map(|line| line.number);
+            Ok(JournalMarks { record_numbers: Vec::from_iter(began), alarm_end_records: Vec::new() })
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The words that `palisade why` prints around an incident, and its answers if there is none.
 
-use palisade_journal::incident::{Account, Step};
+use palisade_journal::incident::{IncidentReport, TimelineStep};
 
 /// The columns of the time line, the record as wide as the widest.
 pub(super) const SECONDS: &str = "SECONDS";
@@ -13,26 +13,30 @@ pub(super) const NOT_DONE: &str = "Actions that were not done, and why:";
 pub(super) const HINT: &str = "`palisade why NAME` shows the last incident of a host or workload, and `palisade why --all` shows every record";
 
 /// Where the story comes from. Clocks of several hosts may differ.
-pub(super) fn source(account: &Account, left_out: u64) -> String {
+pub(super) fn source(account: &IncidentReport, left_out: u64) -> String {
     let date = date(account).unwrap_or_default();
     let journals =
-        if account.told_by.len() > 1 { "audit logs (whose clocks may differ)" } else { "audit log" };
+        if account.source_hosts.len() > 1 { "audit logs (whose clocks may differ)" } else { "audit log" };
     let older =
         if left_out > 0 { format!("; {left_out} older records were not read") } else { String::new() };
-    format!("{date}, UTC; from the {journals} of {}{older}", account.told_by.join(", "))
+    format!("{date}, UTC; from the {journals} of {}{older}", account.source_hosts.join(", "))
 }
 
-fn date(account: &Account) -> Option<&str> {
-    account.since.as_deref().and_then(|time| time.get(..10))
+fn date(account: &IncidentReport) -> Option<&str> {
+    account.started_at.as_deref().and_then(|time| time.get(..10))
 }
 
 /// An incident as one line of the overview.
-pub(super) fn dated(account: &Account) -> String {
+pub(super) fn dated(account: &IncidentReport) -> String {
     format!("{}  {}", date(account).unwrap_or("-"), account.headline)
 }
 
-pub(super) fn step(step: &Step) -> String {
-    if step.times > 1 { format!("{} ({} times)", step.text, step.times) } else { step.text.clone() }
+pub(super) fn step(step: &TimelineStep) -> String {
+    if step.repeat_count > 1 {
+        format!("{} ({} times)", step.text, step.repeat_count)
+    } else {
+        step.text.clone()
+    }
 }
 
 pub(super) fn steps_left_out(count: usize, host: &str) -> String {

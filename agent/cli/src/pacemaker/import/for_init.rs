@@ -43,7 +43,7 @@ pub(crate) struct BmcLogin {
     pub(crate) password: Option<Zeroizing<Vec<u8>>>,
 }
 
-/// `host_of` finds the one of the `hosts` that a node of Pacemaker is.
+/// `subject_host` finds the one of the `hosts` that a node of Pacemaker is.
 pub(crate) fn for_init(
     xml: &str,
     hosts: &[String],

@@ -7,51 +7,51 @@ use palisade_core::record::{
 };
 use palisade_ladder::DeviceCommand;
 
-use super::super::clocks::span_ms;
-use super::super::extent::{Finder, Kind, Role};
-use super::super::step::{KEY, Weights};
-use super::super::words::{failure, not_healthy, reason};
-use super::{InStory, Moment};
+use super::super::clocks::clamp_span_ms;
+use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole};
+use super::super::timeline::{ImportanceContext, MAX_IMPORTANCE};
+use super::super::wording::{fence_failure, fence_reason, not_healthy};
+use super::{IncidentRecord, TimedRecord};
 
 /// Something that happens to a fenced host until it is back or dead.
-fn happens_to(victim: &NamedIncarnation, finder: &Finder) -> Role {
-    if victim.host == finder.host { Role::lasts(&victim.life) } else { Role::Unrelated }
+fn happens_to(victim: &NamedIncarnation, finder: &IncidentFinder) -> RecordRole {
+    if victim.host == finder.host { RecordRole::opens_lasting(&victim.life) } else { RecordRole::Unrelated }
 }
 
 /// An order to a fence device, or its answer. Only an order to switch off begins an incident.
-fn order(victim: &NamedIncarnation, command: DeviceCommand, finder: &Finder) -> Role {
+fn order(victim: &NamedIncarnation, command: DeviceCommand, finder: &IncidentFinder) -> RecordRole {
     match command {
         DeviceCommand::Off => happens_to(victim, finder),
         DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath if victim.host == finder.host => {
-            Role::Joins
+            RecordRole::JoinsIncident
         }
-        DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath => Role::Unrelated,
+        DeviceCommand::On | DeviceCommand::Read | DeviceCommand::VerifyPath => RecordRole::Unrelated,
     }
 }
 
 /// A proof that another host reports says less than the proof itself.
 fn weight_of_proof(basis: Option<&ProofBasis>) -> u8 {
-    if matches!(basis, Some(ProofBasis::ReportedByPeer { .. })) { 2 } else { KEY }
+    if matches!(basis, Some(ProofBasis::ReportedByPeer { .. })) { 2 } else { MAX_IMPORTANCE }
 }
 
-impl InStory for FenceDecided {
+impl IncidentRecord for FenceDecided {
     const WEIGHT: u8 = 9;
 
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         happens_to(&self.victim, finder)
     }
 
-    fn step(&self, writer: &str, host: &str) -> String {
-        format!("{writer} decides to fence {host}: {}", reason(self))
+    fn describe_step(&self, writer: &str, host: &str) -> String {
+        format!("{writer} decides to fence {host}: {}", fence_reason(self))
     }
 }
 
-impl InStory for OrderIntended {
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+impl IncidentRecord for OrderIntended {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         order(&self.victim, self.command, finder)
     }
 
-    fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
+    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         match self.command {
             DeviceCommand::Off => 8,
             DeviceCommand::On => 3,
@@ -59,7 +59,7 @@ impl InStory for OrderIntended {
         }
     }
 
-    fn step(&self, writer: &str, _: &str) -> String {
+    fn describe_step(&self, writer: &str, _: &str) -> String {
         let device = &self.device;
         match self.command {
             DeviceCommand::Off => format!("{writer} records the command, then sends `off` to {device}"),
@@ -71,12 +71,12 @@ impl InStory for OrderIntended {
     }
 }
 
-impl InStory for OrderAnswered {
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+impl IncidentRecord for OrderAnswered {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         order(&self.victim, self.command, finder)
     }
 
-    fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
+    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         match self.command {
             DeviceCommand::Off => 7,
             DeviceCommand::On => 2,
@@ -95,9 +95,9 @@ impl InStory for OrderAnswered {
         }
     }
 
-    fn step(&self, _: &str, _: &str) -> String {
+    fn describe_step(&self, _: &str, _: &str) -> String {
         let Self { device, command, answer, took_ms, answer_code: code, .. } = self;
-        let took = format_precise_duration(span_ms(*took_ms));
+        let took = format_precise_duration(clamp_span_ms(*took_ms));
         let is_reading = matches!(
             code,
             Some(DeviceAnswerCode::ReadsOn | DeviceAnswerCode::ReadsOff | DeviceAnswerCode::ReadsUnknown)
@@ -114,24 +114,24 @@ impl InStory for OrderAnswered {
     }
 }
 
-impl InStory for Dead {
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+impl IncidentRecord for Dead {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         let victim = &self.victim;
         if victim.host == finder.host {
-            Role::Ends { life: victim.life.clone() }
-        } else if finder.lost_by.remove(&victim.host) && finder.lost_by.is_empty() {
+            RecordRole::EndsIncarnation { incarnation: victim.life.clone() }
+        } else if finder.lost_by_hosts.remove(&victim.host) && finder.lost_by_hosts.is_empty() {
             // Only the dead host had still lost this host.
-            Role::Settles
+            RecordRole::ClosesIncident
         } else {
-            Role::Unrelated
+            RecordRole::Unrelated
         }
     }
 
-    fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
+    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         weight_of_proof(self.basis.as_ref())
     }
 
-    fn step(&self, writer: &str, host: &str) -> String {
+    fn describe_step(&self, writer: &str, host: &str) -> String {
         match &self.basis {
             Some(ProofBasis::ReportedByPeer { reported_by: by }) => {
                 format!("{writer} learns from {by} that {host} is confirmed off")
@@ -154,16 +154,16 @@ impl InStory for Dead {
     }
 }
 
-impl InStory for Isolated {
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+impl IncidentRecord for Isolated {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         happens_to(&self.victim, finder)
     }
 
-    fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
+    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         weight_of_proof(self.basis.as_ref())
     }
 
-    fn step(&self, writer: &str, host: &str) -> String {
+    fn describe_step(&self, writer: &str, host: &str) -> String {
         if let Some(ProofBasis::ReportedByPeer { reported_by: by }) = &self.basis {
             return format!("{writer} learns from {by} that {host} is isolated");
         }
@@ -171,41 +171,42 @@ impl InStory for Isolated {
     }
 }
 
-impl InStory for FenceFailed {
+impl IncidentRecord for FenceFailed {
     const WEIGHT: u8 = 8;
 
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         let is_last = self.retry_in_ms == 0;
-        if is_last && self.victim.host == finder.host && finder.lost_by.is_empty() {
+        if is_last && self.victim.host == finder.host && finder.lost_by_hosts.is_empty() {
             // The fence is not tried again, and every host can reach the host.
-            Role::Settles
+            RecordRole::ClosesIncident
         } else {
             happens_to(&self.victim, finder)
         }
     }
 
-    fn step(&self, _: &str, host: &str) -> String {
+    fn describe_step(&self, _: &str, host: &str) -> String {
         let next = match self.retry_in_ms {
             0 => "no further attempt follows".to_owned(),
-            ms => format!("next attempt in {}", format_precise_duration(span_ms(ms))),
+            ms => format!("next attempt in {}", format_precise_duration(clamp_span_ms(ms))),
         };
-        format!("NO proof that {host} is fenced: {}; {next}", failure(self))
+        format!("NO proof that {host} is fenced: {}; {next}", fence_failure(self))
     }
 }
 
-impl InStory for Withheld {
+impl IncidentRecord for Withheld {
     const WEIGHT: u8 = 7;
 
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         match finder.is_about_host(&self.subject) {
-            Some(false) => Role::Unrelated,
+            Some(false) => RecordRole::Unrelated,
             Some(true) if self.step == Some(WithheldStep::Fence) => {
                 // The fence is given up. The incident goes on while a host has still lost the host.
-                let is_over = finder.lost_by.is_empty() || self.reason == Some(WithheldReason::HostReturned);
-                if is_over { Role::Settles } else { Role::Joins }
+                let is_over =
+                    finder.lost_by_hosts.is_empty() || self.reason == Some(WithheldReason::HostReturned);
+                if is_over { RecordRole::ClosesIncident } else { RecordRole::JoinsIncident }
             }
-            Some(true) => Role::of_any_life(true, Kind::Passes),
-            None => Role::Joins,
+            Some(true) => RecordRole::opens_any_incarnation(true, OpeningKind::Transient),
+            None => RecordRole::JoinsIncident,
         }
     }
 }

@@ -3,23 +3,25 @@
 use palisade_core::health::ProbeVerdict;
 use palisade_core::record::{Alarm, AlarmCleared, AlarmSubject, Probe};
 
-use super::super::extent::{Finder, Kind, Role};
-use super::super::step::Weights;
-use super::{InStory, Moment};
+use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole};
+use super::super::timeline::ImportanceContext;
+use super::{IncidentRecord, TimedRecord};
 
-impl InStory for Probe {
-    fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
-        if !finder.is_own(at) {
-            return Role::Unrelated;
+impl IncidentRecord for Probe {
+    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if !finder.is_own_record(at) {
+            return RecordRole::Unrelated;
         }
         match self.verdict {
-            ProbeVerdict::Failed => Role::passes(&at.entry.life),
-            ProbeVerdict::Healthy if finder.lost_by.is_empty() => Role::Settles,
-            ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => Role::Joins,
+            ProbeVerdict::Failed => RecordRole::opens_transient(&at.line.incarnation),
+            ProbeVerdict::Healthy if finder.lost_by_hosts.is_empty() => RecordRole::ClosesIncident,
+            ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Unknown => {
+                RecordRole::JoinsIncident
+            }
         }
     }
 
-    fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
+    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         match self.verdict {
             ProbeVerdict::Failed => 8,
             ProbeVerdict::Healthy | ProbeVerdict::Degraded => 4,
@@ -27,7 +29,7 @@ impl InStory for Probe {
         }
     }
 
-    fn step(&self, _: &str, _: &str) -> String {
+    fn describe_step(&self, _: &str, _: &str) -> String {
         let Self { probe, verdict, reason: why, .. } = self;
         match verdict {
             ProbeVerdict::Healthy => format!("probe {probe} is healthy again"),
@@ -38,24 +40,24 @@ impl InStory for Probe {
 }
 
 /// An alarm about the whole cluster, such as a spent fence budget, belongs to every incident that goes on.
-fn role_of_alarm(about: &AlarmSubject, finder: &Finder, if_about_host: Role) -> Role {
+fn role_of_alarm(about: &AlarmSubject, finder: &IncidentFinder, if_about_host: RecordRole) -> RecordRole {
     match finder.is_about_host(about) {
         Some(true) => if_about_host,
-        None if finder.goes_on() || !about.is_whole_cluster() => Role::Joins,
-        Some(false) | None => Role::Unrelated,
+        None if finder.has_open_incident() || !about.is_whole_cluster() => RecordRole::JoinsIncident,
+        Some(false) | None => RecordRole::Unrelated,
     }
 }
 
-impl InStory for Alarm {
+impl IncidentRecord for Alarm {
     const WEIGHT: u8 = 6;
 
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        role_of_alarm(&self.subject, finder, Role::of_any_life(false, Kind::Warns))
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        role_of_alarm(&self.subject, finder, RecordRole::opens_any_incarnation(false, OpeningKind::Warning))
     }
 }
 
-impl InStory for AlarmCleared {
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        role_of_alarm(&self.subject, finder, Role::Joins)
+impl IncidentRecord for AlarmCleared {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        role_of_alarm(&self.subject, finder, RecordRole::JoinsIncident)
     }
 }

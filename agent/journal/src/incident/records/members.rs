@@ -4,30 +4,30 @@ use palisade_core::record::{
     Admitted, Away, Electorate, Founded, Left, Lock, NamedIncarnation, Reboots, Started,
 };
 
-use super::super::extent::{Finder, Role};
-use super::super::step::{KEY, Weights};
-use super::super::words::list;
-use super::{InStory, Moment};
+use super::super::grouping::{IncidentFinder, RecordRole};
+use super::super::timeline::{ImportanceContext, MAX_IMPORTANCE};
+use super::super::wording::format_list;
+use super::{IncidentRecord, TimedRecord};
 
-impl InStory for Started {
-    fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
-        if !finder.is_own(at) {
-            Role::Unrelated
+impl IncidentRecord for Started {
+    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if !finder.is_own_record(at) {
+            RecordRole::Unrelated
         } else if self.resumed {
-            Role::passes(&at.entry.life)
-        } else if let Some(life) = finder.life_without_end(at) {
-            Role::lasts(&life)
+            RecordRole::opens_transient(&at.line.incarnation)
+        } else if let Some(life) = finder.unended_incarnation(at) {
+            RecordRole::opens_lasting(&life)
         } else {
             // A new life, to which nothing has happened.
-            Role::Settles
+            RecordRole::ClosesIncident
         }
     }
 
-    fn weight(&self, _: &Moment, _: &Weights<'_>) -> u8 {
+    fn weight(&self, _: &TimedRecord, _: &ImportanceContext<'_>) -> u8 {
         if self.resumed { 6 } else { 5 }
     }
 
-    fn step(&self, writer: &str, _: &str) -> String {
+    fn describe_step(&self, writer: &str, _: &str) -> String {
         if self.resumed {
             format!("the agent on {writer} is back, and its workloads kept running")
         } else {
@@ -36,49 +36,49 @@ impl InStory for Started {
     }
 }
 
-impl InStory for Lock {
-    fn role(&self, _: &Moment, _: &mut Finder) -> Role {
-        Role::Unrelated
+impl IncidentRecord for Lock {
+    fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
+        RecordRole::Unrelated
     }
 }
 
-impl InStory for Founded {
-    fn role(&self, _: &Moment, _: &mut Finder) -> Role {
-        Role::Unrelated
+impl IncidentRecord for Founded {
+    fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
+        RecordRole::Unrelated
     }
 }
 
-impl InStory for Admitted {
+impl IncidentRecord for Admitted {
     const WEIGHT: u8 = 5;
 
-    fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
-        if finder.is_own(at) { Role::Settles } else { Role::Unrelated }
+    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(at) { RecordRole::ClosesIncident } else { RecordRole::Unrelated }
     }
 
-    fn step(&self, writer: &str, _: &str) -> String {
+    fn describe_step(&self, writer: &str, _: &str) -> String {
         format!("{writer} becomes a cluster member")
     }
 }
 
-impl InStory for Electorate {
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+impl IncidentRecord for Electorate {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         let has = |hosts: &[NamedIncarnation]| hosts.iter().any(|who| who.host == finder.host);
         if has(&self.joined) {
-            Role::Settles
+            RecordRole::ClosesIncident
         } else if has(&self.removed) {
-            Role::Joins
+            RecordRole::JoinsIncident
         } else {
-            Role::Unrelated
+            RecordRole::Unrelated
         }
     }
 
-    fn weight(&self, _: &Moment, weights: &Weights<'_>) -> u8 {
+    fn weight(&self, _: &TimedRecord, weights: &ImportanceContext<'_>) -> u8 {
         if self.joined.iter().any(|who| who.host == weights.facts.host) { 6 } else { 3 }
     }
 
-    fn step(&self, _: &str, _: &str) -> String {
+    fn describe_step(&self, _: &str, _: &str) -> String {
         let named = |title: &str, hosts: &[NamedIncarnation]| {
-            let names = list(hosts.iter().map(|who| who.host.as_str()), "");
+            let names = format_list(hosts.iter().map(|who| who.host.as_str()), "");
             (!hosts.is_empty()).then(|| format!("{title}: {names}"))
         };
         let joined = named("new cluster members", &self.joined);
@@ -88,30 +88,42 @@ impl InStory for Electorate {
     }
 }
 
-impl InStory for Left {
+impl IncidentRecord for Left {
     const WEIGHT: u8 = 9;
 
-    fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
-        if finder.is_own(at) { Role::lasts(&at.entry.life) } else { Role::Unrelated }
+    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(at) {
+            RecordRole::opens_lasting(&at.line.incarnation)
+        } else {
+            RecordRole::Unrelated
+        }
     }
 }
 
-impl InStory for Reboots {
-    const WEIGHT: u8 = KEY;
+impl IncidentRecord for Reboots {
+    const WEIGHT: u8 = MAX_IMPORTANCE;
 
-    fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
-        if finder.is_own(at) { Role::lasts(&at.entry.life) } else { Role::Unrelated }
+    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(at) {
+            RecordRole::opens_lasting(&at.line.incarnation)
+        } else {
+            RecordRole::Unrelated
+        }
     }
 }
 
-impl InStory for Away {
+impl IncidentRecord for Away {
     const WEIGHT: u8 = 6;
 
-    fn role(&self, at: &Moment, finder: &mut Finder) -> Role {
-        if finder.is_own(at) { Role::passes(&at.entry.life) } else { Role::Unrelated }
+    fn role(&self, at: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if finder.is_own_record(at) {
+            RecordRole::opens_transient(&at.line.incarnation)
+        } else {
+            RecordRole::Unrelated
+        }
     }
 
-    fn step(&self, writer: &str, _: &str) -> String {
+    fn describe_step(&self, writer: &str, _: &str) -> String {
         format!("{writer} announces a restart of its agent")
     }
 }

@@ -2,39 +2,43 @@
 
 use palisade_core::record::{AdminChange, Configuration, Desired, Job, Operator, OrderKind};
 
-use super::super::extent::{Finder, Kind, Role};
-use super::{InStory, Moment};
+use super::super::grouping::{IncidentFinder, OpeningKind, RecordRole};
+use super::{IncidentRecord, TimedRecord};
 
-impl InStory for Desired {
-    fn role(&self, _: &Moment, _: &mut Finder) -> Role {
-        Role::Joins
+impl IncidentRecord for Desired {
+    fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
+        RecordRole::JoinsIncident
     }
 }
 
-impl InStory for AdminChange {
+impl IncidentRecord for AdminChange {
     const WEIGHT: u8 = 6;
 
     /// A host that did not take the order itself knows only from here that another host is drained or in maintenance.
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         let is_kept_out = self.drained.contains(&finder.host)
             || self.maintenance.iter().any(|maintained| maintained.host == finder.host);
-        let was_kept_out = std::mem::replace(&mut finder.is_kept_out, is_kept_out);
-        if is_kept_out && !was_kept_out { Role::of_any_life(true, Kind::Passes) } else { Role::Joins }
+        let was_kept_out = std::mem::replace(&mut finder.is_drained_or_in_maintenance, is_kept_out);
+        if is_kept_out && !was_kept_out {
+            RecordRole::opens_any_incarnation(true, OpeningKind::Transient)
+        } else {
+            RecordRole::JoinsIncident
+        }
     }
 }
 
-impl InStory for Configuration {
-    fn role(&self, _: &Moment, _: &mut Finder) -> Role {
-        Role::Unrelated
+impl IncidentRecord for Configuration {
+    fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
+        RecordRole::Unrelated
     }
 }
 
-impl InStory for Operator {
+impl IncidentRecord for Operator {
     const WEIGHT: u8 = 8;
 
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
         if !self.subject.includes_host(&finder.host, finder.site.as_deref()) {
-            return Role::Unrelated;
+            return RecordRole::Unrelated;
         }
         // Every member records the exemption right before the fault of a drill, so the incident begins with that.
         if matches!(
@@ -47,30 +51,34 @@ impl InStory for Operator {
                     | OrderKind::EndExempt
             )
         ) {
-            return Role::Unrelated;
+            return RecordRole::Unrelated;
         }
         if self.refusal.is_some() {
-            return Role::of_any_life(false, Kind::Warns);
+            return RecordRole::opens_any_incarnation(false, OpeningKind::Warning);
         }
         // An order that lets the host return harms nothing.
         let lets_return =
             [OrderKind::Unfence, OrderKind::Undrain, OrderKind::MaintenanceOff, OrderKind::SiteBack]
                 .map(Some)
                 .contains(&self.order);
-        Role::of_any_life(!lets_return, Kind::Passes)
+        RecordRole::opens_any_incarnation(!lets_return, OpeningKind::Transient)
     }
 
-    fn step(&self, _: &str, _: &str) -> String {
+    fn describe_step(&self, _: &str, _: &str) -> String {
         let Self { ordered_by: by, order_description: asked, outcome, statement, .. } = self;
         let signed = if statement.is_some() { " (with a statement)" } else { "" };
         format!("operator {by} asked: {asked}{signed}: {outcome}")
     }
 }
 
-impl InStory for Job {
+impl IncidentRecord for Job {
     const WEIGHT: u8 = 6;
 
-    fn role(&self, _: &Moment, finder: &mut Finder) -> Role {
-        if self.fault_host.as_ref() == Some(&finder.host) { Role::Joins } else { Role::Unrelated }
+    fn role(&self, _: &TimedRecord, finder: &mut IncidentFinder) -> RecordRole {
+        if self.fault_host.as_ref() == Some(&finder.host) {
+            RecordRole::JoinsIncident
+        } else {
+            RecordRole::Unrelated
+        }
     }
 }

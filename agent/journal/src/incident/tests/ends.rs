@@ -7,46 +7,53 @@ use super::*;
 
 #[test]
 fn other_ends_name_what_ended_it() {
-    let left =
-        three().proves(60_000, "b", "left", "its own word").loses(0, "b", 0, &["a", "c"]).runs(50, "db");
+    let left = three_host_journal()
+        .with_proof(60_000, "b", "left", "its own word")
+        .with_lost_host(0, "b", 0, &["a", "c"])
+        .with_running(50, "db");
     is_told(
         left,
         "b",
-        Cause::Left,
+        IncidentCause::Left,
         "b left the cluster at 14:04:10; b was not fenced; db runs on a, 50 ms later",
     );
-    let unhealthy = three().proves(60_000, "b", "left", "its own word; not healthy there: own-disk");
+    let unhealthy =
+        three_host_journal().with_proof(60_000, "b", "left", "its own word; not healthy there: own-disk");
     is_told(
         unhealthy,
         "b",
-        Cause::Left,
+        IncidentCause::Left,
         "b left the cluster at 14:04:10 (not healthy: own-disk); b was not fenced",
     );
-    let by_hand = three()
-        .decides(60_000, "b", "operator root (process 8): smoke")
-        .asked(0, "fence b (smoke)", "the fence of b has begun")
-        .proves(11, "b", "power_off", OFF)
-        .loses(0, "b", 74, &["a", "c"]);
+    let by_hand = three_host_journal()
+        .with_fence_decision(60_000, "b", "operator root (process 8): smoke")
+        .with_operator_order(0, "fence b (smoke)", "the fence of b has begun")
+        .with_proof(11, "b", "power_off", OFF)
+        .with_lost_host(0, "b", 74, &["a", "c"]);
     is_told(
         by_hand,
         "b",
-        Cause::Fenced,
+        IncidentCause::Fenced,
         "operator root had b fenced at 14:04:10 by a: smoke; confirmed off by bmc-b 11 ms later",
     );
-    let reborn = silent_b().proves(2_000, "b", "reborn", "the same machine speaks as life 22");
+    let reborn = with_b_silent().with_proof(2_000, "b", "reborn", "the same machine speaks as life 22");
     begins(vec![reborn], "b", "b was NOT fenced: it restarted by itself and was back at 14:04:12");
     let expired = "not in the view for 9 s, its watchdog's bound is 8 s";
     begins(
-        vec![silent_b().proves(9_000, "b", "watchdog_expired", expired)],
+        vec![with_b_silent().with_proof(9_000, "b", "watchdog_expired", expired)],
         "b",
         "b was reset by its own watchdog at 14:04:19 at the latest",
     );
-    let told_of =
-        three().loses(60_000, "b", 1_020, &["a", "c"]).proves(20, "b", "gossiped", "c holds the proof");
+    let told_of = three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]).with_proof(
+        20,
+        "b",
+        "gossiped",
+        "c holds the proof",
+    );
     is_told(
         told_of,
         "b",
-        Cause::ToldDead,
+        IncidentCause::ProvenDeadByPeer,
         "b was confirmed off by c at 14:04:10. The audit log of c shows how",
     );
 }
@@ -62,35 +69,41 @@ fn probe(verdict: ProbeVerdict, why: &str) -> Event {
 
 #[test]
 fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
-    let unhealthy = || three().says(60_000, probe(ProbeVerdict::Failed, "no answer"));
-    let headline = told(vec![unhealthy()], "a").headline;
+    let unhealthy = || three_host_journal().with_event(60_000, probe(ProbeVerdict::Failed, "no answer"));
+    let headline = merged_report(vec![unhealthy()], "a").headline;
     assert_eq!(
         headline,
         "nothing happened to a, but its probe gateway has been failing since 14:04:10: no answer"
     );
-    let again = unhealthy().says(2_500, probe(ProbeVerdict::Healthy, ""));
-    let headline = told(vec![again], "a").headline;
+    let again = unhealthy().with_event(2_500, probe(ProbeVerdict::Healthy, ""));
+    let headline = merged_report(vec![again], "a").headline;
     assert_eq!(
         headline,
         "nothing happened to a, but its probe gateway failed at 14:04:10 for 2.50 s: no answer"
     );
     let why = "this host gives it away: gateway has failed: no answer";
-    let b = Journal::of("b")
-        .says(61_000, record::Placed { workload: what("db"), host: who("b"), reason: String::new() });
-    let gives = unhealthy().workload(500, "db", WorkloadState::Stopping, why);
-    let drained = told(vec![gives, b.runs(50, "db")], "a");
-    assert_eq!(drained.cause, Cause::Drained);
+    let b = JournalBuilder::for_host("b").with_event(
+        61_000,
+        record::Placed {
+            workload: named_workload("db"),
+            host: named_incarnation("b"),
+            reason: String::new(),
+        },
+    );
+    let gives = unhealthy().with_workload_state(500, "db", WorkloadState::Stopping, why);
+    let drained = merged_report(vec![gives, b.with_running(50, "db")], "a");
+    assert_eq!(drained.cause, IncidentCause::Drained);
     assert_eq!(
         drained.headline,
         "a began to move its workloads to other hosts at 14:04:10: gateway has failed: no answer; a was not fenced; db runs on b, 550 ms later"
     );
-    let reboots =
-        unhealthy().says(500, record::Reboots { reason: "memory has failed: uncorrected errors".to_owned() });
+    let reboots = unhealthy()
+        .with_event(500, record::Reboots { reason: "memory has failed: uncorrected errors".to_owned() });
     let account = begins(vec![reboots], "a", "a fenced itself by a reboot at 14:04:10: memory has failed");
-    assert_eq!(account.cause, Cause::Rebooted);
+    assert_eq!(account.cause, IncidentCause::Rebooted);
     // Health before: what it had found stands in the story of its end.
-    let ended = unhealthy().says(70_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() });
-    let steps = told(vec![ended], "a").steps;
+    let ended = unhealthy().with_event(70_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() });
+    let steps = merged_report(vec![ended], "a").timeline;
     assert!(
         steps.iter().any(|step| step.text == "before that, probe gateway has failed: no answer"),
         "{steps:?}"
@@ -101,21 +114,21 @@ fn what_a_host_found_wrong_with_itself_is_the_cause_of_what_it_did() {
 #[test]
 fn a_restart_is_told_before_a_probe_that_failed_in_passing() {
     let restarted = || {
-        three()
-            .says(60_000, record::Away {})
-            .says(200, record::Started { incarnation: who("a"), resumed: true })
+        three_host_journal()
+            .with_event(60_000, record::Away {})
+            .with_event(200, record::Started { incarnation: named_incarnation("a"), resumed: true })
     };
-    let failing = || restarted().says(50, probe(ProbeVerdict::Failed, "no answer"));
+    let failing = || restarted().with_event(50, probe(ProbeVerdict::Failed, "no answer"));
     begins(
         vec![failing()],
         "a",
         "nothing happened to a, but its probe gateway has been failing since 14:04:10",
     );
-    let over = failing().says(900, probe(ProbeVerdict::Healthy, ""));
+    let over = failing().with_event(900, probe(ProbeVerdict::Healthy, ""));
     begins(vec![over], "a", "a was NOT fenced: its agent was restarted at 14:04:10");
-    let gone = three().says(60_000, record::Away {}).stands(5, false, &[], "0 of 3");
-    let slow = gone.says(2_800, record::Started { incarnation: who("a"), resumed: true });
-    let slow = slow.stands(20, true, &["a", "b"], "2 of 3");
+    let gone = three_host_journal().with_event(60_000, record::Away {}).with_quorum(5, false, &[], "0 of 3");
+    let slow = gone.with_event(2_800, record::Started { incarnation: named_incarnation("a"), resumed: true });
+    let slow = slow.with_quorum(20, true, &["a", "b"], "2 of 3");
     begins(vec![slow], "a", "a was NOT fenced: its agent was restarted at 14:04:1");
 }
 
@@ -125,11 +138,12 @@ fn a_life_that_ended_without_a_word_is_told_by_the_next_one() {
         incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
     });
-    let anew = three().in_life(&"2".repeat(16)).says(90_000, started.clone());
+    let anew = three_host_journal().in_incarnation(&"2".repeat(16)).with_event(90_000, started.clone());
     begins(vec![anew], "a", "a started again at 14:04:40. Its audit log ends at 14:03:10 without a reason");
-    let said = three().says(1_000, record::Left { reason: "the agent is stopped".to_owned() });
+    let said =
+        three_host_journal().with_event(1_000, record::Left { reason: "the agent is stopped".to_owned() });
     begins(
-        vec![said.in_life(&"2".repeat(16)).says(90_000, started)],
+        vec![said.in_incarnation(&"2".repeat(16)).with_event(90_000, started)],
         "a",
         "a left the cluster at 14:03:11 (the agent is stopped)",
     );
@@ -139,41 +153,59 @@ fn a_life_that_ended_without_a_word_is_told_by_the_next_one() {
 fn lesser_things_do_not_hide_graver_ones_and_nothing_is_said_to_be_nothing() {
     let refused = "refused: it is not counted";
     is_told(
-        three().asked(5_000, "fence b (typo)", refused),
+        three_host_journal().with_operator_order(5_000, "fence b (typo)", refused),
         "b",
-        Cause::Refused,
+        IncidentCause::OrderRefused,
         "b was NOT touched: operator root asked at 14:03:15 to fence b (typo), refused: it is not counted",
     );
-    let both = silent_b().proves(9, "b", "power_off", OFF).asked(90_000, "fence b (typo)", refused);
-    assert_eq!(told(vec![both], "b").cause, Cause::Fenced);
-    let warned = three().alarms(9, "the fence path bmc-b does not work: login refused");
+    let both = with_b_silent().with_proof(9, "b", "power_off", OFF).with_operator_order(
+        90_000,
+        "fence b (typo)",
+        refused,
+    );
+    assert_eq!(merged_report(vec![both], "b").cause, IncidentCause::Fenced);
+    let warned = three_host_journal().with_alarm(9, "the fence path bmc-b does not work: login refused");
     let devices = [("bmc-b".to_owned(), "b".to_owned())].into();
-    let names = Names { devices, hosts: vec!["b".to_owned()], ..Names::default() };
-    let account = of_host(&merge(vec![warned.entries]), "b", &names);
-    assert_eq!(account.cause, Cause::Alarm);
+    let names =
+        ClusterNames { host_by_device: devices, hosts: vec!["b".to_owned()], ..ClusterNames::default() };
+    let account = report_for_host(&merge_journals(vec![warned.entries]), "b", &names);
+    assert_eq!(account.cause, IncidentCause::Alarm);
     begins(
-        vec![three()],
+        vec![three_host_journal()],
         "b",
         "nothing happened to b since 2026-11-30T14:03:10.000Z, according to the audit log of a",
     );
-    assert!(told(Vec::new(), "b").headline.contains("the audit log is empty"));
+    assert!(merged_report(Vec::new(), "b").headline.contains("the audit log is empty"));
 }
 
 /// The incident is over long before the alarm is; what `status` no longer shows does not stand.
 #[test]
 fn an_alarm_that_ended_after_the_incident_does_not_stand() {
     let witness = "the witness has not answered for more than 3 s";
-    let incident = || silent_b().alarms(5, witness).orders(0, "b", "bmc-b").proves(4, "b", "power_off", OFF);
-    let stands = |journal: Journal| {
-        told(vec![journal], "b").not_done.iter().any(|text| text.contains("still has an alarm"))
+    let incident = || {
+        with_b_silent().with_alarm(5, witness).with_off_order(0, "b", "bmc-b").with_proof(
+            4,
+            "b",
+            "power_off",
+            OFF,
+        )
+    };
+    let stands = |journal: JournalBuilder| {
+        merged_report(vec![journal], "b")
+            .actions_not_taken
+            .iter()
+            .any(|text| text.contains("still has an alarm"))
     };
     assert!(stands(incident()));
-    assert!(stands(incident().stands(600_000, true, &["a", "c"], "2 of 3")));
+    assert!(stands(incident().with_quorum(600_000, true, &["a", "c"], "2 of 3")));
     let cleared = Event::AlarmCleared(record::AlarmCleared {
         message: witness.to_owned(),
         code: None,
         subject: AlarmSubject::default(),
     });
-    assert!(!stands(incident().says(600_000, cleared)));
-    assert!(!stands(incident().says(600_000, record::Started { incarnation: who("a"), resumed: true })));
+    assert!(!stands(incident().with_event(600_000, cleared)));
+    assert!(!stands(
+        incident()
+            .with_event(600_000, record::Started { incarnation: named_incarnation("a"), resumed: true })
+    ));
 }

@@ -2,22 +2,23 @@ use super::*;
 
 #[test]
 fn a_fence_names_the_reason_the_proof_and_what_runs_again() {
-    let journal = silent_b()
-        .answers(5, "b", "bmc-b", DeviceCommand::Read, "reads on")
-        .orders(0, "b", "bmc-b")
-        .answers(200, "b", "bmc-b", DeviceCommand::Off, "acknowledged")
-        .answers(35, "b", "bmc-b", DeviceCommand::Read, "reads off")
-        .proves(0, "b", "power_off", OFF)
-        .runs(30, "db");
+    let journal = with_b_silent()
+        .with_device_answer(5, "b", "bmc-b", DeviceCommand::Read, "reads on")
+        .with_off_order(0, "b", "bmc-b")
+        .with_device_answer(200, "b", "bmc-b", DeviceCommand::Off, "acknowledged")
+        .with_device_answer(35, "b", "bmc-b", DeviceCommand::Read, "reads off")
+        .with_proof(0, "b", "power_off", OFF)
+        .with_running(30, "db");
     let account = is_told(
         journal,
         "b",
-        Cause::Fenced,
+        IncidentCause::Fenced,
         "b was fenced at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b 240 ms \
          later; db runs on a, 1.30 s after b was last reachable",
     );
-    assert!(account.not_done.is_empty(), "{:?}", account.not_done);
-    let texts: Vec<(i64, &str)> = account.steps.iter().map(|step| (step.at_ms, step.text.as_str())).collect();
+    assert!(account.actions_not_taken.is_empty(), "{:?}", account.actions_not_taken);
+    let texts: Vec<(i64, &str)> =
+        account.timeline.iter().map(|step| (step.since_start_ms, step.text.as_str())).collect();
     assert_eq!(texts.first(), Some(&(0, "last contact between a and b")));
     assert!(
         texts.contains(&(1_270, "PROOF power_off: bmc-b acknowledged the off and then read off")),
@@ -30,30 +31,52 @@ fn a_fence_names_the_reason_the_proof_and_what_runs_again() {
 #[test]
 fn the_wait_for_a_lost_host_is_told_whether_it_returns_or_not() {
     let lost = || {
-        let lost = three().loses(60_000, "b", 1_020, &["a", "c"]);
-        lost.stands(0, false, &["a"], "1 of 3").stands(10, true, &["a", "c"], "2 of 3")
+        let lost = three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]);
+        lost.with_quorum(0, false, &["a"], "1 of 3").with_quorum(10, true, &["a", "c"], "2 of 3")
     };
-    let back = lost().views(3_990, &["a", "b", "c"]);
+    let back = lost().with_view(3_990, &["a", "b", "c"]);
     let account = begins(vec![back], "b", "b was NOT fenced: the host was back 4.00 s later; ");
-    assert!(account.not_done.is_empty(), "{:?}", account.not_done);
-    let fenced = lost().decides(10_000, "b", "not heard for 11030 ms").proves(200, "b", "power_off", OFF);
-    let headline = told(vec![fenced], "b").headline;
+    assert!(account.actions_not_taken.is_empty(), "{:?}", account.actions_not_taken);
+    let fenced = lost().with_fence_decision(10_000, "b", "not heard for 11030 ms").with_proof(
+        200,
+        "b",
+        "power_off",
+        OFF,
+    );
+    let headline = merged_report(vec![fenced], "b").headline;
     assert!(headline.contains("; a had first waited 10.00 s for the host to return; "), "{headline}");
 }
 
 #[test]
 fn an_order_that_takes_effect_after_the_host_was_back_is_a_fence() {
     let left = || {
-        let ordered =
-            silent_b().orders(0, "b", "bmc-b").answers(10, "b", "bmc-b", DeviceCommand::Off, "acknowledged");
+        let ordered = with_b_silent().with_off_order(0, "b", "bmc-b").with_device_answer(
+            10,
+            "b",
+            "bmc-b",
+            DeviceCommand::Off,
+            "acknowledged",
+        );
         let (proof, basis) = ("left".to_owned(), Some(record::ProofBasis::Left { failed_probes: vec![] }));
-        ordered
-            .says(1_990, record::Dead { victim: who("b"), proof_kind: proof, evidence: String::new(), basis })
+        ordered.with_event(
+            1_990,
+            record::Dead {
+                victim: named_incarnation("b"),
+                proof_kind: proof,
+                evidence: String::new(),
+                basis,
+            },
+        )
     };
     let rest = "at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); b was back 2.00 s later and left the cluster, because the command could not be recalled";
-    is_told(left(), "b", Cause::Left, &format!("b was ordered off {rest}"));
-    let off = left().answers(5_000, "b", "bmc-b", DeviceCommand::Read, "reads off");
-    is_told(off, "b", Cause::Fenced, &format!("b was fenced {rest}; confirmed off by bmc-b 7.00 s later"));
+    is_told(left(), "b", IncidentCause::Left, &format!("b was ordered off {rest}"));
+    let off = left().with_device_answer(5_000, "b", "bmc-b", DeviceCommand::Read, "reads off");
+    is_told(
+        off,
+        "b",
+        IncidentCause::Fenced,
+        &format!("b was fenced {rest}; confirmed off by bmc-b 7.00 s later"),
+    );
 }
 
 #[test]
@@ -61,16 +84,16 @@ fn a_host_that_had_no_power_is_not_said_to_have_been_cut_off() {
     let was_off = format!("{OFF} (it was off before)");
     // The next host falls silent in the millisecond of the decision, which still had its quorum.
     let account = is_told(
-        silent_b().stands(0, false, &["a"], "1 of 3").proves(9, "b", "power_off", &was_off),
+        with_b_silent().with_quorum(0, false, &["a"], "1 of 3").with_proof(9, "b", "power_off", &was_off),
         "b",
-        Cause::FoundOff,
+        IncidentCause::FoundOff,
         "b was already powered off at 14:04:10: unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3); confirmed off by bmc-b \
          9 ms later",
     );
     assert!(
-        account.not_done.iter().any(|text| text.starts_with("powering the host off")),
+        account.actions_not_taken.iter().any(|text| text.starts_with("powering the host off")),
         "{:?}",
-        account.not_done
+        account.actions_not_taken
     );
 }
 
@@ -78,26 +101,26 @@ fn a_host_that_had_no_power_is_not_said_to_have_been_cut_off() {
 fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
     let why = "no level could prove: bmc-b: no answer within 4000 ms";
     let failed = || {
-        silent_b()
-            .orders(500, "b", "bmc-b")
-            .answers(4_000, "b", "bmc-b", DeviceCommand::Off, "no answer within 4000 ms")
-            .withholds(0, "taking b for dead by fence level 1", "bmc-b: no answer within 4000 ms")
-            .fails(0, "b", why)
+        with_b_silent()
+            .with_off_order(500, "b", "bmc-b")
+            .with_device_answer(4_000, "b", "bmc-b", DeviceCommand::Off, "no answer within 4000 ms")
+            .with_withheld(0, "taking b for dead by fence level 1", "bmc-b: no answer within 4000 ms")
+            .with_fence_failure(0, "b", why)
     };
     let account = is_told(
         failed(),
         "b",
-        Cause::NotFenced,
+        IncidentCause::NotFenced,
         "b was NOT fenced: no fence device confirmed the fence (bmc-b: no answer within 4000 ms); unreachable for 1.03 s, decided by a (coordinator, \
          quorate 2 of 3) at 14:04:10",
     );
     assert!(
         account
-            .not_done
+            .actions_not_taken
             .iter()
             .any(|text| text.starts_with("starting the workloads of b elsewhere before b was confirmed off"))
     );
-    let headline = told(vec![failed().proves(9_000, "b", "power_off", OFF)], "b").headline;
+    let headline = merged_report(vec![failed().with_proof(9_000, "b", "power_off", OFF)], "b").headline;
     assert!(
         headline.contains(
             "confirmed off by bmc-b 13.50 s later (after 1 failed attempt: bmc-b: no answer within"
@@ -106,12 +129,12 @@ fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
     );
     let stated = "operator root (process 12) states: burnt; checked: cords";
     begins(
-        vec![failed().proves(9_000, "b", "operator", stated)],
+        vec![failed().with_proof(9_000, "b", "operator", stated)],
         "b",
         "operator root confirmed at 14:04:23 that b is off: burnt; checked: cords. No device confirmed it",
     );
     let given_up = ("the fence of b goes no further", "it is back in the view");
-    let back = failed().views(1_000, &["a", "b", "c"]).withholds(0, given_up.0, given_up.1);
+    let back = failed().with_view(1_000, &["a", "b", "c"]).with_withheld(0, given_up.0, given_up.1);
     begins(
         vec![back],
         "b",
@@ -122,27 +145,31 @@ fn a_fence_that_failed_is_told_as_one_and_what_it_led_to() {
 #[test]
 fn what_held_a_fence_back_is_the_cause_of_no_fence() {
     let order = "sending off to bmc-b (level 1)";
-    let shadow = silent_b().withholds(0, order, "fencing is in shadow mode: it would have been sent");
+    let shadow =
+        with_b_silent().with_withheld(0, order, "fencing is in shadow mode: it would have been sent");
     begins(
         vec![shadow],
         "b",
         "b was NOT fenced: fencing is in shadow mode, so lost hosts are not fenced; unreachable for 1.03 s, decided by a",
     );
-    let spent = silent_b()
-        .alarms(0, "the fence budget of 1 in 600 s is spent: hosts are fenced only if they read off already")
-        .withholds(2, "cutting the power of b", "the fence budget is spent and bmc-b reads on");
+    let spent = with_b_silent()
+        .with_alarm(
+            0,
+            "the fence budget of 1 in 600 s is spent: hosts are fenced only if they read off already",
+        )
+        .with_withheld(2, "cutting the power of b", "the fence budget is spent and bmc-b reads on");
     let account =
         begins(vec![spent], "b", "b was NOT fenced: the fence budget is spent and bmc-b reads on; ");
-    assert_eq!(account.not_done.len(), 2, "{:?}", account.not_done);
+    assert_eq!(account.actions_not_taken.len(), 2, "{:?}", account.actions_not_taken);
     let why = "an operator has disarmed fencing: it is sent once that is over";
     begins(
-        vec![silent_b().withholds(0, order, why)],
+        vec![with_b_silent().with_withheld(0, order, why)],
         "b",
         "b was NOT fenced: an operator has disarmed fencing; ",
     );
-    let full = three()
-        .loses(60_000, "b", 1_020, &["a", "c"])
-        .alarms(10, "automatic fencing stands still: the journal cannot be written (no space)");
+    let full = three_host_journal()
+        .with_lost_host(60_000, "b", 1_020, &["a", "c"])
+        .with_alarm(10, "automatic fencing stands still: the journal cannot be written (no space)");
     begins(
         vec![full],
         "b",
@@ -153,34 +180,34 @@ fn what_held_a_fence_back_is_the_cause_of_no_fence() {
 #[test]
 fn without_a_quorum_nothing_is_fenced_and_a_hosts_own_workloads_end() {
     let split = || {
-        Journal::of("a")
-            .views(0, &["a", "b"])
-            .stands(0, true, &["a", "b"], "2 of 2")
-            .loses(60_000, "b", 1_020, &["a"])
-            .stands(0, false, &["a"], "1 of 2")
-            .says(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() })
+        JournalBuilder::for_host("a")
+            .with_view(0, &["a", "b"])
+            .with_quorum(0, true, &["a", "b"], "2 of 2")
+            .with_lost_host(60_000, "b", 1_020, &["a"])
+            .with_quorum(0, false, &["a"], "1 of 2")
+            .with_event(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() })
     };
     is_told(
         split(),
         "a",
-        Cause::SelfFenced,
+        IncidentCause::SelfFenced,
         "a killed its workloads at 14:04:13: no quorum for 3 s (it had 1 of 2 votes and had lost b)",
     );
     let account = is_told(
         split(),
         "b",
-        Cause::NotFenced,
+        IncidentCause::NotFenced,
         "b was NOT fenced by a, which had no quorum (1 of 2 votes), and killed its own workloads at 14:04:13; at 14:04:10, a had been unable \
          to reach the host for 1.02 s",
     );
     assert_eq!(
-        account.not_done,
+        account.actions_not_taken,
         ["fencing b: a had no quorum (1 of 2 votes), and only hosts with a quorum fence other hosts"]
     );
-    let kept = Journal::of("a")
-        .stands(0, true, &["a"], "2 of 2")
-        .stands(10, false, &["a"], "1 of 2")
-        .views(9_000, &["a"]);
+    let kept = JournalBuilder::for_host("a")
+        .with_quorum(0, true, &["a"], "2 of 2")
+        .with_quorum(10, false, &["a"], "1 of 2")
+        .with_view(9_000, &["a"]);
     begins(vec![kept], "a", "a has had no quorum since 14:03:10 (it had 1 of 2 votes)");
 }
 
@@ -188,16 +215,16 @@ fn without_a_quorum_nothing_is_fenced_and_a_hosts_own_workloads_end() {
 fn a_cut_is_no_death_and_a_death_after_it_tells_of_both() {
     let cut = || {
         let isolated = Event::Isolated(record::Isolated {
-            victim: who("b"),
+            victim: named_incarnation("b"),
             proof_kind: "network_cut".to_owned(),
             evidence: "port-b acknowledged the off and then read off".to_owned(),
-            freed_workloads: vec![what("db")],
+            freed_workloads: vec![named_workload("db")],
             basis: None,
         });
-        silent_b().says(3_000, isolated)
+        with_b_silent().with_event(3_000, isolated)
     };
-    let account = told(vec![cut().runs(20, "db")], "b");
-    assert_eq!(account.cause, Cause::Isolated);
+    let account = merged_report(vec![cut().with_running(20, "db")], "b");
+    assert_eq!(account.cause, IncidentCause::Isolated);
     assert!(
         account.headline.contains(
             "; isolated from the network by port-b; the host is not confirmed off, and may still be running; db runs on a"
@@ -205,8 +232,12 @@ fn a_cut_is_no_death_and_a_death_after_it_tells_of_both() {
         "{}",
         account.headline
     );
-    assert!(account.not_done.iter().any(|text| text.contains("is isolated")), "{:?}", account.not_done);
-    let headline = told(vec![cut().proves(1_000, "b", "power_off", OFF)], "b").headline;
+    assert!(
+        account.actions_not_taken.iter().any(|text| text.contains("is isolated")),
+        "{:?}",
+        account.actions_not_taken
+    );
+    let headline = merged_report(vec![cut().with_proof(1_000, "b", "power_off", OFF)], "b").headline;
     assert!(
         headline.contains(
             "; isolated from the network by port-b 3.00 s later; confirmed off by bmc-b 4.00 s later"
@@ -217,37 +248,42 @@ fn a_cut_is_no_death_and_a_death_after_it_tells_of_both() {
 
 #[test]
 fn journals_of_several_hosts_are_one_story() {
-    let c = Journal::of("c")
-        .stands(0, true, &["c", "a"], "2 of 3")
-        .loses(60_000, "b", 1_020, &["a", "c"])
-        .proves(300, "b", "gossiped", "a holds the proof")
-        .runs(20, "db");
-    let account = told(vec![c, silent_b().proves(240, "b", "power_off", OFF)], "b");
+    let c = JournalBuilder::for_host("c")
+        .with_quorum(0, true, &["c", "a"], "2 of 3")
+        .with_lost_host(60_000, "b", 1_020, &["a", "c"])
+        .with_proof(300, "b", "gossiped", "a holds the proof")
+        .with_running(20, "db");
+    let account = merged_report(vec![c, with_b_silent().with_proof(240, "b", "power_off", OFF)], "b");
     assert!(account.headline.contains("by a (coordinator, quorate 2 of 3)"), "{}", account.headline);
     assert!(
         account.headline.ends_with("db runs on c, 1.34 s after b was last reachable"),
         "{}",
         account.headline
     );
-    assert_eq!(account.told_by, ["a", "c"]);
+    assert_eq!(account.source_hosts, ["a", "c"]);
 }
 
 /// A clock that is set in the middle of an incident changes no time between.
 #[test]
 fn times_between_come_from_the_boots_own_clock() {
-    let mut journal = silent_b().proves(240, "b", "power_off", OFF);
+    let mut journal = with_b_silent().with_proof(240, "b", "power_off", OFF);
     for entry in journal.entries.iter_mut().rev().take(1) {
         entry.time = "2027-01-01T00:00:00.000Z".to_owned();
     }
-    assert!(told(vec![journal], "b").headline.contains("confirmed off by bmc-b 240 ms later"));
+    assert!(merged_report(vec![journal], "b").headline.contains("confirmed off by bmc-b 240 ms later"));
 }
 
 #[test]
 fn a_journal_without_the_decision_does_not_tell_who_made_it() {
     is_told(
-        three().loses(60_000, "b", 1_020, &["a", "c"]).stands(10, true, &["a", "c"], "2 of 3"),
+        three_host_journal().with_lost_host(60_000, "b", 1_020, &["a", "c"]).with_quorum(
+            10,
+            true,
+            &["a", "c"],
+            "2 of 3",
+        ),
         "b",
-        Cause::Lost,
+        IncidentCause::Lost,
         "b was lost: at 14:04:10, a had been unable to reach the host for 1.02 s. The audit log of a has no decision to fence it. If another \
          host is the coordinator, its audit log shows the decision. A host that is not off is fenced only after `fence_delay`",
     );
@@ -256,13 +292,18 @@ fn a_journal_without_the_decision_does_not_tell_who_made_it() {
 /// A copy of a journal may have any number in it.
 #[test]
 fn numbers_beyond_all_reason_break_no_story() {
-    let mut journal =
-        silent_b().loses(5, "b", u64::MAX, &["a"]).proves(9, "b", "power_off", "x read off").runs(1, "db");
+    let mut journal = with_b_silent()
+        .with_lost_host(5, "b", u64::MAX, &["a"])
+        .with_proof(9, "b", "power_off", "x read off")
+        .with_running(1, "db");
     for (at, entry) in journal.entries.iter_mut().enumerate() {
         entry.boot_ms = if at % 2 == 0 { u64::MAX } else { 0 };
     }
     // In which order they stand is anybody's guess.
-    assert!(!told(vec![journal], "b").headline.is_empty());
-    let early = Journal::of("a").loses(0, "b", u64::MAX, &["a"]).decides(60_000, "b", "x").runs(60_000, "db");
-    assert_eq!(told(vec![early], "b").cause, Cause::NotFenced);
+    assert!(!merged_report(vec![journal], "b").headline.is_empty());
+    let early = JournalBuilder::for_host("a")
+        .with_lost_host(0, "b", u64::MAX, &["a"])
+        .with_fence_decision(60_000, "b", "x")
+        .with_running(60_000, "db");
+    assert_eq!(merged_report(vec![early], "b").cause, IncidentCause::NotFenced);
 }

@@ -18,21 +18,21 @@ use crate::testing::*;
 
 const OFF: &str = "bmc-b acknowledged the off and then read off";
 
-fn told(journals: Vec<Journal>, host: &str) -> Account {
-    let moments = merge(journals.into_iter().map(|journal| journal.entries).collect());
-    of_host(&moments, host, &Names::default())
+fn merged_report(journals: Vec<JournalBuilder>, host: &str) -> IncidentReport {
+    let moments = merge_journals(journals.into_iter().map(|journal| journal.entries).collect());
+    report_for_host(&moments, host, &ClusterNames::default())
 }
 
 #[track_caller]
-fn is_told(journal: Journal, host: &str, cause: Cause, headline: &str) -> Account {
-    let account = told(vec![journal], host);
+fn is_told(journal: JournalBuilder, host: &str, cause: IncidentCause, headline: &str) -> IncidentReport {
+    let account = merged_report(vec![journal], host);
     assert_eq!((account.cause, account.headline.as_str()), (cause, headline));
     account
 }
 
 #[track_caller]
-fn begins(journals: Vec<Journal>, host: &str, words: &str) -> Account {
-    let account = told(journals, host);
+fn begins(journals: Vec<JournalBuilder>, host: &str, words: &str) -> IncidentReport {
+    let account = merged_report(journals, host);
     assert!(account.headline.starts_with(words), "{}", account.headline);
     account
 }

@@ -8,12 +8,12 @@ use palisade_core::record::{
 use super::*;
 
 /// The only record of a journal, typed.
-fn typed(journal: Journal) -> Event {
-    event(&journal.entries[0]).unwrap()
+fn typed(journal: JournalBuilder) -> Event {
+    parse_event(&journal.entries[0]).unwrap()
 }
 
-fn a() -> Journal {
-    Journal::of("a")
+fn a() -> JournalBuilder {
+    JournalBuilder::for_host("a")
 }
 
 #[test]
@@ -32,7 +32,8 @@ fn why_a_host_is_to_be_fenced() {
         ("operator root (process 8): x: y", by_operator),
         ("something else", FenceReason::Other),
     ] {
-        let Event::FenceDecided(record::FenceDecided { reason, .. }) = typed(a().decides(0, "b", because))
+        let Event::FenceDecided(record::FenceDecided { reason, .. }) =
+            typed(a().with_fence_decision(0, "b", because))
         else {
             panic!()
         };
@@ -49,7 +50,7 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
         ("reads off", DeviceAnswerCode::ReadsOff),
         ("no answer within 4000 ms", DeviceAnswerCode::Failed),
     ] {
-        let answered = a().answers(0, "b", "bmc-b", DeviceCommand::Off, answer);
+        let answered = a().with_device_answer(0, "b", "bmc-b", DeviceCommand::Off, answer);
         let Event::OrderAnswered(record::OrderAnswered { answer_code: code, .. }) = typed(answered) else {
             panic!()
         };
@@ -88,7 +89,7 @@ fn what_a_device_answered_and_what_a_proof_rests_on() {
         ),
         ("of_tomorrow", "x", ProofBasis::Other),
     ] {
-        let Event::Dead(record::Dead { basis, .. }) = typed(a().proves(0, "b", proof, evidence)) else {
+        let Event::Dead(record::Dead { basis, .. }) = typed(a().with_proof(0, "b", proof, evidence)) else {
             panic!()
         };
         assert_eq!(basis, Some(expected), "{evidence}");
@@ -120,7 +121,7 @@ fn what_was_not_done_to_which_host_and_why() {
         ),
     ] {
         let Event::Withheld(record::Withheld { step, reason, subject: about, .. }) =
-            typed(a().withholds(0, what, why))
+            typed(a().with_withheld(0, what, why))
         else {
             panic!()
         };
@@ -130,12 +131,12 @@ fn what_was_not_done_to_which_host_and_why() {
             "{what}"
         );
     }
-    let order = a().withholds(0, "sending off to bmc-b (level 1), port-b (level 2)", "x");
+    let order = a().with_withheld(0, "sending off to bmc-b (level 1), port-b (level 2)", "x");
     let Event::Withheld(record::Withheld { subject: about, .. }) = typed(order) else { panic!() };
     assert_eq!(about.device.as_deref(), Some("bmc-b"));
     let why = "no level could prove: bmc-b: no answer";
     let Event::FenceFailed(record::FenceFailed { reason_code: code, device_answers: said, .. }) =
-        typed(a().fails(0, "b", why))
+        typed(a().with_fence_failure(0, "b", why))
     else {
         panic!()
     };
@@ -155,18 +156,19 @@ fn what_an_operator_asked_for_and_about_which_host() {
         ("move db to a (a disk)", OrderKind::Move, None),
     ] {
         let Event::Operator(record::Operator { order, refusal: refused, subject: about, .. }) =
-            typed(a().asked(0, asked, "done"))
+            typed(a().with_operator_order(0, asked, "done"))
         else {
             panic!()
         };
         assert_eq!((order, refused, about.host.as_deref()), (Some(expected), None, host), "{asked}");
     }
-    let refused = typed(a().asked(0, "fence b (x)", "refused: x"));
+    let refused = typed(a().with_operator_order(0, "fence b (x)", "refused: x"));
     assert!(
         matches!(refused, Event::Operator(record::Operator { refusal: Some(RefusalCode::Other), .. })),
         "{refused:?}"
     );
-    let given = typed(a().workload(0, "db", WorkloadState::Stopping, "this host gives it away: x: y"));
+    let given =
+        typed(a().with_workload_state(0, "db", WorkloadState::Stopping, "this host gives it away: x: y"));
     let Event::Workload(record::Workload { reason, .. }) = given else { panic!() };
     assert_eq!(reason, Some(WorkloadChangeReason::Evacuated { reason: "x: y".to_owned(), drained: false }));
 }
@@ -174,10 +176,11 @@ fn what_an_operator_asked_for_and_about_which_host() {
 /// A journal may be read by an older program than wrote it.
 #[test]
 fn a_code_of_a_later_version_keeps_the_record_readable() {
-    let mut journal = a().decides(0, "b", "x").answers(0, "b", "bmc-b", DeviceCommand::Off, "x");
+    let mut journal =
+        a().with_fence_decision(0, "b", "x").with_device_answer(0, "b", "bmc-b", DeviceCommand::Off, "x");
     journal.entries[0].event["reason"] = serde_json::json!({ "code": "of_tomorrow", "ms": 7 });
     journal.entries[1].event["code"] = "of_tomorrow".into();
-    let read = |at: usize| event(&journal.entries[at]).unwrap();
+    let read = |at: usize| parse_event(&journal.entries[at]).unwrap();
     assert!(matches!(
         read(0),
         Event::FenceDecided(record::FenceDecided { reason: Some(FenceReason::Other), .. })

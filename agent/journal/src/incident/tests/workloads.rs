@@ -6,7 +6,7 @@ use super::*;
 
 fn db(state: WorkloadState, detail: &str, reason: Option<WorkloadChangeReason>) -> Event {
     record::Workload {
-        workload: what("db"),
+        workload: named_workload("db"),
         state,
         detail: detail.to_owned(),
         reason,
@@ -20,45 +20,54 @@ fn of_db(host: Option<&str>) -> AlarmSubject {
     AlarmSubject { host: host.map(str::to_owned), workload: Some("db".to_owned()), ..AlarmSubject::default() }
 }
 
-impl Journal {
+impl JournalBuilder {
     fn at(mut self, ms: u64) -> Self {
-        self.ms = ms;
+        self.now_ms = ms;
         self
     }
 
     /// The coordinator chooses a host.
     fn places(self, on: &str) -> Self {
-        self.says(1, record::Placed { workload: what("db"), host: who(on), reason: String::new() })
+        self.with_event(
+            1,
+            record::Placed {
+                workload: named_workload("db"),
+                host: named_incarnation(on),
+                reason: String::new(),
+            },
+        )
     }
 
     fn starts(self) -> Self {
-        let intended = record::StartIntended { workload: what("db"), safety_evidence: String::new() };
-        let claimed = self.says(1, record::Claimed { workload: what("db") }).says(9, intended);
-        claimed.says(1, db(WorkloadState::Starting, "", None))
+        let intended =
+            record::StartIntended { workload: named_workload("db"), safety_evidence: String::new() };
+        let claimed =
+            self.with_event(1, record::Claimed { workload: named_workload("db") }).with_event(9, intended);
+        claimed.with_event(1, db(WorkloadState::Starting, "", None))
     }
 
     fn runs_db(self) -> Self {
-        self.starts().says(89, db(WorkloadState::Running, "", None))
+        self.starts().with_event(89, db(WorkloadState::Running, "", None))
     }
 
     fn stops(self, reason: WorkloadChangeReason) -> Self {
         let detail = reason.to_string();
-        self.says(0, db(WorkloadState::Stopping, &detail, Some(reason))).stopped()
+        self.with_event(0, db(WorkloadState::Stopping, &detail, Some(reason))).stopped()
     }
 
     fn stopped(self) -> Self {
-        self.says(50, db(WorkloadState::Stopped, "", None))
+        self.with_event(50, db(WorkloadState::Stopped, "", None))
     }
 
     fn failed(self, after_ms: u64, why: &str, count: u32) -> Self {
         let reason = WorkloadChangeReason::Failed { count };
-        self.says(after_ms, db(WorkloadState::Failed, &format!("{why} ({reason})"), Some(reason)))
+        self.with_event(after_ms, db(WorkloadState::Failed, &format!("{why} ({reason})"), Some(reason)))
     }
 
     fn ordered(self, order: OrderKind, asked: &str, about: AlarmSubject) -> Self {
         let (by, asked) = ("root (process 9)".to_owned(), asked.to_owned());
         let outcome = "done".to_owned();
-        self.says(
+        self.with_event(
             0,
             record::Operator {
                 ordered_by: by,
@@ -72,8 +81,8 @@ impl Journal {
     }
 
     fn wants(self, version: u64, stopped: &[&str], by: &str) -> Self {
-        let stopped = stopped.iter().map(|name| what(name)).collect();
-        self.says(0, record::Desired { version, stopped, ordered_by: by.to_owned() })
+        let stopped = stopped.iter().map(|name| named_workload(name)).collect();
+        self.with_event(0, record::Desired { version, stopped, ordered_by: by.to_owned() })
     }
 
     fn admin_orders(self, drained: &[&str], maintained: &[&str], by: &str) -> Self {
@@ -81,7 +90,7 @@ impl Journal {
         let maintained =
             maintained.iter().map(|host| MaintenanceEntry { host: (*host).to_owned(), remaining_ms: 1 });
         let (by, maintenance) = (by.to_owned(), maintained.collect());
-        self.says(
+        self.with_event(
             0,
             record::AdminChange {
                 version: 1,
@@ -95,30 +104,33 @@ impl Journal {
     }
 
     fn alarmed(self, after_ms: u64, code: AlarmCode, what: &str, about: AlarmSubject) -> Self {
-        self.says(after_ms, record::Alarm { message: what.to_owned(), code: Some(code), subject: about })
+        self.with_event(
+            after_ms,
+            record::Alarm { message: what.to_owned(), code: Some(code), subject: about },
+        )
     }
 }
 
 /// `a` coordinates, and has run `db` for a while.
-fn on_a() -> Journal {
-    three().places("a").runs_db().at(100_000)
+fn on_a() -> JournalBuilder {
+    three_host_journal().places("a").runs_db().at(100_000)
 }
 
 /// `b` begins to start `db` a moment later.
-fn on_b() -> Journal {
-    Journal::of("b").at(100_060).runs_db()
+fn on_b() -> JournalBuilder {
+    JournalBuilder::for_host("b").at(100_060).runs_db()
 }
 
-fn why_db(journals: Vec<Journal>, names: &Names) -> String {
-    let moments = merge(journals.into_iter().map(|journal| journal.entries).collect());
-    of_workload(&moments, "db", names).unwrap().headline
+fn why_db(journals: Vec<JournalBuilder>, names: &ClusterNames) -> String {
+    let moments = merge_journals(journals.into_iter().map(|journal| journal.entries).collect());
+    report_for_workload(&moments, "db", names).unwrap().headline
 }
 
 #[track_caller]
-fn are_told(cases: Vec<(Vec<Journal>, &str)>) {
+fn are_told(cases: Vec<(Vec<JournalBuilder>, &str)>) {
     let (journals, headlines): (Vec<_>, Vec<&str>) = cases.into_iter().unzip();
     let told: Vec<String> =
-        journals.into_iter().map(|journals| why_db(journals, &Names::default())).collect();
+        journals.into_iter().map(|journals| why_db(journals, &ClusterNames::default())).collect();
     assert_eq!(told, headlines);
 }
 
@@ -131,10 +143,10 @@ fn an_operators_order_is_told_with_its_reason() {
     let moves =
         || on_a().stops(moved()).ordered(OrderKind::Move, "move db to b (patches)", of_db(None)).places("b");
     let (asked_stop, asked_start) = ("stop db (upgrade)", "start db (upgraded)");
-    let c = || Journal::of("c").at(100_000).wants(1, &["db"], "operator root (process 9)");
+    let c = || JournalBuilder::for_host("c").at(100_000).wants(1, &["db"], "operator root (process 9)");
     let c = || c().ordered(OrderKind::Stop, asked_stop, of_db(None));
     let stopped = || on_a().wants(1, &["db"], "host c").stops(WorkloadChangeReason::Stopped);
-    let again = |journal: Journal, by: &str| journal.at(200_000).wants(2, &[], by);
+    let again = |journal: JournalBuilder, by: &str| journal.at(200_000).wants(2, &[], by);
     let c_again =
         || again(c(), "operator root (process 9)").ordered(OrderKind::Start, asked_start, of_db(None));
     are_told(vec![
@@ -176,9 +188,11 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
     let drained = || {
         on_a().admin_orders(&["a"], &[], "host c").stops(drains("an operator drains this host")).places("b")
     };
-    let c = |order, asked: &str| Journal::of("c").at(100_000).ordered(order, asked, host("a"));
+    let c = |order, asked: &str| JournalBuilder::for_host("c").at(100_000).ordered(order, asked, host("a"));
     let left = || {
-        on_a().admin_orders(&[], &["a"], "host c").says(0, record::Left { reason: "maintenance".to_owned() })
+        on_a()
+            .admin_orders(&[], &["a"], "host c")
+            .with_event(0, record::Left { reason: "maintenance".to_owned() })
     };
     let left = || left().stops(WorkloadChangeReason::HostLeaves);
     are_told(vec![
@@ -209,16 +223,17 @@ fn a_host_that_gives_the_workload_away_is_told_with_the_reason() {
 #[test]
 fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
     let host = |name: &str| AlarmSubject { host: Some(name.to_owned()), ..AlarmSubject::default() };
-    let drained = |journal: Journal| journal.at(100_000).admin_orders(&["b"], &[], "host c");
-    let drain = drained(Journal::of("b")).stops(WorkloadChangeReason::Evacuated {
+    let drained = |journal: JournalBuilder| journal.at(100_000).admin_orders(&["b"], &[], "host c");
+    let drain = drained(JournalBuilder::for_host("b")).stops(WorkloadChangeReason::Evacuated {
         reason: "an operator drains this host".to_owned(),
         drained: true,
     });
     // The clock of c is ahead.
-    let order = |order, asked: &str| Journal::of("c").at(100_003).ordered(order, asked, host("b"));
-    let left = Journal::of("b").at(100_000).admin_orders(&[], &["b"], "host c");
-    let left = left.says(0, record::Left { reason: "maintenance".to_owned() });
-    let away = silent_b().proves(600, "b", "power_off", OFF);
+    let order =
+        |order, asked: &str| JournalBuilder::for_host("c").at(100_003).ordered(order, asked, host("b"));
+    let left = JournalBuilder::for_host("b").at(100_000).admin_orders(&[], &["b"], "host c");
+    let left = left.with_event(0, record::Left { reason: "maintenance".to_owned() });
+    let away = with_b_silent().with_proof(600, "b", "power_off", OFF);
     let away = away.alarmed(
         900_000,
         AlarmCode::HostNotBack,
@@ -226,12 +241,12 @@ fn a_host_that_an_operator_keeps_out_or_that_stays_away_is_told_so() {
         host("b"),
     );
     let told = [
-        vec![drained(three())],
+        vec![drained(three_host_journal())],
         vec![drain, order(OrderKind::Drain, "drain b (a new disk)")],
         vec![left, order(OrderKind::MaintenanceOn, "maintenance of b for 1 h (a new board)")],
         vec![away],
     ]
-    .map(|journals| told(journals, "b").headline);
+    .map(|journals| merged_report(journals, "b").headline);
     assert_eq!(
         told,
         [
@@ -250,8 +265,8 @@ fn a_workload_that_fails_is_told_with_the_fault_and_the_remedy() {
     let crashed = || on_a().failed(0, "part 1 (command) has stopped", 1).runs_db();
     let hung = on_a().failed(0, "the http check failed: no answer within 400 ms", 1).starts();
     let hung = hung
-        .says(900, answers(WorkloadChangeReason::ChecksPending))
-        .says(40, answers(WorkloadChangeReason::ChecksPass));
+        .with_event(900, answers(WorkloadChangeReason::ChecksPending))
+        .with_event(40, answers(WorkloadChangeReason::ChecksPass));
     let thrice =
         crashed().failed(2_000, "part 1 (command) has stopped", 2).starts().failed(7, "exit status 1", 3);
     let thrice =
@@ -266,7 +281,7 @@ fn a_workload_that_fails_is_told_with_the_fault_and_the_remedy() {
             "db failed on a at 14:04:40: the http check failed: no answer within 400 ms; db runs on a again, 951 ms later",
         ),
         (
-            vec![thrice.places("b"), Journal::of("b").at(103_000).runs_db()],
+            vec![thrice.places("b"), JournalBuilder::for_host("b").at(103_000).runs_db()],
             "db failed 3 times on a, the last time at 14:04:42: exit status 1; db runs on b, 982 ms later",
         ),
     ]);
@@ -274,7 +289,7 @@ fn a_workload_that_fails_is_told_with_the_fault_and_the_remedy() {
 
 #[test]
 fn a_workload_that_waits_is_told_with_what_it_waits_for() {
-    let nowhere = |journal: Journal, why: &str| {
+    let nowhere = |journal: JournalBuilder, why: &str| {
         journal.alarmed(
             9_000,
             AlarmCode::RunsNowhere,
@@ -282,21 +297,29 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
             of_db(None),
         )
     };
-    let lost = || lost_b(three()).places("a").says(0, record::Claimed { workload: what("db") });
+    let lost = || {
+        lose_b(three_host_journal())
+            .places("a")
+            .with_event(0, record::Claimed { workload: named_workload("db") })
+    };
     let budget =
-        lost().withholds(80, "cutting the power of b", "the fence budget is spent and bmc-b reads on");
+        lost().with_withheld(80, "cutting the power of b", "the fence budget is spent and bmc-b reads on");
     let san = AlarmSubject {
         host: Some("a".to_owned()),
         storage: Some("san".to_owned()),
         ..AlarmSubject::default()
     };
-    let storage =
-        three().alarmed(0, AlarmCode::StorageFailed, "storage san has failed on a: not mounted", san);
+    let storage = three_host_journal().alarmed(
+        0,
+        AlarmCode::StorageFailed,
+        "storage san has failed on a: not mounted",
+        san,
+    );
     let held = "workload db is not started: two workloads have its address";
     are_told(vec![
         (
             vec![nowhere(
-                lost().fails(4_000, "b", "no level could prove: bmc-b: no answer"),
+                lost().with_fence_failure(4_000, "b", "no level could prove: bmc-b: no answer"),
                 "b is not confirmed off",
             )],
             "since 14:04:23, workload db runs nowhere: b is not confirmed off. b was NOT fenced: no fence device confirmed the fence (bmc-b: no answer); unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3) at 14:04:10",
@@ -306,7 +329,7 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
             "since 14:04:19, workload db runs nowhere: b is not confirmed off. b was NOT fenced: the fence budget is spent and bmc-b reads on; unreachable for 1.03 s, decided by a (coordinator, quorate 2 of 3) at 14:04:10",
         ),
         (
-            vec![nowhere(three(), "it waits for workload dns, which is not running")],
+            vec![nowhere(three_host_journal(), "it waits for workload dns, which is not running")],
             "since 14:03:19, workload db runs nowhere: it waits for workload dns, which is not running",
         ),
         (
@@ -315,7 +338,7 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
         ),
         (
             vec![nowhere(
-                three().alarmed(0, AlarmCode::WorkloadHeldBack, held, of_db(Some("a"))),
+                three_host_journal().alarmed(0, AlarmCode::WorkloadHeldBack, held, of_db(Some("a"))),
                 "none can run it",
             )],
             "since 14:03:10, workload db is not started: two workloads have its address",
@@ -325,11 +348,15 @@ fn a_workload_that_waits_is_told_with_what_it_waits_for() {
 
 #[test]
 fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
-    let fenced = lost_b(three().places("b")).places("a").proves(600, "b", "power_off", OFF).runs_db();
+    let fenced =
+        lose_b(three_host_journal().places("b")).places("a").with_proof(600, "b", "power_off", OFF).runs_db();
+    let killed = JournalBuilder::for_host("b")
+        .runs_db()
+        .with_lost_host(60_000, "a", 1_020, &["b"])
+        .with_quorum(0, false, &["b"], "1 of 3");
     let killed =
-        Journal::of("b").runs_db().loses(60_000, "a", 1_020, &["b"]).stands(0, false, &["b"], "1 of 3");
-    let killed = killed.says(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() }).stopped();
-    let anew = on_a().in_life(&"2".repeat(16));
+        killed.with_event(3_000, record::SelfFenced { reason: "no quorum for 3 s".to_owned() }).stopped();
+    let anew = on_a().in_incarnation(&"2".repeat(16));
     let started = record::Started {
         incarnation: NamedIncarnation { host: "a".to_owned(), life: "2".repeat(16) },
         resumed: false,
@@ -344,7 +371,7 @@ fn a_workload_that_its_host_loses_is_told_with_what_happened_to_the_host() {
             "db was stopped on b at 14:04:13. b killed its workloads at 14:04:13: no quorum for 3 s (it had 1 of 3 votes and had lost a)",
         ),
         (
-            vec![anew.at(200_000).says(0, started)],
+            vec![anew.at(200_000).with_event(0, started)],
             "db ran on a. a started again at 14:06:20. Its audit log ends at 14:03:10 without a reason, so it lost its power, was reset or was fenced. The audit logs of the other hosts show which",
         ),
     ]);
@@ -357,10 +384,10 @@ fn a_live_migration_is_told_as_one() {
     let detail = format!("{reason}: the workload is migrated to b");
     let begun = || {
         let stopping = db(WorkloadState::Stopping, &detail, Some(reason.clone()));
-        on_a().says(0, stopping).ordered(OrderKind::Move, "move db to b (patches)", of_db(None))
+        on_a().with_event(0, stopping).ordered(OrderKind::Move, "move db to b (patches)", of_db(None))
     };
-    let from = begun().says(9_000, db(WorkloadState::Stopped, "", None));
-    let stayed = begun().says(
+    let from = begun().with_event(9_000, db(WorkloadState::Stopped, "", None));
+    let stayed = begun().with_event(
         400,
         db(WorkloadState::Running, "unsafe", Some(WorkloadChangeReason::MigrationFailedStillRunning)),
     );
@@ -369,7 +396,7 @@ fn a_live_migration_is_told_as_one() {
     let lost = on_a().failed(200, "the workload stopped by itself", 1);
     are_told(vec![
         (
-            vec![from, Journal::of("b").at(108_990).says(0, arrived.clone())],
+            vec![from, JournalBuilder::for_host("b").at(108_990).with_event(0, arrived.clone())],
             "db was migrated live from a to b at 14:04:40, because operator root asked: move db to b (patches); db runs on b, 8.99 s later",
         ),
         (
@@ -377,7 +404,7 @@ fn a_live_migration_is_told_as_one() {
             "db was to leave a at 14:04:40, because operator root asked: move db to b (patches); the live migration failed, and db goes on running on a",
         ),
         (
-            vec![lost, Journal::of("b").at(100_000).says(0, arrived)],
+            vec![lost, JournalBuilder::for_host("b").at(100_000).with_event(0, arrived)],
             "db was migrated live from a to b at 14:04:40, by `virsh` or another program",
         ),
     ]);
@@ -398,15 +425,15 @@ fn lesser_things_hide_nothing() {
     };
     are_told(vec![
         (
-            vec![crashed().alarms(0, "the fence path bmc-b does not work: login refused")],
+            vec![crashed().with_alarm(0, "the fence path bmc-b does not work: login refused")],
             "db failed on a at 14:04:40: part 1 (command) has stopped; db runs on a again, 100 ms later",
         ),
         (
-            vec![crashed().says(0, refused.clone())],
+            vec![crashed().with_event(0, refused.clone())],
             "db failed on a at 14:04:40: part 1 (command) has stopped; db runs on a again, 100 ms later",
         ),
         (
-            vec![Journal::of("c").says(0, refused)],
+            vec![JournalBuilder::for_host("c").with_event(0, refused)],
             "nothing was done with db at 14:03:10: operator root asked: move db (typo): refused: no other host can run it",
         ),
     ]);
@@ -415,19 +442,22 @@ fn lesser_things_hide_nothing() {
 #[test]
 fn a_copy_that_lacks_writes_is_told_with_its_beginning() {
     let copies = |change, host: &str, complete: &[&str]| record::Replicas {
-        workload: what("db"),
+        workload: named_workload("db"),
         change,
         host: host.to_owned(),
         primary: "a".to_owned(),
         in_sync_hosts: complete.iter().map(|host| (*host).to_owned()).collect(),
     };
-    let left_out = || on_a().at(200_000).says(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
+    let left_out =
+        || on_a().at(200_000).with_event(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
     // b records the same a little earlier.
-    let of_b = Journal::of("b").at(199_990).says(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
+    let of_b = JournalBuilder::for_host("b")
+        .at(199_990)
+        .with_event(0, copies(ReplicaChange::RemovedFromSyncSet, "b", &["a"]));
     let started = "db was started on a at 14:03:10. The audit log of the host where it ran before shows why; db runs on a, 100 ms later";
     let lacks = "The replica on b lacks all writes since 14:06:19, when a went on without it";
     are_told(vec![
         (vec![left_out(), of_b], &format!("{started}. {lacks}")),
-        (vec![left_out().says(5_000, copies(ReplicaChange::BackInSync, "b", &["a", "b"]))], started),
+        (vec![left_out().with_event(5_000, copies(ReplicaChange::BackInSync, "b", &["a", "b"]))], started),
     ]);
 }

@@ -10,9 +10,9 @@ use palisade_core::record::{
     WorkloadChangeReason, WorkloadState,
 };
 
-use super::super::Moment;
-use super::super::extent::AFTERMATH_MS;
-use super::super::fact::Fact;
+use super::super::TimedRecord;
+use super::super::grouping::AFTERMATH_MS;
+use super::super::typed_record::TypedRecord;
 
 /// An order and what it leads to at once are recorded within this time, sometimes the order last.
 const AT_ONCE_MS: i64 = 1_000;
@@ -26,19 +26,19 @@ const LEFT_ALONE_ALARMS: [Option<AlarmCode>; 2] =
 
 /// Something that happened to a workload.
 #[derive(Clone, Debug)]
-pub(super) struct Change {
+pub(super) struct WorkloadChange {
     /// Places among the moments, oldest first.
-    pub(super) moments: Vec<usize>,
+    pub(super) record_indices: Vec<usize>,
     /// The host where the workload ran before, where a record tells.
-    pub(super) from: Option<String>,
+    pub(super) previous_host: Option<String>,
     /// Something was done with the workload, or an alarm about it stands. Otherwise, an order was refused, or an alarm is over.
-    pub(super) grave: bool,
+    pub(super) is_serious: bool,
 }
 
-impl Change {
+impl WorkloadChange {
     /// The place of its first record.
-    pub(super) fn began(&self) -> usize {
-        self.moments.first().copied().unwrap_or(0)
+    pub(super) fn start_index(&self) -> usize {
+        self.record_indices.first().copied().unwrap_or(0)
     }
 }
 
@@ -72,7 +72,7 @@ enum Sign {
 }
 
 /// Every change of the workload, oldest first.
-pub(super) fn find(moments: &[Moment], name: &str) -> Vec<Change> {
+pub(super) fn find_changes(moments: &[TimedRecord], name: &str) -> Vec<WorkloadChange> {
     let mut finder =
         Finder { moments, name, desired: (0, false), runs_on: None, open: None, done: Vec::new() };
     for (at, moment) in moments.iter().enumerate() {
@@ -85,18 +85,18 @@ pub(super) fn find(moments: &[Moment], name: &str) -> Vec<Change> {
 }
 
 struct Finder<'a> {
-    moments: &'a [Moment],
+    moments: &'a [TimedRecord],
     name: &'a str,
     /// The newest version of what operators want, and whether the workload is to stay stopped.
     desired: (u64, bool),
     /// The host that runs it, or was chosen to.
     runs_on: Option<&'a str>,
     open: Option<Open<'a>>,
-    done: Vec<Change>,
+    done: Vec<WorkloadChange>,
 }
 
 struct Open<'a> {
-    change: Change,
+    change: WorkloadChange,
     began: i64,
     /// Since when the workload runs again, or stays stopped.
     over: Option<i64>,
@@ -121,7 +121,7 @@ impl<'a> Finder<'a> {
         name.is_some_and(|name| name == self.name)
     }
 
-    fn sign(&mut self, moment: &Moment) -> Option<Sign> {
+    fn sign(&mut self, moment: &TimedRecord) -> Option<Sign> {
         let event = moment.event.as_ref()?;
         if let Some(Desired { version, stopped, .. }) = event.as_kind() {
             let stays = stopped.iter().any(|workload| workload.name == self.name);
@@ -133,7 +133,7 @@ impl<'a> Finder<'a> {
             self.desired = (*version, stays);
             return (stays != stayed).then_some(Sign::Wanted);
         }
-        if let Some(order) = Fact::<Operator>::of(moment) {
+        if let Some(order) = TypedRecord::<Operator>::from_record(moment) {
             // Of the steps of a restart or a reload, only the restart of the primary stops the workload.
             let stops =
                 order.order == Some(OrderKind::RestartReplica) && self.runs_on == Some(moment.writer());
@@ -172,14 +172,18 @@ impl<'a> Finder<'a> {
         })
     }
 
-    fn take(&mut self, at: usize, moment: &'a Moment, sign: Sign) {
-        let (now, writer) = (moment.ms, moment.writer());
+    fn take(&mut self, at: usize, moment: &'a TimedRecord, sign: Sign) {
+        let (now, writer) = (moment.time_ms, moment.writer());
         if !self.joins(moment, sign) {
             self.done.extend(self.open.take().map(|open| open.change));
         }
         let from = self.runs_on;
         let open = self.open.get_or_insert_with(|| Open {
-            change: Change { moments: Vec::new(), from: from.map(str::to_owned), grave: false },
+            change: WorkloadChange {
+                record_indices: Vec::new(),
+                previous_host: from.map(str::to_owned),
+                is_serious: false,
+            },
             began: now,
             over: None,
             awaited: None,
@@ -188,10 +192,11 @@ impl<'a> Finder<'a> {
             failed: false,
             stopping: BTreeSet::new(),
         });
-        open.change.moments.push(at);
-        open.change.grave |= match sign {
+        open.change.record_indices.push(at);
+        open.change.is_serious |= match sign {
             Sign::Refused | Sign::Found | Sign::Answers | Sign::Cleared => false,
-            Sign::Alarm { .. } => Fact::<Alarm>::of(moment).is_some_and(|alarm| alarm.stands(self.moments)),
+            Sign::Alarm { .. } => TypedRecord::<Alarm>::from_record(moment)
+                .is_some_and(|alarm| alarm.is_still_active(self.moments)),
             Sign::Ordered
             | Sign::Wanted
             | Sign::Stops
@@ -233,7 +238,9 @@ impl<'a> Finder<'a> {
             Sign::Alarm { down: true } => (open.over, open.awaited, open.left) = (None, None, None),
             Sign::Runs | Sign::Found => (open.over, self.runs_on) = (Some(now), Some(writer)),
             // Alone, this changes nothing.
-            Sign::Refused | Sign::Alarm { down: false } | Sign::Cleared if open.change.moments.len() == 1 => {
+            Sign::Refused | Sign::Alarm { down: false } | Sign::Cleared
+                if open.change.record_indices.len() == 1 =>
+            {
                 open.over = Some(now);
             }
             Sign::Refused | Sign::Alarm { down: false } | Sign::Cleared | Sign::Answers => {}
@@ -247,9 +254,9 @@ impl<'a> Finder<'a> {
     }
 
     /// Whether the record belongs to the present change.
-    fn joins(&self, moment: &Moment, sign: Sign) -> bool {
+    fn joins(&self, moment: &TimedRecord, sign: Sign) -> bool {
         let Some(open) = &self.open else { return false };
-        let (now, writer) = (moment.ms, moment.writer());
+        let (now, writer) = (moment.time_ms, moment.writer());
         let (goes_on, at_once) = (open.goes_on(now), now - open.began <= AT_ONCE_MS);
         match sign {
             Sign::Ordered => at_once && !open.ordered,

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use palisade_client::routes;
-use palisade_journal::Line;
-use palisade_journal::history::Part;
-use palisade_journal::incident::story::Story;
+use palisade_journal::JournalLine;
+use palisade_journal::history::HistoryChunk;
+use palisade_journal::incident::selection::JournalExcerpt;
 use palisade_os::sync::lock;
 use tokio::time::sleep;
 
@@ -27,37 +27,45 @@ impl Asker {
     }
 
     pub(super) async fn follow_journal(self: Arc<Self>, other: Option<String>) {
-        let (mut asked, mut last, other) = (None, None::<Line>, other.as_deref());
+        let (mut asked, mut last, other) = (None, None::<JournalLine>, other.as_deref());
         loop {
             self.pause(other, asked).await;
             asked = Some(Instant::now());
-            let request = routes::records(last.as_ref().map_or(0, |last| last.n));
-            let Some(Story { mut entries, .. }) = self.get_at(other, request).await else { continue };
+            let request = routes::records(last.as_ref().map_or(0, |last| last.number));
+            let Some(JournalExcerpt { mut entries, .. }) = self.get_at(other, request).await else {
+                continue;
+            };
             let Some((name, host)) = self.names(other) else { continue };
             // The answer begins with the last known record, unless more have followed it than one answer has.
-            if let Some(old) =
-                last.take_if(|last| entries.first().is_none_or(|first| first.n == last.n && first != last))
-            {
+            if let Some(old) = last.take_if(|last| {
+                entries.first().is_none_or(|first| first.number == last.number && first != last)
+            }) {
                 self.with_cluster(&name, |cluster| {
                     (cluster.records.forget(&old.host), cluster.history.begin_anew(&host))
                 });
                 continue;
             }
-            entries.retain(|line| last.as_ref().is_none_or(|last| line.n > last.n));
+            entries.retain(|line| last.as_ref().is_none_or(|last| line.number > last.number));
             if let Some((first, newest)) = entries.first().zip(entries.last()) {
                 lock(&self.own).last_record = Some(Instant::now());
                 self.app.pace.keep_up();
                 self.with_cluster(&name, |cluster| {
                     entries.iter().for_each(|line| cluster.records.add(line, RECORD_BYTES));
-                    cluster.history.add(&host, &entries, (first.n, newest.n.saturating_add(1)), false);
+                    cluster.history.add(
+                        &host,
+                        &entries,
+                        (first.number, newest.number.saturating_add(1)),
+                        false,
+                    );
                 });
             }
             last = entries.pop().or(last);
             // One part in each turn, so that new records do not wait for the old ones.
-            let newest = last.as_ref().map_or(0, |last| last.n);
+            let newest = last.as_ref().map_or(0, |last| last.number);
             if let Some(from) =
                 self.with_cluster(&name, |cluster| cluster.history.lacks(&host, newest)).flatten()
-                && let Some(Part { entries, next, is_last }) = self.get_at(other, routes::history(from)).await
+                && let Some(HistoryChunk { entries, next_record_number: next, is_last }) =
+                    self.get_at(other, routes::history(from)).await
             {
                 self.with_cluster(&name, |cluster| {
                     cluster.history.add(&host, &entries, (from, next), is_last)

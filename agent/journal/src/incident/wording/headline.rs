@@ -7,79 +7,86 @@ use palisade_core::record::{
 };
 use palisade_ladder::ProofKind;
 
-use super::super::Moment;
-use super::super::clocks::span_ms;
-use super::super::fact::{Fact, FailedProbe, Moved, Votes};
-use super::super::untyped::person;
-use super::{failure, list, reason, time, votes};
+use super::super::TimedRecord;
+use super::super::clocks::clamp_span_ms;
+use super::super::legacy_records::operator_name;
+use super::super::typed_record::{FailedProbe, MovedWorkload, TypedRecord, VoteState};
+use super::{fence_failure, fence_reason, format_list, format_votes, time_of_day};
 
 /// The most workloads that are named.
 const NAMED: usize = 3;
 
 /// The whole line.
-pub(in super::super) fn line(head: String, clauses: impl IntoIterator<Item = Option<String>>) -> String {
+pub(in super::super) fn join_clauses(
+    head: String,
+    clauses: impl IntoIterator<Item = Option<String>>,
+) -> String {
     clauses.into_iter().flatten().fold(head, |line, clause| format!("{line}; {clause}"))
 }
 
 /// Who decided it, and why.
-pub(in super::super) fn decision(
-    decision: &Fact<'_, FenceDecided>,
+pub(in super::super) fn fence_decision(
+    decision: &TypedRecord<'_, FenceDecided>,
     by_coordinator: bool,
-    quorum: Option<Votes<'_>>,
+    quorum: Option<VoteState<'_>>,
 ) -> String {
     let role = if by_coordinator { "coordinator" } else { "member" };
-    let quorum = quorum.map_or_else(String::new, |quorum| format!(", quorate {}", votes(&quorum)));
-    let why = reason(decision);
-    format!("{why}, decided by {} ({role}{quorum})", decision.at.writer())
+    let quorum = quorum.map_or_else(String::new, |quorum| format!(", quorate {}", format_votes(&quorum)));
+    let why = fence_reason(decision);
+    format!("{why}, decided by {} ({role}{quorum})", decision.timed.writer())
 }
 
 /// A whole site was unreachable.
-pub(in super::super) fn lost_site(alarm: &Fact<'_, Alarm>) -> String {
+pub(in super::super) fn lost_site(alarm: &TypedRecord<'_, Alarm>) -> String {
     let site = alarm.subject.site.as_deref().unwrap_or_default();
-    format!("all of site {site} was unreachable for {}", alarm.at.writer())
+    format!("all of site {site} was unreachable for {}", alarm.timed.writer())
 }
 
 /// What happened to the hosts of a site, a line each.
-pub(in super::super) fn site(name: &str, lost: Option<&Fact<'_, Alarm>>, hosts: &[String]) -> String {
+pub(in super::super) fn site_summary(
+    name: &str,
+    lost: Option<&TypedRecord<'_, Alarm>>,
+    hosts: &[String],
+) -> String {
     let head = lost.map_or_else(|| format!("at site {name}"), lost_site);
     format!("{head}: {}", hosts.join(". "))
 }
 
 /// The fate of a host that was to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum Fate {
+pub(in super::super) enum FenceResult {
     Fenced,
     OrderedOff,
     FoundOff,
     Isolated,
 }
 
-/// Its fate, and who decided it; `decided` is what [`decision`] says.
+/// Its fate, and who decided it; `decided` is what [`fence_decision`] says.
 pub(in super::super) fn fenced(
     host: &str,
-    fate: Fate,
-    decision: Option<&Fact<'_, FenceDecided>>,
+    fate: FenceResult,
+    decision: Option<&TypedRecord<'_, FenceDecided>>,
     decided: &str,
 ) -> String {
     let did = match fate {
-        Fate::Fenced => format!("{host} was fenced"),
-        Fate::OrderedOff => format!("{host} was ordered off"),
-        Fate::FoundOff => format!("{host} was already powered off"),
-        Fate::Isolated => format!("{host} was isolated"),
+        FenceResult::Fenced => format!("{host} was fenced"),
+        FenceResult::OrderedOff => format!("{host} was ordered off"),
+        FenceResult::FoundOff => format!("{host} was already powered off"),
+        FenceResult::Isolated => format!("{host} was isolated"),
     };
     let Some(decision) = decision else {
         return format!("{did}, and these audit logs do not show which host decided it");
     };
-    let at = decision.at;
+    let at = decision.timed;
     let Some(FenceReason::Operator { ordered_by: by, reason }) = &decision.reason else {
-        return format!("{did} at {}: {decided}", time(at));
+        return format!("{did} at {}: {decided}", time_of_day(at));
     };
-    let (by, writer) = (person(by), at.writer());
-    let head = format!("operator {by} had {host} fenced at {} by {writer}: {reason}", time(at));
-    if fate == Fate::Fenced { head } else { format!("{head}; {did}") }
+    let (by, writer) = (operator_name(by), at.writer());
+    let head = format!("operator {by} had {host} fenced at {} by {writer}: {reason}", time_of_day(at));
+    if fate == FenceResult::Fenced { head } else { format!("{head}; {did}") }
 }
 
-pub(in super::super) fn back_before_off(host: &str, later: i64) -> String {
+pub(in super::super) fn returned_before_power_off(host: &str, later: i64) -> String {
     format!(
         "{host} was back {} later and left the cluster, because the command could not be recalled",
         format_precise_duration(later)
@@ -95,11 +102,11 @@ pub(in super::super) fn confirmed_off(devices: &[String], later: i64, failed: Op
 /// `after 2 failed attempts: bmc-b: no answer within 4000 ms`.
 pub(in super::super) fn after_failures(count: usize, last: &FenceFailed) -> String {
     let attempts = if count == 1 { "attempt" } else { "attempts" };
-    format!("after {count} failed {attempts}: {}", said(last))
+    format!("after {count} failed {attempts}: {}", answers_or_failure(last))
 }
 
 /// The headline of a host that was isolated, but is not dead.
-pub(in super::super) fn cut(cut: &Fact<'_, Isolated>) -> String {
+pub(in super::super) fn isolated(cut: &TypedRecord<'_, Isolated>) -> String {
     let from = if cut.proof_kind == ProofKind::StorageRevoked.name() {
         "its storage"
     } else if cut.proof_kind == ProofKind::NetworkCut.name() {
@@ -125,12 +132,12 @@ pub(in super::super) fn cut(cut: &Fact<'_, Isolated>) -> String {
     }
 }
 
-pub(in super::super) fn cut_later(proven: &Fact<'_, Isolated>, later: i64) -> String {
-    format!("{} {} later", cut(proven), format_precise_duration(later))
+pub(in super::super) fn isolated_later(proven: &TypedRecord<'_, Isolated>, later: i64) -> String {
+    format!("{} {} later", isolated(proven), format_precise_duration(later))
 }
 
-pub(in super::super) fn cut_before(proven: &Fact<'_, Isolated>) -> String {
-    format!("{} before", cut(proven))
+pub(in super::super) fn isolated_before(proven: &TypedRecord<'_, Isolated>) -> String {
+    format!("{} before", isolated(proven))
 }
 
 pub(in super::super) fn may_still_run() -> String {
@@ -138,35 +145,35 @@ pub(in super::super) fn may_still_run() -> String {
 }
 
 /// Why it was not fenced at once.
-pub(in super::super) fn delayed(alarm: &Fact<'_, Alarm>) -> String {
-    format!("delayed since {}: {}", time(alarm.at), alarm.message)
+pub(in super::super) fn fence_delayed(alarm: &TypedRecord<'_, Alarm>) -> String {
+    format!("delayed since {}: {}", time_of_day(alarm.timed), alarm.message)
 }
 
 /// The time that the host had to return.
-pub(in super::super) fn waited(by: &str, ms: i64) -> String {
+pub(in super::super) fn waited_for_return(by: &str, ms: i64) -> String {
     format!("{by} had first waited {} for the host to return", format_precise_duration(ms))
 }
 
 /// It was fenced too often, and stays off until an operator lets it return.
-pub(in super::super) fn quarantined(let_return: Option<&Fact<'_, Operator>>) -> String {
+pub(in super::super) fn quarantined(let_return: Option<&TypedRecord<'_, Operator>>) -> String {
     match let_return {
         Some(order) => format!(
             "the host was quarantined after too many fences, until operator {} let it return at {}",
-            person(&order.ordered_by),
-            time(order.at)
+            operator_name(&order.ordered_by),
+            time_of_day(order.timed)
         ),
         None => "the host is quarantined after too many fences, so it stays powered off".to_owned(),
     }
 }
 
 /// Where its workloads run now. Times count from `from`; `reached`: that is when the host was last reachable.
-pub(in super::super) fn recovery(
+pub(in super::super) fn workload_recovery(
     host: &str,
-    moved: &[Moved<'_>],
+    moved: &[MovedWorkload<'_>],
     from: i64,
     reached: bool,
 ) -> Option<String> {
-    let last = moved.iter().filter_map(|moved| moved.runs).max();
+    let last = moved.iter().filter_map(|moved| moved.running_since_ms).max();
     let more = moved.len().saturating_sub(NAMED);
     let mut told = if more > 0 {
         let named: Vec<&str> = moved.iter().take(NAMED).map(|moved| moved.workload).collect();
@@ -174,8 +181,8 @@ pub(in super::super) fn recovery(
         format!("{} and {more} more {run} elsewhere", named.join(", "))
     } else {
         let each = moved.iter().map(|moved| {
-            let runs = if moved.runs.is_some() { "runs" } else { "is to run" };
-            format!("{} {runs} on {}", moved.workload, moved.on)
+            let runs = if moved.running_since_ms.is_some() { "runs" } else { "is to run" };
+            format!("{} {runs} on {}", moved.workload, moved.host)
         });
         each.collect::<Vec<_>>().join(", ")
     };
@@ -187,66 +194,76 @@ pub(in super::super) fn recovery(
     (!moved.is_empty()).then_some(told)
 }
 
-pub(in super::super) fn rebooted(host: &str, at: &Moment, why: &str) -> String {
-    format!("{host} fenced itself by a reboot at {}: {why}", time(at))
+pub(in super::super) fn rebooted(host: &str, at: &TimedRecord, why: &str) -> String {
+    format!("{host} fenced itself by a reboot at {}: {why}", time_of_day(at))
 }
 
-pub(in super::super) fn dead_later(later: i64) -> String {
+pub(in super::super) fn confirmed_off_later(later: i64) -> String {
     format!("confirmed off {} later", format_precise_duration(later))
 }
 
 /// `why`: in its own words, or what is known of it elsewhere.
-pub(in super::super) fn left(host: &str, at: &Moment, why: Option<&str>) -> String {
+pub(in super::super) fn left_cluster(host: &str, at: &TimedRecord, why: Option<&str>) -> String {
     let why = why.map_or_else(String::new, |why| format!(" ({why})"));
-    format!("{host} left the cluster at {}{why}", time(at))
+    format!("{host} left the cluster at {}{why}", time_of_day(at))
 }
 
-pub(in super::super) const FOR_MAINTENANCE: &str = "an operator has put this host into maintenance";
+pub(in super::super) const MAINTENANCE_REASON: &str = "an operator has put this host into maintenance";
 
-pub(in super::super) const DRAINED: &str = "an operator has drained this host";
+pub(in super::super) const DRAINED_REASON: &str = "an operator has drained this host";
 
 /// An operator keeps workloads away from the host.
-pub(in super::super) fn kept_out(host: &str, at: &Moment, why: &str) -> String {
-    format!("{host} runs no workloads since {}: {why}", time(at))
+pub(in super::super) fn host_excluded(host: &str, at: &TimedRecord, why: &str) -> String {
+    format!("{host} runs no workloads since {}: {why}", time_of_day(at))
 }
 
 pub(in super::super) fn nobody_fenced_it(host: &str) -> String {
     format!("{host} was not fenced")
 }
 
-pub(in super::super) fn reborn(host: &str, at: &Moment) -> String {
-    format!("{host} was NOT fenced: it restarted by itself and was back at {}", time(at))
+pub(in super::super) fn restarted_by_itself(host: &str, at: &TimedRecord) -> String {
+    format!("{host} was NOT fenced: it restarted by itself and was back at {}", time_of_day(at))
 }
 
-pub(in super::super) fn stated(host: &str, at: &Moment, by: &str, statement: &str) -> String {
+pub(in super::super) fn confirmed_by_operator(
+    host: &str,
+    at: &TimedRecord,
+    by: &str,
+    statement: &str,
+) -> String {
     format!(
         "operator {} confirmed at {} that {host} is off: {statement}. No device confirmed it",
-        person(by),
-        time(at)
+        operator_name(by),
+        time_of_day(at)
     )
 }
 
-pub(in super::super) fn watchdog(host: &str, at: &Moment, silent_ms: u64, bound_ms: u64) -> String {
+pub(in super::super) fn reset_by_watchdog(
+    host: &str,
+    at: &TimedRecord,
+    silent_ms: u64,
+    bound_ms: u64,
+) -> String {
     format!(
         "{host} was reset by its own watchdog at {} at the latest: it had been unreachable for {}, and its watchdog resets it within {}",
-        time(at),
-        format_precise_duration(span_ms(silent_ms)),
-        format_precise_duration(span_ms(bound_ms))
+        time_of_day(at),
+        format_precise_duration(clamp_span_ms(silent_ms)),
+        format_precise_duration(clamp_span_ms(bound_ms))
     )
 }
 
-pub(in super::super) fn told_dead(host: &str, at: &Moment, by: &str) -> String {
-    format!("{host} was confirmed off by {by} at {}. The audit log of {by} shows how", time(at))
+pub(in super::super) fn confirmed_by_peer(host: &str, at: &TimedRecord, by: &str) -> String {
+    format!("{host} was confirmed off by {by} at {}. The audit log of {by} shows how", time_of_day(at))
 }
 
-pub(in super::super) fn dead(host: &str, at: &Moment, evidence: &str) -> String {
-    format!("{host} was confirmed off at {}: {evidence}", time(at))
+pub(in super::super) fn confirmed_by_evidence(host: &str, at: &TimedRecord, evidence: &str) -> String {
+    format!("{host} was confirmed off at {}: {evidence}", time_of_day(at))
 }
 
 /// The words about a fence that was tried before another proof came.
-pub(in super::super) fn tried(count: usize, last: &FenceFailed) -> String {
+pub(in super::super) fn earlier_fence_failures(count: usize, last: &FenceFailed) -> String {
     let times = if count == 1 { String::new() } else { format!(" {count} times") };
-    format!("fencing the host had failed{times}: {}", failure(last))
+    format!("fencing the host had failed{times}: {}", fence_failure(last))
 }
 
 pub(in super::super) fn shadow_mode() -> String {
@@ -258,8 +275,8 @@ pub(in super::super) fn not_fenced(host: &str, why: &str) -> String {
 }
 
 /// Why something was held back, by the host that says so.
-pub(in super::super) fn held(held: &Fact<'_, Withheld>) -> String {
-    let by = held.at.writer();
+pub(in super::super) fn withheld_reason(held: &TypedRecord<'_, Withheld>) -> String {
+    let by = held.timed.writer();
     match held.reason {
         Some(WithheldReason::AlreadyDead) => "the host was already confirmed off".to_owned(),
         Some(WithheldReason::HostReturned) => "the host is reachable again".to_owned(),
@@ -285,39 +302,39 @@ pub(in super::super) fn held(held: &Fact<'_, Withheld>) -> String {
 }
 
 /// The answers of the devices, or else the reason for the failure.
-pub(in super::super) fn said(failed: &FenceFailed) -> String {
-    if failed.device_answers.is_empty() { failure(failed) } else { failed.device_answers.clone() }
+pub(in super::super) fn answers_or_failure(failed: &FenceFailed) -> String {
+    if failed.device_answers.is_empty() { fence_failure(failed) } else { failed.device_answers.clone() }
 }
 
 /// A reason, with the answers of the devices until then.
-pub(in super::super) fn with_answer(why: &str, said: &str) -> String {
+pub(in super::super) fn reason_with_device_answer(why: &str, said: &str) -> String {
     format!("{why} ({said})")
 }
 
-pub(in super::super) fn answer(answered: &OrderAnswered) -> String {
+pub(in super::super) fn device_answer(answered: &OrderAnswered) -> String {
     format!("{}: {}", answered.device, answered.answer)
 }
 
-pub(in super::super) fn failed(count: usize, last: &FenceFailed) -> String {
+pub(in super::super) fn repeated_failure(count: usize, last: &FenceFailed) -> String {
     let times = if count == 1 { String::new() } else { format!(", {count} times") };
-    format!("{}{times}", failure(last))
+    format!("{}{times}", fence_failure(last))
 }
 
 pub(in super::super) const NO_ANSWER_YET: &str = "no fence device has answered yet";
 pub(in super::super) const NO_ORDER_YET: &str = "no fence command has been sent yet";
 
 /// An alarm that stands beside it.
-pub(in super::super) fn since(alarm: &Fact<'_, Alarm>) -> String {
-    format!("{} (since {})", alarm.message, time(alarm.at))
+pub(in super::super) fn alarm_with_start_time(alarm: &TypedRecord<'_, Alarm>) -> String {
+    format!("{} (since {})", alarm.message, time_of_day(alarm.timed))
 }
 
-/// Who wanted it fenced; `decided` is what [`decision`] says.
-pub(in super::super) fn wanted(decision: &Fact<'_, FenceDecided>, decided: &str) -> String {
-    let at = decision.at;
+/// Who wanted it fenced; `decided` is what [`fence_decision`] says.
+pub(in super::super) fn fence_requested(decision: &TypedRecord<'_, FenceDecided>, decided: &str) -> String {
+    let at = decision.timed;
     match &decision.reason {
         Some(FenceReason::Operator { ordered_by: by, reason }) => {
-            let (by, writer) = (person(by), at.writer());
-            format!("operator {by} asked {writer} to fence the host at {}: {reason}", time(at))
+            let (by, writer) = (operator_name(by), at.writer());
+            format!("operator {by} asked {writer} to fence the host at {}: {reason}", time_of_day(at))
         }
         Some(
             FenceReason::Unreachable { .. }
@@ -327,55 +344,60 @@ pub(in super::super) fn wanted(decision: &Fact<'_, FenceDecided>, decided: &str)
             | FenceReason::PartlyConnected
             | FenceReason::Other,
         )
-        | None => format!("{decided} at {}", time(at)),
+        | None => format!("{decided} at {}", time_of_day(at)),
     }
 }
 
-pub(in super::super) fn self_fenced(host: &str, at: &Moment, why: &str, quorum: &str) -> String {
-    format!("{host} killed its workloads at {}: {why}{quorum}", time(at))
+pub(in super::super) fn self_fenced(host: &str, at: &TimedRecord, why: &str, quorum: &str) -> String {
+    format!("{host} killed its workloads at {}: {why}{quorum}", time_of_day(at))
 }
 
-pub(in super::super) fn drained(host: &str, at: &Moment, why: &str) -> String {
-    format!("{host} began to move its workloads to other hosts at {}: {why}", time(at))
+pub(in super::super) fn drained(host: &str, at: &TimedRecord, why: &str) -> String {
+    format!("{host} began to move its workloads to other hosts at {}: {why}", time_of_day(at))
 }
 
-pub(in super::super) fn no_quorum(host: &str, from: &Moment, until: Option<i64>, quorum: &str) -> String {
+pub(in super::super) fn no_quorum(
+    host: &str,
+    from: &TimedRecord,
+    until: Option<i64>,
+    quorum: &str,
+) -> String {
     match until {
         Some(until) => {
             format!(
                 "{host} had no quorum from {} for {}{quorum}",
-                time(from),
-                format_precise_duration(until - from.ms)
+                time_of_day(from),
+                format_precise_duration(until - from.time_ms)
             )
         }
-        None => format!("{host} has had no quorum since {}{quorum}", time(from)),
+        None => format!("{host} has had no quorum since {}{quorum}", time_of_day(from)),
     }
 }
 
 /// ` (it had 1 of 2 votes and had lost b)`.
-pub(in super::super) fn quorum(quorum: Option<Votes<'_>>, lost: &[&str]) -> String {
+pub(in super::super) fn quorum_clause(quorum: Option<VoteState<'_>>, lost: &[&str]) -> String {
     let quorum = quorum.map(|quorum| match quorum {
-        Votes::Started => "the host had just started".to_owned(),
-        Votes::Counted { .. } => format!("it had {} votes", votes(&quorum)),
+        VoteState::JustStarted => "the host had just started".to_owned(),
+        VoteState::Counted { .. } => format!("it had {} votes", format_votes(&quorum)),
     });
-    let lost = (!lost.is_empty()).then(|| format!("had lost {}", list(lost.iter().copied(), "")));
+    let lost = (!lost.is_empty()).then(|| format!("had lost {}", format_list(lost.iter().copied(), "")));
     let told: Vec<String> = quorum.into_iter().chain(lost).collect();
     if told.is_empty() { String::new() } else { format!(" ({})", told.join(" and ")) }
 }
 
 /// How another host lost it; `silent_ms`: for how long it had been unreachable, if it had.
-pub(in super::super) fn lost_by(at: &Moment, silent_ms: Option<i64>) -> String {
+pub(in super::super) fn contact_lost(at: &TimedRecord, silent_ms: Option<i64>) -> String {
     let by = at.writer();
     match silent_ms {
         Some(ms) => format!(
             "at {}, {by} had been unable to reach the host for {}",
-            time(at),
+            time_of_day(at),
             format_precise_duration(ms)
         ),
         None => {
             format!(
                 "{by} no longer counted the host as a member at {}, which is normal during a restart",
-                time(at)
+                time_of_day(at)
             )
         }
     }
@@ -384,88 +406,102 @@ pub(in super::super) fn lost_by(at: &Moment, silent_ms: Option<i64>) -> String {
 pub(in super::super) fn not_fenced_without_quorum(
     host: &str,
     by: &str,
-    quorum: &Votes<'_>,
-    ended: Option<&Moment>,
+    quorum: &VoteState<'_>,
+    ended: Option<&TimedRecord>,
 ) -> String {
     let ended =
-        ended.map_or_else(String::new, |at| format!(", and killed its own workloads at {}", time(at)));
+        ended.map_or_else(String::new, |at| format!(", and killed its own workloads at {}", time_of_day(at)));
     let quorum = match quorum {
-        Votes::Started => format!("{by} had just started"),
-        Votes::Counted { .. } => format!("{} votes", votes(quorum)),
+        VoteState::JustStarted => format!("{by} had just started"),
+        VoteState::Counted { .. } => format!("{} votes", format_votes(quorum)),
     };
     format!("{host} was NOT fenced by {by}, which had no quorum ({quorum}){ended}")
 }
 
-pub(in super::super) fn back_later(later: i64) -> String {
+pub(in super::super) fn returned_later(later: i64) -> String {
     format!("the host was back {} later", format_precise_duration(later))
 }
 
-pub(in super::super) fn lost(host: &str, seen: &str, by: &str) -> String {
+pub(in super::super) fn lost_without_decision(host: &str, seen: &str, by: &str) -> String {
     format!(
         "{host} was lost: {seen}. The audit log of {by} has no decision to fence it. If another host is the coordinator, its audit log shows the decision. A host that is not off is fenced only after `fence_delay`"
     )
 }
 
-pub(in super::super) fn refused(host: &str, request: &Fact<'_, Operator>) -> String {
-    let Fact { at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } = request;
-    format!("{host} was NOT touched: operator {} asked at {} to {asked}, {outcome}", person(by), time(at))
+pub(in super::super) fn order_refused(host: &str, request: &TypedRecord<'_, Operator>) -> String {
+    let TypedRecord { timed: at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } =
+        request;
+    format!(
+        "{host} was NOT touched: operator {} asked at {} to {asked}, {outcome}",
+        operator_name(by),
+        time_of_day(at)
+    )
 }
 
-pub(in super::super) fn granted(request: &Fact<'_, Operator>) -> String {
-    let Fact { at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } = request;
-    format!("operator {} asked at {} to {asked}: {outcome}", person(by), time(at))
+pub(in super::super) fn order_granted(request: &TypedRecord<'_, Operator>) -> String {
+    let TypedRecord { timed: at, record: Operator { ordered_by: by, order_description: asked, outcome, .. } } =
+        request;
+    format!("operator {} asked at {} to {asked}: {outcome}", operator_name(by), time_of_day(at))
 }
 
-pub(in super::super) fn withheld(host: &str, held: &Fact<'_, Withheld>) -> String {
-    format!("{host}: at {}, this was NOT done: {}, because {}", time(held.at), held.action, held.reason_text)
+pub(in super::super) fn action_withheld(host: &str, held: &TypedRecord<'_, Withheld>) -> String {
+    format!(
+        "{host}: at {}, this was NOT done: {}, because {}",
+        time_of_day(held.timed),
+        held.action,
+        held.reason_text
+    )
 }
 
-pub(in super::super) fn ended_unsaid(host: &str, before: &Moment, at: &Moment) -> String {
+pub(in super::super) fn ended_without_record(host: &str, before: &TimedRecord, at: &TimedRecord) -> String {
     format!(
         "{host} started again at {}. Its audit log ends at {} without a reason, so it lost its power, was reset or was fenced. The audit logs of the other hosts show which",
-        time(at),
-        time(before)
+        time_of_day(at),
+        time_of_day(before)
     )
 }
 
 pub(in super::super) fn failed_probe(host: &str, failed: &FailedProbe<'_>) -> String {
-    let FailedProbe { at, probe, why, until } = failed;
+    let FailedProbe { record: at, probe, reason: why, ended_by: until } = failed;
     match until {
         Some(until) => {
             format!(
                 "nothing happened to {host}, but its probe {probe} failed at {} for {}: {why}",
-                time(at),
-                format_precise_duration(until.ms - at.ms)
+                time_of_day(at),
+                format_precise_duration(until.time_ms - at.time_ms)
             )
         }
         None => {
             format!(
                 "nothing happened to {host}, but its probe {probe} has been failing since {}: {why}",
-                time(at)
+                time_of_day(at)
             )
         }
     }
 }
 
-pub(in super::super) fn restarted(host: &str, at: &Moment) -> String {
-    format!("{host} was NOT fenced: its agent was restarted at {}, and its workloads kept running", time(at))
+pub(in super::super) fn agent_restarted(host: &str, at: &TimedRecord) -> String {
+    format!(
+        "{host} was NOT fenced: its agent was restarted at {}, and its workloads kept running",
+        time_of_day(at)
+    )
 }
 
-pub(in super::super) fn alarm(host: &str, alarm: &Fact<'_, Alarm>, stands: bool) -> String {
+pub(in super::super) fn alarm_only(host: &str, alarm: &TypedRecord<'_, Alarm>, stands: bool) -> String {
     let over = if stands { "" } else { " (now over)" };
     format!(
         "nothing happened to {host}, but an alarm was raised at {}: {}{over}",
-        time(alarm.at),
+        time_of_day(alarm.timed),
         alarm.message
     )
 }
 
-pub(in super::super) fn nothing(host: &str) -> String {
+pub(in super::super) fn nothing_happened(host: &str) -> String {
     format!("nothing happened to {host}")
 }
 
 /// Other journals may tell of a fence that these do not.
-pub(in super::super) fn nothing_since(host: &str, since: &str, told_by: &[String]) -> String {
+pub(in super::super) fn nothing_happened_since(host: &str, since: &str, told_by: &[String]) -> String {
     let journals = if told_by.len() == 1 { "audit log" } else { "audit logs" };
     format!(
         "nothing happened to {host} since {since}, according to the {journals} of {}. To include the audit logs of other hosts, use --journal",
@@ -478,21 +514,21 @@ pub(in super::super) fn no_records(host: &str) -> String {
 }
 
 /// `lost`: what happened to a host that may run the workload, and that is not back.
-pub(in super::super) fn unmentioned(
+pub(in super::super) fn workload_not_mentioned(
     name: &str,
     told_by: &[String],
     hosts: &[String],
     lost: Option<&str>,
 ) -> String {
     let lost = lost.map_or_else(String::new, |lost| format!(". One of them is lost. {lost}"));
-    let told_by = list(told_by.iter().map(String::as_str), "this host");
-    let hosts = list(hosts.iter().map(String::as_str), "no host");
+    let told_by = format_list(told_by.iter().map(String::as_str), "this host");
+    let hosts = format_list(hosts.iter().map(String::as_str), "no host");
     format!(
         "nothing is known of workload {name} in the audit logs of: {told_by}. It may run on {hosts}{lost}"
     )
 }
 
-pub(in super::super) fn alone(moment: &Moment, text: &str) -> String {
-    let entry = &moment.entry;
-    format!("record {} of {} is not part of an incident: {text}", entry.n, entry.host)
+pub(in super::super) fn unrelated_record(moment: &TimedRecord, text: &str) -> String {
+    let entry = &moment.line;
+    format!("record {} of {} is not part of an incident: {text}", entry.number, entry.host)
 }

@@ -5,23 +5,26 @@ use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder, split_s
 use palisade_core::config::Operator;
 use palisade_core::record::{self, Event};
 
-use crate::Line;
+use crate::JournalLine;
 
 /// A statement or a signed command of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Word {
+pub struct OperatorAction {
     /// The record.
-    pub n: u64,
+    pub record_number: u64,
     /// What the operator did, such as "stated that host b is off (checked: no power cord)".
-    pub deed: String,
+    pub description: String,
     /// Whose signature it is; `None`: nobody signed.
     pub signer: Option<String>,
     /// Signed, but by a key that was not given: whose word it is cannot be told.
-    pub unknown_key: bool,
+    pub has_unknown_key: bool,
 }
 
 /// Every statement. A signature that does not fit the words above it is an error, at the place of its record.
-pub fn words(entries: &[Line], operators: &[Operator]) -> Result<Vec<Word>, (usize, String)> {
+pub fn verify_operator_actions(
+    entries: &[JournalLine],
+    operators: &[Operator],
+) -> Result<Vec<OperatorAction>, (usize, String)> {
     let mut words = Vec::new();
     for (at, entry) in entries.iter().enumerate() {
         let Ok(Event::Operator(record::Operator { statement: Some(stated), .. })) =
@@ -49,7 +52,12 @@ pub fn words(entries: &[Line], operators: &[Operator]) -> Result<Vec<Word>, (usi
             }
         }
         let signer = (!signers.is_empty()).then(|| signers.join(" and "));
-        words.push(Word { n: entry.n, deed, signer, unknown_key });
+        words.push(OperatorAction {
+            record_number: entry.number,
+            description: deed,
+            signer,
+            has_unknown_key: unknown_key,
+        });
     }
     Ok(words)
 }

@@ -135,7 +135,7 @@ const WITNESS: &str = "the witness ";
 
 /// The event with the codes that its sentences tell.
 #[expect(clippy::wildcard_enum_match_arm, reason = "events of later releases already have codes")]
-pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
+pub(crate) fn add_codes(mut event: Event, writer: &str) -> Event {
     // Up to release 0.3.0, only the sentence tells a live migration from a stop.
     if let Event::Workload(record::Workload { detail, is_live_migration: migrates, .. }) = &mut event {
         *migrates |= detail.contains(": the workload is migrated to ");
@@ -219,7 +219,7 @@ pub(crate) fn typed(mut event: Event, writer: &str) -> Event {
 }
 
 /// The operator without the process that asked: `root (process 12)` is root.
-pub(super) fn person(by: &str) -> &str {
+pub(super) fn operator_name(by: &str) -> &str {
     by.split_once(" (process ").map_or(by, |(person, _)| person)
 }
 

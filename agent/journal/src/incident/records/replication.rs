@@ -1,0 +1,22 @@
+//! Records of the copies of workloads' data.
+
+use palisade_core::record::{DataLoss, Replicas};
+
+use super::super::grouping::{IncidentFinder, RecordRole};
+use super::{IncidentRecord, TimedRecord};
+
+impl IncidentRecord for Replicas {
+    const WEIGHT: u8 = 7;
+
+    fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
+        RecordRole::JoinsIncident
+    }
+}
+
+impl IncidentRecord for DataLoss {
+    const WEIGHT: u8 = 10;
+
+    fn role(&self, _: &TimedRecord, _: &mut IncidentFinder) -> RecordRole {
+        RecordRole::JoinsIncident
+    }
+}

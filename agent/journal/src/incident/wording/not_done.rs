@@ -1,0 +1,55 @@
+//! The sentences about actions that were not done.
+
+use palisade_core::record::{Alarm, ClaimDropped, Operator, Quorum, Withheld};
+
+use super::super::legacy_records::operator_name;
+use super::super::typed_record::{TypedRecord, VoteState};
+use super::format_votes;
+
+pub(in super::super) fn withheld(held: &TypedRecord<'_, Withheld>) -> String {
+    format!("{}: {}", held.action, held.reason_text)
+}
+
+pub(in super::super) fn order_refused(request: &TypedRecord<'_, Operator>) -> String {
+    format!(
+        "{}, which operator {} asked for: {}",
+        request.order_description,
+        operator_name(&request.ordered_by),
+        request.outcome
+    )
+}
+
+pub(in super::super) fn silence_is_no_proof(host: &str) -> String {
+    format!(
+        "starting the workloads of {host} elsewhere before {host} was confirmed off: two hosts could then write to the same data"
+    )
+}
+
+pub(in super::super) fn claim_dropped(dropped: &TypedRecord<'_, ClaimDropped>) -> String {
+    format!("starting {} on {}: {}", dropped.workload, dropped.timed.writer(), dropped.reason)
+}
+
+pub(in super::super) fn alarm(alarm: &TypedRecord<'_, Alarm>) -> String {
+    format!("{} still has an alarm: {}", alarm.timed.writer(), alarm.message)
+}
+
+pub(in super::super) fn power_was_off() -> String {
+    "powering the host off: this was not necessary, because the host was already off. The command to power it off was sent only to confirm this".to_owned()
+}
+
+pub(in super::super) fn isolation_is_no_death_proof(host: &str) -> String {
+    format!(
+        "treating {host} as off: {host} is isolated, but may still be running, and still counts towards the quorum"
+    )
+}
+
+pub(in super::super) fn no_quorum(host: &str, quorum: &TypedRecord<'_, Quorum>) -> String {
+    let (by, votes) = (quorum.timed.writer(), format_votes(&VoteState::Counted(quorum.record)));
+    format!(
+        "fencing {host}: {by} had no quorum ({votes} votes), and only hosts with a quorum fence other hosts"
+    )
+}
+
+pub(in super::super) fn with_repeat_count(text: &str, times: usize) -> String {
+    if times > 1 { format!("{text} ({times} times)") } else { text.to_owned() }
+}
