@@ -1,7 +1,7 @@
 //! One MQTT session, kept up: connects, subscribes again after each connect, backs off with jitter, and throws away what
 //! an old connection still held (a late message is worse than none). What is said and heard is the caller's.
 
-mod access;
+mod credentials;
 pub mod tls;
 
 use std::cell::{Cell, RefCell};
@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-pub use access::Access;
+pub use credentials::BrokerCredentials;
 use palisade_core::config::Broker;
 use palisade_mqtt::{MqttConnection, MqttEvent, OversizedMessage};
 use palisade_proto::broker::BrokerError;
@@ -34,25 +34,25 @@ const FLUSH: Duration = Duration::from_millis(200);
 /// Larger than anything that is heard on these topics. A larger message is dropped.
 const HEARD_MAX: usize = 16 * 1024;
 /// The longest message that is sent, with its topic. The state of a host with 256 guests and their backups takes half of it.
-pub const SENT_MAX: usize = 1 << 20;
+pub const MAX_SENT_BYTES: usize = 1 << 20;
 
 /// How to reach a broker.
-pub struct Settings {
+pub struct SessionSettings {
     /// Where it listens.
     pub broker: Broker,
     /// The client id: two sessions with one id throw each other out.
     pub client_id: String,
     /// The files' part of it.
-    pub access: Access,
+    pub credentials: BrokerCredentials,
     /// An idle connection is tested this often; a silent broker is given up after twice as long.
     pub keep_alive: Duration,
     /// The message that the broker publishes for us if we fall silent.
     pub last_will: Option<LastWill>,
     /// How many messages may wait for the socket.
-    pub queue: usize,
+    pub queue_capacity: usize,
 }
 
-impl Settings {
+impl SessionSettings {
     /// The alarm if another client seems to use the same id.
     fn rival(&self) -> String {
         format!(
@@ -67,22 +67,22 @@ impl Settings {
         options
             .set_keep_alive(self.keep_alive)
             .set_clean_session(true)
-            .set_max_packet_size(heard_max, SENT_MAX);
-        if let Some((user, password)) = &self.access.login {
+            .set_max_packet_size(heard_max, MAX_SENT_BYTES);
+        if let Some((user, password)) = &self.credentials.login {
             options.set_credentials(user.as_str(), password.as_str());
         }
         if let Some(will) = &self.last_will {
             options.set_last_will(will.clone());
         }
-        let (client, connection) = MqttConnection::new(options, CONNECT_TIMEOUT, self.queue);
-        match &self.access.tls {
+        let (client, connection) = MqttConnection::new(options, CONNECT_TIMEOUT, self.queue_capacity);
+        match &self.credentials.tls {
             Some(tls) => (client, connection.with_tls(tls.clone())),
             None => (client, connection),
         }
     }
 
     /// Logs in once, for a command that has to know why this fails.
-    pub async fn log_in(&self) -> Result<(), ConnectionError> {
+    pub async fn test_login(&self) -> Result<(), ConnectionError> {
         // The first event is the broker's answer to the login.
         self.connection(HEARD_MAX).1.poll().await.map(drop)
     }
@@ -90,7 +90,7 @@ impl Settings {
 
 /// Whether the session stands, for whoever wants to know. After a reload the one before may still be ending.
 #[derive(Debug, Default)]
-pub struct Session {
+pub struct SessionStatus {
     connected: AtomicBool,
     latest: Mutex<Latest>,
 }
@@ -102,28 +102,28 @@ struct Latest {
     trouble: Option<String>,
 }
 
-/// One session's own say in [`Session`]: what a replaced one says changes nothing.
+/// One session's own say in [`SessionStatus`]: what a replaced one says changes nothing.
 pub struct Own<'session> {
-    session: &'session Session,
+    session: &'session SessionStatus,
     number: u64,
     connected: Cell<bool>,
     /// The last message that was dropped. A broker sends it again after each connect if it was retained.
     too_large: RefCell<Option<OversizedMessage>>,
 }
 
-impl Session {
+impl SessionStatus {
     /// Whether the broker has accepted this connection.
     pub fn is_connected(&self) -> bool {
         self.connected.load(Relaxed)
     }
 
     /// Why it does not stand.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn failure(&self) -> Option<String> {
         self.latest.lock().ok().and_then(|latest| latest.trouble.clone())
     }
 
     /// A new session takes the place of the one before.
-    pub fn begin(&self) -> Own<'_> {
+    pub fn begin_session(&self) -> Own<'_> {
         let number = self.latest.lock().map_or(0, |mut latest| {
             latest.number += 1;
             latest.number
@@ -138,7 +138,7 @@ impl Own<'_> {
     }
 
     /// Says how it stands: `None`, it does.
-    pub fn set(&self, trouble: Option<String>) {
+    pub fn set_failure(&self, trouble: Option<String>) {
         self.tell(trouble.is_none(), trouble);
     }
 
@@ -154,42 +154,42 @@ impl Own<'_> {
 }
 
 /// The two directions of a session.
-pub trait Talk {
+pub trait SessionHandler {
     /// The type of the messages that the rest of the process hands over.
-    type Out;
+    type Outgoing;
 
     /// The largest message that is heard.
-    const HEARD_MAX: usize = HEARD_MAX;
+    const MAX_RECEIVED_BYTES: usize = HEARD_MAX;
 
     /// The topic to listen on.
     fn topic(&self) -> Option<&str>;
 
     /// The broker accepted the connection (again).
-    fn connected(&mut self, client: &AsyncClient);
+    fn on_connected(&mut self, client: &AsyncClient);
 
     /// Publishes one message; full or lost, it is dropped.
-    fn say(&mut self, out: Self::Out, client: &AsyncClient);
+    fn publish(&mut self, out: Self::Outgoing, client: &AsyncClient);
 
     /// A message arrived on the topic.
-    fn hear(&mut self, publish: Publish);
+    fn on_message(&mut self, publish: Publish);
 
     /// A message on the topic was dropped, because no message of ours is so large.
-    fn dropped(&mut self) {}
+    fn on_oversized_message(&mut self) {}
 
     /// The connection is no more.
-    fn lost(&mut self) {}
+    fn on_disconnected(&mut self) {}
 
     /// Handed over while there is no connection.
-    fn keep(&mut self, _out: Self::Out) {}
+    fn queue_offline(&mut self, _out: Self::Outgoing) {}
 
     /// The oldest message that was published without one has this packet identifier, 0 if none.
-    fn sent(&mut self, _packet: u16) {}
+    fn on_sent(&mut self, _packet: u16) {}
 
     /// The broker acknowledged the message with this packet identifier.
-    fn acknowledged(&mut self, _packet: u16) {}
+    fn on_acknowledged(&mut self, _packet: u16) {}
 
     /// After anything was sent or heard.
-    fn turned(&mut self) {}
+    fn after_event(&mut self) {}
 }
 
 /// How long to wait after so many failed attempts in a row. A host that lives on the witness's word kills its workloads 3 s after
@@ -204,26 +204,26 @@ const fn pause(failed: u32) -> Duration {
 }
 
 /// Keeps a session up until `outbox` closes.
-pub async fn keep<T: Talk>(
-    settings: Settings,
-    session: &Session,
-    mut outbox: mpsc::Receiver<T::Out>,
+pub async fn run_session<T: SessionHandler>(
+    settings: SessionSettings,
+    session: &SessionStatus,
+    mut outbox: mpsc::Receiver<T::Outgoing>,
     talk: T,
 ) {
     let talk = RefCell::new(talk);
     let (mut failed, mut thrown_out) = (0, 0u32);
-    let session = &session.begin();
-    session.set(Some("not connected yet".to_owned()));
+    let session = &session.begin_session();
+    session.set_failure(Some("not connected yet".to_owned()));
     loop {
         // A new client each time: requests queued for the old connection must not come out of the new one.
-        let (client, mut events) = settings.connection(T::HEARD_MAX);
+        let (client, mut events) = settings.connection(T::MAX_RECEIVED_BYTES);
         let rival = (thrown_out >= THROWN_OUT).then(|| settings.rival());
         let began = Instant::now();
         let trouble = tokio::select! {
             trouble = listen(&mut events, &client, session, &talk, rival.as_deref()) => trouble,
             () = forward(&mut outbox, &client, session, &talk) => {
                 let connected = session.is_connected();
-                session.set(Some("closed".to_owned()));
+                session.set_failure(Some("closed".to_owned()));
                 if !connected {
                     // Polled now it would connect, and throw out the session that took its place.
                     return;
@@ -239,7 +239,7 @@ pub async fn keep<T: Talk>(
                 return;
             }
         };
-        talk.borrow_mut().lost();
+        talk.borrow_mut().on_disconnected();
         if session.is_connected() {
             failed = 0;
             thrown_out = if began.elapsed() < STANDS { thrown_out.saturating_add(1) } else { 0 };
@@ -247,12 +247,12 @@ pub async fn keep<T: Talk>(
         } else if failed == 0 {
             tracing::warn!(broker = %settings.broker, session = settings.client_id, "cannot connect to the broker: {trouble}");
         }
-        session.set(Some(if thrown_out >= THROWN_OUT { settings.rival() } else { trouble }));
+        session.set_failure(Some(if thrown_out >= THROWN_OUT { settings.rival() } else { trouble }));
         let wait = tokio::time::sleep(jittered(pause(failed)).max(events.reconnect_delay()));
         tokio::select! {
             () = wait => {}
             () = pass_over(&mut outbox, &talk) => {
-                session.set(Some("closed".to_owned()));
+                session.set_failure(Some("closed".to_owned()));
                 return;
             }
         }
@@ -261,7 +261,7 @@ pub async fn keep<T: Talk>(
 }
 
 /// Handles what the connection yields until it fails; says why it did.
-async fn listen<T: Talk>(
+async fn listen<T: SessionHandler>(
     events: &mut MqttConnection,
     client: &AsyncClient,
     session: &Own<'_>,
@@ -273,12 +273,12 @@ async fn listen<T: Talk>(
     loop {
         if rival.is_some() && session.is_connected() && began.elapsed() >= STANDS {
             rival = None;
-            session.set(None);
+            session.set_failure(None);
         }
         let packet = match events.poll().await {
             Ok(MqttEvent::Incoming(packet)) => packet,
             Ok(MqttEvent::TooLarge(message)) => {
-                talk.borrow_mut().dropped();
+                talk.borrow_mut().on_oversized_message();
                 if session.too_large.borrow().as_ref() != Some(&message) {
                     tracing::warn!("{message}");
                     session.too_large.replace(Some(message));
@@ -287,7 +287,7 @@ async fn listen<T: Talk>(
             }
             Ok(MqttEvent::Outgoing(outgoing)) => {
                 if let Outgoing::Publish(packet) = outgoing {
-                    talk.borrow_mut().sent(packet);
+                    talk.borrow_mut().on_sent(packet);
                 }
                 continue;
             }
@@ -303,13 +303,13 @@ async fn listen<T: Talk>(
                     return format!("cannot subscribe: {error}");
                 }
                 session.tell(true, rival.clone());
-                talk.connected(client);
+                talk.on_connected(client);
             }
             Packet::SubAck(ack) if ack.return_codes.contains(&SubscribeReasonCode::Failure) => {
                 return "the broker rejected the subscription. Check the broker's access list".to_owned();
             }
-            Packet::Publish(publish) => talk.borrow_mut().hear(publish),
-            Packet::PubAck(ack) => talk.borrow_mut().acknowledged(ack.pkid),
+            Packet::Publish(publish) => talk.borrow_mut().on_message(publish),
+            Packet::PubAck(ack) => talk.borrow_mut().on_acknowledged(ack.pkid),
             Packet::Disconnect => return "the broker closed the connection".to_owned(),
             // Pings are rumqttc's own business; the rest is never sent to a client.
             mqttbytes::v4::Packet::Connect(_)
@@ -323,27 +323,27 @@ async fn listen<T: Talk>(
             | Packet::PingReq
             | Packet::PingResp => {}
         }
-        talk.borrow_mut().turned();
+        talk.borrow_mut().after_event();
     }
 }
 
 /// Says what comes out of `outbox` while connected and has it kept else; ends when the outbox closes.
-async fn forward<T: Talk>(
-    outbox: &mut mpsc::Receiver<T::Out>,
+async fn forward<T: SessionHandler>(
+    outbox: &mut mpsc::Receiver<T::Outgoing>,
     client: &AsyncClient,
     session: &Own<'_>,
     talk: &RefCell<T>,
 ) {
     while let Some(out) = outbox.recv().await {
         let mut talk = talk.borrow_mut();
-        if session.is_connected() { talk.say(out, client) } else { talk.keep(out) }
+        if session.is_connected() { talk.publish(out, client) } else { talk.queue_offline(out) }
     }
 }
 
 /// While the broker is disconnected, hands each message of `outbox` to `talk`, which keeps it for later.
-async fn pass_over<T: Talk>(outbox: &mut mpsc::Receiver<T::Out>, talk: &RefCell<T>) {
+async fn pass_over<T: SessionHandler>(outbox: &mut mpsc::Receiver<T::Outgoing>, talk: &RefCell<T>) {
     while let Some(out) = outbox.recv().await {
-        talk.borrow_mut().keep(out);
+        talk.borrow_mut().queue_offline(out);
     }
 }
 
@@ -365,18 +365,18 @@ mod tests {
 
     struct Silent;
 
-    impl Talk for Silent {
-        type Out = ();
+    impl SessionHandler for Silent {
+        type Outgoing = ();
 
         fn topic(&self) -> Option<&str> {
             None
         }
 
-        fn connected(&mut self, _: &AsyncClient) {}
+        fn on_connected(&mut self, _: &AsyncClient) {}
 
-        fn say(&mut self, (): (), _: &AsyncClient) {}
+        fn publish(&mut self, (): (), _: &AsyncClient) {}
 
-        fn hear(&mut self, _: Publish) {}
+        fn on_message(&mut self, _: Publish) {}
     }
 
     fn cluster_at(port: u16) -> Cluster {
@@ -389,14 +389,14 @@ mod tests {
         Cluster::parse(&text, "t").unwrap()
     }
 
-    fn settings(cluster: &Cluster) -> Settings {
-        Settings {
+    fn settings(cluster: &Cluster) -> SessionSettings {
+        SessionSettings {
             broker: cluster.telemetry.as_ref().unwrap().broker.clone(),
             client_id: "test".to_owned(),
-            access: Access::default(),
+            credentials: BrokerCredentials::default(),
             keep_alive: Duration::from_secs(5),
             last_will: None,
-            queue: 1,
+            queue_capacity: 1,
         }
     }
 
@@ -407,14 +407,14 @@ mod tests {
         run(async {
             let broker = palisade_testing::broker::Broker::start(None);
             let cluster = cluster_at(broker.port);
-            let (one, other) = (Session::default(), Session::default());
+            let (one, other) = (SessionStatus::default(), SessionStatus::default());
             let rivals = [&one, &other].map(|session| {
                 let (out, outbox) = mpsc::channel::<()>(1);
-                (out, keep(settings(&cluster), session, outbox, Silent))
+                (out, run_session(settings(&cluster), session, outbox, Silent))
             });
-            let told = |session: &Session| {
+            let told = |session: &SessionStatus| {
                 session
-                    .trouble()
+                    .failure()
                     .is_some_and(|trouble| trouble.contains("another client also uses the id test"))
             };
             let both = async {
@@ -438,22 +438,22 @@ mod tests {
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             let cluster = cluster_at(port);
             let settings = settings(&cluster);
-            let session = Session::default();
+            let session = SessionStatus::default();
             let (out, outbox) = mpsc::channel(1);
-            let old = keep(settings, &session, outbox, Silent);
+            let old = run_session(settings, &session, outbox, Silent);
             let reload = async {
-                while session.trouble().is_none_or(|trouble| trouble == "not connected yet") {
+                while session.failure().is_none_or(|trouble| trouble == "not connected yet") {
                     tokio::task::yield_now().await;
                 }
-                let new = session.begin();
-                new.set(None);
+                let new = session.begin_session();
+                new.set_failure(None);
                 drop(out);
                 new
             };
             let ((), new) = tokio::join!(old, reload);
-            assert!(session.is_connected() && session.trouble().is_none(), "{:?}", session.trouble());
-            new.set(Some("lost".to_owned()));
-            assert_eq!((session.is_connected(), session.trouble().as_deref()), (false, Some("lost")));
+            assert!(session.is_connected() && session.failure().is_none(), "{:?}", session.failure());
+            new.set_failure(Some("lost".to_owned()));
+            assert_eq!((session.is_connected(), session.failure().as_deref()), (false, Some("lost")));
         });
     }
 

@@ -43,7 +43,7 @@ pub enum TlsError {
         error: String,
     },
     /// The key cannot be read.
-    Secret(secret::SecretError),
+    UnreadableKey(secret::SecretError),
     /// The key is none, or not this certificate's.
     Key {
         /// Where it lies.
@@ -63,7 +63,7 @@ impl std::fmt::Display for TlsError {
                 path.display()
             ),
             Self::Certificate { path, error } => write!(f, "{}: {error}", path.display()),
-            Self::Secret(error) => write!(f, "{error}"),
+            Self::UnreadableKey(error) => write!(f, "{error}"),
             Self::Key { reference, error } => write!(f, "client key for the broker, {reference}: {error}"),
         }
     }
@@ -80,7 +80,7 @@ pub fn load(tls: &BrokerTls, print: &mut digest::Context) -> Result<Arc<ClientCo
         return Ok(Arc::new(builder.with_no_client_auth()));
     };
     let chain = certificates(path, print)?;
-    let secret = secret::load(reference).map_err(TlsError::Secret)?;
+    let secret = secret::load(reference).map_err(TlsError::UnreadableKey)?;
     let pem = Zeroizing::new(secret.into_bytes());
     print.update(&pem);
     let bad = |error: String| TlsError::Key { reference: reference.to_string(), error };
@@ -106,7 +106,7 @@ fn believing(
 }
 
 /// Trusts a CA that is not in its file yet. `None`: this is not a certificate in PEM form.
-pub fn of_ca(pem: &[u8]) -> Option<Arc<ClientConfig>> {
+pub fn from_ca_pem(pem: &[u8]) -> Option<Arc<ClientConfig>> {
     let cas = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok()?;
     let cas: Vec<_> = cas.into_iter().map(CertificateDer::into_owned).collect();
     if cas.is_empty() { None } else { Some(Arc::new(believing(cas).ok()?.with_no_client_auth())) }
@@ -136,22 +136,22 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::{Access, Session, Settings, Talk, keep};
+    use crate::{BrokerCredentials, SessionHandler, SessionSettings, SessionStatus, run_session};
 
     struct Silent;
 
-    impl Talk for Silent {
-        type Out = ();
+    impl SessionHandler for Silent {
+        type Outgoing = ();
 
         fn topic(&self) -> Option<&str> {
             None
         }
 
-        fn connected(&mut self, _: &AsyncClient) {}
+        fn on_connected(&mut self, _: &AsyncClient) {}
 
-        fn say(&mut self, (): (), _: &AsyncClient) {}
+        fn publish(&mut self, (): (), _: &AsyncClient) {}
 
-        fn hear(&mut self, _: Publish) {}
+        fn on_message(&mut self, _: Publish) {}
     }
 
     /// A configuration that reaches the broker so, as its `[witness]` and as its `[telemetry]`.
@@ -191,20 +191,20 @@ mod tests {
         let mut print = digest::Context::new(&digest::SHA256);
         let tls =
             broker.tls.as_ref().map(|tls| load(tls, &mut print).unwrap_or_else(|error| panic!("{error}")));
-        let settings = Settings {
+        let settings = SessionSettings {
             broker,
             client_id: "test".to_owned(),
-            access: Access { login: None, tls },
+            credentials: BrokerCredentials { login: None, tls },
             keep_alive: std::time::Duration::from_secs(5),
             last_will: None,
-            queue: 1,
+            queue_capacity: 1,
         };
         run(async {
-            let session = Session::default();
+            let session = SessionStatus::default();
             let (out, outbox) = mpsc::channel(1);
             let watch = async {
                 loop {
-                    let trouble = session.trouble();
+                    let trouble = session.failure();
                     // Refused is a broker that is not up yet.
                     let early =
                         |trouble: &String| trouble == "not connected yet" || trouble.contains("refused");
@@ -215,7 +215,7 @@ mod tests {
                     tokio::task::yield_now().await;
                 }
             };
-            let ((), trouble) = tokio::join!(keep(settings, &session, outbox, Silent), watch);
+            let ((), trouble) = tokio::join!(run_session(settings, &session, outbox, Silent), watch);
             trouble
         })
     }

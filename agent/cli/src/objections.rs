@@ -176,7 +176,7 @@ fn secrets(cluster: &Cluster, files: SecretFiles) -> (Vec<String>, Vec<String>) 
         let mut print = ring::digest::Context::new(&ring::digest::SHA256);
         match tls::load(tls, &mut print) {
             // The key alone was checked above.
-            Ok(_) | Err(tls::TlsError::Secret(_)) => {}
+            Ok(_) | Err(tls::TlsError::UnreadableKey(_)) => {}
             Err(error) => faults.push(format!("cannot use TLS with the {whose} broker: {error}")),
         }
     }

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use palisade_broker::{Access, Session, Settings, Talk};
+use palisade_broker::{BrokerCredentials, SessionHandler, SessionSettings, SessionStatus};
 use palisade_core::config::{Cluster, ProbeLevel};
 use palisade_core::health::HealthLevelReport;
 use palisade_core::status::Status;
@@ -52,8 +52,8 @@ pub(crate) enum Tell {
 pub(crate) async fn run(
     cluster: &Cluster,
     host: &str,
-    access: Access,
-    session: &Session,
+    access: BrokerCredentials,
+    session: &SessionStatus,
     (out, outbox, orders): (mpsc::WeakSender<Tell>, mpsc::Receiver<Tell>, Option<mpsc::Sender<Vec<u8>>>),
     keeper: Keeper,
     counters: Arc<Counters>,
@@ -64,13 +64,13 @@ pub(crate) async fn run(
     };
     let state_topic = format!("palisade/{}/host/{host}/state", cluster.name);
     let gone = messages::gone(&cluster.name, host);
-    let settings = Settings {
+    let settings = SessionSettings {
         broker: telemetry.broker.clone(),
         client_id: format!("palisade-{}-{host}-telemetry", cluster.name),
-        access,
+        credentials: access,
         keep_alive: KEEP_ALIVE,
         last_will: Some(LastWill::new(state_topic.as_str(), gone, QoS::AtLeastOnce, true)),
-        queue: QUEUE,
+        queue_capacity: QUEUE,
     };
     let talk = Telling {
         event_topic: format!("palisade/{}/event", cluster.name),
@@ -90,7 +90,7 @@ pub(crate) async fn run(
         named: VecDeque::new(),
         counters,
     };
-    palisade_broker::keep(settings, session, outbox, talk).await;
+    palisade_broker::run_session(settings, session, outbox, talk).await;
 }
 
 struct Telling {
@@ -127,7 +127,7 @@ impl Telling {
             Topic::Event => (self.event_topic.clone(), false),
             Topic::Order => (self.order_topic.clone(), false),
         };
-        let fits = payload.len() + topic.len() + 16 <= palisade_broker::SENT_MAX;
+        let fits = payload.len() + topic.len() + 16 <= palisade_broker::MAX_SENT_BYTES;
         if !fits || client.try_publish(topic, QoS::AtLeastOnce, retain, payload).is_err() {
             self.counters.telemetry_shed.count();
             return false;
@@ -167,14 +167,14 @@ enum Topic {
     Order,
 }
 
-impl Talk for Telling {
-    type Out = Tell;
+impl SessionHandler for Telling {
+    type Outgoing = Tell;
 
     fn topic(&self) -> Option<&str> {
         self.orders.as_ref().map(|_| self.command_topic.as_str())
     }
 
-    fn connected(&mut self, client: &AsyncClient) {
+    fn on_connected(&mut self, client: &AsyncClient) {
         self.unnamed.clear();
         self.named.clear();
         self.counters.telemetry_connected.set(1);
@@ -187,12 +187,12 @@ impl Talk for Telling {
         self.begin();
     }
 
-    fn lost(&mut self) {
+    fn on_disconnected(&mut self) {
         self.begun = None;
         self.counters.telemetry_connected.set(0);
     }
 
-    fn say(&mut self, tell: Tell, client: &AsyncClient) {
+    fn publish(&mut self, tell: Tell, client: &AsyncClient) {
         match tell {
             Tell::State(status) => {
                 let state = state(*status, &self.members);
@@ -214,27 +214,27 @@ impl Talk for Telling {
         }
     }
 
-    fn keep(&mut self, tell: Tell) {
+    fn queue_offline(&mut self, tell: Tell) {
         match tell {
             Tell::State(status) => self.state = Some(state(*status, &self.members)),
             Tell::Spooled(..) | Tell::Order(_) => {}
         }
     }
 
-    fn sent(&mut self, packet: u16) {
+    fn on_sent(&mut self, packet: u16) {
         if let Some(number) = self.unnamed.pop_front() {
             self.named.push_back((packet, number));
         }
     }
 
-    fn turned(&mut self) {
+    fn after_event(&mut self) {
         // The spool had no room to hear of this session.
         if self.begun.is_none() {
             self.begin();
         }
     }
 
-    fn acknowledged(&mut self, packet: u16) {
+    fn on_acknowledged(&mut self, packet: u16) {
         let at = self.named.iter().position(|(named, _)| *named == packet);
         let number = at.and_then(|at| self.named.remove(at)).and_then(|(_, number)| number);
         if let Some(number) = number
@@ -245,12 +245,12 @@ impl Talk for Telling {
         }
     }
 
-    fn dropped(&mut self) {
+    fn on_oversized_message(&mut self) {
         self.counters.order_refused(OrderRefused::Malformed);
     }
 
     /// SAFE-11: nothing here looks at what it says.
-    fn hear(&mut self, publish: Publish) {
+    fn on_message(&mut self, publish: Publish) {
         let Some(orders) = &self.orders else { return };
         if publish.retain {
             return self.counters.order_refused(OrderRefused::Retained);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use palisade_broker::{Session, Settings, Talk};
+use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
 use palisade_core::EngineInput;
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
@@ -37,7 +37,7 @@ const LIVES: usize = 2;
 /// The state of the session for the rest of the agent.
 #[derive(Debug, Default)]
 pub(crate) struct Transport {
-    session: Session,
+    session: SessionStatus,
     /// Mean of the last round trips in us, each new one weighing an eighth; 0: none yet.
     round_trip_us: AtomicU64,
     /// The broker does not pass on that a host has left.
@@ -58,7 +58,7 @@ impl Transport {
 
     /// The alarm about the connection to the witness. SAFE-10: the measured round trip stays below half a lease.
     pub(crate) fn alarm(&self, lease: palisade_proto::Duration) -> Option<(AlarmCode, String)> {
-        if let Some(trouble) = self.session.trouble() {
+        if let Some(trouble) = self.session.failure() {
             let what = format!("no connection to the witness's broker: {trouble}");
             return Some((AlarmCode::WitnessBrokerFailed, what));
         }
@@ -89,7 +89,7 @@ pub(crate) struct Access {
     /// The keys shared with the witness, never the cluster's own.
     pub(crate) keyring: Keyring,
     /// At its broker.
-    pub(crate) broker: palisade_broker::Access,
+    pub(crate) broker: palisade_broker::BrokerCredentials,
     /// The cluster's own keys, if its hosts say through the broker that they have left.
     pub(crate) of_cluster: Option<Keyring>,
 }
@@ -116,13 +116,13 @@ pub(crate) async fn run(
         return Ok(());
     };
     let host = cluster.host(me.host).map_or("", |host| &host.name);
-    let settings = Settings {
+    let settings = SessionSettings {
         broker: witness.broker.clone(),
         client_id: format!("palisade-{}-{host}-witness", cluster.name),
-        access: access.broker,
+        credentials: access.broker,
         keep_alive: KEEP_ALIVE,
         last_will: None,
-        queue: QUEUE,
+        queue_capacity: QUEUE,
     };
     let talk = Asking {
         ask_topic: format!("palisade/{}/witness/ask/{}", cluster.name, me.host),
@@ -140,7 +140,7 @@ pub(crate) async fn run(
         answers,
         counters,
     };
-    palisade_broker::keep(settings, &way.session, asks, talk).await;
+    palisade_broker::run_session(settings, &way.session, asks, talk).await;
     Ok(())
 }
 
@@ -174,19 +174,19 @@ impl Asking {
     }
 }
 
-impl Talk for Asking {
-    type Out = Out;
+impl SessionHandler for Asking {
+    type Outgoing = Out;
 
     fn topic(&self) -> Option<&str> {
         Some(&self.answer_topic)
     }
 
-    fn connected(&mut self, client: &AsyncClient) {
+    fn on_connected(&mut self, client: &AsyncClient) {
         self.unanswered.clear();
         self.relay.iter_mut().for_each(|relay| relay.connected(client));
     }
 
-    fn say(&mut self, out: Out, client: &AsyncClient) {
+    fn publish(&mut self, out: Out, client: &AsyncClient) {
         let ask = match out {
             Out::Ask(ask) => ask,
             Out::Left(seq) if self.relay.as_mut().is_some_and(|relay| relay.say(seq, client)) => return,
@@ -206,11 +206,11 @@ impl Talk for Asking {
         self.unanswered.push_back((ask.seq, Instant::now()));
     }
 
-    fn dropped(&mut self) {
+    fn on_oversized_message(&mut self) {
         self.counters.witness_dropped.count();
     }
 
-    fn hear(&mut self, publish: Publish) {
+    fn on_message(&mut self, publish: Publish) {
         if let Some(relay) = self.relay.as_mut().filter(|relay| relay.is_about(&publish)) {
             let passed_on = |who| self.answers.try_send(EngineInput::RelayedLeft(who)).is_ok();
             if !relay.hear(&publish).is_ok_and(|who| who.is_none_or(passed_on)) {

@@ -152,7 +152,7 @@ async fn check() -> Result<ExitCode, String> {
         return Ok(ExitCode::SUCCESS);
     };
     // The connection has a time limit of its own.
-    let Err(why) = broker.log_in().await else { return Ok(ExitCode::SUCCESS) };
+    let Err(why) = broker.test_login().await else { return Ok(ExitCode::SUCCESS) };
     eprintln!("palisade-web: cannot log in to the broker {}: {why}", broker.broker);
     Ok(ExitCode::from(NO_BROKER))
 }

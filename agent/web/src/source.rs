@@ -7,7 +7,7 @@ pub(crate) mod pace;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use palisade_broker::Settings;
+use palisade_broker::SessionSettings;
 use palisade_client::tokens::TokenRole;
 use palisade_core::config::order::OrderAccess;
 use palisade_core::config::{OrderKind, Telemetry};
@@ -28,7 +28,7 @@ pub(crate) enum Source {
 /// Reads the reports of a source.
 pub(crate) enum Reader {
     Agent(PathBuf),
-    Broker(Box<Settings>, mpsc::Receiver<broker::Outgoing>),
+    Broker(Box<SessionSettings>, mpsc::Receiver<broker::Outgoing>),
 }
 
 impl Source {

@@ -95,7 +95,7 @@ impl Server {
         let (address, app) =
             (listener.local_addr().unwrap(), App::new(source, dir.path().join("tokens.json"), dir.path()));
         tokio::spawn(crate::server::serve(listener, identity.server().unwrap(), Arc::clone(&app)));
-        let tls = TlsConnector::from(palisade_broker::tls::of_ca(&identity.certificate).unwrap());
+        let tls = TlsConnector::from(palisade_broker::tls::from_ca_pem(&identity.certificate).unwrap());
         Self { dir, app, address, tls }
     }
 

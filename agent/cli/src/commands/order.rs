@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Subcommand};
 use palisade_agent::run::telemetry_access;
-use palisade_broker::{Session, Settings, Talk};
+use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
 use palisade_client::order::UnresolvedOrder;
 use palisade_client::order::signed::{
     OrderAnswer, SIGNATURE_NAMESPACE, SignableOrder, VALIDITY_MAX, split_signatures,
@@ -213,15 +213,15 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
             config.display()
         )));
     };
-    let settings = || -> Result<Settings, Failure> {
-        Ok(Settings {
+    let settings = || -> Result<SessionSettings, Failure> {
+        Ok(SessionSettings {
             broker: telemetry.broker.clone(),
             // Not by the order: who sends it again must not be thrown out by a session that is still ending.
             client_id: format!("palisade-{}-order-{}", cluster.name, random()?),
-            access: telemetry_access(&cluster)?,
+            credentials: telemetry_access(&cluster)?,
             keep_alive: KEEP_ALIVE,
             last_will: None,
-            queue: 4,
+            queue_capacity: 4,
         })
     };
     let (to_send, to_follow) = (settings()?, settings()?);
@@ -237,7 +237,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
         sent: sent.clone(),
         answers,
     };
-    let (session, begun) = (Session::default(), Instant::now());
+    let (session, begun) = (SessionStatus::default(), Instant::now());
     let (again, outbox) = mpsc::channel(1);
     let answer = runtime.block_on(async {
         let repeat = async {
@@ -249,7 +249,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
         };
         tokio::select! {
             answer = tokio::time::timeout(wait, answered.recv()) => answer.ok().flatten(),
-            () = palisade_broker::keep(to_send, &session, outbox, talk) => None,
+            () = palisade_broker::run_session(to_send, &session, outbox, talk) => None,
             () = repeat => None,
         }
     });
@@ -266,7 +266,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
             };
             Err(Failure::failed(format!("{} rejected the command: {message}{twice}", written.recipient_host)))
         }
-        None => Err(Failure::failed(silence(&written, sent.get() > 0, session.trouble(), wait))),
+        None => Err(Failure::failed(silence(&written, sent.get() > 0, session.failure(), wait))),
     }
 }
 
@@ -330,24 +330,24 @@ struct Sending {
     answers: mpsc::Sender<OrderAnswer>,
 }
 
-impl Talk for Sending {
-    type Out = ();
+impl SessionHandler for Sending {
+    type Outgoing = ();
 
     fn topic(&self) -> Option<&str> {
         Some(&self.answer)
     }
 
-    fn connected(&mut self, client: &AsyncClient) {
-        self.say((), client);
+    fn on_connected(&mut self, client: &AsyncClient) {
+        self.publish((), client);
     }
 
-    fn say(&mut self, (): (), client: &AsyncClient) {
+    fn publish(&mut self, (): (), client: &AsyncClient) {
         if client.try_publish(&*self.command, QoS::AtLeastOnce, false, self.message.clone()).is_ok() {
             self.sent.set(self.sent.get() + 1);
         }
     }
 
-    fn hear(&mut self, publish: Publish) {
+    fn on_message(&mut self, publish: Publish) {
         if let Ok(answer) = serde_json::from_slice::<OrderAnswer>(&publish.payload)
             && answer.nonce == self.nonce
         {

@@ -283,7 +283,7 @@ impl Agent {
         let mut add = |code, what: Vec<String>| alarms.extend(what.into_iter().map(|what| (code, what)));
         add(AlarmCode::NetworkLost, self.without_network().into_iter().collect());
         if self.commands.telemetry.is_some() {
-            let trouble = self.commands.monitored.trouble();
+            let trouble = self.commands.monitored.failure();
             let trouble = trouble.map(|trouble| format!("no connection to the telemetry broker: {trouble}"));
             add(AlarmCode::TelemetryFailed, trouble.into_iter().chain(self.commands.spool.alarm()).collect());
         }

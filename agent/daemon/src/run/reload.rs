@@ -134,7 +134,7 @@ impl Agent {
         &mut self,
         witness: Option<Access>,
         fingerprint: Option<[u8; 32]>,
-        telemetry: palisade_broker::Access,
+        telemetry: palisade_broker::BrokerCredentials,
     ) {
         let broker = |cluster: &palisade_core::config::Cluster| {
             cluster.witness.as_ref().map(|witness| witness.broker.clone())

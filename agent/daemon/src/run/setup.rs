@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use palisade_broker::Access;
+use palisade_broker::BrokerCredentials;
 use palisade_core::config::{Cluster, ConfigWithText, KeyRef, MachineId};
 use palisade_os::{config_file, secret};
 use palisade_proto::HostId;
@@ -31,7 +31,7 @@ pub(crate) struct Setup {
     /// Tells whether a reload changed anything about the witness; not the secret itself.
     pub(crate) witness_fingerprint: Option<[u8; 32]>,
     /// How to be let in by the telemetry broker.
-    pub(crate) telemetry: Access,
+    pub(crate) telemetry: BrokerCredentials,
     /// The fence devices.
     pub(crate) devices: Vec<Known>,
 }
@@ -56,8 +56,12 @@ impl Setup {
         if let Some(configured) = &cluster.witness {
             let of_cluster = (!cluster.sites.is_empty()).then(|| keyring.clone());
             let (keyring, mut fingerprint) = self::keyring(&cluster, &configured.keys)?;
-            let broker =
-                Access::load("witness", &configured.broker, configured.login.as_ref(), &mut fingerprint)?;
+            let broker = BrokerCredentials::load(
+                "witness",
+                &configured.broker,
+                configured.login.as_ref(),
+                &mut fingerprint,
+            )?;
             if of_cluster.is_some() {
                 fingerprint.update(of_keys.finish().as_ref());
             }
@@ -104,6 +108,6 @@ fn keyring(cluster: &Cluster, keys: &[KeyRef]) -> Result<(Keyring, digest::Conte
 }
 
 /// How to be let in by the telemetry broker; without telemetry there is nothing to know.
-pub fn telemetry_access(cluster: &Cluster) -> Result<Access, String> {
-    Ok(cluster.telemetry.as_ref().map(Access::of_telemetry).transpose()?.unwrap_or_default())
+pub fn telemetry_access(cluster: &Cluster) -> Result<BrokerCredentials, String> {
+    Ok(cluster.telemetry.as_ref().map(BrokerCredentials::for_telemetry).transpose()?.unwrap_or_default())
 }

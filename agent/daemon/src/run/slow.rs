@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use palisade_broker::Session;
+use palisade_broker::SessionStatus;
 use palisade_client::notes::NoteHead;
 use palisade_core::EngineInput;
 use palisade_core::config::Cluster;
@@ -52,7 +52,7 @@ pub(crate) struct Commands {
     /// Absent without telemetry.
     pub(crate) telemetry: Option<mpsc::Sender<Tell>>,
     /// Whether the session with its broker stands.
-    pub(crate) monitored: Arc<Session>,
+    pub(crate) monitored: Arc<SessionStatus>,
     /// Where events are kept for it.
     pub(crate) spool: Outlet,
     pub(crate) control: mpsc::Sender<Control>,
@@ -101,7 +101,7 @@ pub(crate) enum Control {
 }
 
 /// How to reach the telemetry broker, and the outbox's other end, for the spool.
-pub(crate) type Monitoring = (palisade_broker::Access, mpsc::WeakSender<Tell>);
+pub(crate) type Monitoring = (palisade_broker::BrokerCredentials, mpsc::WeakSender<Tell>);
 
 /// An MQTT session to begin; the one before ended when its sender was dropped.
 pub(crate) struct Brokered<A, T> {
@@ -171,7 +171,7 @@ pub(crate) fn spawn(runtime: Runtime, start: Start) -> io::Result<(Commands, Eve
     let name = start.cluster.host(start.me.host).map_or("", |host| &host.name);
     let teller = telemetry::Teller { host: name.to_owned(), life: start.me.id.to_string() };
     let (spool, seat) = telemetry::outlet(teller, start.counters.clone());
-    let monitored = Arc::new(Session::default());
+    let monitored = Arc::new(SessionStatus::default());
     let session = monitored.clone();
     let news = Arc::new(Notify::new());
     let has_news = news.clone();
@@ -296,7 +296,7 @@ struct Controller {
     members: Members,
     replies: mpsc::Sender<ControlReply>,
     sessions: Vec<tokio::task::JoinHandle<()>>,
-    monitored: Arc<Session>,
+    monitored: Arc<SessionStatus>,
     spool: Spooling,
     listening: Listening,
     peers: Listeners,

@@ -56,11 +56,11 @@ fn agent(port: u16, dir: &TempDir) -> (Agent, impl Future<Output = ()>) {
     let ends = (tell.downgrade(), outbox, None);
     let agent = Agent { outlet, tell: Some(tell), counters: counters.clone() };
     let session = async move {
-        let session = Session::default();
+        let session = SessionStatus::default();
         super::run(
             &cluster(port),
             "a",
-            Access::default(),
+            BrokerCredentials::default(),
             &session,
             ends,
             keeper,
@@ -81,7 +81,7 @@ struct Central {
 impl Central {
     fn new(port: u16) -> Self {
         let mut options = MqttOptions::new("central", "127.0.0.1", port);
-        options.set_max_packet_size(palisade_broker::SENT_MAX, palisade_broker::SENT_MAX);
+        options.set_max_packet_size(palisade_broker::MAX_SENT_BYTES, palisade_broker::MAX_SENT_BYTES);
         let (client, events) = AsyncClient::new(options, 8);
         Self { client, events }
     }

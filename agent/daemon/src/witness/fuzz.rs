@@ -47,7 +47,7 @@ pub fn witness_answer(bytes: &[u8]) {
             talk.open(bytes.rest()).is_none(),
             "an answer of the witness was accepted without a valid key"
         );
-        talk.hear(Publish::new(TOPIC, QoS::AtMostOnce, bytes.rest()));
+        talk.on_message(Publish::new(TOPIC, QoS::AtMostOnce, bytes.rest()));
         return assert!(heard.try_recv().is_err() && talk.unanswered.len() == UNANSWERED_MAX);
     }
     let mut expected = Vec::new();
@@ -102,5 +102,5 @@ fn answer(talk: &mut Asking, bytes: &mut FuzzInput<'_>, expected: &mut Vec<Witne
     if sound && let Ok(answer) = wire::decode_answer(start.0, seq, &message) {
         expected.push(answer);
     }
-    talk.hear(publish);
+    talk.on_message(publish);
 }

@@ -106,7 +106,7 @@ fn asks_are_answered_again_after_the_broker_was_away() {
         let session = async move {
             let access = Access {
                 keyring: ring(),
-                broker: palisade_broker::Access::default(),
+                broker: palisade_broker::BrokerCredentials::default(),
                 of_cluster: Some(ring()),
             };
             super::run(&cluster(port), me(), access, session_way, outbox, answers, session_counters)
@@ -161,7 +161,7 @@ fn asks_are_answered_again_after_the_broker_was_away() {
 #[test]
 fn safe_10_a_round_trip_of_half_a_lease_is_an_alarm() {
     let way = Transport::default();
-    way.session.begin().set(None);
+    way.session.begin_session().set_failure(None);
     way.measured(Duration::from_millis(499));
     assert_eq!(way.alarm(palisade_proto::Duration::ms(1000)), None);
     for _ in 0..32 {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use miniz_oxide::DataFormat;
 use miniz_oxide::deflate::core::{CompressorOxide, TDEFLFlush, compress_to_output};
-use palisade_broker::{Session, Settings, Talk};
+use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
 use palisade_client::Status;
 use palisade_client::order::is_valid_name;
 use palisade_client::order::signed::OrderAnswer;
@@ -51,23 +51,23 @@ pub(crate) struct Outgoing {
     pub(crate) message: String,
 }
 
-pub(super) fn settings(telemetry: &Telemetry) -> Result<Settings, String> {
-    Ok(Settings {
+pub(super) fn settings(telemetry: &Telemetry) -> Result<SessionSettings, String> {
+    Ok(SessionSettings {
         broker: telemetry.broker.clone(),
         client_id: format!("palisade-web-{}", random_id().map_err(|refusal| refusal.detail)?),
-        access: palisade_broker::Access::of_telemetry(telemetry)?,
+        credentials: palisade_broker::BrokerCredentials::for_telemetry(telemetry)?,
         keep_alive: KEEP_ALIVE,
         last_will: None,
-        queue: 16,
+        queue_capacity: 16,
     })
 }
 
-pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, app: &App) {
-    let session = Session::default();
+pub(super) async fn read(settings: SessionSettings, outbox: mpsc::Receiver<Outgoing>, app: &App) {
+    let session = SessionStatus::default();
     let broker = settings.broker.to_string();
     let watch = async {
         loop {
-            let trouble = session.trouble().map(|why| format!("the broker {broker} is unreachable: {why}"));
+            let trouble = session.failure().map(|why| format!("the broker {broker} is unreachable: {why}"));
             lock(&app.clusters).trouble = trouble;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -83,7 +83,7 @@ pub(super) async fn read(settings: Settings, outbox: mpsc::Receiver<Outgoing>, a
     };
     tokio::select! {
         () = tidy => {}
-        () = palisade_broker::keep(settings, &session, outbox, Listener::new(app, Path::new(kept::LASTING))) => {}
+        () = palisade_broker::run_session(settings, &session, outbox, Listener::new(app, Path::new(kept::LASTING))) => {}
         () = watch => {}
     }
 }
@@ -259,31 +259,31 @@ fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<
     Some(report)
 }
 
-impl Talk for Listener<'_> {
-    type Out = Outgoing;
+impl SessionHandler for Listener<'_> {
+    type Outgoing = Outgoing;
 
     /// The longest message that an agent sends.
-    const HEARD_MAX: usize = palisade_broker::SENT_MAX;
+    const MAX_RECEIVED_BYTES: usize = palisade_broker::MAX_SENT_BYTES;
 
     fn topic(&self) -> Option<&str> {
         Some("palisade/+/host/+/state")
     }
 
-    fn connected(&mut self, client: &AsyncClient) {
+    fn on_connected(&mut self, client: &AsyncClient) {
         for topic in ["palisade/+/event", "palisade/+/host/+/order"] {
             // The queue of a new connection has room.
             drop(client.try_subscribe(topic, QoS::AtMostOnce));
         }
     }
 
-    fn say(&mut self, order: Outgoing, client: &AsyncClient) {
+    fn publish(&mut self, order: Outgoing, client: &AsyncClient) {
         let topic = format!("palisade/{}/command", order.cluster);
         // If it is lost, the order gets no answer, and says so.
         drop(client.try_publish(topic, QoS::AtLeastOnce, false, order.message));
     }
 
     /// A message that is not valid changes nothing. So its host becomes unknown in time.
-    fn hear(&mut self, publish: Publish) {
+    fn on_message(&mut self, publish: Publish) {
         let levels: Vec<&str> = publish.topic.split('/').collect();
         if !levels.iter().all(|level| is_valid_name(level)) {
             return;
@@ -301,7 +301,7 @@ impl Talk for Listener<'_> {
         self.remember_hosts();
     }
 
-    fn turned(&mut self) {
+    fn after_event(&mut self) {
         self.remember_hosts();
     }
 }

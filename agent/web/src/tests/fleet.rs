@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use palisade_broker::Talk as _;
+use palisade_broker::SessionHandler as _;
 use palisade_os::sync::lock;
 use palisade_testing::run;
 use rumqttc::{Publish, QoS};
@@ -22,7 +22,7 @@ fn state_message(status: &Status, age_s: i64) -> String {
 
 fn publish(listener: &mut Listener<'_>, cluster: &str, host: &str, payload: &str, retain: bool) {
     let topic = format!("palisade/{cluster}/host/{host}/state");
-    listener.hear(Publish { retain, ..Publish::new(topic, QoS::AtMostOnce, payload) });
+    listener.on_message(Publish { retain, ..Publish::new(topic, QoS::AtMostOnce, payload) });
 }
 
 #[test]

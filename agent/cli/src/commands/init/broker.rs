@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use palisade_broker::{Access, Settings};
+use palisade_broker::{BrokerCredentials, SessionSettings};
 use palisade_core::config::quote_toml;
 use palisade_core::config::{self, Cluster, SecretRef};
 use palisade_os::secret;
@@ -302,21 +302,21 @@ impl Broker {
             Ok((user.to_owned(), Zeroizing::new(password.to_owned())))
         });
         let tls = self.ca.as_deref().map(|ca| {
-            palisade_broker::tls::of_ca(ca).ok_or_else(|| {
+            palisade_broker::tls::from_ca_pem(ca).ok_or_else(|| {
                 other("the broker's CA file on the witness's machine has no valid certificate".to_owned())
             })
         });
-        let settings = Settings {
+        let settings = SessionSettings {
             broker,
             client_id: format!("palisade-init-{}", std::process::id()),
-            access: Access { login: login.transpose()?, tls: tls.transpose()? },
+            credentials: BrokerCredentials { login: login.transpose()?, tls: tls.transpose()? },
             keep_alive: KEEP_ALIVE,
             last_will: None,
-            queue: 1,
+            queue_capacity: 1,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| other(error.to_string()))?;
-        let Err(error) = runtime.block_on(settings.log_in()) else { return Ok(()) };
+        let Err(error) = runtime.block_on(settings.test_login()) else { return Ok(()) };
         let is_login = matches!(
             error,
             ConnectionError::ConnectionRefused(

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use palisade_broker::{Session, Settings, Talk};
+use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
 use palisade_client::Status;
 use palisade_client::order::signed::SignableOrder;
 use palisade_client::order_effect::{AcceptedFenceOrder, EFFECT_TIMEOUT, EffectProgress, OrderEffect};
@@ -17,7 +17,7 @@ use crate::command::{Ended, Failure, print};
 const UNREPORTED: Duration = Duration::from_secs(25);
 
 /// `sent`: when the order was first sent.
-pub(super) async fn to_its_end(written: &SignableOrder, settings: Settings, sent: Instant) -> Ended {
+pub(super) async fn to_its_end(written: &SignableOrder, settings: SessionSettings, sent: Instant) -> Ended {
     let order = AcceptedFenceOrder::new(&written.subject, None);
     let effect = match () {
         () if written.kind == OrderKind::Fence => OrderEffect::Fenced(order),
@@ -29,10 +29,10 @@ pub(super) async fn to_its_end(written: &SignableOrder, settings: Settings, sent
         topic: format!("palisade/{}/host/{}/state", written.cluster, written.recipient_host),
         newest,
     };
-    let (session, (_silent, outbox)) = (Session::default(), mpsc::channel(1));
+    let (session, (_silent, outbox)) = (SessionStatus::default(), mpsc::channel(1));
     let ended = tokio::select! {
         ended = result(effect, states, sent) => ended,
-        () = palisade_broker::keep(settings, &session, outbox, talk) => None,
+        () = palisade_broker::run_session(settings, &session, outbox, talk) => None,
     };
     ended.unwrap_or_else(|| {
         let SignableOrder { recipient_host: to, subject: about, .. } = written;
@@ -80,22 +80,22 @@ struct States {
     newest: watch::Sender<Option<Status>>,
 }
 
-impl Talk for States {
-    type Out = ();
+impl SessionHandler for States {
+    type Outgoing = ();
 
     /// As much as an agent publishes.
-    const HEARD_MAX: usize = palisade_broker::SENT_MAX;
+    const MAX_RECEIVED_BYTES: usize = palisade_broker::MAX_SENT_BYTES;
 
     fn topic(&self) -> Option<&str> {
         Some(&self.topic)
     }
 
-    fn connected(&mut self, _: &AsyncClient) {}
+    fn on_connected(&mut self, _: &AsyncClient) {}
 
-    fn say(&mut self, (): (), _: &AsyncClient) {}
+    fn publish(&mut self, (): (), _: &AsyncClient) {}
 
     /// A last will is not a status.
-    fn hear(&mut self, publish: Publish) {
+    fn on_message(&mut self, publish: Publish) {
         self.newest.send_replace(serde_json::from_slice(&publish.payload).ok());
     }
 }

@@ -96,9 +96,10 @@ impl Site {
         let cluster = self.cluster(name);
         let own = cluster.telemetry.as_ref().unwrap().broker.tls.as_ref().unwrap();
         let tls = tls::load(own, &mut ring::digest::Context::new(&ring::digest::SHA256));
-        let access = Access { login: None, tls: Some(tls.unwrap_or_else(|error| panic!("{error}"))) };
+        let access =
+            BrokerCredentials { login: None, tls: Some(tls.unwrap_or_else(|error| panic!("{error}"))) };
         let session = async move {
-            let session = Session::default();
+            let session = SessionStatus::default();
             super::super::run(&cluster, name, access, &session, ends, keeper, counters, Default::default())
                 .await;
         };

@@ -14,19 +14,19 @@ type Credentials = (String, Zeroizing<String>);
 
 /// The secrets for a session with a broker, from the files that the configuration names.
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct BrokerCredentials {
     /// User and password, if the broker asks for them.
     pub login: Option<Credentials>,
     /// Whom to believe, and how to be believed; there if and only if the broker's address says so.
     pub tls: Option<Arc<rustls::ClientConfig>>,
 }
 
-impl Access {
+impl BrokerCredentials {
     /// For the telemetry broker.
     ///
     /// # Errors
     /// A file cannot be read, or is not valid.
-    pub fn of_telemetry(telemetry: &Telemetry) -> Result<Self, String> {
+    pub fn for_telemetry(telemetry: &Telemetry) -> Result<Self, String> {
         // Its session begins anew at each reload.
         let mut fingerprint = digest::Context::new(&digest::SHA256);
         Self::load("telemetry", &telemetry.broker, telemetry.login.as_ref(), &mut fingerprint)
