@@ -1,6 +1,6 @@
 //! Recognises the systemd units with which Debian starts PostgreSQL.
 
-use palisade_postgres::Cluster as Database;
+use palisade_postgres::PgCluster as Database;
 
 /// A unit such as `postgresql@15-main.service`, or `postgresql.service`.
 pub(crate) struct DatabaseUnit {

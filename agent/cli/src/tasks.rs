@@ -133,6 +133,6 @@ pub(crate) fn login() -> Task<Zeroizing<Vec<u8>>> {
     Task::read_by(&["login"], |password| Ok(Zeroizing::new(password)))
 }
 
-pub(crate) fn receive_database(cluster: &palisade_postgres::Cluster, files: &[Packed<'_>]) -> Task<()> {
+pub(crate) fn receive_database(cluster: &palisade_postgres::PgCluster, files: &[Packed<'_>]) -> Task<()> {
     Task::new(&["database-receive", &cluster.to_string()]).with(parcel::pack(files))
 }

@@ -32,7 +32,7 @@ use palisade_core::action::ReplicaOrder;
 use palisade_core::config::part::CustomReplica;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::wait::{self, pause};
-use palisade_postgres::Error as PostgresError;
+use palisade_postgres::SettingError as PostgresError;
 use palisade_proto::HostId;
 
 /// The exit status of `status` for data that accepts no writes on this host (Linux Standard Base).
@@ -114,7 +114,7 @@ pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
 }
 
 /// Whether a keeper may be running for this database. A killed keeper leaves its socket behind, but releases its lock.
-fn has_keeper(cluster: &palisade_postgres::Cluster) -> bool {
+fn has_keeper(cluster: &palisade_postgres::PgCluster) -> bool {
     match std::fs::File::open(keeper_socket(cluster).with_added_extension("lock")) {
         Ok(lock) => lock.try_lock().is_err(),
         // Callers wait until the keeper is gone, and a lock that cannot be opened does not prove that.
@@ -122,7 +122,7 @@ fn has_keeper(cluster: &palisade_postgres::Cluster) -> bool {
     }
 }
 
-fn keeper_socket(cluster: &palisade_postgres::Cluster) -> PathBuf {
+fn keeper_socket(cluster: &palisade_postgres::PgCluster) -> PathBuf {
     let folder = Path::new(palisade_client::AGENT_SOCKET).parent().unwrap_or(Path::new("/"));
     palisade_client::replication::keeper_socket(folder, "postgres", &cluster.to_string())
 }
@@ -134,7 +134,7 @@ fn keeper_socket(cluster: &palisade_postgres::Cluster) -> PathBuf {
 pub fn end_keepers() -> Result<(), String> {
     let order = serde_json::to_string(&ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating))
         .map_err(|error| error.to_string())?;
-    for cluster in palisade_postgres::Cluster::all()?.iter().filter(|cluster| has_keeper(cluster)) {
+    for cluster in palisade_postgres::PgCluster::list()?.iter().filter(|cluster| has_keeper(cluster)) {
         let socket = keeper_socket(cluster);
         UnixStream::connect(&socket)
             .and_then(|mut keeper| writeln!(keeper, "{order}"))
@@ -238,7 +238,7 @@ impl NoStore {
         match self {
             Self::Postgres(PostgresError::NoSuchCluster(_)) => Ok(true),
             // A typing error on a host without a server must not keep the workload from running elsewhere.
-            Self::Postgres(PostgresError::Settings { cluster, .. }) => Ok(!cluster.may_run()?),
+            Self::Postgres(PostgresError::Unreadable { cluster, .. }) => Ok(!cluster.may_be_running()?),
             Self::Arguments(_) => Ok(false),
         }
     }

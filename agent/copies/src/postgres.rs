@@ -49,7 +49,7 @@ use monitor::Monitor;
 use nix::unistd::Pid;
 use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
 use palisade_core::action::ReplicaOrder;
-use palisade_postgres::files::CORRUPT_FILE;
+use palisade_postgres::files::CORRUPT_DATA_MARKER;
 use palisade_proto::HostId;
 use palisade_proto::replication::SyncSet;
 use positions::PositionsFile;
@@ -90,7 +90,9 @@ struct Keeper {
 }
 
 impl Postgres {
-    pub(crate) fn find(cluster: palisade_postgres::Cluster) -> Result<Self, palisade_postgres::Error> {
+    pub(crate) fn find(
+        cluster: palisade_postgres::PgCluster,
+    ) -> Result<Self, palisade_postgres::SettingError> {
         Ok(Self { server: Server::find(cluster)?, keeper: None })
     }
 
@@ -142,7 +144,7 @@ impl Keeper {
             Some(_) if self.primary.is_some() => Process::Primary,
             Some(_) => Process::Unexpected(self.server.configured(settings)),
         };
-        let is_corrupt = palisade_os::file::exists(&self.server.config.join(CORRUPT_FILE))?;
+        let is_corrupt = palisade_os::file::exists(&self.server.config.join(CORRUPT_DATA_MARKER))?;
         let awaits_recovery = matches!(server, Process::Stopped) && self.server.awaits_recovery();
         Ok(Found { file: self.file()?, server, is_corrupt, awaits_recovery })
     }

@@ -17,8 +17,8 @@ pub use origin::{Origin, examine};
 use palisade_os::file::with_path;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd;
-use palisade_postgres::Cluster;
-use palisade_postgres::files::START_FILE;
+use palisade_postgres::PgCluster;
+use palisade_postgres::files::START_CONF_FILE;
 use palisade_proto::HostId;
 pub use port::Route;
 pub use saved::{put_back, save};
@@ -27,26 +27,26 @@ use crate::copy_file::CopyFile;
 pub use crate::postgres::hand_back::{prove_writes, remove_settings};
 
 /// Whether Debian starts the cluster at boot.
-pub fn set_autostart(cluster: &Cluster, is_on: bool) -> Result<(), String> {
-    let path = cluster.config_folder().join(START_FILE);
+pub fn set_autostart(cluster: &PgCluster, is_on: bool) -> Result<(), String> {
+    let path = cluster.config_folder().join(START_CONF_FILE);
     fs::write(&path, if is_on { "auto\n" } else { "manual\n" }).map_err(with_path(&path))?;
     reload_units();
     Ok(())
 }
 
 /// Stops an earlier replica on the host `me`, and marks it so that it never starts. Its keeper sets it aside before it copies the new data.
-pub fn discard_replica(cluster: &Cluster, me: HostId) -> Result<(), String> {
+pub fn discard_replica(cluster: &PgCluster, me: HostId) -> Result<(), String> {
     stop(cluster)?;
-    CopyFile::discarded(me).write(&cluster.data()?)
+    CopyFile::discarded(me).write(&cluster.data_dir()?)
 }
 
-/// systemd's generator reads [`START_FILE`], and makes the link of the unit anew.
+/// systemd's generator reads [`START_CONF_FILE`], and makes the link of the unit anew.
 fn reload_units() {
     drop(systemd::daemon_reload());
 }
 
 /// Stops the cluster without Palisade.
-pub fn stop(cluster: &Cluster) -> Result<(), String> {
+pub fn stop(cluster: &PgCluster) -> Result<(), String> {
     if !cluster.is_running()? {
         return Ok(());
     }
@@ -59,7 +59,7 @@ pub fn stop(cluster: &Cluster) -> Result<(), String> {
 }
 
 /// Starts the cluster without Palisade.
-pub fn start(cluster: &Cluster) -> Result<(), String> {
+pub fn start(cluster: &PgCluster) -> Result<(), String> {
     if cluster.is_running()? {
         return Ok(());
     }
@@ -67,12 +67,15 @@ pub fn start(cluster: &Cluster) -> Result<(), String> {
     if cluster.is_running()? {
         return Ok(());
     }
-    let why =
-        cluster.data().ok().and_then(|data| cluster.last_error(&data)).or(started.err().map(String::from));
+    let why = cluster
+        .data_dir()
+        .ok()
+        .and_then(|data| cluster.last_error(&data))
+        .or(started.err().map(String::from));
     Err(format!("PostgreSQL {cluster} does not start: {}", why.unwrap_or_default()))
 }
 
-fn control(cluster: &Cluster) -> Command {
+fn control(cluster: &PgCluster) -> Command {
     let mut command = Command::new("pg_ctlcluster");
     command.args([&cluster.version.to_string(), &cluster.name]);
     command

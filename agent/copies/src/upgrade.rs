@@ -16,8 +16,8 @@ use palisade_client::format_versions::MAJOR_UPGRADE;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess, with_path};
 use palisade_os::wait;
-use palisade_postgres::files::ServerMarks;
-use palisade_postgres::{Cluster, OWNER};
+use palisade_postgres::files::ServerMarkerFiles;
+use palisade_postgres::{OWNER_USER, PgCluster};
 use palisade_proto::HostId;
 use places::Places;
 use serde::{Deserialize, Serialize};
@@ -34,9 +34,9 @@ pub struct Upgrade {
     /// Its name in cluster.toml.
     pub workload: String,
     /// The previous cluster.
-    pub old: Cluster,
+    pub old: PgCluster,
     /// The cluster with the new major version.
-    pub new: Cluster,
+    pub new: PgCluster,
     /// The host whose data is upgraded.
     pub origin: String,
     /// Whether pgBackRest saves the database.
@@ -57,7 +57,7 @@ impl Upgrade {
     /// Fails if this host lacks the new version.
     pub fn check_programs(&self) -> Result<(), String> {
         let version = self.new.version;
-        match self.new.program_file("pg_upgrade").exists() {
+        match self.new.program_path("pg_upgrade").exists() {
             true => Ok(()),
             false => {
                 Err(format!("PostgreSQL {version} is not installed. Run `apt install postgresql-{version}`"))
@@ -67,7 +67,7 @@ impl Upgrade {
 
     /// Fails if the new cluster has no place on this host.
     pub fn check_places(&self) -> Result<(), String> {
-        let (new, Cluster { version, name }) = (&self.new, &self.new);
+        let (new, PgCluster { version, name }) = (&self.new, &self.new);
         if new.exists() {
             return Err(format!(
                 "a PostgreSQL cluster {new} exists already. If you do not need its data, run `pg_dropcluster --stop {version} {name}`"
@@ -107,7 +107,7 @@ impl Upgrade {
         record.new_cluster()?;
         record.write()?;
         become_owner()?;
-        marks::mark_empty(&self.old.data()?, &record.places.data, me)
+        marks::mark_empty(&self.old.data_dir()?, &record.places.data, me)
     }
 
     /// Runs `pg_upgrade`. Returns what is left for an operator.
@@ -118,7 +118,7 @@ impl Upgrade {
 
     /// Whether the new cluster may have writes of its own. Fails if the previous cluster is gone.
     pub fn may_have_writes(&self, me: HostId) -> Result<bool, String> {
-        let old = self.old.data().ok().filter(|data| data.join("PG_VERSION").exists());
+        let old = self.old.data_dir().ok().filter(|data| data.join("PG_VERSION").exists());
         let old =
             old.ok_or_else(|| format!("PostgreSQL {} no longer exists, so there is no way back", self.old))?;
         let record = self.record()?;
@@ -197,7 +197,7 @@ impl Record {
 ///
 /// The program that keeps a copy ends some time after the configuration has dropped its cluster. Until then, it may start the server.
 /// Afterwards, this process has the rights of the data's owner.
-pub fn await_end(cluster: &Cluster) -> Result<(), String> {
+pub fn await_end(cluster: &PgCluster) -> Result<(), String> {
     if !wait::until_true(END_TIMEOUT, POLL_INTERVAL, || {
         !crate::has_keeper(cluster) && cluster.is_running().is_ok_and(|is_running| !is_running)
     }) {
@@ -205,11 +205,11 @@ pub fn await_end(cluster: &Cluster) -> Result<(), String> {
     }
     become_owner()?;
     // A killed server leaves this file. Debian's programs then ask the port, and take the server of the other version for this one.
-    let pid_file = cluster.setting("external_pid_file").ok().filter(|file| !file.is_empty());
-    pid_file.map_or(Ok(()), |file| ServerMarks.remove(file.as_ref()).map_err(with_path(file.as_ref())))
+    let pid_file = cluster.read_setting("external_pid_file").ok().filter(|file| !file.is_empty());
+    pid_file.map_or(Ok(()), |file| ServerMarkerFiles.remove(file.as_ref()).map_err(with_path(file.as_ref())))
 }
 
 /// Root follows no link in the folders of PostgreSQL, which their owner can change.
 fn become_owner() -> Result<(), String> {
-    crate::become_user(OWNER)
+    crate::become_user(OWNER_USER)
 }

@@ -6,7 +6,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::job_processes;
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
-use palisade_postgres::files::Generated;
+use palisade_postgres::files::GeneratedFiles;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::hooks::After;
@@ -54,7 +54,7 @@ impl Leftover {
     pub(crate) fn remove(&self) -> Result<Option<String>, String> {
         match self {
             Self::Path(path) if PrivateFiles.owns(path) || !exists(path) => remove(path)?,
-            Self::Path(path) => match Generated(path.parent().unwrap_or(path)).claim(path) {
+            Self::Path(path) => match GeneratedFiles(path.parent().unwrap_or(path)).claim(path) {
                 Ok(file) => file.remove().map_err(with_path(path))?,
                 // Release 0.3 has noted paths that an administrator may have used since.
                 Err(_) => {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use crate::Cluster;
+use crate::PgCluster;
 
 /// So much of the end of a log is read (SAFE-12).
 const TAIL_BYTES: u64 = 256 << 10;
@@ -16,7 +16,7 @@ const OF_CLIENTS: [&str; 4] =
 /// What went wrong before such a line is over.
 const ALL_IS_WELL: [&str; 2] = ["database system is ready to accept", "started streaming WAL"];
 
-impl Cluster {
+impl PgCluster {
     /// The last error with which the server, or its connection to the primary, has ended, unless that has worked since.
     #[must_use]
     pub fn last_error(&self, data: &Path) -> Option<String> {

@@ -10,13 +10,13 @@ pub struct Lsn(pub u64);
 impl Lsn {
     /// By how many bytes this position lies after the other one, if it does.
     #[must_use]
-    pub fn since(self, earlier: Self) -> u64 {
+    pub fn bytes_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
     /// The name of the file with the byte at this position, without the eight digits of its timeline.
     #[must_use]
-    pub fn segment(self, segment_bytes: u64) -> String {
+    pub fn segment_name(self, segment_bytes: u64) -> String {
         format!("{:08X}{:08X}", self.0 >> 32, (self.0 & 0xffff_ffff) / segment_bytes.max(1))
     }
 }
@@ -47,8 +47,8 @@ mod tests {
     fn a_position_names_its_file_for_each_size_of_segments() {
         let position: Lsn = "16/B374D848".parse().unwrap();
         assert_eq!(position.to_string(), "16/B374D848");
-        assert_eq!(position.segment(16 << 20), "00000016000000B3");
-        assert_eq!(position.segment(1 << 30), "0000001600000002");
+        assert_eq!(position.segment_name(16 << 20), "00000016000000B3");
+        assert_eq!(position.segment_name(1 << 30), "0000001600000002");
         assert!("16".parse::<Lsn>().is_err());
     }
 }

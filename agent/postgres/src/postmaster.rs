@@ -11,32 +11,33 @@ use nix::unistd::Pid;
 use palisade_os::file::{self, ReadError};
 use palisade_os::host;
 
-use crate::{Cluster, Running};
+use crate::{PgCluster, RunningServer};
 
 /// The main process of the server in a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Postmaster {
+pub enum PostmasterState {
     /// No server runs. A server that was killed may have left `postmaster.pid` and some child processes behind.
     Absent,
     /// A server runs, and `postmaster.pid` describes it.
-    Running(Running),
+    Running(RunningServer),
     /// A server runs, but `postmaster.pid` does not describe it. Its port and its state are unknown.
     WithoutPidFile(Pid),
 }
 
-impl Postmaster {
+impl PostmasterState {
     /// Looks for the server of this data directory.
     ///
     /// # Errors
     /// The process table cannot be read, so it is unknown whether a server runs.
     pub fn find(data: &Path) -> Result<Self, ReadError> {
-        if let Some(running) = Running::in_folder(data) {
+        if let Some(running) = RunningServer::from_data_dir(data) {
             return Ok(Self::Running(running));
         }
         for process in ServerProcess::all()? {
             if process.uses(data)? {
                 // The server may have started since the file was read.
-                return Ok(Running::in_folder(data).map_or(Self::WithoutPidFile(process.pid), Self::Running));
+                return Ok(RunningServer::from_data_dir(data)
+                    .map_or(Self::WithoutPidFile(process.pid), Self::Running));
             }
         }
         Ok(Self::Absent)
@@ -53,20 +54,20 @@ impl Postmaster {
     }
 }
 
-impl Cluster {
+impl PgCluster {
     /// Whether a server of this cluster runs, with or without its `postmaster.pid`.
     ///
     /// # Errors
     /// The process table cannot be read.
     pub fn is_running(&self) -> Result<bool, ReadError> {
-        Ok(self.running().is_some() || self.data_in_use()?.is_some())
+        Ok(self.running_server().is_some() || self.running_data_dir()?.is_some())
     }
 
     /// The data directory of a running server that was started with this cluster's configuration. No file of the cluster is read.
     ///
     /// # Errors
     /// The process table cannot be read.
-    pub fn data_in_use(&self) -> Result<Option<PathBuf>, ReadError> {
+    pub fn running_data_dir(&self) -> Result<Option<PathBuf>, ReadError> {
         let option = format!("config_file={}", self.config_file().display());
         let server = ServerProcess::all()?.into_iter().find(|process| process.arguments.contains(&option));
         Ok(server.and_then(|process| process.data_argument().map(Path::to_owned)))

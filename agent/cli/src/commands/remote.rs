@@ -69,7 +69,7 @@ enum Step {
     /// Read a configuration from standard input, and print which of its workloads cannot run on this host, and why.
     Unable,
     /// Read the configuration of a PostgreSQL cluster from standard input, and give it to the cluster of this host.
-    DatabaseReceive { cluster: palisade_postgres::Cluster },
+    DatabaseReceive { cluster: palisade_postgres::PgCluster },
     /// Print the workloads that already run on this host while its agent is not running.
     Running,
     /// Stop the workloads that already run on this host while its agent is not running, and disable their automatic start.

@@ -14,7 +14,7 @@ use palisade_guests::deletion::{self, Deleted, Remains};
 use palisade_guests::processors::{self, Misfits};
 use palisade_jobs::backup::BackupHere;
 use palisade_os::config_file::accepted;
-use palisade_postgres::Cluster;
+use palisade_postgres::PgCluster;
 use palisade_proto::HostId;
 use zeroize::Zeroizing;
 
@@ -95,18 +95,18 @@ tasks! {
     fn read_services(configuration: &str, name: &str) -> ServiceStates { ServiceStates::read(configuration, name) }
     fn return_services(configuration: &str, name: &str, states: &ServiceStates) -> () { states.apply(configuration, name) }
 
-    fn database_facts(cluster: &Cluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }
-    fn check_database_needs(cluster: &Cluster, needs: &Needs) -> Findings { needs.check(cluster) }
+    fn database_facts(cluster: &PgCluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }
+    fn check_database_needs(cluster: &PgCluster, needs: &Needs) -> Findings { needs.check(cluster) }
     fn listen(route: &Route) -> () { route.listen() }
     fn connect(route: &Route) -> () { route.connect() }
-    fn save_database_configuration(cluster: &Cluster) -> () { setup::save(cluster) }
-    fn prepare_database(cluster: &Cluster, needs: &Needs) -> () { setup::prepare(cluster, needs) }
-    fn discard_replica(cluster: &Cluster, host: &HostId) -> () { setup::discard_replica(cluster, *host) }
-    fn restore_database_configuration(cluster: &Cluster) -> () { setup::put_back(cluster) }
-    fn start_database(cluster: &Cluster) -> () { setup::start(cluster) }
-    fn remove_database_settings(cluster: &Cluster, is_primary: &bool) -> () { setup::remove_settings(cluster, *is_primary) }
-    fn enable_database(cluster: &Cluster) -> () { setup::set_autostart(cluster, true) }
-    fn prove_database_writes(cluster: &Cluster) -> Option<String> { setup::prove_writes(cluster) }
+    fn save_database_configuration(cluster: &PgCluster) -> () { setup::save(cluster) }
+    fn prepare_database(cluster: &PgCluster, needs: &Needs) -> () { setup::prepare(cluster, needs) }
+    fn discard_replica(cluster: &PgCluster, host: &HostId) -> () { setup::discard_replica(cluster, *host) }
+    fn restore_database_configuration(cluster: &PgCluster) -> () { setup::put_back(cluster) }
+    fn start_database(cluster: &PgCluster) -> () { setup::start(cluster) }
+    fn remove_database_settings(cluster: &PgCluster, is_primary: &bool) -> () { setup::remove_settings(cluster, *is_primary) }
+    fn enable_database(cluster: &PgCluster) -> () { setup::set_autostart(cluster, true) }
+    fn prove_database_writes(cluster: &PgCluster) -> Option<String> { setup::prove_writes(cluster) }
 
     fn check_upgrade(upgrade: &Upgrade) -> () {
         upgrade.check_programs()?;
@@ -118,9 +118,9 @@ tasks! {
     fn create_upgrade(upgrade: &Upgrade) -> () { me(upgrade).and_then(|_| upgrade.create()) }
     fn rehearse_upgrade(upgrade: &Upgrade) -> Option<String> { upgrade.rehearse() }
     fn reserve_upgrade(upgrade: &Upgrade) -> () { upgrade.reserve(me(upgrade)?) }
-    fn await_database_end(cluster: &Cluster) -> () { upgrade::await_end(cluster) }
+    fn await_database_end(cluster: &PgCluster) -> () { upgrade::await_end(cluster) }
     fn convert_data(upgrade: &Upgrade) -> Option<String> { upgrade.convert(me(upgrade)?) }
-    fn analyze_data(cluster: &Cluster) -> () { upgrade::analyze(cluster) }
+    fn analyze_data(cluster: &PgCluster) -> () { upgrade::analyze(cluster) }
     fn may_have_writes(upgrade: &Upgrade) -> bool { upgrade.may_have_writes(me(upgrade)?) }
     fn release_upgrade(upgrade: &Upgrade) -> () { upgrade.release() }
     fn remove_upgrade(upgrade: &Upgrade) -> () { upgrade.remove() }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use palisade_os::file::{self, ReadError};
-use palisade_postgres::files::UNARCHIVED_FILE;
+use palisade_postgres::files::UNARCHIVED_WAL_FILE;
 
 use super::lineage::is_segment;
 use super::server::Server;
@@ -21,10 +21,10 @@ pub(super) fn note_gap(server: &Server) -> Result<(), String> {
     let mut files = waiting(&server.data)?;
     files.retain(|name| is_segment(name));
     // With `always`, the standby archives them.
-    if files.is_empty() || server.has_own_archive() || server.cluster.setting("archive_mode")? != "on" {
+    if files.is_empty() || server.has_own_archive() || server.cluster.read_setting("archive_mode")? != "on" {
         return Ok(());
     }
-    let list = server.config.join(UNARCHIVED_FILE);
+    let list = server.config.join(UNARCHIVED_WAL_FILE);
     files.extend(file::read_text_or_empty(&list)?.lines().map(str::to_owned));
     files.sort_unstable();
     files.dedup();
@@ -32,7 +32,7 @@ pub(super) fn note_gap(server: &Server) -> Result<(), String> {
 }
 
 pub(super) fn gap_in_words(server: &Server) -> Option<String> {
-    let list = server.config.join(UNARCHIVED_FILE);
+    let list = server.config.join(UNARCHIVED_WAL_FILE);
     list.exists().then(|| {
         format!(
             "your `archive_command` has not archived all WAL before another host took over, so your archive has a gap. Make a new base backup, or archive the files that {} lists from pg_wal. Then delete that list",

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use palisade_postgres::{COPY_ROLE, OWNER, Running};
+use palisade_postgres::{OWNER_USER, REPLICATION_ROLE, RunningServer};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -70,16 +70,21 @@ impl Client {
         let options = |own| format!("{OPTIONS} {own} -c statement_timeout={}", QUERY_TIMEOUT.as_millis());
         match target {
             Target::There { address, port, password } => {
-                config.hostaddr(*address).port(*port).user(COPY_ROLE).password(password).dbname("postgres");
+                config
+                    .hostaddr(*address)
+                    .port(*port)
+                    .user(REPLICATION_ROLE)
+                    .password(password)
+                    .dbname("postgres");
                 // That host may die during a long query.
                 config.keepalives_idle(LOGIN_TIMEOUT).keepalives_interval(LOGIN_TIMEOUT);
                 Self::connect(config.tcp_user_timeout(LOGIN_TIMEOUT * 3).options(options(OPTIONS_THERE)))
             }
             Target::Here { data, database } => {
-                let running = Running::in_folder(data);
+                let running = RunningServer::from_data_dir(data);
                 let running =
                     running.ok_or_else(|| Failure::NotReady("PostgreSQL is not running".to_owned()))?;
-                config.host_path(&running.sockets).port(running.port).user(OWNER).dbname(database);
+                config.host_path(&running.socket_dir).port(running.port).user(OWNER_USER).dbname(database);
                 Self::connect(config.options(options(OPTIONS_HERE))).map_err(|failure| match failure {
                     _ if !running.is_ready => Failure::NotReady(failure.into()),
                     Failure::Refused(_) | Failure::Crowded(_) | Failure::NotReady(_) | Failure::Broken(_) => {
@@ -151,9 +156,9 @@ impl Drop for Client {
 }
 
 /// Whether the server starts a process for a new client. That process answers before it asks who the client is.
-pub(super) fn takes_connections(running: &Running) -> bool {
+pub(super) fn takes_connections(running: &RunningServer) -> bool {
     let greet = || {
-        let mut stream = UnixStream::connect(running.sockets.join(format!(".s.PGSQL.{}", running.port)))?;
+        let mut stream = UnixStream::connect(running.socket_dir.join(format!(".s.PGSQL.{}", running.port)))?;
         stream.set_read_timeout(Some(LOGIN_TIMEOUT))?;
         stream.write_all(&SSL_REQUEST)?;
         stream.read_exact(&mut [0])

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use palisade_postgres::files::FileKind;
+use palisade_postgres::files::ConfigFileOwnership;
 
 use super::libraries::Preloads;
 use super::upkeep::Instance;
@@ -90,5 +90,5 @@ fn stays_on_host(site: &Instance, path: &Path) -> bool {
     let folder = site.cluster.config_folder();
     let inside = path.strip_prefix(&folder).or_else(|_| path.strip_prefix(&site.data));
     let names = inside.unwrap_or_else(|_| Path::new(path.file_name().unwrap_or_default()));
-    FileKind::of(names) != FileKind::Shared
+    ConfigFileOwnership::from_path(names) != ConfigFileOwnership::Shared
 }

@@ -5,7 +5,7 @@
 //! a single host, and the WAL carries neither to the standbys: data checksums with `pg_checksums`, and the size of WAL segments with
 //! `pg_resetwal`. The remaining sizes in the control file are fixed when PostgreSQL is compiled, and a server refuses data with other ones.
 
-use palisade_postgres::Control;
+use palisade_postgres::ControlData;
 use serde::Deserialize;
 
 use super::remote::Remote;
@@ -22,7 +22,7 @@ impl DataFormat {
     pub(super) const QUERY: &str = "select current_setting('data_checksums') = 'on' as has_checksums, \
         pg_size_bytes(current_setting('wal_segment_size')) as segment_bytes";
 
-    pub(super) fn from_control(control: &Control) -> Self {
+    pub(super) fn from_control(control: &ControlData) -> Self {
         Self { has_checksums: control.has_checksums, segment_bytes: control.segment_bytes }
     }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_os::time::checked_unix_ms;
-use palisade_postgres::files::{LOST_WRITES_FILE, OTHER_COLLATIONS_FILE};
+use palisade_postgres::files::{ACCEPT_COLLATIONS_FILE, LOST_WRITES_MARKER};
 use palisade_proto::replication::ReplicaState;
 
 use super::lineage::Lineage;
@@ -105,7 +105,7 @@ impl Keeper {
             if *data == Data::Recovery { "recovers from an archive at its next start" } else { "is stopped" };
         does.clone_into(&mut self.details.activity);
         self.standby.answered = Instant::now();
-        let is_readable = self.server.cluster.setting("port").map_err(String::from);
+        let is_readable = self.server.cluster.read_setting("port").map_err(String::from);
         self.details.takeover_obstacle = is_readable.and(probe::has_room(&self.server)).err();
         self.details.max_takeover_ms = u64::try_from(QUICKEST_TAKEOVER.as_millis()).ok();
         let stopped =
@@ -153,7 +153,7 @@ impl Keeper {
         if self.replica.positions.is_ahead && !matches!(self.link(), Link::Outdated(_)) {
             return Some(IS_AHEAD.to_owned());
         }
-        let folder = std::fs::read_to_string(self.server.config.join(LOST_WRITES_FILE)).ok()?;
+        let folder = std::fs::read_to_string(self.server.config.join(LOST_WRITES_MARKER)).ok()?;
         Path::new(&folder).exists().then(|| {
             format!(
                 "its old replica in {folder} has acknowledged writes that the primary lacks. Save them if you need them, and then remove that folder"
@@ -194,7 +194,7 @@ impl Keeper {
 
 /// After an upgrade of the operating system, a replica can sort text in another way than its indexes.
 pub(super) fn other_collation(server: &Server, session: &mut Session) -> Result<Option<String>, String> {
-    let accepted = server.config.join(OTHER_COLLATIONS_FILE);
+    let accepted = server.config.join(ACCEPT_COLLATIONS_FILE);
     Ok(session.other_collation()?.filter(|_| !accepted.exists()).map(|other| {
         format!(
             "the C library of this host may sort text in another way ({other}), so PostgreSQL could miss rows here. Upgrade both hosts, \

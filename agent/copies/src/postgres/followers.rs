@@ -138,7 +138,8 @@ impl Follower {
         if hangs {
             self.must_reach = end;
         }
-        let is_near = standby.is_some_and(|standby| standby.is_streaming && end.since(flushed) < NEAR_BYTES);
+        let is_near =
+            standby.is_some_and(|standby| standby.is_streaming && end.bytes_since(flushed) < NEAR_BYTES);
         if standby.is_some() && !self.is_suspect && flushed >= self.must_reach && (is_waited_for || is_near) {
             self.followed = now;
             return Some(true);

@@ -10,8 +10,10 @@ use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::time::unix_now;
-use palisade_postgres::files::{Generated, KEEP_FILE, KEPT_FILE, MIXED_FILE};
-use palisade_postgres::is_used;
+use palisade_postgres::files::{
+    GeneratedFiles, KEEP_OLD_DATA_MARKER, MIXED_DATA_MARKER, OLD_DATA_KEPT_MARKER,
+};
+use palisade_postgres::has_user_data;
 
 use super::old_copy::{self, NEW, OldCopy};
 use super::probe::ROOM;
@@ -35,7 +37,7 @@ impl Outdated {
         old: Old,
         old_copy: &OldCopy<'_>,
     ) -> Result<Self, String> {
-        if old != Old::Remove && is_used(&server.data)? && is_other_database(server, primary)? {
+        if old != Old::Remove && has_user_data(&server.data)? && is_other_database(server, primary)? {
             keep_old(server)?;
         }
         move_aside(server, old_copy).map(Self)
@@ -49,11 +51,11 @@ impl Outdated {
 
 /// Decides for good that the old copy is kept.
 pub(super) fn keep_old(server: &Server) -> Result<(), String> {
-    if exists(&server.config.join(KEEP_FILE))? || !exists(&server.data.join("PG_VERSION"))? {
+    if exists(&server.config.join(KEEP_OLD_DATA_MARKER))? || !exists(&server.data.join("PG_VERSION"))? {
         return Ok(());
     }
     write_if_changed(
-        &server.config.join(KEEP_FILE),
+        &server.config.join(KEEP_OLD_DATA_MARKER),
         &make_aside(server, "before")?.display().to_string(),
         0o600,
     )
@@ -62,27 +64,32 @@ pub(super) fn keep_old(server: &Server) -> Result<(), String> {
 /// Whether an earlier attempt has left the old copy in a state that only a copy of all data can follow.
 pub(super) fn is_needed(server: &Server) -> bool {
     // A mark that cannot be read must not permit a rewind.
-    [KEEP_FILE, MIXED_FILE].into_iter().any(|name| exists(&server.config.join(name)).unwrap_or(true))
+    [KEEP_OLD_DATA_MARKER, MIXED_DATA_MARKER]
+        .into_iter()
+        .any(|name| exists(&server.config.join(name)).unwrap_or(true))
 }
 
 /// Fails if a later release has written one of the marks.
 pub(super) fn check_marks(server: &Server) -> Result<(), String> {
     let check = |name| REPLICA_MARKERS.check_file_version(&server.config.join(name));
-    [MIXED_FILE, KEEP_FILE, KEPT_FILE].into_iter().try_for_each(check).map_err(|error| error.to_string())
+    [MIXED_DATA_MARKER, KEEP_OLD_DATA_MARKER, OLD_DATA_KEPT_MARKER]
+        .into_iter()
+        .try_for_each(check)
+        .map_err(|error| error.to_string())
 }
 
 /// The new copy has all its files.
 pub(super) fn finish(server: &Server) -> Result<(), String> {
     check_marks(server)?;
-    [MIXED_FILE, KEPT_FILE].into_iter().try_for_each(|name| server.remove_generated(name))
+    [MIXED_DATA_MARKER, OLD_DATA_KEPT_MARKER].into_iter().try_for_each(|name| server.remove_generated(name))
 }
 
 pub(super) fn is_mixed(server: &Server) -> bool {
-    server.config.join(MIXED_FILE).exists()
+    server.config.join(MIXED_DATA_MARKER).exists()
 }
 
 pub(super) fn begin_to_mix(server: &Server) -> Result<(), String> {
-    write_if_changed(&server.config.join(MIXED_FILE), "", 0o600)
+    write_if_changed(&server.config.join(MIXED_DATA_MARKER), "", 0o600)
 }
 
 /// Copies everything from the primary.
@@ -128,7 +135,7 @@ pub(super) fn copy_all(server: &Server, primary: &mut Remote<'_>, old: Old) -> R
     old_copy::move_in(&new, data, || tablespaces.move_in(cluster))?;
     remove_new()?;
     // It is only shown, and the new replica is complete.
-    let kept_aside = fs::read_to_string(server.config.join(KEPT_FILE)).ok();
+    let kept_aside = fs::read_to_string(server.config.join(OLD_DATA_KEPT_MARKER)).ok();
     Ok(Done { what: "all data was copied from the primary".to_owned(), kept_aside })
 }
 
@@ -147,13 +154,13 @@ pub(super) fn tablespaces(
 fn is_other_database(server: &Server, primary: &mut Remote<'_>) -> Result<bool, String> {
     let system = primary.system()?;
     // A copy that is being replaced has no control file.
-    let own = server.cluster.control(&server.data);
-    Ok(own.map_or_else(|_| !server.config.join(MIXED_FILE).exists(), |own| own.system != system))
+    let own = server.cluster.read_control_data(&server.data);
+    Ok(own.map_or_else(|_| !server.config.join(MIXED_DATA_MARKER).exists(), |own| own.system_id != system))
 }
 
 /// Moves an old copy that has to be kept out of the way.
 fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
-    let file = server.config.join(KEEP_FILE);
+    let file = server.config.join(KEEP_OLD_DATA_MARKER);
     if !exists(&file)? {
         return Ok(());
     }
@@ -164,7 +171,7 @@ fn move_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), String> {
         .move_to(Path::new(&kept))
         .map_err(|why| format!("{why}. To give up the old replica, delete {}", file.display()))?;
     eprintln!("the old replica is kept in {kept}");
-    let earlier = Generated(&server.config).claim(&server.config.join(KEPT_FILE));
+    let earlier = GeneratedFiles(&server.config).claim(&server.config.join(OLD_DATA_KEPT_MARKER));
     earlier.and_then(|earlier| earlier.replace_with(&file)).map_err(with_path(&file))?;
     sync_folder(&server.config)
 }
@@ -180,7 +187,7 @@ pub(super) fn make_aside(server: &Server, what: &str) -> Result<PathBuf, String>
 pub(super) fn places_aside(server: &Server, ending: &str) -> Result<[PathBuf; 2], String> {
     let data = server.data.canonicalize().map_err(with_path(&server.data))?;
     let name = format!("{}.{ending}", server.cluster.name);
-    Ok([data, server.cluster.usual_data()].map(|data| data.with_file_name(&name)))
+    Ok([data, server.cluster.default_data_dir()].map(|data| data.with_file_name(&name)))
 }
 
 pub(super) fn make_first([first, second]: [PathBuf; 2]) -> Result<PathBuf, String> {

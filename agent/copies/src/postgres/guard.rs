@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_os::file::{self, Durability, FileAccess};
-use palisade_postgres::files::{AUTO_FILE, SETTINGS_FILE, SLOTS_FILE};
+use palisade_postgres::files::{AUTO_CONF_FILE, SETTINGS_FILE, SLOT_SETTINGS_FILE};
 
 use super::relied::{AT_START, FIXED, OWN, PLACES, forbids, misplaced};
 use super::server::Server;
@@ -79,7 +79,7 @@ impl Guard {
         let now = Instant::now();
         self.differs_since = (!is_in_effect).then(|| self.differs_since.unwrap_or(now));
         let is_overdue = self.differs_since.is_some_and(|since| now > since + RELOAD_TIME);
-        let altered = fs::metadata(server.data.join(AUTO_FILE)).and_then(|file| file.modified()).ok();
+        let altered = fs::metadata(server.data.join(AUTO_CONF_FILE)).and_then(|file| file.modified()).ok();
         let has_reloaded = self.read.as_ref().is_none_or(|(_, before, _)| *before != loaded);
         let is_due =
             self.read.as_ref().is_none_or(|(at, _, before)| now > *at + FILES_INTERVAL || *before != altered);
@@ -226,7 +226,7 @@ fn lines(session: &mut Session) -> Result<Vec<Line>, String> {
 
 /// A line that has the last word about a setting, and must not.
 fn overriding<'a>(lines: &'a [Line], own_file: &str) -> Option<&'a Line> {
-    let is_own = |line: &Line| line.file == own_file || line.file.ends_with(SLOTS_FILE);
+    let is_own = |line: &Line| line.file == own_file || line.file.ends_with(SLOT_SETTINGS_FILE);
     let names = OWN
         .into_iter()
         .chain(["synchronous_commit"])
@@ -291,7 +291,7 @@ pub(super) fn with_name(file: &[u8], is_on: bool) -> Vec<u8> {
 /// `pg_rewind` and `pg_basebackup` bring the `postgresql.auto.conf` of the other host, which must not win over our settings even for a moment.
 /// PostgreSQL writes this file itself, with one setting on each line.
 pub(super) fn forget_copied_settings(server: &Server) -> Result<(), String> {
-    let path = server.data.join(AUTO_FILE);
+    let path = server.data.join(AUTO_CONF_FILE);
     let old = file::read_if_exists(&path)?.unwrap_or_default();
     // A value may have the encoding of its database.
     let lines = old.split_inclusive(|byte| *byte == b'\n');

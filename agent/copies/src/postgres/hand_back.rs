@@ -6,8 +6,10 @@ use std::path::Path;
 
 use palisade_os::destroy::OwnershipCheck;
 use palisade_os::file;
-use palisade_postgres::Cluster;
-use palisade_postgres::files::{FileKind, POSITIONS_FILE, REPLACED_FOLDER, ServerMarks};
+use palisade_postgres::PgCluster;
+use palisade_postgres::files::{
+    ConfigFileOwnership, REPLACED_CONFIG_FOLDER, ServerMarkerFiles, WAL_POSITIONS_FILE,
+};
 
 use super::configuration::OFFER_FILE;
 use super::server::{ROLE, Server};
@@ -19,7 +21,7 @@ use crate::copy_file::CopyFile;
 use crate::files::{with_path, write_if_changed};
 
 const LISTENS: &str = "\nlisten_addresses = '*' # as under Palisade\n";
-const KEEPER_FILES: [&str; 2] = [POSITIONS_FILE, OFFER_FILE];
+const KEEPER_FILES: [&str; 2] = [WAL_POSITIONS_FILE, OFFER_FILE];
 
 /// Owns the files with these names in a folder of data.
 struct KeeperFiles;
@@ -34,7 +36,7 @@ impl OwnershipCheck for KeeperFiles {
 ///
 /// # Errors
 /// A text for people.
-pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String> {
+pub fn remove_settings(cluster: &PgCluster, is_primary: bool) -> Result<(), String> {
     crate::upgrade::await_end(cluster)?;
     let server = Server::find(cluster.clone())?;
     if let Some(pid) = server.postmaster()?.pid() {
@@ -46,7 +48,9 @@ pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String
     for path in [file::list(&server.config)?, file::list(&server.config.join("conf.d"))?].concat() {
         let name = path.strip_prefix(&server.config).unwrap_or(&path);
         // That folder has files of the administrator.
-        if FileKind::of(name) == FileKind::Generated && name != REPLACED_FOLDER {
+        if ConfigFileOwnership::from_path(name) == ConfigFileOwnership::Generated
+            && name != REPLACED_CONFIG_FOLDER
+        {
             server.remove_generated(&name.to_string_lossy())?;
         }
     }
@@ -62,20 +66,20 @@ pub fn remove_settings(cluster: &Cluster, is_primary: bool) -> Result<(), String
         return server.make_standby();
     }
     // Clients on other hosts have reached it until now.
-    if relied::forbids("listen_addresses", &cluster.setting("listen_addresses")?) {
+    if relied::forbids("listen_addresses", &cluster.read_setting("listen_addresses")?) {
         let main = cluster.config_file();
         let appended = File::options().append(true).open(&main);
         appended.and_then(|mut file| file.write_all(LISTENS.as_bytes())).map_err(with_path(&main))?;
     }
-    ServerMarks.remove(&server.standby_signal()).map_err(with_path(&server.standby_signal()))
+    ServerMarkerFiles.remove(&server.standby_signal()).map_err(with_path(&server.standby_signal()))
 }
 
 /// Proves that the running server commits a write, and drops the role of the replicas. Returns why that role has stayed, if it has.
 ///
 /// # Errors
 /// A text for people.
-pub fn prove_writes(cluster: &Cluster) -> Result<Option<String>, String> {
-    crate::become_user(palisade_postgres::OWNER)?;
+pub fn prove_writes(cluster: &PgCluster) -> Result<Option<String>, String> {
+    crate::become_user(palisade_postgres::OWNER_USER)?;
     let mut session = Session::open(&Server::find(cluster.clone())?, ROLE)?;
     session.write_as_client()?;
     if session.role()?.is_empty() {

@@ -216,7 +216,7 @@ pub(super) fn names_in(list: &str) -> impl Iterator<Item = &str> {
 }
 
 fn is_installed(site: &Instance, search_path: &str, name: &str) -> bool {
-    let program = site.cluster.program_file("postgres");
+    let program = site.cluster.program_path("postgres");
     let libdir = program.parent().unwrap_or(&program).with_file_name("lib");
     let expand = |name: &str| -> PathBuf {
         Path::new(name)

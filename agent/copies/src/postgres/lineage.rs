@@ -11,7 +11,7 @@ use palisade_client::replication::REPLICA_FILE;
 use palisade_core::status::WalPosition;
 use palisade_os::file;
 use palisade_postgres::Lsn;
-use palisade_postgres::files::{POSITIONS_FILE, RESTORED_AT};
+use palisade_postgres::files::{RESTORED_AT_MARKER, WAL_POSITIONS_FILE};
 use ring::digest::{SHA256, digest};
 
 use super::positions::Positions;
@@ -62,7 +62,7 @@ pub(super) fn examine(
         return Err("it is not promoted yet".to_owned());
     }
     let (folder, segment_bytes) =
-        (server.data.join("pg_wal"), server.cluster.control(&server.data)?.segment_bytes);
+        (server.data.join("pg_wal"), server.cluster.read_control_data(&server.data)?.segment_bytes);
     let difference = compare(&folder, segment_bytes, end, &theirs, has_the_same(primary))?;
     let Some(why) = difference.or(is_stuck.then_some(IS_STUCK)) else {
         let timeline =
@@ -90,7 +90,7 @@ pub(super) fn examine(
                 // The primary has recycled that WAL.
                 Some(_) => {
                     let file = primary.ask(&format!(
-                        "select encode(pg_read_binary_file('{POSITIONS_FILE}', 0, 1048576, true), 'escape')"
+                        "select encode(pg_read_binary_file('{WAL_POSITIONS_FILE}', 0, 1048576, true), 'escape')"
                     ))?;
                     let there = serde_json::from_str::<Positions>(&file).ok();
                     there.zip(own.newest_write_ms).is_some_and(|(there, ms)| there.has_gone_back(seen, ms))
@@ -131,7 +131,7 @@ pub(super) fn fate(history: &str, seen: &WalPosition) -> Fate {
         Some((
             words.next()?.parse::<u32>().ok()?,
             words.next()?.parse::<Lsn>().ok()?,
-            line.contains(RESTORED_AT),
+            line.contains(RESTORED_AT_MARKER),
         ))
     };
     let ends: Vec<_> = history.lines().filter_map(read).collect();
@@ -189,7 +189,7 @@ pub(super) fn is_restored(data: &Path) -> bool {
         .trim_end()
         .lines()
         .next_back()
-        .is_some_and(|last| last.contains(RESTORED_AT))
+        .is_some_and(|last| last.contains(RESTORED_AT_MARKER))
 }
 
 /// A missing folder is an error too, because no WAL would compare as equal to the primary's.
@@ -225,7 +225,7 @@ fn compare_records(
 ) -> Result<Option<&'static str>, String> {
     let last = Lsn(end.0.saturating_sub(1));
     let holds =
-        |name: &str, position: Lsn| is_segment(name) && name.ends_with(&position.segment(segment_bytes));
+        |name: &str, position: Lsn| is_segment(name) && name.ends_with(&position.segment_name(segment_bytes));
     // The primary's own timeline has the highest number.
     let Some(their_file) = theirs.iter().rfind(|name| holds(name, last)) else {
         return Ok((!theirs.iter().any(|name| holds(name, end)))
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn safe_13_only_a_restore_gives_up_what_a_primary_has_had() {
         let (promoted, restored) =
-            ("no recovery target specified", format!("before 2026-12-30{RESTORED_AT}noon"));
+            ("no recovery target specified", format!("before 2026-12-30{RESTORED_AT_MARKER}noon"));
         for (history, expected) in [
             (format!("1\t0/10\t{promoted}\n\n2\t0/80"), Fate::Passed),
             (format!("1\t0/10\t{promoted}\n\n2\t0/80\t{promoted}\n\n3\t0/90"), Fate::Passed),
@@ -328,7 +328,7 @@ mod tests {
         let write = |name, text: &str| fs::write(data.path().join("pg_wal").join(name), text).unwrap();
         fs::create_dir(data.path().join("pg_wal")).unwrap();
         assert!(!is_restored(data.path()));
-        let restored = format!("1\t0/8\tbefore 2026-12-30{RESTORED_AT}noon\n");
+        let restored = format!("1\t0/8\tbefore 2026-12-30{RESTORED_AT_MARKER}noon\n");
         write(HISTORY, &restored);
         assert!(is_restored(data.path()));
         write("00000003.history", &format!("{restored}\n2\t0/9\tno recovery target specified\n"));

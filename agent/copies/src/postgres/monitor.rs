@@ -201,9 +201,15 @@ impl Reader {
         )?;
         let [received, applied] = [received, applied].map(|position| position?.parse().ok());
         let files = pending::judge(&mut session, cluster, self.files.take())?;
-        let minimums = || cluster.control(data).ok().filter(|_| is_standby).map(|control| control.minimums);
+        let minimums = || {
+            cluster
+                .read_control_data(data)
+                .ok()
+                .filter(|_| is_standby)
+                .map(|control| control.standby_minimums)
+        };
         let changes = files.changes(minimums);
-        let mut restart_pending = programs::replaced(pid, &cluster.program_file("postgres"));
+        let mut restart_pending = programs::replaced(pid, &cluster.program_path("postgres"));
         restart_pending.truncate(ENTRIES_MAX);
         restart_pending.extend(changes.iter().take(ENTRIES_MAX).map(pending::Change::words));
         let lowered = changes.iter().filter(|change| change.is_lowered());

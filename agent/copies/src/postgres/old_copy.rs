@@ -14,8 +14,8 @@ use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::{CopiedFile, NEW_REPLICA_FOLDER, OwnershipCheck, PrivateFiles, rename_no_replace};
 use palisade_os::file::{ReadError, exists, list};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::{AUTO_FILE, FileKind, POSITIONS_FILE};
-use palisade_postgres::{Cluster, LOST_AND_FOUND, Places, bytes_in, is_mount_point};
+use palisade_postgres::files::{AUTO_CONF_FILE, ConfigFileOwnership, WAL_POSITIONS_FILE};
+use palisade_postgres::{DataFolders, LOST_AND_FOUND, PgCluster, folder_size, is_mount_point};
 
 use super::full_copy::Outdated;
 use super::probe::ROOM;
@@ -53,7 +53,7 @@ const OF_POSTGRES: [&str; 34] = [
     "pg_twophase",
     WAL,
     "pg_xact",
-    AUTO_FILE,
+    AUTO_CONF_FILE,
     "postmaster.opts",
     "postmaster.pid",
     "recovery.conf",
@@ -63,15 +63,15 @@ const OF_POSTGRES: [&str; 34] = [
     "tablespace_map",
     "tablespace_map.old",
     REPLICA_FILE,
-    POSITIONS_FILE,
+    WAL_POSITIONS_FILE,
     ENCLOSED,
 ];
 /// The letters in the name of a file of the WAL.
 const SEGMENT_NAME: usize = 24;
 
 pub(super) struct OldCopy<'a> {
-    cluster: &'a Cluster,
-    places: Places,
+    cluster: &'a PgCluster,
+    places: DataFolders,
     /// The name in the data directory below which the server writes its log.
     log: Option<PathBuf>,
 }
@@ -95,8 +95,8 @@ impl OwnershipCheck for OutdatedFiles<'_> {
 
 impl<'a> OldCopy<'a> {
     /// Creates the data directory and the folder of the WAL if they are missing, as on a new disk.
-    pub(super) fn find(cluster: &'a Cluster, data: &Path) -> Result<Self, String> {
-        let places = Places::of(data)?;
+    pub(super) fn find(cluster: &'a PgCluster, data: &Path) -> Result<Self, String> {
+        let places = DataFolders::read(data)?;
         for folder in [&places.data].into_iter().chain(&places.wal).filter(|folder| !folder.is_dir()) {
             DirBuilder::new().mode(0o700).create(folder).map_err(|error| {
                 format!(
@@ -106,20 +106,20 @@ impl<'a> OldCopy<'a> {
             })?;
         }
         for folder in [&places.data].into_iter().chain(&places.wal).chain(places.tablespaces.values()) {
-            if let Some(other) = cluster.other_in(folder)? {
+            if let Some(other) = cluster.other_cluster_in(folder)? {
                 return Err(format!(
                     "PostgreSQL cluster {other} also has files in {}. Give one of the clusters another folder",
                     folder.display()
                 ));
             }
         }
-        let collects = cluster.setting("logging_collector").is_ok_and(|collects| collects == "on");
-        let log = cluster.setting("log_directory").ok().filter(|_| collects).map(PathBuf::from);
+        let collects = cluster.read_setting("logging_collector").is_ok_and(|collects| collects == "on");
+        let log = cluster.read_setting("log_directory").ok().filter(|_| collects).map(PathBuf::from);
         let log = log.map(|log| log.strip_prefix(data).unwrap_or(&log).to_owned());
         Ok(Self { cluster, places, log })
     }
 
-    pub(super) fn places(&self) -> &Places {
+    pub(super) fn places(&self) -> &DataFolders {
         &self.places
     }
 
@@ -133,7 +133,7 @@ impl<'a> OldCopy<'a> {
         let name = name(file);
         OF_POSTGRES.contains(&name)
             || self.log.as_deref() == Some(Path::new(name))
-            || FileKind::of(Path::new(name)) == FileKind::Generated
+            || ConfigFileOwnership::from_path(Path::new(name)) == ConfigFileOwnership::Generated
     }
 
     /// The files in the data directory that are not PostgreSQL's, by their paths in it. A link or an unreadable folder counts as a file.
@@ -209,10 +209,10 @@ impl<'a> OldCopy<'a> {
         let is_replaced = |file: &Path| {
             OF_POSTGRES.contains(&name(file)) || (self.is_of_postgres(file) && new.join(name(file)).exists())
         };
-        let locations: Vec<PathBuf> = Places::of(data)?
+        let locations: Vec<PathBuf> = DataFolders::read(data)?
             .tablespaces
             .into_values()
-            .chain(Places::of(new)?.tablespaces.into_values())
+            .chain(DataFolders::read(new)?.tablespaces.into_values())
             .collect();
         let holds_tablespace = |file: &Path| locations.iter().any(|location| location.starts_with(file));
         let own = self.files(|file| is_replaced(file) && !holds_tablespace(file))?;
@@ -233,8 +233,11 @@ impl<'a> OldCopy<'a> {
         let files = self.files(|file| !holds_tablespace(file) && name(file) != REPLICA_FILE)?.into_iter();
         moves.extend(files.filter_map(|file| Some((kept.join(file.strip_prefix(data).ok()?), file))));
         let disk = |path: &Path| path.symlink_metadata().ok().map(|found| found.dev());
-        let needed: u64 =
-            moves.iter().filter(|(_, from)| disk(from) != disk(kept)).map(|(_, from)| bytes_in(from)).sum();
+        let needed: u64 = moves
+            .iter()
+            .filter(|(_, from)| disk(from) != disk(kept))
+            .map(|(_, from)| folder_size(from))
+            .sum();
         let free = free_bytes(kept)?;
         if needed > 0 && free < needed + ROOM {
             return Err(format!(
@@ -358,7 +361,7 @@ mod tests {
     }
 
     /// An old copy with its WAL and a tablespace elsewhere, among files of others.
-    fn disks() -> (tempfile::TempDir, Cluster) {
+    fn disks() -> (tempfile::TempDir, PgCluster) {
         let disks = tempfile::tempdir().unwrap();
         let root = disks.path();
         write(
@@ -473,7 +476,7 @@ mod tests {
         }
         let (disks, _) = disks();
         make_unreadable(&disks.path().join("data/base/1"));
-        assert!(palisade_postgres::is_used(&disks.path().join("data")).is_err());
+        assert!(palisade_postgres::has_user_data(&disks.path().join("data")).is_err());
     }
 
     #[test]

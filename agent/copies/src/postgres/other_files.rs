@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_os::destroy::{self, OwnershipCheck, remove_empty_folder};
 use palisade_os::file::{exists, list};
-use palisade_postgres::bytes_in;
+use palisade_postgres::folder_size;
 
 use super::full_copy::{self, make_first, places_aside};
 use super::old_copy::{OldCopy, move_file};
@@ -31,7 +31,7 @@ pub(super) fn set_aside(server: &Server, old_copy: &OldCopy<'_>) -> Result<(), S
         return Ok(());
     }
     let aside = make_first(places_aside(server, ASIDE)?)?;
-    let bytes: u64 = files.iter().map(|file| bytes_in(&server.data.join(file))).sum();
+    let bytes: u64 = files.iter().map(|file| folder_size(&server.data.join(file))).sum();
     // `pg_rewind` needs the room for the primary's files, even if these are only renamed.
     if free_bytes(&aside)? < bytes + ROOM {
         return Err(format!("{} has no room for the files that are not PostgreSQL's", aside.display()));

@@ -10,7 +10,7 @@ use palisade_client::format_versions::REPLICA_FILE;
 use palisade_core::status::WalPosition;
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_postgres::Lsn;
-use palisade_postgres::files::POSITIONS_FILE;
+use palisade_postgres::files::WAL_POSITIONS_FILE;
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// So many starts without a new timeline are remembered.
 const RESUMED_MAX: usize = 100;
 
-/// The content of [`POSITIONS_FILE`]. It lies in the data directory, so that it is rolled back together with the data.
+/// The content of [`WAL_POSITIONS_FILE`]. It lies in the data directory, so that it is rolled back together with the data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Positions {
     /// The host that has written the file. A new copy still has the file of its primary.
@@ -116,7 +116,7 @@ pub(super) struct PositionsFile {
 
 impl PositionsFile {
     pub(super) fn new(data: &Path) -> Self {
-        Self { path: data.join(POSITIONS_FILE), saved: Positions::default(), writer: None }
+        Self { path: data.join(WAL_POSITIONS_FILE), saved: Positions::default(), writer: None }
     }
 
     pub(super) fn read(&mut self, me: HostId) -> Positions {
@@ -205,7 +205,7 @@ mod tests {
         positions.see_primary(b, at(2, 40));
         stored.save(&positions, Saving::AndWait);
         assert_eq!(
-            std::fs::read_to_string(data.path().join(POSITIONS_FILE)).unwrap(),
+            std::fs::read_to_string(data.path().join(WAL_POSITIONS_FILE)).unwrap(),
             r#"{"format":1,"host":0,"seen_on":{"1":{"system":"7","timeline":2,"lsn":40}},"source":1,"is_ahead":false,"was_alone":false,"newest_write_ms":null,"resumed":[]}"#
         );
         assert_eq!(stored.read(a), positions);

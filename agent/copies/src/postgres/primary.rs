@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::replication::ReplicaSettings;
 use palisade_core::status::{ReplicaStatus, WalPosition};
-use palisade_postgres::{Lsn, Postmaster, State};
+use palisade_postgres::{ControlState, Lsn, PostmasterState};
 use palisade_proto::HostId;
 
 use super::followers::{self, Sender};
@@ -303,11 +303,13 @@ impl Keeper {
 
 fn life(server: &Server) -> Life {
     match server.postmaster() {
-        Ok(Postmaster::Running(running)) if running.is_stopping => Life::Stops,
+        Ok(PostmasterState::Running(running)) if running.is_stopping => Life::Stops,
         // SAFE-1: a failed reading does not prove that the server has exited.
-        Ok(Postmaster::Running(_) | Postmaster::WithoutPidFile(_)) | Err(_) => Life::Runs,
-        Ok(Postmaster::Absent) if server.state() == Some(State::StoppedPrimary) => Life::HasStopped,
-        Ok(Postmaster::Absent) => Life::HasCrashed,
+        Ok(PostmasterState::Running(_) | PostmasterState::WithoutPidFile(_)) | Err(_) => Life::Runs,
+        Ok(PostmasterState::Absent) if server.state() == Some(ControlState::StoppedPrimary) => {
+            Life::HasStopped
+        }
+        Ok(PostmasterState::Absent) => Life::HasCrashed,
     }
 }
 

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use palisade_core::status::WalPosition;
 use palisade_os::time::now_ms;
-use palisade_postgres::State;
-use palisade_postgres::files::GIVES_WAY_FILE;
+use palisade_postgres::ControlState;
+use palisade_postgres::files::YIELD_RECOVERY_MARKER;
 
 use super::client::Failure;
 use super::role::{Phase, PromotionReading, Role};
@@ -95,12 +95,12 @@ impl Keeper {
             return Err(PromotionReading::Archives);
         }
         Session::log_in(&self.server, "palisade").map_err(|failure| match failure {
-            Failure::Refused(_) | Failure::Crowded(_) => {
-                PromotionReading::RefusesLogin { accepts_writes: self.server.state() == Some(State::Primary) }
-            }
-            Failure::NotReady(_) | Failure::Broken(_) => {
-                PromotionReading::Starts { is_marked: self.server.config.join(GIVES_WAY_FILE).exists() }
-            }
+            Failure::Refused(_) | Failure::Crowded(_) => PromotionReading::RefusesLogin {
+                accepts_writes: self.server.state() == Some(ControlState::Primary),
+            },
+            Failure::NotReady(_) | Failure::Broken(_) => PromotionReading::Starts {
+                is_marked: self.server.config.join(YIELD_RECOVERY_MARKER).exists(),
+            },
         })
     }
 }

@@ -212,7 +212,7 @@ fn rewind(
         Some((position, timeline)) => keep_own_writes(server, &position, &timeline)?,
         None => None,
     };
-    let own_format = DataFormat::from_control(&server.cluster.control(&server.data)?);
+    let own_format = DataFormat::from_control(&server.cluster.read_control_data(&server.data)?);
     full_copy::begin_to_mix(server)?;
     // This check comes after the dry run, so that the replica's own writes are saved before a full copy too.
     if let Some(why) = own_format.difference_from(primary_format) {
@@ -260,7 +260,7 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
         return Ok(None);
     }
     let kept = make_aside(server, "own-writes")?;
-    let segment_bytes = server.cluster.control(&server.data)?.segment_bytes;
+    let segment_bytes = server.cluster.read_control_data(&server.data)?.segment_bytes;
     let write = || -> std::io::Result<()> {
         fs::write(kept.join("transactions.txt"), &commits)?;
         let first = segment(position, timeline, segment_bytes);
@@ -285,7 +285,7 @@ fn segment(position: &str, timeline: &str, segment_bytes: u64) -> Option<String>
     Some(format!(
         "{:08X}{}",
         timeline.parse::<u32>().ok()?,
-        position.parse::<Lsn>().ok()?.segment(segment_bytes)
+        position.parse::<Lsn>().ok()?.segment_name(segment_bytes)
     ))
 }
 

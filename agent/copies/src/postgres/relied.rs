@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use palisade_postgres::Cluster;
+use palisade_postgres::PgCluster;
 
 /// The server gets these settings on its command line, which beats every file. They do nothing on a primary, so old values often stay
 /// behind after a restore. On a standby, they would end the recovery early, delay it, or lead it to the WAL of another server.
@@ -61,7 +61,7 @@ pub(crate) fn forbids(name: &str, value: &str) -> bool {
 pub(crate) const PLACES: [&str; 2] = ["hba_file", "data_directory"];
 
 /// Why one of [`PLACES`] must not have this value for a server that runs in `data`, with the way out.
-pub(crate) fn misplaced(cluster: &Cluster, data: &Path, name: &str, value: &str) -> Option<String> {
+pub(crate) fn misplaced(cluster: &PgCluster, data: &Path, name: &str, value: &str) -> Option<String> {
     let is_not = |place: &Path| Path::new(value).canonicalize().ok() != place.canonicalize().ok();
     let hba = cluster.config_folder().join("pg_hba.conf");
     match name {

@@ -88,7 +88,7 @@ impl Reading {
     }
 
     pub(super) fn behind_bytes(self) -> u64 {
-        self.received.since(self.replayed)
+        self.received.bytes_since(self.replayed)
     }
 }
 
@@ -130,7 +130,7 @@ impl Replay {
             && (before.hold, reading.hold) == (None, None)
         {
             let ms = duration_ms(now - then).max(1);
-            let rate = reading.replayed.since(before.replayed).saturating_mul(1000) / ms;
+            let rate = reading.replayed.bytes_since(before.replayed).saturating_mul(1000) / ms;
             self.rate = self.rate.midpoint(rate).clamp(RATES.0, RATES.1);
         }
     }

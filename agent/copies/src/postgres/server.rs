@@ -13,8 +13,8 @@ use nix::unistd::Pid;
 use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file;
-use palisade_postgres::files::{Generated, ServerMarks};
-use palisade_postgres::{Cluster, Error, Postmaster, Running, State};
+use palisade_postgres::files::{GeneratedFiles, ServerMarkerFiles};
+use palisade_postgres::{ControlState, PgCluster, PostmasterState, RunningServer, SettingError};
 use palisade_proto::HostId;
 use palisade_proto::replication::SyncSet;
 
@@ -23,14 +23,14 @@ use crate::files::{sync_folder, with_path};
 use crate::hung_disk::{self, HungDisk};
 
 /// The role by which the copies follow each other.
-pub(crate) const ROLE: &str = palisade_postgres::COPY_ROLE;
+pub(crate) const ROLE: &str = palisade_postgres::REPLICATION_ROLE;
 /// The port that is assumed while the configuration cannot be read.
 const DEFAULT_PORT: u16 = 5432;
 
 /// The cluster, as `pg_lsclusters` describes it.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: PgCluster,
     pub(crate) version: String,
     pub(crate) name: String,
     /// The port of the last start, which is the same on every host.
@@ -51,7 +51,7 @@ pub(crate) fn standby_name(host: HostId) -> String {
 
 impl Server {
     /// Looks for a cluster such as `15/main`.
-    pub(crate) fn find(cluster: Cluster) -> Result<Self, Error> {
+    pub(crate) fn find(cluster: PgCluster) -> Result<Self, SettingError> {
         let (data, port) = find_data_and_port(&cluster)?;
         Ok(Self {
             version: cluster.version.to_string(),
@@ -73,7 +73,7 @@ impl Server {
 
     /// One of the programs that belong to this version. Its messages are in English.
     pub(crate) fn program(&self, name: &str) -> Command {
-        let mut program = Command::new(self.cluster.program_file(name));
+        let mut program = Command::new(self.cluster.program_path(name));
         program.env_remove("LC_ALL").env_remove("LANGUAGE").env("LC_MESSAGES", "C");
         program
     }
@@ -83,13 +83,13 @@ impl Server {
         self.data.join("PG_VERSION").exists()
     }
 
-    pub(crate) fn running(&self) -> Option<Running> {
-        Running::in_folder(&self.data)
+    pub(crate) fn running(&self) -> Option<RunningServer> {
+        RunningServer::from_data_dir(&self.data)
     }
 
     /// Finds out whether a server runs. An error means that this is unknown.
-    pub(crate) fn postmaster(&self) -> Result<Postmaster, String> {
-        Postmaster::find(&self.data)
+    pub(crate) fn postmaster(&self) -> Result<PostmasterState, String> {
+        PostmasterState::find(&self.data)
             .map_err(|why| format!("cannot tell whether PostgreSQL {} is running: {why}", self.cluster))
     }
 
@@ -108,27 +108,31 @@ impl Server {
     /// Removes one of Palisade's files from the folder of the configuration.
     pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
         let path = self.config.join(name);
-        Generated(&self.config).remove(&path).map_err(with_path(&path))
+        GeneratedFiles(&self.config).remove(&path).map_err(with_path(&path))
     }
 
     /// Ends the processes that would prevent a start: the children of a killed server, or a server that has lost its `postmaster.pid`.
     pub(crate) fn end_orphans(&self) -> Result<(), String> {
         match self.postmaster()? {
-            Postmaster::Running(_) => return Ok(()),
-            Postmaster::WithoutPidFile(_) => self.stop()?,
-            Postmaster::Absent => self.kill(),
+            PostmasterState::Running(_) => return Ok(()),
+            PostmasterState::WithoutPidFile(_) => self.stop()?,
+            PostmasterState::Absent => self.kill(),
         }
         if self.pid().is_none() && self.data.join("postmaster.pid").exists() {
             // Another process can have the number in these files by now. PostgreSQL or `pg_ctlcluster` would take it for a server.
-            drop(self.cluster.setting("external_pid_file").map(|file| ServerMarks.remove(file.as_ref())));
-            drop(ServerMarks.remove(&self.data.join("postmaster.pid")));
+            drop(
+                self.cluster
+                    .read_setting("external_pid_file")
+                    .map(|file| ServerMarkerFiles.remove(file.as_ref())),
+            );
+            drop(ServerMarkerFiles.remove(&self.data.join("postmaster.pid")));
         }
         Ok(())
     }
 
     /// Kills the server with all its processes.
     pub(crate) fn kill(&self) {
-        for pid in Running::processes(&self.data) {
+        for pid in RunningServer::processes(&self.data) {
             // It may have ended by itself.
             let _ = kill(pid, Signal::SIGKILL);
         }
@@ -173,8 +177,8 @@ impl Server {
     }
 
     /// What the last server has done with the data, if PostgreSQL can tell.
-    pub(super) fn state(&self) -> Option<State> {
-        self.cluster.control(&self.data).ok().map(|control| control.state)
+    pub(super) fn state(&self) -> Option<ControlState> {
+        self.cluster.read_control_data(&self.data).ok().map(|control| control.state)
     }
 
     pub(super) fn standby_signal(&self) -> PathBuf {
@@ -197,17 +201,19 @@ impl Server {
     }
 }
 
-fn find_data_and_port(cluster: &Cluster) -> Result<(PathBuf, u16), Error> {
-    if let Some(running) = cluster.running() {
-        return Ok((running.data, running.port));
+fn find_data_and_port(cluster: &PgCluster) -> Result<(PathBuf, u16), SettingError> {
+    if let Some(running) = cluster.running_server() {
+        return Ok((running.data_dir, running.port));
     }
     // SAFE-1: a server may be running without its `postmaster.pid`, and its configuration may have been changed or deleted since its start.
-    let in_use = cluster.data_in_use();
-    if let Some(data) = in_use.map_err(|why| Error::Settings { cluster: cluster.clone(), why: why.into() })? {
+    let in_use = cluster.running_data_dir();
+    if let Some(data) =
+        in_use.map_err(|why| SettingError::Unreadable { cluster: cluster.clone(), reason: why.into() })?
+    {
         return Ok((data, configured_port(cluster).unwrap_or(DEFAULT_PORT)));
     }
-    let usual = cluster.usual_data();
-    match cluster.setting("data_directory") {
+    let usual = cluster.default_data_dir();
+    match cluster.read_setting("data_directory") {
         Ok(data) => Ok((data.into(), configured_port(cluster).unwrap_or_default())),
         // The keeper runs even if the configuration is broken, so that it can report the error.
         Err(_) if cluster.exists() && usual.join(REPLICA_FILE).exists() => Ok((usual, DEFAULT_PORT)),
@@ -215,6 +221,6 @@ fn find_data_and_port(cluster: &Cluster) -> Result<(PathBuf, u16), Error> {
     }
 }
 
-fn configured_port(cluster: &Cluster) -> Option<u16> {
-    cluster.setting("port").ok()?.parse().ok()
+fn configured_port(cluster: &PgCluster) -> Option<u16> {
+    cluster.read_setting("port").ok()?.parse().ok()
 }

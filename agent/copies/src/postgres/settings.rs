@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use palisade_client::replication::ReplicaSettings;
 use palisade_os::sync::lock;
 use palisade_postgres::files::{
-    ARCHIVE_SCRIPT, COPY_PASSWORD_FILE, PGBACKREST_FILE, RESTORING_FILE, SETTINGS_FILE,
+    ARCHIVE_SCRIPT, LEGACY_PGBACKREST_FILE, REPLICATION_PASSWORD_FILE, RESTORING_MARKER, SETTINGS_FILE,
 };
 use palisade_proto::HostId;
 
@@ -227,7 +227,7 @@ impl Server {
 
     /// Whether a server that starts now lets no commit end, whatever other files say.
     pub(super) fn holds_commits_back(&self) -> Result<bool, String> {
-        Ok(self.cluster.setting("synchronous_standby_names")?.contains(NOBODY))
+        Ok(self.cluster.read_setting("synchronous_standby_names")?.contains(NOBODY))
     }
 
     /// The settings by which PostgreSQL sends its log to the repository of a backup.
@@ -236,7 +236,7 @@ impl Server {
             let still_archives = self.wanted("archive_command").is_some() && self.pid().is_some();
             return if still_archives { DISCARD_WAL.to_owned() } else { String::new() };
         };
-        let [restoring, config, script] = [RESTORING_FILE, PGBACKREST_FILE, ARCHIVE_SCRIPT]
+        let [restoring, config, script] = [RESTORING_MARKER, LEGACY_PGBACKREST_FILE, ARCHIVE_SCRIPT]
             .map(|name| self.config.join(name).display().to_string());
         let mut send = format!("pgbackrest --config={config} --stanza={backup} archive-push %p");
         if let Some(machine) = &settings.machine {
@@ -261,7 +261,7 @@ impl Server {
     }
 
     fn password_file(&self) -> PathBuf {
-        self.config.join(COPY_PASSWORD_FILE)
+        self.config.join(REPLICATION_PASSWORD_FILE)
     }
 
     /// Writes the file that [`Server::login`] names.

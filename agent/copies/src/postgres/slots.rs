@@ -17,8 +17,8 @@ use nix::sys::signal::{Signal, kill};
 pub(super) use own::OwnSlots;
 use palisade_os::destroy::{OwnershipCheck as _, rename_no_replace};
 use palisade_os::file;
-use palisade_postgres::files::{Generated, SLOTS_FILE};
-use palisade_postgres::{Lsn, Postmaster, Running};
+use palisade_postgres::files::{GeneratedFiles, SLOT_SETTINGS_FILE};
+use palisade_postgres::{Lsn, PostmasterState, RunningServer};
 use serde::Deserialize;
 
 use super::server::ROLE;
@@ -113,7 +113,7 @@ pub(super) fn is_streaming(here: &mut Connection) -> bool {
 
 /// A standby that names a slot which the primary lacks receives nothing. So it names none while it cannot ask the primary.
 pub(super) fn stream_without_slot(site: &Instance, here: &mut Connection, shared: &Shared) {
-    if site.cluster.config_folder().join(SLOTS_FILE).exists() && !is_streaming(here) {
+    if site.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && !is_streaming(here) {
         // The next round tries again.
         drop(configure(site, "", shared));
     }
@@ -125,10 +125,10 @@ pub(super) fn end_copying(site: &Instance) {
     if site.cluster.version < FAILOVER_SLOTS {
         return;
     }
-    if site.cluster.config_folder().join(SLOTS_FILE).exists() && remove_settings(site).is_ok() {
+    if site.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && remove_settings(site).is_ok() {
         site.reload();
     }
-    for (pid, title) in Running::titles(&site.data) {
+    for (pid, title) in RunningServer::process_titles(&site.data) {
         if title.ends_with(&format!(": {WORKER}")) {
             // It may have ended by itself.
             let _ = kill(pid, Signal::SIGTERM);
@@ -138,7 +138,7 @@ pub(super) fn end_copying(site: &Instance) {
 
 /// Removes Palisade's slots and their settings from a stopped server, which an operator may start without Palisade next.
 pub(super) fn forget_own(site: &Instance) {
-    if !matches!(Postmaster::find(&site.data), Ok(Postmaster::Absent)) {
+    if !matches!(PostmasterState::find(&site.data), Ok(PostmasterState::Absent)) {
         return;
     }
     drop(remove_settings(site));
@@ -154,7 +154,7 @@ pub(super) fn forget_own(site: &Instance) {
 
 /// Gives the server these settings, or none.
 fn configure(site: &Instance, settings: &str, shared: &Shared) -> Result<(), String> {
-    let path = site.cluster.config_folder().join(SLOTS_FILE);
+    let path = site.cluster.config_folder().join(SLOT_SETTINGS_FILE);
     let text =
         format!("# Written by the Palisade agent for failover slots. It overwrites all changes.\n{settings}");
     let wanted = (!settings.is_empty()).then_some(text);
@@ -172,8 +172,8 @@ fn configure(site: &Instance, settings: &str, shared: &Shared) -> Result<(), Str
 
 fn remove_settings(site: &Instance) -> Result<(), String> {
     let config = site.cluster.config_folder();
-    let path = config.join(SLOTS_FILE);
-    Generated(&config).remove(&path).map_err(with_path(&path))
+    let path = config.join(SLOT_SETTINGS_FILE);
+    GeneratedFiles(&config).remove(&path).map_err(with_path(&path))
 }
 
 /// The position that a query returns.

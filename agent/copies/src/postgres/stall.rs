@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{OFlag, posix_fallocate};
 use nix::libc::EOPNOTSUPP;
 use nix::unistd::Pid;
-use palisade_postgres::{Lsn, Running};
+use palisade_postgres::{Lsn, RunningServer};
 use palisade_proto::HostId;
 
 use super::lineage::is_segment;
@@ -196,7 +196,7 @@ pub(super) fn check_preconditions(
          where slot_name = '{slot}' and wal_status is distinct from 'lost' \
          and (pid is null or backend_start > now() - interval '{SLOT_HOLDER_AGE_S} s'))"
     );
-    if !server.cluster.setting("primary_slot_name")?.is_empty() && !primary.is(&is_slot_usable)? {
+    if !server.cluster.read_setting("primary_slot_name")?.is_empty() && !primary.is(&is_slot_usable)? {
         return Err(format!("the replication slot {slot} on the primary is missing, invalidated or in use"));
     }
     // Replication has its own rules in pg_hba.conf, and its own limit on connections.
@@ -209,7 +209,10 @@ pub(super) fn check_preconditions(
         primary.run_replication_command(&format!("TIMELINE_HISTORY {timeline}"))?;
     }
     probe::has_room(server)?;
-    check_segment_fits(&server.data.join("pg_wal"), server.cluster.control(&server.data)?.segment_bytes)
+    check_segment_fits(
+        &server.data.join("pg_wal"),
+        server.cluster.read_control_data(&server.data)?.segment_bytes,
+    )
 }
 
 /// The free space does not reveal a quota, a lack of inodes or a read-only folder. The test file has no name, so it is never left behind.
@@ -249,7 +252,7 @@ pub(super) fn read_starting_standby(data: &Path) -> Option<(ReplayPosition, Acti
 
 /// Finds a process by the kind in its title, such as `postgres: palisade_1: startup recovering 000000010000000000000003`.
 fn find_process(data: &Path, kind: &str) -> Option<(Pid, String)> {
-    Running::titles(data)
+    RunningServer::process_titles(data)
         .find(|(_, title)| title.splitn(3, ": ").nth(2).and_then(|rest| rest.split(' ').next()) == Some(kind))
 }
 

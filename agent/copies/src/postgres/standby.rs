@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nix::unistd::Pid;
 use palisade_core::action::ReplicaReport;
 use palisade_postgres::Lsn;
-use palisade_postgres::files::{CORRUPT_FILE, LOST_WRITES_FILE};
+use palisade_postgres::files::{CORRUPT_DATA_MARKER, LOST_WRITES_MARKER};
 use palisade_proto::replication::ReplicaState;
 
 use super::client::{Failure, takes_connections};
@@ -155,10 +155,10 @@ impl Keeper {
         eprintln!("{}", done.what);
         self.standby.source = Some((source, Instant::now() + SOURCE_POLL_INTERVAL));
         // It is there only after a scrub has found the old replica corrupt.
-        drop(self.server.remove_generated(CORRUPT_FILE));
+        drop(self.server.remove_generated(CORRUPT_DATA_MARKER));
         self.details.set_aside_folders.extend(done.kept_aside.clone());
         self.problems = Problems::default();
-        let mark = self.server.config.join(LOST_WRITES_FILE);
+        let mark = self.server.config.join(LOST_WRITES_MARKER);
         let is_open = mark.metadata().is_ok_and(|found| found.len() == 0);
         done.kept_aside.filter(|_| is_open).map_or(Ok(()), |folder| write_if_changed(&mark, &folder, 0o600))
     }
@@ -282,7 +282,8 @@ impl Keeper {
         }
         // PostgreSQL pauses when the primary has started with higher values than this server has.
         if replay.hold == Some(Hold::Paused) {
-            for (name, minimum) in self.server.cluster.control(&self.server.data)?.minimums {
+            for (name, minimum) in self.server.cluster.read_control_data(&self.server.data)?.standby_minimums
+            {
                 if session.value(&format!("show {name}"))?.parse().is_ok_and(|value: u32| value < minimum) {
                     return Ok(true);
                 }

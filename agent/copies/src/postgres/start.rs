@@ -13,8 +13,8 @@ use palisade_core::status::WalPosition;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck};
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::State;
-use palisade_postgres::files::ServerMarks;
+use palisade_postgres::ControlState;
+use palisade_postgres::files::ServerMarkerFiles;
 use palisade_proto::HostId;
 
 use super::role::{Data, Start};
@@ -49,24 +49,28 @@ impl Server {
         if self.data.join("backup_label").exists() {
             return Data::Backup;
         }
-        let Ok(control) = self.cluster.control(&self.data) else { return Data::Standby };
+        let Ok(control) = self.cluster.read_control_data(&self.data) else { return Data::Standby };
         match (control.state, lineage::newest_timeline(&self.data)) {
-            (State::StoppedPrimary, Ok(timeline)) => Data::StoppedPrimary(WalPosition {
-                system_identifier: control.system,
+            (ControlState::StoppedPrimary, Ok(timeline)) => Data::StoppedPrimary(WalPosition {
+                system_identifier: control.system_id,
                 timeline,
                 lsn: control.checkpoint.0,
             }),
-            (State::StoppedPrimary | State::Primary | State::CrashRecovery, _) => Data::CrashedPrimary,
-            (State::Standby, _) => Data::Standby,
+            (ControlState::StoppedPrimary | ControlState::Primary | ControlState::CrashRecovery, _) => {
+                Data::CrashedPrimary
+            }
+            (ControlState::Standby, _) => Data::Standby,
         }
     }
 
     /// Whether an administrator has prepared a recovery. A restore by release 0.4 has left only a `recovery.signal`.
     pub(super) fn awaits_recovery(&self) -> bool {
         // With a fault in the files, no server starts in either case.
-        let is_set = |name: &str| self.cluster.setting(name).is_ok_and(|value| !value.is_empty());
+        let is_set = |name: &str| self.cluster.read_setting(name).is_ok_and(|value| !value.is_empty());
         match (self.recovery_signal().exists(), self.data.join("backup_label").exists()) {
-            (true, is_backup) => is_backup || self.cluster.setting("restore_command") != Ok(String::new()),
+            (true, is_backup) => {
+                is_backup || self.cluster.read_setting("restore_command") != Ok(String::new())
+            }
             (false, true) => TARGETS.into_iter().any(is_set),
             (false, false) => false,
         }
@@ -139,7 +143,7 @@ impl Server {
             settings.extend(fixed);
         }
         if resumes || how == Start::Recovery {
-            ServerMarks.remove(&self.standby_signal()).map_err(with_path(&self.standby_signal()))?;
+            ServerMarkerFiles.remove(&self.standby_signal()).map_err(with_path(&self.standby_signal()))?;
         } else {
             self.make_standby()?;
         }
@@ -152,7 +156,7 @@ impl Server {
     /// The settings on which the replicas rely, and which the files have lost.
     fn corrections(&self) -> impl Iterator<Item = String> {
         let is_broken = |(name, _): &(&str, &str)| {
-            self.cluster.setting(name).is_ok_and(|value| relied::forbids(name, &value))
+            self.cluster.read_setting(name).is_ok_and(|value| relied::forbids(name, &value))
         };
         relied::AT_START.into_iter().filter(is_broken).map(|(name, value)| format!("{name}={value}"))
     }
@@ -161,10 +165,13 @@ impl Server {
     fn minimums(&self) -> Result<Vec<String>, String> {
         let mut settings = Vec::new();
         // The start shows why the control file cannot be read.
-        for (name, minimum) in
-            self.cluster.control(&self.data).map(|control| control.minimums).unwrap_or_default()
+        for (name, minimum) in self
+            .cluster
+            .read_control_data(&self.data)
+            .map(|control| control.standby_minimums)
+            .unwrap_or_default()
         {
-            if self.cluster.setting(name)?.parse().is_ok_and(|value: u32| value < minimum) {
+            if self.cluster.read_setting(name)?.parse().is_ok_and(|value: u32| value < minimum) {
                 settings.push(format!("{name}={minimum}"));
             }
         }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use nix::unistd::Pid;
 use palisade_client::replication::{ReplicaDetails, ReplicaKeeperMessage};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::{GIVES_WAY_FILE, LOST_WRITES_FILE};
+use palisade_postgres::files::{LOST_WRITES_MARKER, YIELD_RECOVERY_MARKER};
 use palisade_proto::HostId;
 
 use super::primary::PrimaryWatch;
@@ -91,11 +91,11 @@ impl Keeper {
             Step::NoteUnarchived => archive::note_gap(&self.server).unwrap_or_else(|why| eprintln!("{why}")),
             Step::Rebuild { from, old, has_lost_writes } => self.begin_rebuild(*from, *old, *has_lost_writes),
             Step::MarkGivingWay(true) => {
-                let mark = self.server.config.join(GIVES_WAY_FILE);
+                let mark = self.server.config.join(YIELD_RECOVERY_MARKER);
                 fs::write(&mark, "").map_err(with_path(&mark))?;
             }
             // A mark that stays costs one more attempt.
-            Step::MarkGivingWay(false) => drop(self.server.remove_generated(GIVES_WAY_FILE)),
+            Step::MarkGivingWay(false) => drop(self.server.remove_generated(YIELD_RECOVERY_MARKER)),
             Step::ResumeReplay => drop(self.session()?.rows("select pg_wal_replay_resume()")?),
             Step::EndQueriesThatHoldReplay => replay::end_queries_that_hold_it(self.session()?)?,
             Step::EndSlotCopies => slots::end_copying(&Instance::of(&self.server)),
@@ -167,7 +167,7 @@ impl Keeper {
         self.remembered = None;
         if has_lost_writes {
             // The old data is kept in any case.
-            write_if_changed(&self.server.config.join(LOST_WRITES_FILE), "", 0o600)
+            write_if_changed(&self.server.config.join(LOST_WRITES_MARKER), "", 0o600)
                 .unwrap_or_else(|why| eprintln!("{why}"));
         }
         self.standby = StandbyWatch { rebuild: Some(done), ..StandbyWatch::new() };
@@ -182,7 +182,7 @@ impl Keeper {
 
     fn promote_by_signal(&self, hosts: &[HostId]) -> Result<(), String> {
         let wanted = WaitsFor::Hosts(hosts.to_vec()).names(&self.replica.settings);
-        if self.server.cluster.setting("synchronous_standby_names")? != wanted {
+        if self.server.cluster.read_setting("synchronous_standby_names")? != wanted {
             return Err("Palisade cannot log in to PostgreSQL, and a file overrides its `synchronous_standby_names`. Remove that line".to_owned());
         }
         if !self.server.accepts_writes()? {

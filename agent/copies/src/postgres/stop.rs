@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_os::wait;
-use palisade_postgres::{Postmaster, Running, State};
+use palisade_postgres::{ControlState, PostmasterState, RunningServer};
 
 use self::stalled_senders::{SenderProgress, StallDetector};
 use super::archive;
@@ -67,7 +67,7 @@ impl Server {
         let mut next_look = begun + OTHERS_INTERVAL;
         let mut only_archives_since = None;
         let mut stalls = StallDetector::default();
-        while self.postmaster()? != Postmaster::Absent {
+        while self.postmaster()? != PostmasterState::Absent {
             let now = Instant::now();
             if now > begun + STOP_TIMEOUT {
                 return Err(self.with_last_error("PostgreSQL does not stop"));
@@ -87,7 +87,7 @@ impl Server {
                 }
                 // The replicas that count have each acknowledged commit already.
                 if now > begun + SESSIONS_TIMEOUT
-                    && Running::titles(&self.data).any(|(_, title)| is_session(&title))
+                    && RunningServer::process_titles(&self.data).any(|(_, title)| is_session(&title))
                 {
                     let _ = kill(pid, Signal::SIGQUIT);
                 }
@@ -99,11 +99,11 @@ impl Server {
 
     /// SAFE-1: the children of a killed server can outlive it. `postgres --single` has no checkpointer, and is left alone.
     fn kill_orphans(&self) -> Result<(), String> {
-        if !Running::titles(&self.data).any(|(_, title)| title.contains(": checkpointer")) {
+        if !RunningServer::process_titles(&self.data).any(|(_, title)| title.contains(": checkpointer")) {
             return Ok(());
         }
         let begun = Instant::now();
-        while Running::processes(&self.data).next().is_some() {
+        while RunningServer::processes(&self.data).next().is_some() {
             if begun.elapsed() > STOP_TIMEOUT {
                 return Err(self.with_last_error("PostgreSQL does not stop"));
             }
@@ -116,8 +116,8 @@ impl Server {
     /// Whether a server that stops has written its last checkpoint, and has sent it to its standbys.
     pub(super) fn only_archives(&self) -> bool {
         archive::waiting(&self.data).is_ok_and(|files| !files.is_empty())
-            && !Running::titles(&self.data).any(|(_, title)| is_sender(&title))
-            && self.state() == Some(State::StoppedPrimary)
+            && !RunningServer::process_titles(&self.data).any(|(_, title)| is_sender(&title))
+            && self.state() == Some(ControlState::StoppedPrimary)
     }
 
     /// Terminates the senders of all clients that are not replicas, and those of replicas that make no progress.
@@ -125,7 +125,7 @@ impl Server {
     /// SAFE-13: a replica that is in sync already has every commit that waited for it, so it loses none of them with its connection.
     fn end_blocking_senders(&self, stalls: &mut StallDetector) {
         let mut replica_senders = Vec::new();
-        for (pid, title) in Running::titles(&self.data) {
+        for (pid, title) in RunningServer::process_titles(&self.data) {
             if is_replica_sender(&title) {
                 replica_senders.push((pid, title));
             } else if is_sender(&title) {
@@ -136,7 +136,8 @@ impl Server {
         if replica_senders.is_empty() {
             return;
         }
-        let is_wal_complete = matches!(self.state(), Some(State::StoppedPrimary | State::Standby));
+        let is_wal_complete =
+            matches!(self.state(), Some(ControlState::StoppedPrimary | ControlState::Standby));
         for (pid, title) in replica_senders {
             let queued_bytes = stalled_senders::queued_bytes(pid);
             let progress = SenderProgress { title: title.clone(), queued_bytes, is_wal_complete };
@@ -152,7 +153,7 @@ impl Server {
     /// After SIGTERM, a sender tries to send an error message to its client, and blocks if its socket is full. Another SIGTERM interrupts
     /// that write, so the signal is repeated until the process has exited.
     pub(super) fn end_sender(&self, sender: Pid) {
-        if Running::processes(&self.data).any(|pid| pid == sender) {
+        if RunningServer::processes(&self.data).any(|pid| pid == sender) {
             wait::until_true(SENDER_EXIT_TIMEOUT, POLL_INTERVAL, || kill(sender, Signal::SIGTERM).is_err());
         }
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
-use palisade_postgres::{Cluster, Places};
+use palisade_postgres::{DataFolders, PgCluster};
 
 use super::old_copy::{NEW, move_file};
 use crate::files::{sync_folder, with_path};
@@ -20,8 +20,8 @@ pub(super) struct Tablespaces(BTreeMap<String, PathBuf>);
 impl Tablespaces {
     /// Checks that the locations are free on this host, or belong to the `old` copy.
     pub(super) fn new(
-        cluster: &Cluster,
-        old: &Places,
+        cluster: &PgCluster,
+        old: &DataFolders,
         of_primary: BTreeMap<String, PathBuf>,
     ) -> Result<Self, String> {
         for location in of_primary.values() {
@@ -62,7 +62,7 @@ impl Tablespaces {
     }
 
     /// Puts the new files in their locations.
-    pub(super) fn move_in(&self, cluster: &Cluster) -> Result<(), String> {
+    pub(super) fn move_in(&self, cluster: &PgCluster) -> Result<(), String> {
         for location in self.locations() {
             for folder in cluster.tablespace_folders(&location.join(NEW))? {
                 move_file(&folder, &location.join(folder.file_name().unwrap_or_default()))?;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
 use palisade_os::sync::lock;
-use palisade_postgres::{Cluster, Running};
+use palisade_postgres::{PgCluster, RunningServer};
 use palisade_proto::HostId;
 
 pub(super) use connection::Connection;
@@ -36,7 +36,7 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The cluster on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Instance {
-    pub(super) cluster: Cluster,
+    pub(super) cluster: PgCluster,
     pub(super) data: PathBuf,
     /// The port of the servers on all hosts.
     pub(super) port: u16,
@@ -47,8 +47,8 @@ impl Instance {
         Self { cluster: server.cluster.clone(), data: server.data.clone(), port: server.port }
     }
 
-    pub(super) fn running(&self) -> Option<Running> {
-        Running::in_folder(&self.data)
+    pub(super) fn running(&self) -> Option<RunningServer> {
+        RunningServer::from_data_dir(&self.data)
     }
 
     /// Has a running server read its files.

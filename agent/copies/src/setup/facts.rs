@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::{Cluster, Error, is_used};
+use palisade_postgres::{PgCluster, SettingError, has_user_data};
 use serde::{Deserialize, Serialize};
 
 use crate::copy_file::CopyFile;
@@ -38,16 +38,19 @@ pub struct DatabaseFacts {
 
 impl DatabaseFacts {
     /// Asks PostgreSQL and the C library.
-    pub fn of(cluster: &Cluster) -> Result<Self, String> {
+    pub fn of(cluster: &PgCluster) -> Result<Self, String> {
         let ask = |name: &str, argument: &str| {
             program::stdout(&mut program::command(name, &[argument]), TimeLimit::QUICK_QUERY)
         };
-        let postgres = cluster.program_file("postgres");
+        let postgres = cluster.program_path("postgres");
         let version =
             postgres.exists().then(|| ask(&postgres.display().to_string(), "--version")).transpose()?;
-        let data = cluster.setting("data_directory").map(PathBuf::from);
-        let fault =
-            data.clone().err().filter(|error| !matches!(error, Error::NoSuchCluster(_))).map(String::from);
+        let data = cluster.read_setting("data_directory").map(PathBuf::from);
+        let fault = data
+            .clone()
+            .err()
+            .filter(|error| !matches!(error, SettingError::NoSuchCluster(_)))
+            .map(String::from);
         let data = data.ok();
         let copy_file = data.as_deref().map(CopyFile::find).transpose()?.flatten();
         Ok(Self {
@@ -56,10 +59,13 @@ impl DatabaseFacts {
             version: version.and_then(|version| Some(version.split_whitespace().nth(2)?.to_owned())),
             libc: ask("getconf", "GNU_LIBC_VERSION")?.trim().to_owned(),
             locales: ask("locale", "-a")?.lines().map(str::to_owned).collect(),
-            port: cluster.setting("port").ok().and_then(|port| port.parse().ok()),
+            port: cluster.read_setting("port").ok().and_then(|port| port.parse().ok()),
             fault,
-            system: data.as_ref().and_then(|data| cluster.control(data).ok()).map(|control| control.system),
-            is_used: data.as_deref().map_or(Ok(false), is_used)?,
+            system: data
+                .as_ref()
+                .and_then(|data| cluster.read_control_data(data).ok())
+                .map(|control| control.system_id),
+            is_used: data.as_deref().map_or(Ok(false), has_user_data)?,
             runs: cluster.is_running()?,
             data,
         })

@@ -10,8 +10,8 @@ use nix::unistd::User;
 use palisade_os::destroy::{remove_empty_folder, rename_no_replace, unused_path};
 use palisade_os::file::{self, Durability, FileAccess, ReadError};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::{AUTO_FILE, FileKind};
-use palisade_postgres::{Cluster, OWNER, Places};
+use palisade_postgres::files::{AUTO_CONF_FILE, ConfigFileOwnership};
+use palisade_postgres::{DataFolders, OWNER_USER, PgCluster};
 use zeroize::Zeroizing;
 
 use super::{Needs, set_autostart, stop, with_path};
@@ -23,7 +23,7 @@ type ConfigurationFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
 const DEPTH_MAX: usize = 8;
 
 /// The configuration for the other hosts, except what differs between them. The settings of `ALTER SYSTEM` come last.
-pub fn configuration(cluster: &Cluster) -> Result<Vec<ConfigurationFile>, String> {
+pub fn configuration(cluster: &PgCluster) -> Result<Vec<ConfigurationFile>, String> {
     let owner = owner()?.uid.as_raw();
     let read = |path: PathBuf| {
         let (found, content) =
@@ -33,11 +33,12 @@ pub fn configuration(cluster: &Cluster) -> Result<Vec<ConfigurationFile>, String
         Ok((path, found.mode() & if is_for_group { 0o700 } else { 0o777 }, Zeroizing::new(content)))
     };
     let shared = files_below(&cluster.config_folder())?.into_iter().filter(|path| is_shared(cluster, path));
-    shared.chain([cluster.data()?.join(AUTO_FILE)]).filter(|path| path.is_file()).map(read).collect()
+    shared.chain([cluster.data_dir()?.join(AUTO_CONF_FILE)]).filter(|path| path.is_file()).map(read).collect()
 }
 
-fn is_shared(cluster: &Cluster, file: &Path) -> bool {
-    file.strip_prefix(cluster.config_folder()).is_ok_and(|inside| FileKind::of(inside) == FileKind::Shared)
+fn is_shared(cluster: &PgCluster, file: &Path) -> bool {
+    file.strip_prefix(cluster.config_folder())
+        .is_ok_and(|inside| ConfigFileOwnership::from_path(inside) == ConfigFileOwnership::Shared)
 }
 
 /// The files and links in a folder, and in its folders.
@@ -54,7 +55,7 @@ pub(super) fn files_below(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
 }
 
 /// Stops this host's cluster, and creates the folders that the copy needs.
-pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
+pub fn prepare(cluster: &PgCluster, needs: &Needs) -> Result<(), String> {
     stop(cluster)?;
     let (owner, data) = (owner()?, &needs.data.path);
     make_folder(&cluster.config_folder().join("conf.d"), 0o755, &owner)?;
@@ -63,8 +64,8 @@ pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
     // A disk that was just mounted belongs to root.
     give(data, 0o700, &owner).map_err(with_path(data))?;
     // An old copy is kept here if it cannot be kept beside the data.
-    make_folder(cluster.usual_data().parent().unwrap_or(data), 0o755, &owner)?;
-    let Some(wal) = needs.new_wal_folder(&Places::of(data)?)? else { return Ok(()) };
+    make_folder(cluster.default_data_dir().parent().unwrap_or(data), 0o755, &owner)?;
+    let Some(wal) = needs.new_wal_folder(&DataFolders::read(data)?)? else { return Ok(()) };
     make_folder(wal, 0o700, &owner)?;
     give(wal, 0o700, &owner).map_err(with_path(wal))?;
     let link = data.join("pg_wal");
@@ -84,7 +85,7 @@ pub fn prepare(cluster: &Cluster, needs: &Needs) -> Result<(), String> {
 
 /// Gives this host's cluster the configuration of another host: each file with its mode and its content. [`super::save`] has kept the
 /// present files.
-pub fn receive(cluster: &Cluster, files: &[(&Path, u32, &[u8])]) -> Result<(), String> {
+pub fn receive(cluster: &PgCluster, files: &[(&Path, u32, &[u8])]) -> Result<(), String> {
     let (owner, config) = (owner()?, cluster.config_folder());
     for own in files_below(&config.join("conf.d"))? {
         let is_read = own.extension().is_some_and(|ending| ending == "conf");
@@ -97,7 +98,7 @@ pub fn receive(cluster: &Cluster, files: &[(&Path, u32, &[u8])]) -> Result<(), S
         let is_inside =
             path.starts_with(&config) && path.components().all(|part| part != Component::ParentDir);
         // The copy is made from the port that the settings name, which `ALTER SYSTEM` may have set.
-        if !is_inside && path != cluster.data()?.join(AUTO_FILE) {
+        if !is_inside && path != cluster.data_dir()?.join(AUTO_CONF_FILE) {
             return Err(format!("{} does not belong to the configuration of PostgreSQL", path.display()));
         }
         make_folder(path.parent().unwrap_or(&config), 0o755, &owner)?;
@@ -123,5 +124,5 @@ fn give(folder: &Path, mode: u32, owner: &User) -> io::Result<()> {
 }
 
 pub(super) fn owner() -> Result<User, String> {
-    User::from_name(OWNER).ok().flatten().ok_or_else(|| format!("the user {OWNER} does not exist"))
+    User::from_name(OWNER_USER).ok().flatten().ok_or_else(|| format!("the user {OWNER_USER} does not exist"))
 }

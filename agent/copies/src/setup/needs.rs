@@ -11,8 +11,8 @@ use std::process::Command;
 use palisade_client::format_size;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::AUTO_FILE;
-use palisade_postgres::{Cluster, LOST_AND_FOUND, OWNER, Places, is_mount_point};
+use palisade_postgres::files::AUTO_CONF_FILE;
+use palisade_postgres::{DataFolders, LOST_AND_FOUND, OWNER_USER, PgCluster, is_mount_point};
 use serde::{Deserialize, Serialize};
 
 /// The setting whose file PostgreSQL rejects if other users can read it.
@@ -64,20 +64,20 @@ impl Needs {
     ///
     /// # Errors
     /// A folder of the database cannot be read.
-    pub fn check(&self, cluster: &Cluster) -> Result<Findings, String> {
-        let (own, mut found) = (Places::of(&self.data.path)?, Findings::default());
+    pub fn check(&self, cluster: &PgCluster) -> Result<Findings, String> {
+        let (own, mut found) = (DataFolders::read(&self.data.path)?, Findings::default());
         found.objections.extend(self.taken_port(cluster)?);
         found.objections.extend(self.files.iter().filter_map(|(setting, file)| unusable_file(setting, file)));
         for (setting, folder) in self.folders.iter().filter(|(_, folder)| !may("-w", folder)) {
             let folder = folder.display();
             found.objections.push(format!(
-                "`{setting}` names {folder}, where the user {OWNER} cannot write. Run `install -d -o {OWNER} -g {OWNER} {folder}`"
+                "`{setting}` names {folder}, where the user {OWNER_USER} cannot write. Run `install -d -o {OWNER_USER} -g {OWNER_USER} {folder}`"
             ));
         }
         let lost = self.data.path.join(LOST_AND_FOUND);
         if lost.exists() && !may("-r", &lost) {
             found.objections.push(format!(
-                "PostgreSQL cannot copy a data directory with {0}, which it cannot read. Run `chown {OWNER}: {0}`",
+                "PostgreSQL cannot copy a data directory with {0}, which it cannot read. Run `chown {OWNER_USER}: {0}`",
                 lost.display()
             ));
         }
@@ -107,7 +107,7 @@ impl Needs {
     }
 
     /// The folder that this host can use for the WAL as the origin does, if it has no such folder of its own yet.
-    pub(super) fn new_wal_folder(&self, own: &Places) -> Result<Option<&Path>, ReadError> {
+    pub(super) fn new_wal_folder(&self, own: &DataFolders) -> Result<Option<&Path>, ReadError> {
         let has_own = own.wal.is_some() || is_mount_point(&own.data.join("pg_wal"));
         let Some(wal) = self.wal.as_deref().filter(|_| !has_own) else { return Ok(None) };
         let is_free = match file::exists(wal)? {
@@ -118,16 +118,16 @@ impl Needs {
         Ok(is_free.then_some(wal))
     }
 
-    fn taken_port(&self, cluster: &Cluster) -> Result<Option<String>, ReadError> {
+    fn taken_port(&self, cluster: &PgCluster) -> Result<Option<String>, ReadError> {
         let port = self.port;
         if let Some(other) =
-            Cluster::all()?.iter().find(|other| *other != cluster && other.port() == Ok(port))
+            PgCluster::list()?.iter().find(|other| *other != cluster && other.port() == Ok(port))
         {
             return Ok(Some(format!(
                 "PostgreSQL cluster {other} has the port {port}, which {cluster} needs on all its hosts. Give one of them another port, and restart it"
             )));
         }
-        let is_own = cluster.running().is_some_and(|running| running.port == port);
+        let is_own = cluster.running_server().is_some_and(|running| running.port == port);
         let is_taken = || {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
                 .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
@@ -137,9 +137,9 @@ impl Needs {
 }))
     }
 
-    fn taken_data(&self, cluster: &Cluster) -> Result<Option<String>, ReadError> {
+    fn taken_data(&self, cluster: &PgCluster) -> Result<Option<String>, ReadError> {
         let (data, shown) = (&self.data.path, self.data.path.display());
-        if let Some(other) = cluster.other_in(data)? {
+        if let Some(other) = cluster.other_cluster_in(data)? {
             return Ok(Some(format!(
                 "{shown} belongs to PostgreSQL cluster {other}, and {cluster} needs it for its data"
             )));
@@ -147,10 +147,10 @@ impl Needs {
         if data.is_symlink() && !data.exists() {
             return Ok(Some(format!("{shown} leads to a folder that does not exist. Mount it")));
         }
-        if cluster.data().is_ok_and(|own| own == *data) {
+        if cluster.data_dir().is_ok_and(|own| own == *data) {
             return Ok(None);
         }
-        let entry = first_entry(data, &[LOST_AND_FOUND, AUTO_FILE, "pg_wal"])?;
+        let entry = first_entry(data, &[LOST_AND_FOUND, AUTO_CONF_FILE, "pg_wal"])?;
         Ok(entry.map(|entry| {
             format!(
                 "{cluster} needs {shown} for its data, but the folder contains {entry}. Move its files away"
@@ -192,25 +192,29 @@ fn unusable_file(setting: &str, file: &Path) -> Option<String> {
     };
     if !may("-r", file) {
         return Some(format!(
-            "`{setting}` needs {shown}, which the user {OWNER} cannot read. Correct its permissions"
+            "`{setting}` needs {shown}, which the user {OWNER_USER} cannot read. Correct its permissions"
         ));
     }
     // `check_ssl_key_file_permissions` in PostgreSQL's sources.
     let forbidden = if found.uid() == 0 { 0o037 } else { 0o077 };
     (setting == KEY && found.mode() & forbidden != 0).then(|| {
-        format!("PostgreSQL does not start with the key {shown}, because other users have access to it. Run `chown {OWNER}: {shown}` and `chmod 600 {shown}`")
+        format!("PostgreSQL does not start with the key {shown}, because other users have access to it. Run `chown {OWNER_USER}: {shown}` and `chmod 600 {shown}`")
     })
 }
 
-fn unusable_location(cluster: &Cluster, own: &Places, location: &Path) -> Result<Option<String>, ReadError> {
+fn unusable_location(
+    cluster: &PgCluster,
+    own: &DataFolders,
+    location: &Path,
+) -> Result<Option<String>, ReadError> {
     let shown = location.display();
     // One within the data directory comes with the data.
     if !location.starts_with(&own.data) && !may("-w", location) {
         return Ok(Some(format!(
-            "{cluster} has a tablespace in {shown}, where the user {OWNER} cannot write. Mount its disk, and run `install -d -o {OWNER} -g {OWNER} -m 0700 {shown}`"
+            "{cluster} has a tablespace in {shown}, where the user {OWNER_USER} cannot write. Mount its disk, and run `install -d -o {OWNER_USER} -g {OWNER_USER} -m 0700 {shown}`"
         )));
     }
-    if let Some(other) = cluster.other_in(location)? {
+    if let Some(other) = cluster.other_cluster_in(location)? {
         return Ok(Some(format!(
             "{shown} belongs to PostgreSQL cluster {other}, and {cluster} needs it for a tablespace"
         )));
@@ -229,7 +233,7 @@ fn first_entry(folder: &Path, except: &[&str]) -> Result<Option<String>, ReadErr
 /// Whether PostgreSQL's user, with all its groups, passes this test of a file.
 fn may(test: &str, path: &Path) -> bool {
     program::stdout(
-        Command::new("runuser").args(["-u", OWNER, "--", "test", test]).arg(path),
+        Command::new("runuser").args(["-u", OWNER_USER, "--", "test", test]).arg(path),
         TimeLimit::QUICK_QUERY,
     )
     .is_ok()

@@ -8,8 +8,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use palisade_os::destroy::OwnershipCheck as _;
-use palisade_postgres::files::Generated;
-use palisade_postgres::{Cluster, Places, bytes_in, is_mount_point};
+use palisade_postgres::files::GeneratedFiles;
+use palisade_postgres::{DataFolders, PgCluster, folder_size, is_mount_point};
 
 use super::needs::{Findings, Folder, KEY, Needs};
 use crate::postgres::relied::{self, AT_START, SENDERS_OF_COPY};
@@ -43,13 +43,13 @@ pub struct Origin {
 }
 
 /// Looks at the database that is to get so many `copies` on other hosts.
-pub fn examine(cluster: &Cluster, copies: usize) -> Result<Origin, String> {
-    let data = cluster.data()?;
+pub fn examine(cluster: &PgCluster, copies: usize) -> Result<Origin, String> {
+    let data = cluster.data_dir()?;
     let mut findings = check_settings(cluster, &data)?;
     findings.objections.extend(overridden(cluster)?);
     let contents = contents::examine(cluster, &mut findings);
     let (senders, needed) =
-        (cluster.setting("max_wal_senders")?, contents.senders + copies * SENDERS_OF_COPY);
+        (cluster.read_setting("max_wal_senders")?, contents.senders + copies * SENDERS_OF_COPY);
     if senders.parse::<usize>().is_ok_and(|senders| senders < needed) {
         findings.objections.push(format!(
             "`max_wal_senders` is {senders}, and the replicas need {needed}. Write `max_wal_senders = {}` in postgresql.conf",
@@ -58,7 +58,9 @@ pub fn examine(cluster: &Cluster, copies: usize) -> Result<Origin, String> {
     }
     let mut locales = contents.locales;
     for name in ["lc_messages", "lc_monetary", "lc_numeric", "lc_time"] {
-        locales.extend(Some(cluster.setting(name)?).filter(|one| !one.is_empty() && !locales.contains(one)));
+        locales.extend(
+            Some(cluster.read_setting(name)?).filter(|one| !one.is_empty() && !locales.contains(one)),
+        );
     }
     let mut needs = needs(cluster, &data)?;
     needs.files.extend(contents.included.into_iter().map(|file| ("include".to_owned(), file)));
@@ -74,21 +76,21 @@ pub fn examine(cluster: &Cluster, copies: usize) -> Result<Origin, String> {
     Ok(Origin { findings, needs_here: Needs { is_origin: true, ..needs }, needs_there, locales })
 }
 
-fn check_settings(cluster: &Cluster, data: &Path) -> Result<Findings, String> {
+fn check_settings(cluster: &PgCluster, data: &Path) -> Result<Findings, String> {
     let mut found = Findings::default();
     for (name, danger) in ADVISED {
-        if cluster.setting(name)? == "off" {
+        if cluster.read_setting(name)? == "off" {
             found.warnings.push(format!("`{name}` is off, so {danger}"));
         }
     }
-    let standbys = cluster.setting("synchronous_standby_names")?;
+    let standbys = cluster.read_setting("synchronous_standby_names")?;
     if !standbys.is_empty() && !standbys.contains("palisade") {
         found.warnings.push(format!(
             "Palisade sets `synchronous_standby_names`, so commits no longer wait for {standbys}"
         ));
     }
     for name in relied::PLACES {
-        found.objections.extend(relied::misplaced(cluster, data, name, &cluster.setting(name)?));
+        found.objections.extend(relied::misplaced(cluster, data, name, &cluster.read_setting(name)?));
     }
     if let Some(folder) = READ_ONLY_FOR_JOBS
         .into_iter()
@@ -103,17 +105,18 @@ fn check_settings(cluster: &Cluster, data: &Path) -> Result<Findings, String> {
 }
 
 /// Why the settings of Palisade would not take effect. A file lies beside the place of those settings while PostgreSQL is asked.
-fn overridden(cluster: &Cluster) -> Result<Vec<String>, String> {
-    let trial = cluster.config_folder().join(palisade_postgres::files::TRIAL_FILE);
+fn overridden(cluster: &PgCluster) -> Result<Vec<String>, String> {
+    let trial = cluster.config_folder().join(palisade_postgres::files::INCLUDE_TEST_SETTINGS_FILE);
     let text: String =
         OWN.iter().chain(&[(MARK, "on")]).map(|(name, value)| format!("{name} = '{value}'\n")).collect();
-    drop(Generated(&cluster.config_folder()).remove(&trial));
+    drop(GeneratedFiles(&cluster.config_folder()).remove(&trial));
     let written = File::create_new(&trial).and_then(|mut file| {
         file.set_permissions(Permissions::from_mode(0o644))?;
         file.write_all(text.as_bytes())
     });
-    let (is_read, values) = (cluster.setting(MARK).is_ok(), AT_START.map(|(name, _)| cluster.setting(name)));
-    drop(Generated(&cluster.config_folder()).remove(&trial));
+    let (is_read, values) =
+        (cluster.read_setting(MARK).is_ok(), AT_START.map(|(name, _)| cluster.read_setting(name)));
+    drop(GeneratedFiles(&cluster.config_folder()).remove(&trial));
     if let Some(error) = written.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
         return Err(format!("{}: {error}", trial.display()));
     }
@@ -134,21 +137,21 @@ fn overridden(cluster: &Cluster) -> Result<Vec<String>, String> {
     Ok(found)
 }
 
-fn needs(cluster: &Cluster, data: &Path) -> Result<Needs, String> {
-    let places = Places::of(data)?;
+fn needs(cluster: &PgCluster, data: &Path) -> Result<Needs, String> {
+    let places = DataFolders::read(data)?;
     let port = cluster
-        .setting("port")?
+        .read_setting("port")?
         .parse()
         .map_err(|error| format!("the port of PostgreSQL {cluster}: {error}"))?;
     let wal = data.join("pg_wal");
-    let (wal_bytes, is_apart) = (bytes_in(&wal), places.wal.is_some() || is_mount_point(&wal));
+    let (wal_bytes, is_apart) = (folder_size(&wal), places.wal.is_some() || is_mount_point(&wal));
     let mut tablespaces = Vec::new();
     for location in places.tablespaces.values() {
-        let bytes = cluster.tablespace_folders(location)?.iter().map(|folder| bytes_in(folder)).sum();
+        let bytes = cluster.tablespace_folders(location)?.iter().map(|folder| folder_size(folder)).sum();
         tablespaces.push(Folder { path: location.clone(), bytes });
     }
     let list = |name: &str| -> Result<Vec<String>, String> {
-        let text = cluster.setting(name)?;
+        let text = cluster.read_setting(name)?;
         Ok(text
             .split(',')
             .map(|one| one.trim().trim_matches('"').to_owned())
@@ -159,12 +162,12 @@ fn needs(cluster: &Cluster, data: &Path) -> Result<Needs, String> {
     for name in LIBRARIES {
         files.extend(list(name)?.iter().map(|library| (name.to_owned(), library_file(cluster, library))));
     }
-    let has_ssl = cluster.setting("ssl")? == "on";
+    let has_ssl = cluster.read_setting("ssl")? == "on";
     for name in SSL_FILES.into_iter().filter(|_| has_ssl) {
-        let file = cluster.setting(name)?;
+        let file = cluster.read_setting(name)?;
         files.extend((!file.is_empty()).then(|| (name.to_owned(), data.join(file))));
     }
-    let logs = (cluster.setting("logging_collector")? == "on").then_some("log_directory");
+    let logs = (cluster.read_setting("logging_collector")? == "on").then_some("log_directory");
     for name in logs.into_iter().chain(["unix_socket_directories"]) {
         let outside = list(name)?
             .into_iter()
@@ -175,8 +178,8 @@ fn needs(cluster: &Cluster, data: &Path) -> Result<Needs, String> {
     Ok(Needs {
         port,
         data: Folder {
-            path: cluster.setting("data_directory")?.into(),
-            bytes: bytes_in(data).saturating_sub(if is_apart { 0 } else { wal_bytes }),
+            path: cluster.read_setting("data_directory")?.into(),
+            bytes: folder_size(data).saturating_sub(if is_apart { 0 } else { wal_bytes }),
         },
         wal_bytes,
         tablespaces,
@@ -188,9 +191,9 @@ fn needs(cluster: &Cluster, data: &Path) -> Result<Needs, String> {
 }
 
 /// The file that PostgreSQL loads for the name of a library (PostgreSQL's manual, "Dynamic Loading").
-fn library_file(cluster: &Cluster, library: &str) -> PathBuf {
+fn library_file(cluster: &PgCluster, library: &str) -> PathBuf {
     let own = format!("/usr/lib/postgresql/{}/lib", cluster.version);
-    let path = cluster.setting("dynamic_library_path").unwrap_or_default();
+    let path = cluster.read_setting("dynamic_library_path").unwrap_or_default();
     let folders = if library.contains('/') { vec![""] } else { path.split(':').collect() };
     let file = |folder: &str, ending: &str| {
         Path::new(&folder.replace("$libdir", &own)).join(library.replace("$libdir", &own) + ending)

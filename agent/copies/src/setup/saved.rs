@@ -11,40 +11,40 @@ use palisade_os::destroy::{CopiedFile, OwnershipCheck as _, PrivateFiles, remove
 use palisade_os::file::exists;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::wait;
-use palisade_postgres::Cluster;
-use palisade_postgres::files::{AUTO_FILE, POSITIONS_FILE, SETTINGS_FILE};
+use palisade_postgres::PgCluster;
+use palisade_postgres::files::{AUTO_CONF_FILE, SETTINGS_FILE, WAL_POSITIONS_FILE};
 
 use super::files::files_below;
 use super::{reload_units, stop, with_path};
 
 /// The files in the data directory that the setup or the first start changes.
-const IN_DATA: [&str; 4] = [AUTO_FILE, REPLICA_FILE, POSITIONS_FILE, "standby.signal"];
+const IN_DATA: [&str; 4] = [AUTO_CONF_FILE, REPLICA_FILE, WAL_POSITIONS_FILE, "standby.signal"];
 /// The program that keeps the copy stops its standby first.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-fn folder(Cluster { version, name }: &Cluster) -> PathBuf {
+fn folder(PgCluster { version, name }: &PgCluster) -> PathBuf {
     format!("/var/lib/palisade/postgresql-{version}-{name}.before-setup").into()
 }
 
 /// Copies the configuration into a private folder. That of an earlier setup is set aside.
-pub fn save(cluster: &Cluster) -> Result<(), String> {
+pub fn save(cluster: &PgCluster) -> Result<(), String> {
     let saved = folder(cluster);
     set_aside(&saved).map_err(with_path(&saved))?;
     save_in(&saved, cluster)
 }
 
-fn save_in(saved: &Path, cluster: &Cluster) -> Result<(), String> {
+fn save_in(saved: &Path, cluster: &PgCluster) -> Result<(), String> {
     DirBuilder::new().recursive(true).mode(0o700).create(saved).map_err(with_path(saved))?;
     if exists(&cluster.config_folder())? {
         copy(&cluster.config_folder().join("."), &saved.join("etc"))?;
     }
-    let Ok(data) = cluster.data() else { return Ok(()) };
+    let Ok(data) = cluster.data_dir() else { return Ok(()) };
     IN_DATA.into_iter().try_for_each(|name| copy_if_there(&data.join(name), &saved.join(name)))
 }
 
 /// Brings the saved configuration back. The agent must no longer have the cluster.
-pub fn put_back(cluster: &Cluster) -> Result<(), String> {
+pub fn put_back(cluster: &PgCluster) -> Result<(), String> {
     let (saved, config) = (folder(cluster), cluster.config_folder());
     let (etc, kept) =
         (saved.join("etc"), |why| format!("{why}. The previous files are in {}", saved.display()));
@@ -83,7 +83,7 @@ pub fn put_back(cluster: &Cluster) -> Result<(), String> {
             drop(remove_empty_folder(&config.join("conf.d")).and_then(|()| remove_empty_folder(&config)));
             return Ok(());
         }
-        let data = cluster.data()?;
+        let data = cluster.data_dir()?;
         IN_DATA.into_iter().try_for_each(|name| match (saved.join(name), data.join(name)) {
             (before, file) if exists(&before)? => copy(&before, &file),
             // Without its configuration, the cluster of a moment ago may have had other data.

@@ -6,8 +6,8 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::Path;
 
 use palisade_os::file;
-use palisade_postgres::Cluster;
-use palisade_postgres::files::{AUTO_FILE, FileKind};
+use palisade_postgres::PgCluster;
+use palisade_postgres::files::{AUTO_CONF_FILE, ConfigFileOwnership};
 
 use super::data::remove;
 use super::{Record, with_path};
@@ -35,7 +35,7 @@ pub(super) fn copy(record: &Record) -> Result<(), String> {
     copy_tree(&old.config_folder(), &new.config_folder(), Path::new(""), &names, DEPTH_MAX)?;
     copy_data_files(record, data)?;
     let found =
-        new.setting("data_directory").map_err(|why| format!("{why}. Correct the setting in {old}"))?;
+        new.read_setting("data_directory").map_err(|why| format!("{why}. Correct the setting in {old}"))?;
     if Path::new(&found) != data {
         return Err(format!(
             "`data_directory` of {old} is set outside of {}, so the new cluster would use the same data. Set it in postgresql.conf",
@@ -48,9 +48,9 @@ pub(super) fn copy(record: &Record) -> Result<(), String> {
 /// Copies the configuration in the previous data directory to `into`, which is or becomes the new one.
 pub(super) fn copy_data_files(record: &Record, into: &Path) -> Result<(), String> {
     let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.places.data);
-    let (names, before) = (Names::of(old, new, data)?, old.data()?);
-    let named = FILES.into_iter().map(|name| old.setting(name)).collect::<Result<Vec<_>, _>>()?;
-    for file in named.iter().map(String::as_str).chain([AUTO_FILE]).map(|file| before.join(file)) {
+    let (names, before) = (Names::of(old, new, data)?, old.data_dir()?);
+    let named = FILES.into_iter().map(|name| old.read_setting(name)).collect::<Result<Vec<_>, _>>()?;
+    for file in named.iter().map(String::as_str).chain([AUTO_CONF_FILE]).map(|file| before.join(file)) {
         let Ok(inside) = file.strip_prefix(&before) else { continue };
         if !file::exists(&file)? || file.is_dir() {
             continue;
@@ -80,7 +80,7 @@ fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: u
         for entry in file::entries(from) {
             let name = entry?.file_name();
             let inside = inside.join(&name);
-            if FileKind::of(&inside) != FileKind::Generated {
+            if ConfigFileOwnership::from_path(&inside) != ConfigFileOwnership::Generated {
                 copy_tree(&from.join(&name), &to.join(&name), &inside, names, depth_left)?;
             }
         }
@@ -100,9 +100,9 @@ fn copy_tree(from: &Path, to: &Path, inside: &Path, names: &Names, depth_left: u
 }
 
 impl Names {
-    fn of(old: &Cluster, new: &Cluster, data: &Path) -> Result<Self, String> {
-        let all = |cluster: &Cluster, data: &Path| {
-            let Cluster { version, name } = cluster;
+    fn of(old: &PgCluster, new: &PgCluster, data: &Path) -> Result<Self, String> {
+        let all = |cluster: &PgCluster, data: &Path| {
+            let PgCluster { version, name } = cluster;
             let (config, data) = (cluster.config_folder(), data.components().as_path());
             [
                 config.display().to_string(),
@@ -111,7 +111,7 @@ impl Names {
                 format!("'{cluster}"),
             ]
         };
-        Ok(Self(all(old, &old.data()?).into_iter().zip(all(new, data)).collect()))
+        Ok(Self(all(old, &old.data_dir()?).into_iter().zip(all(new, data)).collect()))
     }
 
     /// Replaces only whole names, so `15/main2` stays.

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use palisade_os::destroy::{OwnershipCheck as _, rename_no_replace};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::ServerMarks;
-use palisade_postgres::{Cluster, Postmaster, Running, State};
+use palisade_postgres::files::ServerMarkerFiles;
+use palisade_postgres::{ControlState, PgCluster, PostmasterState, RunningServer};
 use palisade_proto::HostId;
 
 use super::marks::mark_upgraded;
@@ -28,8 +28,8 @@ const LINES_MAX: usize = 12;
 /// Makes an empty data directory that fits the previous one. `pg_upgrade` brings the encoding and the locale.
 pub(super) fn initialise(record: &Record, data: &Path) -> Result<(), String> {
     let Record { upgrade, places, .. } = record;
-    let control = upgrade.old.control(&upgrade.old.data()?)?;
-    let mut initdb = upgrade.new.program("initdb")?;
+    let control = upgrade.old.read_control_data(&upgrade.old.data_dir()?)?;
+    let mut initdb = upgrade.new.command("initdb")?;
     initdb.args(["--no-sync", "--locale=C", "--encoding=UTF8", "--auth=peer", "--pgdata"]).arg(data);
     initdb.arg(format!("--wal-segsize={}", control.segment_bytes >> 20));
     initdb.args(control.has_checksums.then_some("--data-checksums"));
@@ -49,10 +49,9 @@ pub(super) fn rehearse(record: &Record) -> Result<Option<String>, String> {
     become_owner()?;
     pg_upgrade(record, &record.places.data, &["--check"])?;
     let slots = program::stdout(
-        &mut record
-            .upgrade
-            .old
-            .psql("select string_agg(slot_name, ', ') from pg_replication_slots where not temporary")?,
+        &mut record.upgrade.old.psql_command(
+            "select string_agg(slot_name, ', ') from pg_replication_slots where not temporary",
+        )?,
         TimeLimit::Unlimited,
     )?;
     let slots = Some(slots.trim()).filter(|slots| !slots.is_empty());
@@ -63,10 +62,11 @@ pub(super) fn rehearse(record: &Record) -> Result<Option<String>, String> {
 pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, String> {
     let Record { upgrade: Upgrade { old, .. }, places, .. } = record;
     become_owner()?;
-    let (before, stage) = (old.data()?, places.stage());
+    let (before, stage) = (old.data_dir()?, places.stage());
     // An earlier run that is still at work would write into the folder that this one deletes.
     let lock = File::open(old.config_folder()).map_err(with_path(&old.config_folder()))?;
-    let has_server = Postmaster::find(&stage)?.pid().is_some() || Running::processes(&stage).next().is_some();
+    let has_server =
+        PostmasterState::find(&stage)?.pid().is_some() || RunningServer::processes(&stage).next().is_some();
     if lock.try_lock().is_err() || has_server {
         return Err(format!("another pg_upgrade is at work in {}. Wait until it has ended", stage.display()));
     }
@@ -85,9 +85,9 @@ pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, Str
 }
 
 /// `pg_upgrade` carries no statistics over.
-pub fn analyze(cluster: &Cluster) -> Result<(), String> {
-    let running = cluster.running().ok_or_else(|| format!("PostgreSQL {cluster} is not running"))?;
-    let mut vacuumdb = cluster.program("vacuumdb")?;
+pub fn analyze(cluster: &PgCluster) -> Result<(), String> {
+    let running = cluster.running_server().ok_or_else(|| format!("PostgreSQL {cluster} is not running"))?;
+    let mut vacuumdb = cluster.command("vacuumdb")?;
     vacuumdb.args([
         "--all",
         "--analyze-in-stages",
@@ -97,24 +97,24 @@ pub fn analyze(cluster: &Cluster) -> Result<(), String> {
         "--host",
     ]);
     // With `synchronous_strict`, it would wait for the copy of all data.
-    vacuumdb.arg(running.sockets).env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0");
+    vacuumdb.arg(running.socket_dir).env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0");
     program::stdout(&mut vacuumdb, TimeLimit::Unlimited)?;
     Ok(())
 }
 
 /// Does something with the previous data as that of a primary that has stopped cleanly. Afterwards, a start by hand makes a standby again.
-fn as_primary(old: &Cluster, data: &Path, work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-    let (state, signal) = (old.control(data)?.state, data.join(STANDBY_SIGNAL));
-    if state == State::Standby {
+fn as_primary(old: &PgCluster, data: &Path, work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    let (state, signal) = (old.read_control_data(data)?.state, data.join(STANDBY_SIGNAL));
+    if state == ControlState::Standby {
         return Err(format!(
             "PostgreSQL {old} has run as a standby since its stop. Go back, and begin the upgrade again"
         ));
     }
-    ServerMarks.remove(&signal).map_err(with_path(&signal))?;
-    let mut recover = old.program("postgres")?;
+    ServerMarkerFiles.remove(&signal).map_err(with_path(&signal))?;
+    let mut recover = old.command("postgres")?;
     recover.args(["--single", "-D"]).arg(old.config_folder()).arg("postgres");
     // The host may have lost its power during an earlier attempt.
-    let recovered = if state == State::StoppedPrimary {
+    let recovered = if state == ControlState::StoppedPrimary {
         Ok(())
     } else {
         program::stdout(&mut recover, TimeLimit::Unlimited).map(drop).map_err(String::from)
@@ -143,11 +143,11 @@ fn pg_upgrade(record: &Record, data: &Path, options: &[&str]) -> Result<(), Stri
     fs::write(&settings, text)
         .and_then(|()| fs::write(&logins, "local all all peer\n"))
         .map_err(with_path(data))?;
-    let mut upgrade = new.program("pg_upgrade")?;
-    upgrade.current_dir(data).args(options).arg("--old-bindir").arg(old.program_file(""));
+    let mut upgrade = new.command("pg_upgrade")?;
+    upgrade.current_dir(data).args(options).arg("--old-bindir").arg(old.program_path(""));
     upgrade.arg("--old-datadir").arg(old.config_folder()).arg("--new-datadir").arg(data);
     upgrade.args(["--old-options", ALONE, "--new-options", &format!("{ALONE} -c archive_mode=off")]);
-    if let Some(running) = old.running() {
+    if let Some(running) = old.running_server() {
         upgrade.args(["--old-port", &running.port.to_string()]);
     }
     let ended = program::output(&mut upgrade, TimeLimit::Unlimited)?;

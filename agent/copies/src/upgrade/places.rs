@@ -9,7 +9,7 @@ use palisade_client::format_size;
 use palisade_client::replication::REPLICA_FILE;
 use palisade_os::destroy::OwnershipCheck;
 use palisade_os::file::{self, ReadError};
-use palisade_postgres::{Cluster, bytes_in, is_used};
+use palisade_postgres::{PgCluster, folder_size, has_user_data};
 use serde::{Deserialize, Serialize};
 
 use super::with_path;
@@ -29,8 +29,8 @@ pub(super) struct Places {
 }
 
 impl Places {
-    pub(super) fn of(old: &Cluster, new: &Cluster) -> Result<Self, String> {
-        let data = old.data()?;
+    pub(super) fn of(old: &PgCluster, new: &PgCluster) -> Result<Self, String> {
+        let data = old.data_dir()?;
         Ok(Self {
             data: successor(&data, old, new),
             wal: own_wal(&data).map(|wal| successor(&wal, old, new)),
@@ -43,8 +43,8 @@ impl Places {
     }
 
     /// Fails if a folder exists, is not on a disk of the same kind as before, or lacks room.
-    pub(super) fn check(&self, old: &Cluster) -> Result<(), String> {
-        let data = old.data()?;
+    pub(super) fn check(&self, old: &PgCluster) -> Result<(), String> {
+        let data = old.data_dir()?;
         if let Some(taken) =
             [&self.data, &self.stage()].into_iter().chain(&self.wal).find(|path| path.exists())
         {
@@ -77,8 +77,8 @@ impl Places {
     }
 
     /// Makes the missing folders above those of the new cluster, for the owner of the previous data.
-    pub(super) fn make_parents(&self, new: &Cluster) -> Result<(), String> {
-        let owner = nix::unistd::User::from_name(palisade_postgres::OWNER).ok().flatten();
+    pub(super) fn make_parents(&self, new: &PgCluster) -> Result<(), String> {
+        let owner = nix::unistd::User::from_name(palisade_postgres::OWNER_USER).ok().flatten();
         let owner = owner.ok_or("the user postgres does not exist")?;
         let config = new.config_folder();
         for path in [&self.data, &config].into_iter().chain(&self.wal) {
@@ -101,17 +101,17 @@ impl Places {
     }
 
     /// SAFE-14: fails if an administrator's cluster has taken the name or the folders of the one that the upgrade has made.
-    pub(super) fn claim<'a>(&'a self, old: &Cluster, new: &'a Cluster) -> Result<NewCluster<'a>, String> {
+    pub(super) fn claim<'a>(&'a self, old: &PgCluster, new: &'a PgCluster) -> Result<NewCluster<'a>, String> {
         let has = |name: &str| file::exists(&self.data.join(name));
         let is_marked = has(MARK)? || has(REPLICA_FILE)?;
         // The upgrade may have been interrupted before the mark, or have copied a setting that still names the previous data.
         let has_content =
-            !is_marked && (has("postmaster.opts")? || has("backup_label")? || is_used(&self.data)?);
+            !is_marked && (has("postmaster.opts")? || has("backup_label")? || has_user_data(&self.data)?);
         let is_elsewhere =
-            |data: PathBuf| data != self.data && old.data().is_ok_and(|previous| previous != data);
+            |data: PathBuf| data != self.data && old.data_dir().is_ok_and(|previous| previous != data);
         if has_content
-            || new.setting("data_directory").is_ok_and(|data| is_elsewhere(data.into()))
-            || self.wal.as_ref().map_or(Ok(None), |wal| new.other_in(wal))?.is_some()
+            || new.read_setting("data_directory").is_ok_and(|data| is_elsewhere(data.into()))
+            || self.wal.as_ref().map_or(Ok(None), |wal| new.other_cluster_in(wal))?.is_some()
         {
             return Err(format!(
                 "PostgreSQL {new} or its folder {} is not the one that this upgrade has made, so it was left alone. If you do not need its data, run `pg_dropcluster --stop {} {}`, and remove that folder",
@@ -127,7 +127,7 @@ impl Places {
 /// Owns the folders of the cluster that an upgrade has made.
 pub(super) struct NewCluster<'a> {
     places: &'a Places,
-    cluster: &'a Cluster,
+    cluster: &'a PgCluster,
 }
 
 impl NewCluster<'_> {
@@ -156,7 +156,7 @@ impl OwnershipCheck for NewCluster<'_> {
 }
 
 /// The path with the new version in it. A path without the version gets a folder beside it, on which a disk can be mounted.
-fn successor(path: &Path, old: &Cluster, new: &Cluster) -> PathBuf {
+fn successor(path: &Path, old: &PgCluster, new: &PgCluster) -> PathBuf {
     let (from, to) = (old.version.to_string(), new.version.to_string());
     let parts: Vec<&std::ffi::OsStr> = path.iter().collect();
     if let Some(at) = parts.iter().rposition(|part| **part == *from) {
@@ -178,9 +178,9 @@ fn own_wal(data: &Path) -> Option<PathBuf> {
 }
 
 /// The folders of this cluster's version in the tablespaces of a data directory.
-fn tablespaces(data: &Path, cluster: &Cluster) -> Result<Vec<PathBuf>, ReadError> {
+fn tablespaces(data: &Path, cluster: &PgCluster) -> Result<Vec<PathBuf>, ReadError> {
     let mut folders = Vec::new();
-    for location in palisade_postgres::Places::of(data)?.tablespaces.values() {
+    for location in palisade_postgres::DataFolders::read(data)?.tablespaces.values() {
         folders.extend(cluster.tablespace_folders(location)?);
     }
     Ok(folders)
@@ -197,7 +197,7 @@ fn device(path: &Path) -> u64 {
 /// `pg_upgrade` copies no WAL.
 fn bytes_to_copy(folder: &Path) -> u64 {
     let wal = folder.join("pg_wal");
-    bytes_in(folder).saturating_sub(if wal.is_symlink() { 0 } else { bytes_in(&wal) })
+    folder_size(folder).saturating_sub(if wal.is_symlink() { 0 } else { folder_size(&wal) })
 }
 
 fn has_room(folder: &Path, needed: u64) -> Result<(), String> {

@@ -20,8 +20,8 @@ use palisade_core::config::part::Postgres;
 use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::Cluster;
-use palisade_postgres::files::{Generated, RESTORED_AT, RESTORING_FILE};
+use palisade_postgres::PgCluster;
+use palisade_postgres::files::{GeneratedFiles, RESTORED_AT_MARKER, RESTORING_MARKER};
 use serde::{Deserialize, Serialize};
 
 use crate::job::Stopped;
@@ -46,8 +46,8 @@ impl Database {
         Self { version: part.version, name: part.name.clone() }
     }
 
-    fn cluster(&self) -> Cluster {
-        Cluster { version: self.version, name: self.name.clone() }
+    fn cluster(&self) -> PgCluster {
+        PgCluster { version: self.version, name: self.name.clone() }
     }
 
     pub(super) fn title(&self) -> String {
@@ -61,17 +61,18 @@ impl Database {
 
     pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
         let path = self.config(name);
-        Generated(&self.cluster().config_folder()).remove(&path).map_err(with_path(&path))
+        GeneratedFiles(&self.cluster().config_folder()).remove(&path).map_err(with_path(&path))
     }
 
     /// Its data directory.
     pub(super) fn data(&self) -> Result<PathBuf, String> {
-        self.cluster().data()
+        self.cluster().data_dir()
     }
 
     /// The room that the WAL may need until PostgreSQL next removes some of it. Files with an error count as the default.
     pub(super) fn wal_reserve_bytes(&self) -> u64 {
-        let max_mib = self.cluster().setting("max_wal_size").ok().and_then(|mib| mib.parse::<u64>().ok());
+        let max_mib =
+            self.cluster().read_setting("max_wal_size").ok().and_then(|mib| mib.parse::<u64>().ok());
         (2 * max_mib.unwrap_or(1024)) << 20
     }
 
@@ -82,7 +83,7 @@ impl Database {
 
     /// One of the programs of this version, run as PostgreSQL's user.
     pub(super) fn program(&self, name: &str) -> Result<Command, String> {
-        as_postgres(self.cluster().program_file(name))
+        as_postgres(self.cluster().program_path(name))
     }
 
     /// Prints the answer of a server to a query. Its columns are separated by `|`.
@@ -114,7 +115,7 @@ impl Database {
 
     /// The other clusters on this host that have the same version.
     fn others_of_its_version(&self) -> Result<impl Iterator<Item = Self>, String> {
-        let others = Cluster::all()?.into_iter().map(|Cluster { version, name }| Self { version, name });
+        let others = PgCluster::list()?.into_iter().map(|PgCluster { version, name }| Self { version, name });
         Ok(others.filter(|other| other.version == self.version && other.name != self.name))
     }
 
@@ -166,14 +167,14 @@ impl Database {
             let history = staged.join(format!("pg_wal/{newest:08X}.history"));
             let text = read_file(&history).map_err(with_path(&history))?;
             let now = crate::time::format_utc(SystemTime::now());
-            write_as_postgres(&history, &format!("{}{RESTORED_AT}{now}\n", text.trim_end()))?;
+            write_as_postgres(&history, &format!("{}{RESTORED_AT_MARKER}{now}\n", text.trim_end()))?;
         }
         // SAFE-13: the file describes this host's part in the replication, so the one in the backup is outdated.
         let (from, to) = (live.join(REPLICA_FILE), staged.join(REPLICA_FILE));
         if file::exists(&from)? {
             write_as_postgres(&to, &fs::read_to_string(&from).map_err(with_path(&from))?)?;
         }
-        let restoring = self.config(RESTORING_FILE);
+        let restoring = self.config(RESTORING_MARKER);
         run.will_remove(Leftover::Path(restoring.clone()))?;
         write_as_postgres(&restoring, "")
     }

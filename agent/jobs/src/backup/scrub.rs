@@ -8,7 +8,7 @@ use palisade_client::jobs::JobFailureCause;
 use palisade_client::{OrderBody, Status};
 use palisade_core::config::{OrderKind, ScrubTool};
 use palisade_drbd::VolumeStates;
-use palisade_postgres::files::CORRUPT_FILE;
+use palisade_postgres::files::CORRUPT_DATA_MARKER;
 
 use super::database::{Database, write_as_postgres};
 use super::{BackupHere, format_size};
@@ -74,7 +74,7 @@ fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> R
     }
     let primary = proven_primary(workload, run.files.0)
         .map_err(|why| failed(format!("{corrupt}. It is not rebuilt, because {why}")))?;
-    write_as_postgres(&database.config(CORRUPT_FILE), &found).map_err(failed)?;
+    write_as_postgres(&database.config(CORRUPT_DATA_MARKER), &found).map_err(failed)?;
     rebuild(workload, host, &corrupt).map_err(failed)?;
     // It fails until the new copy has passed.
     Err(failed(format!("{corrupt}. It is kept aside, and rebuilt from {primary}")))

@@ -15,8 +15,8 @@ use palisade_core::config::{Cluster, PartKind, Workload};
 use palisade_os::program::{TimeLimit, output};
 use palisade_os::time::duration_ms;
 use palisade_os::wait;
-use palisade_postgres::files::COPY_PASSWORD_FILE;
-use palisade_postgres::{COPY_ROLE, Cluster as Database};
+use palisade_postgres::files::REPLICATION_PASSWORD_FILE;
+use palisade_postgres::{PgCluster as Database, REPLICATION_ROLE};
 
 use super::attempts::STEADY_MS;
 use super::{change, read};
@@ -198,7 +198,7 @@ impl Writer {
     /// The program that reaches the primary: by its socket on this host, and otherwise as the copies do.
     fn psql(&self, database: &Database, host: &str, is_here: bool) -> Result<Command, String> {
         let (sockets, port) = database.socket()?;
-        let mut psql = database.program("psql")?;
+        let mut psql = database.command("psql")?;
         psql.args(palisade_postgres::psql_options(&port.to_string()))
             .args(["--quiet", "--set=ON_ERROR_STOP=1"]);
         psql.env("PGAPPNAME", "palisade-drill").env("PGCONNECT_TIMEOUT", "3");
@@ -208,11 +208,11 @@ impl Writer {
             let link = self.cluster.host_named(host).and_then(|host| host.link_addresses.first());
             psql.args([
                 "--username",
-                COPY_ROLE,
+                REPLICATION_ROLE,
                 "--host",
                 &link.ok_or("the primary's host is unknown")?.ip().to_string(),
             ]);
-            psql.env("PGPASSFILE", database.config_folder().join(COPY_PASSWORD_FILE));
+            psql.env("PGPASSFILE", database.config_folder().join(REPLICATION_PASSWORD_FILE));
         }
         Ok(psql)
     }
@@ -221,21 +221,21 @@ impl Writer {
 /// Makes the table on the primary. A subscriber would stop at the rows of a table that it does not have.
 fn prepare(database: &Database) -> Result<(), String> {
     let readers = "select from pg_publication union all select from pg_replication_slots where database = current_database()";
-    if answer(&mut database.psql(&format!("select exists ({readers})"))?)?.trim() != "f" {
+    if answer(&mut database.psql_command(&format!("select exists ({readers})"))?)?.trim() != "f" {
         return Err("the database `postgres` has a publication or a logical slot, which would get the rows"
             .to_owned());
     }
     // An interrupted drill leaves its table, which belongs to Palisade's own role.
     let foreign = format!(
-        "select from pg_class where oid = to_regclass('{TABLE}') and pg_get_userbyid(relowner) <> '{COPY_ROLE}'"
+        "select from pg_class where oid = to_regclass('{TABLE}') and pg_get_userbyid(relowner) <> '{REPLICATION_ROLE}'"
     );
-    if answer(&mut database.psql(&format!("select exists ({foreign})"))?)?.trim() != "f" {
+    if answer(&mut database.psql_command(&format!("select exists ({foreign})"))?)?.trim() != "f" {
         return Err(format!("the database `postgres` has a {TABLE} that is not Palisade's. Rename it"));
     }
     let create = format!(
-        "drop table if exists {TABLE}; create table {TABLE} (n bigint); alter table {TABLE} owner to {COPY_ROLE}"
+        "drop table if exists {TABLE}; create table {TABLE} (n bigint); alter table {TABLE} owner to {REPLICATION_ROLE}"
     );
-    answer(&mut database.psql(&create)?).map(drop)
+    answer(&mut database.psql_command(&create)?).map(drop)
 }
 
 fn answer(psql: &mut Command) -> Result<String, String> {

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
-use palisade_postgres::Cluster as Database;
+use palisade_postgres::PgCluster as Database;
 
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{changed, file_to_push, push_confirmed};

@@ -10,7 +10,7 @@ use nix::unistd::{getegid, geteuid};
 use palisade_os::file::{self, ReadError};
 use serde::Deserialize;
 
-use palisade_postgres::files::{AUTO_FILE, HOST_FILE, SETTINGS_FILE};
+use palisade_postgres::files::{AUTO_CONF_FILE, HOST_SETTINGS_FILE, SETTINGS_FILE};
 
 use super::{File, Group, Kind, own_lines, stays_on_host};
 use crate::files::with_path;
@@ -53,10 +53,10 @@ pub(super) fn lines(here: &mut Connection) -> Result<Vec<Line>, String> {
 
 /// The settings of this host's own file that a later line overrides.
 pub(super) fn overridden(site: &Instance, lines: &[Line]) -> Option<String> {
-    let host_file = site.cluster.config_folder().join(HOST_FILE);
+    let host_file = site.cluster.config_folder().join(HOST_SETTINGS_FILE);
     let last = |own: &Line| lines.iter().rfind(|line| line.name == own.name);
     let own = lines.iter().filter(|line| line.sourcefile == host_file);
-    let winner = own.filter_map(last).find(|last| last.sourcefile == site.data.join(AUTO_FILE))?;
+    let winner = own.filter_map(last).find(|last| last.sourcefile == site.data.join(AUTO_CONF_FILE))?;
     Some(format!(
         "`ALTER SYSTEM` overrides `{0}` in {1}. Run `alter system reset {0}` on the primary, and set it in postgresql.conf",
         winner.name,
@@ -103,11 +103,11 @@ pub(super) fn settings(site: &Instance, lines: &[Line], access: &[(PathBuf, Kind
     let guarded: Vec<&Line> = lines.iter().enumerate().filter(wins).map(|(_, line)| line).collect();
     let named: BTreeSet<&Path> = shared.iter().map(|line| line.sourcefile.as_path()).collect();
     add(&mut group, site, &main, Kind::Main, &guarded)?;
-    let altered = site.data.join(AUTO_FILE);
+    let altered = site.data.join(AUTO_CONF_FILE);
     if file::exists(&altered)? {
         add(&mut group, site, &altered, Kind::Altered, &guarded)?;
     }
-    group.files.entry(AUTO_FILE.into()).or_insert(File {
+    group.files.entry(AUTO_CONF_FILE.into()).or_insert(File {
         kind: Kind::Altered,
         content: Vec::new(),
         mode: 0o600,

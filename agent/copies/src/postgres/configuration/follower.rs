@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use palisade_client::replication::ReplicaSettings;
-use palisade_postgres::files::HOST_FILE;
+use palisade_postgres::files::HOST_SETTINGS_FILE;
 
 use super::ledger::Ledger;
 use super::pass::Pass;
@@ -157,7 +157,7 @@ fn state(site: &Instance, offer: &Offer, answers: bool) -> State {
         (path, found.map(|found| (found.ino(), found.ctime(), found.ctime_nsec())), rights)
     };
     State {
-        stamps: files.chain(others).chain([folder.join(HOST_FILE)]).map(stamp).collect(),
+        stamps: files.chain(others).chain([folder.join(HOST_SETTINGS_FILE)]).map(stamp).collect(),
         has_libraries: offer.groups().all(|group| group.preloads.check(site).is_ok()),
         answers,
     }

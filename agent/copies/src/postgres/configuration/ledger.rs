@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use palisade_client::format_versions::REPLICA_MARKERS;
-use palisade_postgres::files::LEDGER_FILE;
+use palisade_postgres::files::SYNC_LEDGER_FILE;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -26,14 +26,14 @@ pub(in crate::postgres) struct Ledger {
 impl Ledger {
     /// Without a readable file, nothing counts as shared.
     pub(in crate::postgres) fn read(site: &Instance) -> Result<Self, String> {
-        let read = REPLICA_MARKERS.read_if_intact(&site.cluster.config_folder().join(LEDGER_FILE));
+        let read = REPLICA_MARKERS.read_if_intact(&site.cluster.config_folder().join(SYNC_LEDGER_FILE));
         read.map(Option::unwrap_or_default).map_err(|error| error.to_string())
     }
 
     pub(in crate::postgres) fn write(&self, site: &Instance) -> Result<(), String> {
         let text = serde_json::to_string_pretty(&REPLICA_MARKERS.versioned(self))
             .map_err(|error| error.to_string())?;
-        write_if_changed(&site.cluster.config_folder().join(LEDGER_FILE), &(text + "\n"), 0o600)
+        write_if_changed(&site.cluster.config_folder().join(SYNC_LEDGER_FILE), &(text + "\n"), 0o600)
     }
 }
 

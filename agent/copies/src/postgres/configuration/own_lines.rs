@@ -3,7 +3,7 @@
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 
-use palisade_postgres::files::HOST_FILE;
+use palisade_postgres::files::HOST_SETTINGS_FILE;
 
 use super::Kind;
 use crate::files::with_path;
@@ -75,7 +75,7 @@ pub(super) fn read_host_file_last(site: &Instance) -> Result<bool, String> {
 }
 
 fn has_host_file(site: &Instance) -> bool {
-    site.cluster.config_folder().join(HOST_FILE).exists()
+    site.cluster.config_folder().join(HOST_SETTINGS_FILE).exists()
 }
 
 pub(super) fn lines(content: &[u8]) -> impl Iterator<Item = &[u8]> {

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use nix::unistd::geteuid;
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::HOST_FILE;
+use palisade_postgres::files::HOST_SETTINGS_FILE;
 
 use super::ledger::{Ledger, digest_of};
 use super::replace::Changes;
@@ -54,7 +54,7 @@ impl Pass<'_> {
         if let Err(why) = same_data.and(after.clone().or_else(|why| before.map_or(Ok(()), |()| Err(why)))) {
             self.findings.problems.push(format!(
                 "this host keeps its previous settings of PostgreSQL, because those of {primary} do not work here: {why}. Add what is missing on this host, or give it a value of its own in {}",
-                site.cluster.config_folder().join(HOST_FILE).display()
+                site.cluster.config_folder().join(HOST_SETTINGS_FILE).display()
             ));
             // The server may have been told to read its files meanwhile.
             return changes.take_back().inspect(|()| site.reload());

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _, PrivateFiles, rename_no_replace};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::time::unix_now;
-use palisade_postgres::files::{Generated, HOST_FILE, REPLACED_FOLDER};
+use palisade_postgres::files::{GeneratedFiles, HOST_SETTINGS_FILE, REPLACED_CONFIG_FOLDER};
 
 use super::collect::entries;
 use crate::files::with_path;
@@ -107,7 +107,7 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 }
 
 fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String> {
-    let folder = site.cluster.config_folder().join(REPLACED_FOLDER);
+    let folder = site.cluster.config_folder().join(REPLACED_CONFIG_FOLDER);
     fs::create_dir_all(&folder).map_err(with_path(&folder))?;
     let now = unix_now().as_secs();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -117,7 +117,7 @@ fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String
     let kept = free.filter(|_| has_room);
     let kept = kept.unwrap_or_else(|| folder.join(format!("{name}.last")));
     // The data directory may be on another disk.
-    Generated(&site.cluster.config_folder())
+    GeneratedFiles(&site.cluster.config_folder())
         .claim(&kept)
         .and_then(|earlier| earlier.replace_with(previous))
         .or_else(|_| fs::copy(previous, &kept).and_then(|_| PrivateFiles.remove(previous)))
@@ -133,7 +133,7 @@ fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String
 /// Tells of the files that are kept aside, until an operator removes them.
 pub(in crate::postgres) fn replaced_files(site: &Instance) -> Option<String> {
     let folder = site.cluster.config_folder();
-    let paths = match entries(&folder.join(REPLACED_FOLDER)) {
+    let paths = match entries(&folder.join(REPLACED_CONFIG_FOLDER)) {
         Ok(paths) => paths,
         Err(error) => return Some(error.into()),
     };
@@ -144,8 +144,8 @@ pub(in crate::postgres) fn replaced_files(site: &Instance) -> Option<String> {
         .collect();
     (!names.is_empty()).then(|| {
         format!(
-            "files of this host differed from those of the primary, and are kept in {} ({}). Make changes on the primary, put this host's own settings into {HOST_FILE}, and then remove the folder",
-            folder.join(REPLACED_FOLDER).display(),
+            "files of this host differed from those of the primary, and are kept in {} ({}). Make changes on the primary, put this host's own settings into {HOST_SETTINGS_FILE}, and then remove the folder",
+            folder.join(REPLACED_CONFIG_FOLDER).display(),
             names.join(", ")
         )
     })

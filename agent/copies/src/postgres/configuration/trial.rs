@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::as_owner;
+use palisade_postgres::command_as_owner;
 
 use crate::files::with_path;
 use crate::postgres::libraries::names_in;
@@ -33,7 +33,7 @@ pub(super) fn settings(site: &Instance) -> Result<(), String> {
             ));
         }
     }
-    let sockets = site.cluster.setting("unix_socket_directories")?;
+    let sockets = site.cluster.read_setting("unix_socket_directories")?;
     match names_in(&sockets).find(|folder| folder.starts_with('/') && !Path::new(folder).is_dir()) {
         Some(folder) => Err(format!("the folder {folder} of `unix_socket_directories` does not exist")),
         None => Ok(()),
@@ -43,7 +43,7 @@ pub(super) fn settings(site: &Instance) -> Result<(), String> {
 /// An error if the files lead to other data than this copy's.
 pub(super) fn same_data(site: &Instance) -> Result<(), String> {
     // `settings` tells of files that cannot be read.
-    let Ok(data) = site.cluster.setting("data_directory").map(PathBuf::from) else { return Ok(()) };
+    let Ok(data) = site.cluster.read_setting("data_directory").map(PathBuf::from) else { return Ok(()) };
     if data == site.data || data.canonicalize().is_ok_and(|data| Some(data) == site.data.canonicalize().ok())
     {
         return Ok(());
@@ -72,8 +72,8 @@ fn load(site: &Instance) -> Result<u64, String> {
     let scratch = Path::new("/var/run/postgresql").join(name);
     drop(PrivateFiles.remove_all(&scratch));
     lay_out(&site.data, &scratch).map_err(with_path(&scratch))?;
-    let mut postgres = as_owner("timeout")?;
-    postgres.args(["--signal=KILL", TIMEOUT]).arg(site.cluster.program_file("postgres"));
+    let mut postgres = command_as_owner("timeout")?;
+    postgres.args(["--signal=KILL", TIMEOUT]).arg(site.cluster.program_path("postgres"));
     postgres.args(["-C", "shared_memory_size", "-c", "log_line_prefix=", "-c", "lc_messages=C"]);
     postgres.args(["-c", "log_destination=stderr", "-c", &format!("data_directory={}", scratch.display())]);
     // `timeout` also ends an `ssl_passphrase_command`, and does so even if the keeper has ended.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_postgres::{Cluster, STANDBY_MINIMUMS};
+use palisade_postgres::{PgCluster, STANDBY_MINIMUMS};
 
 use super::Session;
 
@@ -80,7 +80,7 @@ impl Verdict {
 /// Compares the files with the running server.
 pub(super) fn judge(
     session: &mut Session,
-    cluster: &Cluster,
+    cluster: &PgCluster,
     last: Option<Verdict>,
 ) -> Result<Verdict, String> {
     let basis = (session.rows(REJECTED)?, session.typed::<Candidate>(CANDIDATES)?);
@@ -89,7 +89,7 @@ pub(super) fn judge(
         return Ok(last);
     }
     let (rejected, candidates) = &basis;
-    let fault = if rejected.is_empty() { None } else { cluster.setting("port").err().map(String::from) };
+    let fault = if rejected.is_empty() { None } else { cluster.read_setting("port").err().map(String::from) };
     let (mut errors, mut differences) = (Vec::from_iter(fault), Vec::new());
     for Candidate { name, setting, is_from_command_line, .. } in
         candidates.iter().filter(|_| errors.is_empty())
@@ -99,7 +99,7 @@ pub(super) fn judge(
             differences.push(Change {
                 name: name.clone(),
                 in_use: setting.clone().unwrap_or_default(),
-                wanted: cluster.setting(name)?,
+                wanted: cluster.read_setting(name)?,
             });
         }
     }

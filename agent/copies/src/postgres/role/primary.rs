@@ -150,14 +150,14 @@ impl Primary {
 
     /// Whether a standby is absent or far behind.
     pub(in crate::postgres) fn needs_old_wal(&self) -> bool {
-        let is_near = |standby: Standby| self.end.since(standby.flushed) < NEAR_BYTES;
+        let is_near = |standby: Standby| self.end.bytes_since(standby.flushed) < NEAR_BYTES;
         !self.followers.values().all(|follower| follower.last.is_some_and(is_near))
     }
 
     /// How many bytes each standby is behind. Rounded, so that people are not told of each write.
     pub(in crate::postgres) fn behind(&self) -> BTreeMap<HostId, u64> {
         let standbys = self.followers.values().filter_map(|follower| follower.last);
-        standbys.map(|standby| (standby.host, self.end.since(standby.flushed) >> 20 << 20)).collect()
+        standbys.map(|standby| (standby.host, self.end.bytes_since(standby.flushed) >> 20 << 20)).collect()
     }
 
     pub(super) fn forget_numbers(&mut self) {
@@ -224,7 +224,7 @@ impl Primary {
     /// How long a standby that counts would need to take over, as the primary last saw it.
     fn takeover_time(&self) -> Option<Duration> {
         let counted = self.waits_for.iter().filter_map(|host| self.followers.get(host)?.last);
-        counted.map(|standby| replay::usual_takeover(standby.flushed.since(standby.replayed))).min()
+        counted.map(|standby| replay::usual_takeover(standby.flushed.bytes_since(standby.replayed))).min()
     }
 
     fn take_replication(

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file;
-use palisade_postgres::files::{Generated, LOST_SLOTS_FILE};
+use palisade_postgres::files::{GeneratedFiles, LOST_SLOTS_FILE};
 
 use super::Slot;
 use crate::files::{with_path, write_if_changed};
@@ -120,7 +120,7 @@ fn read_list(config: &Path) -> Result<BTreeSet<String>, String> {
 fn write_list(config: &Path, names: &BTreeSet<String>) -> Result<(), String> {
     let path = config.join(LOST_SLOTS_FILE);
     if names.is_empty() {
-        return Generated(config).remove(&path).map_err(with_path(&path));
+        return GeneratedFiles(config).remove(&path).map_err(with_path(&path));
     }
     let lines: String = names.iter().flat_map(|name| [name, "\n"]).collect();
     write_if_changed(&path, &lines, 0o644)

@@ -169,7 +169,7 @@ fn drop_leftovers(
     let known = Ledger::read(site)?;
     for slot in slots.iter().filter(|slot| !slot.active && !slot.temporary) {
         let name = &slot.slot_name;
-        let kept_bytes = slot.restart().map_or(0, |restart| replayed.since(restart));
+        let kept_bytes = slot.restart().map_or(0, |restart| replayed.bytes_since(restart));
         let origin = primary.movable().find(|origin| origin.slot_name == *name);
         let facts = OnStandby {
             origin,
@@ -202,7 +202,7 @@ fn drop_leftovers(
 }
 
 fn is_deserted(origin: &Slot, replayed: Lsn) -> bool {
-    let kept_bytes = origin.restart().map_or(0, |restart| replayed.since(restart));
+    let kept_bytes = origin.restart().map_or(0, |restart| replayed.bytes_since(restart));
     origin.plugin.is_none() && !origin.active && kept_bytes > UNUSED_BYTES_MAX
 }
 
@@ -268,6 +268,6 @@ fn not_ready(
 /// Whether this server still has the file with this position.
 fn has_wal(here: &mut Connection, position: Option<Lsn>) -> Result<bool, String> {
     let size = here.texts("select setting from pg_settings where name = 'wal_segment_size'", &[])?.concat();
-    let segment = position.unwrap_or_default().segment(size.parse().unwrap_or_default());
+    let segment = position.unwrap_or_default().segment_name(size.parse().unwrap_or_default());
     Ok(!here.query("select from pg_ls_waldir() where substr(name, 9) = $1", &[&segment])?.is_empty())
 }

@@ -59,7 +59,7 @@ impl OwnSlots {
                 self.stalled_since.insert(key, stalled_since);
             }
             let is_harmful =
-                stalled_since.elapsed() > ABSENT_TIMEOUT || fills_disk(site, written.since(restart));
+                stalled_since.elapsed() > ABSENT_TIMEOUT || fills_disk(site, written.bytes_since(restart));
             if unused_for(slot) > ABSENT_TIMEOUT || !slot.is_valid() || (is_harmful && !counts(slot)) {
                 let end = "select pg_terminate_backend(active_pid, 1000) from pg_replication_slots where slot_name = $1";
                 here.query(end, &[&slot.slot_name])?;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use palisade_os::program::{self, TimeLimit};
-use palisade_postgres::files::OTHER_COLLATIONS_FILE;
-use palisade_postgres::{Cluster, OWNER};
+use palisade_postgres::files::ACCEPT_COLLATIONS_FILE;
+use palisade_postgres::{OWNER_USER, PgCluster};
 
 use crate::postgres::relied::{self, OTHER_COLLATION, WEAK_COMMITS};
 use crate::setup::Findings;
@@ -25,8 +25,8 @@ pub(super) struct Contents {
     pub(super) included: Vec<PathBuf>,
 }
 
-pub(super) fn examine(cluster: &Cluster, found: &mut Findings) -> Contents {
-    if cluster.running().is_none() {
+pub(super) fn examine(cluster: &PgCluster, found: &mut Findings) -> Contents {
+    if cluster.running_server().is_none() {
         found.warnings.push(format!(
             "PostgreSQL {cluster} is not running, so its login, locales, unlogged tables and replication slots were not checked"
         ));
@@ -34,13 +34,13 @@ pub(super) fn examine(cluster: &Cluster, found: &mut Findings) -> Contents {
     }
     read(cluster, found).unwrap_or_else(|why| {
         found.objections.push(format!(
-            "Palisade logs in over the socket as the superuser {OWNER}, without a password, and that fails: {why}. Write `local all {OWNER} peer` as the first line of pg_hba.conf, and reload PostgreSQL"
+            "Palisade logs in over the socket as the superuser {OWNER_USER}, without a password, and that fails: {why}. Write `local all {OWNER_USER} peer` as the first line of pg_hba.conf, and reload PostgreSQL"
         ));
         Contents::default()
     })
 }
 
-fn read(cluster: &Cluster, found: &mut Findings) -> Result<Contents, String> {
+fn read(cluster: &PgCluster, found: &mut Findings) -> Result<Contents, String> {
     let ask = |query: &str| ask(cluster, "postgres", query);
     if !ask("select 1 where pg_is_in_recovery()")?.is_empty() {
         found
@@ -59,7 +59,7 @@ fn read(cluster: &Cluster, found: &mut Findings) -> Result<Contents, String> {
             "the replicas log in as the role palisade, and Palisade would replace the password of the role with this name. Rename that role".to_owned(),
         );
     }
-    let accepted = cluster.config_folder().join(OTHER_COLLATIONS_FILE);
+    let accepted = cluster.config_folder().join(ACCEPT_COLLATIONS_FILE);
     for other in ask(OTHER_COLLATION)?.into_iter().filter(|_| !accepted.exists()) {
         found.objections.push(format!(
             "the C library of this host may sort text in another way than the indexes ({other}). Run `reindexdb --all`, and then `alter database NAME refresh collation version` for each database"
@@ -77,7 +77,7 @@ fn read(cluster: &Cluster, found: &mut Findings) -> Result<Contents, String> {
             weak.join(", ")
         ));
     }
-    if relied::forbids("synchronous_commit", &cluster.setting("synchronous_commit")?) {
+    if relied::forbids("synchronous_commit", &cluster.read_setting("synchronous_commit")?) {
         found.warnings.push(
             "`synchronous_commit` is switched off or weakened for the whole server. Palisade switches it on, so commits take longer".to_owned(),
         );
@@ -92,7 +92,7 @@ fn read(cluster: &Cluster, found: &mut Findings) -> Result<Contents, String> {
     })
 }
 
-fn unlogged(cluster: &Cluster) -> Result<Option<String>, String> {
+fn unlogged(cluster: &PgCluster) -> Result<Option<String>, String> {
     let databases =
         format!("select datname from pg_database where datallowconn order by 1 limit {DATABASES_MAX}");
     let query = "select format('%I.%I.%I', current_database(), nspname, relname) \
@@ -113,7 +113,7 @@ fn unlogged(cluster: &Cluster) -> Result<Option<String>, String> {
     }))
 }
 
-fn slots(cluster: &Cluster) -> Result<Vec<String>, String> {
+fn slots(cluster: &PgCluster) -> Result<Vec<String>, String> {
     let (lost, why) = match cluster.version < SLOTS_FAIL_OVER {
         true => (
             "true",
@@ -133,8 +133,8 @@ fn slots(cluster: &Cluster) -> Result<Vec<String>, String> {
 }
 
 /// The rows of a query. The login is that of the program that keeps the copy, which has no password.
-fn ask(cluster: &Cluster, database: &str, query: &str) -> Result<Vec<String>, String> {
-    let mut psql = cluster.psql(query)?;
+fn ask(cluster: &PgCluster, database: &str, query: &str) -> Result<Vec<String>, String> {
+    let mut psql = cluster.psql_command(query)?;
     let database = database.replace('\\', r"\\").replace('\'', r"\'");
     psql.env_clear().env("PGPASSFILE", "/nonexistent").env("PGCLIENTENCODING", "UTF8");
     // A database can have a path of its own, with functions of its users.
@@ -142,7 +142,7 @@ fn ask(cluster: &Cluster, database: &str, query: &str) -> Result<Vec<String>, St
     psql.args([
         "--record-separator-zero",
         "--dbname",
-        &format!("dbname='{database}' user={OWNER} connect_timeout=10"),
+        &format!("dbname='{database}' user={OWNER_USER} connect_timeout=10"),
     ]);
     Ok(program::stdout(&mut psql, TimeLimit::Unlimited)?.split_terminator('\0').map(str::to_owned).collect())
 }

@@ -58,7 +58,7 @@ impl Database {
             }
             write_as_postgres(&file, text)?;
         }
-        let altered = data.join(palisade_postgres::files::AUTO_FILE);
+        let altered = data.join(palisade_postgres::files::AUTO_CONF_FILE);
         let line = |line: &str| {
             let name = line.trim_start().split(['=', ' ', '\t']).next().unwrap_or_default();
             let is_set = settings().any(|(set, _)| set.eq_ignore_ascii_case(name));

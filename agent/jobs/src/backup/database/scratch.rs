@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use palisade_os::program::RunningProgram;
 use palisade_os::time::checked_unix_ms;
 use palisade_os::wait;
-use palisade_postgres::{Control, State};
+use palisade_postgres::{ControlData, ControlState};
 
 use super::requests::{Give, Requests};
 use super::tablespaces::Tablespaces;
@@ -215,7 +215,9 @@ impl<'a> Scratch<'a> {
         let output = File::create(&log).map_err(with_path(&log))?;
         command.stdout(output.try_clone().map_err(with_path(&log))?).stderr(output);
         let mut server = Server { copy: self, process: program::start(run.marked(&mut command))? };
-        while !read_file(&state).is_ok_and(|text| palisade_postgres::Running::is_ready_by(&text)) {
+        while !read_file(&state)
+            .is_ok_and(|text| palisade_postgres::RunningServer::is_ready_in_pid_file(&text))
+        {
             if server.has_ended() {
                 return Ok(None);
             }
@@ -288,7 +290,9 @@ impl Server<'_> {
             run.pause(POLL_INTERVAL)?;
         }
         let control = run.ask(self.copy.database.program("pg_controldata")?.arg(&self.copy.data))?;
-        match Control::parse(&control).is_some_and(|control| control.state == State::StoppedPrimary) {
+        match ControlData::parse(&control)
+            .is_some_and(|control| control.state == ControlState::StoppedPrimary)
+        {
             true => Ok(()),
             false => {
                 Err(format!("PostgreSQL has failed with the restored data: {}", self.copy.last_words())

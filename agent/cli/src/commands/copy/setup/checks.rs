@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use palisade_copies::setup::{self, DatabaseFacts, Origin, Route};
-use palisade_postgres::Cluster as Database;
+use palisade_postgres::PgCluster as Database;
 
 use super::plan::Plan;
 use super::{Copies, InitialState};
@@ -116,7 +116,7 @@ fn objections(
             ));
         }
         // The cluster that Debian has created with the package is given up.
-        let is_chosen = |data: &&std::path::PathBuf| there.is_used || **data != database.usual_data();
+        let is_chosen = |data: &&std::path::PathBuf| there.is_used || **data != database.default_data_dir();
         if let Some((its, data)) =
             there.data.as_ref().filter(is_chosen).zip(own.data.as_ref()).filter(|(its, data)| its != data)
         {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use palisade_client::status::{ReplicaStatus, Status};
 use palisade_core::config::{Cluster, ConfigWithText, PartKind, Workload};
-use palisade_postgres::Cluster as Database;
+use palisade_postgres::PgCluster as Database;
 
 use super::Options;
 use crate::command::Failure;
@@ -164,7 +164,7 @@ fn of_unit(unit: &str) -> Option<Part> {
 }
 
 fn all_databases() -> Result<Vec<Database>, Failure> {
-    Database::all().map_err(|error| Failure::failed(error.to_string()))
+    Database::list().map_err(|error| Failure::failed(error.to_string()))
 }
 
 fn only_database() -> Result<Database, Failure> {

@@ -9,7 +9,7 @@ use palisade_copies::upgrade::{Record, Upgrade};
 use palisade_core::config::{Backup, ConfigWithText, PartKind, Workload};
 use palisade_core::record::AlarmCode;
 use palisade_os::wait;
-use palisade_postgres::Cluster;
+use palisade_postgres::PgCluster;
 
 use crate::command::{Failure, print};
 use crate::config_change::{edited, push_with};
@@ -28,7 +28,7 @@ pub(super) struct Database {
     pub(super) configuration: ConfigWithText,
     pub(super) workload: Workload,
     /// The cluster that the configuration names now.
-    pub(super) configured: Cluster,
+    pub(super) configured: PgCluster,
     hosts: Hosts,
     pub(super) here: Host,
 }
@@ -42,7 +42,7 @@ impl Database {
         let workload = workload.ok_or_else(|| orders::unknown_name("workload", name, &names))?;
         let configured = workload.parts.iter().find_map(|part| {
             let PartKind::Postgres(part) = &part.kind else { return None };
-            Some(Cluster { version: part.version, name: part.name.clone() })
+            Some(PgCluster { version: part.version, name: part.name.clone() })
         });
         let configured =
             configured.ok_or_else(|| Failure::usage(format!("workload {name} has no part `postgres`")))?;
@@ -152,7 +152,7 @@ impl Database {
     }
 
     /// Names this cluster in the configuration of all hosts, and waits until the other one has stopped everywhere.
-    pub(super) fn configure(&self, cluster: &Cluster, upgrade: &Upgrade) -> Result<(), Failure> {
+    pub(super) fn configure(&self, cluster: &PgCluster, upgrade: &Upgrade) -> Result<(), Failure> {
         if self.configured != *cluster {
             let name = cluster.to_string();
             let new =

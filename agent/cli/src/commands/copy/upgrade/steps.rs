@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_copies::upgrade::{self, Record, Upgrade};
 use palisade_jobs::backup::BackupHere;
-use palisade_postgres::Cluster;
+use palisade_postgres::PgCluster;
 
 use super::database::{Database, is_usable};
 use crate::command::Failure;
@@ -46,7 +46,7 @@ impl Database {
         let upgrade = Upgrade {
             workload: name.clone(),
             old: old.clone(),
-            new: Cluster { version, name: old.name.clone() },
+            new: PgCluster { version, name: old.name.clone() },
             origin: self.here.name.clone(),
             has_backup: self.backup().is_some(),
         };
@@ -178,7 +178,7 @@ impl Database {
         self.everywhere(&tasks::forget_upgrade(upgrade)).map(drop)
     }
 
-    fn how_to_drop(&self, Cluster { version, name }: &Cluster) -> String {
+    fn how_to_drop(&self, PgCluster { version, name }: &PgCluster) -> String {
         let hosts: Vec<&str> = self.copy_hosts().map(|host| host.name.as_str()).collect();
         format!("`pg_dropcluster {version} {name}` on {}", hosts.join(" and "))
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::replication::{ReplicaHost, ReplicaKeeperCommand, ReplicaSettings};
 use palisade_core::status::{DatabaseServerStatus, ReplicaStatus, WalPosition};
-use palisade_postgres::{Lsn, State};
+use palisade_postgres::{ControlState, Lsn};
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::server::{Disk, RECORD_BYTES};
@@ -261,7 +261,7 @@ impl World {
         };
         if !self.accepts_writes(at) {
             return reading(
-                if disk.state == State::StoppedPrimary { Life::HasStopped } else { Life::HasCrashed },
+                if disk.state == ControlState::StoppedPrimary { Life::HasStopped } else { Life::HasCrashed },
                 None,
             );
         }
@@ -301,7 +301,7 @@ impl World {
         if has_source {
             self.hosts[at].disk.wal = self.hosts[1 - at].disk.wal.clone();
             let disk = &mut self.hosts[at].disk;
-            disk.state = State::Standby;
+            disk.state = ControlState::Standby;
             disk.file.iter_mut().for_each(|file| file.is_made = true);
             (disk.positions, keeper.unsaved) = (None, None);
         }

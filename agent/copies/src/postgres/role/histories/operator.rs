@@ -1,7 +1,7 @@
 //! A fake operator, who restores a backup, sets the replication up anew, accepts a loss, or has a replica rebuilt. New data ends with a
 //! record that counts as acknowledged, so a primary without it has undone the operator's work.
 
-use palisade_postgres::State;
+use palisade_postgres::ControlState;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::agent::FakeAgent;
@@ -29,7 +29,7 @@ impl World {
         let length = 1 + self.below(self.hosts[at].disk.wal.len());
         let disk = &mut self.hosts[at].disk;
         disk.wal.truncate(length);
-        (disk.state, disk.positions) = (State::Standby, None);
+        (disk.state, disk.positions) = (ControlState::Standby, None);
         let new_timelines = newest_timeline + 1 - disk.end().timeline;
         self.append(at, new_timelines);
         self.acknowledged.extend(self.hosts[at].disk.wal.last().map(|record| record.number));

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use nix::unistd::Pid;
 use palisade_core::status::WalPosition;
-use palisade_postgres::{Lsn, State};
+use palisade_postgres::{ControlState, Lsn};
 use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
@@ -26,7 +26,7 @@ pub(super) struct Record {
 #[derive(Clone)]
 pub(super) struct Disk {
     pub(super) wal: Vec<Record>,
-    pub(super) state: State,
+    pub(super) state: ControlState,
     pub(super) file: Option<CopyFile>,
     pub(super) positions: Option<Positions>,
     pub(super) primary: Option<HostId>,
@@ -45,18 +45,25 @@ pub(super) struct FakeServer {
 impl Default for Disk {
     fn default() -> Self {
         let waits_for = WaitsFor::NotPromoted;
-        Self { wal: Vec::new(), state: State::Standby, file: None, positions: None, primary: None, waits_for }
+        Self {
+            wal: Vec::new(),
+            state: ControlState::Standby,
+            file: None,
+            positions: None,
+            primary: None,
+            waits_for,
+        }
     }
 }
 
 impl Disk {
     pub(super) fn origin(file: CopyFile) -> Self {
         let wal = vec![Record { timeline: 1, number: 0 }];
-        Self { wal, state: State::StoppedPrimary, file: Some(file), ..Self::default() }
+        Self { wal, state: ControlState::StoppedPrimary, file: Some(file), ..Self::default() }
     }
 
     pub(super) fn is_of_primary(&self) -> bool {
-        self.state != State::Standby
+        self.state != ControlState::Standby
     }
 
     pub(super) fn file(&self, me: HostId) -> CopyFile {
@@ -70,11 +77,11 @@ impl Disk {
 
     pub(super) fn data(&self) -> Data {
         match self.state {
-            State::StoppedPrimary => {
+            ControlState::StoppedPrimary => {
                 Data::StoppedPrimary(WalPosition { lsn: self.end().lsn - RECORD_BYTES, ..self.end() })
             }
-            State::Primary | State::CrashRecovery => Data::CrashedPrimary,
-            State::Standby => Data::Standby,
+            ControlState::Primary | ControlState::CrashRecovery => Data::CrashedPrimary,
+            ControlState::Standby => Data::Standby,
         }
     }
 
@@ -120,7 +127,7 @@ impl World {
     pub(super) fn start_server(&mut self, at: usize, accepts_writes: bool) {
         let pid = Pid::from_raw(self.next_number().cast_signed());
         let host = &mut self.hosts[at];
-        host.disk.state = if accepts_writes { State::Primary } else { State::Standby };
+        host.disk.state = if accepts_writes { ControlState::Primary } else { ControlState::Standby };
         host.server = Some(FakeServer { pid, accepts_writes, is_receiving: false, waiting: Vec::new() });
     }
 
@@ -141,7 +148,7 @@ impl World {
             return;
         };
         (server.accepts_writes, server.is_receiving) = (true, false);
-        self.hosts[at].disk.state = State::Primary;
+        self.hosts[at].disk.state = ControlState::Primary;
         self.append(at, 1);
     }
 
@@ -149,7 +156,7 @@ impl World {
     pub(super) fn stop_server(&mut self, at: usize) {
         if self.accepts_writes(at) {
             self.append(at, 0);
-            self.hosts[at].disk.state = State::StoppedPrimary;
+            self.hosts[at].disk.state = ControlState::StoppedPrimary;
             if self.streams(1 - at) {
                 self.hosts[1 - at].disk.wal = self.hosts[at].disk.wal.clone();
             }

@@ -53,7 +53,7 @@ impl PgBackRest<'_> {
         let (reached, gap) = self.read_log(fetch, &info, backup, &mut copy, run)?;
         // SAFE-13: the file is about the copy that was saved.
         leftovers::remove(&data.join(REPLICA_FILE))?;
-        leftovers::remove(&data.join(palisade_postgres::files::POSITIONS_FILE))?;
+        leftovers::remove(&data.join(palisade_postgres::files::WAL_POSITIONS_FILE))?;
 
         let mut advice: Vec<String> = Vec::new();
         if is_live(fetch) {
@@ -88,7 +88,7 @@ impl PgBackRest<'_> {
             restore.arg(format!("--tablespace-map={}={}", tablespace.oid, folder.display()));
         }
         self.does(&mut restore, run)?;
-        let settings = data.join(palisade_postgres::files::AUTO_FILE);
+        let settings = data.join(palisade_postgres::files::AUTO_CONF_FILE);
         let text = read_file(&settings).map_err(with_path(&settings))?;
         Ok(write_as_postgres(&settings, text.split(RECOVERY_LINES).next().unwrap_or_default())?)
     }

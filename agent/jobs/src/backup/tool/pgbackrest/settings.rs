@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use nix::sys::statvfs::statvfs;
 use palisade_core::config::Repository;
 use palisade_postgres::files::{
-    ARCHIVE_SCRIPT, FIRST_REPOSITORY_FILE, PGBACKREST_FILE, SECOND_REPOSITORY_FILE,
+    ARCHIVE_SCRIPT, FIRST_REPOSITORY_FILE, LEGACY_PGBACKREST_FILE, SECOND_REPOSITORY_FILE,
 };
 
 use super::PgBackRest;
@@ -73,9 +73,9 @@ impl PgBackRest<'_> {
         write_as_postgres(&self.database.config(ARCHIVE_SCRIPT), &(script + include_str!("archive.sh")))?;
 
         // A server that version 0.3 has configured archives with this file.
-        let all = self.database.config(PGBACKREST_FILE);
+        let all = self.database.config(LEGACY_PGBACKREST_FILE);
         match self.settings(repositories, &format!("archive-push-queue-max={}GB\n", waiting_max >> 30)) {
-            _ if !is_ours => self.database.remove_generated(PGBACKREST_FILE),
+            _ if !is_ours => self.database.remove_generated(LEGACY_PGBACKREST_FILE),
             Ok(text) => write_as_postgres(&all, &text),
             Err(_) => Ok(()),
         }

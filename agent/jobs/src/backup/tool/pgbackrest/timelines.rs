@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::time;
-use palisade_postgres::files::RESTORED_AT;
+use palisade_postgres::files::RESTORED_AT_MARKER;
 
 /// A history file gives this reason for a promotion at the end of the log.
 const NO_TARGET: &str = "no recovery target specified";
@@ -229,7 +229,7 @@ impl Timelines {
 
     /// When a restore has put a timeline in the place of the live data, as its history says.
     fn restored(&self, timeline: u32) -> Option<u64> {
-        let (_, written) = self.forks.get(&timeline)?.reason.split_once(RESTORED_AT)?;
+        let (_, written) = self.forks.get(&timeline)?.reason.split_once(RESTORED_AT_MARKER)?;
         time::parse(written).map(time::unix_seconds)
     }
 

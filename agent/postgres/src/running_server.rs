@@ -8,33 +8,33 @@ use nix::unistd::Pid;
 use palisade_os::file::ReadError;
 use palisade_os::host;
 
-use crate::Cluster;
+use crate::PgCluster;
 
 /// Where Debian's servers have their sockets.
 const SOCKETS: &str = "/var/run/postgresql";
 
 /// A server whose process exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Running {
+pub struct RunningServer {
     /// The first process, from which the others descend.
     pub pid: Pid,
     /// The data directory.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// The port that it has started with.
     pub port: u16,
     /// The folder of its socket.
-    pub sockets: PathBuf,
+    pub socket_dir: PathBuf,
     /// Whether it has started, and answers those who may log in.
     pub is_ready: bool,
     /// Whether it was told to shut down.
     pub is_stopping: bool,
 }
 
-impl Running {
+impl RunningServer {
     /// The server that `postmaster.pid` in this data directory describes. `None` does not prove that no server runs: use
-    /// [`Postmaster::find`](crate::Postmaster::find) before a start, a stop or a deletion.
+    /// [`PostmasterState::find`](crate::PostmasterState::find) before a start, a stop or a deletion.
     #[must_use]
-    pub fn in_folder(data: &Path) -> Option<Self> {
+    pub fn from_data_dir(data: &Path) -> Option<Self> {
         let file = fs::read_to_string(data.join("postmaster.pid")).ok()?;
         let line = |at| file.lines().nth(at).map(str::trim).filter(|line| !line.is_empty());
         let pid = Pid::from_raw(line(0)?.parse().ok()?);
@@ -43,22 +43,22 @@ impl Running {
             .is_ok_and(|folder| folder != data && data.canonicalize().is_ok_and(|data| data != folder));
         (is_postgres(pid) && !is_elsewhere).then(|| Self {
             pid,
-            data: data.to_owned(),
+            data_dir: data.to_owned(),
             port: line(3).and_then(|port| port.parse().ok()).unwrap_or_default(),
-            sockets: line(4).unwrap_or(SOCKETS).into(),
-            is_ready: Self::is_ready_by(&file),
+            socket_dir: line(4).unwrap_or(SOCKETS).into(),
+            is_ready: Self::is_ready_in_pid_file(&file),
             is_stopping: line(7) == Some("stopping"),
         })
     }
 
     /// Whether this text of `postmaster.pid` says that the server answers.
     #[must_use]
-    pub fn is_ready_by(pid_file: &str) -> bool {
+    pub fn is_ready_in_pid_file(pid_file: &str) -> bool {
         pid_file.lines().nth(7).map(str::trim) == Some("ready")
     }
 
     /// Each of [`Self::processes`] with its title, such as `postgres: 15/main: walsender palisade 10.0.0.2(40112) streaming 0/3000148`.
-    pub fn titles(data: &Path) -> impl Iterator<Item = (Pid, String)> {
+    pub fn process_titles(data: &Path) -> impl Iterator<Item = (Pid, String)> {
         Self::processes(data).filter_map(|pid| {
             let title = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
             Some((pid, String::from_utf8_lossy(&title).trim_end_matches(['\0', ' ']).to_owned()))
@@ -73,10 +73,10 @@ impl Running {
     }
 }
 
-impl Cluster {
+impl PgCluster {
     /// The running server. It is found even if its configuration has been broken since its start.
     #[must_use]
-    pub fn running(&self) -> Option<Running> {
+    pub fn running_server(&self) -> Option<RunningServer> {
         let option = [b"config_file=", self.config_file().as_os_str().as_bytes()].concat();
         let data_of = |pid| {
             let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -85,16 +85,18 @@ impl Cluster {
             let data = words.iter().skip_while(|word| **word != b"-D").nth(1)?;
             words.contains(&option.as_slice()).then(|| PathBuf::from(std::ffi::OsStr::from_bytes(data)))
         };
-        let started = all_of_postgres().filter_map(data_of).find_map(|data| Running::in_folder(&data));
-        started.or_else(|| Running::in_folder(Path::new(&self.setting("data_directory").ok()?)))
+        let started =
+            all_of_postgres().filter_map(data_of).find_map(|data| RunningServer::from_data_dir(&data));
+        started
+            .or_else(|| RunningServer::from_data_dir(Path::new(&self.read_setting("data_directory").ok()?)))
     }
 
     /// Whether this host has a process of PostgreSQL that may be this cluster's. This needs neither its settings nor its data.
     ///
     /// # Errors
     /// The processes or the clusters cannot be listed.
-    pub fn may_run(&self) -> Result<bool, ReadError> {
-        let others: Vec<Self> = Self::all()?.into_iter().filter(|other| other != self).collect();
+    pub fn may_be_running(&self) -> Result<bool, ReadError> {
+        let others: Vec<Self> = Self::list()?.into_iter().filter(|other| other != self).collect();
         for pid in host::process_ids()? {
             if host::read_process_file(pid, "comm")?.starts_with("postgres")
                 && may_be_own(&host::read_process_file(pid, "cmdline")?, &others)
@@ -123,8 +125,8 @@ fn has_server(status: &str) -> bool {
 }
 
 /// By the command line of a process of PostgreSQL. Debian names the cluster in that of a server, and in the titles of its children.
-fn may_be_own(line: &str, others: &[Cluster]) -> bool {
-    let is_of = |other: &Cluster| {
+fn may_be_own(line: &str, others: &[PgCluster]) -> bool {
+    let is_of = |other: &PgCluster| {
         line.contains(&format!("config_file={}", other.config_file().display()))
             || line.starts_with(&format!("postgres: {other}: "))
     };

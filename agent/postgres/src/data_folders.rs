@@ -9,7 +9,7 @@ use std::process::Command;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 
-use crate::Cluster;
+use crate::PgCluster;
 
 /// The folder that a file system has for itself, at its root.
 pub const LOST_AND_FOUND: &str = "lost+found";
@@ -18,7 +18,7 @@ const FIRST_OF_USERS: u32 = 16384;
 
 /// The folders of one data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Places {
+pub struct DataFolders {
     /// The data directory.
     pub data: PathBuf,
     /// Where `pg_wal` leads, if it is a link.
@@ -27,12 +27,12 @@ pub struct Places {
     pub tablespaces: BTreeMap<String, PathBuf>,
 }
 
-impl Places {
+impl DataFolders {
     /// Reads the links in a data directory.
     ///
     /// # Errors
     /// They cannot be read. A missing data directory has none.
-    pub fn of(data: &Path) -> Result<Self, ReadError> {
+    pub fn read(data: &Path) -> Result<Self, ReadError> {
         let (links, mut tablespaces) = (data.join("pg_tblspc"), BTreeMap::new());
         for oid in file::list_names(&links)? {
             if let Some(location) =
@@ -46,12 +46,12 @@ impl Places {
     }
 }
 
-impl Cluster {
+impl PgCluster {
     /// Another cluster of this host that has its data, its WAL or a tablespace in this folder.
     ///
     /// # Errors
     /// The folder, or the list of the clusters, cannot be read.
-    pub fn other_in(&self, folder: &Path) -> Result<Option<Self>, ReadError> {
+    pub fn other_cluster_in(&self, folder: &Path) -> Result<Option<Self>, ReadError> {
         if !file::exists(folder)? {
             return Ok(None);
         }
@@ -59,9 +59,9 @@ impl Cluster {
         let real = |path: &Path| path.canonicalize().ok();
         let is_there = |other: &Self| {
             // A cluster that is broken, or belongs to another user, must not block this one. It counts as far as it can be read.
-            let Ok(data) = other.data() else { return false };
+            let Ok(data) = other.data_dir() else { return false };
             let (wal, tablespaces) =
-                Places::of(&data).map(|places| (places.wal, places.tablespaces)).unwrap_or_default();
+                DataFolders::read(&data).map(|places| (places.wal, places.tablespaces)).unwrap_or_default();
             // Each major version has a folder of its own in the location of a tablespace.
             let shares = |location: &PathBuf| {
                 other.version == self.version && real(location).as_ref() == Some(&folder)
@@ -69,7 +69,7 @@ impl Cluster {
             wal.iter().chain([&data]).any(|path| real(path).is_some_and(|path| path == folder))
                 || tablespaces.values().any(shares)
         };
-        Ok(Self::all()?.into_iter().filter(|other| other != self).find(is_there))
+        Ok(Self::list()?.into_iter().filter(|other| other != self).find(is_there))
     }
 
     /// The folders of this major version in the location of a tablespace, such as `PG_15_202209061`.
@@ -88,7 +88,7 @@ impl Cluster {
 ///
 /// # Errors
 /// One of its folders cannot be read.
-pub fn is_used(data: &Path) -> Result<bool, ReadError> {
+pub fn has_user_data(data: &Path) -> Result<bool, ReadError> {
     let is_of_users = |name: &str| {
         let number = name.split(['.', '_']).next().and_then(|number| number.parse::<u32>().ok());
         number.is_some_and(|number| number >= FIRST_OF_USERS)
@@ -117,7 +117,7 @@ pub fn is_mount_point(folder: &Path) -> bool {
 
 /// The size of the files in a folder, without those behind links and on other file systems.
 #[must_use]
-pub fn bytes_in(folder: &Path) -> u64 {
+pub fn folder_size(folder: &Path) -> u64 {
     let mut du = Command::new("du");
     du.args(["--summarize", "--bytes", "--one-file-system", "--dereference-args", "--"]).arg(folder);
     // It fails for each file that a running server removes meanwhile, and still prints the sum.
