@@ -14,20 +14,20 @@ use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folde
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
 
-use crate::custody::Custody;
-use crate::identity::{self, Identity, Storage};
+use crate::custody::GuestCustody;
+use crate::disk_identity::{self, DiskIdentity, SharedStorage};
 use crate::libvirt::{self, Domain};
-use crate::needs::{Host, Obstacle};
-use crate::state::{FILE, LocalGuestState};
-use crate::trial::Attempt;
-use crate::{unique, with_path};
+use crate::requirements::{GuestHost, StartObstacle};
+use crate::state::{LocalGuestState, STATE_FILE};
+use crate::trial_start::TrialStart;
+use crate::{unique_token, with_path};
 
 /// Begins the name of a file by which the other hosts see whether they share a folder. It is removed at once.
 const MARK: &str = ".palisade-shared-";
 
 /// A guest that the libvirt of a host knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct DiscoveredGuest {
     /// Its name.
     pub name: String,
     /// Its UUID.
@@ -37,61 +37,70 @@ pub struct Found {
     /// Whether libvirt starts it at boot.
     pub has_autostart: bool,
     /// Whether it runs, and is marked as meant to be unprotected.
-    pub is_ignored: bool,
+    #[serde(rename = "is_ignored")]
+    pub is_marked_unprotected: bool,
 }
 
 /// A running guest that is to be protected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Candidate {
+pub struct AdoptionCandidate {
     /// Its name.
     pub name: String,
     /// Its definition.
     pub xml: String,
     /// The folder for its state. `None`: it has no image file, and needs `state`.
-    pub folder: Option<PathBuf>,
+    #[serde(rename = "folder")]
+    pub state_folder: Option<PathBuf>,
     /// A new file in each folder that the other hosts must share.
     pub marks: Vec<PathBuf>,
     /// Why its state cannot be saved.
-    pub unwritable: Option<String>,
+    #[serde(rename = "unwritable")]
+    pub state_write_problem: Option<String>,
     /// Whether it has UEFI variables, and whether it has a TPM.
-    pub has: (bool, bool),
+    #[serde(rename = "has")]
+    pub has_uefi_and_tpm: (bool, bool),
     /// Whether devices of the host are passed through, so that it cannot migrate.
-    pub is_tied: bool,
-    identities: BTreeMap<String, Identity>,
+    #[serde(rename = "is_tied")]
+    pub has_passthrough_devices: bool,
+    identities: BTreeMap<String, DiskIdentity>,
 }
 
 /// What another host makes of a candidate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fitness {
+pub enum HostFitness {
     /// It could start the guest.
-    Fit,
+    #[serde(rename = "Fit")]
+    CanStart,
     /// It has the disks, but lacks this.
-    Lacks(String),
+    #[serde(rename = "Lacks")]
+    MissingRequirement(String),
     /// It does not have the disks, for this reason.
-    Apart(String),
+    #[serde(rename = "Apart")]
+    DisksNotShared(String),
 }
 
 /// All guests of this host. A host without libvirt has none.
 ///
 /// # Errors
 /// libvirt does not answer.
-pub fn survey() -> Result<Vec<Found>, String> {
+pub fn discover_guests() -> Result<Vec<DiscoveredGuest>, String> {
     if palisade_os::program::find("virsh").is_none()
         || !Path::new(palisade_libvirt::DEFINITIONS_FOLDER).exists()
     {
         return Ok(Vec::new());
     }
-    let (active, autostarted) = (libvirt::list(&[])?, libvirt::list(&["--all", "--autostart"])?);
+    let (active, autostarted) =
+        (libvirt::list_domains(&[])?, libvirt::list_domains(&["--all", "--autostart"])?);
     let found = |guest: (DomainRef, String)| {
-        Ok(Found {
+        Ok(DiscoveredGuest {
             is_active: active.contains(&guest),
             has_autostart: autostarted.contains(&guest),
-            is_ignored: is_ignored(&guest.1)?,
+            is_marked_unprotected: is_ignored(&guest.1)?,
             uuid: guest.0.to_string(),
             name: guest.1,
         })
     };
-    let all = libvirt::list(&["--all"])?.into_iter();
+    let all = libvirt::list_domains(&["--all"])?.into_iter();
     all.filter(|(_, name)| name != palisade_libvirt::trial_start::DOMAIN_NAME).map(found).collect()
 }
 
@@ -105,7 +114,7 @@ fn is_ignored(name: &str) -> Result<bool, String> {
 ///
 /// # Errors
 /// libvirt does not answer, or no longer has the guest.
-pub fn set_ignored(name: &str, is_ignored: bool) -> Result<(), String> {
+pub fn set_marked_unprotected(name: &str, is_ignored: bool) -> Result<(), String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt no longer has the guest {name}"))?;
     let set = unprotected_mark::set_args(&domain.uuid.to_string());
     let mut words = if is_ignored {
@@ -114,28 +123,28 @@ pub fn set_ignored(name: &str, is_ignored: bool) -> Result<(), String> {
         unprotected_mark::REMOVE_ARGS.to_vec()
     };
     words.extend(domain.running.as_ref().map(|_| "--live"));
-    words.extend(domain.lasting.as_ref().map(|_| "--config"));
-    Ok(domain.order(&words).map(drop)?)
+    words.extend(domain.persistent.as_ref().map(|_| "--config"));
+    Ok(domain.run_virsh(&words).map(drop)?)
 }
 
-fn custody(me: &str, guest: &GuestSpec) -> Custody {
-    Custody::new(me, guest.clone(), Arc::default())
+fn custody(me: &str, guest: &GuestSpec) -> GuestCustody {
+    GuestCustody::new(me, guest.clone(), Arc::default())
 }
 
-/// Looks at a guest that runs here, and marks its folders. [`unmark`] must follow.
+/// Looks at a guest that runs here, and marks its folders. [`remove_markers`] must follow.
 ///
 /// # Errors
 /// libvirt does not answer.
-pub fn examine(guest: &GuestSpec) -> Result<Candidate, String> {
-    let domain = Domain::read(&guest.domain)?.and_then(|domain| domain.lasting.or(domain.running));
+pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String> {
+    let domain = Domain::read(&guest.domain)?.and_then(|domain| domain.persistent.or(domain.running));
     let (custody, definition) = (
         custody("", guest),
         domain.ok_or_else(|| format!("libvirt no longer has the guest {}", guest.domain))?,
     );
-    let folder =
-        Some(custody.folder_for(&definition, None)).filter(|folder| *folder != custody.own.unshared());
+    let folder = Some(custody.state_folder_for(&definition, None))
+        .filter(|folder| *folder != custody.local_state.unshared_state_folder());
     let mut shared: Vec<PathBuf> = custody
-        .disks_of(&definition)
+        .disk_images(&definition)
         .iter()
         .filter_map(|image| Some(image.path.parent()?.to_owned()))
         .collect();
@@ -143,7 +152,7 @@ pub fn examine(guest: &GuestSpec) -> Result<Candidate, String> {
     shared.extend(of_state.map(Path::to_owned));
     shared.sort();
     shared.dedup();
-    let (name, mut marks, mut unwritable) = (format!("{MARK}{}", unique()?), Vec::new(), None);
+    let (name, mut marks, mut unwritable) = (format!("{MARK}{}", unique_token()?), Vec::new(), None);
     for folder in shared {
         match fs::write(folder.join(&name), "") {
             Ok(()) => marks.push(folder.join(&name)),
@@ -152,25 +161,26 @@ pub fn examine(guest: &GuestSpec) -> Result<Candidate, String> {
             Err(_) => {}
         }
     }
-    let storage = folder.as_deref().map_or(Storage::Unknown, |folder| custody.storage_of(folder));
-    Ok(Candidate {
-        identities: custody.host.identities(&definition, &storage, &BTreeMap::new()),
+    let storage =
+        folder.as_deref().map_or(SharedStorage::Unknown, |folder| custody.shared_storage_of(folder));
+    Ok(AdoptionCandidate {
+        identities: custody.host.disk_identities(&definition, &storage, &BTreeMap::new()),
         name: guest.domain.clone(),
-        folder,
+        state_folder: folder,
         marks,
-        unwritable,
-        has: (definition.has_uefi, definition.tpm_folder.is_some()),
-        is_tied: definition.passthrough_device_count() > 0,
+        state_write_problem: unwritable,
+        has_uefi_and_tpm: (definition.has_uefi, definition.tpm_folder.is_some()),
+        has_passthrough_devices: definition.passthrough_device_count() > 0,
         xml: definition.xml,
     })
 }
 
-/// Removes the files that [`examine`] has made.
-pub fn unmark(candidate: &Candidate) {
+/// Removes the files that [`examine_candidate`] has made.
+pub fn remove_markers(candidate: &AdoptionCandidate) {
     candidate.marks.iter().for_each(|mark| drop(PrivateFiles.remove(mark)));
 }
 
-impl Candidate {
+impl AdoptionCandidate {
     /// The folders in which the other hosts have to see a mark.
     pub fn marked_folders(&self) -> impl Iterator<Item = PathBuf> {
         self.marks.iter().filter_map(|mark| Some(mark.parent()?.to_owned()))
@@ -178,13 +188,13 @@ impl Candidate {
 }
 
 /// All that keeps this host from starting a guest that runs on another one.
-pub(crate) fn lacks(host: &Host, guest: &GuestDefinition) -> Option<Obstacle> {
-    let obstacle = host.obstacle(guest, false);
-    let is_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_storage);
-    let doubt = Attempt::of(guest)
+pub(crate) fn find_start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> Option<StartObstacle> {
+    let obstacle = host.start_obstacle(guest, false);
+    let is_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
+    let doubt = TrialStart::for_definition(guest)
         .filter(|_| !is_storage)
-        .and_then(|attempt| attempt.known().filter(Option::is_none).or_else(|| attempt.run(true))?);
-    let free = crate::memory::for_guests(|_| false)
+        .and_then(|attempt| attempt.cached_result().filter(Option::is_none).or_else(|| attempt.run(true))?);
+    let free = crate::memory::total_bytes_for_guests(|_| false)
         .filter(|free| *free < guest.memory_bytes && !guest.has_huge_pages);
     let memory = free.map(|free| {
         format!(
@@ -193,17 +203,22 @@ pub(crate) fn lacks(host: &Host, guest: &GuestDefinition) -> Option<Obstacle> {
             format_size(free)
         )
     });
-    let all = obstacle.map(|obstacle| obstacle.why).into_iter().chain(doubt).chain(memory);
-    all.reduce(|all, why| format!("{all}. Also, {why}")).map(|why| Obstacle { why, is_storage })
+    let all = obstacle.map(|obstacle| obstacle.reason).into_iter().chain(doubt).chain(memory);
+    all.reduce(|all, why| format!("{all}. Also, {why}"))
+        .map(|why| StartObstacle { reason: why, is_writable_disk: is_storage })
 }
 
 /// Whether this host could start the guests that run on the host `there`. An operator vouches for the `same_disks`.
 ///
 /// # Errors
 /// A definition cannot be read.
-pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> Result<Vec<Fitness>, String> {
-    let (host, has_libvirt) = (Host::default(), libvirt::list(&[]).is_ok());
-    let judge = |candidate: &Candidate| {
+pub fn check_host_fitness(
+    there: &str,
+    candidates: &[AdoptionCandidate],
+    same_disks: &[PathBuf],
+) -> Result<Vec<HostFitness>, String> {
+    let (host, has_libvirt) = (GuestHost::default(), libvirt::list_domains(&[]).is_ok());
+    let judge = |candidate: &AdoptionCandidate| {
         // NFS lists a folder anew when it is opened.
         let is_seen = |mark: &&PathBuf| {
             file::entries(mark.parent().unwrap_or(mark)).next().is_some_and(|entry| entry.is_ok())
@@ -212,21 +227,21 @@ pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> R
         if let Some(folder) =
             candidate.marks.iter().find(|mark| !is_seen(mark)).and_then(|mark| mark.parent())
         {
-            return Ok(Fitness::Apart(format!("it does not share {}", folder.display())));
+            return Ok(HostFitness::DisksNotShared(format!("it does not share {}", folder.display())));
         }
         let guest = GuestDefinition::parse(&candidate.xml)?;
         let same: BTreeSet<PathBuf> = candidate.marked_folders().chain(same_disks.iter().cloned()).collect();
-        let is_vouched = |path: &Path| identity::is_among(path, &same);
+        let is_vouched = |path: &Path| disk_identity::is_disk_listed(path, &same);
         if let Some(why) =
-            host.other_disk(&guest, &Storage::Unknown, (there, &candidate.identities), is_vouched)
+            host.disk_mismatch(&guest, &SharedStorage::Unknown, (there, &candidate.identities), is_vouched)
         {
-            return Ok(Fitness::Apart(why));
+            return Ok(HostFitness::DisksNotShared(why));
         }
-        Ok(match lacks(&host, &guest) {
-            _ if !has_libvirt => Fitness::Apart("libvirt does not answer there".to_owned()),
-            Some(obstacle) if obstacle.is_storage => Fitness::Apart(obstacle.why),
-            Some(obstacle) => Fitness::Lacks(obstacle.why),
-            None => Fitness::Fit,
+        Ok(match find_start_obstacle(&host, &guest) {
+            _ if !has_libvirt => HostFitness::DisksNotShared("libvirt does not answer there".to_owned()),
+            Some(obstacle) if obstacle.is_writable_disk => HostFitness::DisksNotShared(obstacle.reason),
+            Some(obstacle) => HostFitness::MissingRequirement(obstacle.reason),
+            None => HostFitness::CanStart,
         })
     };
     candidates.iter().map(judge).collect()
@@ -239,26 +254,26 @@ pub fn judge(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> R
 /// libvirt does not answer, or the state cannot be written.
 pub fn adopt(me: &str, guest: &GuestSpec, same_disks: &[PathBuf]) -> Result<GuestStateLocation, String> {
     let mut custody = custody(me, guest);
-    let _lock = custody.own.lock()?;
+    let _lock = custody.local_state.lock()?;
     if is_ignored(&guest.domain)? {
-        set_ignored(&guest.domain, false)?;
+        set_marked_unprotected(&guest.domain, false)?;
     }
     // A state that an earlier stay in the cluster has left is outdated.
-    let found = custody.find()?;
-    let is_held = custody.holds(found.as_ref())?;
+    let found = custody.read_saved_state()?;
+    let is_held = custody.holds_claim(found.as_ref())?;
     let mut saved = match found.filter(|_| is_held) {
-        Some(saved) => custody.take_over(Some(saved))?,
-        None => custody.take_over(None)?,
+        Some(saved) => custody.claim_running(Some(saved))?,
+        None => custody.claim_running(None)?,
     };
     custody.save(&mut saved)?;
     saved.state.had_autostart |= has_autostart(&guest.domain)?.is_some();
-    saved.state.same_disks.extend(same_disks.iter().cloned());
-    custody.write(&mut saved)?;
-    disable_autostart(&guest.domain).map(|()| custody.place_of(&saved))
+    saved.state.vouched_shared_disks.extend(same_disks.iter().cloned());
+    custody.write_state(&mut saved)?;
+    disable_autostart(&guest.domain).map(|()| custody.state_location(&saved))
 }
 
 fn has_autostart(name: &str) -> Result<Option<DomainRef>, String> {
-    Ok(libvirt::list(&["--all", "--autostart"])?
+    Ok(libvirt::list_domains(&["--all", "--autostart"])?
         .into_iter()
         .find(|(_, other)| other == name)
         .map(|(uuid, _)| uuid))
@@ -274,10 +289,10 @@ fn disable_autostart(name: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// This host's disk takes no file, or libvirt does not answer.
-pub fn learn(place: &GuestStateLocation) -> Result<(), String> {
-    let own = LocalGuestState::of(&place.domain);
+pub fn record_state_location(place: &GuestStateLocation) -> Result<(), String> {
+    let own = LocalGuestState::for_domain(&place.domain);
     let _lock = own.lock()?;
-    own.note_place(place)?;
+    own.record_state_location(place)?;
     if libvirt::is_defined(&place.domain)? { disable_autostart(&place.domain) } else { Ok(()) }
 }
 
@@ -287,8 +302,8 @@ pub fn learn(place: &GuestStateLocation) -> Result<(), String> {
 /// This host does not have the state, or libvirt rejects it.
 pub fn define(me: &str, guest: &GuestSpec, trusts: bool) -> Result<(), String> {
     let mut custody = custody(me, guest);
-    custody.trusts = trusts;
-    let _lock = custody.own.lock()?;
+    custody.is_state_trusted = trusts;
+    let _lock = custody.local_state.lock()?;
     custody.define().map(drop)
 }
 
@@ -297,37 +312,37 @@ pub fn define(me: &str, guest: &GuestSpec, trusts: bool) -> Result<(), String> {
 ///
 /// # Errors
 /// libvirt does not answer, or rejects the guest. The saved state then stays.
-pub fn hand_back(me: &str, guest: &GuestSpec) -> Result<Option<bool>, String> {
+pub fn unprotect(me: &str, guest: &GuestSpec) -> Result<Option<bool>, String> {
     let mut custody = custody(me, guest);
-    let lock = custody.own.lock()?;
+    let lock = custody.local_state.lock()?;
     let mut has_autostart = None;
     let running = libvirt::is_active(&guest.domain).then(|| Domain::read(&guest.domain)).transpose()?;
     let running = running.flatten().and_then(|domain| domain.running);
-    if let Some(saved) = custody.find()?
-        && let is_held = custody.own.holds(&saved.state)?
-        && (is_held || running.is_some_and(|running| !custody.is_namesake(&saved.state, &running)))
+    if let Some(saved) = custody.read_saved_state()?
+        && let is_held = custody.local_state.holds_claim(&saved.state)?
+        && (is_held || running.is_some_and(|running| !custody.is_name_collision(&saved.state, &running)))
     {
         if !is_held {
-            custody.take_over(Some(saved))?;
+            custody.claim_running(Some(saved))?;
         }
         // The volume is closed by now, and libvirt has the guest.
-        let saved = match custody.find()?.filter(|saved| is_drbd_volume(&saved.folder)) {
+        let saved = match custody.read_saved_state()?.filter(|saved| is_drbd_volume(&saved.folder)) {
             Some(saved) => saved,
             None => custody.define()?,
         };
         if let Some(domain) = Domain::read(&guest.domain)?.filter(|_| saved.state.had_autostart) {
-            domain.order(&["autostart"])?;
+            domain.run_virsh(&["autostart"])?;
         }
         has_autostart = Some(saved.state.had_autostart);
-        let _writing = custody.own.lock_writing()?;
+        let _writing = custody.local_state.lock_writing()?;
         if !is_drbd_volume(&saved.folder) {
-            saved.remove(&saved.folder.join(FILE)).map_err(with_path(&saved.folder))?;
+            saved.remove(&saved.folder.join(STATE_FILE)).map_err(with_path(&saved.folder))?;
             // These fail while other files are left.
             let folders = saved.folder.ancestors().take(1 + usize::from(guest.state_setting.is_none()));
             folders.for_each(|folder| drop(remove_empty_folder(folder)));
         }
     }
-    custody.own.forget();
+    custody.local_state.forget();
     drop(lock);
     Ok(has_autostart)
 }

@@ -1,8 +1,8 @@
 //! The state of a guest in a backup. It is restored as the folder in which the state is saved, so it is swapped together with the disks.
 
 pub mod devices;
-pub mod ownership;
-pub mod plan;
+pub mod disk_ownership;
+pub mod preflight;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -13,61 +13,69 @@ use palisade_core::guest::GuestStateLocation;
 use palisade_os::file::{self, Durability, FileAccess};
 
 use crate::libvirt::{self, Domain};
-use crate::state::seal::Seal;
-use crate::state::{LocalGuestState, Reader, RestoredOn, State, is_standby};
-use crate::{unique, with_path};
+use crate::state::seal::SealStatus;
+use crate::state::{GuestState, LocalGuestState, RestoredOnHost, StateReader, is_standby_volume};
+use crate::{unique_token, with_path};
 
 /// The file with the UEFI variables in a state that is restored to another place.
-pub const VARIABLES: &str = "UEFI_VARS.fd";
+pub const UEFI_VARIABLES_FILE: &str = "UEFI_VARS.fd";
 
 /// The folder in which the state of a running guest is saved, and the state as libvirt has it now.
 ///
 /// # Errors
 /// libvirt does not answer.
-pub fn capture(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
-    let own = LocalGuestState::of(name);
-    let folder = own.place().map_or_else(|| own.unshared(), |place| place.folder.into());
+pub fn capture_state(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
+    let own = LocalGuestState::for_domain(name);
+    let folder =
+        own.state_location().map_or_else(|| own.unshared_state_folder(), |place| place.folder.into());
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     let running = domain.running.as_ref().ok_or_else(|| format!("{name} does not run"))?;
     // The backup has the disks of the running guest.
-    let guest = domain.lasting.as_ref().filter(|lasting| lasting.has_same_disks(running)).unwrap_or(running);
-    let mut state = State {
+    let guest =
+        domain.persistent.as_ref().filter(|lasting| lasting.has_same_disks(running)).unwrap_or(running);
+    let mut state = GuestState {
         definition: guest.xml_without_backing_files(),
         snapshots: domain.snapshots(name)?,
-        ..State::default()
+        ..GuestState::default()
     };
-    state.take_files(running, SystemTime::UNIX_EPOCH)?;
+    state.import_firmware_files(running, SystemTime::UNIX_EPOCH)?;
     let bytes = state.encode()?;
     // Without the seal, a restore asks the operator to trust the backup.
     Ok((folder, own.seal(&bytes).unwrap_or(bytes)))
 }
 
-/// The definition of a stopped guest, and its saved state as [`capture`] returns it.
+/// The definition of a stopped guest, and its saved state as [`capture_state`] returns it.
 ///
 /// # Errors
 /// This host cannot read the state.
-pub fn capture_stopped(name: &str) -> Result<(String, (PathBuf, Vec<u8>)), String> {
-    let own = LocalGuestState::of(name);
-    let folder = own.place().map(|place| PathBuf::from(place.folder));
-    if folder.as_deref().is_some_and(is_standby) {
+pub fn capture_stopped_state(name: &str) -> Result<(String, (PathBuf, Vec<u8>)), String> {
+    let own = LocalGuestState::for_domain(name);
+    let folder = own.state_location().map(|place| PathBuf::from(place.folder));
+    if folder.as_deref().is_some_and(is_standby_volume) {
         return Err(format!(
             "DRBD lets no host read the disks of {name} while it is stopped. Start it first"
         ));
     }
     let (folder, saved) = folder
-        .zip(devices::present(&own)?)
+        .zip(devices::read_current_state(&own)?)
         .ok_or_else(|| format!("this host has no saved state of {name}. Start it first"))?;
     let definition = saved.definition()?.xml_without_backing_files();
-    let State { variables, tpm, snapshots, .. } = saved;
-    let state = State { definition, variables, tpm, snapshots, ..State::default() };
+    let GuestState { uefi_variables: variables, tpm_files: tpm, snapshots, .. } = saved;
+    let state = GuestState {
+        definition,
+        uefi_variables: variables,
+        tpm_files: tpm,
+        snapshots,
+        ..GuestState::default()
+    };
     Ok((saved.definition, (folder, state.encode()?)))
 }
 
 /// The definition from which a guest without `xml` starts next, if this host has its state.
 #[must_use]
 pub fn saved_definition(name: &str) -> Option<String> {
-    let own = LocalGuestState::of(name);
-    Some(Reader::default().read(Path::new(&own.place()?.folder), &own).ok()??.definition)
+    let own = LocalGuestState::for_domain(name);
+    Some(StateReader::default().read(Path::new(&own.state_location()?.folder), &own).ok()??.definition)
 }
 
 /// Makes the new folder `target` from a state in a backup. That folder is to take the place of `folder`. The restored disks have no
@@ -75,7 +83,7 @@ pub fn saved_definition(name: &str) -> Option<String> {
 ///
 /// # Errors
 /// The state is damaged, or the folder cannot be written.
-pub fn restore(
+pub fn restore_state(
     me: &str,
     name: &str,
     bytes: &[u8],
@@ -84,9 +92,9 @@ pub fn restore(
     came_with_disks: bool,
     images: &[(String, PathBuf)],
 ) -> Result<(), String> {
-    let (own, state) = (LocalGuestState::of(name), State::decode(bytes)?);
+    let (own, state) = (LocalGuestState::for_domain(name), GuestState::decode(bytes)?);
     let _lock = own.lock()?;
-    let place = match own.place() {
+    let place = match own.state_location() {
         Some(place) if Path::new(&place.folder) != folder => {
             return Err(format!(
                 "the backup has the state of {name} in {}, but it is in {} now. Restore with `--as`",
@@ -99,31 +107,33 @@ pub fn restore(
         None => GuestStateLocation {
             domain: name.to_owned(),
             folder: folder.display().to_string(),
-            series_id: unique()?,
+            series_id: unique_token()?,
         },
     };
-    own.note_place(&place)?;
+    own.record_state_location(&place)?;
     // The disks are where they were, so what is known about them still holds.
-    let State { identities, same_disks, .. } = Reader::default()
-        .read(folder, &own)
-        .ok()
-        .flatten()
-        .filter(|now| now.seal != Seal::Broken)
-        .unwrap_or_default();
+    let GuestState { disk_identities: identities, vouched_shared_disks: same_disks, .. } =
+        StateReader::default()
+            .read(folder, &own)
+            .ok()
+            .flatten()
+            .filter(|now| now.seal != SealStatus::Broken)
+            .unwrap_or_default();
     let saved = state.definition()?;
     // libvirt takes an empty name for an empty drive.
-    let ejected = plan::missing_media(&saved).into_iter().map(|disk| (disk.target.clone(), PathBuf::new()));
+    let ejected =
+        preflight::missing_media(&saved).into_iter().map(|disk| (disk.target.clone(), PathBuf::new()));
     let definition = saved.xml_with_images(&ejected.chain(images.iter().cloned()).collect::<Vec<_>>());
-    State {
+    GuestState {
         definition,
         series: place.series_id,
-        variables: state.variables,
-        tpm: state.tpm,
-        came_with_disks,
-        restored_on: Some(RestoredOn { host: me.to_owned(), has_devices: !images.is_empty() }),
-        identities,
-        same_disks,
-        ..State::default()
+        uefi_variables: state.uefi_variables,
+        tpm_files: state.tpm_files,
+        was_restored_with_disks: came_with_disks,
+        restored_on: Some(RestoredOnHost { host: me.to_owned(), needs_move_to_devices: !images.is_empty() }),
+        disk_identities: identities,
+        vouched_shared_disks: same_disks,
+        ..GuestState::default()
     }
     .write(target, &own)
 }
@@ -132,14 +142,14 @@ pub fn restore(
 ///
 /// # Errors
 /// libvirt rejects the guest, for example because it has one with this name.
-pub fn define_second(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Result<(), String> {
-    let state = State::decode(bytes)?;
+pub fn define_clone(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Result<(), String> {
+    let state = GuestState::decode(bytes)?;
     libvirt::define(xml, &folder.join("second-guest.xml"))?;
-    let guest = Domain::read(name)?.and_then(|domain| domain.lasting);
-    state.give_files(
+    let guest = Domain::read(name)?.and_then(|domain| domain.persistent);
+    state.install_firmware_files(
         &guest.ok_or_else(|| format!("libvirt has no guest named {name}"))?,
         folder,
-        &LocalGuestState::of(name),
+        &LocalGuestState::for_domain(name),
     )
 }
 
@@ -147,9 +157,10 @@ pub fn define_second(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Resu
 ///
 /// # Errors
 /// The state is damaged, or the folder cannot be written.
-pub fn unpack(bytes: &[u8], target: &Path) -> Result<(), String> {
-    let state = State::decode(bytes)?;
-    let mut files = state.files(Some(target.join(VARIABLES)), Some(&target.join("tpm")))?;
+pub fn unpack_state(bytes: &[u8], target: &Path) -> Result<(), String> {
+    let state = GuestState::decode(bytes)?;
+    let mut files =
+        state.firmware_files(Some(target.join(UEFI_VARIABLES_FILE)), Some(&target.join("tpm")))?;
     files.push((target.join("definition.xml"), state.definition.into_bytes()));
     let numbered = state.snapshots.into_iter().zip(1..);
     files.extend(numbered.map(|(snapshot, number)| {

@@ -15,55 +15,55 @@ use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::OwnershipCheck;
 use palisade_os::time::from_unix_ms;
-use rules::Superseded;
+use rules::SupersededDomain;
 
-use crate::identity::{self, Storage};
-use crate::images::{self, Image};
-use crate::libvirt::{self, Domain, LastAnswer};
-use crate::needs::Host;
-use crate::state::seal::Seal;
-use crate::state::{BESIDE_DISKS, Claim, LocalGuestState, Reader, State};
-use crate::unique;
+use crate::disk_identity::{self, SharedStorage};
+use crate::image_staleness::{self, DiskImage};
+use crate::libvirt::{self, Domain, DomainCache};
+use crate::requirements::GuestHost;
+use crate::state::seal::SealStatus;
+use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER, StateClaim, StateReader};
+use crate::unique_token;
 
 /// A state is followed through so many moves, and a definition is read so often while its disks change.
 const TURNS_MAX: usize = 8;
 
-pub(crate) struct Custody {
+pub(crate) struct GuestCustody {
     /// The name of this host.
-    me: String,
+    host_name: String,
     pub(crate) guest: GuestSpec,
-    pub(crate) own: LocalGuestState,
-    pub(crate) host: Arc<Host>,
-    reader: Reader,
-    answer: LastAnswer,
+    pub(crate) local_state: LocalGuestState,
+    pub(crate) host: Arc<GuestHost>,
+    reader: StateReader,
+    answer: DomainCache,
     /// An operator has read the state, and vouches for it.
-    pub(crate) trusts: bool,
+    pub(crate) is_state_trusted: bool,
 }
 
 /// A state in its folder.
 #[derive(Clone)]
-pub(crate) struct Saved {
+pub(crate) struct SavedGuestState {
     pub(crate) folder: PathBuf,
-    pub(crate) state: State,
+    pub(crate) state: GuestState,
 }
 
 /// Owns the file that was read as the state of this guest.
-impl OwnershipCheck for Saved {
+impl OwnershipCheck for SavedGuestState {
     fn owns(&self, path: &std::path::Path) -> bool {
-        path == self.folder.join(crate::state::FILE)
+        path == self.folder.join(crate::state::STATE_FILE)
     }
 }
 
-impl Custody {
-    pub(crate) fn new(me: &str, guest: GuestSpec, host: Arc<Host>) -> Self {
+impl GuestCustody {
+    pub(crate) fn new(me: &str, guest: GuestSpec, host: Arc<GuestHost>) -> Self {
         Self {
-            me: me.to_owned(),
-            own: LocalGuestState::of(&guest.domain),
+            host_name: me.to_owned(),
+            local_state: LocalGuestState::for_domain(&guest.domain),
             guest,
             host,
-            reader: Reader::default(),
-            answer: LastAnswer::default(),
-            trusts: false,
+            reader: StateReader::default(),
+            answer: DomainCache::default(),
+            is_state_trusted: false,
         }
     }
 
@@ -72,29 +72,29 @@ impl Custody {
     }
 
     pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
-        (&self.me, &self.guest) == (&other.me, &other.guest)
+        (&self.host_name, &self.guest) == (&other.host_name, &other.guest)
     }
 
     /// Whether its definition in libvirt counts, and not a file.
-    pub(crate) fn travels(&self) -> bool {
+    pub(crate) fn uses_libvirt_definition(&self) -> bool {
         self.guest.xml.is_none()
     }
 
     /// The saved state. `None`: this host knows of none.
-    pub(crate) fn find(&mut self) -> Result<Option<Saved>, String> {
-        let place = self.own.place();
+    pub(crate) fn read_saved_state(&mut self) -> Result<Option<SavedGuestState>, String> {
+        let place = self.local_state.state_location();
         let configured = self.guest.configured_state_path();
-        let of_file = self.file().ok().flatten().map(|(file, _)| self.folder_for(&file, None));
+        let of_file = self.read_xml_file().ok().flatten().map(|(file, _)| self.state_folder_for(&file, None));
         let known = place.as_ref().map(|place| PathBuf::from(&place.folder));
         for mut folder in [known, configured, of_file].into_iter().flatten() {
             for _ in 0..TURNS_MAX {
-                let read = self.reader.read(&folder, &self.own)?;
+                let read = self.reader.read(&folder, &self.local_state)?;
                 let Some(state) =
-                    (if is_drbd_volume(&folder) { self.own.unless_restored(read)? } else { read })
+                    (if is_drbd_volume(&folder) { self.local_state.effective_state(read)? } else { read })
                 else {
                     break;
                 };
-                if state.seal == Seal::Broken && !self.trusts {
+                if state.seal == SealStatus::Broken && !self.is_state_trusted {
                     // The state of a running guest is saved anew from libvirt.
                     return if libvirt::is_active(self.name()) {
                         Ok(None)
@@ -104,13 +104,13 @@ impl Custody {
                 }
                 if let Some(new) = state.moved_to {
                     folder = new;
-                } else if self.travels()
+                } else if self.uses_libvirt_definition()
                     && place.as_ref().is_some_and(|place| place.series_id != state.series)
                 {
                     break;
                 } else {
-                    let saved = Saved { folder, state };
-                    self.own.note_place(&self.place_of(&saved))?;
+                    let saved = SavedGuestState { folder, state };
+                    self.local_state.record_state_location(&self.state_location(&saved))?;
                     return Ok(Some(saved));
                 }
             }
@@ -119,14 +119,14 @@ impl Custody {
     }
 
     fn distrust(&self, folder: &Path) -> String {
-        let (path, name) = (folder.join(crate::state::FILE), &self.guest.workload);
+        let (path, name) = (folder.join(crate::state::STATE_FILE), &self.guest.workload);
         format!(
             "{} has no valid seal, so somebody outside of the cluster may have changed it. Read its definition with `jq -r .definition`. If that is right, run `palisade workload stop {name}` and `palisade guest define {name} --trust`",
             path.display()
         )
     }
 
-    pub(crate) fn place_of(&self, saved: &Saved) -> GuestStateLocation {
+    pub(crate) fn state_location(&self, saved: &SavedGuestState) -> GuestStateLocation {
         GuestStateLocation {
             domain: self.name().to_owned(),
             folder: saved.folder.display().to_string(),
@@ -135,195 +135,214 @@ impl Custody {
     }
 
     /// Where the state of this definition belongs.
-    pub(crate) fn folder_for(&self, guest: &GuestDefinition, present: Option<&Path>) -> PathBuf {
+    pub(crate) fn state_folder_for(&self, guest: &GuestDefinition, present: Option<&Path>) -> PathBuf {
         let images = self.host.images(guest);
         let folders =
             images.iter().filter_map(|(_, image)| image.path.parent()).chain(self.guest.storage.as_deref());
         let possible: Vec<PathBuf> =
-            folders.map(|folder| folder.join(BESIDE_DISKS).join(self.name())).collect();
-        let beside = || rules::folder(possible, present.map(Path::to_owned));
-        self.guest.configured_state_path().or_else(beside).unwrap_or_else(|| self.own.unshared())
+            folders.map(|folder| folder.join(SHARED_STATE_FOLDER).join(self.name())).collect();
+        let beside = || rules::choose_state_folder(possible, present.map(Path::to_owned));
+        self.guest
+            .configured_state_path()
+            .or_else(beside)
+            .unwrap_or_else(|| self.local_state.unshared_state_folder())
     }
 
     /// What a state in this folder tells about the storage that the guest's hosts share.
-    pub(crate) fn storage_of(&self, folder: &Path) -> Storage {
+    pub(crate) fn shared_storage_of(&self, folder: &Path) -> SharedStorage {
         match () {
-            () if is_drbd_volume(folder) => Storage::Drbd,
-            () if folder == self.own.unshared() => Storage::Unknown,
+            () if is_drbd_volume(folder) => SharedStorage::Drbd,
+            () if folder == self.local_state.unshared_state_folder() => SharedStorage::Unknown,
             () => folder
                 .ancestors()
                 .find(|one| one.exists())
-                .map_or(Storage::Unknown, |one| Storage::Beside(one.to_owned())),
+                .map_or(SharedStorage::Unknown, |one| SharedStorage::FileSystemOf(one.to_owned())),
         }
     }
 
     /// Why a disk on this host may not be the one that the guest has used last, or that was restored, with the way out.
-    pub(crate) fn other_disk(
+    pub(crate) fn disk_mismatch(
         &self,
         guest: &GuestDefinition,
-        Saved { folder, state }: &Saved,
+        SavedGuestState { folder, state }: &SavedGuestState,
     ) -> Option<String> {
         let restored = state.restored_on.as_ref().filter(|_| state.claim.is_none());
         let there = state.claim.as_ref().map(|claim| &claim.host).or(restored.map(|on| &on.host))?;
-        if *there == self.me {
-            let device = self.host.replaced_device(guest, &state.identities).filter(|_| self.travels())?;
+        if *there == self.host_name {
+            let device = self
+                .host
+                .replaced_device(guest, &state.disk_identities)
+                .filter(|_| self.uses_libvirt_definition())?;
             let (device, name) = (device.display(), &self.guest.workload);
             return Some(format!(
                 "{device} is another disk than when the guest last ran. If you have replaced it, run `palisade workload stop {name}` and `palisade guest define {name}`"
             ));
         }
-        if restored.is_some_and(|on| on.has_devices) {
+        if restored.is_some_and(|on| on.needs_move_to_devices) {
             return Some(format!(
                 "{there} restores its devices. If that was interrupted, run `palisade restore` again"
             ));
         }
         // With `xml`, or with a part that brings the disks, the administrator has named the guest's hosts by hand.
         let is_vouched = |path: &Path| {
-            !self.travels() || self.guest.gets_disks_later || identity::is_among(path, &state.same_disks)
+            !self.uses_libvirt_definition()
+                || self.guest.gets_disks_later
+                || disk_identity::is_disk_listed(path, &state.vouched_shared_disks)
         };
-        let other =
-            self.host.other_disk(guest, &self.storage_of(folder), (there, &state.identities), is_vouched);
-        other.or_else(|| self.host.smaller_device(self.name(), there, &state.sizes))
+        let other = self.host.disk_mismatch(
+            guest,
+            &self.shared_storage_of(folder),
+            (there, &state.disk_identities),
+            is_vouched,
+        );
+        other.or_else(|| self.host.device_size_mismatch(self.name(), there, &state.device_sizes))
     }
 
-    pub(crate) fn disks_of(&self, guest: &GuestDefinition) -> Vec<Image> {
+    pub(crate) fn disk_images(&self, guest: &GuestDefinition) -> Vec<DiskImage> {
         self.host.images(guest).into_iter().map(|(_, image)| image).collect()
     }
 
     /// A state for a guest that has none, or whose state is lost. The other hosts hear of it at once, so that they do not start the guest
     /// from a definition of their own, also if the state cannot be written.
-    fn begin(&self, guest: &GuestDefinition) -> Result<Saved, String> {
-        let series = self.own.place().map_or_else(unique, |place| Ok(place.series_id))?;
-        let state = State { series, definition: guest.xml.clone(), ..State::default() };
-        let saved = Saved { folder: self.folder_for(guest, None), state };
-        self.own.note_place(&self.place_of(&saved)).map(|()| saved)
+    fn create_state(&self, guest: &GuestDefinition) -> Result<SavedGuestState, String> {
+        let series =
+            self.local_state.state_location().map_or_else(unique_token, |place| Ok(place.series_id))?;
+        let state = GuestState { series, definition: guest.xml.clone(), ..GuestState::default() };
+        let saved = SavedGuestState { folder: self.state_folder_for(guest, None), state };
+        self.local_state.record_state_location(&self.state_location(&saved)).map(|()| saved)
     }
 
-    pub(crate) fn write(&self, saved: &mut Saved) -> Result<(), String> {
+    pub(crate) fn write_state(&self, saved: &mut SavedGuestState) -> Result<(), String> {
         let guest = saved.state.definition()?;
-        let folder = self.folder_for(&guest, Some(&saved.folder));
-        let _writing = self.own.lock_writing()?;
+        let folder = self.state_folder_for(&guest, Some(&saved.folder));
+        let _writing = self.local_state.lock_writing()?;
         // Newer files may have been saved since this state was read.
         if libvirt::is_active(self.name()) {
-            saved.state.take_files(&guest, SystemTime::UNIX_EPOCH)?;
+            saved.state.import_firmware_files(&guest, SystemTime::UNIX_EPOCH)?;
         }
-        saved.state.stamp();
-        saved.state.write(&folder, &self.own)?;
-        saved.state.seal = Seal::Current;
+        saved.state.update_save_time();
+        saved.state.write(&folder, &self.local_state)?;
+        saved.state.seal = SealStatus::CurrentKey;
         let before = std::mem::replace(&mut saved.folder, folder.clone());
         if before != folder && before.exists() {
             // The previous storage may be gone already. The other hosts also learn the new place from the status.
-            drop(State { moved_to: Some(folder), ..State::default() }.write(&before, &self.own));
+            drop(
+                GuestState { moved_to: Some(folder), ..GuestState::default() }
+                    .write(&before, &self.local_state),
+            );
         }
-        self.own.note_place(&self.place_of(saved))
+        self.local_state.record_state_location(&self.state_location(saved))
     }
 
     /// Notes what the disks are on this host. What is known of a disk changes only if they `are_right`, as for a guest that runs on them.
-    fn identify_disks(&self, saved: &mut Saved, are_right: bool) -> Result<(), String> {
-        let (guest, known) = (saved.state.definition()?, std::mem::take(&mut saved.state.identities));
-        let storage = self.storage_of(&self.folder_for(&guest, Some(&saved.folder)));
-        saved.state.identities = self.host.identities(&guest, &storage, &known);
+    fn identify_disks(&self, saved: &mut SavedGuestState, are_right: bool) -> Result<(), String> {
+        let (guest, known) = (saved.state.definition()?, std::mem::take(&mut saved.state.disk_identities));
+        let storage = self.shared_storage_of(&self.state_folder_for(&guest, Some(&saved.folder)));
+        saved.state.disk_identities = self.host.disk_identities(&guest, &storage, &known);
         if !are_right {
-            saved.state.identities.extend(known);
+            saved.state.disk_identities.extend(known);
         }
         Ok(())
     }
 
     /// SAFE-14: gives the state another definition. What belongs to a guest with another UUID is set aside first.
-    fn redefine(&self, state: &mut State, new: &GuestDefinition) -> Result<(), String> {
-        if state.is_of_another(new)
-            && (state.variables.is_some() || !state.tpm.is_empty() || !state.snapshots.is_empty())
+    fn redefine(&self, state: &mut GuestState, new: &GuestDefinition) -> Result<(), String> {
+        if state.is_for_other_guest(new)
+            && (state.uefi_variables.is_some() || !state.tpm_files.is_empty() || !state.snapshots.is_empty())
         {
-            self.own.set_aside(crate::state::FILE, &state.encode()?)?;
+            self.local_state.set_aside(crate::state::STATE_FILE, &state.encode()?)?;
         }
         state.redefine(new);
         Ok(())
     }
 
     /// Whether there is a state, and this host holds the claim on it.
-    pub(crate) fn holds(&self, found: Option<&Saved>) -> Result<bool, String> {
-        found.map_or(Ok(false), |saved| self.own.holds(&saved.state))
+    pub(crate) fn holds_claim(&self, found: Option<&SavedGuestState>) -> Result<bool, String> {
+        found.map_or(Ok(false), |saved| self.local_state.holds_claim(&saved.state))
     }
 
     /// Whether a guest that runs here has only the name of the one whose state a host has claimed.
-    pub(crate) fn is_namesake(&self, state: &State, running: &GuestDefinition) -> bool {
-        self.travels()
+    pub(crate) fn is_name_collision(&self, state: &GuestState, running: &GuestDefinition) -> bool {
+        self.uses_libvirt_definition()
             && state.claim.is_some()
-            && self.own.holds(state) == Ok(false)
-            && state.is_of_another(running)
+            && self.local_state.holds_claim(state) == Ok(false)
+            && state.is_for_other_guest(running)
     }
 
-    fn claim(&self, saved: &mut Saved) -> Result<(), String> {
-        let token = unique()?;
+    fn claim(&self, saved: &mut SavedGuestState) -> Result<(), String> {
+        let token = unique_token()?;
         self.identify_disks(saved, true)?;
         saved.state.restored_on = None;
-        saved.state.claim = Some(Claim { host: self.me.clone(), token: token.clone(), ..Claim::default() });
-        self.write(saved)?;
-        self.own.note_claim(&token)
+        saved.state.claim =
+            Some(StateClaim { host: self.host_name.clone(), token: token.clone(), ..StateClaim::default() });
+        self.write_state(saved)?;
+        self.local_state.record_claim(&token)
     }
 
     /// Saves the UEFI variables and the TPM of a state that this host has claimed. This needs no answer of libvirt, so it is quick.
-    pub(crate) fn save_files(&self, saved: &mut Saved) -> Result<(), String> {
+    pub(crate) fn save_firmware_files(&self, saved: &mut SavedGuestState) -> Result<(), String> {
         let (guest, before) = (saved.state.definition()?, saved.state.clone());
         let boot = palisade_os::host::boot_id()?;
         let earlier_boot =
-            before.claim.as_ref().filter(|claim| claim.boot != boot && !libvirt::is_active(self.name()));
+            before.claim.as_ref().filter(|claim| claim.boot_id != boot && !libvirt::is_active(self.name()));
         // After a power failure, the files of this host may lack what the state has.
         let since = from_unix_ms(earlier_boot.map_or(0, |claim| claim.saved_ms));
-        saved.state.take_files(&guest, since)?;
+        saved.state.import_firmware_files(&guest, since)?;
         if earlier_boot.is_some() {
-            saved.state.give_files(&guest, &saved.folder, &self.own)?;
+            saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
         }
-        if saved.state != before || earlier_boot.is_some() { self.write(saved) } else { Ok(()) }
+        if saved.state != before || earlier_boot.is_some() { self.write_state(saved) } else { Ok(()) }
     }
 
     /// Saves the sizes of the devices in a state that this host has claimed. Returns whether one has grown.
-    pub(crate) fn save_sizes(&self, saved: &mut Saved) -> Result<bool, String> {
-        let (before, sizes) = (saved.state.sizes.clone(), self.host.device_sizes(self.name()));
+    pub(crate) fn save_device_sizes(&self, saved: &mut SavedGuestState) -> Result<bool, String> {
+        let (before, sizes) = (saved.state.device_sizes.clone(), self.host.device_sizes(self.name()));
         let has_grown =
             sizes.iter().any(|(device, size)| before.get(device).is_some_and(|before| size > before));
         // A device that cannot be read now keeps its size.
-        saved.state.sizes.retain(|device, _| saved.state.identities.contains_key(device));
+        saved.state.device_sizes.retain(|device, _| saved.state.disk_identities.contains_key(device));
         saved
             .state
-            .sizes
-            .extend(sizes.into_iter().filter(|(device, _)| saved.state.identities.contains_key(device)));
-        if saved.state.sizes != before {
-            self.write(saved)?;
+            .device_sizes
+            .extend(sizes.into_iter().filter(|(device, _)| saved.state.disk_identities.contains_key(device)));
+        if saved.state.device_sizes != before {
+            self.write_state(saved)?;
         }
         Ok(has_grown)
     }
 
     /// Saves all of a state that this host has claimed. Returns the guest as it runs.
-    pub(crate) fn save(&self, saved: &mut Saved) -> Result<Option<GuestDefinition>, String> {
-        self.save_files(saved)?;
+    pub(crate) fn save(&self, saved: &mut SavedGuestState) -> Result<Option<GuestDefinition>, String> {
+        self.save_firmware_files(saved)?;
         let before = saved.state.clone();
         let domain = self.read_into(&mut saved.state)?;
         let listed =
             domain.as_ref().map_or(Ok(()), |domain| self.exchange_snapshots(domain, &mut saved.state));
         self.identify_disks(saved, libvirt::is_active(self.name()))?;
-        let has_moved = self.folder_for(&saved.state.definition()?, Some(&saved.folder)) != saved.folder;
+        let has_moved =
+            self.state_folder_for(&saved.state.definition()?, Some(&saved.folder)) != saved.folder;
         if saved.state != before || has_moved {
-            self.write(saved)?;
+            self.write_state(saved)?;
         }
         listed.map(|()| domain.and_then(|domain| domain.running))
     }
 
     /// Takes libvirt's definition. The images around its disks are noted first, so that a later write to one of them is noticed.
-    fn read_into(&self, state: &mut State) -> Result<Option<Domain>, String> {
+    fn read_into(&self, state: &mut GuestState) -> Result<Option<Domain>, String> {
         for _ in 0..TURNS_MAX {
             let noted = state.definition()?;
-            let around = images::around(&self.disks_of(&noted), &self.host.raw_images());
-            let Some(domain) = self.answer.or_read(self.name())? else { return Ok(None) };
-            let next = match (&domain.lasting, &domain.running) {
-                (Some(lasting), _) if self.travels() => lasting,
-                (None, Some(running)) if self.travels() => {
+            let around =
+                image_staleness::stamp_nearby_images(&self.disk_images(&noted), &self.host.raw_images());
+            let Some(domain) = self.answer.read(self.name())? else { return Ok(None) };
+            let next = match (&domain.persistent, &domain.running) {
+                (Some(lasting), _) if self.uses_libvirt_definition() => lasting,
+                (None, Some(running)) if self.uses_libvirt_definition() => {
                     let kept = if noted.uuid == running.uuid && noted.has_same_disks(running) {
                         &noted
                     } else {
                         running
                     };
-                    libvirt::define(&kept.xml, &self.own.scratch())?;
+                    libvirt::define(&kept.xml, &self.local_state.scratch_file())?;
                     continue;
                 }
                 (_, Some(running)) => running,
@@ -334,70 +353,75 @@ impl Custody {
             if !next.has_same_disks(&noted) {
                 continue;
             }
-            state.take_files(next, SystemTime::UNIX_EPOCH)?;
+            state.import_firmware_files(next, SystemTime::UNIX_EPOCH)?;
             let jobs = domain.running.iter().flat_map(|running| self.host.images(running));
-            (state.images, state.mirrors) = (
+            (state.image_stamps, state.block_job_targets) = (
                 around,
                 jobs.filter_map(|(disk, image)| Some((image.path, disk.mirror_file.clone()?))).collect(),
             );
             if let Some((_, sum)) =
-                self.file().ok().flatten().filter(|(file, _)| next.differences(file).is_empty())
+                self.read_xml_file().ok().flatten().filter(|(file, _)| next.differences(file).is_empty())
             {
-                state.origin = Some(sum);
+                state.xml_file_sha256 = Some(sum);
             }
             return Ok(Some(domain));
         }
         Err("the guest's disks change all the time".to_owned())
     }
 
-    fn exchange_snapshots(&self, domain: &Domain, state: &mut State) -> Result<(), String> {
-        if state.owes_snapshots {
-            domain.restore_snapshots(&state.snapshots, &self.own.scratch())?;
+    fn exchange_snapshots(&self, domain: &Domain, state: &mut GuestState) -> Result<(), String> {
+        if state.needs_snapshot_restore {
+            domain.restore_snapshots(&state.snapshots, &self.local_state.scratch_file())?;
         }
         let snapshots = domain.snapshots(self.name())?;
         // libvirt drops the list of a guest that has just ended, or that was undefined.
-        if libvirt::is_active(self.name()) || (self.travels() && libvirt::is_defined(self.name())?) {
-            (state.snapshots, state.owes_snapshots) = (snapshots, false);
+        if libvirt::is_active(self.name())
+            || (self.uses_libvirt_definition() && libvirt::is_defined(self.name())?)
+        {
+            (state.snapshots, state.needs_snapshot_restore) = (snapshots, false);
         }
         Ok(())
     }
 
     /// Claims the state of a guest that runs here without a start by this host: it has arrived, or it is new to Palisade.
-    pub(crate) fn take_over(&self, saved: Option<Saved>) -> Result<Saved, String> {
-        let domain = self.answer.or_read(self.name())?;
+    pub(crate) fn claim_running(&self, saved: Option<SavedGuestState>) -> Result<SavedGuestState, String> {
+        let domain = self.answer.read(self.name())?;
         let running =
             domain.as_ref().and_then(|domain| domain.running.as_ref()).ok_or("the guest does not run")?;
-        let mut saved = saved.map_or_else(|| self.begin(running), Ok)?;
-        if self.is_namesake(&saved.state, running) {
+        let mut saved = saved.map_or_else(|| self.create_state(running), Ok)?;
+        if self.is_name_collision(&saved.state, running) {
             return Err(format!(
                 "the guest that runs here has another UUID than the protected one. Shut it down, and rename it with `virsh domrename`. To protect it instead, run `palisade guest remove {0}` and add it again",
                 self.guest.workload
             ));
         }
         let previous = saved.state.definition()?;
-        let claimed = Some(&previous).filter(|_| self.travels() && saved.state.claim.is_some());
-        if let Some(lasting) = domain.as_ref().and_then(|domain| domain.lasting.as_ref())
-            && let Some(next) = rules::instead_of_outdated(
+        let claimed =
+            Some(&previous).filter(|_| self.uses_libvirt_definition() && saved.state.claim.is_some());
+        if let Some(lasting) = domain.as_ref().and_then(|domain| domain.persistent.as_ref())
+            && let Some(next) = rules::replacement_definition(
                 lasting,
                 libvirt::is_defined_since_start(self.name()),
                 running,
                 claimed,
             )
         {
-            self.own.set_aside("definition.xml", lasting.xml.as_bytes())?;
-            libvirt::define(&next.xml, &self.own.scratch())?;
+            self.local_state.set_aside("definition.xml", lasting.xml.as_bytes())?;
+            libvirt::define(&next.xml, &self.local_state.scratch_file())?;
         }
-        saved.state.owes_snapshots = true;
+        saved.state.needs_snapshot_restore = true;
         self.read_into(&mut saved.state)?;
         self.claim(&mut saved).map(|()| saved)
     }
 
     /// Saves the state before a migration, and takes the snapshots out of libvirt's list. The next save or claim puts them back.
-    pub(crate) fn release(&self, saved: &mut Saved) -> Result<(), String> {
-        let running = self.save(saved)?.filter(|_| self.travels());
-        let (storage, compared) = (self.storage_of(&saved.folder), &saved.state.identities);
-        let local = running.and_then(|running| self.host.uncompared_disk(&running, &storage, compared));
-        if let Some(disk) = local.filter(|disk| !identity::is_among(disk, &saved.state.same_disks)) {
+    pub(crate) fn prepare_migration(&self, saved: &mut SavedGuestState) -> Result<(), String> {
+        let running = self.save(saved)?.filter(|_| self.uses_libvirt_definition());
+        let (storage, compared) = (self.shared_storage_of(&saved.folder), &saved.state.disk_identities);
+        let local = running.and_then(|running| self.host.unverified_disk(&running, &storage, compared));
+        if let Some(disk) =
+            local.filter(|disk| !disk_identity::is_disk_listed(disk, &saved.state.vouched_shared_disks))
+        {
             return Err(format!(
                 "only the running guest has {}, so no host has checked that it has the same disk. Attach it with `--config` too, or detach it",
                 disk.display()
@@ -406,22 +430,24 @@ impl Custody {
         if saved.state.snapshots.is_empty() {
             return Ok(());
         }
-        saved.state.owes_snapshots = true;
-        self.write(saved)?;
+        saved.state.needs_snapshot_restore = true;
+        self.write_state(saved)?;
         Ok(self
             .answer
-            .or_read(self.name())?
+            .read(self.name())?
             .map_or(Ok(()), |domain| domain.forget_snapshots(&saved.state.snapshots))?)
     }
 
     /// Removes this host's definition of a guest whose state another host has claimed. A start by hand would boot old data from it.
-    pub(crate) fn drop_outdated(&self, state: &State) -> Result<(), String> {
-        if !self.travels() || libvirt::is_active(self.name()) {
+    pub(crate) fn undefine_outdated(&self, state: &GuestState) -> Result<(), String> {
+        if !self.uses_libvirt_definition() || libvirt::is_active(self.name()) {
             return Ok(());
         }
-        let Some(domain) = self.answer.or_read(self.name())? else { return Ok(()) };
-        let Some(superseded) = Superseded::check(&domain, state)? else { return Ok(()) };
-        superseded.differing.map_or(Ok(()), |xml| self.own.set_aside("definition.xml", xml.as_bytes()))?;
+        let Some(domain) = self.answer.read(self.name())? else { return Ok(()) };
+        let Some(superseded) = SupersededDomain::check(&domain, state)? else { return Ok(()) };
+        superseded
+            .differing_xml
+            .map_or(Ok(()), |xml| self.local_state.set_aside("definition.xml", xml.as_bytes()))?;
         superseded.undefine()
     }
 }

@@ -6,9 +6,9 @@
 mod cluster;
 mod connections;
 mod guest;
+mod pending_writes;
 mod storage;
-mod trial;
-mod unwritten;
+mod trial_schedule;
 mod watches;
 
 use std::collections::BTreeMap;
@@ -17,21 +17,21 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cluster::Cluster;
-use guest::{GuestThread, Message};
+use cluster::ClusterGuestView;
+use guest::{GuestThread, GuestThreadMessage};
 use palisade_client::guests::{GuestKeeperCommand, GuestKeeperMessage, GuestSpec, is_waiting_in_migration};
 use palisade_core::guest::{GuestReading, StorageFaultImpact};
 use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::sync::lock;
 use palisade_os::{file, wait};
-use unwritten::Unwritten;
-use watches::Watches;
+use pending_writes::PendingWrites;
+use watches::FileWatches;
 
-use crate::custody::Custody;
+use crate::custody::GuestCustody;
 use crate::libvirt;
-use crate::needs::Host;
-use crate::needs::reading::{Answer, Place, READ_FAILED};
-use crate::state::{Reader, seal};
+use crate::requirements::GuestHost;
+use crate::requirements::reading::{SERVER_ERROR_REASON, StorageLocation, StorageReading};
+use crate::state::{StateReader, seal};
 
 /// How often the work that is due begins, and a question is repeated that has had no answer.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,11 +43,11 @@ const HANGS: Duration = Duration::from_secs(15);
 const MEMORY_STEP: u64 = 64 << 20;
 
 /// What the threads share.
-struct Keeper {
-    host: Arc<Host>,
+struct GuestKeeper {
+    host: Arc<GuestHost>,
     guests: Mutex<BTreeMap<String, KeptGuest>>,
-    cluster: Mutex<Cluster>,
-    watches: Watches,
+    cluster_view: Mutex<ClusterGuestView>,
+    watches: FileWatches,
     /// The memory for guests, as the agent knows it.
     memory: Mutex<Option<u64>>,
     /// When a guest was last prepared for its start.
@@ -57,11 +57,11 @@ struct Keeper {
 /// One guest. Its threads end when this is dropped.
 struct KeptGuest {
     workload: String,
-    messages: Sender<Message>,
+    messages: Sender<GuestThreadMessage>,
     /// Until when it needs no thread, unless a message comes.
-    resting: Option<(Instant, Box<GuestThread>, Receiver<Message>)>,
+    idle_thread: Option<(Instant, Box<GuestThread>, Receiver<GuestThreadMessage>)>,
     /// `None`: a thread saves its files.
-    files: Option<Reader>,
+    files: Option<StateReader>,
     /// A file has changed since that thread last looked.
     has_changed: bool,
     busy_since: Option<Instant>,
@@ -71,23 +71,23 @@ struct KeptGuest {
     /// A thread follows the writes that have not reached its storage.
     is_unwritten: bool,
     /// Whether this host has run the guest last.
-    is_held: bool,
+    holds_claim: bool,
 }
 
 impl KeptGuest {
-    fn send(&mut self, message: Message) {
+    fn send(&mut self, message: GuestThreadMessage) {
         drop(self.messages.send(message));
         self.rouse();
     }
 
     fn rouse(&mut self) {
-        if let Some((next, thread, messages)) = self.resting.take() {
+        if let Some((next, thread, messages)) = self.idle_thread.take() {
             spawn("guest", move || thread.serve(next, messages));
         }
     }
 }
 
-fn tell(message: &GuestKeeperMessage) {
+fn send_to_agent(message: &GuestKeeperMessage) {
     // The agent has ended if this fails, and so does this program.
     drop(writeln!(std::io::stdout().lock(), "{}", serde_json::to_string(message).unwrap_or_default()));
 }
@@ -112,17 +112,17 @@ fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 pub fn run() -> Result<(), String> {
     // A TPM holds keys.
     palisade_os::disable_core_dumps();
-    let keeper = Arc::new(Keeper {
-        host: Arc::new(Host::following_disks()),
+    let keeper = Arc::new(GuestKeeper {
+        host: Arc::new(GuestHost::with_disk_polling()),
         guests: Mutex::default(),
-        cluster: Mutex::default(),
-        watches: Watches::new()?,
+        cluster_view: Mutex::default(),
+        watches: FileWatches::new()?,
         memory: Mutex::default(),
         last_start: Mutex::default(),
     });
     let [watching, polling, asking] = [(); 3].map(|()| Arc::clone(&keeper));
-    spawn("files", move || watching.watches.forward(|domain| watching.wake(domain)));
-    spawn("hosts", move || cluster::follow(&asking));
+    spawn("files", move || watching.watches.forward_events(|domain| watching.wake(domain)));
+    spawn("hosts", move || cluster::follow_cluster_status(&asking));
     spawn("poll", move || (0..usize::MAX).for_each(|round| polling.poll(round)));
     for line in std::io::stdin().lock().lines() {
         let message = serde_json::from_str(&line.map_err(|error| error.to_string())?);
@@ -130,13 +130,18 @@ pub fn run() -> Result<(), String> {
             format!("the agent is of another release: {error}. Run `systemctl restart palisade`")
         })? {
             GuestKeeperCommand::Configure { host, guests, keys } => {
-                seal::use_keys(keys);
+                seal::set_keys(keys);
                 keeper.configure(&host, guests);
             }
             GuestKeeperCommand::RunStep { request_number: number, domain, step, timeout_ms: within_ms } => {
                 let deadline = Instant::now() + Duration::from_millis(within_ms);
-                if keeper.with(&domain, |kept| kept.send(Message::Ask(number, step, deadline))).is_none() {
-                    tell(&GuestKeeperMessage::StepResult(
+                if keeper
+                    .with_guest(&domain, |kept| {
+                        kept.send(GuestThreadMessage::RunStep(number, step, deadline))
+                    })
+                    .is_none()
+                {
+                    send_to_agent(&GuestKeeperMessage::StepResult(
                         number,
                         Err(format!("{domain} may not run on this host")),
                     ));
@@ -147,8 +152,8 @@ pub fn run() -> Result<(), String> {
     Ok(())
 }
 
-impl Keeper {
-    fn with<T>(&self, domain: &str, change: impl FnOnce(&mut KeptGuest) -> T) -> Option<T> {
+impl GuestKeeper {
+    fn with_guest<T>(&self, domain: &str, change: impl FnOnce(&mut KeptGuest) -> T) -> Option<T> {
         lock(&self.guests).get_mut(domain).map(change)
     }
 
@@ -161,11 +166,11 @@ impl Keeper {
         self.host.disks.retain(is_ours);
         for guest in guests {
             let (domain, workload) = (guest.domain.clone(), guest.workload.clone());
-            let custody = Custody::new(me, guest, Arc::clone(&self.host));
+            let custody = GuestCustody::new(me, guest, Arc::clone(&self.host));
             if let Some(kept) = all.get_mut(&domain) {
                 // The agent forgets the reading of a workload that has got another id.
                 (kept.workload, kept.told) = (workload, None);
-                kept.send(Message::Configure(Box::new(custody)));
+                kept.send(GuestThreadMessage::Configure(Box::new(custody)));
                 continue;
             }
             let ((messages, received), thread) =
@@ -173,16 +178,16 @@ impl Keeper {
             let mut kept = KeptGuest {
                 workload,
                 messages,
-                resting: Some((Instant::now(), Box::new(thread), received)),
-                files: Some(Reader::default()),
+                idle_thread: Some((Instant::now(), Box::new(thread), received)),
+                files: Some(StateReader::default()),
                 has_changed: false,
                 busy_since: None,
                 reading: None,
                 told: None,
                 is_unwritten: false,
-                is_held: false,
+                holds_claim: false,
             };
-            self.follow_writes(&domain, &mut kept, Unwritten::of(&domain));
+            self.follow_writes(&domain, &mut kept, PendingWrites::load(&domain));
             kept.rouse();
             all.insert(domain, kept);
         }
@@ -194,17 +199,17 @@ impl Keeper {
         if round.is_multiple_of(count / MEASURED_AT_ONCE + 1) {
             self.measure_memory(|domain| lock(&self.guests).contains_key(domain));
         }
-        let (readers, mut changed) = self.host.disks.plan();
+        let (readers, mut changed) = self.host.disks.schedule_readings();
         for keeper in std::iter::repeat_n(self, readers).map(Arc::clone) {
             spawn("disks", move || {
                 keeper.host.disks.read_due(|domain| {
-                    keeper.publish(domain);
-                    keeper.with(domain, |kept| kept.send(Message::Read));
+                    keeper.publish_reading(domain);
+                    keeper.with_guest(domain, |kept| kept.send(GuestThreadMessage::StorageChanged));
                 });
             });
         }
         for (domain, kept) in lock(&self.guests).iter_mut() {
-            if kept.resting.as_ref().is_some_and(|(next, ..)| *next <= Instant::now() + POLL_INTERVAL) {
+            if kept.idle_thread.as_ref().is_some_and(|(next, ..)| *next <= Instant::now() + POLL_INTERVAL) {
                 kept.rouse();
             }
             if kept.busy_since.take_if(|since| since.elapsed() > HANGS).is_some() {
@@ -215,14 +220,14 @@ impl Keeper {
                 changed.push(domain.clone());
             }
         }
-        changed.iter().for_each(|domain| self.publish(domain));
+        changed.iter().for_each(|domain| self.publish_reading(domain));
     }
 
     /// A file of the guest has changed.
     fn wake(self: &Arc<Self>, domain: &str) {
-        let reader = self.with(domain, |kept| {
+        let reader = self.with_guest(domain, |kept| {
             kept.has_changed = true;
-            kept.send(Message::Wake);
+            kept.send(GuestThreadMessage::Changed);
             kept.files.take()
         });
         if let Some(reader) = reader.flatten() {
@@ -231,36 +236,44 @@ impl Keeper {
         }
     }
 
-    fn save_files(&self, domain: &str, mut reader: Reader) {
-        let goes_on = |kept: &mut KeptGuest, reader: &mut Reader| {
+    fn save_files(&self, domain: &str, mut reader: StateReader) {
+        let goes_on = |kept: &mut KeptGuest, reader: &mut StateReader| {
             kept.files = (!kept.has_changed).then(|| std::mem::take(reader));
             std::mem::take(&mut kept.has_changed)
         };
-        while self.with(domain, |kept| goes_on(kept, &mut reader)) == Some(true) {
+        while self.with_guest(domain, |kept| goes_on(kept, &mut reader)) == Some(true) {
             if !is_waiting_in_migration(domain) {
                 // The guest's first thread also saves them, and reports what fails.
-                drop(reader.save_files(domain));
+                drop(reader.save_firmware_files(domain));
             }
         }
     }
 
     /// Tells the agent the reading of a guest with the faults of its disks, if that has changed.
-    fn publish(self: &Arc<Self>, domain: &str) {
+    fn publish_reading(self: &Arc<Self>, domain: &str) {
         let mut all = lock(&self.guests);
         let Some(mut reading) = all.get(domain).and_then(|kept| kept.reading.clone()) else { return };
-        let answers = self.host.disks.answers_of(domain);
-        let most = |place: &Place, answer: &Answer| match place {
+        let answers = self.host.disks.guest_readings(domain);
+        let most = |place: &StorageLocation, answer: &StorageReading| match place {
             // The server may only refuse a further connection.
-            Place::Remote(remote)
-                if *answer != Answer::Failed(READ_FAILED.to_owned())
-                    && connections::reaches(domain, remote) =>
+            StorageLocation::Network(remote)
+                if *answer != StorageReading::Failed(SERVER_ERROR_REASON.to_owned())
+                    && connections::is_connected_to(domain, remote) =>
             {
                 StorageFaultImpact::PreventsStart
             }
-            _ if !self.host.disks.is_old_fault(place) => StorageFaultImpact::IoStalled,
-            Place::Path(_) | Place::Remote(_) | Place::State(_) => StorageFaultImpact::IoHangs,
+            _ if !self.host.disks.is_long_standing_fault(place) => StorageFaultImpact::IoStalled,
+            StorageLocation::Path(_) | StorageLocation::Network(_) | StorageLocation::StateFile(_) => {
+                StorageFaultImpact::IoHangs
+            }
         };
-        storage::add_fault(&mut reading, domain, &answers, || libvirt::running_definition(domain), most);
+        storage::add_worst_fault(
+            &mut reading,
+            domain,
+            &answers,
+            || libvirt::running_definition(domain),
+            most,
+        );
         if let Some(fault) = &mut reading.storage_fault {
             // Without that folder, no guest runs.
             let files = file::list_names(STATUS_FOLDER.as_ref()).unwrap_or_default();
@@ -277,41 +290,45 @@ impl Keeper {
             (reading.start_obstacle, reading.has_lost_storage) = (None, false);
         }
         if has_lost_disk(&reading) && !kept.is_unwritten {
-            self.follow_writes(domain, kept, Unwritten::begin(domain, answers.iter().map(|(used, _)| used)));
+            self.follow_writes(
+                domain,
+                kept,
+                PendingWrites::begin(domain, answers.iter().map(|(used, _)| used)),
+            );
         }
         if kept.told.replace(reading.clone()).is_none_or(|told| told != reading) {
-            tell(&GuestKeeperMessage::NewReading(domain.to_owned(), reading));
+            send_to_agent(&GuestKeeperMessage::NewReading(domain.to_owned(), reading));
         }
     }
 
-    fn follow_writes(self: &Arc<Self>, domain: &str, kept: &mut KeptGuest, unwritten: Option<Unwritten>) {
+    fn follow_writes(self: &Arc<Self>, domain: &str, kept: &mut KeptGuest, unwritten: Option<PendingWrites>) {
         let Some(unwritten) = unwritten else { return };
         kept.is_unwritten = true;
         let (keeper, domain) = (Arc::clone(self), domain.to_owned());
         spawn("unwritten", move || {
             let is_well =
                 |kept: &mut KeptGuest| kept.told.as_ref().is_some_and(|told| told.storage_fault.is_none());
-            unwritten.follow(&domain, || keeper.with(&domain, is_well).unwrap_or(true));
-            keeper.with(&domain, |kept| kept.is_unwritten = false);
-            tell(&GuestKeeperMessage::StateChanged(domain));
+            unwritten.wait_until_settled(&domain, || keeper.with_guest(&domain, is_well).unwrap_or(true));
+            keeper.with_guest(&domain, |kept| kept.is_unwritten = false);
+            send_to_agent(&GuestKeeperMessage::StateChanged(domain));
         });
     }
 
     fn measure_memory(&self, is_ours: impl Fn(&str) -> bool) {
-        let Some(bytes) = crate::memory::for_guests(is_ours) else { return };
+        let Some(bytes) = crate::memory::total_bytes_for_guests(is_ours) else { return };
         // libvirt alone would start the guests again that this host has run together, also if they overcommit its memory.
-        let stopped = lock(&self.cluster).stopped.clone();
+        let stopped = lock(&self.cluster_view).stopped.clone();
         let held = |kept: &KeptGuest| {
             kept.reading
                 .as_ref()
-                .filter(|_| kept.is_held && !stopped.contains(&kept.workload))
+                .filter(|_| kept.holds_claim && !stopped.contains(&kept.workload))
                 .map(|reading| reading.memory_bytes)
         };
         let bytes = bytes.max(lock(&self.guests).values().filter_map(held).sum());
         let mut known = lock(&self.memory);
         if known.is_none_or(|known| known.abs_diff(bytes) >= MEMORY_STEP) {
             *known = Some(bytes);
-            tell(&GuestKeeperMessage::MemoryForGuests(bytes));
+            send_to_agent(&GuestKeeperMessage::MemoryForGuests(bytes));
         }
     }
 }

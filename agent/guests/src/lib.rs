@@ -6,24 +6,24 @@
 
 pub mod adoption;
 pub mod backup;
-pub mod copying;
+pub mod cpu_compatibility;
 mod custody;
 pub mod deletion;
-mod identity;
-mod images;
+mod disk_identity;
+pub mod disk_replication;
+mod image_staleness;
 mod keeper;
 mod libvirt;
 mod memory;
-mod needs;
-pub mod processors;
+mod requirements;
 mod state;
-mod trial;
+mod trial_start;
 
 pub use keeper::run;
 use palisade_os::file::with_path;
 
 /// A text that no other host makes.
-fn unique() -> Result<String, String> {
+fn unique_token() -> Result<String, String> {
     let bytes = ring::rand::generate::<[u8; 8]>(&ring::rand::SystemRandom::new());
     Ok(hex::encode(bytes.map_err(|_| "the kernel gives no random numbers")?.expose()))
 }

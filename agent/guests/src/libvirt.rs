@@ -17,11 +17,11 @@ use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use serde::{Deserialize, Serialize};
 
-use crate::images::Stamp;
+use crate::image_staleness::FileStamp;
 use crate::with_path;
 
-pub(crate) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
-pub(crate) const VARIABLES: &str = "/var/lib/libvirt/qemu/nvram";
+pub(crate) const SNAPSHOT_FOLDER: &str = "/var/lib/libvirt/qemu/snapshot";
+pub(crate) const NVRAM_FOLDER: &str = "/var/lib/libvirt/qemu/nvram";
 const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// libvirt itself gives up after 30 s if another command holds the guest.
 const ANSWER: TimeLimit = TimeLimit::After(Duration::from_secs(45));
@@ -32,41 +32,42 @@ const END: &str = "\n</domain>";
 
 /// Why `virsh` has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum VirshError {
     /// libvirt was not reached, or has not answered.
-    Silent(String),
+    NoAnswer(String),
     /// libvirt's reason.
     Refused(String),
 }
 
-impl From<Failure> for String {
-    fn from(failure: Failure) -> Self {
-        let (Failure::Silent(why) | Failure::Refused(why)) = failure;
+impl From<VirshError> for String {
+    fn from(failure: VirshError) -> Self {
+        let (VirshError::NoAnswer(why) | VirshError::Refused(why)) = failure;
         why
     }
 }
 
-pub(crate) fn virsh<S: AsRef<std::ffi::OsStr>>(words: &[S]) -> Result<String, Failure> {
+pub(crate) fn virsh<S: AsRef<std::ffi::OsStr>>(words: &[S]) -> Result<String, VirshError> {
     virsh_within(ANSWER, words)
 }
 
-fn virsh_within<S: AsRef<std::ffi::OsStr>>(limit: TimeLimit, words: &[S]) -> Result<String, Failure> {
+fn virsh_within<S: AsRef<std::ffi::OsStr>>(limit: TimeLimit, words: &[S]) -> Result<String, VirshError> {
     let mut command = Command::new("virsh");
     command.args(connect_args(SYSTEM_URI)).args(words).env("LC_ALL", "C");
-    let output = program::output(&mut command, limit).map_err(|error| Failure::Silent(error.to_string()))?;
+    let output =
+        program::output(&mut command, limit).map_err(|error| VirshError::NoAnswer(error.to_string()))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
     let why = extract_errors(&output.stderr);
     Err(if is_connection_error(&why) {
-        Failure::Silent(format!("libvirt does not answer: {why}"))
+        VirshError::NoAnswer(format!("libvirt does not answer: {why}"))
     } else {
-        Failure::Refused(why)
+        VirshError::Refused(why)
     })
 }
 
 /// The UUID and the name of each domain that `virsh list` shows with these options.
-pub(crate) fn list(options: &[&str]) -> Result<Vec<(DomainRef, String)>, Failure> {
+pub(crate) fn list_domains(options: &[&str]) -> Result<Vec<(DomainRef, String)>, VirshError> {
     let all = virsh(&[&["list", "--uuid", "--name"], options].concat())?;
     Ok(parse_list(&all).map(|(uuid, name)| (uuid, name.to_owned())).collect())
 }
@@ -98,18 +99,18 @@ pub(crate) fn running_definition(name: &str) -> Option<GuestDefinition> {
 }
 
 /// The number of the guest's QEMU.
-pub(crate) fn process_of(name: &str) -> Option<u32> {
+pub(crate) fn qemu_pid(name: &str) -> Option<u32> {
     fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{name}.pid"))).ok()?.trim().parse().ok()
 }
 
 /// The file with a guest's UEFI variables.
-pub(crate) fn variables_of(guest: &GuestDefinition) -> Option<PathBuf> {
-    let default = || Path::new(VARIABLES).join(format!("{}_VARS.fd", guest.name));
+pub(crate) fn nvram_file(guest: &GuestDefinition) -> Option<PathBuf> {
+    let default = || Path::new(NVRAM_FOLDER).join(format!("{}_VARS.fd", guest.name));
     guest.has_uefi.then(|| guest.uefi_variables.clone().unwrap_or_else(default))
 }
 
 /// The folder with a guest's TPM.
-pub(crate) fn tpm_of(guest: &GuestDefinition) -> Option<PathBuf> {
+pub(crate) fn tpm_folder(guest: &GuestDefinition) -> Option<PathBuf> {
     Some(Path::new(TPMS).join(guest.uuid.as_ref()?).join(guest.tpm_folder?))
 }
 
@@ -122,25 +123,25 @@ pub(crate) struct Snapshot {
 }
 
 /// Changes with any of some files.
-pub(crate) type Signature = Vec<(u64, Stamp)>;
+pub(crate) type FileSetStamp = Vec<(u64, FileStamp)>;
 
-pub(crate) fn signature(paths: impl IntoIterator<Item = PathBuf>) -> Signature {
+pub(crate) fn stamp_files(paths: impl IntoIterator<Item = PathBuf>) -> FileSetStamp {
     paths
         .into_iter()
         .filter_map(|path| fs::metadata(path).ok())
-        .map(|file| (file.ino(), Stamp::of(&file)))
+        .map(|file| (file.ino(), FileStamp::from_metadata(&file)))
         .collect()
 }
 
 /// libvirt's last answer about a guest, with the files of its definition and of its status just before. libvirt replaces them at each change.
 #[derive(Default)]
-pub(crate) struct LastAnswer(RefCell<Option<([Signature; 2], Domain)>>);
+pub(crate) struct DomainCache(RefCell<Option<([FileSetStamp; 2], Domain)>>);
 
-impl LastAnswer {
+impl DomainCache {
     /// Like [`Domain::read`], but asks libvirt only if something may have changed.
-    pub(crate) fn or_read(&self, name: &str) -> Result<Option<Domain>, String> {
+    pub(crate) fn read(&self, name: &str) -> Result<Option<Domain>, String> {
         let files = [DEFINITIONS_FOLDER, STATUS_FOLDER]
-            .map(|folder| signature([format!("{folder}/{name}.xml").into()]));
+            .map(|folder| stamp_files([format!("{folder}/{name}.xml").into()]));
         let known = self.0.take().and_then(|([lasting, running], domain)| match &files {
             [same, _] if *same != lasting => None,
             [_, same] if *same == running => Some(domain),
@@ -159,7 +160,7 @@ impl LastAnswer {
 pub(crate) struct Domain {
     pub(crate) uuid: DomainRef,
     /// The definition for its next start. `None`: it disappears when it stops.
-    pub(crate) lasting: Option<GuestDefinition>,
+    pub(crate) persistent: Option<GuestDefinition>,
     /// The guest as it runs.
     pub(crate) running: Option<GuestDefinition>,
 }
@@ -191,32 +192,36 @@ impl Domain {
             .as_deref()
             .and_then(DomainRef::by_uuid)
             .ok_or("`virsh dumpxml` has printed no UUID")?;
-        Ok(Some(Self { uuid, lasting: is_defined.then_some(lasting), running: is_active.then_some(running) }))
+        Ok(Some(Self {
+            uuid,
+            persistent: is_defined.then_some(lasting),
+            running: is_active.then_some(running),
+        }))
     }
 
-    pub(crate) fn order(&self, words: &[&str]) -> Result<String, Failure> {
+    pub(crate) fn run_virsh(&self, words: &[&str]) -> Result<String, VirshError> {
         virsh(&self.uuid.command_args(words))
     }
 
     /// Gives the running guest another disk or another size, for a command of an operator.
-    pub(crate) fn change_disk(&self, words: &[&str]) -> Result<String, Failure> {
+    pub(crate) fn change_disk(&self, words: &[&str]) -> Result<String, VirshError> {
         virsh_within(DISK_CHANGE, &self.uuid.command_args(words))
     }
 
     /// Parents come before their children.
-    fn snapshot_names(&self) -> Result<Vec<String>, Failure> {
-        let names = self.order(&["snapshot-list", "--name", "--topological"])?;
+    fn snapshot_names(&self) -> Result<Vec<String>, VirshError> {
+        let names = self.run_virsh(&["snapshot-list", "--name", "--topological"])?;
         Ok(names.lines().filter(|name| !name.is_empty()).map(str::to_owned).collect())
     }
 
-    pub(crate) fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, Failure> {
+    pub(crate) fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, VirshError> {
         // If the folder cannot be read, libvirt is asked.
-        if file::list(&Path::new(SNAPSHOTS).join(name)).is_ok_and(|files| files.is_empty()) {
+        if file::list(&Path::new(SNAPSHOT_FOLDER).join(name)).is_ok_and(|files| files.is_empty()) {
             return Ok(Vec::new());
         }
-        let current = self.order(&["snapshot-current", "--name"]).unwrap_or_default();
+        let current = self.run_virsh(&["snapshot-current", "--name"]).unwrap_or_default();
         let one = |name: String| {
-            let xml = self.order(&["snapshot-dumpxml", "--security-info", "--snapshotname", &name])?;
+            let xml = self.run_virsh(&["snapshot-dumpxml", "--security-info", "--snapshotname", &name])?;
             Ok(Snapshot { is_current: current.trim_end_matches('\n') == name, name, xml })
         };
         self.snapshot_names()?.into_iter().map(one).collect()
@@ -227,10 +232,10 @@ impl Domain {
         let known = if snapshots.is_empty() { Vec::new() } else { self.snapshot_names()? };
         let has_newer = known.iter().any(|name| snapshots.iter().all(|snapshot| snapshot.name != *name));
         for snapshot in snapshots.iter().filter(|snapshot| !known.contains(&snapshot.name)) {
-            let file = written(scratch, &snapshot.xml)?;
+            let file = write_scratch_file(scratch, &snapshot.xml)?;
             let mut words = vec!["snapshot-create", "--redefine", "--xmlfile", &file];
             words.extend((snapshot.is_current && !has_newer).then_some("--current"));
-            self.order(&words).map_err(|why| {
+            self.run_virsh(&words).map_err(|why| {
                 format!("libvirt rejects the snapshot {}: {}", snapshot.name, String::from(why))
             })?;
         }
@@ -238,19 +243,19 @@ impl Domain {
     }
 
     /// SAFE-14: takes the snapshots out of libvirt's list that the `saved` state has. No image changes.
-    pub(crate) fn forget_snapshots(&self, saved: &[Snapshot]) -> Result<(), Failure> {
+    pub(crate) fn forget_snapshots(&self, saved: &[Snapshot]) -> Result<(), VirshError> {
         let forget =
-            |one: &Snapshot| self.order(&["snapshot-delete", "--metadata", "--snapshotname", &one.name]);
+            |one: &Snapshot| self.run_virsh(&["snapshot-delete", "--metadata", "--snapshotname", &one.name]);
         saved.iter().rev().try_for_each(|one| forget(one).map(drop))
     }
 }
 
 /// Defines a guest. `scratch` is a file for `virsh`.
 pub(crate) fn define(xml: &str, scratch: &Path) -> Result<(), String> {
-    Ok(virsh(&["define", "--file", &written(scratch, xml)?]).map(drop)?)
+    Ok(virsh(&["define", "--file", &write_scratch_file(scratch, xml)?]).map(drop)?)
 }
 
-pub(crate) fn written(file: &Path, text: &str) -> Result<String, String> {
+pub(crate) fn write_scratch_file(file: &Path, text: &str) -> Result<String, String> {
     fs::write(file, text).map_err(with_path(file))?;
     Ok(file.display().to_string())
 }

@@ -18,7 +18,7 @@ struct Process {
 }
 
 /// `None`: the kernel does not tell.
-pub(crate) fn for_guests(is_ours: impl Fn(&str) -> bool) -> Option<u64> {
+pub(crate) fn total_bytes_for_guests(is_ours: impl Fn(&str) -> bool) -> Option<u64> {
     let processes = file::list(STATUS_FOLDER.as_ref()).ok()?.into_iter().filter_map(|path| {
         let file = path.file_name()?.to_str()?;
         // A guest may end at any of these readings.

@@ -7,7 +7,7 @@ use palisade_client::guests::is_drbd_volume;
 use palisade_client::status::WorkloadStatus;
 use palisade_client::{AGENT_SOCKET, format_size, jobs};
 use palisade_core::config::{Cluster, PartKind, Workload};
-use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Progress};
+use palisade_guests::disk_replication::{DiskCopyProgress, DrbdLayout, GuestFacts, HostStorageFacts};
 use palisade_os::wait::{self, PollResult, WaitError};
 
 use crate::command::{Failure, print};
@@ -36,7 +36,10 @@ pub(crate) fn resource_of(workload: &Workload) -> Option<&str> {
 }
 
 /// Shows how far a step is, or removes the bar.
-pub(crate) fn show_bar(step: String, Progress { done, total, has_ended }: Progress) {
+pub(crate) fn show_bar(
+    step: String,
+    DiskCopyProgress { copied_bytes: done, total_bytes: total, has_switched_disks: has_ended }: DiskCopyProgress,
+) {
     if let Some((columns, _)) = terminal::size() {
         let progress = jobs::JobProgress { step, done_bytes: done, total_bytes: total, unchanged_ms: None };
         let bar = if has_ended { String::new() } else { backups::bar(&progress) };
@@ -68,10 +71,10 @@ pub(crate) fn is_complete(workload: &WorkloadStatus) -> bool {
 }
 
 /// A line for each host about the room that the layout needs there, or the host that lacks it.
-pub(crate) fn room(layout: &Layout, facts: [&HostFacts; 2]) -> Result<String, String> {
+pub(crate) fn room(layout: &DrbdLayout, facts: [&HostStorageFacts; 2]) -> Result<String, String> {
     let line = |(side, facts)| {
-        let (needed, free) = layout.room(side, facts)?;
-        let (host, group, bytes) = (&side.host, &side.group, (format_size(needed), format_size(free)));
+        let (needed, free) = layout.needed_and_free_bytes(side, facts)?;
+        let (host, group, bytes) = (&side.host, &side.volume_group, (format_size(needed), format_size(free)));
         match needed <= free {
             true => Ok(format!(
                 "{host} needs {} in its volume group {group}, which has {} free.\n",
@@ -83,12 +86,12 @@ pub(crate) fn room(layout: &Layout, facts: [&HostFacts; 2]) -> Result<String, St
             )),
         }
     };
-    layout.sides.iter().zip(facts).map(line).collect()
+    layout.hosts.iter().zip(facts).map(line).collect()
 }
 
 /// Makes the volumes on both hosts, waits until DRBD keeps them, and writes the resource into its configuration.
-pub(crate) fn make_volumes(hosts: &Hosts, on: &Host, layout: &Layout) -> Result<(), Failure> {
-    for side in &layout.sides {
+pub(crate) fn make_volumes(hosts: &Hosts, on: &Host, layout: &DrbdLayout) -> Result<(), Failure> {
+    for side in &layout.hosts {
         hosts.ask(host(hosts, &side.host)?, &tasks::make_volumes(layout, &side.host))?;
     }
     let what = format!(
@@ -99,9 +102,9 @@ pub(crate) fn make_volumes(hosts: &Hosts, on: &Host, layout: &Layout) -> Result<
     configure(hosts, layout)
 }
 
-pub(crate) fn configure(hosts: &Hosts, layout: &Layout) -> Result<(), Failure> {
+pub(crate) fn configure(hosts: &Hosts, layout: &DrbdLayout) -> Result<(), Failure> {
     layout
-        .sides
+        .hosts
         .iter()
         .try_for_each(|side| hosts.ask(host(hosts, &side.host)?, &tasks::configure_volumes(layout)))
 }
@@ -118,7 +121,7 @@ pub(crate) fn move_disks(
         let task = tasks::copy_disks(name, places, &std::mem::take(&mut begins));
         let progress = hosts.ask(on, &task)?;
         show_bar(format!("copying the disks of {name}"), progress);
-        if progress.has_ended {
+        if progress.has_switched_disks {
             return Ok(());
         }
         wait::pause(POLL_INTERVAL);
@@ -131,9 +134,9 @@ pub(crate) struct Copied<'a> {
     pub(crate) on: &'a Host,
     pub(crate) status: WorkloadStatus,
     /// Of both hosts, the one with the most volumes and bytes: a command may have been interrupted.
-    pub(crate) layout: Layout,
+    pub(crate) layout: DrbdLayout,
     /// In the order of the layout's hosts.
-    facts: [HostFacts; 2],
+    facts: [HostStorageFacts; 2],
 }
 
 impl<'a> Copied<'a> {
@@ -149,15 +152,15 @@ impl<'a> Copied<'a> {
         let resource = resource_of(workload);
         let read = |host| hosts.ask(host, &tasks::volume_facts(resource.ok_or_else(not_ours)?, &None));
         let known = read(on)?.layout.ok_or_else(not_ours)?;
-        let [first, second] = known.sides.each_ref().map(|side| match hosts.is_absent(&side.host) {
-            true => Ok(HostFacts::default()),
+        let [first, second] = known.hosts.each_ref().map(|side| match hosts.is_absent(&side.host) {
+            true => Ok(HostStorageFacts::default()),
             false => read(host(hosts, &side.host)?),
         });
         let facts = [first?, second?];
-        let bytes = |layout: &&Layout| {
+        let bytes = |layout: &&DrbdLayout| {
             // A disk that the guest has got no longer counts as unused.
             let all: u64 = layout.volumes.iter().map(|volume| volume.bytes).sum();
-            (all, layout.unused.is_none(), layout.zeroed_bytes)
+            (all, layout.unattached_disk.is_none(), layout.zeroed_bytes)
         };
         let layout = facts
             .iter()
@@ -168,7 +171,7 @@ impl<'a> Copied<'a> {
         Ok(Self { on, status, layout, facts })
     }
 
-    pub(crate) fn facts(&self) -> [&HostFacts; 2] {
+    pub(crate) fn facts(&self) -> [&HostStorageFacts; 2] {
         self.facts.each_ref()
     }
 
@@ -195,7 +198,7 @@ impl<'a> Copied<'a> {
         agree()?;
         make_volumes(hosts, self.on, &self.layout)?;
         hosts.ask(self.on, &tasks::zero_new_blocks(&self.layout, disk))?;
-        if self.layout.unused.as_deref() == Some(disk) {
+        if self.layout.unattached_disk.as_deref() == Some(disk) {
             // SAFE-14: if the command is interrupted, the next one must not zero what the guest has written meanwhile.
             let volume = self.layout.volumes.iter().find(|volume| volume.disk == disk);
             self.layout.zeroed_bytes = volume.map(|volume| volume.bytes);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palisade_client::join_with_and;
 use palisade_core::config::Workload;
-use palisade_guests::processors::{self, Misfits, uri_of};
+use palisade_guests::cpu_compatibility::{self, CpuMismatches, libvirt_uri};
 use palisade_libvirt::SYSTEM_URI;
 
 /// Follows the sentences about processors that do not fit.
@@ -13,7 +13,7 @@ const REMEDY: &str = "To migrate live, give such a guest a processor model that 
 /// What libvirt has answered about the processor of one other host.
 pub(crate) struct Comparison {
     pub(crate) to: String,
-    pub(crate) misfits: Result<Misfits, String>,
+    pub(crate) misfits: Result<CpuMismatches, String>,
 }
 
 impl Comparison {
@@ -53,10 +53,13 @@ pub(crate) fn misfits(me: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String
     for (workload, from, to) in moves.iter().filter(|(workload, ..)| workload.can_migrate()) {
         by_hosts.entry((from, to)).or_default().extend(workload.guests().map(|guest| guest.domain.clone()));
     }
-    let uri = |host: &str| if host == me { SYSTEM_URI.to_owned() } else { uri_of(host) };
+    let uri = |host: &str| if host == me { SYSTEM_URI.to_owned() } else { libvirt_uri(host) };
     let compare = |((from, to), guests): ((&str, &str), Vec<String>)| {
-        Comparison { to: to.to_owned(), misfits: processors::misfits(&uri(from), &uri(to), &guests) }
-            .warnings(|_| true)
+        Comparison {
+            to: to.to_owned(),
+            misfits: cpu_compatibility::find_cpu_mismatches(&uri(from), &uri(to), &guests),
+        }
+        .warnings(|_| true)
     };
     by_hosts.into_iter().flat_map(compare).collect()
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use palisade_client::{AGENT_SOCKET, format_size};
 use palisade_core::config::Cluster;
-use palisade_guests::copying::{Layout, Progress};
+use palisade_guests::disk_replication::{DiskCopyProgress, DrbdLayout};
 use palisade_os::wait;
 
 use super::copied::{self, POLL_INTERVAL, STEP_TIMEOUT};
@@ -19,7 +19,7 @@ pub(crate) struct Refill<'a> {
     /// An empty disk for a new volume group.
     disk: Option<&'a str>,
     /// Each copied guest of the host: its workload, its other host, the layout there, and whether this host has lost its volumes.
-    guests: Vec<(String, &'a Host, Layout, bool)>,
+    guests: Vec<(String, &'a Host, DrbdLayout, bool)>,
 }
 
 impl<'a> Refill<'a> {
@@ -58,7 +58,7 @@ impl<'a> Refill<'a> {
                     continue;
                 }
             };
-            let is_lost = layout.is_lost_on(&host.name, &hosts.ask(host, &ask)?, disk.is_some());
+            let is_lost = layout.is_replica_lost_on(&host.name, &hosts.ask(host, &ask)?, disk.is_some());
             guests.push((workload.name.clone(), other, layout, is_lost));
         }
         let refill = Self { hosts, host, disk, guests };
@@ -68,7 +68,7 @@ impl<'a> Refill<'a> {
         Ok(refill)
     }
 
-    fn lost(&self) -> impl Iterator<Item = (&String, &'a Host, &Layout)> {
+    fn lost(&self) -> impl Iterator<Item = (&String, &'a Host, &DrbdLayout)> {
         self.guests
             .iter()
             .filter(|(.., is_lost)| *is_lost)
@@ -76,18 +76,18 @@ impl<'a> Refill<'a> {
     }
 
     /// The new layout of each lost guest, if the host has room for all of them.
-    fn layouts(&self, group: Option<&str>) -> Result<Vec<Layout>, Failure> {
-        let (name, mut all) = (&self.host.name, Vec::<Layout>::new());
+    fn layouts(&self, group: Option<&str>) -> Result<Vec<DrbdLayout>, Failure> {
+        let (name, mut all) = (&self.host.name, Vec::<DrbdLayout>::new());
         for (_, _, old) in self.lost() {
             let mut facts = self.hosts.ask(self.host, &tasks::volume_facts(&old.name, &None))?;
             all.iter().for_each(|earlier| earlier.reserve(name, &mut facts));
             let new = old
-                .on_new_disks(name, &facts, group)
+                .with_new_disks(name, &facts, group)
                 .map_err(|why| Failure::failed(format!("{why}. Or name an empty disk with --disk")))?;
-            for side in new.sides.iter().filter(|side| side.host == *name) {
-                let (needed, free) = new.room(side, &facts)?;
+            for side in new.hosts.iter().filter(|side| side.host == *name) {
+                let (needed, free) = new.needed_and_free_bytes(side, &facts)?;
                 if needed > free {
-                    let (guest, group) = (&new.name, &side.group);
+                    let (guest, group) = (&new.name, &side.volume_group);
                     return Err(Failure::failed(format!(
                         "{name} needs {} for {guest} in its volume group {group}, which has only {} left. Enlarge it with `vgextend`",
                         format_size(needed),
@@ -120,11 +120,11 @@ impl<'a> Refill<'a> {
     /// Makes the volumes, and returns when they have all data.
     pub(crate) fn carry_out(&self) -> Result<(), Failure> {
         let (hosts, host) = (self.hosts, self.host);
-        let before = self.lost().flat_map(|(.., layout)| &layout.sides).find(|side| side.host == host.name);
+        let before = self.lost().flat_map(|(.., layout)| &layout.hosts).find(|side| side.host == host.name);
         let group = self
             .disk
             .zip(before)
-            .map(|(disk, before)| hosts.ask(host, &tasks::group_on_disk(disk, &before.group)))
+            .map(|(disk, before)| hosts.ask(host, &tasks::group_on_disk(disk, &before.volume_group)))
             .transpose()?;
         for ((guest, other, _), layout) in self.lost().zip(self.layouts(group.as_deref())?) {
             print(&format!("making the volumes of {guest} on {}\n", host.name));
@@ -138,7 +138,7 @@ impl<'a> Refill<'a> {
     }
 
     /// It waits for as long as the copy makes progress.
-    fn await_copy(&self, guest: &str, other: &Host, layout: &Layout) -> Result<(), Failure> {
+    fn await_copy(&self, guest: &str, other: &Host, layout: &DrbdLayout) -> Result<(), Failure> {
         let (name, total, mut least, mut since) = (&self.host.name, bytes(layout), u64::MAX, Instant::now());
         loop {
             let status = socket::status_at(Path::new(AGENT_SOCKET), &other.name)?;
@@ -154,7 +154,11 @@ impl<'a> Refill<'a> {
                 .unwrap_or(total);
             copied::show_bar(
                 format!("filling the replica of {guest}"),
-                Progress { done: total.saturating_sub(behind), total, has_ended },
+                DiskCopyProgress {
+                    copied_bytes: total.saturating_sub(behind),
+                    total_bytes: total,
+                    has_switched_disks: has_ended,
+                },
             );
             if has_ended {
                 print(&format!("{name} has an in-sync replica of {guest}\n"));
@@ -172,6 +176,6 @@ impl<'a> Refill<'a> {
     }
 }
 
-fn bytes(layout: &Layout) -> u64 {
+fn bytes(layout: &DrbdLayout) -> u64 {
     layout.volumes.iter().map(|volume| volume.bytes).sum()
 }

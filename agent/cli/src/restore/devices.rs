@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use palisade_core::config::Workload;
-use palisade_guests::backup::devices::{self, ForVolume, KeptDevice};
+use palisade_guests::backup::devices::{self, PreservedDevice, StagedVolumeState};
 use palisade_jobs::backup::restore::{Restore, RestoredPath};
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
 
@@ -46,8 +46,8 @@ pub(super) struct Devices<'a> {
     /// Each disk, with the identity of its restored image.
     disks: Vec<(&'a RestoredPath, CreatedFile)>,
     /// The state, if it lies on a volume.
-    state: Option<(&'a Path, ForVolume)>,
-    kept: Vec<KeptDevice>,
+    state: Option<(&'a Path, StagedVolumeState)>,
+    kept: Vec<PreservedDevice>,
 }
 
 impl<'a> Devices<'a> {
@@ -65,7 +65,7 @@ impl<'a> Devices<'a> {
         };
         let disks = disks.into_iter().map(made).collect::<Result<_, String>>()?;
         let state = state.first().map(|place| {
-            ForVolume::use_next(domain, &place.target).map(|state| (place.target.as_path(), state))
+            StagedVolumeState::stage(domain, &place.target).map(|state| (place.target.as_path(), state))
         });
         Ok(Self { domain, disks, state: state.transpose()?, kept: Vec::new() })
     }
@@ -77,11 +77,12 @@ impl<'a> Devices<'a> {
     /// The guest runs from the images. No device changes.
     pub(super) fn keep_content(&mut self) -> Result<(), String> {
         for (place, _) in &self.disks {
-            let kept = devices::keep(self.domain, &place.saved, &place.target, || place.spare_bytes())?;
+            let kept =
+                devices::preserve_device(self.domain, &place.saved, &place.target, || place.spare_bytes())?;
             print(&format!(
                 "the previous content of {} is kept as {}\n",
                 place.saved.display(),
-                kept.file.display()
+                kept.content_file.display()
             ));
             self.kept.push(kept);
         }
@@ -90,7 +91,7 @@ impl<'a> Devices<'a> {
 
     /// Lets the next start use the devices again. The workload must be stopped.
     pub(super) fn take_back(self) -> Result<(), String> {
-        self.state.map_or(Ok(()), |(_, state)| state.take_back())
+        self.state.map_or(Ok(()), |(_, state)| state.roll_back())
     }
 
     /// Moves the running guest to the devices whose content is kept, and removes the images.

@@ -5,7 +5,7 @@ use std::path::Path;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::ReplicaRole;
 use palisade_core::config::Cluster;
-use palisade_guests::copying::{Layout, Side};
+use palisade_guests::disk_replication::{DrbdLayout, LayoutHost};
 use palisade_jobs::backup::restore::Restore;
 
 use crate::command::{Failure, print};
@@ -16,7 +16,7 @@ use crate::{socket, tasks};
 /// SAFE-14: the volumes of a resource, of which neither host has any data.
 pub(super) struct LostVolumes {
     hosts: Hosts,
-    layout: Layout,
+    layout: DrbdLayout,
     /// What each host needs, for people.
     room: String,
 }
@@ -31,17 +31,18 @@ impl LostVolumes {
                 "no host has the volumes of {resource}, and /etc/drbd.d/{resource}.res is missing. Take that file from another host or from the backup of the cluster, or restore with --as DIR"
             ))
         })?;
-        let [first, second] = layout.sides.each_ref().map(|side| read(&side.host));
+        let [first, second] = layout.hosts.each_ref().map(|side| read(&side.host));
         let facts = [first?, second?];
         let room = copied::room(&layout, facts.each_ref())?;
-        for side in &layout.sides {
-            if !hosts
-                .ask(copied::host(&hosts, &side.host)?, &tasks::are_volumes_unused(&layout, &side.group))?
-            {
+        for side in &layout.hosts {
+            if !hosts.ask(
+                copied::host(&hosts, &side.host)?,
+                &tasks::are_volumes_unused(&layout, &side.volume_group),
+            )? {
                 return Err(Failure::failed(format!(
                     "{} has volumes of {resource}, which may have newer data than the backup. To use them, run `palisade replica origin {resource}` there. To give them up, run `lvrename` there for each of {}",
                     side.host,
-                    layout.paths(side).join(" ")
+                    layout.volume_paths(side).join(" ")
                 )));
             }
         }
@@ -57,7 +58,7 @@ impl LostVolumes {
 
     /// A backup may be from a time when the guest had other devices.
     pub(super) fn check(&self, restore: &Restore<'_>) -> Result<(), Failure> {
-        let Layout { name, volumes, .. } = &self.layout;
+        let DrbdLayout { name, volumes, .. } = &self.layout;
         let mut devices = restore.paths.iter().filter(|place| place.is_for_device);
         devices.find(|place| volumes.iter().all(|volume| volume.device() != place.saved)).map_or(Ok(()), |place| {
             Err(Failure::failed(format!(
@@ -71,13 +72,13 @@ impl LostVolumes {
     pub(super) fn make(&self, here: &str, workload: &str) -> Result<(), Failure> {
         let Self { hosts, layout, .. } = self;
         print(&format!("making the volumes of {workload}\n"));
-        for side in &layout.sides {
+        for side in &layout.hosts {
             let host = copied::host(hosts, &side.host)?;
             hosts.ask(host, &tasks::replace_volumes(layout, &side.host))?;
             hosts.ask(host, &tasks::reload(None))?;
         }
         // The programs that keep the copies attach the volumes, and would disturb a command that did so too.
-        for Side { host, .. } in &layout.sides {
+        for LayoutHost { host, .. } in &layout.hosts {
             let what =
                 format!("{host} does not use its new volumes. See `palisade replica list {workload}` there");
             copied::until(&what, || {

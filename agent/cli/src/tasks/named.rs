@@ -8,10 +8,10 @@ use palisade_client::guests::GuestSpec;
 use palisade_copies::setup::{self, DatabaseFacts, Findings, Needs, Route};
 use palisade_copies::upgrade::{self, Upgrade};
 use palisade_core::guest::GuestStateLocation;
-use palisade_guests::adoption::{self, Candidate, Fitness, Found};
-use palisade_guests::copying::{self, GuestFacts, Layout, Progress};
-use palisade_guests::deletion::{self, Deleted, Remains};
-use palisade_guests::processors::{self, Misfits};
+use palisade_guests::adoption::{self, AdoptionCandidate, DiscoveredGuest, HostFitness};
+use palisade_guests::cpu_compatibility::{self, CpuMismatches};
+use palisade_guests::deletion::{self, DeletedGuest, GuestLeftovers};
+use palisade_guests::disk_replication::{self, DiskCopyProgress, DrbdLayout, GuestFacts};
 use palisade_jobs::backup::BackupHere;
 use palisade_os::config_file::accepted;
 use palisade_postgres::PgCluster;
@@ -126,40 +126,40 @@ tasks! {
     fn remove_upgrade(upgrade: &Upgrade) -> () { upgrade.remove() }
     fn forget_upgrade(upgrade: &Upgrade) -> () { upgrade.forget() }
 
-    fn survey_guests() -> Vec<Found> { adoption::survey() }
-    fn examine_guests(guests: &[GuestSpec]) -> Vec<Candidate> { each(guests, adoption::examine) }
-    fn judge_guests(there: &str, candidates: &[Candidate], same_disks: &[PathBuf]) -> Vec<Fitness> { adoption::judge(there, candidates, same_disks) }
-    fn unmark_guests(candidates: &[Candidate]) -> () {
-        candidates.iter().for_each(adoption::unmark);
+    fn survey_guests() -> Vec<DiscoveredGuest> { adoption::discover_guests() }
+    fn examine_guests(guests: &[GuestSpec]) -> Vec<AdoptionCandidate> { each(guests, adoption::examine_candidate) }
+    fn judge_guests(there: &str, candidates: &[AdoptionCandidate], same_disks: &[PathBuf]) -> Vec<HostFitness> { adoption::check_host_fitness(there, candidates, same_disks) }
+    fn unmark_guests(candidates: &[AdoptionCandidate]) -> () {
+        candidates.iter().for_each(adoption::remove_markers);
         Ok(())
     }
     fn adopt_guests(host: &str, guests: &[GuestSpec], same_disks: &[PathBuf]) -> Vec<GuestStateLocation> {
         each(guests, |guest| adoption::adopt(host, guest, same_disks))
     }
-    fn learn_places(places: &[GuestStateLocation]) -> () { places.iter().try_for_each(adoption::learn) }
-    fn hand_guests_back(host: &str, guests: &[GuestSpec]) -> Vec<Option<bool>> { each(guests, |guest| adoption::hand_back(host, guest)) }
-    fn ignore_guest(name: &str, is_ignored: &bool) -> () { adoption::set_ignored(name, *is_ignored) }
-    fn remains_of_guests(guests: &[GuestSpec]) -> Vec<Remains> { each(guests, deletion::remains) }
-    fn discard_guest(deleted: &Deleted) -> () { deleted.discard() }
+    fn learn_places(places: &[GuestStateLocation]) -> () { places.iter().try_for_each(adoption::record_state_location) }
+    fn hand_guests_back(host: &str, guests: &[GuestSpec]) -> Vec<Option<bool>> { each(guests, |guest| adoption::unprotect(host, guest)) }
+    fn ignore_guest(name: &str, is_ignored: &bool) -> () { adoption::set_marked_unprotected(name, *is_ignored) }
+    fn remains_of_guests(guests: &[GuestSpec]) -> Vec<GuestLeftovers> { each(guests, deletion::find_leftovers) }
+    fn discard_guest(deleted: &DeletedGuest) -> () { deleted.discard() }
     /// The inner error says why the processors were not compared.
-    fn compare_processors(guests: &[String], to: &str) -> Result<Misfits, String> {
-        Ok(processors::misfits(palisade_libvirt::SYSTEM_URI, &processors::uri_of(to), guests))
+    fn compare_processors(guests: &[String], to: &str) -> Result<CpuMismatches, String> {
+        Ok(cpu_compatibility::find_cpu_mismatches(palisade_libvirt::SYSTEM_URI, &cpu_compatibility::libvirt_uri(to), guests))
     }
 
-    fn guest_facts(name: &str) -> GuestFacts { copying::guest_facts(name) }
-    fn volume_facts(name: &str, xml: &Option<String>) -> copying::HostFacts { copying::host_facts(name, xml.as_deref()) }
-    fn make_volumes(layout: &Layout, host: &str) -> () { copying::make_volumes(layout, host) }
-    fn replace_volumes(layout: &Layout, host: &str) -> () { copying::replace_volumes(layout, host) }
-    fn group_on_disk(disk: &str, wanted: &str) -> String { copying::group_on(disk, wanted) }
-    fn are_volumes_unused(layout: &Layout, group: &str) -> bool { copying::are_unused(layout, group) }
-    fn connect_volumes(layout: &Layout) -> bool { copying::connect(layout) }
-    fn configure_volumes(layout: &Layout) -> () { copying::configure(layout) }
-    fn copy_disks(name: &str, places: &[(String, PathBuf)], begins: &bool) -> Progress { copying::copy(name, places, *begins) }
-    fn zero_new_blocks(layout: &Layout, disk: &str) -> () { copying::zero_new_blocks(layout, disk) }
-    fn offer_disk(layout: &Layout, disk: &str) -> String { copying::offer(layout, disk) }
-    fn places_of_disks(name: &str, files: &[(u32, PathBuf)]) -> Vec<(String, PathBuf)> { copying::places_of(name, files) }
-    fn retire_volumes(layout: &Layout) -> () { copying::retire(layout) }
-    fn start_guest(name: &str) -> () { copying::start(name) }
+    fn guest_facts(name: &str) -> GuestFacts { disk_replication::read_guest_facts(name) }
+    fn volume_facts(name: &str, xml: &Option<String>) -> disk_replication::HostStorageFacts { disk_replication::read_storage_facts(name, xml.as_deref()) }
+    fn make_volumes(layout: &DrbdLayout, host: &str) -> () { disk_replication::ensure_volumes(layout, host) }
+    fn replace_volumes(layout: &DrbdLayout, host: &str) -> () { disk_replication::replace_volumes(layout, host) }
+    fn group_on_disk(disk: &str, wanted: &str) -> String { disk_replication::ensure_volume_group(disk, wanted) }
+    fn are_volumes_unused(layout: &DrbdLayout, group: &str) -> bool { disk_replication::are_volumes_unused(layout, group) }
+    fn connect_volumes(layout: &DrbdLayout) -> bool { disk_replication::skip_initial_sync(layout) }
+    fn configure_volumes(layout: &DrbdLayout) -> () { disk_replication::write_resource_config(layout) }
+    fn copy_disks(name: &str, places: &[(String, PathBuf)], begins: &bool) -> DiskCopyProgress { disk_replication::copy_disks(name, places, *begins) }
+    fn zero_new_blocks(layout: &DrbdLayout, disk: &str) -> () { disk_replication::zero_new_blocks(layout, disk) }
+    fn offer_disk(layout: &DrbdLayout, disk: &str) -> String { disk_replication::attach_or_resize(layout, disk) }
+    fn places_of_disks(name: &str, files: &[(u32, PathBuf)]) -> Vec<(String, PathBuf)> { disk_replication::disk_destinations(name, files) }
+    fn retire_volumes(layout: &DrbdLayout) -> () { disk_replication::remove_resource(layout) }
+    fn start_guest(name: &str) -> () { disk_replication::start_guest(name) }
 }
 
 /// This host's id, if it has the workload of the upgrade.

@@ -14,8 +14,8 @@ use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
 
 use crate::libvirt::Domain;
-use crate::state::seal::Seal;
-use crate::state::{LocalGuestState, Reader, State};
+use crate::state::seal::SealStatus;
+use crate::state::{GuestState, LocalGuestState, StateReader};
 use crate::with_path;
 
 const RESTORED: &str = ".restored";
@@ -30,43 +30,46 @@ fn stem(name: &str, device: &Path) -> String {
 
 /// A new file in `folder` for the restored data of a device.
 #[must_use]
-pub fn image_for(name: &str, device: &Path, folder: &Path) -> PathBuf {
+pub fn restore_image_path(name: &str, device: &Path, folder: &Path) -> PathBuf {
     unused_path(&folder.join(stem(name, device) + RESTORED))
 }
 
 /// Whether an interrupted restore has left the guest on this file instead of the device.
-pub(crate) fn is_image_for(name: &str, device: &Path, file: &Path) -> bool {
+pub(crate) fn is_restore_image(name: &str, device: &Path, file: &Path) -> bool {
     file.file_name().is_some_and(|file| file.to_string_lossy().starts_with(&(stem(name, device) + RESTORED)))
 }
 
 /// A new folder for the restored state of a guest that has its state on a volume.
 #[must_use]
-pub fn folder_for_state(name: &str) -> PathBuf {
-    unused_path(&LocalGuestState::of(name).restored().with_extension(""))
+pub fn restored_state_folder(name: &str) -> PathBuf {
+    unused_path(&LocalGuestState::for_domain(name).restored_state_path().with_extension(""))
 }
 
 /// The guest's present state, if this host can read one.
-pub(super) fn present(own: &LocalGuestState) -> Result<Option<State>, String> {
-    let state = own.place().map(|place| Reader::default().read(Path::new(&place.folder), own)).transpose()?;
-    Ok(state.flatten().filter(|state| state.seal != Seal::Broken))
+pub(super) fn read_current_state(own: &LocalGuestState) -> Result<Option<GuestState>, String> {
+    let state = own
+        .state_location()
+        .map(|place| StateReader::default().read(Path::new(&place.folder), own))
+        .transpose()?;
+    Ok(state.flatten().filter(|state| state.seal != SealStatus::Broken))
 }
 
 /// A restored state for a volume of DRBD, which takes no write until the workload starts.
-pub struct ForVolume {
+pub struct StagedVolumeState {
     own: LocalGuestState,
-    previous: Option<State>,
+    previous: Option<GuestState>,
 }
 
-impl ForVolume {
+impl StagedVolumeState {
     /// Lets the next start on this host use the state in `folder`. The workload must be stopped.
     ///
     /// # Errors
     /// A state cannot be read or written.
-    pub fn use_next(name: &str, folder: &Path) -> Result<Self, String> {
-        let own = LocalGuestState::of(name);
-        let (_lock, previous) = (own.lock()?, present(&own)?);
-        let restored = Reader::default().read(folder, &own)?.ok_or("the restored state is gone")?;
-        own.note_restored(restored, previous.as_ref())?;
+    pub fn stage(name: &str, folder: &Path) -> Result<Self, String> {
+        let own = LocalGuestState::for_domain(name);
+        let (_lock, previous) = (own.lock()?, read_current_state(&own)?);
+        let restored = StateReader::default().read(folder, &own)?.ok_or("the restored state is gone")?;
+        own.record_restored(restored, previous.as_ref())?;
         Ok(Self { own, previous })
     }
 
@@ -74,31 +77,35 @@ impl ForVolume {
     ///
     /// # Errors
     /// A state cannot be read or written.
-    pub fn take_back(self) -> Result<(), String> {
-        let (_lock, now) = (self.own.lock()?, present(&self.own)?);
-        let previous = self.previous.map(|previous| State { claim: None, came_with_disks: true, ..previous });
-        previous.map_or(Ok(()), |previous| self.own.note_restored(previous, now.as_ref()))
+    pub fn roll_back(self) -> Result<(), String> {
+        let (_lock, now) = (self.own.lock()?, read_current_state(&self.own)?);
+        let previous = self.previous.map(|previous| GuestState {
+            claim: None,
+            was_restored_with_disks: true,
+            ..previous
+        });
+        previous.map_or(Ok(()), |previous| self.own.record_restored(previous, now.as_ref()))
     }
 }
 
 /// SAFE-14: a device whose whole content is in a file.
-pub struct KeptDevice {
+pub struct PreservedDevice {
     /// The name of the disk that is to move to the device.
     pub disk: String,
     /// The file with the content.
-    pub file: PathBuf,
+    pub content_file: PathBuf,
 }
 
 /// Keeps the content of a device, and gives the running guest's `image` the size of the device.
 ///
 /// # Errors
 /// The guest does not run from the image, the device is in use or too small, or the file cannot be written.
-pub fn keep(
+pub fn preserve_device(
     name: &str,
     device: &Path,
     image: &Path,
     spare_bytes: impl Fn() -> Result<u64, String>,
-) -> Result<KeptDevice, String> {
+) -> Result<PreservedDevice, String> {
     let domain = Domain::read(name)?;
     let disk = domain
         .iter()
@@ -113,7 +120,11 @@ pub fn keep(
     let mut opened =
         File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device).map_err(with_path(device))?;
     let bytes = opened.seek(SeekFrom::End(0)).map_err(with_path(device))?;
-    match palisade_libvirt::parse_disk_capacity(&domain.order(&["domblkinfo", "--device", &disk.target])?) {
+    match palisade_libvirt::parse_disk_capacity(&domain.run_virsh(&[
+        "domblkinfo",
+        "--device",
+        &disk.target,
+    ])?) {
         Some(restored) if restored == bytes => {}
         // QEMU copies only to a device of the same size.
         Some(restored) if restored < bytes => drop(domain.change_disk(&[
@@ -136,7 +147,7 @@ pub fn keep(
         .and_then(|_| CreatedFile::from_path(&file))
         .map_err(with_path(&file))?;
     copy(device, bytes, &file, spare_bytes).inspect_err(|_| drop(made.remove(&file)))?;
-    Ok(KeptDevice { disk: disk.target.clone(), file })
+    Ok(PreservedDevice { disk: disk.target.clone(), content_file: file })
 }
 
 /// It never fills the file system, because each guest with an image there would stand still.

@@ -5,19 +5,19 @@ use std::path::PathBuf;
 use palisade_libvirt::definition::GuestDefinition;
 
 use crate::libvirt::Domain;
-use crate::state::State;
+use crate::state::GuestState;
 
 /// SAFE-14: a guest that is off here, and whose definition, snapshots, UEFI variables and TPM the saved state has.
-pub(crate) struct Superseded<'a> {
+pub(crate) struct SupersededDomain<'a> {
     domain: &'a Domain,
     /// This host's definition, if the state has another one.
-    pub(super) differing: Option<&'a str>,
+    pub(super) differing_xml: Option<&'a str>,
 }
 
-impl<'a> Superseded<'a> {
+impl<'a> SupersededDomain<'a> {
     /// Another host has claimed `state`. `None`: the guest has a process here, or no definition.
-    pub(super) fn check(domain: &'a Domain, state: &State) -> Result<Option<Self>, String> {
-        let (Some(lasting), None) = (&domain.lasting, &domain.running) else { return Ok(None) };
+    pub(super) fn check(domain: &'a Domain, state: &GuestState) -> Result<Option<Self>, String> {
+        let (Some(lasting), None) = (&domain.persistent, &domain.running) else { return Ok(None) };
         if state.definition()?.uuid != lasting.uuid {
             return Err(format!(
                 "this host has another guest named {}, with the UUID {}. Rename that one with `virsh domrename`",
@@ -26,7 +26,7 @@ impl<'a> Superseded<'a> {
         }
         Ok(Some(Self {
             domain,
-            differing: Some(lasting.xml.as_str()).filter(|xml| *xml != state.definition),
+            differing_xml: Some(lasting.xml.as_str()).filter(|xml| *xml != state.definition),
         }))
     }
 
@@ -35,26 +35,26 @@ impl<'a> Superseded<'a> {
         let options =
             ["undefine", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata", "--keep-nvram"];
         // Before version 8.9, libvirt lacks this option, and removes the TPM. The saved state has it.
-        let with_tpm = self.domain.order(&[&options[..], &["--keep-tpm"]].concat());
-        Ok(with_tpm.or_else(|_| self.domain.order(&options)).map(drop)?)
+        let with_tpm = self.domain.run_virsh(&[&options[..], &["--keep-tpm"]].concat());
+        Ok(with_tpm.or_else(|_| self.domain.run_virsh(&options)).map(drop)?)
     }
 }
 
 /// Whether a guest with `xml` starts from its saved definition, and not from its `file`, whose SHA-256 is `sum`. `is_on_snapshot`: a
 /// disk of the file has become a backing file of the saved definition.
-pub(super) fn has_gone_on(
-    state: &State,
+pub(super) fn prefers_saved_definition(
+    state: &GuestState,
     saved: &GuestDefinition,
     (file, sum): (&GuestDefinition, &str),
     is_on_snapshot: bool,
 ) -> bool {
-    let is_file_unchanged = state.origin.as_deref() == Some(sum) || state.claim.is_none();
+    let is_file_unchanged = state.xml_file_sha256.as_deref() == Some(sum) || state.claim.is_none();
     is_on_snapshot || (is_file_unchanged && !saved.differences(file).is_empty())
 }
 
 /// The definition for the next start of a guest that has arrived, if libvirt's `lasting` one is from its last stay here. A guest that is new
 /// to Palisade may just wait for its next boot with other disks. So may one that was given a further disk since its arrival.
-pub(super) fn instead_of_outdated<'a>(
+pub(super) fn replacement_definition<'a>(
     lasting: &GuestDefinition,
     is_written_since_arrival: bool,
     running: &'a GuestDefinition,
@@ -69,7 +69,7 @@ pub(super) fn instead_of_outdated<'a>(
 }
 
 /// Of the `possible` folders for a state, the one that it gets. It stays in its `present` folder for as long as a disk lies beside it.
-pub(super) fn folder(possible: Vec<PathBuf>, present: Option<PathBuf>) -> Option<PathBuf> {
+pub(super) fn choose_state_folder(possible: Vec<PathBuf>, present: Option<PathBuf>) -> Option<PathBuf> {
     present
         .filter(|present| possible.is_empty() || possible.contains(present))
         .or(possible.into_iter().next())
@@ -80,7 +80,7 @@ mod tests {
     use palisade_libvirt::DomainRef;
 
     use super::*;
-    use crate::state::Claim;
+    use crate::state::StateClaim;
 
     /// `virsh dumpxml` of libvirt 9.0.
     const DUMPED: &str = include_str!("../../tests/answers/dumpxml.xml");
@@ -93,7 +93,7 @@ mod tests {
     fn safe_14_only_a_guest_that_is_off_and_has_the_saved_uuid_is_undefined() {
         let saved = on("erp.qcow2");
         let uuid = saved.uuid.clone().unwrap();
-        let state = State { definition: saved.xml.clone(), ..State::default() };
+        let state = GuestState { definition: saved.xml.clone(), ..GuestState::default() };
         let namesake =
             GuestDefinition::parse(&DUMPED.replace(&uuid, "00000000-0000-4000-8000-000000000001")).unwrap();
         // Whether it is undefined, and if so, whether its definition is set aside.
@@ -104,9 +104,9 @@ mod tests {
             (None, Some(saved), Ok(None)),
             (Some(namesake), None, Err(())),
         ] {
-            let domain = Domain { uuid: DomainRef::by_uuid(&uuid).unwrap(), lasting, running };
-            let checked = Superseded::check(&domain, &state).map_err(drop);
-            assert_eq!(checked.map(|found| found.map(|one| one.differing.is_some())), expected);
+            let domain = Domain { uuid: DomainRef::by_uuid(&uuid).unwrap(), persistent: lasting, running };
+            let checked = SupersededDomain::check(&domain, &state).map_err(drop);
+            assert_eq!(checked.map(|found| found.map(|one| one.differing_xml.is_some())), expected);
         }
     }
 
@@ -120,13 +120,13 @@ mod tests {
             ("moved.qcow2", "other", false, false, true),
             ("erp.snapshot", "other", true, true, true),
         ] {
-            let state = State {
-                origin: Some(origin.to_owned()),
-                claim: is_claimed.then(Claim::default),
-                ..State::default()
+            let state = GuestState {
+                xml_file_sha256: Some(origin.to_owned()),
+                claim: is_claimed.then(StateClaim::default),
+                ..GuestState::default()
             };
             assert_eq!(
-                has_gone_on(&state, &on(image), (&file, "same"), is_on_snapshot),
+                prefers_saved_definition(&state, &on(image), (&file, "same"), is_on_snapshot),
                 expected,
                 "{image} {origin}"
             );
@@ -145,7 +145,7 @@ mod tests {
         ] {
             let (running, claimed) = (on(running), claimed.map(on));
             for is_new in [false, true] {
-                let chosen = instead_of_outdated(&on(lasting), is_new, &running, claimed.as_ref());
+                let chosen = replacement_definition(&on(lasting), is_new, &running, claimed.as_ref());
                 assert_eq!(chosen, expected.map(on).as_ref(), "{lasting}");
             }
         }
@@ -157,8 +157,8 @@ mod tests {
             "<disk type='file' device='disk'><source file='/srv/more'/><target dev='vdz'/></disk></devices>";
         let (running, more) =
             (on("erp.qcow2"), GuestDefinition::parse(&DUMPED.replace("</devices>", disk)).unwrap());
-        assert_eq!(instead_of_outdated(&more, true, &running, Some(&running)), None);
-        assert_eq!(instead_of_outdated(&more, false, &running, Some(&running)), Some(&running));
+        assert_eq!(replacement_definition(&more, true, &running, Some(&running)), None);
+        assert_eq!(replacement_definition(&more, false, &running, Some(&running)), Some(&running));
     }
 
     #[test]
@@ -170,7 +170,8 @@ mod tests {
             (&[], Some("/b"), Some("/b")),
             (&[], None, None),
         ] {
-            let chosen = folder(possible.iter().map(PathBuf::from).collect(), present.map(PathBuf::from));
+            let chosen =
+                choose_state_folder(possible.iter().map(PathBuf::from).collect(), present.map(PathBuf::from));
             assert_eq!(chosen, expected.map(PathBuf::from));
         }
     }

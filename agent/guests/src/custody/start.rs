@@ -8,15 +8,15 @@ use palisade_client::guests::GuestStartMethod;
 use palisade_libvirt::definition::{GuestDefinition, MAX_XML_LEN};
 use ring::digest::{SHA256, digest};
 
-use super::{Custody, Saved, rules};
+use super::{GuestCustody, SavedGuestState, rules};
 use crate::libvirt::{self, Domain};
-use crate::state::State;
-use crate::state::seal::Seal;
-use crate::{images, with_path};
+use crate::state::GuestState;
+use crate::state::seal::SealStatus;
+use crate::{image_staleness, with_path};
 
-impl Custody {
+impl GuestCustody {
     /// The file `xml`, and its SHA-256. `None`: the guest has no such file.
-    pub(crate) fn file(&self) -> Result<Option<(GuestDefinition, String)>, String> {
+    pub(crate) fn read_xml_file(&self) -> Result<Option<(GuestDefinition, String)>, String> {
         let Some(path) = &self.guest.xml else { return Ok(None) };
         let mut text = String::new();
         File::open(path)
@@ -38,46 +38,65 @@ impl Custody {
     }
 
     /// The definition for the next start on this host.
-    pub(crate) fn next_definition(&self, state: Option<&State>) -> Result<GuestDefinition, String> {
-        let saved = state.map(State::definition).transpose()?;
-        if let Some((file, sum)) = self.file()? {
+    pub(crate) fn next_definition(&self, state: Option<&GuestState>) -> Result<GuestDefinition, String> {
+        let saved = state.map(GuestState::definition).transpose()?;
+        if let Some((file, sum)) = self.read_xml_file()? {
             let has_gone_on = |saved: &GuestDefinition| {
-                let (own, of_file) = (self.disks_of(saved), self.disks_of(&file));
+                let (own, of_file) = (self.disk_images(saved), self.disk_images(&file));
                 let is_on_snapshot = own
                     .iter()
-                    .flat_map(|disk| disk.chain())
+                    .flat_map(|disk| disk.backing_chain())
                     .any(|base| of_file.iter().any(|disk| disk.path == base));
-                state.is_some_and(|state| rules::has_gone_on(state, saved, (&file, &sum), is_on_snapshot))
+                state.is_some_and(|state| {
+                    rules::prefers_saved_definition(state, saved, (&file, &sum), is_on_snapshot)
+                })
             };
             return Ok(saved.filter(has_gone_on).unwrap_or(file));
         }
-        match (saved, self.own.place()) {
+        match (saved, self.local_state.state_location()) {
             (Some(saved), _) => Ok(saved),
             (None, Some(place)) => Err(format!(
                 "this host does not have the guest's saved state in {}. Mount that storage here. If the guest's disks are not files on shared storage, write a shared directory as `state` into its table `libvirt`",
                 place.folder
             )),
-            (None, None) => Domain::read(self.name())?.and_then(|domain| domain.lasting).ok_or_else(|| {
-                format!(
-                    "libvirt has no guest named {} here, and no other host has saved its definition",
-                    self.name()
-                )
-            }),
+            (None, None) => {
+                Domain::read(self.name())?.and_then(|domain| domain.persistent).ok_or_else(|| {
+                    format!(
+                        "libvirt has no guest named {} here, and no other host has saved its definition",
+                        self.name()
+                    )
+                })
+            }
         }
     }
 
     /// Why the definition may be older than the disks, with the way out.
-    pub(crate) fn doubt(&self, guest: &GuestDefinition, state: Option<&State>) -> Option<String> {
-        let none = State::default();
-        let State { images, mirrors, claim, came_with_disks, .. } = state.unwrap_or(&none);
+    pub(crate) fn staleness_reason(
+        &self,
+        guest: &GuestDefinition,
+        state: Option<&GuestState>,
+    ) -> Option<String> {
+        let none = GuestState::default();
+        let GuestState {
+            image_stamps: images,
+            block_job_targets: mirrors,
+            claim,
+            was_restored_with_disks: came_with_disks,
+            ..
+        } = state.unwrap_or(&none);
         // The operator has given up the newer images.
         if claim.is_none() && *came_with_disks {
             return None;
         }
-        let why = images::doubt(&self.disks_of(guest), images, mirrors, &self.host.raw_images())?;
+        let why = image_staleness::staleness_reason(
+            &self.disk_images(guest),
+            images,
+            mirrors,
+            &self.host.raw_images(),
+        )?;
         let last = claim
             .as_ref()
-            .filter(|claim| claim.host != self.me)
+            .filter(|claim| claim.host != self.host_name)
             .map(|claim| format!("Start {}, which may have a newer one. Otherwise ", claim.host));
         let way_out = match &self.guest.xml {
             Some(file) => {
@@ -97,82 +116,90 @@ impl Custody {
     }
 
     /// Gives libvirt the state of a guest that the agent is about to start, and claims the state. The agent waits until `deadline`.
-    pub(crate) fn prepare(&mut self, deadline: Instant) -> Result<GuestStartMethod, String> {
+    pub(crate) fn prepare_start(&mut self, deadline: Instant) -> Result<GuestStartMethod, String> {
         // The last regular reading may be older than the deletion of the guest.
-        self.host.read_disks(self.name()).map_or(Ok(()), Err)?;
-        let mut found = self.find()?;
-        let is_held = self.holds(found.as_ref())?;
+        self.host.find_unreadable_disk(self.name()).map_or(Ok(()), Err)?;
+        let mut found = self.read_saved_state()?;
+        let is_held = self.holds_claim(found.as_ref())?;
         // This host's libvirt has all of the guest, so it also starts while the storage takes no state, with an alarm.
-        let is_at_home = is_held && self.travels() && libvirt::is_defined(self.name())?;
+        let is_at_home = is_held && self.uses_libvirt_definition() && libvirt::is_defined(self.name())?;
         if let Some(saved) = found.as_mut().filter(|_| is_held) {
             // A snapshot that libvirt rejects has an alarm, and does not keep the guest from starting.
-            self.save(saved)
-                .map(drop)
-                .or_else(|why| if is_at_home || saved.state.owes_snapshots { Ok(()) } else { Err(why) })?;
+            self.save(saved).map(drop).or_else(|why| {
+                if is_at_home || saved.state.needs_snapshot_restore { Ok(()) } else { Err(why) }
+            })?;
         }
         let state = found.as_ref().map(|saved| &saved.state);
         let mut guest = self.next_definition(state)?;
-        self.doubt(&guest, state).map_or(Ok(()), Err)?;
-        found.as_ref().and_then(|saved| self.other_disk(&guest, saved)).map_or(Ok(()), Err)?;
+        self.staleness_reason(&guest, state).map_or(Ok(()), Err)?;
+        found.as_ref().and_then(|saved| self.disk_mismatch(&guest, saved)).map_or(Ok(()), Err)?;
         if let Some(state) = state.filter(|_| !is_held) {
-            self.drop_outdated(state)?;
+            self.undefine_outdated(state)?;
         }
         let is_new = found.is_none();
-        let mut saved = found.map_or_else(|| self.begin(&guest), Ok)?;
-        if let Some((file, sum)) = self.file()? {
+        let mut saved = found.map_or_else(|| self.create_state(&guest), Ok)?;
+        if let Some((file, sum)) = self.read_xml_file()? {
             let before = saved.state.definition()?;
             if !before.has_same_disks(&guest) {
                 saved.state.snapshots.clear();
             }
-            saved.state.origin = if guest == file { Some(sum) } else { saved.state.origin };
+            saved.state.xml_file_sha256 = if guest == file { Some(sum) } else { saved.state.xml_file_sha256 };
             let keeps_uuid = guest.tpm_folder.is_some() || !saved.state.snapshots.is_empty();
             guest = GuestDefinition::parse(
                 &guest.xml_with_persistent_tpm(before.uuid.as_deref().filter(|_| keeps_uuid)),
             )?;
         }
-        let is_defined = self.travels() && libvirt::is_defined(self.name())?;
+        let is_defined = self.uses_libvirt_definition() && libvirt::is_defined(self.name())?;
         self.redefine(&mut saved.state, &guest)?;
-        saved.state.owes_snapshots |= !is_defined;
-        saved.state.mirrors.clear();
-        saved.state.give_files(&guest, &saved.folder, &self.own)?;
+        saved.state.needs_snapshot_restore |= !is_defined;
+        saved.state.block_job_targets.clear();
+        saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
         if Instant::now() > deadline {
             return Err("another host may have started the guest meanwhile".to_owned());
         }
         // A guest with `xml` also starts from a storage that takes no state, unless it would lose something.
-        let has_more = saved.state.variables.is_some() || !saved.state.tpm.is_empty();
-        let may_go_unclaimed = is_at_home || (!self.travels() && (is_new || !has_more));
+        let has_more = saved.state.uefi_variables.is_some() || !saved.state.tpm_files.is_empty();
+        let may_go_unclaimed = is_at_home || (!self.uses_libvirt_definition() && (is_new || !has_more));
         self.claim(&mut saved).or_else(|why| if may_go_unclaimed { Ok(()) } else { Err(why) })?;
         Ok(match guest.uuid {
-            _ if !self.travels() => GuestStartMethod::CreateTransient(guest.xml),
+            _ if !self.uses_libvirt_definition() => GuestStartMethod::CreateTransient(guest.xml),
             Some(uuid) if is_defined => GuestStartMethod::AlreadyDefined(uuid),
             Some(_) | None => GuestStartMethod::DefineAndStart(guest.xml),
         })
     }
 
     /// Defines a guest that runs nowhere on this host, whose libvirt is the truth from now on. That ends any doubt about its disks.
-    pub(crate) fn define(&mut self) -> Result<Saved, String> {
-        let mut saved = match self.find()? {
-            Some(saved) if self.own.holds(&saved.state)? => saved,
+    pub(crate) fn define(&mut self) -> Result<SavedGuestState, String> {
+        let mut saved = match self.read_saved_state()? {
+            Some(saved) if self.local_state.holds_claim(&saved.state)? => saved,
             Some(saved) => {
-                self.drop_outdated(&saved.state)?;
-                saved.state.give_files(&saved.state.definition()?, &saved.folder, &self.own)?;
+                self.undefine_outdated(&saved.state)?;
+                saved.state.install_firmware_files(
+                    &saved.state.definition()?,
+                    &saved.folder,
+                    &self.local_state,
+                )?;
                 saved
             }
-            None => match Domain::read(self.name())?.and_then(|domain| domain.lasting) {
-                Some(lasting) => self.begin(&lasting)?,
+            None => match Domain::read(self.name())?.and_then(|domain| domain.persistent) {
+                Some(lasting) => self.create_state(&lasting)?,
                 None => return self.next_definition(None).and(Err("the guest has no definition".to_owned())),
             },
         };
-        if !self.own.holds(&saved.state)? || saved.state.seal == Seal::Broken {
+        if !self.local_state.holds_claim(&saved.state)? || saved.state.seal == SealStatus::Broken {
             self.claim(&mut saved)?;
         }
         if !libvirt::is_defined(self.name())? {
-            saved.state.give_files(&saved.state.definition()?, &saved.folder, &self.own)?;
-            saved.state.owes_snapshots = true;
-            libvirt::define(&saved.state.definition, &self.own.scratch())?;
+            saved.state.install_firmware_files(
+                &saved.state.definition()?,
+                &saved.folder,
+                &self.local_state,
+            )?;
+            saved.state.needs_snapshot_restore = true;
+            libvirt::define(&saved.state.definition, &self.local_state.scratch_file())?;
         }
         self.save(&mut saved)?;
         self.identify_disks(&mut saved, true)?;
-        self.write(&mut saved).map(|()| saved)
+        self.write_state(&mut saved).map(|()| saved)
     }
 }

@@ -11,8 +11,8 @@ use palisade_client::{AGENT_SOCKET, Status, routes};
 use palisade_core::guest::GuestStateLocation;
 use palisade_os::sync::lock;
 
-use super::guest::Message;
-use super::{Keeper, POLL_INTERVAL};
+use super::guest::GuestThreadMessage;
+use super::{GuestKeeper, POLL_INTERVAL};
 
 /// How often the other hosts are asked while no guest moves, and while this host knows the place of each state.
 const ASK_INTERVAL: Duration = Duration::from_secs(15);
@@ -20,9 +20,9 @@ const ASK_INTERVAL: Duration = Duration::from_secs(15);
 const ASK_INTERVAL_IN_MOVES: Duration = Duration::from_secs(5);
 
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Cluster {
+pub(super) struct ClusterGuestView {
     /// The workloads with which another host is busy.
-    pub(super) elsewhere: BTreeSet<String>,
+    pub(super) active_elsewhere: BTreeSet<String>,
     /// The workloads that the agent has accepted as running on this host.
     here: BTreeSet<String>,
     /// The workloads that run on any host.
@@ -30,9 +30,9 @@ pub(super) struct Cluster {
     /// The workloads that an operator has stopped.
     pub(super) stopped: BTreeSet<String>,
     /// The workloads that are down, each with whether another host could start it.
-    pub(super) down: BTreeMap<String, bool>,
+    pub(super) down_with_can_start_elsewhere: BTreeMap<String, bool>,
     /// The places of states by their guests, each with whether its host runs the guest.
-    pub(super) places: BTreeMap<String, (bool, GuestStateLocation)>,
+    pub(super) state_locations: BTreeMap<String, (bool, GuestStateLocation)>,
 }
 
 fn status() -> Option<Status> {
@@ -48,12 +48,12 @@ fn is_accepted(one: &WorkloadStatus) -> bool {
 }
 
 /// Whether the agent says so now. It is asked only after it has said so in its news, because a status of many guests is long.
-pub(super) fn runs_here(keeper: &Keeper, workload: &str) -> bool {
-    let was_told = lock(&keeper.cluster).here.contains(workload);
+pub(super) fn is_running_locally(keeper: &GuestKeeper, workload: &str) -> bool {
+    let was_told = lock(&keeper.cluster_view).here.contains(workload);
     was_told && status().is_some_and(|status| status.workload_named(workload).is_some_and(is_accepted))
 }
 
-pub(super) fn follow(keeper: &Keeper) {
+pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
     let (mut asked, mut interval, mut places) = (None::<Instant>, ASK_INTERVAL, BTreeMap::new());
     let mut news = StatusWatcher::new(status_watch::TRIGGER_FILE);
     loop {
@@ -68,10 +68,10 @@ pub(super) fn follow(keeper: &Keeper) {
                 one.guest.as_ref().is_some_and(|guest| guest.state_locations.is_empty())
                     && one.running_host().is_some()
             };
-            let moved: BTreeSet<String> = &elsewhere ^ &lock(&keeper.cluster).elsewhere;
-            lock(&keeper.cluster).elsewhere.clone_from(&elsewhere);
+            let moved: BTreeSet<String> = &elsewhere ^ &lock(&keeper.cluster_view).active_elsewhere;
+            lock(&keeper.cluster_view).active_elsewhere.clone_from(&elsewhere);
             let here = guests().filter(|one| is_accepted(one)).map(|one| one.name.clone()).collect();
-            lock(&keeper.cluster).here.clone_from(&here);
+            lock(&keeper.cluster_view).here.clone_from(&here);
             interval = if moved.is_empty() { interval } else { ASK_INTERVAL_IN_MOVES };
             if guests().any(is_lacking) || asked.is_none_or(|asked| asked.elapsed() >= interval) {
                 interval = ASK_INTERVAL;
@@ -90,11 +90,18 @@ pub(super) fn follow(keeper: &Keeper) {
                 .collect();
             let running =
                 guests().filter(|one| one.running_host().is_some()).map(|one| one.name.clone()).collect();
-            let now = Cluster { elsewhere, here, running, stopped, down, places: places.clone() };
-            let before = std::mem::replace(&mut *lock(&keeper.cluster), now).places;
+            let now = ClusterGuestView {
+                active_elsewhere: elsewhere,
+                here,
+                running,
+                stopped,
+                down_with_can_start_elsewhere: down,
+                state_locations: places.clone(),
+            };
+            let before = std::mem::replace(&mut *lock(&keeper.cluster_view), now).state_locations;
             for (domain, kept) in lock(&keeper.guests).iter_mut() {
                 if moved.contains(&kept.workload) || places.get(domain) != before.get(domain) {
-                    kept.send(Message::Wake);
+                    kept.send(GuestThreadMessage::Changed);
                 }
             }
         }

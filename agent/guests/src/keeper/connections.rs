@@ -15,11 +15,11 @@ const ESTABLISHED: &str = "01";
 const CLOSING: [&str; 3] = ["04", "09", "0B"];
 
 /// The local and the remote end.
-pub(super) type Connection = (SocketAddr, SocketAddr);
+pub(super) type TcpConnection = (SocketAddr, SocketAddr);
 
 /// A line of `/proc/net/tcp`.
 struct Socket {
-    ends: Connection,
+    ends: TcpConnection,
     inode: String,
     /// It is closed, and has more to send than the end of the connection.
     sends_on: bool,
@@ -72,18 +72,18 @@ fn sockets_of(pid: u32) -> Vec<Socket> {
     own.collect()
 }
 
-pub(super) fn connections_of(pid: u32) -> Vec<Connection> {
+pub(super) fn connections_of(pid: u32) -> Vec<TcpConnection> {
     sockets_of(pid).into_iter().map(|socket| socket.ends).collect()
 }
 
 /// Whether a running guest has a connection that works to the port of this disk.
-pub(super) fn reaches(domain: &str, disk: &NetworkDisk) -> bool {
+pub(super) fn is_connected_to(domain: &str, disk: &NetworkDisk) -> bool {
     let is_its = |socket: &Socket| disk.servers.iter().any(|(_, port)| *port == socket.ends.1.port());
-    libvirt::process_of(domain)
+    libvirt::qemu_pid(domain)
         .is_some_and(|pid| sockets_of(pid).iter().any(|socket| socket.works && is_its(socket)))
 }
 
-pub(super) fn still_sending(connections: &BTreeSet<Connection>) -> Option<Connection> {
+pub(super) fn find_still_sending(connections: &BTreeSet<TcpConnection>) -> Option<TcpConnection> {
     Socket::all()
         .into_iter()
         .find(|socket| socket.sends_on && connections.contains(&socket.ends))
@@ -111,9 +111,9 @@ mod tests {
         client.set_nonblocking(true).unwrap();
         while client.write(&[0; 1 << 16]).is_ok() {}
         drop(client);
-        assert_eq!(still_sending(&[ends].into()), Some(ends));
+        assert_eq!(find_still_sending(&[ends].into()), Some(ends));
         std::io::copy(&mut server.accept().unwrap().0, &mut std::io::sink()).unwrap();
-        assert!(wait::until_true(Duration::from_secs(60), Duration::from_millis(20), || still_sending(
+        assert!(wait::until_true(Duration::from_secs(60), Duration::from_millis(20), || find_still_sending(
             &[ends].into()
         )
         .is_none()));

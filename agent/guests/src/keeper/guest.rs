@@ -14,14 +14,14 @@ use palisade_libvirt::{DEFINITIONS_FOLDER, STATUS_FOLDER};
 use palisade_os::file;
 use palisade_os::sync::lock;
 
-use super::trial::TrialStart;
-use super::{Keeper, POLL_INTERVAL, cluster, tell};
-use crate::custody::{Custody, Saved};
-use crate::libvirt::{self, SNAPSHOTS, Signature, signature};
-use crate::needs::disks::Used;
-use crate::needs::reading::Place;
-use crate::state::seal::Seal;
-use crate::state::{FILE, State, is_standby};
+use super::trial_schedule::TrialSchedule;
+use super::{GuestKeeper, POLL_INTERVAL, cluster, send_to_agent};
+use crate::custody::{GuestCustody, SavedGuestState};
+use crate::libvirt::{self, FileSetStamp, SNAPSHOT_FOLDER, stamp_files};
+use crate::requirements::disks::UsedStorage;
+use crate::requirements::reading::StorageLocation;
+use crate::state::seal::SealStatus;
+use crate::state::{GuestState, STATE_FILE, is_standby_volume};
 
 /// How often a guest is read although none of its files and disks has changed. A bridge or a secret may have gone.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,24 +42,24 @@ const DEFERRED_MAX: Duration = Duration::from_secs(30);
 /// A new guest is not reported as unknown before the other hosts could say where its state is.
 const LEARN: Duration = Duration::from_secs(5);
 
-pub(super) enum Message {
+pub(super) enum GuestThreadMessage {
     /// A file of the guest has changed, or the host on which it runs.
-    Wake,
+    Changed,
     /// A disk or the state has another answer than before.
-    Read,
-    Configure(Box<Custody>),
+    StorageChanged,
+    Configure(Box<GuestCustody>),
     /// The number of a step, the step, and until when the agent waits for it.
-    Ask(u64, GuestStep, Instant),
+    RunStep(u64, GuestStep, Instant),
 }
 
 pub(super) struct GuestThread {
-    keeper: Arc<Keeper>,
-    custody: Custody,
+    keeper: Arc<GuestKeeper>,
+    custody: GuestCustody,
     begun: Instant,
     /// libvirt's files at the last save, and at the last look. `None`: the next look saves.
-    saved: Option<Signature>,
-    seen: Signature,
-    saved_files: Signature,
+    saved: Option<FileSetStamp>,
+    seen: FileSetStamp,
+    saved_files: FileSetStamp,
     /// The guest as it ran at the last save.
     running: Option<GuestDefinition>,
     /// The guest's process that is being migrated away. libvirt's definition is no longer saved then.
@@ -71,7 +71,7 @@ pub(super) struct GuestThread {
     unsaved: Option<String>,
     tell_at: Option<Instant>,
     read_at: Instant,
-    trial: TrialStart,
+    trial: TrialSchedule,
     /// A start has met the lock of another host.
     awaits_lock: bool,
     /// When a device was last seen to have grown.
@@ -79,9 +79,9 @@ pub(super) struct GuestThread {
 }
 
 impl GuestThread {
-    pub(super) fn new(keeper: Arc<Keeper>, custody: Custody) -> Self {
+    pub(super) fn new(keeper: Arc<GuestKeeper>, custody: GuestCustody) -> Self {
         if !custody.guest.gets_disks_later {
-            custody.host.watch_running(&custody.guest.domain);
+            custody.host.watch_running_disks(&custody.guest.domain);
         }
         let now = Instant::now();
         let (saved, seen, saved_files, running, released, prepared, unsaved, tell_at) = Default::default();
@@ -99,7 +99,7 @@ impl GuestThread {
             unsaved,
             tell_at,
             read_at: now,
-            trial: TrialStart::default(),
+            trial: TrialSchedule::default(),
             awaits_lock: false,
             grown: None,
         }
@@ -110,7 +110,7 @@ impl GuestThread {
     }
 
     /// Works until there is nothing to do for a while. The `next` look is due at that time.
-    pub(super) fn serve(mut self: Box<Self>, mut next: Instant, messages: Receiver<Message>) {
+    pub(super) fn serve(mut self: Box<Self>, mut next: Instant, messages: Receiver<GuestThreadMessage>) {
         let keeper = Arc::clone(&self.keeper);
         loop {
             let pause = next.saturating_duration_since(Instant::now());
@@ -123,24 +123,24 @@ impl GuestThread {
             if let Some(kept) =
                 all.as_mut().filter(|_| first.is_none()).and_then(|all| all.get_mut(self.name()))
             {
-                kept.resting = Some((next, self, messages));
+                kept.idle_thread = Some((next, self, messages));
                 return;
             }
             drop(all);
             self.note_busy(Some(Instant::now()));
-            let lock = self.custody.own.lock();
+            let lock = self.custody.local_state.lock();
             for message in first.into_iter().chain(messages.try_iter()) {
                 match message {
                     // Two writes within one tick of the kernel's clock leave the same time on a file.
-                    Message::Wake => self.saved_files.clear(),
-                    Message::Read => self.read_at = Instant::now(),
-                    Message::Configure(custody) => {
+                    GuestThreadMessage::Changed => self.saved_files.clear(),
+                    GuestThreadMessage::StorageChanged => self.read_at = Instant::now(),
+                    GuestThreadMessage::Configure(custody) => {
                         // A save asks libvirt several times, and each reload comes here for all guests at once.
                         self.saved.take_if(|_| !self.custody.has_settings_of(&custody));
                         (self.custody, self.read_at) = (*custody, Instant::now());
                     }
-                    Message::Ask(number, step, deadline) => {
-                        tell(&GuestKeeperMessage::StepResult(number, self.take_step(step, deadline)))
+                    GuestThreadMessage::RunStep(number, step, deadline) => {
+                        send_to_agent(&GuestKeeperMessage::StepResult(number, self.take_step(step, deadline)))
                     }
                 }
             }
@@ -154,7 +154,7 @@ impl GuestThread {
     }
 
     fn note_busy(&self, since: Option<Instant>) {
-        self.keeper.with(self.name(), |kept| kept.busy_since = since);
+        self.keeper.with_guest(self.name(), |kept| kept.busy_since = since);
     }
 
     fn take_step(&mut self, step: GuestStep, deadline: Instant) -> Result<Option<GuestStartMethod>, String> {
@@ -167,31 +167,31 @@ impl GuestThread {
             self.prepared = Some(now);
             return self
                 .custody
-                .prepare(deadline)
+                .prepare_start(deadline)
                 .map(Some)
                 .inspect_err(|_| (self.prepared, self.read_at) = (None, Instant::now()));
         }
-        let mut saved = match self.custody.find()? {
-            Some(saved) if is_standby(&saved.folder) => return Ok(None),
-            Some(saved) if self.custody.own.holds(&saved.state)? => saved,
+        let mut saved = match self.custody.read_saved_state()? {
+            Some(saved) if is_standby_volume(&saved.folder) => return Ok(None),
+            Some(saved) if self.custody.local_state.holds_claim(&saved.state)? => saved,
             // The agent migrates only a guest that it runs.
-            found if step == GuestStep::PrepareMigration => match self.custody.take_over(found) {
+            found if step == GuestStep::PrepareMigration => match self.custody.claim_running(found) {
                 // A guest with `xml` needs no state for its migration.
-                Err(_) if !self.custody.travels() => return Ok(None),
+                Err(_) if !self.custody.uses_libvirt_definition() => return Ok(None),
                 taken => taken?,
             },
             Some(_) | None => return Ok(None),
         };
         if step == GuestStep::PrepareMigration {
             // A guest that has just ended has no process, and each later one has another number than 0.
-            self.released = Some(libvirt::process_of(self.name()).unwrap_or(0));
+            self.released = Some(libvirt::qemu_pid(self.name()).unwrap_or(0));
             // A host that has not rescanned a device refuses the guest only when it has read the new size.
-            self.custody.host.read_disks(self.name()).map_or(Ok(()), Err)?;
+            self.custody.host.find_unreadable_disk(self.name()).map_or(Ok(()), Err)?;
             self.save_sizes(&mut saved)?;
             if self.grown.is_some_and(|grown| grown.elapsed() < SIZE_SPREADS) {
                 return Err("a disk of the guest has just grown, and the other hosts have not checked its size yet. Try again in a few seconds".to_owned());
             }
-            self.custody.release(&mut saved)?
+            self.custody.prepare_migration(&mut saved)?
         } else {
             self.save(&mut saved)?
         }
@@ -200,33 +200,33 @@ impl GuestThread {
 
     /// The agent hears of the lock before the answer, and so does not count a failed start.
     fn unless_locked(&mut self) -> Result<(), String> {
-        let found = self.custody.find()?;
+        let found = self.custody.read_saved_state()?;
         let guest = self.custody.next_definition(found.as_ref().map(|saved| &saved.state)).ok();
         // A kill has ended the process of this host, and libvirt has yet to notice.
         let lock = guest
-            .and_then(|guest| self.custody.host.lock(&guest))
+            .and_then(|guest| self.custody.host.image_lock_conflict(&guest))
             .filter(|_| !libvirt::is_active(self.name()));
         let Some(why) = lock else { return Ok(()) };
         (self.awaits_lock, self.read_at) = (true, Instant::now());
-        self.keeper.with(self.name(), |kept| {
+        self.keeper.with_guest(self.name(), |kept| {
             let reading = kept.reading.get_or_insert_default();
             (reading.start_obstacle, reading.is_disk_locked_elsewhere) = (Some(why.clone()), true);
         });
-        self.keeper.publish(self.name());
+        self.keeper.publish_reading(self.name());
         Err(why)
     }
 
     /// The lock that a start has met, for as long as the guest waits for it.
     fn awaited_lock(&self, guest: &GuestDefinition) -> Option<String> {
-        let (cluster, workload) = (lock(&self.keeper.cluster), &self.custody.guest.workload);
+        let (cluster, workload) = (lock(&self.keeper.cluster_view), &self.custody.guest.workload);
         let waits =
             self.awaits_lock && !cluster.running.contains(workload) && !cluster.stopped.contains(workload);
         drop(cluster);
-        waits.then(|| self.custody.host.lock(guest))?
+        waits.then(|| self.custody.host.image_lock_conflict(guest))?
     }
 
-    fn save_sizes(&mut self, saved: &mut Saved) -> Result<(), String> {
-        if self.custody.save_sizes(saved)? {
+    fn save_sizes(&mut self, saved: &mut SavedGuestState) -> Result<(), String> {
+        if self.custody.save_device_sizes(saved)? {
             self.grown = Some(Instant::now());
         }
         Ok(())
@@ -234,27 +234,28 @@ impl GuestThread {
 
     /// Lets the state be read with the disks, so that a change by another host wakes this thread.
     fn watch_state(&self) {
-        let folder = self.custody.own.place().map(|place| PathBuf::from(place.folder));
+        let folder = self.custody.local_state.state_location().map(|place| PathBuf::from(place.folder));
         let folder = folder.filter(|folder| !is_drbd_volume(folder) && !self.custody.guest.gets_disks_later);
-        let used = folder.map(|folder| Used {
-            place: Place::State(folder.join(FILE)),
+        let used = folder.map(|folder| UsedStorage {
+            location: StorageLocation::StateFile(folder.join(STATE_FILE)),
             disk: None,
-            is_backing: false,
-            comes_later: false,
+            is_backing_file: false,
+            is_created_by_hook: false,
         });
         self.custody.host.disks.watch(self.name(), |old| old.disk.is_none(), used.into_iter().collect());
     }
 
     /// The files that change with libvirt's definition, state or snapshots of the guest.
-    fn signature(&self) -> Signature {
-        let (file, snapshots) = (format!("{}.xml", self.name()), Path::new(SNAPSHOTS).join(self.name()));
+    fn signature(&self) -> FileSetStamp {
+        let (file, snapshots) =
+            (format!("{}.xml", self.name()), Path::new(SNAPSHOT_FOLDER).join(self.name()));
         let watch = |folder: &Path, file: &str| self.keeper.watches.add(self.name(), folder, file);
         [DEFINITIONS_FOLDER, STATUS_FOLDER].into_iter().for_each(|folder| watch(Path::new(folder), &file));
-        watch(Path::new(SNAPSHOTS), self.name());
+        watch(Path::new(SNAPSHOT_FOLDER), self.name());
         watch(&snapshots, "");
         // A failure changes the signature, and the reading of the snapshots then reports it.
         let snapshots = file::list(&snapshots).unwrap_or_default();
-        signature(
+        stamp_files(
             [DEFINITIONS_FOLDER, STATUS_FOLDER]
                 .map(|folder| Path::new(folder).join(&file))
                 .into_iter()
@@ -262,25 +263,27 @@ impl GuestThread {
         )
     }
 
-    fn save(&mut self, saved: &mut Saved) -> Result<(), String> {
+    fn save(&mut self, saved: &mut SavedGuestState) -> Result<(), String> {
         let before = self.signature();
         self.running = self.custody.save(saved)?;
         (self.saved, self.prepared, self.read_at) = (Some(before), None, Instant::now());
         Ok(())
     }
 
-    fn save_files(&mut self, saved: &mut Saved) -> Result<(), String> {
+    fn save_files(&mut self, saved: &mut SavedGuestState) -> Result<(), String> {
         let guest = saved.state.definition()?;
-        if let Some((folder, file)) = libvirt::variables_of(&guest)
+        if let Some((folder, file)) = libvirt::nvram_file(&guest)
             .as_deref()
             .and_then(|path| path.parent().zip(path.file_name()?.to_str()))
         {
             self.keeper.watches.add(self.name(), folder, file);
         }
-        libvirt::tpm_of(&guest).iter().for_each(|folder| self.keeper.watches.add(self.name(), folder, ""));
-        let files = signature(State::files_of(&guest)?);
+        libvirt::tpm_folder(&guest)
+            .iter()
+            .for_each(|folder| self.keeper.watches.add(self.name(), folder, ""));
+        let files = stamp_files(GuestState::firmware_paths(&guest)?);
         if files != self.saved_files {
-            self.custody.save_files(saved)?;
+            self.custody.save_firmware_files(saved)?;
             self.saved_files = files;
         }
         Ok(())
@@ -299,9 +302,9 @@ impl GuestThread {
         }
         self.learn_place();
         self.watch_state();
-        let mut found = self.custody.find();
+        let mut found = self.custody.read_saved_state();
         let (kept, is_held) = match &mut found {
-            Ok(found) => (self.keep(found), self.custody.holds(found.as_ref()) == Ok(true)),
+            Ok(found) => (self.keep(found), self.custody.holds_claim(found.as_ref()) == Ok(true)),
             Err(why) => (Err(why.clone()), false),
         };
         let is_active = libvirt::is_active(self.name());
@@ -329,7 +332,7 @@ impl GuestThread {
 
     fn tell_change(&mut self, now: Instant) {
         if self.tell_at.take_if(|at| now >= *at).is_some() {
-            tell(&GuestKeeperMessage::StateChanged(self.name().to_owned()));
+            send_to_agent(&GuestKeeperMessage::StateChanged(self.name().to_owned()));
         }
     }
 
@@ -339,47 +342,50 @@ impl GuestThread {
 
     /// The host that runs the guest knows where its state is. Any other host is only asked if this one knows nothing.
     fn learn_place(&mut self) {
-        let told = lock(&self.keeper.cluster).places.get(self.name()).cloned();
-        let own = self.custody.own.place();
+        let told = lock(&self.keeper.cluster_view).state_locations.get(self.name()).cloned();
+        let own = self.custody.local_state.state_location();
         let is_better = |runs_it: bool| own.is_none() || (runs_it && !libvirt::is_active(self.name()));
         if let Some((_, place)) = told.filter(|(runs_it, place)| {
-            self.custody.travels() && is_better(*runs_it) && own.as_ref() != Some(place)
+            self.custody.uses_libvirt_definition() && is_better(*runs_it) && own.as_ref() != Some(place)
         }) {
-            drop(self.custody.own.note_place(&place));
+            drop(self.custody.local_state.record_state_location(&place));
             self.read_at = Instant::now();
         }
     }
 
     /// Whether a guest that has left runs here again. It may be back before this host has read the claim of the other one.
     fn has_returned(&self) -> bool {
-        let is_new = |released| libvirt::process_of(self.name()).is_some_and(|process| process != released);
-        self.released.is_some_and(is_new) && cluster::runs_here(&self.keeper, &self.custody.guest.workload)
+        let is_new = |released| libvirt::qemu_pid(self.name()).is_some_and(|process| process != released);
+        self.released.is_some_and(is_new)
+            && cluster::is_running_locally(&self.keeper, &self.custody.guest.workload)
     }
 
     /// Saves what has changed if this host holds the claim, or has to take it.
-    fn keep(&mut self, found: &mut Option<Saved>) -> Result<(), String> {
+    fn keep(&mut self, found: &mut Option<SavedGuestState>) -> Result<(), String> {
         let is_active = libvirt::is_active(self.name());
         if self.has_returned() {
             self.released = None;
         }
-        if !self.custody.holds(found.as_ref())? {
+        if !self.custody.holds_claim(found.as_ref())? {
             (self.running, self.saved, self.prepared) = (None, None, None);
             self.released.take_if(|_| !is_active);
             if !is_active
                 || self.released.is_some()
-                || !cluster::runs_here(&self.keeper, &self.custody.guest.workload)
+                || !cluster::is_running_locally(&self.keeper, &self.custody.guest.workload)
             {
-                return found.as_ref().map_or(Ok(()), |saved| self.custody.drop_outdated(&saved.state));
+                return found.as_ref().map_or(Ok(()), |saved| self.custody.undefine_outdated(&saved.state));
             }
-            *found = Some(self.custody.take_over(found.clone())?);
+            *found = Some(self.custody.claim_running(found.clone())?);
         }
         // What changes in a stopped guest on DRBD is saved before its next start here.
-        let Some(saved) = found.as_mut().filter(|saved| !is_standby(&saved.folder)) else { return Ok(()) };
+        let Some(saved) = found.as_mut().filter(|saved| !is_standby_volume(&saved.folder)) else {
+            return Ok(());
+        };
         if self.released.is_some() {
             return if is_active { self.save_files(saved) } else { Ok(()) };
         }
-        if saved.state.seal != Seal::Current {
-            self.custody.write(saved)?;
+        if saved.state.seal != SealStatus::CurrentKey {
+            self.custody.write_state(saved)?;
         }
         self.save_files(saved)?;
         self.save_sizes(saved)?;
@@ -399,11 +405,16 @@ impl GuestThread {
     }
 
     /// `trouble` is about saving if this host `keeps` the guest, and otherwise an obstacle.
-    fn report(&mut self, found: Result<Option<Saved>, String>, trouble: Option<String>, keeps: bool) {
+    fn report(
+        &mut self,
+        found: Result<Option<SavedGuestState>, String>,
+        trouble: Option<String>,
+        keeps: bool,
+    ) {
         let (custody, is_active) = (&self.custody, libvirt::is_active(self.name()));
         let state = found.as_ref().ok().and_then(|saved| Some(&saved.as_ref()?.state));
         let mut reading = GuestReading {
-            state_locations: custody.own.place().into_iter().collect(),
+            state_locations: custody.local_state.state_location().into_iter().collect(),
             ..GuestReading::default()
         };
         (reading.not_saved_reason, reading.start_obstacle) =
@@ -412,12 +423,12 @@ impl GuestThread {
             // An earlier part may mount the file or the state.
             Err(_)
                 if custody.guest.gets_disks_later
-                    && !(custody.travels() && reading.state_locations.is_empty()) =>
+                    && !(custody.uses_libvirt_definition() && reading.state_locations.is_empty()) =>
             {
                 reading.start_obstacle = None
             }
             Err(_)
-                if custody.travels()
+                if custody.uses_libvirt_definition()
                     && reading.state_locations.is_empty()
                     && self.begun.elapsed() < LEARN =>
             {
@@ -425,7 +436,7 @@ impl GuestThread {
                 return;
             }
             Err(why) => {
-                reading.has_lost_storage = custody.travels();
+                reading.has_lost_storage = custody.uses_libvirt_definition();
                 reading.start_obstacle = Some(why);
             }
             Ok(guest) => {
@@ -434,32 +445,35 @@ impl GuestThread {
                 } else {
                     guest.memory_bytes.max(self.running.as_ref().map_or(0, |running| running.memory_bytes))
                 };
-                let obstacle = custody.host.obstacle(&guest, custody.guest.gets_disks_later);
-                reading.has_lost_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_storage);
+                let obstacle = custody.host.start_obstacle(&guest, custody.guest.gets_disks_later);
+                reading.has_lost_storage =
+                    obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
                 // The host of a running guest saves each change within a moment.
-                let is_at_rest =
-                    !is_active && !lock(&self.keeper.cluster).elsewhere.contains(&custody.guest.workload);
-                let doubt = || is_at_rest.then(|| custody.doubt(&guest, state)).flatten();
+                let is_at_rest = !is_active
+                    && !lock(&self.keeper.cluster_view).active_elsewhere.contains(&custody.guest.workload);
+                let doubt = || is_at_rest.then(|| custody.staleness_reason(&guest, state)).flatten();
                 let saved = found.as_ref().ok().and_then(Option::as_ref).filter(|_| !is_active);
-                let other_disk = || custody.other_disk(&guest, saved?);
+                let other_disk = || custody.disk_mismatch(&guest, saved?);
                 let misplaced = || {
                     saved
                         .filter(|_| !keeps)
-                        .and_then(|saved| saved.state.misplaced_variables(&guest, &saved.folder))
+                        .and_then(|saved| saved.state.nvram_path_problem(&guest, &saved.folder))
                 };
                 let tried = (!keeps && obstacle.is_none()).then_some(&guest);
-                let of_trial = self.trial.doubt(tried, &custody.guest.workload, &self.keeper);
-                let certain = obstacle.map(|obstacle| obstacle.why).or_else(other_disk).or_else(misplaced);
+                let of_trial = self.trial.start_failure(tried, &custody.guest.workload, &self.keeper);
+                let certain = obstacle.map(|obstacle| obstacle.reason).or_else(other_disk).or_else(misplaced);
                 let lock = self.awaited_lock(&guest);
                 reading.is_disk_locked_elsewhere = lock.is_some();
                 reading.start_obstacle =
                     certain.or(lock).or(reading.start_obstacle).or_else(doubt).or(of_trial);
                 let is_unshared = found.as_ref().is_ok_and(|saved| {
-                    saved.as_ref().is_some_and(|saved| saved.folder == custody.own.unshared())
+                    saved
+                        .as_ref()
+                        .is_some_and(|saved| saved.folder == custody.local_state.unshared_state_folder())
                 });
                 if is_active
                     && is_unshared
-                    && (custody.travels() || guest.has_uefi || guest.tpm_folder.is_some())
+                    && (custody.uses_libvirt_definition() || guest.has_uefi || guest.tpm_folder.is_some())
                 {
                     let why = "it has no image file beside which its state could lie. Write a shared directory as `state` into its table `libvirt`";
                     reading.not_saved_reason = Some(why.to_owned());
@@ -473,13 +487,13 @@ impl GuestThread {
         self.read_at =
             Instant::now() + if reading.is_disk_locked_elsewhere { RETRY_DELAY } else { interval * rarer };
         self.awaits_lock = reading.is_disk_locked_elsewhere;
-        self.keeper.with(self.name(), |kept| (kept.reading, kept.is_held) = (Some(reading), keeps));
-        self.keeper.publish(self.name());
+        self.keeper.with_guest(self.name(), |kept| (kept.reading, kept.holds_claim) = (Some(reading), keeps));
+        self.keeper.publish_reading(self.name());
     }
 
     fn differences(&self) -> Option<String> {
         let (running, (file, _), path) =
-            (self.running.as_ref()?, self.custody.file().ok()??, self.custody.guest.xml.as_ref()?);
+            (self.running.as_ref()?, self.custody.read_xml_file().ok()??, self.custody.guest.xml.as_ref()?);
         let differences = Some(running.differences(&file)).filter(|differences| !differences.is_empty())?;
         Some(format!(
             "{}. Bring {} up to date on every host, or run `palisade guest add {}`, after which libvirt's definition counts",

@@ -10,8 +10,8 @@ use palisade_core::guest::{GuestReading, StorageFault, StorageFaultImpact};
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::file;
 
-use crate::needs::disks::Used;
-use crate::needs::reading::{Answer, Place};
+use crate::requirements::disks::UsedStorage;
+use crate::requirements::reading::{StorageLocation, StorageReading};
 
 /// For so long a server may be silent before that counts against this host.
 const SERVER_STALLS: Duration = Duration::from_secs(20);
@@ -22,64 +22,85 @@ const DEVICE_STALLS: Duration = Duration::from_secs(60);
 
 /// Adds the worst fault among the `answers` to a reading. `running` gives the guest as it runs on this host. `most` is the
 /// worst impact that the other evidence about a disk allows.
-pub(super) fn add_fault(
+pub(super) fn add_worst_fault(
     reading: &mut GuestReading,
     domain: &str,
-    answers: &[(Used, Answer)],
+    answers: &[(UsedStorage, StorageReading)],
     running: impl FnOnce() -> Option<GuestDefinition>,
-    most: impl Fn(&Place, &Answer) -> StorageFaultImpact,
+    most: impl Fn(&StorageLocation, &StorageReading) -> StorageFaultImpact,
 ) {
     let faults = answers.iter().filter(|(used, answer)| {
         // Without a CD, or with a missing file that is not needed yet, the guest has an obstacle of its own, or none.
-        let matters = *answer != Answer::Missing || (reading.has_lost_storage && !used.comes_later);
+        let matters =
+            *answer != StorageReading::Missing || (reading.has_lost_storage && !used.is_created_by_hook);
         matters && answer.fault().is_some() && used.disk.as_ref().is_none_or(|disk| disk.is_writable)
     });
     let faults: Vec<_> = faults.collect();
     let running = (!faults.is_empty()).then(running).flatten();
     let judged = faults.into_iter().map(|(used, answer)| {
-        (impact(used, answer, running.as_ref()).min(most(&used.place, answer)), used, answer)
+        (impact(used, answer, running.as_ref()).min(most(&used.location, answer)), used, answer)
     });
     let Some((impact, used, answer)) = judged.max_by_key(|(impact, used, _)| (*impact, used.disk.is_some()))
     else {
         return;
     };
     if impact > StorageFaultImpact::FileMissing {
-        reading.start_obstacle = used.obstacle(domain, answer);
+        reading.start_obstacle = used.start_obstacle(domain, answer);
     }
-    let what = if matches!(used.place, Place::Remote(_)) { "a disk ".to_owned() } else { String::new() };
-    let why = format!("{what}{} {}", used.place, answer.fault().unwrap_or_default());
-    reading.storage_fault =
-        Some(StorageFault { name: used.place.storage(), reason: why, impact, unprotected_guest: None });
+    let what = if matches!(used.location, StorageLocation::Network(_)) {
+        "a disk ".to_owned()
+    } else {
+        String::new()
+    };
+    let why = format!("{what}{} {}", used.location, answer.fault().unwrap_or_default());
+    reading.storage_fault = Some(StorageFault {
+        name: used.location.storage_name(),
+        reason: why,
+        impact,
+        unprotected_guest: None,
+    });
 }
 
-fn impact(used: &Used, answer: &Answer, running: Option<&GuestDefinition>) -> StorageFaultImpact {
+fn impact(
+    used: &UsedStorage,
+    answer: &StorageReading,
+    running: Option<&GuestDefinition>,
+) -> StorageFaultImpact {
     // A block job may have moved the disk away from its failing storage.
     let is_in_use = used.disk.as_ref().zip(running).is_some_and(|(disk, running)| {
         running.disks.iter().any(|own| {
             (&own.source, &own.network_disk) == (&disk.source, &disk.network_disk)
-                && (own.has_backing || !used.is_backing)
+                && (own.has_backing || !used.is_backing_file)
         })
     });
-    let (stalls, hangs) = match &used.place {
-        Place::Remote(_) => (SERVER_STALLS, StorageFaultImpact::IoFails),
-        Place::Path(path) if path.starts_with("/dev") => {
+    let (stalls, hangs) = match &used.location {
+        StorageLocation::Network(_) => (SERVER_STALLS, StorageFaultImpact::IoFails),
+        StorageLocation::Path(path) if path.starts_with("/dev") => {
             // The kernel has already waited for each path, with multipath for `fast_io_fail_tmo`.
             (
                 if has_lost_all_paths(path) { Duration::ZERO } else { DEVICE_STALLS },
                 StorageFaultImpact::IoHangs,
             )
         }
-        Place::Path(_) | Place::State(_) => (FILE_STALLS, StorageFaultImpact::IoHangs),
+        StorageLocation::Path(_) | StorageLocation::StateFile(_) => {
+            (FILE_STALLS, StorageFaultImpact::IoHangs)
+        }
     };
     match answer {
-        Answer::Failed(_) | Answer::Silent(_) if !is_in_use => StorageFaultImpact::PreventsStart,
-        Answer::Failed(_) | Answer::Silent(_) if used.comes_later => StorageFaultImpact::IoStalled,
-        Answer::Failed(_) => StorageFaultImpact::IoFails,
-        Answer::Silent(silence) if *silence < stalls => StorageFaultImpact::IoStalled,
-        Answer::Silent(_) => hangs,
-        Answer::Missing | Answer::Read | Answer::Device(_) | Answer::State(_) | Answer::Unknown => {
-            StorageFaultImpact::FileMissing
+        StorageReading::Failed(_) | StorageReading::NoAnswerFor(_) if !is_in_use => {
+            StorageFaultImpact::PreventsStart
         }
+        StorageReading::Failed(_) | StorageReading::NoAnswerFor(_) if used.is_created_by_hook => {
+            StorageFaultImpact::IoStalled
+        }
+        StorageReading::Failed(_) => StorageFaultImpact::IoFails,
+        StorageReading::NoAnswerFor(silence) if *silence < stalls => StorageFaultImpact::IoStalled,
+        StorageReading::NoAnswerFor(_) => hangs,
+        StorageReading::Missing
+        | StorageReading::Readable
+        | StorageReading::DeviceSize(_)
+        | StorageReading::StateStamp(_)
+        | StorageReading::Unknown => StorageFaultImpact::FileMissing,
     }
 }
 
@@ -138,12 +159,14 @@ mod tests {
     #[test]
     fn a_guest_is_concerned_only_by_a_disk_that_it_runs_on() {
         let (file, device, remote) = ("file='/srv/vm/erp'", "dev='/dev/mapper/erp'", "protocol='nbd'");
-        let (failed, silent) =
-            (|| Answer::Failed(String::new()), |seconds| Answer::Silent(Duration::from_secs(seconds)));
+        let (failed, silent) = (
+            || StorageReading::Failed(String::new()),
+            |seconds| StorageReading::NoAnswerFor(Duration::from_secs(seconds)),
+        );
         for (source, runs_on, answer, expected) in [
-            (file, Some(file), Answer::Read, None),
-            (file, Some(file), Answer::Unknown, None),
-            (file, Some(file), Answer::Missing, Some(StorageFaultImpact::FileMissing)),
+            (file, Some(file), StorageReading::Readable, None),
+            (file, Some(file), StorageReading::Unknown, None),
+            (file, Some(file), StorageReading::Missing, Some(StorageFaultImpact::FileMissing)),
             (file, None, failed(), Some(StorageFaultImpact::PreventsStart)),
             (file, Some(device), silent(600), Some(StorageFaultImpact::PreventsStart)),
             (file, Some(file), failed(), Some(StorageFaultImpact::IoFails)),
@@ -154,13 +177,18 @@ mod tests {
             (remote, Some(remote), silent(20), Some(StorageFaultImpact::IoFails)),
         ] {
             let disk = guest(source).disks.remove(0);
-            let place = disk
-                .network_disk
-                .clone()
-                .map_or_else(|| Place::Path(disk.source.to_string().into()), Place::Remote);
-            let used = Used { place, disk: Some(disk), is_backing: false, comes_later: false };
+            let place = disk.network_disk.clone().map_or_else(
+                || StorageLocation::Path(disk.source.to_string().into()),
+                StorageLocation::Network,
+            );
+            let used = UsedStorage {
+                location: place,
+                disk: Some(disk),
+                is_backing_file: false,
+                is_created_by_hook: false,
+            };
             let mut reading = GuestReading { has_lost_storage: true, ..GuestReading::default() };
-            add_fault(
+            add_worst_fault(
                 &mut reading,
                 "erp",
                 &[(used, answer.clone())],

@@ -7,13 +7,13 @@ use std::sync::Mutex;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use palisade_os::sync::lock;
 
-pub(super) struct Watches {
+pub(super) struct FileWatches {
     inotify: Inotify,
     /// For each folder: the name of a file, or none for all files, with its guest.
     wanted: Mutex<BTreeMap<WatchDescriptor, BTreeSet<(String, String)>>>,
 }
 
-impl Watches {
+impl FileWatches {
     pub(super) fn new() -> Result<Self, String> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC)
             .map_err(|error| format!("cannot watch files: {error}. Raise fs.inotify.max_user_instances"))?;
@@ -31,7 +31,7 @@ impl Watches {
         }
     }
 
-    pub(super) fn forward(&self, wake: impl Fn(&str)) {
+    pub(super) fn forward_events(&self, wake: impl Fn(&str)) {
         loop {
             let (events, mut woken) = (self.inotify.read_events().unwrap_or_default(), BTreeSet::new());
             let mut wanted = lock(&self.wanted);

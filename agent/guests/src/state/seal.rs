@@ -30,20 +30,20 @@ static KEYS: Mutex<Option<GuestStateKeys>> = Mutex::new(None);
 
 /// What vouches for a state that was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Seal {
+pub(crate) enum SealStatus {
     /// The key that seals now, or a place that only the hosts can write.
     #[default]
-    Current,
+    CurrentKey,
     /// Another key of the cluster, or one that was valid when this host first read the state.
-    Earlier,
+    EarlierKey,
     /// Version 0.3 has written it without a seal, and version 0.4 has accepted it on this host.
-    Missing,
+    LegacyUnsealed,
     /// Nothing.
     Broken,
 }
 
 /// The agent tells its program the keys. A command reads them by itself.
-pub(crate) fn use_keys(keys: GuestStateKeys) {
+pub(crate) fn set_keys(keys: GuestStateKeys) {
     *lock(&KEYS) = Some(keys);
 }
 
@@ -88,14 +88,14 @@ fn sealed_by(keys: &GuestStateKeys, guest: &str, bytes: &[u8]) -> Option<usize> 
 }
 
 /// `is_known`: this host has accepted these very bytes before.
-fn judge(keys: &GuestStateKeys, guest: &str, bytes: &[u8], is_known: bool) -> Seal {
+fn judge(keys: &GuestStateKeys, guest: &str, bytes: &[u8], is_known: bool) -> SealStatus {
     let end = bytes.len().checked_sub(SEAL_BYTES).and_then(|end| bytes.get(end..));
     match sealed_by(keys, guest, bytes) {
-        Some(0) => Seal::Current,
-        Some(_) => Seal::Earlier,
-        None if !is_known => Seal::Broken,
-        None if end.is_some_and(|end| end.starts_with(FIELD.as_bytes())) => Seal::Earlier,
-        None => Seal::Missing,
+        Some(0) => SealStatus::CurrentKey,
+        Some(_) => SealStatus::EarlierKey,
+        None if !is_known => SealStatus::Broken,
+        None if end.is_some_and(|end| end.starts_with(FIELD.as_bytes())) => SealStatus::EarlierKey,
+        None => SealStatus::LegacyUnsealed,
     }
 }
 
@@ -112,13 +112,13 @@ impl LocalGuestState {
     }
 
     /// Judges a state that was read from the storage.
-    pub(super) fn check_seal(&self, bytes: &[u8]) -> Result<Seal, String> {
+    pub(super) fn check_seal(&self, bytes: &[u8]) -> Result<SealStatus, String> {
         let (path, sum) = (self.folder.join("accepted"), hex::encode(digest(&SHA256, bytes)));
         let accepted = file::read_text_or_empty(&path)?;
         let is_known = accepted.ends_with(&sum);
         let seal = judge(&keys()?, &self.name, bytes, is_known);
         // So the state of a stopped guest outlasts a change of the keys.
-        if seal != Seal::Broken && !is_known && self.folder.exists() {
+        if seal != SealStatus::Broken && !is_known && self.folder.exists() {
             let note = format!("sealed {sum}");
             file::replace(&path, note.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
                 .map_err(with_path(&path))?;
@@ -163,10 +163,10 @@ mod tests {
     fn a_state_without_a_valid_seal_counts_only_where_it_was_accepted_before() {
         let (keys, plain) = (GuestStateKeys(vec![b"new".to_vec(), b"old".to_vec()]), br#"{"format":1}"#);
         for (bytes, expected) in [
-            (sealed(b"new", "erp", plain), [Seal::Current; 2]),
-            (sealed(b"old", "erp", plain), [Seal::Earlier; 2]),
-            (sealed(b"deleted", "erp", plain), [Seal::Broken, Seal::Earlier]),
-            (plain.to_vec(), [Seal::Broken, Seal::Missing]),
+            (sealed(b"new", "erp", plain), [SealStatus::CurrentKey; 2]),
+            (sealed(b"old", "erp", plain), [SealStatus::EarlierKey; 2]),
+            (sealed(b"deleted", "erp", plain), [SealStatus::Broken, SealStatus::EarlierKey]),
+            (plain.to_vec(), [SealStatus::Broken, SealStatus::LegacyUnsealed]),
         ] {
             assert_eq!([false, true].map(|is_known| judge(&keys, "erp", &bytes, is_known)), expected);
         }

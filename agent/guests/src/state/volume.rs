@@ -14,7 +14,7 @@ use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
 use ring::digest::{SHA256, digest};
 
-use super::{BYTES_MAX, State};
+use super::{BYTES_MAX, GuestState};
 use crate::with_path;
 
 const MAGIC: [u8; 16] = *b"palisade state 1";
@@ -109,26 +109,26 @@ pub(super) fn write(volume: &Path, state: &[u8]) -> Result<(), String> {
 }
 
 /// Whether this place of a state is a volume that this host cannot write now.
-pub(crate) fn is_standby(place: &Path) -> bool {
+pub(crate) fn is_standby_volume(place: &Path) -> bool {
     is_drbd_volume(place) && File::open(place).is_err()
 }
 
 #[derive(Default)]
-pub(super) struct Reader {
-    last: Option<(Header, State)>,
+pub(super) struct VolumeStateReader {
+    last: Option<(Header, GuestState)>,
     /// A volume, and the disk below it.
     below: Option<(PathBuf, PathBuf)>,
 }
 
-impl Reader {
+impl VolumeStateReader {
     /// DRBD does not open a standby, so the disk below it is read. That state may be old, but a guest starts only on a primary.
-    pub(super) fn read(&mut self, volume: &Path) -> Result<Option<State>, String> {
+    pub(super) fn read(&mut self, volume: &Path) -> Result<Option<GuestState>, String> {
         let file = File::open(volume).or_else(|_| self.open_below(volume))?;
         let (_, all) = headers(&file).map_err(with_path(volume))?;
         if self.last.as_ref().is_none_or(|(known, _)| all.first() != Some(known)) {
             let found = newest(&file, &all).map_err(with_path(volume))?;
             self.last = found
-                .map(|(header, bytes)| State::decode(&bytes).map(|state| (header, state)))
+                .map(|(header, bytes)| GuestState::decode(&bytes).map(|state| (header, state)))
                 .transpose()
                 .map_err(with_path(volume))?;
         }

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::guests::guests_of;
 use palisade_core::config::{BackupTool, Workload};
-use palisade_guests::backup::{devices, ownership};
+use palisade_guests::backup::{devices, disk_ownership};
 use palisade_os::file;
 
 use super::BackupHere;
@@ -156,7 +156,7 @@ pub(super) fn of(
     if let (BackupTool::ResticGuest { domain } | BackupTool::VirtNbdBackup { domain, .. }, None) =
         (&backup.settings.tool, wanted.below)
     {
-        ownership::check_other_guests(domain, &saved)?;
+        disk_ownership::check_unused_by_other_guests(domain, &saved)?;
     }
     let target = |saved: &PathBuf| match wanted.below {
         Some(folder) => Ok(resolved_way(&below(folder, saved))),
@@ -287,14 +287,14 @@ fn for_device(backup: &BackupHere, saved: &Path, wanted: &Wanted<'_>) -> Result<
         .flat_map(Workload::guests)
         .any(|guest| guest.domain == *domain && guest.state_path.as_deref() == Some(saved))
     {
-        return Ok(Some(resolved_way(&devices::folder_for_state(domain))));
+        return Ok(Some(resolved_way(&devices::restored_state_folder(domain))));
     }
     let me = cluster.host_named(&backup.host).map(|host| host.id);
     let guest = me.and_then(|me| guests_of(&cluster, me).into_iter().find(|guest| guest.domain == *domain));
     let guest = guest
         .ok_or_else(|| format!("this host cannot run {domain}. Run the command on one of its `hosts`"))?;
-    ownership::check_device(&backup.host, guest, saved)?;
-    Ok(Some(devices::image_for(domain, saved, &resolved(folder))))
+    disk_ownership::check_device_belongs_to_guest(&backup.host, guest, saved)?;
+    Ok(Some(devices::restore_image_path(domain, saved, &resolved(folder))))
 }
 
 /// Where the live data of a saved path is. The workload may have made the links inside its data, so these lead nowhere else.

@@ -15,7 +15,7 @@ use palisade_client::status::Status;
 use palisade_client::versions::VERSION;
 use palisade_core::config::ConfigWithText;
 use palisade_core::guest::GuestStateLocation;
-use palisade_guests::adoption::{Candidate, Fitness};
+use palisade_guests::adoption::{AdoptionCandidate, HostFitness};
 use palisade_os::wait;
 use plan::{Plan, SurveyedGuest};
 
@@ -124,7 +124,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     ask(options.yes)?;
     adopt(&hosts, &plan, &options.same_disk).inspect_err(|_| undo(&hosts, &plan))?;
-    let is_fit = |seen: &SurveyedGuest<'_>| seen.others.iter().any(|(_, fitness)| *fitness == Fitness::Fit);
+    let is_fit =
+        |seen: &SurveyedGuest<'_>| seen.others.iter().any(|(_, fitness)| *fitness == HostFitness::CanStart);
     let added = plan.guests.iter().map(|seen| Added {
         workload: seen.guest.workload.clone(),
         on: seen.on,
@@ -196,9 +197,9 @@ fn push(hosts: &Hosts, new: &ConfigWithText) -> Result<(), Failure> {
 fn judge<'a>(
     hosts: &'a Hosts,
     on: &Host,
-    candidates: &[Candidate],
+    candidates: &[AdoptionCandidate],
     same_disks: &[PathBuf],
-) -> Result<Vec<Vec<(&'a Host, Fitness)>>, Failure> {
+) -> Result<Vec<Vec<(&'a Host, HostFitness)>>, Failure> {
     let mut judged = vec![Vec::new(); candidates.len()];
     for other in hosts.all().iter().filter(|other| *other != on) {
         let fitness = hosts.ask(other, &tasks::judge_guests(&on.name, candidates, same_disks))?;

@@ -31,10 +31,11 @@ pub(crate) fn run(options: &Options) -> Ended {
     let mut copied = Copied::read(&hosts, written.cluster(), name)?;
     let guest = copied.running(&hosts)?;
     let is_free = |disk: &String| {
-        !guest.drives.contains(disk) && copied.layout.volumes.iter().all(|volume| volume.disk != *disk)
+        !guest.all_drive_names.contains(disk)
+            && copied.layout.volumes.iter().all(|volume| volume.disk != *disk)
     };
     // An interrupted command has made this volume. A disk that was detached later has data, and is never offered again.
-    let disk = match copied.layout.unused.clone() {
+    let disk = match copied.layout.unattached_disk.clone() {
         Some(disk) => disk,
         None => ('a'..='z')
             .map(|letter| format!("vd{letter}"))
@@ -44,14 +45,14 @@ pub(crate) fn run(options: &Options) -> Ended {
     let mut layout = copied.layout.clone();
     match layout.volumes.iter_mut().find(|volume| volume.disk == disk) {
         Some(volume) => volume.bytes = volume.bytes.max(*bytes),
-        None => layout.add(&disk, *bytes, copied.facts())?,
+        None => layout.add_volume(&disk, *bytes, copied.facts())?,
     }
-    layout.unused = Some(disk.clone());
+    layout.unattached_disk = Some(disk.clone());
     let bytes = layout.volumes.last().map_or(*bytes, |volume| volume.bytes);
     copied.layout = layout;
     print(&format!("{name} gets the empty disk {disk} with {}.\n", format_size(bytes)));
     let disk = copied.offer(&hosts, &disk, || ask(*yes))?;
-    (copied.layout.unused, copied.layout.zeroed_bytes) = (None, None);
+    (copied.layout.unattached_disk, copied.layout.zeroed_bytes) = (None, None);
     crate::guests::copied::configure(&hosts, &copied.layout)?;
     print(&format!("{name} has the disk {disk} now\n"));
     Ok(ExitCode::SUCCESS)

@@ -34,9 +34,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     let hosts = Hosts::reach(of_cluster(written.cluster())?)?;
     let mut copied = Copied::read(&hosts, written.cluster(), name)?;
     let guest = copied.running(&hosts)?;
-    let copied_disks = || guest.disks.iter().filter(|one| one.minor.is_some());
+    let copied_disks = || guest.disks.iter().filter(|one| one.drbd_minor.is_some());
     let known: Vec<String> = copied_disks().map(|one| one.name.clone()).collect();
-    let minor = copied_disks().find(|one| one.name == *disk).and_then(|one| one.minor);
+    let minor = copied_disks().find(|one| one.name == *disk).and_then(|one| one.drbd_minor);
     let volume = copied.layout.volumes.iter_mut().skip(1).find(|volume| Some(volume.minor) == minor);
     let volume = volume.ok_or_else(|| unknown_name("replicated disk", disk, &known))?;
     if *bytes < volume.bytes {

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::config::{OrderKind, Workload};
-use palisade_guests::adoption::Found;
-use palisade_guests::deletion::Deleted;
+use palisade_guests::adoption::DiscoveredGuest;
+use palisade_guests::deletion::DeletedGuest;
 
 use crate::command::{Ended, Failure, print};
 use crate::config_change::{changed, file_to_push, push_confirmed};
@@ -81,7 +81,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let deleted = deleted(&hosts, &removed)?;
     removed.retain(|guest| deleted.iter().all(|one| one.guest != *guest));
     check_defined(&hosts, &removed)?;
-    for Deleted { guest, .. } in &deleted {
+    for DeletedGuest { guest, .. } in &deleted {
         print(&format!(
             "No host has the disks of guest {} any more, so no host keeps its definition.\n",
             guest.domain
@@ -110,10 +110,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     for host in hosts.all() {
         let held = hosts.ask(host, &tasks::hand_guests_back(&host.name, &removed))?;
         let found = hosts.ask(host, &tasks::survey_guests())?;
-        let is_held = |one: &&Found| {
+        let is_held = |one: &&DiscoveredGuest| {
             removed.iter().zip(&held).any(|(guest, held)| guest.domain == one.name && held.is_some())
         };
-        for Found { name, is_active, has_autostart, .. } in found.iter().filter(is_held) {
+        for DiscoveredGuest { name, is_active, has_autostart, .. } in found.iter().filter(is_held) {
             let (state, boot) =
                 (if *is_active { "runs" } else { "is shut off" }, if *has_autostart { "on" } else { "off" });
             print(&format!(
@@ -134,11 +134,11 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Those of the guests that were deleted with their disks.
-fn deleted(hosts: &Hosts, guests: &[GuestSpec]) -> Result<Vec<Deleted>, Failure> {
+fn deleted(hosts: &Hosts, guests: &[GuestSpec]) -> Result<Vec<DeletedGuest>, Failure> {
     let remains = hosts.ask_all(&tasks::remains_of_guests(guests))?;
     let check = |(at, guest)| {
         let its: Vec<_> = remains.iter().filter_map(|of_host| of_host.get(at)).collect();
-        Deleted::check(guest, &its, hosts.absent().is_empty())
+        DeletedGuest::check(guest, &its, hosts.absent().is_empty())
     };
     Ok(guests.iter().enumerate().filter_map(check).collect())
 }
@@ -157,7 +157,7 @@ fn check_defined(hosts: &Hosts, guests: &[GuestSpec]) -> Result<(), Failure> {
     if hosts.absent().is_empty() {
         return Ok(());
     }
-    let found: Vec<Found> = hosts.ask_all(&tasks::survey_guests())?.into_iter().flatten().collect();
+    let found: Vec<DiscoveredGuest> = hosts.ask_all(&tasks::survey_guests())?.into_iter().flatten().collect();
     guests.iter().find(|guest| found.iter().all(|one| one.name != guest.domain)).map_or(Ok(()), |guest| {
         Err(Failure::failed(format!(
             "only a host that is away has guest {0} in libvirt. Run `palisade guest define {0}` first",

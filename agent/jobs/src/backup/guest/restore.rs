@@ -41,9 +41,9 @@ pub(crate) fn state(
             Some((disks.iter().find(|disk| disk.file == *device)?.target.clone(), image.clone()))
         };
         let images: Vec<_> = fetch.images.iter().filter_map(image).collect();
-        state::restore(fetch.host, domain, bytes, fetch.path, &target, fetch.is_whole, &images)
+        state::restore_state(fetch.host, domain, bytes, fetch.path, &target, fetch.is_whole, &images)
     } else {
-        state::unpack(bytes, &target)
+        state::unpack_state(bytes, &target)
     }
 }
 

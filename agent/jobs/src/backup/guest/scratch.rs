@@ -70,7 +70,7 @@ pub(crate) fn try_out(
     let (name, own) = (format!("palisade-{}", run.files.0), scratch.join(".palisade-libvirt"));
     let sandbox = prepare(scratch, &own)?;
     let (file, console) = (own.join("guest.xml"), own.join("console"));
-    let variables = state.map(|state| state.join(palisade_guests::backup::VARIABLES));
+    let variables = state.map(|state| state.join(palisade_guests::backup::UEFI_VARIABLES_FILE));
     let variables = variables.filter(|file| file.exists()).unwrap_or_else(|| scratch.join("nvram"));
     let xml = backup_xml::xml_for_restore_test(xml, &name, disks, &variables, &console)?;
     for disk in disks {

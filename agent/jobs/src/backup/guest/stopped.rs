@@ -23,7 +23,7 @@ pub(crate) struct StoppedGuest {
 
 impl StoppedGuest {
     pub(crate) fn read(name: &str) -> Result<Self, String> {
-        let (xml, state) = palisade_guests::backup::capture_stopped(name)?;
+        let (xml, state) = palisade_guests::backup::capture_stopped_state(name)?;
         let (disks, _) = backup_xml::disks_to_save(&xml, path_of)?;
         match disks.iter().find(|disk| disk.is_encrypted || disk.file.starts_with(NETWORK)) {
             Some(disk) => {

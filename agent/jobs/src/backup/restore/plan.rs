@@ -3,7 +3,7 @@
 use palisade_client::guests::guests_of;
 use palisade_client::restore::{RestorePlan, WalReplay};
 use palisade_core::config::BackupTool;
-use palisade_guests::backup::plan::{check_origin, check_start};
+use palisade_guests::backup::preflight::{check_backup_authenticity, check_start_requirements};
 
 use super::Restore;
 use crate::job::Stopped;
@@ -51,11 +51,11 @@ impl Restore<'_> {
         if matches!(tool, BackupTool::VirtNbdBackup { .. }) && !self.wanted.trusts_backup {
             let paths = self.paths.iter().map(|place| place.saved.as_path());
             let unnamed: Vec<_> = paths.filter(|path| Some(*path) != self.wanted.only).collect();
-            check_origin(&guest, self.guest_state.as_deref(), &unnamed).map_err(|why| {
+            check_backup_authenticity(&guest, self.guest_state.as_deref(), &unnamed).map_err(|why| {
                 format!("{why}. Restore it with --as DIR, and check its paths and its definition.xml. If they are right, add --trust-backup")
             })?;
         }
-        match self.guest_state.as_ref().map(|state| check_start(&guest, state)) {
+        match self.guest_state.as_ref().map(|state| check_start_requirements(&guest, state)) {
             Some(Ok(remarks)) => self.remarks.extend(remarks),
             Some(Err(why)) => self.obstacle = Some(why),
             None => {}

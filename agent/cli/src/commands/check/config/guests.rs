@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use palisade_agent::identity;
 use palisade_core::config::{Cluster, Host, Workload};
-use palisade_guests::processors::uri_of;
+use palisade_guests::cpu_compatibility::libvirt_uri;
 use palisade_os::program::{self, TimeLimit};
 
 use crate::guests::processors::misfits;
@@ -60,7 +60,7 @@ fn unreachable(host: &str) -> Option<String> {
     let instead = format!(
         "guests cannot be migrated live to host `{host}`, so a move there fails unless you add --restart"
     );
-    let place = uri_of(host);
+    let place = libvirt_uri(host);
     // libvirt sends the memory of a guest to the name that the other host has given itself.
     let mut hostname = program::command("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]);
     let Ok(name) = program::stdout(&mut hostname, TimeLimit::QUICK_QUERY).map(|name| name.trim().to_owned())

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use palisade_client::format_size;
 use palisade_client::guests::GuestSpec;
 use palisade_core::config::{ConfigWithText, PartKind, quote_toml};
-use palisade_guests::copying::{GuestFacts, HostFacts, Layout, Side};
+use palisade_guests::disk_replication::{DrbdLayout, GuestFacts, HostStorageFacts, LayoutHost};
 
 use super::plan::{FITS_NOWHERE, Plan, TIED};
 use super::{Added, Options, await_protection, compare, push};
@@ -28,9 +28,9 @@ const GIGABIT_MINUTE: u64 = 60 * 110_000_000;
 struct Copy<'a> {
     on: &'a Host,
     guest: GuestFacts,
-    layout: Layout,
+    layout: DrbdLayout,
     /// Of both hosts, in the order of the layout.
-    facts: [HostFacts; 2],
+    facts: [HostStorageFacts; 2],
     /// Of the other host.
     processor: Comparison,
 }
@@ -74,7 +74,7 @@ fn examine<'a>(
         return Err(Failure::failed(format!("cluster.toml already has a workload {name}. Remove it first, or rename the guest")));
     }
     let guest = hosts.ask(on, &tasks::guest_facts(domain))?;
-    guest.objection.clone().map_or(Ok(()), |why| Err(Failure::failed(why)))?;
+    guest.disk_move_obstacle.clone().map_or(Ok(()), |why| Err(Failure::failed(why)))?;
     let read = |host: &Host| {
         let mut facts =
             hosts.ask(host, &tasks::volume_facts(name, &(host != on).then(|| guest.xml.clone())))?;
@@ -85,7 +85,7 @@ fn examine<'a>(
     let begun = own
         .layout
         .iter()
-        .flat_map(|layout| &layout.sides)
+        .flat_map(|layout| &layout.hosts)
         .map(|side| &side.host)
         .find(|host| **host != on.name);
     let others: Vec<&Host> = hosts.all().iter().filter(|host| *host != on).collect();
@@ -106,7 +106,7 @@ fn examine<'a>(
             .cluster()
             .host_named(&host.name)
             .and_then(|host| host.replication_address.or(host.link_addresses.first().map(|link| link.ip())));
-        Side::choose(
+        LayoutHost::choose(
             &host.name,
             address.ok_or("the host has no link")?,
             facts,
@@ -114,9 +114,10 @@ fn examine<'a>(
         )
     };
     let layout = match facts[0].layout.clone() {
-        Some(begun) => begun.still_fits(&guest, &on.name).map(|()| begun),
-        None => side(on, &facts[0])
-            .and_then(|first| Layout::new(name, &guest, [first, side(other, &facts[1])?], facts.each_ref())),
+        Some(begun) => begun.check_guest_unchanged(&guest, &on.name).map(|()| begun),
+        None => side(on, &facts[0]).and_then(|first| {
+            DrbdLayout::new(name, &guest, [first, side(other, &facts[1])?], facts.each_ref())
+        }),
     };
     let processor = compare(hosts, on, std::slice::from_ref(domain), other)?;
     let copy = Copy { on, guest, layout: layout?, facts, processor };
@@ -138,13 +139,13 @@ impl<'a> Copy<'a> {
     /// Why it cannot migrate live.
     fn restart_cause(&self) -> Option<&'static str> {
         self.guest
-            .is_tied
+            .has_passthrough_devices
             .then_some(TIED)
             .or(self.processor.rules_out(self.layout.domain()).then_some(FITS_NOWHERE))
     }
 
     fn in_words(&self) -> Result<String, Failure> {
-        let Layout { name, port, sides: [_, other], .. } = &self.layout;
+        let DrbdLayout { name, port, hosts: [_, other], .. } = &self.layout;
         let room = copied::room(&self.layout, self.facts.each_ref())?;
         let disks = self.guest.disks.iter().zip(self.layout.disks());
         let disks = disks.map(|(disk, volume)| {
@@ -158,7 +159,7 @@ impl<'a> Copy<'a> {
         });
         let minutes = self.guest.disks.iter().map(|disk| disk.bytes).sum::<u64>().div_ceil(GIGABIT_MINUTE);
         let lacks = self.facts[1]
-            .lacks
+            .start_obstacle
             .iter()
             .map(|why| format!("  warning: {} cannot start it yet: {why}\n", other.host));
         let moves =
@@ -178,14 +179,14 @@ impl<'a> Copy<'a> {
             return Ok(before.clone());
         }
         let (name, [first, second]) =
-            (quote_toml(&self.layout.name), self.layout.sides.each_ref().map(|side| quote_toml(&side.host)));
+            (quote_toml(&self.layout.name), self.layout.hosts.each_ref().map(|side| quote_toml(&side.host)));
         let lines =
             format!("name = {name}\nhosts = [{first}, {second}]\nparts = [\n  {{ drbd = {name} }},\n]\n");
         valid(changed(before, |edit| edit.add_workload(&lines)))
     }
 
     fn with_guest(&self, before: &ConfigWithText) -> Result<ConfigWithText, Failure> {
-        let (name, state) = (&self.layout.name, self.layout.state());
+        let (name, state) = (&self.layout.name, self.layout.state_device());
         let migrate = if self.restart_cause().is_some() { "" } else { ", migrate = true" };
         let part = format!(
             "libvirt = {{ domain = {}{migrate}, state = {} }}",
@@ -231,13 +232,13 @@ impl<'a> Copy<'a> {
             layout.disks().iter().map(|volume| (volume.disk.clone(), volume.device())).collect();
         copied::move_disks(hosts, on, layout.domain(), &places)?;
         // A disk may have been attached meanwhile.
-        layout.still_fits(&hosts.ask(on, &tasks::guest_facts(layout.domain()))?, &on.name)?;
+        layout.check_guest_unchanged(&hosts.ask(on, &tasks::guest_facts(layout.domain()))?, &on.name)?;
         let new = self.with_guest(&written()?)?;
         let saved = hosts.ask(
             on,
             &tasks::adopt_guests(&on.name, &[crate::guests::named(new.cluster(), layout.domain())?], &[]),
         )?;
-        hosts.ask(copied::host(hosts, &layout.sides[1].host)?, &tasks::learn_places(&saved))?;
+        hosts.ask(copied::host(hosts, &layout.hosts[1].host)?, &tasks::learn_places(&saved))?;
         push(hosts, &new)?;
         until(
             &format!("the agent has not taken the guest over. See `palisade status` on {}", on.name),
@@ -257,7 +258,7 @@ impl<'a> Copy<'a> {
                 disk.source, on.name
             ));
         }
-        Ok(Added { workload: name.clone(), on, has_fit_host: self.facts[1].lacks.is_none() })
+        Ok(Added { workload: name.clone(), on, has_fit_host: self.facts[1].start_obstacle.is_none() })
     }
 }
 

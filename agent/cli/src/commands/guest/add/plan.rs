@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use palisade_client::guests::GuestSpec;
 use palisade_core::config::{ConfigWithText, quote_toml};
-use palisade_guests::adoption::{Candidate, Fitness, Found};
+use palisade_guests::adoption::{AdoptionCandidate, DiscoveredGuest, HostFitness};
 
 use crate::command::Failure;
 use crate::config_change::changed;
@@ -20,9 +20,9 @@ pub(super) const FITS_NOWHERE: &str = "no other host has a processor that fits i
 /// A running guest, as all hosts see it.
 pub(super) struct SurveyedGuest<'a> {
     pub(super) guest: GuestSpec,
-    pub(super) candidate: Candidate,
+    pub(super) candidate: AdoptionCandidate,
     pub(super) on: &'a Host,
-    pub(super) others: Vec<(&'a Host, Fitness)>,
+    pub(super) others: Vec<(&'a Host, HostFitness)>,
     /// The hosts that are out of the cluster. Each checks the guest when it is back.
     pub(super) absent: Vec<String>,
     /// Of each other host.
@@ -32,19 +32,22 @@ pub(super) struct SurveyedGuest<'a> {
 impl<'a> SurveyedGuest<'a> {
     /// The other hosts that have its disks.
     pub(super) fn sharing(&self) -> impl Iterator<Item = &'a Host> {
-        self.others.iter().filter(|(_, fitness)| !matches!(fitness, Fitness::Apart(_))).map(|(host, _)| *host)
+        self.others
+            .iter()
+            .filter(|(_, fitness)| !matches!(fitness, HostFitness::DisksNotShared(_)))
+            .map(|(host, _)| *host)
     }
 
     /// The processors of the hosts to which it could migrate.
     fn targets(&self) -> impl Iterator<Item = &Comparison> {
-        self.processors
-            .iter()
-            .filter(|other| !self.candidate.is_tied && self.sharing().any(|host| host.name == other.to))
+        self.processors.iter().filter(|other| {
+            !self.candidate.has_passthrough_devices && self.sharing().any(|host| host.name == other.to)
+        })
     }
 
     /// Why it can migrate live to no host.
     fn restart_cause(&self) -> Option<&'static str> {
-        if self.candidate.is_tied {
+        if self.candidate.has_passthrough_devices {
             return Some(TIED);
         }
         let fits_nowhere = self.targets().next().is_some()
@@ -53,20 +56,20 @@ impl<'a> SurveyedGuest<'a> {
     }
 
     fn objection(&self) -> Option<String> {
-        if self.candidate.folder.is_none() {
+        if self.candidate.state_folder.is_none() {
             return Some(
                 "none of its disks is a file. Name a shared directory for its state with --state DIR"
                     .to_owned(),
             );
         }
-        if let Some(why) = &self.candidate.unwritable {
+        if let Some(why) = &self.candidate.state_write_problem {
             return Some(format!(
                 "its state cannot be saved in {why}. Name a shared directory that root may write with --state DIR"
             ));
         }
         let apart = self.others.iter().filter_map(|(host, fitness)| match fitness {
-            Fitness::Apart(why) => Some(format!(" {}: {why}.", host.name)),
-            Fitness::Fit | Fitness::Lacks(_) => None,
+            HostFitness::DisksNotShared(why) => Some(format!(" {}: {why}.", host.name)),
+            HostFitness::CanStart | HostFitness::MissingRequirement(_) => None,
         });
         // Such a guest has no disks on the other hosts while it runs here.
         (self.sharing().next().is_none() && self.absent.is_empty() && !self.guest.gets_disks_later).then(
@@ -81,9 +84,9 @@ impl<'a> SurveyedGuest<'a> {
 
     fn warnings(&self) -> Vec<String> {
         let of_hosts = self.others.iter().filter_map(|(host, fitness)| match fitness {
-            Fitness::Fit => None,
-            Fitness::Lacks(why) => Some(format!("{} cannot start it yet: {why}", host.name)),
-            Fitness::Apart(why) => Some(format!("it will not run on {}: {why}", host.name)),
+            HostFitness::CanStart => None,
+            HostFitness::MissingRequirement(why) => Some(format!("{} cannot start it yet: {why}", host.name)),
+            HostFitness::DisksNotShared(why) => Some(format!("it will not run on {}: {why}", host.name)),
         });
         let processors = self.targets().flat_map(|other| other.warnings(|guest| guest == self.guest.domain));
         let absent = self.absent.iter().map(|host| format!("{host} was not asked. When it is back, `palisade guest list` says whether it can start the guest"));
@@ -162,7 +165,7 @@ impl<'a> Plan<'a> {
     /// The running guests with these names, each with its host. Without names: all that the configuration lacks, and that are not ignored.
     pub(super) fn choose(
         &mut self,
-        found: &[(&'a Host, Vec<Found>)],
+        found: &[(&'a Host, Vec<DiscoveredGuest>)],
         names: &[String],
         state: Option<&str>,
     ) -> Result<Vec<(&'a Host, GuestSpec)>, Failure> {
@@ -179,14 +182,17 @@ impl<'a> Plan<'a> {
         for name in known.into_iter().filter(|name| names.is_empty() || names.contains(name)) {
             let configured = self.configured.iter().find(|guest| guest.domain == *name);
             let same = || all().filter(|(_, guest)| guest.name == *name);
-            let running: Vec<(&Host, &Found)> = same().filter(|(_, guest)| guest.is_active).collect();
+            let running: Vec<(&Host, &DiscoveredGuest)> =
+                same().filter(|(_, guest)| guest.is_active).collect();
             let objection = match (configured, running.as_slice()) {
                 (Some(guest), _) if guest.xml.is_none() || names.is_empty() => {
                     self.notes
                         .extend((!names.is_empty()).then(|| format!("{name} is in cluster.toml already")));
                     continue;
                 }
-                (_, [_, ..]) if names.is_empty() && running.iter().all(|(_, guest)| guest.is_ignored) => {
+                (_, [_, ..])
+                    if names.is_empty() && running.iter().all(|(_, guest)| guest.is_marked_unprotected) =>
+                {
                     self.notes.push(format!("{name} is ignored, and is left to libvirt"));
                     continue;
                 }
@@ -253,13 +259,13 @@ impl<'a> Plan<'a> {
     pub(super) fn in_words(&self) -> String {
         let mut lines = self.notes.clone();
         for seen in &self.guests {
-            let what = match seen.candidate.has {
+            let what = match seen.candidate.has_uefi_and_tpm {
                 (false, false) => "definition",
                 (true, false) => "definition, UEFI variables",
                 (false, true) => "definition, TPM",
                 (true, true) => "definition, UEFI variables, TPM",
             };
-            let folder = seen.candidate.folder.clone().unwrap_or_default();
+            let folder = seen.candidate.state_folder.clone().unwrap_or_default();
             lines.push(format!(
                 "{} runs on {}. Its {what} and list of snapshots are saved in {}",
                 seen.guest.domain,

@@ -63,9 +63,9 @@ impl<'a> Leaving<'a> {
 
     pub(super) fn retire(&self, hosts: &Hosts) -> Result<(), Failure> {
         let layout = &self.copied.layout;
-        for side in &layout.sides {
+        for side in &layout.hosts {
             if hosts.is_absent(&side.host) {
-                let (host, name, paths) = (&side.host, &layout.name, layout.paths(side).join(" "));
+                let (host, name, paths) = (&side.host, &layout.name, layout.volume_paths(side).join(" "));
                 print(&format!(
                     "If {host} comes back, run there: rm /etc/drbd.d/{name}.res; lvremove {paths}\n"
                 ));
@@ -75,7 +75,7 @@ impl<'a> Leaving<'a> {
             print(&format!(
                 "{} still has the old volumes. To delete them, run there: lvremove {}\n",
                 side.host,
-                layout.paths(side).join(" ")
+                layout.volume_paths(side).join(" ")
             ));
         }
         Ok(())

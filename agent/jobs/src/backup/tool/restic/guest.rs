@@ -273,7 +273,7 @@ impl Tool for ResticGuest<'_> {
             &name,
             &restore::moved(contents.disks()?, folder),
         )?;
-        palisade_guests::backup::define_second(&name, &xml, &state, &below(folder, &contents.state))
+        palisade_guests::backup::define_clone(&name, &xml, &state, &below(folder, &contents.state))
             .map_err(|why| format!("the second guest {name} cannot be defined: {why}"))?;
         Ok(Some(format!(
             "The guest {name} has these disks, and no network. To start it, run `virsh start {name}`"

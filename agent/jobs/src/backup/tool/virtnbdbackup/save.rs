@@ -66,7 +66,7 @@ impl VirtNbdBackup<'_> {
         next.point.time =
             humantime::format_rfc3339_millis(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string();
         // The tool makes a full backup only into an empty folder, so the state is written afterwards.
-        let state = palisade_guests::backup::capture(self.domain)?;
+        let state = palisade_guests::backup::capture_state(self.domain)?;
         self.run_tool(&guest, next.number, &folder, run)?;
         next.add_state(state, &folder)?;
 

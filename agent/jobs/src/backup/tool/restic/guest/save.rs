@@ -74,7 +74,7 @@ impl ResticGuest<'_> {
         let run = saving.run;
         guest::check_is_free(self.domain)?;
         let export = Export::read(self.domain, run)?;
-        let state = palisade_guests::backup::capture(self.domain)?;
+        let state = palisade_guests::backup::capture_state(self.domain)?;
         let series = baseline::series(&self.restic);
         let changes = or_full_read(Changes::track(&export, &series, &last.token, &saving.new.token, run))?;
         Guard::during(self.domain, &export.sizes, run, |guard| {

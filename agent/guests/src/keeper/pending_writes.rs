@@ -13,33 +13,33 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
-use super::connections::{Connection, connections_of, still_sending};
+use super::connections::{TcpConnection, connections_of, find_still_sending};
 use crate::libvirt;
-use crate::needs::disks::Used;
-use crate::needs::reading::{self, Place};
+use crate::requirements::disks::UsedStorage;
+use crate::requirements::reading::{self, StorageLocation};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where a guest's writes may wait. It is kept in a file, because this program may start again meanwhile.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Unwritten {
+pub(super) struct PendingWrites {
     pid: u32,
     files: Vec<PathBuf>,
     /// `None`: the guest has no network disk.
-    connections: Option<BTreeSet<Connection>>,
+    connections: Option<BTreeSet<TcpConnection>>,
 }
 
-impl Unwritten {
+impl PendingWrites {
     /// Of a guest that runs on these places.
-    pub(super) fn begin<'a>(domain: &str, places: impl Iterator<Item = &'a Used>) -> Option<Self> {
-        let mut new = Self { pid: libvirt::process_of(domain)?, ..Self::default() };
-        for used in
-            places.filter(|used| used.disk.as_ref().is_some_and(|disk| disk.is_writable) && !used.is_backing)
+    pub(super) fn begin<'a>(domain: &str, places: impl Iterator<Item = &'a UsedStorage>) -> Option<Self> {
+        let mut new = Self { pid: libvirt::qemu_pid(domain)?, ..Self::default() };
+        for used in places
+            .filter(|used| used.disk.as_ref().is_some_and(|disk| disk.is_writable) && !used.is_backing_file)
         {
-            match &used.place {
-                Place::Path(path) => new.files.push(path.clone()),
-                Place::Remote(_) => new.connections = Some(BTreeSet::new()),
-                Place::State(_) => {}
+            match &used.location {
+                StorageLocation::Path(path) => new.files.push(path.clone()),
+                StorageLocation::Network(_) => new.connections = Some(BTreeSet::new()),
+                StorageLocation::StateFile(_) => {}
             }
         }
         new.note(domain);
@@ -47,7 +47,7 @@ impl Unwritten {
     }
 
     /// What an earlier process has left.
-    pub(super) fn of(domain: &str) -> Option<Self> {
+    pub(super) fn load(domain: &str) -> Option<Self> {
         serde_json::from_slice(&fs::read(pending_writes_file(domain)).ok()?).ok()
     }
 
@@ -69,7 +69,7 @@ impl Unwritten {
     }
 
     /// Returns when the guest runs on with its storage, or has ended and left no write behind.
-    pub(super) fn follow(mut self, domain: &str, has_storage: impl Fn() -> bool) {
+    pub(super) fn wait_until_settled(mut self, domain: &str, has_storage: impl Fn() -> bool) {
         while has_threads(self.pid) {
             if has_storage() && libvirt::is_active(domain) {
                 return drop(PrivateFiles.remove(&pending_writes_file(domain)));
@@ -79,7 +79,7 @@ impl Unwritten {
         }
         // Writes that fail now are dropped, and that is enough.
         self.files.iter().for_each(|path| drop(reading::open(path).and_then(|file| file.sync_data())));
-        while let Some((local, remote)) = self.connections.as_ref().and_then(still_sending) {
+        while let Some((local, remote)) = self.connections.as_ref().and_then(find_still_sending) {
             let ends = ["-K", "-tn", "src", &local.to_string(), "dst", &remote.to_string()];
             // Without this, the connection ends by its own time-out.
             drop(program::output(&mut program::command("ss", &ends), TimeLimit::QUICK_QUERY));

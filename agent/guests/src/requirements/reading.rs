@@ -17,10 +17,10 @@ use palisade_libvirt::definition::{LibvirtSecret, NetworkDisk};
 use palisade_os::file;
 use palisade_os::program::{self, ProcessGroup, TimeLimit};
 
-use crate::identity::DRBD;
-use crate::images::Stamp;
+use crate::disk_identity::DRBD_MAJOR;
+use crate::image_staleness::FileStamp;
 use crate::libvirt::virsh;
-use crate::state::BESIDE_DISKS;
+use crate::state::SHARED_STATE_FOLDER;
 
 /// No device has larger sectors.
 const BLOCK: usize = 4096;
@@ -47,88 +47,89 @@ const FAULTS: [Errno; 14] = {
     ]
 };
 /// The reason for a network disk whose server answers with an error.
-pub(crate) const READ_FAILED: &str = "its server reports an error";
+pub(crate) const SERVER_ERROR_REASON: &str = "its server reports an error";
 /// QEMU locks the first byte while it writes an image, and the second one while no other program may (`block/file-posix.c`).
 const LOCKED_BYTES: [libc::off_t; 2] = [101, 201];
 
 /// What is read.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Place {
+pub(crate) enum StorageLocation {
     /// An image or a device.
     Path(PathBuf),
-    Remote(NetworkDisk),
+    Network(NetworkDisk),
     /// The file with a guest's state.
-    State(PathBuf),
+    StateFile(PathBuf),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
-    Read,
+pub(crate) enum StorageReading {
+    Readable,
     /// With its size in bytes.
-    Device(u64),
-    State(Stamp),
+    DeviceSize(u64),
+    StateStamp(FileStamp),
     /// This program cannot read it, which says nothing about QEMU.
     Unknown,
     Missing,
     Failed(String),
     /// For so long.
-    Silent(Duration),
+    NoAnswerFor(Duration),
 }
 
-impl Place {
+impl StorageLocation {
     /// The name that all disks on its storage share.
-    pub(crate) fn storage(&self) -> String {
+    pub(crate) fn storage_name(&self) -> String {
         let folder = match self {
-            Self::Remote(remote) => return remote.storage_label.clone(),
+            Self::Network(remote) => return remote.storage_label.clone(),
             Self::Path(path) => path.parent(),
-            Self::State(path) => path
-                .ancestors()
-                .nth(2)
-                .map(|above| above.parent().filter(|_| above.ends_with(BESIDE_DISKS)).unwrap_or(above)),
+            Self::StateFile(path) => path.ancestors().nth(2).map(|above| {
+                above.parent().filter(|_| above.ends_with(SHARED_STATE_FOLDER)).unwrap_or(above)
+            }),
         };
         folder.unwrap_or(Path::new("/")).display().to_string()
     }
 
     /// `is_writable`: a guest on this host has it open.
-    pub(crate) fn read(&self, is_written: bool) -> Answer {
+    pub(crate) fn read(&self, is_written: bool) -> StorageReading {
         match self {
             Self::Path(path) => {
                 judged(is_written.then(|| ask_nfs(path)).flatten().unwrap_or_else(|| read_block(path)))
             }
-            Self::State(path) => judged(
-                open(path).and_then(|file| file.metadata()).map(|found| Answer::State(Stamp::of(&found))),
+            Self::StateFile(path) => judged(
+                open(path)
+                    .and_then(|file| file.metadata())
+                    .map(|found| StorageReading::StateStamp(FileStamp::from_metadata(&found))),
             ),
-            Self::Remote(remote) => read_remote(remote).unwrap_or_else(|| connect(remote)),
+            Self::Network(remote) => read_remote(remote).unwrap_or_else(|| connect(remote)),
         }
     }
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for StorageLocation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Path(path) | Self::State(path) => write!(f, "{}", path.display()),
-            Self::Remote(remote) => write!(f, "on {}", remote.storage_label),
+            Self::Path(path) | Self::StateFile(path) => write!(f, "{}", path.display()),
+            Self::Network(remote) => write!(f, "on {}", remote.storage_label),
         }
     }
 }
 
-impl Answer {
+impl StorageReading {
     /// What is wrong with the disk, to follow its name.
     pub(crate) fn fault(&self) -> Option<String> {
         match self {
-            Self::Read | Self::Device(_) | Self::State(_) | Self::Unknown => None,
+            Self::Readable | Self::DeviceSize(_) | Self::StateStamp(_) | Self::Unknown => None,
             Self::Missing => Some("does not exist".to_owned()),
             Self::Failed(why) => Some(format!("cannot be read ({why})")),
-            Self::Silent(_) => Some("does not answer".to_owned()),
+            Self::NoAnswerFor(_) => Some("does not answer".to_owned()),
         }
     }
 }
 
-fn judged(read: io::Result<Answer>) -> Answer {
+fn judged(read: io::Result<StorageReading>) -> StorageReading {
     read.unwrap_or_else(|error| match error.raw_os_error().map(Errno::from_raw) {
-        Some(Errno::ENOENT | Errno::ENOTDIR) => Answer::Missing,
-        Some(errno) if FAULTS.contains(&errno) => Answer::Failed(errno.desc().to_owned()),
-        Some(_) | None => Answer::Unknown,
+        Some(Errno::ENOENT | Errno::ENOTDIR) => StorageReading::Missing,
+        Some(errno) if FAULTS.contains(&errno) => StorageReading::Failed(errno.desc().to_owned()),
+        Some(_) | None => StorageReading::Unknown,
     })
 }
 
@@ -162,35 +163,39 @@ pub(crate) fn open_undelegated(path: &Path) -> io::Result<File> {
 
 /// On NFS, `stat` and a direct read first send all that the cache has of a file, and its guest waits meanwhile (`nfs_getattr` and
 /// `nfs_block_buffered` in Linux). A question about the free space reaches the server without that. `None`: the file is not on NFS.
-fn ask_nfs(path: &Path) -> Option<io::Result<Answer>> {
+fn ask_nfs(path: &Path) -> Option<io::Result<StorageReading>> {
     match statfs(path) {
-        Ok(found) => (found.filesystem_type() == NFS_SUPER_MAGIC).then_some(Ok(Answer::Read)),
+        Ok(found) => (found.filesystem_type() == NFS_SUPER_MAGIC).then_some(Ok(StorageReading::Readable)),
         Err(errno) => FAULTS.contains(&errno).then(|| Err(errno.into())),
     }
 }
 
-fn read_block(path: &Path) -> io::Result<Answer> {
+fn read_block(path: &Path) -> io::Result<StorageReading> {
     let found = fs::metadata(path)?;
     let is_device = found.file_type().is_block_device();
     // DRBD has a keeper of its own, and cannot become a standby while its device is open.
-    if !(found.is_file() || is_device) || (is_device && major(found.rdev()) == DRBD) {
-        return Ok(Answer::Unknown);
+    if !(found.is_file() || is_device) || (is_device && major(found.rdev()) == DRBD_MAJOR) {
+        return Ok(StorageReading::Unknown);
     }
     let (mut file, mut memory) = (open(path)?, [0; 2 * BLOCK]);
     // For a file system without direct I/O. If it fails, the reading may come from the cache.
     let _ = posix_fadvise(&file, 0, BLOCK as libc::off_t, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     let aligned = memory.as_ptr().align_offset(BLOCK);
     file.read_at(memory.get_mut(aligned..aligned + BLOCK).unwrap_or_default(), 0)?;
-    Ok(if is_device { Answer::Device(file.seek(SeekFrom::End(0))?) } else { Answer::Read })
+    Ok(if is_device {
+        StorageReading::DeviceSize(file.seek(SeekFrom::End(0))?)
+    } else {
+        StorageReading::Readable
+    })
 }
 
 /// The first failure among the files and devices that a process writes to. It keeps them open when their names are gone.
-pub(crate) fn failure_of_open_files(pid: u32) -> Option<Answer> {
+pub(crate) fn failure_of_open_files(pid: u32) -> Option<StorageReading> {
     // A process that has ended has no files.
     let files = file::list(Path::new(&format!("/proc/{pid}/fd"))).ok()?;
     let written =
         files.iter().filter(|link| link.symlink_metadata().is_ok_and(|link| link.mode() & 0o200 != 0));
-    written.map(|link| judged(read_block(link))).find(|answer| matches!(answer, Answer::Failed(_)))
+    written.map(|link| judged(read_block(link))).find(|answer| matches!(answer, StorageReading::Failed(_)))
 }
 
 /// Whether a process on any host keeps QEMU from writing this image.
@@ -210,7 +215,7 @@ pub(crate) fn is_locked(path: &Path) -> bool {
 }
 
 /// `None`: this program cannot open the disk. It may lack `qemu-io`, the secret or the server's address, which a running guest does not need.
-fn read_remote(remote: &NetworkDisk) -> Option<Answer> {
+fn read_remote(remote: &NetworkDisk) -> Option<StorageReading> {
     let mut command = program::command(
         "qemu-io",
         &["-r", "-c", "read 0 512", "--image-opts", remote.image_options.as_ref()?],
@@ -231,11 +236,12 @@ fn read_remote(remote: &NetworkDisk) -> Option<Answer> {
         &mut |_, line| printed += line,
     );
     match ended {
-        Ok(_) if printed.contains("read 512/512 bytes") => Some(Answer::Read),
-        Ok(_) => printed.contains("read failed").then(|| Answer::Failed(READ_FAILED.to_owned())),
-        Err(error) => {
-            matches!(error.kind, program::ProgramErrorKind::TimedOut(_)).then_some(Answer::Silent(ANSWER))
+        Ok(_) if printed.contains("read 512/512 bytes") => Some(StorageReading::Readable),
+        Ok(_) => {
+            printed.contains("read failed").then(|| StorageReading::Failed(SERVER_ERROR_REASON.to_owned()))
         }
+        Err(error) => matches!(error.kind, program::ProgramErrorKind::TimedOut(_))
+            .then_some(StorageReading::NoAnswerFor(ANSWER)),
     }
 }
 
@@ -253,15 +259,15 @@ fn value_of(secret: &LibvirtSecret) -> Option<String> {
 }
 
 /// A server that takes a connection proves nothing about the disk.
-fn connect(remote: &NetworkDisk) -> Answer {
-    let mut answer = Answer::Unknown;
+fn connect(remote: &NetworkDisk) -> StorageReading {
+    let mut answer = StorageReading::Unknown;
     for (host, port) in &remote.servers {
         // A name that is not resolved may only have a fault of DNS, which a running guest does not need.
-        let Ok(addresses) = (host.as_str(), *port).to_socket_addrs() else { return Answer::Unknown };
+        let Ok(addresses) = (host.as_str(), *port).to_socket_addrs() else { return StorageReading::Unknown };
         for address in addresses {
             answer = match TcpStream::connect_timeout(&address, ANSWER / 4) {
-                Ok(_) => return Answer::Unknown,
-                Err(error) => Answer::Failed(error.to_string()),
+                Ok(_) => return StorageReading::Unknown,
+                Err(error) => StorageReading::Failed(error.to_string()),
             };
         }
     }
@@ -278,9 +284,9 @@ mod tests {
     fn only_an_error_of_the_storage_is_a_failure() {
         let folder = tempfile::tempdir().unwrap();
         let image = folder.path().join("erp.raw");
-        assert_eq!(Place::Path(image.clone()).read(false), Answer::Missing);
+        assert_eq!(StorageLocation::Path(image.clone()).read(false), StorageReading::Missing);
         fs::write(&image, "shorter than a block").unwrap();
-        assert_eq!(Place::Path(image).read(false), Answer::Read);
+        assert_eq!(StorageLocation::Path(image).read(false), StorageReading::Readable);
         for (errno, fails) in [
             (Errno::EIO, true),
             (Errno::ESTALE, true),
@@ -295,26 +301,26 @@ mod tests {
     #[test]
     fn a_state_is_on_the_storage_of_its_disks() {
         let places = [
-            Place::Path("/srv/vm/erp.qcow2".into()),
-            Place::State("/srv/vm/.palisade/erp/state.json".into()),
-            Place::State("/srv/vm/erp/state.json".into()),
+            StorageLocation::Path("/srv/vm/erp.qcow2".into()),
+            StorageLocation::StateFile("/srv/vm/.palisade/erp/state.json".into()),
+            StorageLocation::StateFile("/srv/vm/erp/state.json".into()),
         ];
-        assert_eq!(places.map(|place| place.storage()), ["/srv/vm"; 3]);
+        assert_eq!(places.map(|place| place.storage_name()), ["/srv/vm"; 3]);
     }
 
     #[test]
     fn a_disk_that_only_qemu_can_open_fails_only_without_its_server() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let servers = vec![("127.0.0.1".to_owned(), server.local_addr().unwrap().port())];
-        let disk = Place::Remote(NetworkDisk {
+        let disk = StorageLocation::Network(NetworkDisk {
             storage_label: String::new(),
             servers,
             image_options: None,
             secret: None,
         });
-        assert_eq!(disk.read(false), Answer::Unknown);
+        assert_eq!(disk.read(false), StorageReading::Unknown);
         drop(server);
-        assert!(matches!(disk.read(false), Answer::Failed(_)));
+        assert!(matches!(disk.read(false), StorageReading::Failed(_)));
     }
 
     #[test]

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use disks::{Disks, Used};
+use disks::{DiskMonitor, UsedStorage};
 use nix::net::if_::if_nametoindex;
 use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk, HostRequirement};
 use palisade_libvirt::network;
 use palisade_os::file;
 use palisade_os::sync::lock;
-use reading::Place;
+use reading::StorageLocation;
 
-use crate::images::Image;
-use crate::libvirt::{Failure, virsh};
+use crate::image_staleness::DiskImage;
+use crate::libvirt::{VirshError, virsh};
 
 /// For so long an answer of libvirt is used for all guests. A refusal is asked again sooner, so that a repair counts soon.
 const ANSWER_LASTS: Duration = Duration::from_secs(30);
@@ -27,31 +27,31 @@ const REFUSAL_LASTS: Duration = Duration::from_secs(5);
 /// A hook of libvirt may make a device or a bridge just before the start.
 const HOOKS: [&str; 2] = ["/etc/libvirt/hooks/qemu", "/etc/libvirt/hooks/qemu.d"];
 
-type Answer = Result<String, Failure>;
+type Answer = Result<String, VirshError>;
 type Remembered = Option<(Instant, Answer)>;
 
 /// What the guests of this host have in common.
 #[derive(Default)]
-pub(crate) struct Host {
+pub(crate) struct GuestHost {
     /// Each question has a lock of its own, so a pool that hangs holds up only the guests that ask for it.
     answers: Mutex<BTreeMap<String, Arc<Mutex<Remembered>>>>,
     /// The raw images of each guest. The guest itself writes their first bytes, so these say nothing about a backing file.
     raw_images: Mutex<BTreeMap<String, Vec<PathBuf>>>,
-    pub(crate) disks: Disks,
+    pub(crate) disks: DiskMonitor,
 }
 
 /// Why a guest cannot start here.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Obstacle {
-    pub(crate) why: String,
+pub(crate) struct StartObstacle {
+    pub(crate) reason: String,
     /// It is a disk that the guest writes to.
-    pub(crate) is_storage: bool,
+    pub(crate) is_writable_disk: bool,
 }
 
-impl Host {
+impl GuestHost {
     /// For a program that reads the disks regularly.
-    pub(crate) fn following_disks() -> Self {
-        Self { disks: Disks::followed(), ..Self::default() }
+    pub(crate) fn with_disk_polling() -> Self {
+        Self { disks: DiskMonitor::with_polling(), ..Self::default() }
     }
 
     fn remembered(&self, question: &str, ask: impl FnOnce() -> Answer) -> Answer {
@@ -74,7 +74,7 @@ impl Host {
     }
 
     /// The file or device of a disk. `None`: it has none.
-    pub(crate) fn path_of(&self, source: &DiskSource) -> Result<Option<PathBuf>, Failure> {
+    pub(crate) fn path_of(&self, source: &DiskSource) -> Result<Option<PathBuf>, VirshError> {
         match source {
             DiskSource::File(path) | DiskSource::Device(path) => Ok(Some(path.clone())),
             DiskSource::Volume { pool, volume } => {
@@ -90,14 +90,14 @@ impl Host {
     }
 
     /// The image files that a guest writes to, each with its disk.
-    pub(crate) fn images<'a>(&self, guest: &'a GuestDefinition) -> Vec<(&'a GuestDisk, Image)> {
+    pub(crate) fn images<'a>(&self, guest: &'a GuestDefinition) -> Vec<(&'a GuestDisk, DiskImage)> {
         let written = guest.disks.iter().filter(|disk| disk.is_writable);
         let paths = written.filter_map(|disk| Some((disk, self.path_of(&disk.source).ok()??)));
         let files = paths.filter(|(disk, path)| {
             !matches!(disk.source, DiskSource::Device(_)) && !path.starts_with("/dev")
         });
         let images: Vec<_> =
-            files.map(|(disk, path)| (disk, Image { path, is_qcow2: disk.format == "qcow2" })).collect();
+            files.map(|(disk, path)| (disk, DiskImage { path, is_qcow2: disk.format == "qcow2" })).collect();
         let raw =
             images.iter().filter(|(_, image)| !image.is_qcow2).map(|(_, image)| image.path.clone()).collect();
         lock(&self.raw_images).insert(guest.name.clone(), raw);
@@ -110,7 +110,11 @@ impl Host {
 
     /// All that this host lacks of what a trial start leaves out, the disks first. If the guest `gets_disks_later`, an earlier part may also
     /// provide files and interfaces.
-    pub(crate) fn obstacle(&self, guest: &GuestDefinition, gets_disks_later: bool) -> Option<Obstacle> {
+    pub(crate) fn start_obstacle(
+        &self,
+        guest: &GuestDefinition,
+        gets_disks_later: bool,
+    ) -> Option<StartObstacle> {
         note_interfaces(guest);
         let gets_devices_later = gets_disks_later || has_hook();
         let missing =
@@ -133,7 +137,7 @@ impl Host {
             HostRequirement::Network(name) => {
                 let is_active = |active: Answer| {
                     active.and_then(|all| {
-                        all.lines().any(|one| one == name).then(String::new).ok_or(Failure::Refused(all))
+                        all.lines().any(|one| one == name).then(String::new).ok_or(VirshError::Refused(all))
                     })
                 };
                 refusal(self.remembered(&format!("network {name}"), || is_active(virsh(&["net-list", "--name"]))))
@@ -155,18 +159,19 @@ impl Host {
             .map(|(_, why)| why)
             .chain(guest.requirements.iter().filter_map(lacks))
             .chain(lacks_tpm());
-        all.reduce(|all, why| format!("{all}. Also, {why}")).map(|why| Obstacle { why, is_storage })
+        all.reduce(|all, why| format!("{all}. Also, {why}"))
+            .map(|why| StartObstacle { reason: why, is_writable_disk: is_storage })
     }
 
     /// The disk itself, and then its backing files.
-    fn places_of(&self, disk: &GuestDisk) -> Result<Vec<Place>, Failure> {
+    fn places_of(&self, disk: &GuestDisk) -> Result<Vec<StorageLocation>, VirshError> {
         // The volume of a pool on Ceph has a name instead of a path.
         let Some(path) = self.path_of(&disk.source)?.filter(|path| path.is_absolute()) else {
-            return Ok(disk.network_disk.clone().map(Place::Remote).into_iter().collect());
+            return Ok(disk.network_disk.clone().map(StorageLocation::Network).into_iter().collect());
         };
-        let backing =
-            Image { is_qcow2: disk.format == "qcow2" && path.is_file(), path: path.clone() }.chain();
-        Ok([path].into_iter().chain(backing).map(Place::Path).collect())
+        let backing = DiskImage { is_qcow2: disk.format == "qcow2" && path.is_file(), path: path.clone() }
+            .backing_chain();
+        Ok([path].into_iter().chain(backing).map(StorageLocation::Path).collect())
     }
 
     /// The disks that this host cannot read, the written ones first. All are read regularly from now on.
@@ -190,16 +195,21 @@ impl Host {
                     continue;
                 }
             };
-            let used =
-                |(at, place)| Used { place, disk: Some((*disk).clone()), is_backing: at > 0, comes_later };
-            let used: Vec<Used> = places.into_iter().enumerate().map(used).collect();
+            let used = |(at, place)| UsedStorage {
+                location: place,
+                disk: Some((*disk).clone()),
+                is_backing_file: at > 0,
+                is_created_by_hook: comes_later,
+            };
+            let used: Vec<UsedStorage> = places.into_iter().enumerate().map(used).collect();
             self.disks.watch(
                 &guest.name,
                 |old| old.disk.as_ref().is_some_and(|old| old.target == *target),
                 used.clone(),
             );
-            let why =
-                used.iter().find_map(|used| used.obstacle(&guest.name, &self.disks.answer(&used.place)));
+            let why = used
+                .iter()
+                .find_map(|used| used.start_obstacle(&guest.name, &self.disks.last_reading(&used.location)));
             unreadable.extend(why.map(|why| (*disk, why)));
         }
         let is_gone = |old: &GuestDisk| disks.iter().all(|disk| disk.target != old.target);
@@ -208,43 +218,49 @@ impl Host {
     }
 
     /// Lets the disks of a running guest be read before its state is, whose storage may hang.
-    pub(crate) fn watch_running(&self, domain: &str) {
+    pub(crate) fn watch_running_disks(&self, domain: &str) {
         let disks = crate::libvirt::running_definition(domain).into_iter().flat_map(|guest| guest.disks);
         let used = disks.filter(|disk| disk.is_writable).filter_map(|disk| {
             let place = match &disk.source {
-                DiskSource::File(path) | DiskSource::Device(path) => Place::Path(path.clone()),
+                DiskSource::File(path) | DiskSource::Device(path) => StorageLocation::Path(path.clone()),
                 DiskSource::Network(_) | DiskSource::Volume { .. } | DiskSource::Empty => {
-                    Place::Remote(disk.network_disk.clone()?)
+                    StorageLocation::Network(disk.network_disk.clone()?)
                 }
             };
             let comes_later = matches!(disk.source, DiskSource::Device(_)) && has_hook();
-            Some(Used { place, disk: Some(disk), is_backing: false, comes_later })
+            Some(UsedStorage {
+                location: place,
+                disk: Some(disk),
+                is_backing_file: false,
+                is_created_by_hook: comes_later,
+            })
         });
         self.disks.watch(domain, |_| false, used.collect());
     }
 
     /// Reads the images and devices that a guest writes to now. Returns why one of them cannot be read.
-    pub(crate) fn read_disks(&self, domain: &str) -> Option<String> {
-        let all = self.disks.answers_of(domain).into_iter().map(|(used, _)| used);
+    pub(crate) fn find_unreadable_disk(&self, domain: &str) -> Option<String> {
+        let all = self.disks.guest_readings(domain).into_iter().map(|(used, _)| used);
         let mut local = all.filter(|used| {
-            matches!(used.place, Place::Path(_)) && used.disk.as_ref().is_some_and(|disk| disk.is_writable)
+            matches!(used.location, StorageLocation::Path(_))
+                && used.disk.as_ref().is_some_and(|disk| disk.is_writable)
         });
-        local.find_map(|used| used.obstacle(domain, &self.disks.read(&used.place).0))
+        local.find_map(|used| used.start_obstacle(domain, &self.disks.read(&used.location).0))
     }
 
     /// The bytes of each device that a guest writes to, at its last reading.
     pub(crate) fn device_sizes(&self, domain: &str) -> BTreeMap<String, u64> {
-        let size = |(used, answer): (Used, _)| {
-            let reading::Answer::Device(bytes) = answer else { return None };
+        let size = |(used, answer): (UsedStorage, _)| {
+            let reading::StorageReading::DeviceSize(bytes) = answer else { return None };
             used.disk
-                .filter(|disk| disk.is_writable && !used.is_backing)
+                .filter(|disk| disk.is_writable && !used.is_backing_file)
                 .map(|disk| (disk.source.to_string(), bytes))
         };
-        self.disks.answers_of(domain).into_iter().filter_map(size).collect()
+        self.disks.guest_readings(domain).into_iter().filter_map(size).collect()
     }
 
     /// Why the guest has to wait for the lock on one of its images.
-    pub(crate) fn lock(&self, guest: &GuestDefinition) -> Option<String> {
+    pub(crate) fn image_lock_conflict(&self, guest: &GuestDefinition) -> Option<String> {
         // Several guests may write to a shared disk.
         let mut own = self
             .images(guest)
@@ -259,24 +275,25 @@ impl Host {
     }
 }
 
-impl Used {
+impl UsedStorage {
     /// Why this answer keeps the guest from starting, with the way out.
-    pub(crate) fn obstacle(&self, domain: &str, answer: &reading::Answer) -> Option<String> {
-        let is_missing = *answer == reading::Answer::Missing;
-        let (place, why) = (&self.place, answer.fault().filter(|_| !(is_missing && self.comes_later))?);
+    pub(crate) fn start_obstacle(&self, domain: &str, answer: &reading::StorageReading) -> Option<String> {
+        let is_missing = *answer == reading::StorageReading::Missing;
+        let (place, why) =
+            (&self.location, answer.fault().filter(|_| !(is_missing && self.is_created_by_hook))?);
         let Some(GuestDisk { target, is_writable: is_written, .. }) = &self.disk else {
             return Some(format!("its saved state {place} {why}. Check its storage"));
         };
         let way_out = match () {
             () if !is_missing => "Check its storage".to_owned(),
-            () if self.is_backing => "Mount its storage, or copy it".to_owned(),
+            () if self.is_backing_file => "Mount its storage, or copy it".to_owned(),
             () if *is_written => format!(
                 "Mount its storage. If the guest was deleted, run `palisade guest remove {}`",
                 palisade_libvirt::quote_for_shell(domain)
             ),
             () => "Copy it to this host, or eject it".to_owned(),
         };
-        Some(match self.is_backing {
+        Some(match self.is_backing_file {
             true => format!("the backing file {place} of its disk {target} {why}. {way_out}"),
             false => format!("its disk {target}, {place}, {why}. {way_out}"),
         })
@@ -290,8 +307,8 @@ fn has_hook() -> bool {
 
 fn refusal(answer: Answer) -> Option<String> {
     match answer {
-        Err(Failure::Refused(why)) => Some(why),
-        Ok(_) | Err(Failure::Silent(_)) => None,
+        Err(VirshError::Refused(why)) => Some(why),
+        Ok(_) | Err(VirshError::NoAnswer(_)) => None,
     }
 }
 
@@ -346,11 +363,11 @@ mod tests {
 
     #[test]
     fn a_question_that_hangs_holds_up_no_other_one() {
-        let (host, (asks, is_asked), (answers, answered)) = (&Host::default(), channel(), channel());
+        let (host, (asks, is_asked), (answers, answered)) = (&GuestHost::default(), channel(), channel());
         std::thread::scope(|threads| {
             let hangs = move || {
                 asks.send(()).unwrap();
-                answered.recv_timeout(ANSWER_LASTS).map_err(|error| Failure::Silent(error.to_string()))
+                answered.recv_timeout(ANSWER_LASTS).map_err(|error| VirshError::NoAnswer(error.to_string()))
             };
             let hanging = threads.spawn(move || host.remembered("pool on NFS", hangs));
             is_asked.recv().unwrap();

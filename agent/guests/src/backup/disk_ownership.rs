@@ -10,29 +10,31 @@ use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 use palisade_libvirt::{DEFINITIONS_FOLDER, STATUS_FOLDER};
 use palisade_os::file;
 
-use super::devices::{is_image_for, present};
-use crate::custody::{Custody, Saved};
+use super::devices::{is_restore_image, read_current_state};
+use crate::custody::{GuestCustody, SavedGuestState};
 use crate::libvirt::Domain;
-use crate::needs::Host;
-use crate::state::{LocalGuestState, OWN, RestoredOn, State, is_standby};
+use crate::requirements::GuestHost;
+use crate::state::{GuestState, LOCAL_STATE_FOLDER, LocalGuestState, RestoredOnHost, is_standby_volume};
 
 /// Checks a device before the host `me` restores onto it. A guest without a state is on a rebuilt cluster.
 ///
 /// # Errors
 /// The device is not a disk of this guest.
-pub fn check_device(me: &str, guest: GuestSpec, device: &Path) -> Result<(), String> {
-    let custody = Custody::new(me, guest, std::sync::Arc::default());
-    let Some(folder) = custody.own.place().map(|place| PathBuf::from(place.folder)) else { return Ok(()) };
-    let state = match present(&custody.own) {
+pub fn check_device_belongs_to_guest(me: &str, guest: GuestSpec, device: &Path) -> Result<(), String> {
+    let custody = GuestCustody::new(me, guest, std::sync::Arc::default());
+    let Some(folder) = custody.local_state.state_location().map(|place| PathBuf::from(place.folder)) else {
+        return Ok(());
+    };
+    let state = match read_current_state(&custody.local_state) {
         Ok(Some(state)) => state,
         // The volumes are lost. The command compares the device with those that it makes.
-        Err(_) if is_standby(&folder) => return Ok(()),
+        Err(_) if is_standby_volume(&folder) => return Ok(()),
         unread => return unread.map(drop),
     };
     let (name, mut definition) = (&custody.guest.domain, state.definition()?);
     let path_of =
         |disk: &GuestDisk| custody.host.path_of(&disk.source).ok().flatten().filter(|_| disk.is_writable);
-    let is_it = |path: PathBuf| path == device || is_image_for(name, device, &path);
+    let is_it = |path: PathBuf| path == device || is_restore_image(name, device, &path);
     definition.disks.retain(|disk| path_of(disk).is_some_and(is_it));
     let disk = definition.disks.first_mut().ok_or_else(|| {
         format!(
@@ -47,10 +49,10 @@ pub fn check_device(me: &str, guest: GuestSpec, device: &Path) -> Result<(), Str
     if path_of(disk).is_some_and(|path| path != device) {
         disk.source = DiskSource::Device(device.to_owned());
     }
-    let restored_on = state.restored_on.map(|on| RestoredOn { has_devices: false, ..on });
-    let saved = Saved { folder, state: State { restored_on, ..state } };
+    let restored_on = state.restored_on.map(|on| RestoredOnHost { needs_move_to_devices: false, ..on });
+    let saved = SavedGuestState { folder, state: GuestState { restored_on, ..state } };
     custody
-        .other_disk(&definition, &saved)
+        .disk_mismatch(&definition, &saved)
         .map_or(Ok(()), |why| Err(format!("{name} cannot be restored on this host: {why}")))
 }
 
@@ -58,14 +60,14 @@ pub fn check_device(me: &str, guest: GuestSpec, device: &Path) -> Result<(), Str
 ///
 /// # Errors
 /// Another guest has one of them, or libvirt does not answer.
-pub fn check_other_guests(name: &str, paths: &[PathBuf]) -> Result<(), String> {
-    let host = Host::default();
+pub fn check_unused_by_other_guests(name: &str, paths: &[PathBuf]) -> Result<(), String> {
+    let host = GuestHost::default();
     let uses = |guest: &GuestDefinition, path: &Path| {
         let mut disks = guest.disks.iter().filter_map(|disk| host.path_of(&disk.source).ok()?);
         disks.any(|disk| file_or_device(&disk) == file_or_device(path))
     };
     // A state that cannot be read has an alarm, and must not prevent the restore of each other guest.
-    let saved = |name: &str| present(&LocalGuestState::of(name)).ok()??.definition().ok();
+    let saved = |name: &str| read_current_state(&LocalGuestState::for_domain(name)).ok()??.definition().ok();
     let own = saved(name);
     // A path that cannot be examined may be a disk.
     let is_in_doubt = |path: &&PathBuf| {
@@ -75,7 +77,8 @@ pub fn check_other_guests(name: &str, paths: &[PathBuf]) -> Result<(), String> {
     };
     let in_doubt: Vec<&PathBuf> = paths.iter().filter(is_in_doubt).collect();
     for other in known_guests()?.iter().filter(|other| *other != name && !in_doubt.is_empty()) {
-        let in_libvirt = Domain::read(other)?.into_iter().flat_map(|domain| [domain.lasting, domain.running]);
+        let in_libvirt =
+            Domain::read(other)?.into_iter().flat_map(|domain| [domain.persistent, domain.running]);
         for guest in in_libvirt.chain([saved(other)]).flatten() {
             if let Some(path) = in_doubt.iter().find(|path| uses(&guest, path)) {
                 return Err(format!(
@@ -100,7 +103,8 @@ fn file_or_device(path: &Path) -> Option<(u64, Option<u64>)> {
 
 fn known_guests() -> Result<BTreeSet<String>, String> {
     let mut all = BTreeSet::new();
-    for (folder, suffix) in [(DEFINITIONS_FOLDER, ".xml"), (STATUS_FOLDER, ".xml"), (OWN, "")] {
+    for (folder, suffix) in [(DEFINITIONS_FOLDER, ".xml"), (STATUS_FOLDER, ".xml"), (LOCAL_STATE_FOLDER, "")]
+    {
         all.extend(
             file::list_names(Path::new(folder))?
                 .iter()

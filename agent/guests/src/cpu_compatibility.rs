@@ -12,11 +12,11 @@ use palisade_os::program::{self, TimeLimit};
 const VIRSH_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(45));
 
 /// What a processor lacks, by the name of each guest that it does not fit.
-pub type Misfits = BTreeMap<String, String>;
+pub type CpuMismatches = BTreeMap<String, String>;
 
 /// The libvirt of another host, as a live migration reaches it. Without a terminal, ssh asks for no password.
 #[must_use]
-pub fn uri_of(host: &str) -> String {
+pub fn libvirt_uri(host: &str) -> String {
     format!("qemu+ssh://{host}/system?no_tty=1")
 }
 
@@ -24,8 +24,8 @@ pub fn uri_of(host: &str) -> String {
 ///
 /// # Errors
 /// A libvirt does not answer, or cannot compare its processor.
-pub fn misfits(from: &str, to: &str, guests: &[String]) -> Result<Misfits, String> {
-    let mut misfits = Misfits::new();
+pub fn find_cpu_mismatches(from: &str, to: &str, guests: &[String]) -> Result<CpuMismatches, String> {
+    let mut misfits = CpuMismatches::new();
     for (GuestProcessor { hypervisor_args: hypervisor, xml }, names) in running(from, guests)? {
         let xml = xml.map_or_else(|| of_host(from, &hypervisor), Ok)?;
         let Some(why) = lacks(to, &hypervisor, &xml)? else { continue };
@@ -66,7 +66,7 @@ fn of_host(uri: &str, hypervisor: &[String]) -> Result<String, String> {
 /// What the processor at `uri` lacks of the one that `xml` describes.
 fn lacks(uri: &str, hypervisor: &[String], xml: &str) -> Result<Option<String>, String> {
     let scratch = crate::scratch_file("cpu.xml");
-    let file = crate::libvirt::written(&scratch, xml)?;
+    let file = crate::libvirt::write_scratch_file(&scratch, xml)?;
     let compared = virsh(uri, &["hypervisor-cpu-compare", "--error", "--file", &file], hypervisor);
     // The next boot removes it otherwise.
     drop(PrivateFiles.remove(&scratch));

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 use serde::{Deserialize, Serialize};
 
-use super::blank::NewBlocks;
-use super::{Layout, Volume, host};
+use super::unused_blocks::UnusedBlocks;
+use super::{DrbdLayout, DrbdVolume, host};
 use crate::libvirt::{self, Domain};
 use crate::with_path;
 
@@ -25,12 +25,16 @@ pub struct GuestFacts {
     /// The disks that it writes to.
     pub disks: Vec<DiskFacts>,
     /// The names of all its disks and drives.
-    pub drives: Vec<String>,
+    #[serde(rename = "drives")]
+    pub all_drive_names: Vec<String>,
     /// Why its disks cannot be moved now, with the way out.
-    pub objection: Option<String>,
+    #[serde(rename = "objection")]
+    pub disk_move_obstacle: Option<String>,
     /// Whether devices of the host are passed through, so that it cannot migrate.
-    pub is_tied: bool,
-    pub(super) variables_bytes: u64,
+    #[serde(rename = "is_tied")]
+    pub has_passthrough_devices: bool,
+    #[serde(rename = "variables_bytes")]
+    pub(super) uefi_variables_bytes: u64,
 }
 
 /// One disk.
@@ -41,20 +45,24 @@ pub struct DiskFacts {
     /// Where it is, for people.
     pub source: String,
     /// The number of the DRBD device that it is, under whichever path.
-    pub minor: Option<u32>,
+    #[serde(rename = "minor")]
+    pub drbd_minor: Option<u32>,
     /// Its size, as the guest sees it.
     pub bytes: u64,
 }
 
 /// How far the disks are copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct DiskCopyProgress {
     /// In bytes.
-    pub done: u64,
+    #[serde(rename = "done")]
+    pub copied_bytes: u64,
     /// In bytes. It grows while the guest writes.
-    pub total: u64,
+    #[serde(rename = "total")]
+    pub total_bytes: u64,
     /// The guest uses the new disks, and so does its definition for the next start.
-    pub has_ended: bool,
+    #[serde(rename = "has_ended")]
+    pub has_switched_disks: bool,
 }
 
 /// A guest, and its definition as it runs.
@@ -71,7 +79,7 @@ fn number(answer: &str, name: &str) -> Option<u64> {
 }
 
 fn capacity(domain: &Domain, disk: &str) -> Result<u64, String> {
-    palisade_libvirt::parse_disk_capacity(&domain.order(&["domblkinfo", "--device", disk])?)
+    palisade_libvirt::parse_disk_capacity(&domain.run_virsh(&["domblkinfo", "--device", disk])?)
         .ok_or_else(|| format!("libvirt does not tell the size of disk {disk}"))
 }
 
@@ -83,8 +91,8 @@ fn minor_of(source: &DiskSource) -> Option<u32> {
 }
 
 /// Each disk of a guest that is on one of these volumes, or in the file to which that volume has moved: its present name, and that file.
-pub fn places_of(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(String, PathBuf)>, String> {
-    let guest = Domain::read(name)?.and_then(|domain| domain.running.or(domain.lasting));
+pub fn disk_destinations(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(String, PathBuf)>, String> {
+    let guest = Domain::read(name)?.and_then(|domain| domain.running.or(domain.persistent));
     let place = |disk: &GuestDisk| {
         let is_it = |(minor, file): &&(u32, PathBuf)| {
             minor_of(&disk.source) == Some(*minor) || disk.source == DiskSource::File(file.clone())
@@ -100,14 +108,14 @@ pub fn places_of(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(String, Pa
 }
 
 /// Reads the running guest with this name.
-pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
+pub fn read_guest_facts(name: &str) -> Result<GuestFacts, String> {
     let (domain, guest) = running(name)?;
     let written = || guest.disks.iter().filter(|disk| disk.is_writable && disk.source != DiskSource::Empty);
     let facts = |disk: &GuestDisk| {
         Ok(DiskFacts {
             name: disk.target.clone(),
             source: disk.source.to_string(),
-            minor: minor_of(&disk.source),
+            drbd_minor: minor_of(&disk.source),
             bytes: capacity(&domain, &disk.target)?,
         })
     };
@@ -119,9 +127,9 @@ pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
     });
     let objections = [
         (written().next().is_none(), "it has no disk that it writes to. Run the command without --copy"),
-        (domain.lasting.is_none(), "libvirt forgets it when it stops. Define it with `virsh define`"),
+        (domain.persistent.is_none(), "libvirt forgets it when it stops. Define it with `virsh define`"),
         (
-            domain.lasting.as_ref().is_some_and(|next| !next.has_same_disks(&guest)),
+            domain.persistent.as_ref().is_some_and(|next| !next.has_same_disks(&guest)),
             "it gets other disks at its next start. Shut it down and start it first",
         ),
         (
@@ -132,11 +140,11 @@ pub fn guest_facts(name: &str) -> Result<GuestFacts, String> {
     Ok(GuestFacts {
         name: name.to_owned(),
         disks: written().map(facts).collect::<Result<_, String>>()?,
-        drives: guest.disks.iter().map(|disk| disk.target.clone()).collect(),
-        objection: special
+        all_drive_names: guest.disks.iter().map(|disk| disk.target.clone()).collect(),
+        disk_move_obstacle: special
             .or_else(|| objections.into_iter().find_map(|(stands, why)| stands.then(|| why.to_owned()))),
-        is_tied: guest.passthrough_device_count() > 0,
-        variables_bytes: libvirt::variables_of(&guest)
+        has_passthrough_devices: guest.passthrough_device_count() > 0,
+        uefi_variables_bytes: libvirt::nvram_file(&guest)
             .and_then(|path| fs::metadata(path).ok())
             .map_or(0, |file| file.len()),
         uuid: domain.uuid.to_string(),
@@ -161,12 +169,16 @@ fn elsewhere<'a>(
 /// gets one. Otherwise its job has failed.
 ///
 /// libvirt does the work, and goes on with it if the command ends. Until the switch, the guest does not wait for the new disks.
-pub fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Progress, String> {
+pub fn copy_disks(
+    name: &str,
+    places: &[(String, PathBuf)],
+    begins: bool,
+) -> Result<DiskCopyProgress, String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
-    if domain.lasting.as_ref().is_some_and(|_| {
-        domain.lasting.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
+    if domain.persistent.as_ref().is_some_and(|_| {
+        domain.persistent.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
     }) {
-        return Ok(Progress { has_ended: true, ..Progress::default() });
+        return Ok(DiskCopyProgress { has_switched_disks: true, ..DiskCopyProgress::default() });
     }
     let guest = domain
         .running
@@ -177,7 +189,7 @@ pub fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Pr
             "{name} uses its new disks, but its next start would not. Write them into its definition with `virsh edit {name}`"
         ));
     }
-    let (mut progress, mut is_ready) = (Progress::default(), true);
+    let (mut progress, mut is_ready) = (DiskCopyProgress::default(), true);
     for (disk, place) in elsewhere(guest, places) {
         let (target, path) = (disk.target.as_str(), place.display().to_string());
         is_ready &= disk.copy_destination.as_ref().is_some_and(|(_, is_ready)| *is_ready);
@@ -189,9 +201,9 @@ pub fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Pr
                 ));
             }
             Some(_) => {
-                let job = domain.order(&["blockjob", "--raw", "--path", target])?;
-                progress.done += number(&job, "cur=").unwrap_or(0);
-                progress.total += number(&job, "end=").unwrap_or(0);
+                let job = domain.run_virsh(&["blockjob", "--raw", "--path", target])?;
+                progress.copied_bytes += number(&job, "cur=").unwrap_or(0);
+                progress.total_bytes += number(&job, "end=").unwrap_or(0);
             }
             None if begins => {
                 let kind: &[&str] =
@@ -221,22 +233,22 @@ pub fn copy(name: &str, places: &[(String, PathBuf)], begins: bool) -> Result<Pr
 struct Offered<'a> {
     domain: Domain,
     number: usize,
-    volume: &'a Volume,
+    volume: &'a DrbdVolume,
     /// The guest's name for the disk, and the size that it sees. `None`: the disk is not attached.
     attached: Option<(String, u64)>,
 }
 
 impl<'a> Offered<'a> {
-    fn read(layout: &'a Layout, disk: &str) -> Result<Self, String> {
+    fn read(layout: &'a DrbdLayout, disk: &str) -> Result<Self, String> {
         let (domain, guest) = running(layout.domain())?;
         let mut volumes = layout.volumes.iter().enumerate();
         let (number, volume) =
             volumes.find(|(_, volume)| volume.disk == disk).ok_or("the layout has no such disk")?;
         let number_of = |path: &Path| fs::metadata(path).map(|file| file.rdev());
         let own = number_of(&volume.device()).map_err(with_path(&volume.device()))?;
-        let is_unused = layout.unused.as_deref() == Some(disk);
+        let is_unused = layout.unattached_disk.as_deref() == Some(disk);
         let is_volume = |path: &Path| number_of(path).is_ok_and(|other| other == own);
-        let name = attached_as(disk, is_unused, &guest, domain.lasting.as_ref(), is_volume)?;
+        let name = attached_as(disk, is_unused, &guest, domain.persistent.as_ref(), is_volume)?;
         let attached =
             name.map(|name| capacity(&domain, name).map(|seen| (name.to_owned(), seen))).transpose()?;
         Ok(Self { domain, number, volume, attached })
@@ -245,20 +257,20 @@ impl<'a> Offered<'a> {
 
 /// Zeroes the blocks of a disk that the guest is about to get. That makes them equal on both hosts, and keeps the data of earlier volumes from
 /// the guest.
-pub fn zero_new_blocks(layout: &Layout, disk: &str) -> Result<(), String> {
+pub fn zero_new_blocks(layout: &DrbdLayout, disk: &str) -> Result<(), String> {
     let Offered { number, volume, attached, .. } = Offered::read(layout, disk)?;
     let device = volume.device();
-    host::adm(layout, &["primary"], Some(number))?;
+    host::run_drbdadm(layout, &["primary"], Some(number))?;
     if File::open(&device).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(with_path(&device))?
         < volume.bytes
     {
-        host::adm(layout, &["--", "--assume-clean", "resize"], Some(number))?;
+        host::run_drbdadm(layout, &["--", "--assume-clean", "resize"], Some(number))?;
     }
-    NewBlocks::find(layout, volume, attached.map(|(_, seen)| seen)).map_or(Ok(()), NewBlocks::zero)
+    UnusedBlocks::find(layout, volume, attached.map(|(_, seen)| seen)).map_or(Ok(()), UnusedBlocks::zero)
 }
 
 /// Gives the running guest the size of this disk in the layout, or the whole disk if it is new. Returns the disk's name in the guest.
-pub fn offer(layout: &Layout, disk: &str) -> Result<String, String> {
+pub fn attach_or_resize(layout: &DrbdLayout, disk: &str) -> Result<String, String> {
     let Offered { domain, volume, attached, .. } = Offered::read(layout, disk)?;
     let (path, size) = (volume.device().display().to_string(), format!("{}B", volume.bytes));
     let attach = ["attach-disk", "--persistent", "--sourcetype=block", "--subdriver=raw", "--cache=none"];
@@ -312,10 +324,10 @@ fn attached_as<'a>(
 }
 
 /// Starts the guest with this name in libvirt.
-pub fn start(name: &str) -> Result<(), String> {
+pub fn start_guest(name: &str) -> Result<(), String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     if domain.running.is_none() {
-        domain.order(&["start"])?;
+        domain.run_virsh(&["start"])?;
     }
     running(name).map(drop)
 }

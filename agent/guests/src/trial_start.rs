@@ -16,7 +16,7 @@ use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::wait;
 use ring::digest::{SHA256, digest};
 
-use crate::libvirt::{self, Failure};
+use crate::libvirt::{self, VirshError};
 
 const RESULTS: &str = "/run/palisade/guest-trials";
 /// A change of one of these repeats the trials.
@@ -36,17 +36,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FLASH_BYTES: u64 = if cfg!(target_arch = "aarch64") { 64 << 20 } else { 128 << 10 };
 
 /// `Some`: libvirt's reason against the start.
-pub(crate) type Doubt = Option<String>;
+pub(crate) type TrialFailure = Option<String>;
 
 /// The trial of one definition on this host as it is now.
-pub(crate) struct Attempt {
+pub(crate) struct TrialStart {
     trial: TrialStartDefinition,
     result: PathBuf,
 }
 
-impl Attempt {
-    pub(crate) fn of(guest: &GuestDefinition) -> Option<Self> {
-        let trial = TrialStartDefinition::from_guest_xml(&guest.xml, Path::new(libvirt::VARIABLES))?;
+impl TrialStart {
+    pub(crate) fn for_definition(guest: &GuestDefinition) -> Option<Self> {
+        let trial = TrialStartDefinition::from_guest_xml(&guest.xml, Path::new(libvirt::NVRAM_FOLDER))?;
         let changed = OF_HOST.map(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
         let folders: Vec<bool> =
             trial.created_files.iter().map(|file| file.parent().is_some_and(Path::is_dir)).collect();
@@ -64,13 +64,13 @@ impl Attempt {
     }
 
     /// `None`: the trial is due.
-    pub(crate) fn known(&self) -> Option<Doubt> {
+    pub(crate) fn cached_result(&self) -> Option<TrialFailure> {
         let doubt = Some(fs::read_to_string(&self.result).ok()?).filter(|why| !why.is_empty());
         (age(&self.result)? < if doubt.is_some() { FAILURE_LASTS } else { SUCCESS_LASTS }).then_some(doubt)
     }
 
     /// `None`: libvirt has not answered, or another trial is under way and the caller does not `wait` for it.
-    pub(crate) fn run(&self, waits: bool) -> Option<Doubt> {
+    pub(crate) fn run(&self, waits: bool) -> Option<TrialFailure> {
         let folder = Path::new(RESULTS);
         let turn = DirBuilder::new()
             .recursive(true)
@@ -85,7 +85,7 @@ impl Attempt {
         }
         let has_ended = || wait::until_true(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(DOMAIN_NAME));
         has_ended().then_some(())?;
-        let xml = libvirt::written(&folder.join("trial.xml"), &self.trial.xml).ok()?;
+        let xml = libvirt::write_scratch_file(&folder.join("trial.xml"), &self.trial.xml).ok()?;
         if let Some(variables) = &self.trial.uefi_variables {
             drop(File::create(variables).and_then(|file| file.set_len(FLASH_BYTES)));
         }
@@ -104,8 +104,8 @@ impl Attempt {
             .for_each(|path| drop(PrivateFiles.remove(&path)));
         let doubt = match created {
             Ok(_) => None,
-            Err(Failure::Silent(_)) => return None,
-            Err(Failure::Refused(why)) => Some(format!("a trial start has failed: {}", reason(&why))),
+            Err(VirshError::NoAnswer(_)) => return None,
+            Err(VirshError::Refused(why)) => Some(format!("a trial start has failed: {}", reason(&why))),
         };
         drop(file::replace(
             &self.result,

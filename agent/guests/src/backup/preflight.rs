@@ -5,26 +5,30 @@ use std::path::{Path, PathBuf};
 use palisade_client::guests::GuestSpec;
 use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 
-use super::devices::present;
-use crate::libvirt::Failure;
-use crate::needs::Host;
-use crate::state::{BESIDE_DISKS, LocalGuestState, State};
+use super::devices::read_current_state;
+use crate::libvirt::VirshError;
+use crate::requirements::GuestHost;
+use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER};
 
 /// SAFE-14: checks a backup from a repository without a password. Its `state` and its `paths` count only if a host has sealed them, or if
 /// the guest has the same ones now.
 ///
 /// # Errors
 /// What only the repository says.
-pub fn check_origin(guest: &GuestSpec, state: Option<&[u8]>, paths: &[&Path]) -> Result<(), String> {
+pub fn check_backup_authenticity(
+    guest: &GuestSpec,
+    state: Option<&[u8]>,
+    paths: &[&Path],
+) -> Result<(), String> {
     let name = &guest.domain;
-    let own = LocalGuestState::of(name);
+    let own = LocalGuestState::for_domain(name);
     // A damaged state is a reason for a restore, and only fails to vouch for the backup.
-    let now = present(&own).unwrap_or_default().map(|state| state.definition);
+    let now = read_current_state(&own).unwrap_or_default().map(|state| state.definition);
     let in_file = guest.xml.as_deref().map(palisade_os::file::read_text_or_empty).transpose()?;
     let mut known: Vec<GuestDefinition> =
         now.iter().chain(&in_file).filter_map(|xml| GuestDefinition::parse(xml).ok()).collect();
     if let Some(bytes) = state {
-        let saved = State::decode(bytes)?.definition()?;
+        let saved = GuestState::decode(bytes)?.definition()?;
         if own.is_sealed(bytes) {
             known.push(saved);
         } else if guest.xml.is_none()
@@ -36,13 +40,13 @@ pub fn check_origin(guest: &GuestSpec, state: Option<&[u8]>, paths: &[&Path]) ->
         }
     }
     let disks = known.iter().flat_map(|known| &known.disks).filter(|disk| disk.is_writable);
-    let mut places: Vec<PathBuf> = vec![own.unshared()];
+    let mut places: Vec<PathBuf> = vec![own.unshared_state_folder()];
     for disk in disks {
         let DiskSource::File(image) = &disk.source else { continue };
-        places.extend([image.clone(), image.with_file_name(BESIDE_DISKS).join(name)]);
+        places.extend([image.clone(), image.with_file_name(SHARED_STATE_FOLDER).join(name)]);
     }
-    places.extend(own.place().map(|place| place.folder.into()).or(guest.configured_state_path()));
-    places.extend(guest.storage.iter().map(|storage| storage.join(BESIDE_DISKS).join(name)));
+    places.extend(own.state_location().map(|place| place.folder.into()).or(guest.configured_state_path()));
+    places.extend(guest.storage.iter().map(|storage| storage.join(SHARED_STATE_FOLDER).join(name)));
     match paths.iter().find(|path| places.iter().all(|place| place != *path)) {
         Some(path) => {
             Err(format!("the backup names {}, which is not known as a disk of {name}", path.display()))
@@ -55,30 +59,30 @@ pub fn check_origin(guest: &GuestSpec, state: Option<&[u8]>, paths: &[&Path]) ->
 ///
 /// # Errors
 /// What this host lacks.
-pub fn check_start(guest: &GuestSpec, state: &[u8]) -> Result<Vec<String>, String> {
+pub fn check_start_requirements(guest: &GuestSpec, state: &[u8]) -> Result<Vec<String>, String> {
     // That file is not restored.
     if guest.xml.is_some() {
         return Ok(Vec::new());
     }
-    let mut saved = State::decode(state)?.definition()?;
+    let mut saved = GuestState::decode(state)?.definition()?;
     let ejected: Vec<GuestDisk> = missing_media(&saved).into_iter().cloned().collect();
     saved.disks.retain(|disk| !disk.is_writable && ejected.iter().all(|one| one.target != disk.target));
     let remark = |GuestDisk { target, source, .. }: &GuestDisk| {
         format!("Drive {target} stays empty, because {source} no longer exists.")
     };
-    match Host::default().obstacle(&saved, guest.gets_disks_later) {
-        Some(obstacle) => Err(obstacle.why),
+    match GuestHost::default().start_obstacle(&saved, guest.gets_disks_later) {
+        Some(obstacle) => Err(obstacle.reason),
         None => Ok(ejected.iter().map(remark).collect()),
     }
 }
 
 /// The drives whose medium is gone. A guest seldom needs its installation medium again.
 pub(super) fn missing_media(guest: &GuestDefinition) -> Vec<&GuestDisk> {
-    let is_gone = |disk: &&GuestDisk| match Host::default().path_of(&disk.source) {
+    let is_gone = |disk: &&GuestDisk| match GuestHost::default().path_of(&disk.source) {
         Ok(path) => {
             path.is_some_and(|path| path.is_absolute() && path.try_exists().is_ok_and(|exists| !exists))
         }
-        Err(failure) => matches!(failure, Failure::Refused(_)),
+        Err(failure) => matches!(failure, VirshError::Refused(_)),
     };
     guest.disks.iter().filter(|disk| disk.is_removable && !disk.is_writable).filter(is_gone).collect()
 }

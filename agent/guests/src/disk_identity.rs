@@ -12,13 +12,13 @@ use palisade_os::file;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::devices::is_image_for;
-use crate::images::Image;
-use crate::needs::Host;
-use crate::state::is_shared;
+use crate::backup::devices::is_restore_image;
+use crate::image_staleness::DiskImage;
+use crate::requirements::GuestHost;
+use crate::state::is_on_shared_storage;
 
 /// The major number of DRBD's devices (the kernel's `devices.txt`).
-pub(crate) const DRBD: u64 = 147;
+pub(crate) const DRBD_MAJOR: u64 = 147;
 /// SAFE-12: so many devices lie on top of each other at most.
 const DEPTH_MAX: usize = 8;
 /// So much of each end of a backing file is compared. The partition tables lie there, and the last data of a qcow2 image.
@@ -27,7 +27,7 @@ const SAMPLE_BYTES: u64 = 64 << 10;
 /// What a disk is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Identity {
+pub(crate) enum DiskIdentity {
     /// A device with a WWID or a UUID, and the WWIDs of the disks below it. A clone of a host has the same UUIDs on other disks.
     Device {
         id: String,
@@ -52,31 +52,32 @@ struct Layer<'a> {
 
 impl Layer<'_> {
     /// `None`: this host lacks it.
-    fn identity(&self, storage: &Storage) -> Option<Identity> {
+    fn identity(&self, storage: &SharedStorage) -> Option<DiskIdentity> {
         let path = self.path.as_ref()?;
-        let identity = Identity::of(path, storage)?;
-        let is_local_base = identity == Identity::Unknown && self.is_backing && path.is_file();
-        if is_local_base { Identity::of_content(path) } else { Some(identity) }
+        let identity = DiskIdentity::of(path, storage)?;
+        let is_local_base = identity == DiskIdentity::Unknown && self.is_backing && path.is_file();
+        if is_local_base { DiskIdentity::of_content(path) } else { Some(identity) }
     }
 }
 
 /// What the hosts of a guest are known to share.
-pub(crate) enum Storage {
+pub(crate) enum SharedStorage {
     /// The file system of this folder.
-    Beside(PathBuf),
+    FileSystemOf(PathBuf),
     Drbd,
     Unknown,
 }
 
-impl Identity {
+impl DiskIdentity {
     /// `None`: nothing is at this path.
-    fn of(path: &Path, storage: &Storage) -> Option<Self> {
+    fn of(path: &Path, storage: &SharedStorage) -> Option<Self> {
         let found = fs::metadata(path).ok()?;
         if !found.file_type().is_block_device() {
-            let beside = if let Storage::Beside(folder) = storage { folder } else { Path::new("") };
-            return Some(if is_shared(path, beside) { Self::Shared } else { Self::Unknown });
+            let beside =
+                if let SharedStorage::FileSystemOf(folder) = storage { folder } else { Path::new("") };
+            return Some(if is_on_shared_storage(path, beside) { Self::Shared } else { Self::Unknown });
         }
-        if major(found.rdev()) == DRBD && matches!(storage, Storage::Drbd) {
+        if major(found.rdev()) == DRBD_MAJOR && matches!(storage, SharedStorage::Drbd) {
             return Some(Self::Shared);
         }
         let folder = PathBuf::from(format!("/sys/dev/block/{}:{}", major(found.rdev()), minor(found.rdev())));
@@ -150,18 +151,19 @@ fn disks_below(folder: &Path, depth: usize) -> BTreeSet<String> {
 }
 
 /// Whether a disk, or its folder, is one of these paths.
-pub(crate) fn is_among(disk: &Path, paths: &BTreeSet<PathBuf>) -> bool {
+pub(crate) fn is_disk_listed(disk: &Path, paths: &BTreeSet<PathBuf>) -> bool {
     paths.contains(disk) || (disk.is_file() && disk.parent().is_some_and(|folder| paths.contains(folder)))
 }
 
-impl Host {
+impl GuestHost {
     fn layers<'a>(&self, guest: &'a GuestDefinition) -> Vec<Layer<'a>> {
         let mut all = Vec::new();
         for disk in guest.disks.iter().filter(|disk| disk.is_writable) {
             let (target, path) = (disk.target.as_str(), self.path_of(&disk.source).ok().flatten());
             let image = path.clone().filter(|path| disk.format == "qcow2" && path.is_file());
             all.push(Layer { target, key: disk.source.to_string(), path, is_backing: false });
-            for file in image.into_iter().flat_map(|path| Image { path, is_qcow2: true }.chain()) {
+            for file in image.into_iter().flat_map(|path| DiskImage { path, is_qcow2: true }.backing_chain())
+            {
                 all.push(Layer {
                     target,
                     key: file.display().to_string(),
@@ -175,16 +177,16 @@ impl Host {
 
     /// What each disk that a guest writes to is on this host, and each of its backing files. One that is away now stays as it was `before`.
     /// So does a device while a restored image stands in for it.
-    pub(crate) fn identities(
+    pub(crate) fn disk_identities(
         &self,
         guest: &GuestDefinition,
-        storage: &Storage,
-        before: &BTreeMap<String, Identity>,
-    ) -> BTreeMap<String, Identity> {
+        storage: &SharedStorage,
+        before: &BTreeMap<String, DiskIdentity>,
+    ) -> BTreeMap<String, DiskIdentity> {
         let layers = self.layers(guest);
         let paths = || layers.iter().filter_map(|layer| layer.path.as_deref());
         let mut all = before.clone();
-        all.retain(|device, _| paths().any(|path| is_image_for(&guest.name, Path::new(device), path)));
+        all.retain(|device, _| paths().any(|path| is_restore_image(&guest.name, Path::new(device), path)));
         all.extend(layers.into_iter().filter_map(|layer| {
             let identity = layer.identity(storage).or_else(|| before.get(&layer.key).cloned())?;
             Some((layer.key, identity))
@@ -193,11 +195,11 @@ impl Host {
     }
 
     /// Why a disk on this host may not be the one that the host `there` has.
-    pub(crate) fn other_disk(
+    pub(crate) fn disk_mismatch(
         &self,
         guest: &GuestDefinition,
-        storage: &Storage,
-        (there, identities): (&str, &BTreeMap<String, Identity>),
+        storage: &SharedStorage,
+        (there, identities): (&str, &BTreeMap<String, DiskIdentity>),
         is_vouched: impl Fn(&Path) -> bool,
     ) -> Option<String> {
         self.layers(guest).into_iter().find_map(|layer| {
@@ -220,7 +222,7 @@ impl Host {
     }
 
     /// Why a device is smaller on this host than on the host `there`, which has these `sizes`.
-    pub(crate) fn smaller_device(
+    pub(crate) fn device_size_mismatch(
         &self,
         domain: &str,
         there: &str,
@@ -238,25 +240,25 @@ impl Host {
     pub(crate) fn replaced_device(
         &self,
         guest: &GuestDefinition,
-        identities: &BTreeMap<String, Identity>,
+        identities: &BTreeMap<String, DiskIdentity>,
     ) -> Option<PathBuf> {
         let is_replaced = |layer: &Layer<'_>| {
-            let now = |before| Some(layer.identity(&Storage::Unknown)?.replaces(before));
+            let now = |before| Some(layer.identity(&SharedStorage::Unknown)?.replaces(before));
             identities.get(&layer.key).and_then(now).unwrap_or(false)
         };
         self.layers(guest).into_iter().find(is_replaced)?.path
     }
 
     /// A disk of the `running` guest that no other host has compared, and that only this host may have.
-    pub(crate) fn uncompared_disk(
+    pub(crate) fn unverified_disk(
         &self,
         running: &GuestDefinition,
-        storage: &Storage,
-        compared: &BTreeMap<String, Identity>,
+        storage: &SharedStorage,
+        compared: &BTreeMap<String, DiskIdentity>,
     ) -> Option<PathBuf> {
         let is_in_doubt = |layer: &Layer<'_>| {
             !compared.contains_key(&layer.key)
-                && layer.identity(storage).is_some_and(|one| one != Identity::Shared)
+                && layer.identity(storage).is_some_and(|one| one != DiskIdentity::Shared)
         };
         self.layers(running).into_iter().find(is_in_doubt)?.path
     }
@@ -267,7 +269,7 @@ mod tests {
     use super::*;
 
     /// A fake of a device's folder in sysfs.
-    fn device(files: &[(&str, &str)], of: &str) -> Identity {
+    fn device(files: &[(&str, &str)], of: &str) -> DiskIdentity {
         let folder = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = folder.path().join(name);
@@ -275,7 +277,7 @@ mod tests {
                 .and_then(|()| fs::write(&path, format!("{text}\n")))
                 .unwrap();
         }
-        Identity::of_device(&folder.path().join(of))
+        DiskIdentity::of_device(&folder.path().join(of))
     }
 
     #[test]
@@ -294,15 +296,15 @@ mod tests {
             (partition("2048"), partition("2048"), Some(true)),
             (partition("2048"), partition("4096"), Some(false)),
             (nameless.clone(), nameless, None),
-            (Identity::Shared, Identity::Unknown, None),
+            (DiskIdentity::Shared, DiskIdentity::Unknown, None),
         ] {
             assert_eq!(one.is_same(&other), is_same, "{one:?} {other:?}");
         }
         for (now, before, replaces) in [
             (volume("LVM-x", "naa.2"), volume("LVM-x", "naa.1"), false),
             (lun("naa.2"), lun("naa.1"), true),
-            (Identity::Unknown, lun("naa.1"), true),
-            (lun("naa.1"), Identity::Unknown, false),
+            (DiskIdentity::Unknown, lun("naa.1"), true),
+            (lun("naa.1"), DiskIdentity::Unknown, false),
         ] {
             assert_eq!(now.replaces(&before), replaces, "{now:?} {before:?}");
         }
@@ -310,7 +312,8 @@ mod tests {
 
     #[test]
     fn safe_14_a_device_stays_known_while_its_guest_runs_on_the_restored_image() {
-        let image = crate::backup::devices::image_for("erp", Path::new("/dev/sdb"), Path::new("/nowhere"));
+        let image =
+            crate::backup::devices::restore_image_path("erp", Path::new("/dev/sdb"), Path::new("/nowhere"));
         let guest = GuestDefinition::parse(&format!(
             "<domain type='qemu'><name>erp</name><uuid>0f8fad5b-d9cb-469f-a165-70867728950e</uuid><memory>1024</memory><devices>\
              <disk type='file' device='disk'><source file='{}'/><target dev='vda'/></disk></devices></domain>",
@@ -320,7 +323,7 @@ mod tests {
         let known = |path: &str| (path.to_owned(), device(&[("device/wwid", path)], ""));
         let before = BTreeMap::from(["/dev/sdb", "/dev/sdc"].map(known));
         assert_eq!(
-            Host::default().identities(&guest, &Storage::Unknown, &before),
+            GuestHost::default().disk_identities(&guest, &SharedStorage::Unknown, &before),
             [known("/dev/sdb")].into()
         );
     }
@@ -330,7 +333,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let of = |content: &[u8]| {
             fs::write(folder.path().join("base"), content).unwrap();
-            Identity::of_content(&folder.path().join("base")).unwrap()
+            DiskIdentity::of_content(&folder.path().join("base")).unwrap()
         };
         let base = vec![1; 1 << 20];
         for (other, is_same) in [

@@ -24,13 +24,13 @@ const BACKING_FORMAT: u64 = 0xe279_2aca;
 
 /// Changes whenever a file is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stamp {
+pub(crate) struct FileStamp {
     modified_ns: i64,
     bytes: u64,
 }
 
-impl Stamp {
-    pub(crate) fn of(file: &Metadata) -> Self {
+impl FileStamp {
+    pub(crate) fn from_metadata(file: &Metadata) -> Self {
         Self {
             modified_ns: file.mtime().saturating_mul(1_000_000_000).saturating_add(file.mtime_nsec()),
             bytes: file.len(),
@@ -44,7 +44,7 @@ impl Stamp {
             .or_else(|_| fs::metadata(path))
             .ok()
             .as_ref()
-            .map(Self::of)
+            .map(Self::from_metadata)
     }
 
     fn may_be_newer_than(self, other: Self) -> bool {
@@ -54,20 +54,20 @@ impl Stamp {
 
 /// The file of a disk that a guest writes to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Image {
+pub(crate) struct DiskImage {
     pub(crate) path: PathBuf,
     pub(crate) is_qcow2: bool,
 }
 
 /// The backing file that a qcow2 image names. `None`: it has none, or is not a qcow2 image.
-fn backing_of(path: &Path) -> io::Result<Option<Image>> {
+fn backing_of(path: &Path) -> io::Result<Option<DiskImage>> {
     let mut header = Vec::new();
     File::open(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
     let Some((name, format)) = backing_in(&header) else { return Ok(None) };
     // Such as `nbd://...` or `json:{...}`.
     let is_file = !name.split('/').next().is_some_and(|first| first.contains(':'));
     let path = path.parent().unwrap_or(path).join(name);
-    Ok(is_file.then(|| Image { path, is_qcow2: format == Some(b"qcow2") }))
+    Ok(is_file.then(|| DiskImage { path, is_qcow2: format == Some(b"qcow2") }))
 }
 
 fn backing_in(header: &[u8]) -> Option<(&str, Option<&[u8]>)> {
@@ -90,15 +90,15 @@ fn backing_in(header: &[u8]) -> Option<(&str, Option<&[u8]>)> {
     Some((name, None))
 }
 
-impl Image {
+impl DiskImage {
     /// Its backing files, the nearest first. The last one may be missing. A raw image belongs to its guest, so it is never read as a header.
-    pub(crate) fn chain(&self) -> Vec<PathBuf> {
+    pub(crate) fn backing_chain(&self) -> Vec<PathBuf> {
         let next = |image: &Self| image.is_qcow2.then(|| backing_of(&image.path).ok()?)?;
         std::iter::successors(next(self), next).take(CHAIN_MAX).map(|image| image.path).collect()
     }
 
     /// The images beside it that name it as their backing file, and that may be newer. `foreign` are the disks of other guests.
-    fn overlays(&self, foreign: &BTreeSet<PathBuf>) -> Result<Vec<(PathBuf, Stamp)>, ReadError> {
+    fn overlays(&self, foreign: &BTreeSet<PathBuf>) -> Result<Vec<(PathBuf, FileStamp)>, ReadError> {
         let (Ok(own), Some(folder)) = (fs::metadata(&self.path), self.path.parent()) else {
             return Ok(Vec::new());
         };
@@ -114,29 +114,34 @@ impl Image {
                 .flatten()
                 .is_some_and(|backing| fs::metadata(backing.path).is_ok_and(is_own))
         });
-        Ok(overlays.filter_map(|path| Stamp::read(&path).map(|stamp| (path, stamp))).collect())
+        Ok(overlays.filter_map(|path| FileStamp::read(&path).map(|stamp| (path, stamp))).collect())
     }
 }
 
 /// The images around these disks, as they are now.
-pub(crate) fn around(disks: &[Image], foreign: &BTreeSet<PathBuf>) -> BTreeMap<PathBuf, Stamp> {
-    let backing =
-        disks.iter().flat_map(Image::chain).filter_map(|path| Stamp::read(&path).map(|stamp| (path, stamp)));
+pub(crate) fn stamp_nearby_images(
+    disks: &[DiskImage],
+    foreign: &BTreeSet<PathBuf>,
+) -> BTreeMap<PathBuf, FileStamp> {
+    let backing = disks
+        .iter()
+        .flat_map(DiskImage::backing_chain)
+        .filter_map(|path| FileStamp::read(&path).map(|stamp| (path, stamp)));
     // An overlay that is not noted can only add a doubt.
     backing.chain(disks.iter().flat_map(|disk| disk.overlays(foreign).unwrap_or_default())).collect()
 }
 
-/// Why a guest may have gone on with another image than one of these disks. `noted` is from [`around`] at the time of the definition.
+/// Why a guest may have gone on with another image than one of these disks. `noted` is from [`stamp_nearby_images`] at the time of the definition.
 /// `mirrors` has the target of each block job of that time, by its disk.
-pub(crate) fn doubt(
-    disks: &[Image],
-    noted: &BTreeMap<PathBuf, Stamp>,
+pub(crate) fn staleness_reason(
+    disks: &[DiskImage],
+    noted: &BTreeMap<PathBuf, FileStamp>,
     mirrors: &BTreeMap<PathBuf, PathBuf>,
     foreign: &BTreeSet<PathBuf>,
 ) -> Option<String> {
     disks.iter().find_map(|disk| {
-        let (own, shown) = (Stamp::read(&disk.path)?, disk.path.display());
-        let is_newer = |path: &Path| Stamp::read(path).filter(|stamp| stamp.may_be_newer_than(own));
+        let (own, shown) = (FileStamp::read(&disk.path)?, disk.path.display());
+        let is_newer = |path: &Path| FileStamp::read(path).filter(|stamp| stamp.may_be_newer_than(own));
         let mut overlays = match disk.overlays(foreign) {
             Ok(overlays) => overlays.into_iter(),
             Err(error) => {
@@ -155,7 +160,7 @@ pub(crate) fn doubt(
             noted.get(path).is_some_and(|before| is_newer(path).is_some_and(|now| now != *before))
         };
         let other = mirrors.get(&disk.path).filter(|path| is_newer(path).is_some()).cloned();
-        let other = other.or_else(|| disk.chain().into_iter().find(was_written))?;
+        let other = other.or_else(|| disk.backing_chain().into_iter().find(was_written))?;
         Some(format!("a block job may have replaced its disk {shown} with {}", other.display()))
     })
 }
@@ -185,40 +190,46 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [base, top, copy] = ["base", "top", "copy"].map(|name| dir.path().join(name));
         let (none, no_job) = (BTreeSet::new(), BTreeMap::new());
-        let disk = |path: &PathBuf| [Image { path: path.clone(), is_qcow2: true }];
+        let disk = |path: &PathBuf| [DiskImage { path: path.clone(), is_qcow2: true }];
         make(&base, "compat=1.1");
-        let before = around(&disk(&base), &none);
+        let before = stamp_nearby_images(&disk(&base), &none);
         for options in
             ["compat=0.10,backing_file=base", &format!("compat=1.1,backing_file={}", base.display())]
         {
             make(&top, &format!("{options},backing_fmt=qcow2"));
             assert!(
-                doubt(&disk(&base), &before, &no_job, &none).unwrap().contains("top is a snapshot on top")
+                staleness_reason(&disk(&base), &before, &no_job, &none)
+                    .unwrap()
+                    .contains("top is a snapshot on top")
             );
         }
         assert_eq!(
-            doubt(&disk(&base), &before, &no_job, &BTreeSet::from([top.clone()])),
+            staleness_reason(&disk(&base), &before, &no_job, &BTreeSet::from([top.clone()])),
             None,
             "another guest can write any header"
         );
         written(&base, 100);
         written(&top, 99);
         // After a commit, the overlay is left over.
-        let committed = around(&disk(&base), &none);
-        assert_eq!(doubt(&disk(&base), &committed, &no_job, &none), None);
+        let committed = stamp_nearby_images(&disk(&base), &none);
+        assert_eq!(staleness_reason(&disk(&base), &committed, &no_job, &none), None);
         written(&top, 101);
-        assert!(doubt(&disk(&base), &committed, &no_job, &none).is_some(), "it is used again");
+        assert!(staleness_reason(&disk(&base), &committed, &no_job, &none).is_some(), "it is used again");
         written(&top, 50);
-        assert_eq!(doubt(&disk(&base), &before, &no_job, &none), None, "the guest has gone on with the base");
+        assert_eq!(
+            staleness_reason(&disk(&base), &before, &no_job, &none),
+            None,
+            "the guest has gone on with the base"
+        );
 
         written(&top, 200);
-        let snapshot = around(&disk(&top), &none);
-        assert_eq!(doubt(&disk(&top), &snapshot, &no_job, &none), None);
+        let snapshot = stamp_nearby_images(&disk(&top), &none);
+        assert_eq!(staleness_reason(&disk(&top), &snapshot, &no_job, &none), None);
         written(&base, 300);
-        assert!(doubt(&disk(&top), &snapshot, &no_job, &none).unwrap().ends_with("/base"));
+        assert!(staleness_reason(&disk(&top), &snapshot, &no_job, &none).unwrap().ends_with("/base"));
         make(&copy, "compat=1.1");
         let job = BTreeMap::from([(base.clone(), copy)]);
-        assert!(doubt(&disk(&base), &committed, &job, &none).unwrap().ends_with("/copy"));
+        assert!(staleness_reason(&disk(&base), &committed, &job, &none).unwrap().ends_with("/copy"));
     }
 
     #[test]
@@ -235,6 +246,6 @@ mod tests {
             let _ = (backing_in(&header), backing_in(&whole[..at]));
         }
         fs::write(&base, whole).unwrap();
-        assert_eq!(Image { path: top, is_qcow2: true }.chain().len(), CHAIN_MAX);
+        assert_eq!(DiskImage { path: top, is_qcow2: true }.backing_chain().len(), CHAIN_MAX);
     }
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{GuestFacts, HostFacts};
+use super::{GuestFacts, HostStorageFacts};
 
 /// Begins the line of a resource's file that has its layout.
 const MARK: &str = "# palisade-layout 1 ";
@@ -24,7 +24,7 @@ const MIB: u64 = 1 << 20;
 
 /// The DRBD resource of one guest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Layout {
+pub struct DrbdLayout {
     /// Of the resource and the workload.
     pub name: String,
     /// The guest's name, if it is another one.
@@ -37,11 +37,13 @@ pub struct Layout {
     /// By this, the hosts know each other.
     pub secret: String,
     /// The first host ran the guest when it was added.
-    pub sides: [Side; 2],
+    #[serde(rename = "sides")]
+    pub hosts: [LayoutHost; 2],
     /// In the order of their numbers. The first one has the guest's state.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<DrbdVolume>,
     /// The last disk, while the guest has not got it yet.
-    pub unused: Option<String>,
+    #[serde(rename = "unused")]
+    pub unattached_disk: Option<String>,
     /// So many bytes of that disk were zeroed. Both hosts have this on their disks before the guest gets it, so it may have written them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zeroed_bytes: Option<u64>,
@@ -49,7 +51,7 @@ pub struct Layout {
 
 /// One host of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Side {
+pub struct LayoutHost {
     /// Its name in the cluster.
     pub host: String,
     /// What `uname -n` prints.
@@ -57,12 +59,13 @@ pub struct Side {
     /// Its `replication_address`, or else its address on the first link.
     pub address: IpAddr,
     /// Its volume group.
-    pub group: String,
+    #[serde(rename = "group")]
+    pub volume_group: String,
 }
 
 /// One disk of the guest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Volume {
+pub struct DrbdVolume {
     /// Such as `vda`.
     pub disk: String,
     /// The number of its device, on both hosts.
@@ -71,7 +74,7 @@ pub struct Volume {
     pub bytes: u64,
 }
 
-impl Volume {
+impl DrbdVolume {
     /// Its device.
     #[must_use]
     pub fn device(&self) -> PathBuf {
@@ -79,7 +82,7 @@ impl Volume {
     }
 }
 
-impl Side {
+impl LayoutHost {
     /// Takes the `wanted` volume group, or else the one with the most room.
     ///
     /// # Errors
@@ -87,19 +90,25 @@ impl Side {
     pub fn choose(
         host: &str,
         address: IpAddr,
-        facts: &HostFacts,
+        facts: &HostStorageFacts,
         wanted: Option<&str>,
     ) -> Result<Self, String> {
-        let groups = facts.groups.iter().filter(|group| wanted.is_none_or(|wanted| wanted == group.name));
-        let group = groups.max_by_key(|group| group.free).ok_or_else(|| match wanted {
+        let groups =
+            facts.volume_groups.iter().filter(|group| wanted.is_none_or(|wanted| wanted == group.name));
+        let group = groups.max_by_key(|group| group.free_bytes).ok_or_else(|| match wanted {
             Some(wanted) => format!("{host} has no volume group {wanted}. `vgs` lists the groups there"),
             None => format!("{host} has no volume group of LVM. Make one with `vgcreate`"),
         })?;
-        Ok(Self { host: host.to_owned(), node: facts.node.clone(), address, group: group.name.clone() })
+        Ok(Self {
+            host: host.to_owned(),
+            node: facts.kernel_hostname.clone(),
+            address,
+            volume_group: group.name.clone(),
+        })
     }
 }
 
-impl Layout {
+impl DrbdLayout {
     /// The layout for a guest that has none yet.
     ///
     /// # Errors
@@ -107,8 +116,8 @@ impl Layout {
     pub fn new(
         name: &str,
         guest: &GuestFacts,
-        sides: [Side; 2],
-        facts: [&HostFacts; 2],
+        sides: [LayoutHost; 2],
+        facts: [&HostStorageFacts; 2],
     ) -> Result<Self, String> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if !name.bytes().all(is_plain)
@@ -120,23 +129,27 @@ impl Layout {
         if sides[0].node == sides[1].node || sides[0].address.is_ipv4() != sides[1].address.is_ipv4() {
             return Err("DRBD needs two hosts with different names in `uname -n`, whose addresses both have IPv4 or both have IPv6".to_owned());
         }
-        let is_free = |port: &u16| facts.iter().all(|facts| !facts.ports.contains(port));
+        let is_free = |port: &u16| facts.iter().all(|facts| !facts.used_ports.contains(port));
         let port = (FIRST_PORT..=u16::MAX).find(is_free).ok_or("no TCP port is free on both hosts")?;
-        let (uuid, secret) = (guest.uuid.clone(), crate::unique()? + &crate::unique()?);
+        let (uuid, secret) = (guest.uuid.clone(), crate::unique_token()? + &crate::unique_token()?);
         let mut layout = Self {
             name: name.to_owned(),
             domain: Some(guest.name.clone()).filter(|domain| domain != name),
             uuid,
             port,
             secret,
-            sides,
+            hosts: sides,
             volumes: Vec::new(),
-            unused: None,
+            unattached_disk: None,
             zeroed_bytes: None,
         };
         // Two states, in which the UEFI variables are written in Base64.
-        layout.add(STATE, (guest.variables_bytes * 4).max(16 * MIB).next_multiple_of(16 * MIB), facts)?;
-        guest.disks.iter().try_for_each(|disk| layout.add(&disk.name, disk.bytes, facts))?;
+        layout.add_volume(
+            STATE,
+            (guest.uefi_variables_bytes * 4).max(16 * MIB).next_multiple_of(16 * MIB),
+            facts,
+        )?;
+        guest.disks.iter().try_for_each(|disk| layout.add_volume(&disk.name, disk.bytes, facts))?;
         Ok(layout)
     }
 
@@ -144,16 +157,22 @@ impl Layout {
     ///
     /// # Errors
     /// The guest has too many disks.
-    pub fn add(&mut self, disk: &str, bytes: u64, facts: [&HostFacts; 2]) -> Result<(), String> {
+    pub fn add_volume(
+        &mut self,
+        disk: &str,
+        bytes: u64,
+        facts: [&HostStorageFacts; 2],
+    ) -> Result<(), String> {
         if self.disks().len() == DISKS_MAX {
             return Err(format!(
                 "a guest can have at most {DISKS_MAX} replicated disks. Use fewer and larger ones"
             ));
         }
         let own = self.volumes.iter().map(|volume| &volume.minor);
-        let used: BTreeSet<&u32> = facts.iter().flat_map(|facts| &facts.minors).chain(own).collect();
+        let used: BTreeSet<&u32> =
+            facts.iter().flat_map(|facts| &facts.used_drbd_minors).chain(own).collect();
         let minor = (FIRST_MINOR..).find(|minor| !used.contains(minor)).unwrap_or(FIRST_MINOR);
-        self.volumes.push(Volume { disk: disk.to_owned(), minor, bytes });
+        self.volumes.push(DrbdVolume { disk: disk.to_owned(), minor, bytes });
         Ok(())
     }
 
@@ -165,19 +184,19 @@ impl Layout {
 
     /// The volumes without that of the state.
     #[must_use]
-    pub fn disks(&self) -> &[Volume] {
+    pub fn disks(&self) -> &[DrbdVolume] {
         self.volumes.get(1..).unwrap_or_default()
     }
 
     /// The device with the guest's state.
     #[must_use]
-    pub fn state(&self) -> PathBuf {
-        self.volumes.first().map(Volume::device).unwrap_or_default()
+    pub fn state_device(&self) -> PathBuf {
+        self.volumes.first().map(DrbdVolume::device).unwrap_or_default()
     }
 
     /// The name and the size of the logical volume for the data, and of the one for DRBD's own data. That has one bit for each 4 KiB, and a
     /// log (DRBD's User's Guide, "Estimating metadata size").
-    pub(super) fn logical(&self, volume: &Volume) -> [(String, u64); 2] {
+    pub(super) fn logical_volumes(&self, volume: &DrbdVolume) -> [(String, u64); 2] {
         let name = format!("{}-{}", self.name, volume.disk);
         [
             (name.clone(), volume.bytes),
@@ -187,15 +206,15 @@ impl Layout {
 
     /// The paths of all logical volumes on one host.
     #[must_use]
-    pub fn paths(&self, side: &Side) -> Vec<String> {
+    pub fn volume_paths(&self, side: &LayoutHost) -> Vec<String> {
         self.volumes
             .iter()
-            .flat_map(|volume| self.logical(volume))
-            .map(|(name, _)| format!("{}/{name}", side.group))
+            .flat_map(|volume| self.logical_volumes(volume))
+            .map(|(name, _)| format!("{}/{name}", side.volume_group))
             .collect()
     }
 
-    pub(super) fn tag(&self) -> String {
+    pub(super) fn lvm_tag(&self) -> String {
         format!("palisade-{}", self.uuid)
     }
 
@@ -203,99 +222,108 @@ impl Layout {
     ///
     /// # Errors
     /// The group is gone, or a logical volume of such a name belongs to something else.
-    pub fn room(&self, side: &Side, facts: &HostFacts) -> Result<(u64, u64), String> {
-        let Side { host, group, .. } = side;
+    pub fn needed_and_free_bytes(
+        &self,
+        side: &LayoutHost,
+        facts: &HostStorageFacts,
+    ) -> Result<(u64, u64), String> {
+        let LayoutHost { host, volume_group: group, .. } = side;
         let found = facts
-            .groups
+            .volume_groups
             .iter()
             .find(|found| found.name == *group)
             .ok_or_else(|| format!("{host} has no volume group {group}"))?;
         let mut needed = 0;
-        for (name, bytes) in self.volumes.iter().flat_map(|volume| self.logical(volume)) {
+        for (name, bytes) in self.volumes.iter().flat_map(|volume| self.logical_volumes(volume)) {
             let present = facts.volumes.iter().find(|one| one.group == *group && one.name == name);
-            if present.is_some_and(|present| !present.tags.contains(&self.tag())) {
+            if present.is_some_and(|present| !present.tags.contains(&self.lvm_tag())) {
                 return Err(format!(
                     "{host} already has a logical volume {group}/{name}. Rename it with `lvrename`"
                 ));
             }
             needed += bytes
-                .next_multiple_of(found.extent.max(1))
+                .next_multiple_of(found.extent_bytes.max(1))
                 .saturating_sub(present.map_or(0, |present| present.bytes));
         }
-        Ok((needed, found.free))
+        Ok((needed, found.free_bytes))
     }
 
     /// Whether a host lacks the resource, or a usable volume of it. With a `new_disk`, volumes that only fail count too.
     #[must_use]
-    pub fn is_lost_on(&self, host: &str, facts: &HostFacts, new_disk: bool) -> bool {
-        let Some(side) = self.sides.iter().find(|side| side.host == host) else { return false };
+    pub fn is_replica_lost_on(&self, host: &str, facts: &HostStorageFacts, new_disk: bool) -> bool {
+        let Some(side) = self.hosts.iter().find(|side| side.host == host) else { return false };
         let is_there = |name: &String| {
-            facts.volumes.iter().any(|one| one.group == side.group && one.name == *name && !one.is_partial)
+            facts
+                .volumes
+                .iter()
+                .any(|one| one.group == side.volume_group && one.name == *name && !one.is_partial)
         };
-        let mut names = self.volumes.iter().flat_map(|volume| self.logical(volume));
-        facts.layout.is_none() || !names.all(|(name, _)| is_there(&name)) || (new_disk && facts.has_failed)
+        let mut names = self.volumes.iter().flat_map(|volume| self.logical_volumes(volume));
+        facts.layout.is_none()
+            || !names.all(|(name, _)| is_there(&name))
+            || (new_disk && facts.has_failed_disks)
     }
 
     /// The layout for a host that has got other disks, or is another machine. Without a `new_group`, it keeps its group if it still has that.
     ///
     /// # Errors
     /// The host has no group that can take the volumes.
-    pub fn on_new_disks(
+    pub fn with_new_disks(
         &self,
         host: &str,
-        facts: &HostFacts,
+        facts: &HostStorageFacts,
         new_group: Option<&str>,
     ) -> Result<Self, String> {
         let mut new = self.clone();
-        for side in new.sides.iter_mut().filter(|side| side.host == host) {
-            let kept =
-                Some(side.group.as_str()).filter(|name| facts.groups.iter().any(|group| group.name == *name));
-            *side = Side::choose(host, side.address, facts, new_group.or(kept))?;
-            if facts.volumes.iter().any(|one| one.group == side.group && one.is_partial) {
-                return Err(format!("a disk of the volume group {} is missing on {host}", side.group));
+        for side in new.hosts.iter_mut().filter(|side| side.host == host) {
+            let kept = Some(side.volume_group.as_str())
+                .filter(|name| facts.volume_groups.iter().any(|group| group.name == *name));
+            *side = LayoutHost::choose(host, side.address, facts, new_group.or(kept))?;
+            if facts.volumes.iter().any(|one| one.group == side.volume_group && one.is_partial) {
+                return Err(format!("a disk of the volume group {} is missing on {host}", side.volume_group));
             }
         }
         Ok(new)
     }
 
     /// Takes from a host's facts what this layout is going to use there.
-    pub fn reserve(&self, host: &str, facts: &mut HostFacts) {
-        facts.ports.insert(self.port);
-        facts.minors.extend(self.volumes.iter().map(|volume| volume.minor));
-        let Some(side) = self.sides.iter().find(|side| side.host == host) else { return };
-        let needed = self.room(side, facts).map_or(0, |(needed, _)| needed);
+    pub fn reserve(&self, host: &str, facts: &mut HostStorageFacts) {
+        facts.used_ports.insert(self.port);
+        facts.used_drbd_minors.extend(self.volumes.iter().map(|volume| volume.minor));
+        let Some(side) = self.hosts.iter().find(|side| side.host == host) else { return };
+        let needed = self.needed_and_free_bytes(side, facts).map_or(0, |(needed, _)| needed);
         facts
-            .groups
+            .volume_groups
             .iter_mut()
-            .filter(|group| group.name == side.group)
-            .for_each(|group| group.free = group.free.saturating_sub(needed));
+            .filter(|group| group.name == side.volume_group)
+            .for_each(|group| group.free_bytes = group.free_bytes.saturating_sub(needed));
     }
 
     /// Whether a command can go on with this layout, for a guest that runs `on` this host.
     ///
     /// # Errors
     /// The guest has changed.
-    pub fn still_fits(&self, guest: &GuestFacts, on: &str) -> Result<(), String> {
+    pub fn check_guest_unchanged(&self, guest: &GuestFacts, on: &str) -> Result<(), String> {
         let planned = self.disks().iter().map(|volume| (&volume.disk, volume.bytes));
         if self.uuid == guest.uuid
-            && self.sides[0].host == on
+            && self.hosts[0].host == on
             && planned.eq(guest.disks.iter().map(|disk| (&disk.name, disk.bytes)))
         {
             return Ok(());
         }
-        let (name, host) = (&self.name, &self.sides[0].host);
+        let (name, host) = (&self.name, &self.hosts[0].host);
         Err(format!(
             "its disks, their sizes or its host have changed since /etc/drbd.d/{name}.res was written for it on {host}. Undo that change, and run the command again"
         ))
     }
 
     /// `None`: Palisade has not written this file.
-    pub(super) fn read(file: &str) -> Option<Self> {
+    pub(super) fn parse(file: &str) -> Option<Self> {
         serde_json::from_str(file.lines().find_map(|line| line.strip_prefix(MARK))?).ok()
     }
 
     /// The file for `/etc/drbd.d`. `has_common_rate`: an administrator has set `c-min-rate` for all resources.
-    pub(super) fn text(&self, has_common_rate: bool) -> String {
+    pub(super) fn to_resource_file(&self, has_common_rate: bool) -> String {
         let rate = if has_common_rate { "" } else { MIN_RATE };
         let Self { name, port, secret, .. } = self;
         let mut text = format!(
@@ -307,13 +335,13 @@ impl Layout {
                net {{ protocol C; cram-hmac-alg sha256; shared-secret \"{secret}\"; verify-alg crc32c; }}\n",
             serde_json::to_string(self).unwrap_or_default()
         );
-        for Side { node, address, group, .. } in &self.sides {
+        for LayoutHost { node, address, volume_group: group, .. } in &self.hosts {
             let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
             let _ =
                 writeln!(text, "  on {node} {{\n    address {family} {};", SocketAddr::new(*address, *port));
             for (number, volume) in self.volumes.iter().enumerate() {
                 let ([(data, _), (meta, _)], minor, sectors) =
-                    (self.logical(volume), volume.minor, volume.bytes / 512);
+                    (self.logical_volumes(volume), volume.minor, volume.bytes / 512);
                 let _ = writeln!(
                     text,
                     "    volume {number} {{ device minor {minor}; disk /dev/{group}/{data}; meta-disk /dev/{group}/{meta}; disk {{ size {sectors}s; }} }}"
@@ -328,38 +356,41 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::super::disks::DiskFacts;
-    use super::super::host::{Group, Logical};
+    use super::super::host::{LogicalVolume, VolumeGroup};
     use super::*;
 
-    fn host(node: &str, minors: &[u32], ports: &[u16]) -> HostFacts {
-        let group = |name: &str, free| Group { name: name.to_owned(), free, extent: 4 * MIB };
+    fn host(node: &str, minors: &[u32], ports: &[u16]) -> HostStorageFacts {
+        let group =
+            |name: &str, free| VolumeGroup { name: name.to_owned(), free_bytes: free, extent_bytes: 4 * MIB };
         let groups = vec![group("system", 8 * MIB), group("data", 100 * MIB)];
-        HostFacts {
-            node: node.to_owned(),
-            groups,
-            minors: minors.iter().copied().collect(),
-            ports: ports.iter().copied().collect(),
-            ..HostFacts::default()
+        HostStorageFacts {
+            kernel_hostname: node.to_owned(),
+            volume_groups: groups,
+            used_drbd_minors: minors.iter().copied().collect(),
+            used_ports: ports.iter().copied().collect(),
+            ..HostStorageFacts::default()
         }
     }
 
-    fn layout(name: &str, facts: [&HostFacts; 2]) -> Result<Layout, String> {
+    fn layout(name: &str, facts: [&HostStorageFacts; 2]) -> Result<DrbdLayout, String> {
         let disks = vec![DiskFacts {
             name: "vda".to_owned(),
             source: String::new(),
-            minor: None,
+            drbd_minor: None,
             bytes: 33 * MIB + 512,
         }];
         let guest = GuestFacts { uuid: "1".to_owned(), disks, ..GuestFacts::default() };
-        Layout::new(
+        DrbdLayout::new(
             name,
             &guest,
-            facts.map(|facts| Side::choose(&facts.node, "fd00::1".parse().unwrap(), facts, None).unwrap()),
+            facts.map(|facts| {
+                LayoutHost::choose(&facts.kernel_hostname, "fd00::1".parse().unwrap(), facts, None).unwrap()
+            }),
             facts,
         )
     }
 
-    impl Layout {
+    impl DrbdLayout {
         pub(crate) fn for_tests() -> Self {
             layout("erp", [&host("a", &[], &[]), &host("b", &[], &[])]).unwrap()
         }
@@ -370,37 +401,41 @@ mod tests {
         let (a, b) = (host("a", &[100], &[7800]), host("b", &[102], &[7801]));
         let layout = layout("erp", [&a, &b]).unwrap();
         assert_eq!(
-            (layout.port, layout.state(), layout.disks()[0].device()),
+            (layout.port, layout.state_device(), layout.disks()[0].device()),
             (7802, "/dev/drbd101".into(), "/dev/drbd103".into())
         );
-        let text = layout.text(false);
-        assert!(text.contains("c-min-rate 30M;") && !layout.text(true).contains("c-min-rate"));
+        let text = layout.to_resource_file(false);
+        assert!(text.contains("c-min-rate 30M;") && !layout.to_resource_file(true).contains("c-min-rate"));
         assert!(text.contains("address ipv6 [fd00::1]:7802;"), "{text}");
         assert!(text.contains("volume 1 { device minor 103; disk /dev/data/erp-vda; meta-disk /dev/data/erp-vda-meta; disk { size 67585s; } }"), "{text}");
-        assert_eq!(Layout::read(&text.replace('\n', "\r\n")), Some(layout));
-        assert_eq!(Layout::read("resource erp {}"), None);
+        assert_eq!(DrbdLayout::parse(&text.replace('\n', "\r\n")), Some(layout));
+        assert_eq!(DrbdLayout::parse("resource erp {}"), None);
     }
 
     #[test]
     fn a_host_that_has_lost_a_volume_gets_all_of_them_in_a_whole_group() {
-        let layout = Layout::for_tests();
-        let volume = |(name, bytes)| Logical {
+        let layout = DrbdLayout::for_tests();
+        let volume = |(name, bytes)| LogicalVolume {
             group: "data".to_owned(),
             name,
             bytes,
             tags: Vec::new(),
             is_partial: false,
         };
-        let volumes = layout.volumes.iter().flat_map(|one| layout.logical(one)).map(volume).collect();
-        let mut b =
-            HostFacts { layout: Some(layout.clone()), volumes, has_failed: true, ..host("new-b", &[], &[]) };
-        assert_eq!([false, true].map(|new_disk| layout.is_lost_on("b", &b, new_disk)), [false, true]);
+        let volumes = layout.volumes.iter().flat_map(|one| layout.logical_volumes(one)).map(volume).collect();
+        let mut b = HostStorageFacts {
+            layout: Some(layout.clone()),
+            volumes,
+            has_failed_disks: true,
+            ..host("new-b", &[], &[])
+        };
+        assert_eq!([false, true].map(|new_disk| layout.is_replica_lost_on("b", &b, new_disk)), [false, true]);
         b.volumes[2].is_partial = true;
-        assert!(layout.is_lost_on("b", &b, false) && layout.on_new_disks("b", &b, None).is_err());
-        let [first, second] = layout.on_new_disks("b", &b, Some("system")).unwrap().sides;
+        assert!(layout.is_replica_lost_on("b", &b, false) && layout.with_new_disks("b", &b, None).is_err());
+        let [first, second] = layout.with_new_disks("b", &b, Some("system")).unwrap().hosts;
         assert_eq!(
-            (first, second.node.as_str(), second.group.as_str()),
-            (layout.sides[0].clone(), "new-b", "system")
+            (first, second.node.as_str(), second.volume_group.as_str()),
+            (layout.hosts[0].clone(), "new-b", "system")
         );
     }
 
@@ -412,11 +447,13 @@ mod tests {
         }
         assert!(layout("erp", [&a, &a]).unwrap_err().contains("uname -n"));
         assert!(
-            Side::choose("a", [10, 0, 0, 1].into(), &a, Some("x")).unwrap_err().contains("no volume group x")
+            LayoutHost::choose("a", [10, 0, 0, 1].into(), &a, Some("x"))
+                .unwrap_err()
+                .contains("no volume group x")
         );
         let layout = layout("erp", [&a, &b]).unwrap();
-        assert_eq!(layout.room(&layout.sides[0], &a), Ok((60 * MIB, 100 * MIB)));
-        a.volumes.push(Logical {
+        assert_eq!(layout.needed_and_free_bytes(&layout.hosts[0], &a), Ok((60 * MIB, 100 * MIB)));
+        a.volumes.push(LogicalVolume {
             group: "data".to_owned(),
             name: "erp-vda".to_owned(),
             bytes: 32 * MIB,
@@ -425,11 +462,11 @@ mod tests {
         });
         assert!(
             layout
-                .room(&layout.sides[0], &a)
+                .needed_and_free_bytes(&layout.hosts[0], &a)
                 .unwrap_err()
                 .contains("already has a logical volume data/erp-vda")
         );
-        a.volumes[0].tags.push(layout.tag());
-        assert_eq!(layout.room(&layout.sides[0], &a), Ok((28 * MIB, 100 * MIB)));
+        a.volumes[0].tags.push(layout.lvm_tag());
+        assert_eq!(layout.needed_and_free_bytes(&layout.hosts[0], &a), Ok((28 * MIB, 100 * MIB)));
     }
 }

@@ -14,9 +14,9 @@ use palisade_os::program::{self, command, stdout};
 use palisade_os::systemd::systemctl;
 use serde::{Deserialize, Serialize};
 
-use super::blank::{NEW, NewVolume};
-use super::{Layout, Volume};
-use crate::needs::Host;
+use super::unused_blocks::{UNUSED_TAG, UnusedVolume};
+use super::{DrbdLayout, DrbdVolume};
+use crate::requirements::GuestHost;
 use crate::state::is_blank_volume;
 use crate::{libvirt, scratch_file, with_path};
 
@@ -26,31 +26,39 @@ const MODULES: &str = "/etc/modules-load.d/palisade-drbd.conf";
 
 /// What a host has for the copies of a guest's disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostFacts {
+pub struct HostStorageFacts {
     /// The resource that an earlier command has made for the guest.
-    pub layout: Option<Layout>,
+    pub layout: Option<DrbdLayout>,
     /// What keeps this host from starting the guest, apart from its disks.
-    pub lacks: Option<String>,
+    #[serde(rename = "lacks")]
+    pub start_obstacle: Option<String>,
     /// DRBD has the resource, but cannot use its disks.
-    pub(super) has_failed: bool,
-    pub(super) node: String,
-    pub(super) groups: Vec<Group>,
-    pub(super) volumes: Vec<Logical>,
+    #[serde(rename = "has_failed")]
+    pub(super) has_failed_disks: bool,
+    #[serde(rename = "node")]
+    pub(super) kernel_hostname: String,
+    #[serde(rename = "groups")]
+    pub(super) volume_groups: Vec<VolumeGroup>,
+    pub(super) volumes: Vec<LogicalVolume>,
     /// The devices of DRBD and the TCP ports that are in use, or configured.
-    pub(super) minors: BTreeSet<u32>,
-    pub(super) ports: BTreeSet<u16>,
+    #[serde(rename = "minors")]
+    pub(super) used_drbd_minors: BTreeSet<u32>,
+    #[serde(rename = "ports")]
+    pub(super) used_ports: BTreeSet<u16>,
 }
 
 /// A volume group. Sizes are in bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Group {
+pub(super) struct VolumeGroup {
     pub(super) name: String,
-    pub(super) free: u64,
-    pub(super) extent: u64,
+    #[serde(rename = "free")]
+    pub(super) free_bytes: u64,
+    #[serde(rename = "extent")]
+    pub(super) extent_bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Logical {
+pub(super) struct LogicalVolume {
     pub(super) group: String,
     pub(super) name: String,
     pub(super) bytes: u64,
@@ -75,11 +83,11 @@ fn table<T>(program: &str, columns: &str, row: impl Fn(&[&str]) -> Option<T>) ->
     Ok(text.lines().filter_map(|line| row(&line.trim().split('|').collect::<Vec<_>>())).collect())
 }
 
-fn logical_volumes() -> Result<Vec<Logical>, String> {
+fn logical_volumes() -> Result<Vec<LogicalVolume>, String> {
     table("lvs", "vg_name,lv_name,lv_size,lv_tags,lv_health_status", |row| {
         let [group, name, bytes, tags, health] = *row else { return None };
         let tags = tags.split(',').map(str::to_owned).collect();
-        Some(Logical {
+        Some(LogicalVolume {
             group: group.to_owned(),
             name: name.to_owned(),
             bytes: bytes.parse().ok()?,
@@ -90,7 +98,7 @@ fn logical_volumes() -> Result<Vec<Logical>, String> {
 }
 
 /// What this host has for the guest with this name. `xml` is its definition, if the host is to run it.
-pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
+pub fn read_storage_facts(name: &str, xml: Option<&str>) -> Result<HostStorageFacts, String> {
     for (program, package) in [("drbdadm", "drbd-utils"), ("lvcreate", "lvm2")] {
         program::find(program)
             .ok_or_else(|| format!("the program {program} is missing. Install the package {package}"))?;
@@ -106,7 +114,7 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
     }
     let layout = match fs::read_to_string(file_of(name)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        text => Layout::read(&text.map_err(with_path(&file_of(name)))?),
+        text => DrbdLayout::parse(&text.map_err(with_path(&file_of(name)))?),
     };
     // This fails without any resource.
     let configured = stdout(&mut command("drbdadm", &["dump"]), Unlimited).or_else(|why| {
@@ -127,38 +135,53 @@ pub fn host_facts(name: &str, xml: Option<&str>) -> Result<HostFacts, String> {
         .lines()
         .filter_map(|line| u16::from_str_radix(line.split_whitespace().nth(1)?.rsplit_once(':')?.1, 16).ok());
     let lacks = xml.map(lacks).transpose()?.flatten();
-    Ok(HostFacts {
-        has_failed: layout
+    Ok(HostStorageFacts {
+        has_failed_disks: layout
             .as_ref()
             .map(state_of_all)
             .transpose()?
             .flatten()
             .is_some_and(|state| state.disk == DiskState::Absent),
         layout,
-        lacks,
-        node: file::read_text_or_empty(Path::new("/proc/sys/kernel/hostname"))?.trim().to_owned(),
-        groups: table("vgs", "vg_name,vg_free,vg_extent_size", |row| {
+        start_obstacle: lacks,
+        kernel_hostname: file::read_text_or_empty(Path::new("/proc/sys/kernel/hostname"))?.trim().to_owned(),
+        volume_groups: table("vgs", "vg_name,vg_free,vg_extent_size", |row| {
             let [name, free, extent] = *row else { return None };
-            Some(Group { name: name.to_owned(), free: free.parse().ok()?, extent: extent.parse().ok()? })
+            Some(VolumeGroup {
+                name: name.to_owned(),
+                free_bytes: free.parse().ok()?,
+                extent_bytes: extent.parse().ok()?,
+            })
         })?,
         volumes: logical_volumes()?,
-        minors: after("minor").filter_map(|minor| minor.parse().ok()).chain(running.minors()).collect(),
-        ports: words.iter().filter_map(|word| word.rsplit_once(':')?.1.parse().ok()).chain(bound).collect(),
+        used_drbd_minors: after("minor")
+            .filter_map(|minor| minor.parse().ok())
+            .chain(running.minors())
+            .collect(),
+        used_ports: words
+            .iter()
+            .filter_map(|word| word.rsplit_once(':')?.1.parse().ok())
+            .chain(bound)
+            .collect(),
     })
 }
 
 fn lacks(xml: &str) -> Result<Option<String>, String> {
-    libvirt::list(&[])?;
+    libvirt::list_domains(&[])?;
     let mut guest = GuestDefinition::parse(xml)?;
     guest.disks.retain(|disk| !disk.is_writable);
-    Ok(crate::adoption::lacks(&Host::default(), &guest).map(|obstacle| obstacle.why))
+    Ok(crate::adoption::find_start_obstacle(&GuestHost::default(), &guest).map(|obstacle| obstacle.reason))
 }
 
 /// Runs `drbdadm` for the volume with this number. A new volume is not in the configuration until it works, because the program that keeps the
 /// copy would take it for a failed disk.
-pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Result<String, String> {
+pub(super) fn run_drbdadm(
+    layout: &DrbdLayout,
+    words: &[&str],
+    volume: Option<usize>,
+) -> Result<String, String> {
     let path = scratch_file("conf");
-    let text = format!("global {{ usage-count no; }}\n{}", layout.text(false));
+    let text = format!("global {{ usage-count no; }}\n{}", layout.to_resource_file(false));
     file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
         .map_err(with_path(&path))?;
     let object = volume.map_or_else(|| layout.name.clone(), |number| format!("{}/{number}", layout.name));
@@ -175,44 +198,48 @@ pub(super) fn adm(layout: &Layout, words: &[&str], volume: Option<usize>) -> Res
 }
 
 /// `None`: the volume is not configured.
-fn state_of(volume: &Volume) -> Result<Option<ResourceState>, String> {
+fn state_of(volume: &DrbdVolume) -> Result<Option<ResourceState>, String> {
     Ok(VolumeStates::read()?.combined_state(&[volume.minor]))
 }
 
-fn has_device(volume: &Volume) -> Result<bool, String> {
+fn has_device(volume: &DrbdVolume) -> Result<bool, String> {
     Ok(VolumeStates::read()?.minors().any(|minor| minor == volume.minor))
 }
 
 /// Makes the logical volumes of the host `me`, or enlarges them, and attaches the new ones to DRBD.
-pub fn make_volumes(layout: &Layout, me: &str) -> Result<(), String> {
+pub fn ensure_volumes(layout: &DrbdLayout, me: &str) -> Result<(), String> {
     create_volumes(layout, me).and_then(|()| attach(layout))
 }
 
 /// Makes the volumes that the host `me` has lost. The program that keeps the copy attaches them, and DRBD fills them from the other host.
-pub fn replace_volumes(layout: &Layout, me: &str) -> Result<(), String> {
+pub fn replace_volumes(layout: &DrbdLayout, me: &str) -> Result<(), String> {
     if state_of_all(layout)?.is_some_and(|state| state.is_primary) {
         let name = &layout.name;
         return Err(format!("{name} runs on this host. Run `palisade workload move {name}` first"));
     }
     // Without its file, that program cannot attach a volume that is half made.
     own_file(layout)?.remove().map_err(with_path(&file_of(&layout.name)))?;
-    adm(layout, &["down"], None)?;
-    create_volumes(layout, me).and_then(|()| configure(layout))
+    run_drbdadm(layout, &["down"], None)?;
+    create_volumes(layout, me).and_then(|()| write_resource_config(layout))
 }
 
 /// Whether this host has no volume of the layout in this group that the guest has used. Each start writes the guest's state first.
-pub fn are_unused(layout: &Layout, group: &str) -> Result<bool, String> {
-    let names: Vec<String> =
-        layout.volumes.iter().flat_map(|volume| layout.logical(volume)).map(|(name, _)| name).collect();
-    let is_made = |one: &Logical| {
-        one.group == group && names.contains(&one.name) && !one.tags.iter().any(|tag| tag == NEW)
+pub fn are_volumes_unused(layout: &DrbdLayout, group: &str) -> Result<bool, String> {
+    let names: Vec<String> = layout
+        .volumes
+        .iter()
+        .flat_map(|volume| layout.logical_volumes(volume))
+        .map(|(name, _)| name)
+        .collect();
+    let is_made = |one: &LogicalVolume| {
+        one.group == group && names.contains(&one.name) && !one.tags.iter().any(|tag| tag == UNUSED_TAG)
     };
     let is_blank = |state: &String| is_blank_volume(&Path::new("/dev").join(group).join(state));
     Ok(!logical_volumes()?.iter().any(is_made) || names.first().is_some_and(is_blank))
 }
 
 /// The volume group on this disk. If the disk is empty, one is made, with a name like `wanted`.
-pub fn group_on(disk: &str, wanted: &str) -> Result<String, String> {
+pub fn ensure_volume_group(disk: &str, wanted: &str) -> Result<String, String> {
     let find = || {
         stdout(&mut command("pvs", &["--noheadings", "--options", "vg_name", "--", disk]), Unlimited)
             .ok()
@@ -234,16 +261,16 @@ pub fn group_on(disk: &str, wanted: &str) -> Result<String, String> {
     find().ok_or_else(|| format!("LVM lists no volume group on {disk}"))
 }
 
-fn create_volumes(layout: &Layout, me: &str) -> Result<(), String> {
+fn create_volumes(layout: &DrbdLayout, me: &str) -> Result<(), String> {
     let group = &layout
-        .sides
+        .hosts
         .iter()
         .find(|side| side.host == me)
         .ok_or("this host has no replica of the guest")?
-        .group;
-    let (present, tag) = (logical_volumes()?, layout.tag());
+        .volume_group;
+    let (present, tag) = (logical_volumes()?, layout.lvm_tag());
     for volume in &layout.volumes {
-        for (name, bytes) in &layout.logical(volume) {
+        for (name, bytes) in &layout.logical_volumes(volume) {
             let (size, path) = (format!("--size={bytes}b"), format!("{group}/{name}"));
             match present.iter().find(|one| one.group == *group && one.name == *name) {
                 Some(one) if !one.tags.contains(&tag) => {
@@ -260,7 +287,10 @@ fn create_volumes(layout: &Layout, me: &str) -> Result<(), String> {
                     stdout(
                         &mut command(
                             "lvcreate",
-                            &["--yes", "--addtag", &tag, "--addtag", NEW, &size, "--name", name, group],
+                            &[
+                                "--yes", "--addtag", &tag, "--addtag", UNUSED_TAG, &size, "--name", name,
+                                group,
+                            ],
                         ),
                         Unlimited,
                     )?;
@@ -270,54 +300,54 @@ fn create_volumes(layout: &Layout, me: &str) -> Result<(), String> {
     }
     let made = logical_volumes()?;
     let mut new =
-        (0..layout.volumes.len()).filter_map(|number| NewVolume::find(layout, number, group, &made));
-    new.try_for_each(NewVolume::initialise)
+        (0..layout.volumes.len()).filter_map(|number| UnusedVolume::find(layout, number, group, &made));
+    new.try_for_each(UnusedVolume::create_metadata)
 }
 
-fn is_detached(volume: &Volume) -> Result<bool, String> {
+fn is_detached(volume: &DrbdVolume) -> Result<bool, String> {
     Ok(state_of(volume)?.is_none_or(|state| state.is_diskless))
 }
 
-fn attach(layout: &Layout) -> Result<(), String> {
+fn attach(layout: &DrbdLayout) -> Result<(), String> {
     if layout.volumes.first().map(has_device).transpose()? != Some(true) {
-        return adm(layout, &["up"], None).map(drop);
+        return run_drbdadm(layout, &["up"], None).map(drop);
     }
     for (number, volume) in layout.volumes.iter().enumerate() {
         if !has_device(volume)? {
-            adm(layout, &["new-minor"], Some(number))?;
+            run_drbdadm(layout, &["new-minor"], Some(number))?;
         }
         if is_detached(volume)? {
-            adm(layout, &["attach"], Some(number))?;
+            run_drbdadm(layout, &["attach"], Some(number))?;
         }
     }
     // The command comes here only before the workload exists, or while both copies are complete.
     if state_of_all(layout)?.is_some_and(|state| state.connection == ConnectionState::StandAlone) {
-        adm(layout, &["connect"], None)?;
+        run_drbdadm(layout, &["connect"], None)?;
     }
     Ok(())
 }
 
 /// Declares the volumes as equal that have no data on either host. Returns whether both hosts then have all volumes.
-pub fn connect(layout: &Layout) -> Result<bool, String> {
+pub fn skip_initial_sync(layout: &DrbdLayout) -> Result<bool, String> {
     let is_new = |state: ResourceState| {
         state.is_connected_and_idle
             && (state.disk, state.peer_disk) == (DiskState::Inconsistent, DiskState::Inconsistent)
     };
     for (number, volume) in layout.volumes.iter().enumerate() {
         if state_of(volume)?.is_some_and(is_new) {
-            adm(layout, &["new-current-uuid", "--clear-bitmap"], Some(number))?;
+            run_drbdadm(layout, &["new-current-uuid", "--clear-bitmap"], Some(number))?;
         }
     }
     Ok(state_of_all(layout)?.is_some_and(|state| state.is_in_sync()))
 }
 
-fn state_of_all(layout: &Layout) -> Result<Option<ResourceState>, String> {
+fn state_of_all(layout: &DrbdLayout) -> Result<Option<ResourceState>, String> {
     Ok(VolumeStates::read()?
         .combined_state(&layout.volumes.iter().map(|volume| volume.minor).collect::<Vec<_>>()))
 }
 
 /// Writes the resource into the configuration of DRBD.
-pub fn configure(layout: &Layout) -> Result<(), String> {
+pub fn write_resource_config(layout: &DrbdLayout) -> Result<(), String> {
     let modules = Path::new(MODULES);
     fs::create_dir_all(modules.parent().unwrap_or(modules))
         .and_then(|()| fs::write(modules, "drbd\n"))
@@ -329,21 +359,27 @@ pub fn configure(layout: &Layout) -> Result<(), String> {
         .or_else(|_| file::read_text_or_empty(Path::new(COMMON)))?;
     let mut common = dumped.lines().take_while(|line| !line.starts_with("resource "));
     let has_rate = common.any(|line| line.split('#').next().is_some_and(|line| line.contains("c-min-rate")));
-    file::replace(&path, layout.text(has_rate).as_bytes(), FileAccess::Private, Durability::PowerFailure)
-        .map_err(with_path(&path))
+    file::replace(
+        &path,
+        layout.to_resource_file(has_rate).as_bytes(),
+        FileAccess::Private,
+        Durability::PowerFailure,
+    )
+    .map_err(with_path(&path))
 }
 
 /// Takes the resource out of DRBD. Its logical volumes stay.
-pub fn retire(layout: &Layout) -> Result<(), String> {
+pub fn remove_resource(layout: &DrbdLayout) -> Result<(), String> {
     let file = own_file(layout)?;
-    adm(layout, &["down"], None)?;
+    run_drbdadm(layout, &["down"], None)?;
     file.remove().map_err(with_path(&file_of(&layout.name)))
 }
 
 /// The file of the resource, unless an administrator's file or that of another guest has its name.
-fn own_file(layout: &Layout) -> Result<OwnedPath, String> {
+fn own_file(layout: &DrbdLayout) -> Result<OwnedPath, String> {
     let path = file_of(&layout.name);
-    let is_own =
-        |text: &[u8]| Layout::read(&String::from_utf8_lossy(text)).is_some_and(|its| its.uuid == layout.uuid);
+    let is_own = |text: &[u8]| {
+        DrbdLayout::parse(&String::from_utf8_lossy(text)).is_some_and(|its| its.uuid == layout.uuid)
+    };
     KnownContent(is_own).claim(&path).map_err(with_path(&path))
 }

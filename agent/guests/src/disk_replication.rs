@@ -1,0 +1,18 @@
+//! The steps by which `palisade guest` gives a guest disks that DRBD keeps on two hosts. The command runs them on each host over ssh.
+//!
+//! Each step reads what is there, and does only what is missing, so the command can be interrupted and run again. No step deletes a disk.
+
+mod disks;
+mod host;
+mod layout;
+mod unused_blocks;
+
+pub use disks::{
+    DiskCopyProgress, DiskFacts, GuestFacts, attach_or_resize, copy_disks, disk_destinations,
+    read_guest_facts, start_guest, zero_new_blocks,
+};
+pub use host::{
+    HostStorageFacts, are_volumes_unused, ensure_volume_group, ensure_volumes, read_storage_facts,
+    remove_resource, replace_volumes, skip_initial_sync, write_resource_config,
+};
+pub use layout::{DrbdLayout, DrbdVolume, LayoutHost};
