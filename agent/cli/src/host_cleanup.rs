@@ -69,7 +69,7 @@ pub(crate) fn clean(logins: &[Revocation]) -> Result<CleanedHost, String> {
     check_agent_has_left()?;
     let config = Path::new(CONFIG_PATH);
     let mut cleaned = CleanedHost::default();
-    palisade_copies::end_keepers()?;
+    palisade_copies::stop_keepers()?;
     // Without a usable configuration, the keys are unknown. `palisade init` reuses those that it finds.
     if let Ok(usable) = accepted::load_usable(config) {
         let cluster = usable.config.cluster();

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use palisade_copies::Verb;
+use palisade_copies::KeeperAction;
 
 /// `None`: these arguments are those of another command.
 pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
@@ -15,11 +15,11 @@ pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
         ["read-health"] => Some(palisade_health::run().map(|()| ExitCode::SUCCESS)),
         ["keep-copy", step, kind, name, socket] => {
             let verb = match step {
-                "start" => Verb::Start,
-                "supervise" => Verb::Supervise,
-                "keep" => Verb::Keep,
-                "stop" => Verb::Stop,
-                "status" => Verb::Status,
+                "start" => KeeperAction::Start,
+                "supervise" => KeeperAction::Supervise,
+                "keep" => KeeperAction::Keep,
+                "stop" => KeeperAction::Stop,
+                "status" => KeeperAction::Status,
                 _ => return None,
             };
             Some(palisade_copies::run(verb, kind, name, Path::new(socket)))

@@ -79,7 +79,7 @@ pub(crate) fn parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
                     wrong.extend(palisade_copies::check_drbd(resource).err().map(told));
                 }
                 PartKind::CustomReplica(copy) => {
-                    wrong.extend(palisade_copies::check_own(copy).into_iter().map(told));
+                    wrong.extend(palisade_copies::check_scripted(copy).into_iter().map(told));
                 }
                 PartKind::Systemd(_)
                 | PartKind::Libvirt(_)

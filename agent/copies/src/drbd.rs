@@ -1,43 +1,43 @@
 //! DRBD resources. DRBD sends each write to the other host before it acknowledges the write (protocol C). When it loses the other host, all
 //! writes wait until its handler `fence-peer` has ended, which ends only after the engine has left the other copy out.
 
-pub(crate) mod all;
 mod discard;
 mod disk;
+mod fence_peer;
 mod migration;
-mod peer;
 mod primary;
 mod promotion;
 mod resource;
 mod settings;
+pub(crate) mod shared_process;
 mod standby;
 mod state;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use discard::Discardable;
+use discard::DiscardableWrites;
+use fence_peer::{FencePeerAnswer, FencePeerHandlers};
 use palisade_client::replication::{ReplicaDetails, ReplicaSettings, drbd_minors_file, keeper_socket};
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_drbd::{ConnectionState, DiskState, ResourceState};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_proto::HostId;
-use peer::{Answer, Peer};
-use promotion::Promotion;
-use resource::Resource;
+use promotion::DrbdPromotion;
+use resource::DrbdResource;
 
-use crate::copy_file::CopyFile;
+use crate::agent_link::AgentLink;
 use crate::files::write_if_changed;
-use crate::keeper::{POLL_INTERVAL, Store};
-use crate::link::Agent;
+use crate::keeper::{POLL_INTERVAL, ReplicaStore};
 use crate::pause;
+use crate::replica_file::ReplicaFile;
 
 /// How often a state is reported that has not changed, because a new agent does not know it.
-const REPORT_AGAIN: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the files of a resource are read while nothing happens to it.
 const FULL_LOOK: Duration = Duration::from_secs(1);
 /// Between two attempts to connect, or to attach a disk.
-const TRY_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Somebody may change the settings of DRBD.
 const CHECK_AGAIN: Duration = Duration::from_secs(300);
 /// How long programs may take to close the device. The agent hears the cause before its kill is over, and tries again.
@@ -46,27 +46,27 @@ const CLOSING: Duration = Duration::from_millis(2500);
 const PROMOTION_ENDS: Duration = Duration::from_secs(20);
 
 /// One resource.
-pub(crate) struct Drbd {
-    resource: Resource,
+pub(crate) struct DrbdReplica {
+    resource: DrbdResource,
     settings: Option<ReplicaSettings>,
     /// The folder of the file about the attached disks.
-    folder: Option<PathBuf>,
+    replica_file_folder: Option<PathBuf>,
     /// The last report about the disk.
-    found: Option<ReplicaReport>,
-    last: Option<ResourceState>,
-    peer: Peer,
+    last_disk_report: Option<ReplicaReport>,
+    last_state: Option<ResourceState>,
+    fence_handlers: FencePeerHandlers,
     is_listening: bool,
     /// The hosts that writes wait for. `None`: the engine has not said so yet.
-    waits_for: Option<Vec<HostId>>,
+    writes_wait_for: Option<Vec<HostId>>,
     /// When the settings of DRBD were last checked, and the result.
     checked: Option<(Instant, Result<(), String>)>,
     /// An order that is carried out when the copy is complete.
-    asked_to_wait: Option<u64>,
-    catching_up: Option<(HostId, u64)>,
-    promotion: Option<Promotion>,
+    pending_wait_order: Option<u64>,
+    pending_catch_up_order: Option<(HostId, u64)>,
+    promotion: Option<DrbdPromotion>,
     /// The last sync set accepts a loss of writes that the one before it did not accept.
     accepts_loss: bool,
-    following: Option<HostId>,
+    following_host: Option<HostId>,
     /// The disk went away while the writes went on.
     has_missed_writes: bool,
     /// Why the disk is not in use, with the way out.
@@ -75,20 +75,20 @@ pub(crate) struct Drbd {
     address_problem: Option<String>,
     /// When the state could last not be read, and why.
     unreadable: Option<(Instant, String)>,
-    other: Other,
-    next_try: Instant,
+    peer_progress: Other,
+    next_attempt_at: Instant,
     next_full_look: Instant,
     /// This host has tried to connect since DRBD was last connected.
-    has_tried: bool,
-    is_remade: bool,
+    has_tried_connecting: bool,
+    was_reinitialised: bool,
     /// The last report says that this copy cannot follow the primary.
-    discardable: Option<Discardable>,
+    discardable_writes: Option<DiscardableWrites>,
     /// An operator wants all data copied again.
-    is_rebuilt: bool,
+    is_rebuild_ordered: bool,
     /// DRBD may still allow two primaries.
-    allows_two: bool,
+    allows_two_primaries: bool,
     /// When the engine was last told that the copy is open.
-    told_open: Instant,
+    migration_open_reported_at: Instant,
     /// Why the disk could not be opened for the last guest that was to arrive.
     not_opened: Option<String>,
     details: ReplicaDetails,
@@ -96,62 +96,62 @@ pub(crate) struct Drbd {
 
 /// The other host's copy, as the primary sees it.
 struct Other {
-    followed: Instant,
-    moved: (u64, Instant),
-    reported: Option<(bool, Instant)>,
+    last_followed_at: Instant,
+    last_progress: (u64, Instant),
+    last_report: Option<(bool, Instant)>,
 }
 
-impl Drbd {
+impl DrbdReplica {
     pub(crate) fn new(name: &str) -> Self {
         let now = Instant::now();
         Self {
-            resource: Resource::new(name),
+            resource: DrbdResource::new(name),
             settings: None,
-            folder: None,
-            found: None,
-            last: None,
-            peer: Peer::default(),
+            replica_file_folder: None,
+            last_disk_report: None,
+            last_state: None,
+            fence_handlers: FencePeerHandlers::default(),
             is_listening: false,
-            waits_for: None,
+            writes_wait_for: None,
             checked: None,
-            asked_to_wait: None,
-            catching_up: None,
+            pending_wait_order: None,
+            pending_catch_up_order: None,
             promotion: None,
             accepts_loss: false,
-            following: None,
+            following_host: None,
             has_missed_writes: false,
             disk_problem: None,
             address_problem: None,
             unreadable: None,
-            other: Other { followed: now, moved: (0, now), reported: None },
-            next_try: now,
+            peer_progress: Other { last_followed_at: now, last_progress: (0, now), last_report: None },
+            next_attempt_at: now,
             next_full_look: now,
-            has_tried: false,
-            is_remade: false,
-            discardable: None,
-            is_rebuilt: false,
-            allows_two: false,
-            told_open: now,
+            has_tried_connecting: false,
+            was_reinitialised: false,
+            discardable_writes: None,
+            is_rebuild_ordered: false,
+            allows_two_primaries: false,
+            migration_open_reported_at: now,
             not_opened: None,
             details: ReplicaDetails::default(),
         }
     }
 
     /// The reason why this resource would lose writes as it is configured.
-    pub(crate) fn objection(&self) -> Result<(), String> {
+    pub(crate) fn check_config(&self) -> Result<(), String> {
         state::check_module()?;
-        self.resource.objection()
+        self.resource.check_config()
     }
 
     /// Why this resource would lose writes, as it was read a short time ago, because a takeover must not wait for a reading.
-    fn known_objection(&mut self) -> Result<(), String> {
+    fn check_config_cached(&mut self) -> Result<(), String> {
         let now = Instant::now();
         if let Some((at, result)) = &self.checked
             && now < *at + CHECK_AGAIN
         {
             return result.clone();
         }
-        let result = self.resource.objection();
+        let result = self.resource.check_config();
         self.checked = Some((now, result.clone()));
         result
     }
@@ -161,7 +161,7 @@ impl Drbd {
     }
 
     /// The host with the other copy, and its name for people.
-    fn other_host(&self) -> Result<(HostId, String), String> {
+    fn peer_host(&self) -> Result<(HostId, String), String> {
         let settings = self.settings()?;
         let mut others = settings.hosts.iter().filter(|(host, _)| **host != settings.local_host);
         match (others.next(), others.next()) {
@@ -171,34 +171,34 @@ impl Drbd {
     }
 
     /// Where the agent gives its orders.
-    fn socket(&self) -> PathBuf {
-        keeper_socket(Path::new(peer::FOLDER), "drbd", &self.resource.name)
+    fn socket_path(&self) -> PathBuf {
+        keeper_socket(Path::new(fence_peer::SOCKET_FOLDER), "drbd", &self.resource.name)
     }
 
     /// Whether nothing has happened since the last full look.
     fn is_calm(&self, state: ResourceState, now: Instant) -> bool {
         now < self.next_full_look
             && self.promotion.is_none()
-            && (!self.allows_two || (state.is_primary && state.peer_is_primary))
-            && self.last.is_some_and(|last| state.is_in_sync_with_roles_of(last))
+            && (!self.allows_two_primaries || (state.is_primary && state.peer_is_primary))
+            && self.last_state.is_some_and(|last| state.is_in_sync_with_roles_of(last))
     }
 
     fn tell_minors(&self) -> Result<(), String> {
         let minors: String = self.resource.minors()?.iter().map(|minor| format!("{minor}\n")).collect();
         // Without the file, the agent asks a program.
-        drop(write_if_changed(&drbd_minors_file(&self.socket()), &minors, 0o600));
+        drop(write_if_changed(&drbd_minors_file(&self.socket_path()), &minors, 0o600));
         Ok(())
     }
 
     fn check_address(&mut self) -> Result<(), String> {
-        let checked = self.resource.can_listen();
+        let checked = self.resource.check_listen_address();
         self.address_problem = checked.clone().err();
         checked
     }
 
     /// The state at some time from `since` on, and that time.
     fn read(&mut self, since: Instant) -> Result<(Instant, Option<ResourceState>), String> {
-        if let Some((_, why)) = self.unreadable.as_ref().filter(|(at, _)| since < *at + TRY_AGAIN) {
+        if let Some((_, why)) = self.unreadable.as_ref().filter(|(at, _)| since < *at + RETRY_INTERVAL) {
             return Err(why.clone());
         }
         // Without the module, `drbdadm` expects the configuration of another version.
@@ -209,21 +209,21 @@ impl Drbd {
     }
 
     fn instruct_handlers(&self, may_write: bool) {
-        self.peer.answer(match &self.waits_for {
-            _ if !may_write => Answer::Refuse,
-            Some(hosts) if hosts.is_empty() => Answer::GoOn,
-            Some(_) | None => Answer::Wait,
+        self.fence_handlers.answer(match &self.writes_wait_for {
+            _ if !may_write => FencePeerAnswer::Refuse,
+            Some(hosts) if hosts.is_empty() => FencePeerAnswer::Proceed,
+            Some(_) | None => FencePeerAnswer::Wait,
         });
     }
 
     /// Lets frozen writes fail. Otherwise not even SIGKILL ends a program that waits for one. No write is lost that was acknowledged.
     fn fail_frozen_writes(&self) -> Result<(), String> {
-        self.resource.adm(&["detach", "--force"])?;
-        self.resource.adm(&["resume-io"]).map(drop)
+        self.resource.run_drbdadm(&["detach", "--force"])?;
+        self.resource.run_drbdadm(&["resume-io"]).map(drop)
     }
 }
 
-impl Store for Drbd {
+impl ReplicaStore for DrbdReplica {
     fn user(&self) -> Option<&'static str> {
         None
     }
@@ -233,7 +233,7 @@ impl Store for Drbd {
     }
 
     fn declare_origin(&self, host: HostId) -> Result<(), String> {
-        self.resource.objection()?;
+        self.resource.check_config()?;
         let name = &self.resource.name;
         let state = self.resource.state()?;
         let state = state.ok_or_else(|| format!("run `drbdadm up {name}` on both hosts first"))?;
@@ -242,8 +242,8 @@ impl Store for Drbd {
             DiskState::UpToDate | DiskState::Consistent => {}
             // The first copy of a new pair: neither host has any data yet, and each sees that of the other.
             DiskState::Inconsistent if is_new && state.connection == ConnectionState::Connected => {
-                self.resource.adm(&["primary", "--force"])?;
-                self.resource.adm(&["secondary"])?;
+                self.resource.run_drbdadm(&["primary", "--force"])?;
+                self.resource.run_drbdadm(&["secondary"])?;
             }
             DiskState::Absent | DiskState::Inconsistent | DiskState::Outdated | DiskState::Unknown => {
                 return Err(format!(
@@ -251,88 +251,89 @@ impl Store for Drbd {
                 ));
             }
         }
-        disk::write(&self.folder()?, &CopyFile::origin(host))
+        disk::write_replica_file(&self.state_folder()?, &ReplicaFile::for_origin(host))
     }
 
-    fn forget_numbers(&mut self) {
-        self.asked_to_wait = None;
-        self.catching_up = None;
+    fn forget_order_numbers(&mut self) {
+        self.pending_wait_order = None;
+        self.pending_catch_up_order = None;
     }
 
-    fn configure(&mut self, settings: ReplicaSettings, agent: &Agent) -> Result<(), String> {
+    fn configure(&mut self, settings: ReplicaSettings, agent: &AgentLink) -> Result<(), String> {
         if !self.is_listening {
-            self.peer.listen(&self.resource.name)?;
+            self.fence_handlers.listen(&self.resource.name)?;
             self.is_listening = true;
         }
         self.settings = Some(settings);
         self.next_full_look = Instant::now();
-        self.found = None;
-        self.other.reported = None;
+        self.last_disk_report = None;
+        self.peer_progress.last_report = None;
         self.checked = None;
-        if self.is_open() {
+        if self.is_open_for_migration() {
             agent.report(ReplicaReport::OpenForMigration);
         }
         if let (_, Some(state)) = self.read(Instant::now())? {
             // A promotion of a killed keeper may wait for its handler, and DRBD carries out no other command until then.
             self.instruct_handlers(state.is_primary || self.promotion.is_some());
             self.tell_minors()?;
-            self.known_objection()?;
+            self.check_config_cached()?;
             // DRBD rejects the settings while it has two primaries.
-            self.allows_two = self.is_open() || (state.is_primary && state.peer_is_primary);
-            if !self.allows_two {
+            self.allows_two_primaries =
+                self.is_open_for_migration() || (state.is_primary && state.peer_is_primary);
+            if !self.allows_two_primaries {
                 self.resource.apply_settings()?;
             }
         }
         Ok(())
     }
 
-    fn obey(&mut self, order: ReplicaOrder, agent: &Agent) -> Result<(), String> {
+    fn handle_order(&mut self, order: ReplicaOrder, agent: &AgentLink) -> Result<(), String> {
         self.next_full_look = Instant::now();
         match order {
             ReplicaOrder::StoreSyncSet(sync_set) => {
-                let file = self.file()?;
+                let file = self.read_replica_file()?;
                 let is_new = |loss| !file.sync_set.generations.contains(loss);
                 if sync_set.written_by.is_some_and(|by| by.host == file.host) {
                     // A generation may be stored before the takeover that starts it.
                     self.accepts_loss |= sync_set.generations.iter().any(is_new);
-                    self.forget_following()?;
+                    self.clear_following()?;
                 }
-                self.write(&CopyFile { sync_set: sync_set.clone(), ..file })?;
+                self.write_replica_file(&ReplicaFile { sync_set: sync_set.clone(), ..file })?;
                 agent.report(ReplicaReport::SyncSetStored(sync_set));
             }
             ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
                 let is_primary = self.resource.is_primary()?;
                 let waits = !hosts.is_empty();
-                let was_open = self.take_over_open()?;
-                let waited = self.waits_for.replace(hosts).map_or(was_open, |hosts| !hosts.is_empty());
-                self.asked_to_wait = None;
+                let was_open = self.promote_if_open()?;
+                let waited = self.writes_wait_for.replace(hosts).map_or(was_open, |hosts| !hosts.is_empty());
+                self.pending_wait_order = None;
                 self.instruct_handlers(is_primary || self.promotion.is_some());
                 if waits && is_primary {
-                    self.asked_to_wait = Some(order);
+                    self.pending_wait_order = Some(order);
                     return Ok(());
                 }
                 if waits {
                     // From its first write on, DRBD waits for the other host or for the handler.
-                    self.known_objection()?;
+                    self.check_config_cached()?;
                 } else if waited
                     && is_primary
                     && !self.resource.state()?.is_some_and(ResourceState::depends_on_peer)
                 {
                     // DRBD itself notices only after 10 seconds that the other host is silent.
-                    self.resource.adm(&["disconnect", "--force"])?;
-                    self.next_try = Instant::now();
+                    self.resource.run_drbdadm(&["disconnect", "--force"])?;
+                    self.next_attempt_at = Instant::now();
                 }
                 agent.report(ReplicaReport::WaitOrderConfirmed(order));
             }
             ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
-                self.catching_up = Some((host, order))
+                self.pending_catch_up_order = Some((host, order))
             }
             ReplicaOrder::FollowPrimary(host) => {
-                self.following = Some(host);
-                self.has_tried = false;
+                self.following_host = Some(host);
+                self.has_tried_connecting = false;
             }
             ReplicaOrder::Reinitialise { keeps_old_replica: keeps_old, .. } => {
-                self.found = None;
+                self.last_disk_report = None;
                 self.reinitialise(keeps_old)?;
             }
             // The keeper does that for every kind of data.
@@ -340,59 +341,59 @@ impl Store for Drbd {
             // The engine orders these only for a database.
             ReplicaOrder::RunTask(_) => {}
             // It is not tried again: by then, the migration may be given up.
-            ReplicaOrder::OpenForMigration => self.not_opened = self.open(agent).err(),
+            ReplicaOrder::OpenForMigration => self.not_opened = self.open_for_migration(agent).err(),
             ReplicaOrder::Rebuild => {
                 // It may not be connected.
-                drop(self.resource.adm(&["disconnect"]));
-                self.is_rebuilt = true;
-                self.has_tried = true;
-                self.ask_to_discard(agent)?;
+                drop(self.resource.run_drbdadm(&["disconnect"]));
+                self.is_rebuild_ordered = true;
+                self.has_tried_connecting = true;
+                self.request_discard(agent)?;
             }
         }
         Ok(())
     }
 
-    fn promote(&mut self, _agent: &Agent) -> Result<(), String> {
-        self.known_objection()?;
+    fn promote(&mut self, _agent: &AgentLink) -> Result<(), String> {
+        self.check_config_cached()?;
         let name = &self.resource.name;
         let state = self.resource.state()?.ok_or_else(|| format!("DRBD resource {name} is not up"))?;
         if state.disk <= DiskState::Inconsistent {
             return Err(format!("the disk of DRBD resource {name} is not complete on this host"));
         }
-        let accepts_loss =
-            std::mem::take(&mut self.accepts_loss) && self.waits_for.as_ref().is_some_and(Vec::is_empty);
+        let accepts_loss = std::mem::take(&mut self.accepts_loss)
+            && self.writes_wait_for.as_ref().is_some_and(Vec::is_empty);
         if state.disk == DiskState::Outdated && !accepts_loss {
             return Err(format!(
                 "DRBD knows that the disk of resource {name} lacks writes on this host. Start the other host, or accept the loss by `palisade workload start` with --accept-loss"
             ));
         }
         // An operator has accepted the loss of the writes that this disk lacks.
-        self.promotion = Some(Promotion::begin(&self.resource, state.disk == DiskState::Outdated));
-        self.following = None;
-        self.other.reported = None;
+        self.promotion = Some(DrbdPromotion::begin(&self.resource, state.disk == DiskState::Outdated));
+        self.following_host = None;
+        self.peer_progress.last_report = None;
         self.instruct_handlers(true);
         Ok(())
     }
 
-    fn promoted(&mut self) -> Option<Result<(), String>> {
+    fn promotion_result(&mut self) -> Option<Result<(), String>> {
         let result = self.promotion.as_mut()?.result()?;
         self.promotion = None;
         Some(result)
     }
 
     fn demote(&mut self) -> Result<(), String> {
-        self.waits_for = None;
-        self.has_tried = self.has_tried && self.resource.is_primary() == Ok(false);
+        self.writes_wait_for = None;
+        self.has_tried_connecting = self.has_tried_connecting && self.resource.is_primary() == Ok(false);
         self.next_full_look = Instant::now();
         // A start that has failed ends here. The administrator may correct the settings before the next one.
         self.checked.take_if(|(_, result)| result.is_err());
         self.instruct_handlers(false);
         // SAFE-1: otherwise the resource could become primary after its stop.
-        if self.promotion.as_mut().is_some_and(|promotion| !promotion.ends_within(PROMOTION_ENDS)) {
+        if self.promotion.as_mut().is_some_and(|promotion| !promotion.stop_and_wait(PROMOTION_ENDS)) {
             return Err(format!("`drbdadm primary {}` does not end. See `dmesg`", self.resource.name));
         }
         self.promotion = None;
-        if self.is_open() {
+        if self.is_open_for_migration() {
             // Unless a guest has written, this also succeeds while DRBD is frozen, and the disk stays attached.
             drop(self.resource.demote());
         }
@@ -407,54 +408,54 @@ impl Store for Drbd {
                 Err(_) => pause(Duration::from_millis(50)),
             }
         }
-        self.close()
+        self.close_after_migration()
     }
 
     /// Nothing waits for what a complete standby sees.
-    fn time_to_next_look(&self) -> Duration {
-        let is_standby = self.last.is_some_and(|last| !last.is_primary && last.is_in_sync());
-        if is_standby && !self.allows_two { FULL_LOOK / 2 } else { POLL_INTERVAL }
+    fn time_to_next_poll(&self) -> Duration {
+        let is_standby = self.last_state.is_some_and(|last| !last.is_primary && last.is_in_sync());
+        if is_standby && !self.allows_two_primaries { FULL_LOOK / 2 } else { POLL_INTERVAL }
     }
 
-    fn look(&mut self, agent: &Agent) -> Result<(), String> {
+    fn poll(&mut self, agent: &AgentLink) -> Result<(), String> {
         // The keeper has waited for at least `LOOK`, so no order of this resource is newer than such a reading.
         let age = if self.promotion.is_some() { Duration::ZERO } else { POLL_INTERVAL / 2 };
         let since = Instant::now().checked_sub(age).unwrap_or_else(Instant::now);
         let (now, state) = self.read(since)?;
         if let Some(state) = state.filter(|state| self.is_calm(*state, now)) {
-            if self.allows_two && self.is_open() {
-                self.look_at_open(state, now, agent);
+            if self.allows_two_primaries && self.is_open_for_migration() {
+                self.poll_migration(state, now, agent);
             } else if state.is_primary {
-                return self.look_at_primary(state, now, agent);
+                return self.poll_primary(state, now, agent);
             }
             return Ok(());
         }
         self.next_full_look = now + FULL_LOOK;
-        if self.resource.has_grown() && self.folder.is_some() {
-            self.folder = Some(self.folder()?);
+        if self.resource.has_grown() && self.replica_file_folder.is_some() {
+            self.replica_file_folder = Some(self.state_folder()?);
             return Ok(());
         }
         self.tell_minors()?;
         let Some(state) = state.filter(|state| state.disk != DiskState::Absent || state.is_primary) else {
             return self.attach(agent);
         };
-        self.note_lost_connection(state);
+        self.handle_lost_connection(state);
         // SAFE-13: the engine hears of a failed disk before it hears that the other copy lags.
-        let noted = self.look_at_disk(state, agent);
+        let noted = self.poll_disk(state, agent);
         let may_write = state.is_primary || self.promotion.is_some();
         self.instruct_handlers(may_write);
         if !may_write {
             // People see the result, and a start fails with it.
-            drop(self.known_objection());
+            drop(self.check_config_cached());
         }
         self.forbid_two_primaries(state);
-        let looked = if self.is_open() {
-            self.look_at_open(state, now, agent);
+        let looked = if self.is_open_for_migration() {
+            self.poll_migration(state, now, agent);
             Ok(())
         } else if may_write {
-            self.look_at_primary(state, now, agent)
+            self.poll_primary(state, now, agent)
         } else {
-            self.look_at_standby(state, now, agent)
+            self.poll_standby(state, now, agent)
         };
         noted.and(looked).and(self.report_disk(state.disk, agent))
     }
@@ -474,16 +475,16 @@ impl Store for Drbd {
 }
 
 /// The process goes on with the other resources.
-impl Drop for Drbd {
+impl Drop for DrbdReplica {
     fn drop(&mut self) {
         if self.is_listening {
-            self.peer.close(&self.resource.name);
-            drop(PrivateFiles.remove(&drbd_minors_file(&self.socket())));
+            self.fence_handlers.close(&self.resource.name);
+            drop(PrivateFiles.remove(&drbd_minors_file(&self.socket_path())));
         }
     }
 }
 
 /// The handler `fence-peer`. Returns its exit status.
 pub(crate) fn fence_peer(resource: &str) -> u8 {
-    peer::ask(resource)
+    fence_peer::wait_for_answer(resource)
 }

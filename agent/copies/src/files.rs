@@ -21,11 +21,11 @@ pub(crate) fn sync_folder(folder: &Path) -> Result<(), String> {
 
 /// The room on the disk of this folder.
 pub(crate) fn free_bytes(folder: &Path) -> Result<u64, String> {
-    Ok(disk_bytes(folder)?.0)
+    Ok(free_and_total_bytes(folder)?.0)
 }
 
 /// The room on the disk of this folder, and the size of this disk.
-pub(crate) fn disk_bytes(folder: &Path) -> Result<(u64, u64), String> {
+pub(crate) fn free_and_total_bytes(folder: &Path) -> Result<(u64, u64), String> {
     let disk =
         nix::sys::statvfs::statvfs(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]

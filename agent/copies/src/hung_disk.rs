@@ -16,11 +16,11 @@ use palisade_client::versions::VERSION;
 use palisade_core::action::ReplicaReport;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
+use crate::agent_link::{AgentEvent, AgentLink};
 use crate::keeper::POLL_INTERVAL;
-use crate::link::{Agent, Event};
 
 /// The data program has written nothing for far longer by then.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 const HANGS: &str = "the disk of the data does not answer. The database was killed, and does not start on this host meanwhile. `dmesg` may show why";
 
 /// A write that has not ended yet.
@@ -32,7 +32,7 @@ pub(crate) struct HungDisk {
 
 impl HungDisk {
     /// Writes a file without a name into each folder. An error is an answer, too.
-    pub(crate) fn find(folders: Vec<PathBuf>, sync_set: SyncSet, patience: Duration) -> Option<Self> {
+    pub(crate) fn detect(folders: Vec<PathBuf>, sync_set: SyncSet, patience: Duration) -> Option<Self> {
         let (sender, answer) = channel();
         std::thread::spawn(move || {
             for folder in folders {
@@ -50,10 +50,10 @@ impl HungDisk {
     /// SAFE-1: every process of the data program has got SIGKILL. One that still waits for the disk never acknowledges a write.
     pub(crate) fn wait(
         self,
-        agent: &Agent,
-        events: &Receiver<Event>,
+        agent: &AgentLink,
+        events: &Receiver<AgentEvent>,
         mut new_agent: impl FnMut(),
-    ) -> VecDeque<Event> {
+    ) -> VecDeque<AgentEvent> {
         let why = Some(HANGS.to_owned());
         let details = ReplicaDetails {
             activity: "waits for its disk".to_owned(),
@@ -67,7 +67,7 @@ impl HungDisk {
                 ReplicaKeeperMessage::CommandStarted(KEEPALIVE_COMMAND_NUMBER),
                 ReplicaKeeperMessage::Details(Box::new(details.clone())),
             ];
-            messages.iter().for_each(|message| agent.tell(message));
+            messages.iter().for_each(|message| agent.send(message));
             // So this host does not start the workload, and a new primary does not wait for this copy. The file beside the data stays true.
             agent.report(ReplicaReport::FoundOnDisk {
                 state: ReplicaState::Partial,
@@ -76,28 +76,30 @@ impl HungDisk {
             Instant::now() + KEEPALIVE_INTERVAL
         };
         let (mut next_sign, mut waiting) = (greet(), VecDeque::new());
-        agent.tell(&ReplicaKeeperMessage::StoppedUnexpectedly);
+        agent.send(&ReplicaKeeperMessage::StoppedUnexpectedly);
         let answer = |number, result| {
             [ReplicaKeeperMessage::CommandStarted(number), ReplicaKeeperMessage::CommandDone(number, result)]
                 .iter()
-                .for_each(|one| agent.tell(one));
+                .for_each(|one| agent.send(one));
         };
         while self.answer.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
             match events.recv_timeout(POLL_INTERVAL) {
                 // A new agent gives its settings and orders again.
-                Ok(Event::Connected(stream)) => {
+                Ok(AgentEvent::Connected(stream)) => {
                     agent.connect(stream);
                     new_agent();
                     (next_sign, waiting) = (greet(), VecDeque::new());
                 }
-                Ok(Event::Command(ReplicaKeeperCommand::Demote(number))) => answer(number, Ok(())),
-                Ok(Event::Command(ReplicaKeeperCommand::Promote(number))) => {
+                Ok(AgentEvent::Command(ReplicaKeeperCommand::Demote(number))) => answer(number, Ok(())),
+                Ok(AgentEvent::Command(ReplicaKeeperCommand::Promote(number))) => {
                     answer(number, Err(HANGS.to_owned()))
                 }
-                Ok(Event::Command(command)) => {
+                Ok(AgentEvent::Command(command)) => {
                     // SAFE-12: the newest command of each kind says all that the earlier ones did.
-                    waiting.retain(|old| !matches!(old, Event::Command(old) if kind(old) == kind(&command)));
-                    waiting.push_back(Event::Command(command));
+                    waiting.retain(
+                        |old| !matches!(old, AgentEvent::Command(old) if kind(old) == kind(&command)),
+                    );
+                    waiting.push_back(AgentEvent::Command(command));
                 }
                 Err(RecvTimeoutError::Timeout) if Instant::now() >= next_sign => next_sign = greet(),
                 Err(RecvTimeoutError::Timeout) => {}

@@ -1,17 +1,17 @@
 //! Keeps this host's copy of a workload's data, as the agent orders it. The agent starts this program by `palisade keep-copy` for each
 //! database, and by `palisade keep-drbd` for all DRBD resources together. Each kind of data has a module of its own that implements
-//! `Store`. The program and the data go on when the agent ends.
+//! `ReplicaStore`. The program and the data go on when the agent ends.
 //!
 //! `setup` and `upgrade` have the work of each host for `palisade copy setup` and `palisade copy upgrade`.
 
-mod copy_file;
+mod agent_link;
 mod drbd;
 mod files;
 mod hung_disk;
 mod keeper;
-mod link;
-mod own;
 mod postgres;
+mod replica_file;
+mod scripted;
 pub mod setup;
 pub mod upgrade;
 
@@ -23,8 +23,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use copy_file::CopyFile;
-use keeper::Store;
+use keeper::ReplicaStore;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{User, getpgrp, initgroups, setgid, setuid};
 use palisade_client::replication::ReplicaKeeperCommand;
@@ -34,6 +33,7 @@ use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::wait::{self, pause};
 use palisade_postgres::SettingError as PostgresError;
 use palisade_proto::HostId;
+use replica_file::ReplicaFile;
 
 /// The exit status of `status` for data that accepts no writes on this host (Linux Standard Base).
 const STOPPED: u8 = 3;
@@ -45,7 +45,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What to do with a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum KeeperAction {
     /// Leave a process behind that keeps the copy.
     Start,
     /// Be that process.
@@ -62,14 +62,18 @@ pub enum Verb {
 ///
 /// # Errors
 /// A text for people.
-pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode, String> {
+pub fn run(verb: KeeperAction, kind: &str, name: &str, socket: &Path) -> Result<ExitCode, String> {
     let mut store = match find(kind, name) {
         Ok(store) => store,
         Err(missing) => {
             return match verb {
-                Verb::Status if missing.is_stopped()? => Ok(ExitCode::from(STOPPED)),
-                Verb::Stop if missing.is_stopped()? => Ok(ExitCode::SUCCESS),
-                Verb::Start | Verb::Supervise | Verb::Keep | Verb::Stop | Verb::Status => Err(missing.into()),
+                KeeperAction::Status if missing.is_stopped()? => Ok(ExitCode::from(STOPPED)),
+                KeeperAction::Stop if missing.is_stopped()? => Ok(ExitCode::SUCCESS),
+                KeeperAction::Start
+                | KeeperAction::Supervise
+                | KeeperAction::Keep
+                | KeeperAction::Stop
+                | KeeperAction::Status => Err(missing.into()),
             };
         }
     };
@@ -79,23 +83,25 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
         Ok(command)
     };
     match verb {
-        Verb::Start => {
+        KeeperAction::Start => {
             again("supervise")?.process_group(0).spawn().map_err(|error| error.to_string())?;
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Supervise => supervise(&mut again("keep")?, socket),
-        Verb::Keep => {
+        KeeperAction::Supervise => supervise(&mut again("keep")?, socket),
+        KeeperAction::Keep => {
             let (events, received) = channel();
-            let agent = link::listen(socket, events)?;
-            store.replace_keeper(socket)?;
+            let agent = agent_link::listen(socket, events)?;
+            store.clean_up_previous_keeper(socket)?;
             if let Some(user) = store.user() {
                 become_user(user)?;
             }
-            keeper::keep(store, "", &agent, &received);
+            keeper::keep_replica(store, "", &agent, &received);
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Stop => store.demote().map(|()| ExitCode::SUCCESS),
-        Verb::Status => Ok(if store.accepts_writes()? { ExitCode::SUCCESS } else { ExitCode::from(STOPPED) }),
+        KeeperAction::Stop => store.demote().map(|()| ExitCode::SUCCESS),
+        KeeperAction::Status => {
+            Ok(if store.accepts_writes()? { ExitCode::SUCCESS } else { ExitCode::from(STOPPED) })
+        }
     }
 }
 
@@ -106,7 +112,7 @@ pub fn run(verb: Verb, kind: &str, name: &str, socket: &Path) -> Result<ExitCode
 /// A text for people.
 pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
     if !in_background {
-        return drbd::all::keep(socket);
+        return drbd::shared_process::keep_resources(socket);
     }
     let mut command = Command::new(own_program()?);
     command.arg("keep-drbd").arg(socket).stdin(Stdio::null()).current_dir("/").process_group(0);
@@ -131,7 +137,7 @@ fn keeper_socket(cluster: &palisade_postgres::PgCluster) -> PathBuf {
 ///
 /// # Errors
 /// A text for people.
-pub fn end_keepers() -> Result<(), String> {
+pub fn stop_keepers() -> Result<(), String> {
     let order = serde_json::to_string(&ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating))
         .map_err(|error| error.to_string())?;
     for cluster in palisade_postgres::PgCluster::list()?.iter().filter(|cluster| has_keeper(cluster)) {
@@ -179,28 +185,28 @@ pub fn declare_origin(kind: &str, name: &str, host: HostId) -> Result<(), String
 /// Palisade's file in the folder of a `copy`, as it was before a restore. The file describes this host's part in the replication, so the
 /// one in a backup must never take its place.
 #[derive(Debug)]
-pub struct SavedCopyFile {
+pub struct SavedReplicaFile {
     folder: PathBuf,
-    file: Option<CopyFile>,
+    file: Option<ReplicaFile>,
 }
 
-impl SavedCopyFile {
+impl SavedReplicaFile {
     /// Reads the file of the stopped workload.
     ///
     /// # Errors
     /// A text for people.
     pub fn read(folder: &Path) -> Result<Self, String> {
-        Ok(Self { folder: folder.to_owned(), file: CopyFile::find(folder)? })
+        Ok(Self { folder: folder.to_owned(), file: ReplicaFile::find(folder)? })
     }
 
     /// Writes it into the restored folder, or removes the restored file if there was none before.
     ///
     /// # Errors
     /// A text for people.
-    pub fn put_back(&self) -> Result<(), String> {
+    pub fn restore(&self) -> Result<(), String> {
         match &self.file {
             Some(file) => file.write(&self.folder),
-            None => CopyFile::remove(&self.folder),
+            None => ReplicaFile::remove(&self.folder),
         }
     }
 }
@@ -216,13 +222,13 @@ pub fn fence_peer(resource: &str) -> ExitCode {
 /// # Errors
 /// The setting of DRBD that has to change, for people.
 pub fn check_drbd(resource: &str) -> Result<(), String> {
-    drbd::Drbd::new(resource).objection()
+    drbd::DrbdReplica::new(resource).check_config()
 }
 
 /// What is missing on this host of an administrator's own programs, for people.
 #[must_use]
-pub fn check_own(copy: &CustomReplica) -> Vec<String> {
-    own::missing(copy)
+pub fn check_scripted(copy: &CustomReplica) -> Vec<String> {
+    scripted::missing_requirements(copy)
 }
 
 /// Why the data cannot be kept.
@@ -253,14 +259,14 @@ impl From<NoStore> for String {
     }
 }
 
-fn find(kind: &str, name: &str) -> Result<Box<dyn Store>, NoStore> {
+fn find(kind: &str, name: &str) -> Result<Box<dyn ReplicaStore>, NoStore> {
     match kind {
         "postgres" => {
             let cluster = name.parse().map_err(NoStore::Arguments)?;
-            Ok(Box::new(postgres::Postgres::find(cluster).map_err(NoStore::Postgres)?))
+            Ok(Box::new(postgres::PostgresReplica::find(cluster).map_err(NoStore::Postgres)?))
         }
-        "copy" => Ok(Box::new(own::ScriptedCopy::find(name).map_err(NoStore::Arguments)?)),
-        "drbd" => Ok(Box::new(drbd::Drbd::new(name))),
+        "copy" => Ok(Box::new(scripted::ScriptedReplica::from_json(name).map_err(NoStore::Arguments)?)),
+        "drbd" => Ok(Box::new(drbd::DrbdReplica::new(name))),
         _ => Err(NoStore::Arguments(format!("{kind} is not a kind of data that Palisade replicates"))),
     }
 }
@@ -291,7 +297,7 @@ mod tests {
 
     #[test]
     fn a_missing_cluster_is_stopped_and_a_failure_is_not() {
-        let status = |kind, name| run(Verb::Status, kind, name, Path::new("/nonexistent"));
+        let status = |kind, name| run(KeeperAction::Status, kind, name, Path::new("/nonexistent"));
         assert_eq!(status("postgres", "1/missing"), Ok(ExitCode::from(STOPPED)));
         assert!(status("copy", "{").is_err() && status("unknown", "").is_err());
     }

@@ -2,122 +2,122 @@
 //!
 //! `role` decides. `standby`, `promotion` and `primary` take the readings for its states, and `steps` carries out what it returns.
 
-mod archive;
+mod archive_gap;
 mod client;
 mod configuration;
-mod crowd;
+mod connection_limit;
 mod data_format;
-mod fitness;
 mod followers;
+mod foreign_files;
 mod full_copy;
-mod gate;
-mod guard;
 pub(crate) mod hand_back;
 mod libraries;
 mod lineage;
 mod monitor;
-mod old_copy;
-mod other_files;
-mod positions;
+mod old_replica;
 mod primary;
-mod probe;
 mod problems;
 mod promotion;
 mod reinitialise;
-pub(crate) mod relied;
 mod remote;
 mod replay;
-mod retention;
+mod replica_file;
+pub(crate) mod required_settings;
 mod role;
-mod rollback;
+mod rollback_detection;
 mod server;
 mod session;
 mod settings;
+mod settings_guard;
 mod slots;
 mod stall;
 mod standby;
+mod standby_fitness;
 mod start;
 mod steps;
 mod stop;
+mod sync_gate;
 mod tablespaces;
 mod upkeep;
-mod worth;
+mod wal_positions;
+mod wal_retention;
+mod write_probe;
 
 use std::time::{Duration, Instant};
 
-use monitor::Monitor;
+use monitor::ServerMonitor;
 use nix::unistd::Pid;
 use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
 use palisade_core::action::ReplicaOrder;
 use palisade_postgres::files::CORRUPT_DATA_MARKER;
 use palisade_proto::HostId;
 use palisade_proto::replication::SyncSet;
-use positions::PositionsFile;
 use primary::PrimaryWatch;
-use problems::Problems;
-use role::{Found, Process, Replica, Role};
-use server::Server;
+use problems::ReplicaProblems;
+use role::{KeeperRole, LocalReplicaState, ReplicaMachine, ServerProcess};
+use server::LocalServer;
 use standby::StandbyWatch;
-use upkeep::{Instance, Upkeep};
+use upkeep::{LocalCluster, UpkeepThread};
+use wal_positions::PositionsFile;
 
-use crate::copy_file::CopyFile;
+use crate::agent_link::AgentLink;
 use crate::hung_disk::HungDisk;
-use crate::keeper::{LOOK_SOON, POLL_INTERVAL, Store};
-use crate::link::Agent;
+use crate::keeper::{FAST_POLL_INTERVAL, POLL_INTERVAL, ReplicaStore};
+use crate::replica_file::ReplicaFile;
 
 /// One PostgreSQL cluster.
-pub(crate) struct Postgres {
-    server: Server,
+pub(crate) struct PostgresReplica {
+    server: LocalServer,
     /// From the agent's first settings on. `palisade keep-copy stop` and `status` have none.
-    keeper: Option<Keeper>,
+    keeper: Option<PostgresKeeper>,
 }
 
 /// A replica with the connections and threads that read it.
-struct Keeper {
-    server: Server,
-    replica: Replica,
+struct PostgresKeeper {
+    server: LocalServer,
+    state_machine: ReplicaMachine,
     standby: StandbyWatch,
     /// It exists while the role is that of the primary.
     primary: Option<PrimaryWatch>,
-    positions: PositionsFile,
+    wal_positions: PositionsFile,
     /// The file beside the data as it was last read or written, with the process of the server at that time.
-    remembered: Option<(Pid, CopyFile)>,
-    upkeep: Option<Upkeep>,
-    monitor: Monitor,
-    problems: Problems,
+    cached_replica_file: Option<(Pid, ReplicaFile)>,
+    upkeep: Option<UpkeepThread>,
+    monitor: ServerMonitor,
+    problems: ReplicaProblems,
     details: ReplicaDetails,
     hung_disk: Option<HungDisk>,
 }
 
-impl Postgres {
+impl PostgresReplica {
     pub(crate) fn find(
         cluster: palisade_postgres::PgCluster,
     ) -> Result<Self, palisade_postgres::SettingError> {
-        Ok(Self { server: Server::find(cluster)?, keeper: None })
+        Ok(Self { server: LocalServer::find(cluster)?, keeper: None })
     }
 
-    fn keeper(&mut self) -> Result<&mut Keeper, String> {
+    fn keeper(&mut self) -> Result<&mut PostgresKeeper, String> {
         self.keeper.as_mut().ok_or_else(|| "the agent has not sent its settings yet".to_owned())
     }
 }
 
-impl Keeper {
-    fn new(server: Server, settings: ReplicaSettings) -> Self {
-        let mut positions = PositionsFile::new(&server.data);
+impl PostgresKeeper {
+    fn new(server: LocalServer, settings: ReplicaSettings) -> Self {
+        let mut positions = PositionsFile::new(&server.data_folder);
         let seen = positions.read(settings.local_host);
         // A stopped server gets this before its start, when an administrator has finished with its files.
         if server.pid().is_some() {
-            server.remove_idle_signal().unwrap_or_else(|why| eprintln!("{why}"));
+            server.remove_stale_recovery_signal().unwrap_or_else(|why| eprintln!("{why}"));
         }
         Self {
-            replica: Replica::new(settings, seen, Instant::now()),
+            state_machine: ReplicaMachine::new(settings, seen, Instant::now()),
             standby: StandbyWatch::new(),
             primary: None,
-            positions,
-            remembered: None,
+            wal_positions: positions,
+            cached_replica_file: None,
             upkeep: None,
-            monitor: Monitor::begin(server.clone()),
-            problems: Problems::default(),
+            monitor: ServerMonitor::spawn(server.clone()),
+            problems: ReplicaProblems::default(),
             details: ReplicaDetails::default(),
             hung_disk: None,
             server,
@@ -125,8 +125,8 @@ impl Keeper {
     }
 
     /// The name of a host, for people.
-    fn name(&self, host: HostId) -> String {
-        self.replica
+    fn host_name(&self, host: HostId) -> String {
+        self.state_machine
             .settings
             .hosts
             .get(&host)
@@ -134,41 +134,43 @@ impl Keeper {
     }
 
     /// The reading that goes with an order.
-    fn found(&mut self) -> Result<Found, String> {
-        let settings = &self.replica.settings;
+    fn read_local_state(&mut self) -> Result<LocalReplicaState, String> {
+        let settings = &self.state_machine.settings;
         let server = match self.server.postmaster()?.pid() {
-            None => Process::Stopped,
+            None => ServerProcess::Stopped,
             Some(pid) if !self.server.accepts_writes()? => {
-                Process::Standby { pid, primary: self.server.configured_primary(settings) }
+                ServerProcess::Standby { pid, primary: self.server.configured_primary(settings) }
             }
-            Some(_) if self.primary.is_some() => Process::Primary,
-            Some(_) => Process::Unexpected(self.server.configured(settings)),
+            Some(_) if self.primary.is_some() => ServerProcess::Primary,
+            Some(_) => ServerProcess::UnexpectedPrimary(self.server.configured_sync_standbys(settings)),
         };
-        let is_corrupt = palisade_os::file::exists(&self.server.config.join(CORRUPT_DATA_MARKER))?;
-        let awaits_recovery = matches!(server, Process::Stopped) && self.server.awaits_recovery();
-        Ok(Found { file: self.file()?, server, is_corrupt, awaits_recovery })
+        let is_corrupt = palisade_os::file::exists(&self.server.config_folder.join(CORRUPT_DATA_MARKER))?;
+        let awaits_recovery = matches!(server, ServerProcess::Stopped) && self.server.awaits_recovery();
+        Ok(LocalReplicaState { file: self.read_replica_file()?, server, is_corrupt, awaits_recovery })
     }
 
     fn demote(&mut self) -> Result<(), String> {
         // A clean stop would wait for a disk that hangs, and so would the failover.
-        let patience = self.primary.is_some().then(|| primary::hang_timeout(&self.replica.settings));
-        if patience.is_some_and(|patience| self.server.hung_disk(SyncSet::default(), patience).is_some()) {
+        let patience = self.primary.is_some().then(|| primary::hang_timeout(&self.state_machine.settings));
+        if patience
+            .is_some_and(|patience| self.server.detect_hung_disk(SyncSet::default(), patience).is_some())
+        {
             self.kill_primary("its disk does not answer");
             if self.hung_disk.is_some() {
                 return Ok(());
             }
         }
         if let Some(upkeep) = self.upkeep.take() {
-            upkeep.hand_over();
+            upkeep.wait_for_standbys();
         }
-        let steps = self.replica.demote(Instant::now());
+        let steps = self.state_machine.demote(Instant::now());
         self.standby.forget_server();
         // None of these steps reports to the agent.
-        self.run(steps, &Agent::default())
+        self.run_steps(steps, &AgentLink::default())
     }
 }
 
-impl Store for Postgres {
+impl ReplicaStore for PostgresReplica {
     fn user(&self) -> Option<&'static str> {
         Some("postgres")
     }
@@ -178,67 +180,71 @@ impl Store for Postgres {
     }
 
     fn declare_origin(&self, host: HostId) -> Result<(), String> {
-        CopyFile::origin(host).write(&self.server.data)
+        ReplicaFile::for_origin(host).write(&self.server.data_folder)
     }
 
-    fn forget_numbers(&mut self) {
+    fn forget_order_numbers(&mut self) {
         if let Some(keeper) = &mut self.keeper {
-            keeper.replica.forget_numbers();
+            keeper.state_machine.forget_order_numbers();
         }
     }
 
-    fn configure(&mut self, settings: ReplicaSettings, agent: &Agent) -> Result<(), String> {
-        let keeper = self.keeper.get_or_insert_with(|| Keeper::new(self.server.clone(), settings.clone()));
-        keeper.standby.look_at_once();
+    fn configure(&mut self, settings: ReplicaSettings, agent: &AgentLink) -> Result<(), String> {
+        let keeper =
+            self.keeper.get_or_insert_with(|| PostgresKeeper::new(self.server.clone(), settings.clone()));
+        keeper.standby.schedule_immediate_poll();
         if let Some(primary) = &mut keeper.primary {
             primary.renew_login();
         }
-        let found = keeper.found();
-        let steps = keeper.replica.configure(settings, found.as_ref().ok());
-        keeper.run(steps, agent).and(found.map(drop))
+        let found = keeper.read_local_state();
+        let steps = keeper.state_machine.configure(settings, found.as_ref().ok());
+        keeper.run_steps(steps, agent).and(found.map(drop))
     }
 
-    fn obey(&mut self, order: ReplicaOrder, agent: &Agent) -> Result<(), String> {
+    fn handle_order(&mut self, order: ReplicaOrder, agent: &AgentLink) -> Result<(), String> {
         let keeper = self.keeper()?;
         if let ReplicaOrder::RunTask(task) = order {
-            return keeper.carry_out(task);
+            return keeper.start_task(task);
         }
         if let ReplicaOrder::FollowPrimary(_) | ReplicaOrder::Rebuild = order {
-            keeper.standby.look_at_once();
+            keeper.standby.schedule_immediate_poll();
         }
-        let found = keeper.found()?;
-        let steps = keeper.replica.obey(order, found, Instant::now());
-        keeper.run(steps, agent)
+        let found = keeper.read_local_state()?;
+        let steps = keeper.state_machine.handle_order(order, found, Instant::now());
+        keeper.run_steps(steps, agent)
     }
 
-    fn promote(&mut self, agent: &Agent) -> Result<(), String> {
+    fn promote(&mut self, agent: &AgentLink) -> Result<(), String> {
         self.keeper()?.promote(agent)
     }
 
     fn demote(&mut self) -> Result<(), String> {
-        self.keeper.as_mut().map_or_else(|| stop_for_good(&self.server), Keeper::demote)
+        self.keeper.as_mut().map_or_else(|| stop_for_good(&self.server), PostgresKeeper::demote)
     }
 
-    fn end(&mut self) -> Result<(), String> {
+    fn shut_down(&mut self) -> Result<(), String> {
         if let Some(keeper) = &mut self.keeper {
             keeper.upkeep = None;
-            keeper.positions.save(&keeper.replica.positions, positions::Saving::AtOnce);
+            keeper.wal_positions.save(&keeper.state_machine.positions, wal_positions::SaveUrgency::AtOnce);
         }
         stop_for_good(&self.server)
     }
 
-    fn time_to_next_look(&self) -> Duration {
-        let is_awaited = self.keeper.as_ref().is_some_and(|keeper| keeper.replica.is_awaited(Instant::now()));
-        if is_awaited { LOOK_SOON } else { POLL_INTERVAL }
+    fn time_to_next_poll(&self) -> Duration {
+        let is_awaited = self
+            .keeper
+            .as_ref()
+            .is_some_and(|keeper| keeper.state_machine.are_clients_waiting(Instant::now()));
+        if is_awaited { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
-    fn look(&mut self, agent: &Agent) -> Result<(), String> {
+    fn poll(&mut self, agent: &AgentLink) -> Result<(), String> {
         let keeper = self.keeper()?;
-        if let Role::Rebuilding(_) = keeper.replica.role {
-            return keeper.look_at_rebuild();
+        if let KeeperRole::Rebuilding(_) = keeper.state_machine.role {
+            return keeper.poll_rebuild();
         }
-        keeper.keep_up(false);
-        if keeper.primary.is_some() { keeper.look_at_primary(agent) } else { keeper.look_at_standby(agent) }
+        keeper.assign_upkeep(false);
+        if keeper.primary.is_some() { keeper.poll_primary(agent) } else { keeper.poll_standby(agent) }
     }
 
     fn take_hung_disk(&mut self) -> Option<HungDisk> {
@@ -247,11 +253,16 @@ impl Store for Postgres {
 
     fn details(&self) -> ReplicaDetails {
         let Some(keeper) = &self.keeper else { return ReplicaDetails::default() };
-        let details = ReplicaDetails { problem: keeper.problems.in_words(), ..keeper.details.clone() };
-        keeper.upkeep.as_ref().map(Upkeep::findings).unwrap_or_default().add_to(keeper.with_reading(details))
+        let details = ReplicaDetails { problem: keeper.problems.describe(), ..keeper.details.clone() };
+        keeper
+            .upkeep
+            .as_ref()
+            .map(UpkeepThread::findings)
+            .unwrap_or_default()
+            .add_to_details(keeper.add_latest_reading(details))
     }
 }
 
-fn stop_for_good(server: &Server) -> Result<(), String> {
-    server.stop_primary(false).inspect(|()| slots::forget_own(&Instance::of(server)))
+fn stop_for_good(server: &LocalServer) -> Result<(), String> {
+    server.stop_primary(false).inspect(|()| slots::remove_managed(&LocalCluster::from_server(server)))
 }

@@ -1,30 +1,30 @@
 //! What `palisade replica setup` and `remove` have each host do with its PostgreSQL cluster.
 
+mod config_backup;
 mod facts;
 mod files;
-mod needs;
 mod origin;
 mod port;
-mod saved;
+mod requirements;
 
 use std::fs;
 use std::process::Command;
 
+pub use config_backup::{restore_config, save_config};
 pub use facts::{DatabaseFacts, has_locale};
-pub use files::{configuration, prepare, receive};
-pub use needs::{Findings, Folder, Needs};
-pub use origin::{Origin, examine};
+pub use files::{install_configuration, prepare, read_configuration};
+pub use origin::{OriginDatabase, examine};
 use palisade_os::file::with_path;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd;
 use palisade_postgres::PgCluster;
 use palisade_postgres::files::START_CONF_FILE;
 use palisade_proto::HostId;
-pub use port::Route;
-pub use saved::{put_back, save};
+pub use port::ReplicationRoute;
+pub use requirements::{DatabaseFolder, DatabaseRequirements, SetupFindings};
 
-use crate::copy_file::CopyFile;
-pub use crate::postgres::hand_back::{prove_writes, remove_settings};
+pub use crate::postgres::hand_back::{remove_settings, verify_writes};
+use crate::replica_file::ReplicaFile;
 
 /// Whether Debian starts the cluster at boot.
 pub fn set_autostart(cluster: &PgCluster, is_on: bool) -> Result<(), String> {
@@ -37,7 +37,7 @@ pub fn set_autostart(cluster: &PgCluster, is_on: bool) -> Result<(), String> {
 /// Stops an earlier replica on the host `me`, and marks it so that it never starts. Its keeper sets it aside before it copies the new data.
 pub fn discard_replica(cluster: &PgCluster, me: HostId) -> Result<(), String> {
     stop(cluster)?;
-    CopyFile::discarded(me).write(&cluster.data_dir()?)
+    ReplicaFile::discarded(me).write(&cluster.data_dir()?)
 }
 
 /// systemd's generator reads [`START_CONF_FILE`], and makes the link of the unit anew.

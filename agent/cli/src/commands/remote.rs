@@ -149,7 +149,7 @@ fn take_step(step: &Step) -> Ended {
             let parcel = arrived_parcel()?;
             let files: Vec<_> =
                 unpacked(&parcel)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
-            palisade_copies::setup::receive(cluster, &files)?;
+            palisade_copies::setup::install_configuration(cluster, &files)?;
         }
         Step::Running => print(&json(&running(&configuration(Path::new(CONFIG_PATH))?)?)?),
         Step::Returned => {
@@ -157,7 +157,7 @@ fn take_step(step: &Step) -> Ended {
             let me = identity::host_in(&cluster);
             print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
             if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
-                palisade_copies::end_keepers()?;
+                palisade_copies::stop_keepers()?;
             }
         }
         Step::Task { name } => print(&tasks::carry_out(name, &arrived_parcel()?)?),

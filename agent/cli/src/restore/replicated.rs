@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_client::replication::data_locator;
-use palisade_copies::SavedCopyFile;
+use palisade_copies::SavedReplicaFile;
 use palisade_core::config::{PartKind, Workload};
 use palisade_jobs::backup::BackupHere;
 use palisade_jobs::backup::restore::Restore;
@@ -42,13 +42,17 @@ impl<'a> ReplicatedData<'a> {
     }
 
     /// Call this before the exchange. A restored database gets Palisade's file in its stage, and DRBD keeps it outside of the data.
-    pub(super) fn save_copy_file(&self) -> Result<Option<SavedCopyFile>, Failure> {
-        Ok(self.folder().map(SavedCopyFile::read).transpose()?)
+    pub(super) fn save_copy_file(&self) -> Result<Option<SavedReplicaFile>, Failure> {
+        Ok(self.folder().map(SavedReplicaFile::read).transpose()?)
     }
 
     /// Lets the restored data count as this host's replica. `is_origin`: no host had a usable replica before.
-    pub(super) fn mark_restored(&self, saved: Option<&SavedCopyFile>, is_origin: bool) -> Result<(), String> {
-        saved.map_or(Ok(()), SavedCopyFile::put_back)?;
+    pub(super) fn mark_restored(
+        &self,
+        saved: Option<&SavedReplicaFile>,
+        is_origin: bool,
+    ) -> Result<(), String> {
+        saved.map_or(Ok(()), SavedReplicaFile::restore)?;
         if is_origin {
             palisade_copies::declare_origin(self.kind.name(), &data_locator(self.kind), self.me)?;
         }

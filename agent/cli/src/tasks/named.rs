@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_client::guests::GuestSpec;
-use palisade_copies::setup::{self, DatabaseFacts, Findings, Needs, Route};
-use palisade_copies::upgrade::{self, Upgrade};
+use palisade_copies::setup::{self, DatabaseFacts, DatabaseRequirements, ReplicationRoute, SetupFindings};
+use palisade_copies::upgrade::{self, MajorUpgrade};
 use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{self, AdoptionCandidate, DiscoveredGuest, HostFitness};
 use palisade_guests::cpu_compatibility::{self, CpuMismatches};
@@ -95,36 +95,36 @@ tasks! {
     fn read_services(configuration: &str, name: &str) -> ServiceStates { ServiceStates::read(configuration, name) }
     fn return_services(configuration: &str, name: &str, states: &ServiceStates) -> () { states.apply(configuration, name) }
 
-    fn database_facts(cluster: &PgCluster) -> DatabaseFacts { DatabaseFacts::of(cluster) }
-    fn check_database_needs(cluster: &PgCluster, needs: &Needs) -> Findings { needs.check(cluster) }
-    fn listen(route: &Route) -> () { route.listen() }
-    fn connect(route: &Route) -> () { route.connect() }
-    fn save_database_configuration(cluster: &PgCluster) -> () { setup::save(cluster) }
-    fn prepare_database(cluster: &PgCluster, needs: &Needs) -> () { setup::prepare(cluster, needs) }
+    fn database_facts(cluster: &PgCluster) -> DatabaseFacts { DatabaseFacts::read(cluster) }
+    fn check_database_needs(cluster: &PgCluster, needs: &DatabaseRequirements) -> SetupFindings { needs.check(cluster) }
+    fn listen(route: &ReplicationRoute) -> () { route.listen() }
+    fn connect(route: &ReplicationRoute) -> () { route.connect() }
+    fn save_database_configuration(cluster: &PgCluster) -> () { setup::save_config(cluster) }
+    fn prepare_database(cluster: &PgCluster, needs: &DatabaseRequirements) -> () { setup::prepare(cluster, needs) }
     fn discard_replica(cluster: &PgCluster, host: &HostId) -> () { setup::discard_replica(cluster, *host) }
-    fn restore_database_configuration(cluster: &PgCluster) -> () { setup::put_back(cluster) }
+    fn restore_database_configuration(cluster: &PgCluster) -> () { setup::restore_config(cluster) }
     fn start_database(cluster: &PgCluster) -> () { setup::start(cluster) }
     fn remove_database_settings(cluster: &PgCluster, is_primary: &bool) -> () { setup::remove_settings(cluster, *is_primary) }
     fn enable_database(cluster: &PgCluster) -> () { setup::set_autostart(cluster, true) }
-    fn prove_database_writes(cluster: &PgCluster) -> Option<String> { setup::prove_writes(cluster) }
+    fn prove_database_writes(cluster: &PgCluster) -> Option<String> { setup::verify_writes(cluster) }
 
-    fn check_upgrade(upgrade: &Upgrade) -> () {
+    fn check_upgrade(upgrade: &MajorUpgrade) -> () {
         upgrade.check_programs()?;
         if upgrade.has_backup {
             BackupHere::can_save_version(upgrade.new.version)?;
         }
-        upgrade.check_places()
+        upgrade.check_folders()
     }
-    fn create_upgrade(upgrade: &Upgrade) -> () { me(upgrade).and_then(|_| upgrade.create()) }
-    fn rehearse_upgrade(upgrade: &Upgrade) -> Option<String> { upgrade.rehearse() }
-    fn reserve_upgrade(upgrade: &Upgrade) -> () { upgrade.reserve(me(upgrade)?) }
-    fn await_database_end(cluster: &PgCluster) -> () { upgrade::await_end(cluster) }
-    fn convert_data(upgrade: &Upgrade) -> Option<String> { upgrade.convert(me(upgrade)?) }
+    fn create_upgrade(upgrade: &MajorUpgrade) -> () { me(upgrade).and_then(|_| upgrade.create_cluster()) }
+    fn rehearse_upgrade(upgrade: &MajorUpgrade) -> Option<String> { upgrade.run_upgrade_check() }
+    fn reserve_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.reserve_new_cluster(me(upgrade)?) }
+    fn await_database_end(cluster: &PgCluster) -> () { upgrade::wait_until_stopped(cluster) }
+    fn convert_data(upgrade: &MajorUpgrade) -> Option<String> { upgrade.convert_data(me(upgrade)?) }
     fn analyze_data(cluster: &PgCluster) -> () { upgrade::analyze(cluster) }
-    fn may_have_writes(upgrade: &Upgrade) -> bool { upgrade.may_have_writes(me(upgrade)?) }
-    fn release_upgrade(upgrade: &Upgrade) -> () { upgrade.release() }
-    fn remove_upgrade(upgrade: &Upgrade) -> () { upgrade.remove() }
-    fn forget_upgrade(upgrade: &Upgrade) -> () { upgrade.forget() }
+    fn may_have_writes(upgrade: &MajorUpgrade) -> bool { upgrade.may_have_writes(me(upgrade)?) }
+    fn release_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.release_new_cluster() }
+    fn remove_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.remove_cluster() }
+    fn forget_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.remove_record() }
 
     fn survey_guests() -> Vec<DiscoveredGuest> { adoption::discover_guests() }
     fn examine_guests(guests: &[GuestSpec]) -> Vec<AdoptionCandidate> { each(guests, adoption::examine_candidate) }
@@ -163,7 +163,7 @@ tasks! {
 }
 
 /// This host's id, if it has the workload of the upgrade.
-fn me(upgrade: &Upgrade) -> Result<HostId, String> {
+fn me(upgrade: &MajorUpgrade) -> Result<HostId, String> {
     let cluster = configuration(Path::new(CONFIG_PATH)).map_err(|failure| failure.message)?;
     cluster.workload_named(&upgrade.workload).ok_or("cluster.toml does not have the workload")?;
     Ok(palisade_agent::identity::host_in(&cluster).ok_or("this host is not in the configuration")?.id)

@@ -1,13 +1,13 @@
 //! When the writes on a standby's disk that its primary lacks may be discarded.
 
-use super::resource::Resource;
+use super::resource::DrbdResource;
 
 /// SAFE-14: none of these writes was acknowledged, or an operator has given them up.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Discardable(());
+pub(super) struct DiscardableWrites(());
 
-impl Discardable {
-    /// `is_rebuilt`: an operator has ordered a new copy. `None`: the writes must stay.
+impl DiscardableWrites {
+    /// `is_rebuild_ordered`: an operator has ordered a new copy. `None`: the writes must stay.
     pub(super) fn check(
         is_rebuilt: bool,
         has_acknowledged: impl FnOnce() -> Result<bool, String>,
@@ -16,13 +16,13 @@ impl Discardable {
     }
 
     /// Connects so that the primary's blocks replace those that differ, or `all` blocks.
-    pub(super) fn discard(self, resource: &Resource, all: bool) -> Result<(), String> {
+    pub(super) fn discard(self, resource: &DrbdResource, all: bool) -> Result<(), String> {
         // It may not be connected.
-        drop(resource.adm(&["disconnect"]));
+        drop(resource.run_drbdadm(&["disconnect"]));
         if all {
-            resource.adm(&["invalidate"])?;
+            resource.run_drbdadm(&["invalidate"])?;
         }
-        resource.adm(&["connect", "--discard-my-data"]).map(drop)
+        resource.run_drbdadm(&["connect", "--discard-my-data"]).map(drop)
     }
 }
 
@@ -38,7 +38,7 @@ mod tests {
             (true, Ok(true), Some(true)),
             (false, Err("drbdadm has failed".to_owned()), None),
         ] {
-            let checked = Discardable::check(is_rebuilt, || has_acknowledged);
+            let checked = DiscardableWrites::check(is_rebuilt, || has_acknowledged);
             assert_eq!(checked.ok().map(|writes| writes.is_some()), may_discard);
         }
     }

@@ -3,33 +3,33 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 use std::time::Duration;
 
-use super::resource::Resource;
+use super::resource::DrbdResource;
 
 /// A host that loses its power does not close its connection, so DRBD takes it for the primary for up to 10 s. An attempt makes DRBD notice
 /// the loss, and still fails (`drbd_set_role` in Linux).
 const ATTEMPTS: u8 = 4;
 
 /// A promotion that is under way.
-pub(super) struct Promotion {
-    resource: Resource,
+pub(super) struct DrbdPromotion {
+    resource: DrbdResource,
     words: &'static [&'static str],
     attempts_left: u8,
     done: Receiver<Result<(), String>>,
 }
 
-impl Promotion {
+impl DrbdPromotion {
     /// `force`: also if DRBD knows that the disk lacks writes.
-    pub(super) fn begin(resource: &Resource, force: bool) -> Self {
+    pub(super) fn begin(resource: &DrbdResource, force: bool) -> Self {
         let words: &[&str] = if force { &["primary", "--force"] } else { &["primary"] };
         Self::attempt(resource.clone(), words, ATTEMPTS)
     }
 
-    fn attempt(resource: Resource, words: &'static [&'static str], attempts: u8) -> Self {
+    fn attempt(resource: DrbdResource, words: &'static [&'static str], attempts: u8) -> Self {
         let sees_primary =
             resource.state().is_ok_and(|state| state.is_some_and(|state| state.peer_is_primary));
         let (sender, done) = channel();
         let in_thread = resource.clone();
-        std::thread::spawn(move || drop(sender.send(in_thread.adm(words).map(drop))));
+        std::thread::spawn(move || drop(sender.send(in_thread.run_drbdadm(words).map(drop))));
         Self { resource, words, attempts_left: if sees_primary { attempts - 1 } else { 0 }, done }
     }
 
@@ -47,7 +47,7 @@ impl Promotion {
     }
 
     /// Makes no further attempt. Returns whether the running one has ended within this time.
-    pub(super) fn ends_within(&mut self, limit: Duration) -> bool {
+    pub(super) fn stop_and_wait(&mut self, limit: Duration) -> bool {
         self.attempts_left = 0;
         self.done.recv_timeout(limit) != Err(RecvTimeoutError::Timeout)
     }

@@ -16,14 +16,14 @@ const LIMIT: TimeLimit = TimeLimit::Unlimited;
 
 /// One resource of DRBD's configuration.
 #[derive(Clone, Debug)]
-pub(super) struct Resource {
+pub(super) struct DrbdResource {
     pub(super) name: String,
     minors: OnceCell<Vec<u32>>,
     /// When a file was last replaced in DRBD's configuration.
     configured_at: Option<SystemTime>,
 }
 
-impl Resource {
+impl DrbdResource {
     pub(super) fn new(name: &str) -> Self {
         Self { name: name.to_owned(), minors: OnceCell::new(), configured_at: None }
     }
@@ -52,7 +52,7 @@ impl Resource {
         if let Some(minors) = self.minors.get() {
             return Ok(minors);
         }
-        let told = self.adm(&["sh-minor"])?;
+        let told = self.run_drbdadm(&["sh-minor"])?;
         let minors: Vec<u32> = told.lines().filter_map(|line| line.trim().parse().ok()).collect();
         if minors.is_empty() {
             let name = &self.name;
@@ -80,7 +80,7 @@ impl Resource {
     }
 
     /// Runs `drbdadm` with these words and the name of the resource.
-    pub(super) fn adm(&self, words: &[&str]) -> Result<String, String> {
+    pub(super) fn run_drbdadm(&self, words: &[&str]) -> Result<String, String> {
         program::stdout(Command::new("drbdadm").args(words).arg(&self.name), LIMIT).map_err(|error| {
             let is_missing = matches!(error.kind, ProgramErrorKind::NotStarted(_));
             let hint = if is_missing { ". It comes with the package drbd-utils" } else { "" };
@@ -107,13 +107,14 @@ impl Resource {
     }
 
     /// The reason why this resource would lose writes as it is configured.
-    pub(super) fn objection(&self) -> Result<(), String> {
+    pub(super) fn check_config(&self) -> Result<(), String> {
         // A dry run shows the commands with all settings that apply, also those that the resource has from the section `common`.
         let [commands, handler, autostart] =
             [&["--dry-run", "up"], &["--dry-run", "fence-peer"], &["--dry-run", "sh-b-pri"]]
-                .map(|words| self.adm(words));
+                .map(|words| self.run_drbdadm(words));
         let commands = commands?;
-        let hosts = self.adm(&["dump"])?.lines().filter(|line| line.trim_start().starts_with("on ")).count();
+        let hosts =
+            self.run_drbdadm(&["dump"])?.lines().filter(|line| line.trim_start().starts_with("on ")).count();
         // Without a handler or an automatic promotion, these two may also end with an error.
         let (handler, autostart) = (handler.unwrap_or_default(), autostart.unwrap_or_default());
         settings::check(&commands, &handler, &autostart, hosts)
@@ -123,14 +124,14 @@ impl Resource {
     /// Attaches the disk if that has not been done since the boot. The other host is not connected yet.
     pub(super) fn attach(&self) -> Result<(), String> {
         // What exists already is an error for DRBD, and the last step shows whether all went well.
-        drop(self.adm(&["new-resource"]));
-        drop(self.adm(&["new-minor"]));
-        self.adm(&["attach"]).map(drop)
+        drop(self.run_drbdadm(&["new-resource"]));
+        drop(self.run_drbdadm(&["new-minor"]));
+        self.run_drbdadm(&["attach"]).map(drop)
     }
 
     /// Has a running resource take over settings that were changed in the configuration.
     pub(super) fn apply_settings(&self) -> Result<(), String> {
-        let changes = self.adm(&["--dry-run", "adjust"])?;
+        let changes = self.run_drbdadm(&["--dry-run", "adjust"])?;
         for line in changes.lines().filter(|line| line.contains("-options ")) {
             let mut words = line.split_whitespace();
             let Some(program) = words.next() else { continue };
@@ -140,8 +141,8 @@ impl Resource {
     }
 
     /// Whether DRBD can listen at its address. If not, it gives up the connection just as after a split brain.
-    pub(super) fn can_listen(&self) -> Result<(), String> {
-        let Some(address) = own_address(&self.adm(&["--dry-run", "connect"])?) else { return Ok(()) };
+    pub(super) fn check_listen_address(&self) -> Result<(), String> {
+        let Some(address) = own_address(&self.run_drbdadm(&["--dry-run", "connect"])?) else { return Ok(()) };
         TcpListener::bind(address).map(drop).map_err(|error| {
             match error.kind() == std::io::ErrorKind::AddrInUse {
                 true => {
@@ -158,8 +159,8 @@ impl Resource {
     }
 
     /// Names the disks of this resource by numbers that DRBD has written on them when it was set up. So another disk has another name.
-    pub(super) fn disks(&self) -> Result<String, String> {
-        let [devices, places] = [self.adm(&["sh-md-dev"])?, self.adm(&["sh-md-idx"])?];
+    pub(super) fn disk_ids(&self) -> Result<String, String> {
+        let [devices, places] = [self.run_drbdadm(&["sh-md-dev"])?, self.run_drbdadm(&["sh-md-idx"])?];
         let mut names = Vec::new();
         for ((minor, device), place) in self.minors()?.iter().zip(devices.lines()).zip(places.lines()) {
             // The two programs have different words for DRBD's data on a disk of its own.
@@ -167,7 +168,7 @@ impl Resource {
             // The disk may be in use, and the number never changes.
             let words = ["--force", &minor.to_string(), "v08", device, place, "read-dev-uuid"];
             let told = program::stdout(Command::new("drbdmeta").args(words), LIMIT)?;
-            let name = told.split_whitespace().rfind(|word| is_disk_name(word));
+            let name = told.split_whitespace().rfind(|word| is_disk_id(word));
             names.push(name.ok_or_else(|| format!("`drbdmeta` does not name the disk {device}"))?.to_owned());
         }
         Ok(names.join("-"))
@@ -175,12 +176,13 @@ impl Resource {
 
     /// The devices below DRBD, for people.
     pub(super) fn backing_disks(&self) -> String {
-        let told = self.adm(&["sh-ll-dev"]).unwrap_or_else(|_| format!("of DRBD resource {}", self.name));
+        let told =
+            self.run_drbdadm(&["sh-ll-dev"]).unwrap_or_else(|_| format!("of DRBD resource {}", self.name));
         told.lines().collect::<Vec<_>>().join(" or ")
     }
 
     /// Whether a write waits for the other host. The requests of a scrub are unanswered too, also while they wait for this host's own disk.
-    pub(super) fn awaits_peer(&self, state: ResourceState) -> bool {
+    pub(super) fn has_write_awaiting_peer(&self, state: ResourceState) -> bool {
         let writes =
             || self.minors().is_ok_and(|minors| minors.iter().any(|minor| state::is_writing(*minor)));
         state.awaits_peer && (!state.is_verifying || (!state.awaits_disk && writes()))
@@ -194,6 +196,6 @@ fn own_address(command: &str) -> Option<SocketAddr> {
 }
 
 /// Whether this word is a number by which DRBD names a disk.
-pub(super) fn is_disk_name(word: &str) -> bool {
+pub(super) fn is_disk_id(word: &str) -> bool {
     word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -22,7 +22,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 /// For the message by which a client leaves.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 /// Whatever an administrator has set for other sessions.
-pub(super) const OPTIONS: &str = "-c synchronous_commit=local -c lock_timeout=0 -c jit=off -c search_path=pg_catalog -c local_preload_libraries= \
+pub(super) const SESSION_OPTIONS: &str = "-c synchronous_commit=local -c lock_timeout=0 -c jit=off -c search_path=pg_catalog -c local_preload_libraries= \
                        -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed";
 /// Only a superuser can set the last ones.
 const OPTIONS_HERE: &str = "-c idle_session_timeout=0 -c session_preload_libraries= -c log_statement=none -c log_min_duration_statement=-1";
@@ -34,20 +34,20 @@ const NO_TRANSACTION_TIMEOUT: &str = "select set_config('transaction_timeout', '
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
 /// A server, and how to log in there.
-pub(super) enum Target {
+pub(super) enum ConnectTarget {
     /// The server in this data directory, as its superuser.
-    Here { data: PathBuf, database: String },
+    Local { data: PathBuf, database: String },
     /// The server on another host, with the role of the copies.
-    There { address: IpAddr, port: u16, password: String },
+    Remote { address: IpAddr, port: u16, password: String },
 }
 
 /// Why a login or a query has failed, with PostgreSQL's words.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum PostgresClientError {
     /// The server works, and rejects this client.
     Refused(String),
     /// The server works, and other clients use all of its connections.
-    Crowded(String),
+    TooManyConnections(String),
     /// The server starts, stops, or recovers from a crash.
     NotReady(String),
     /// The server does not answer, or cannot write.
@@ -55,7 +55,7 @@ pub(crate) enum Failure {
 }
 
 /// An open connection.
-pub(super) struct Client {
+pub(super) struct PostgresClient {
     /// `None`: the server has missed a deadline.
     open: Option<tokio_postgres::Client>,
     socket: JoinHandle<Result<(), Error>>,
@@ -63,13 +63,14 @@ pub(super) struct Client {
     runtime: Runtime,
 }
 
-impl Client {
-    pub(super) fn log_in(target: &Target, application: &str) -> Result<Self, Failure> {
+impl PostgresClient {
+    pub(super) fn log_in(target: &ConnectTarget, application: &str) -> Result<Self, PostgresClientError> {
         let mut config = Config::new();
         config.application_name(application);
-        let options = |own| format!("{OPTIONS} {own} -c statement_timeout={}", QUERY_TIMEOUT.as_millis());
+        let options =
+            |own| format!("{SESSION_OPTIONS} {own} -c statement_timeout={}", QUERY_TIMEOUT.as_millis());
         match target {
-            Target::There { address, port, password } => {
+            ConnectTarget::Remote { address, port, password } => {
                 config
                     .hostaddr(*address)
                     .port(*port)
@@ -80,28 +81,30 @@ impl Client {
                 config.keepalives_idle(LOGIN_TIMEOUT).keepalives_interval(LOGIN_TIMEOUT);
                 Self::connect(config.tcp_user_timeout(LOGIN_TIMEOUT * 3).options(options(OPTIONS_THERE)))
             }
-            Target::Here { data, database } => {
+            ConnectTarget::Local { data, database } => {
                 let running = RunningServer::from_data_dir(data);
-                let running =
-                    running.ok_or_else(|| Failure::NotReady("PostgreSQL is not running".to_owned()))?;
+                let running = running
+                    .ok_or_else(|| PostgresClientError::NotReady("PostgreSQL is not running".to_owned()))?;
                 config.host_path(&running.socket_dir).port(running.port).user(OWNER_USER).dbname(database);
                 Self::connect(config.options(options(OPTIONS_HERE))).map_err(|failure| match failure {
-                    _ if !running.is_ready => Failure::NotReady(failure.into()),
-                    Failure::Refused(_) | Failure::Crowded(_) | Failure::NotReady(_) | Failure::Broken(_) => {
-                        failure
-                    }
+                    _ if !running.is_ready => PostgresClientError::NotReady(failure.into()),
+                    PostgresClientError::Refused(_)
+                    | PostgresClientError::TooManyConnections(_)
+                    | PostgresClientError::NotReady(_)
+                    | PostgresClientError::Broken(_) => failure,
                 })
             }
         }
     }
 
-    fn connect(config: &Config) -> Result<Self, Failure> {
+    fn connect(config: &Config) -> Result<Self, PostgresClientError> {
         let runtime = Builder::new_current_thread().enable_io().enable_time().build();
-        let runtime =
-            runtime.map_err(|error| Failure::Refused(format!("cannot open a connection: {error}")))?;
+        let runtime = runtime
+            .map_err(|error| PostgresClientError::Refused(format!("cannot open a connection: {error}")))?;
         let connected = runtime.block_on(async { timeout(LOGIN_TIMEOUT, config.connect(NoTls)).await });
-        let (client, socket) = connected
-            .map_err(|_| Failure::Broken("PostgreSQL does not answer a new connection".to_owned()))??;
+        let (client, socket) = connected.map_err(|_| {
+            PostgresClientError::Broken("PostgreSQL does not answer a new connection".to_owned())
+        })??;
         Ok(Self { open: Some(client), socket: runtime.spawn(socket), limit: QUERY_TIMEOUT, runtime })
     }
 
@@ -109,9 +112,10 @@ impl Client {
     pub(super) fn run<T>(
         &mut self,
         request: impl AsyncFnOnce(&tokio_postgres::Client) -> Result<T, Error>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, PostgresClientError> {
         let limit = self.limit;
-        let silent = || Failure::Broken(format!("PostgreSQL has not answered for {} s", limit.as_secs()));
+        let silent =
+            || PostgresClientError::Broken(format!("PostgreSQL has not answered for {} s", limit.as_secs()));
         let client = self.open.take().ok_or_else(silent)?;
         let answer = self.runtime.block_on(async { timeout(limit + CANCEL_TIMEOUT, request(&client)).await });
         let answer = answer.map_err(|_| silent())?;
@@ -124,7 +128,7 @@ impl Client {
         &mut self,
         limit: Duration,
         request: impl AsyncFnOnce(&tokio_postgres::Client) -> Result<T, Error>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, PostgresClientError> {
         self.limit = limit;
         let answer = self.run(async |client| {
             client
@@ -148,7 +152,7 @@ impl Client {
 }
 
 /// Without a last message, PostgreSQL would count the session as abandoned.
-impl Drop for Client {
+impl Drop for PostgresClient {
     fn drop(&mut self) {
         self.open = None;
         drop(self.runtime.block_on(async { timeout(CLOSE_TIMEOUT, &mut self.socket).await }));
@@ -156,7 +160,7 @@ impl Drop for Client {
 }
 
 /// Whether the server starts a process for a new client. That process answers before it asks who the client is.
-pub(super) fn takes_connections(running: &RunningServer) -> bool {
+pub(super) fn accepts_connections(running: &RunningServer) -> bool {
     let greet = || {
         let mut stream = UnixStream::connect(running.socket_dir.join(format!(".s.PGSQL.{}", running.port)))?;
         stream.set_read_timeout(Some(LOGIN_TIMEOUT))?;
@@ -166,7 +170,7 @@ pub(super) fn takes_connections(running: &RunningServer) -> bool {
     greet().is_ok()
 }
 
-impl From<Error> for Failure {
+impl From<Error> for PostgresClientError {
     fn from(error: Error) -> Self {
         let why = match (error.as_db_error(), error.source()) {
             (Some(error), _) => format!("PostgreSQL: {}", error.message()),
@@ -176,7 +180,7 @@ impl From<Error> for Failure {
         let io = error.source().and_then(|source| source.downcast_ref::<io::Error>()).map(io::Error::kind);
         match (error.code(), io) {
             (Some(&SqlState::CANNOT_CONNECT_NOW), _) => Self::NotReady(why),
-            (Some(&SqlState::TOO_MANY_CONNECTIONS), _) => Self::Crowded(why),
+            (Some(&SqlState::TOO_MANY_CONNECTIONS), _) => Self::TooManyConnections(why),
             // Lack of resources, a time limit or a stop, errors of the disk, and damaged data (PostgreSQL's manual, "Error Codes").
             (Some(state), _)
                 if ["53", "57", "58", "XX"].iter().any(|class| state.code().starts_with(class)) =>
@@ -193,10 +197,12 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<Failure> for String {
-    fn from(failure: Failure) -> Self {
-        let (Failure::Refused(why) | Failure::Crowded(why) | Failure::NotReady(why) | Failure::Broken(why)) =
-            failure;
+impl From<PostgresClientError> for String {
+    fn from(failure: PostgresClientError) -> Self {
+        let (PostgresClientError::Refused(why)
+        | PostgresClientError::TooManyConnections(why)
+        | PostgresClientError::NotReady(why)
+        | PostgresClientError::Broken(why)) = failure;
         why
     }
 }

@@ -4,12 +4,12 @@
 mod collect;
 mod follower;
 mod ledger;
-mod own_lines;
-mod pass;
+mod local_lines;
 mod publisher;
 mod replace;
-mod sealed;
-mod trial;
+mod sealed_offer;
+mod sync_pass;
+mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,24 +18,25 @@ use serde::{Deserialize, Serialize};
 
 use palisade_postgres::files::ConfigFileOwnership;
 
-use super::libraries::Preloads;
-use super::upkeep::Instance;
-pub(super) use follower::Follower;
-pub(super) use ledger::Ledger;
-pub(super) use publisher::Publisher;
-pub(super) use replace::replaced_files;
-pub(super) use sealed::PATH as OFFER_FILE;
+use super::libraries::PreloadLibraries;
+use super::upkeep::LocalCluster;
+pub(super) use follower::ConfigFollower;
+pub(super) use ledger::SyncLedger;
+pub(super) use publisher::ConfigPublisher;
+pub(super) use replace::describe_replaced_files;
+pub(super) use sealed_offer::OFFER_PATH as OFFER_FILE;
 
 /// A standby shows the version that it has dealt with as the name of its session on the primary, after these words.
-const CONFIRMS: &str = "palisade upkeep ";
+const CONFIRMATION_NAME_PREFIX: &str = "palisade upkeep ";
 
 /// What the primary offers. Another release may read it, so a new field needs a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Offer {
+struct ConfigOffer {
     /// Settings, certificates, and the other files beside `postgresql.conf`. `None`: they are broken on the primary.
-    settings: Option<Group>,
+    settings: Option<ConfigFileGroup>,
     /// `pg_hba.conf` and `pg_ident.conf`. `None`: they are broken on the primary.
-    access: Option<Group>,
+    #[serde(rename = "access")]
+    access_rules: Option<ConfigFileGroup>,
     /// The names of the replication slots, so that a standby also confirms a new slot.
     slots: BTreeSet<String>,
     /// The logical slots that the primary reports as lost, so that the next primary reports them too.
@@ -43,37 +44,39 @@ struct Offer {
     lost_slots: BTreeSet<String>,
 }
 
-impl Offer {
-    fn groups(&self) -> impl Iterator<Item = &Group> {
-        self.settings.iter().chain(&self.access)
+impl ConfigOffer {
+    fn groups(&self) -> impl Iterator<Item = &ConfigFileGroup> {
+        self.settings.iter().chain(&self.access_rules)
     }
 }
 
 /// Files that work only together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Group {
+struct ConfigFileGroup {
     /// A relative path begins in the data directory.
-    files: BTreeMap<PathBuf, File>,
+    files: BTreeMap<PathBuf, OfferedFile>,
     /// The folders below that of `postgresql.conf`. PostgreSQL does not start without one that it includes, even an empty one.
     folders: BTreeSet<PathBuf>,
-    preloads: Preloads,
+    preloads: PreloadLibraries,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct File {
-    kind: Kind,
+struct OfferedFile {
+    kind: ConfigFileKind,
     /// Without the lines that do not travel.
-    #[serde(with = "sealed::as_base64")]
+    #[serde(with = "sealed_offer::as_base64")]
     content: Vec<u8>,
     mode: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Kind {
+enum ConfigFileKind {
     /// `postgresql.conf`.
-    Main,
+    #[serde(rename = "Main")]
+    PostgresqlConf,
     /// `postgresql.auto.conf`.
-    Altered,
+    #[serde(rename = "Altered")]
+    AutoConf,
     /// `pg_hba.conf`.
     Hba,
     /// A certificate or a key. A standby that cannot write it may have one of its own.
@@ -86,9 +89,9 @@ enum Kind {
 }
 
 /// Whether this file or folder belongs to Palisade or to a single host.
-fn stays_on_host(site: &Instance, path: &Path) -> bool {
-    let folder = site.cluster.config_folder();
-    let inside = path.strip_prefix(&folder).or_else(|_| path.strip_prefix(&site.data));
+fn is_host_specific(cluster: &LocalCluster, path: &Path) -> bool {
+    let folder = cluster.cluster.config_folder();
+    let inside = path.strip_prefix(&folder).or_else(|_| path.strip_prefix(&cluster.data_folder));
     let names = inside.unwrap_or_else(|_| Path::new(path.file_name().unwrap_or_default()));
     ConfigFileOwnership::from_path(names) != ConfigFileOwnership::Shared
 }

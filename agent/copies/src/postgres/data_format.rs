@@ -8,7 +8,7 @@
 use palisade_postgres::ControlData;
 use serde::Deserialize;
 
-use super::remote::Remote;
+use super::remote::RemoteServer;
 
 /// The properties that must be equal for a rewind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -26,8 +26,8 @@ impl DataFormat {
         Self { has_checksums: control.has_checksums, segment_bytes: control.segment_bytes }
     }
 
-    pub(super) fn read(primary: &mut Remote<'_>) -> Result<Self, String> {
-        let row = primary.ask(&format!("select to_json(one)::text from ({}) one", Self::QUERY))?;
+    pub(super) fn read(primary: &mut RemoteServer<'_>) -> Result<Self, String> {
+        let row = primary.query_value(&format!("select to_json(one)::text from ({}) one", Self::QUERY))?;
         serde_json::from_str(&row)
             .map_err(|_| format!("PostgreSQL has returned {row:?} instead of its data format"))
     }

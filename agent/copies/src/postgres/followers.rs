@@ -8,21 +8,21 @@ use palisade_client::replication::ReplicaSettings;
 use palisade_postgres::Lsn;
 use palisade_proto::HostId;
 
-use super::server::{ROLE, standby_name};
-use super::session::Session;
+use super::server::{REPLICATION_ROLE, standby_name};
+use super::session::LocalSession;
 
 /// A standby that is gone for so long lags.
 const GONE: Duration = Duration::from_millis(700);
 /// How long a standby may take to start, and to find a new primary.
-pub(super) const ARRIVAL: Duration = Duration::from_secs(3);
+pub(super) const STANDBY_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A standby that is behind, and gets no further for so long, hangs. A slow disk takes some seconds for a file of the WAL.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// A standby that does not count may begin to count when it is no further behind than this.
-pub(super) const NEAR_BYTES: u64 = 16 << 20;
+pub(super) const MAX_JOIN_LAG_BYTES: u64 = 16 << 20;
 
 /// A row of `pg_stat_replication`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Standby {
+pub(super) struct StandbyProgress {
     pub(super) host: HostId,
     /// Whether it has had the whole log, and now receives new writes.
     pub(super) is_streaming: bool,
@@ -35,7 +35,7 @@ pub(super) struct Standby {
 /// A client of the replication with the slot of a standby, or with a name for which commits may wait. PostgreSQL compares only the name, and
 /// ignores its case.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
-pub(super) struct Sender {
+pub(super) struct WalSender {
     pub(super) pid: i32,
     pub(super) name: String,
     pub(super) role: Option<String>,
@@ -44,7 +44,8 @@ pub(super) struct Sender {
     /// Whether commits wait for it now. `None`: it has not reported a position yet.
     pub(super) is_synchronous: Option<bool>,
     /// Whether its name is missing in the settings that its process has read.
-    pub(super) is_ignored: bool,
+    #[serde(rename = "is_ignored")]
+    pub(super) is_unlisted_in_settings: bool,
     pub(super) written: u64,
     pub(super) flushed: u64,
     /// A program that only stores the WAL reports none.
@@ -54,8 +55,8 @@ pub(super) struct Sender {
 /// After a broken connection, a host's old row may stay for a minute, so the newest row comes first.
 ///
 /// SAFE-13: a standby first reports the end of its own WAL, even if that has left the primary's history. Only what was sent to it counts.
-pub(super) fn senders(session: &mut Session) -> Result<Vec<Sender>, String> {
-    session.typed(
+pub(super) fn read_senders(session: &mut LocalSession) -> Result<Vec<WalSender>, String> {
+    session.typed_rows(
         "select pid, lower(application_name) as name, usename as role, host(client_addr) as address, state = 'streaming' as is_streaming, \
          case when flush_lsn is not null then sync_state in ('sync', 'quorum') end as is_synchronous, \
          flush_lsn is not null and sync_state = 'async' as is_ignored, \
@@ -67,66 +68,68 @@ pub(super) fn senders(session: &mut Session) -> Result<Vec<Sender>, String> {
     )
 }
 
-impl Sender {
+impl WalSender {
     /// The standby that it is. SAFE-13: `None` for any other client with such a name.
-    pub(super) fn standby(&self, settings: &ReplicaSettings) -> Option<Standby> {
+    pub(super) fn as_standby(&self, settings: &ReplicaSettings) -> Option<StandbyProgress> {
         let host = (0..).map_while(HostId::new).find(|host| self.name == standby_name(*host))?;
         // A host that the configuration has just lost is still waited for.
         let is_from_host = settings.hosts.get(&host).is_none_or(|there| Some(there.address) == self.address);
         let is_server = self.replayed.is_some() || self.is_synchronous.is_none();
-        (self.role.as_deref() == Some(ROLE) && is_from_host && is_server).then(|| Standby {
-            host,
-            is_streaming: self.is_streaming,
-            written: Lsn(self.written),
-            flushed: Lsn(self.flushed),
-            replayed: Lsn(self.replayed.unwrap_or_default()),
+        (self.role.as_deref() == Some(REPLICATION_ROLE) && is_from_host && is_server).then(|| {
+            StandbyProgress {
+                host,
+                is_streaming: self.is_streaming,
+                written: Lsn(self.written),
+                flushed: Lsn(self.flushed),
+                replayed: Lsn(self.replayed.unwrap_or_default()),
+            }
         })
     }
 }
 
 /// What the primary has seen of one other host.
-pub(super) struct Follower {
+pub(super) struct FollowerTracker {
     followed: Instant,
     /// The furthest that it has written and flushed, and when it last got further or had everything.
     furthest: (Lsn, Lsn),
     progressed: Instant,
     /// It has hung, or did not count. It follows only after it has flushed this.
-    pub(super) must_reach: Lsn,
+    pub(super) must_flush_lsn: Lsn,
     /// SAFE-13: commits may have ended without it. It lags until the primary no longer waits for it, and then has to catch up as a new one.
-    pub(super) is_suspect: bool,
-    pub(super) last: Option<Standby>,
+    pub(super) may_have_missed_commits: bool,
+    pub(super) last_progress: Option<StandbyProgress>,
     /// What the agent was told.
-    pub(super) reported: Option<bool>,
+    pub(super) reported_as_following: Option<bool>,
 }
 
-impl Follower {
+impl FollowerTracker {
     pub(super) fn new(now: Instant, must_reach: Lsn) -> Self {
-        let arrived = now + ARRIVAL;
+        let arrived = now + STANDBY_ARRIVAL_TIMEOUT;
         Self {
             followed: arrived,
             furthest: Default::default(),
             progressed: arrived,
-            must_reach,
-            is_suspect: false,
-            last: None,
-            reported: None,
+            must_flush_lsn: must_reach,
+            may_have_missed_commits: false,
+            last_progress: None,
+            reported_as_following: None,
         }
     }
 
-    pub(super) fn is_moving(&self, now: Instant) -> bool {
+    pub(super) fn is_progressing(&self, now: Instant) -> bool {
         now <= self.progressed + NO_PROGRESS_TIMEOUT
     }
 
     /// Whether it follows a primary whose WAL ends at `end`. `None`: it is too early to say.
-    pub(super) fn follows(
+    pub(super) fn check_following(
         &mut self,
-        standby: Option<Standby>,
+        standby: Option<StandbyProgress>,
         end: Lsn,
         is_waited_for: bool,
         now: Instant,
     ) -> Option<bool> {
-        self.last = standby;
-        self.is_suspect &= is_waited_for;
+        self.last_progress = standby;
+        self.may_have_missed_commits &= is_waited_for;
         let (written, flushed) = standby.map_or(self.furthest, |standby| (standby.written, standby.flushed));
         if written > self.furthest.0 || flushed > self.furthest.1 || flushed >= end {
             self.progressed = now;
@@ -134,17 +137,21 @@ impl Follower {
         // A copy that was made anew begins further back.
         let before = if is_waited_for { self.furthest } else { Default::default() };
         self.furthest = (written.max(before.0), flushed.max(before.1));
-        let hangs = standby.is_some() && !self.is_moving(now);
+        let hangs = standby.is_some() && !self.is_progressing(now);
         if hangs {
-            self.must_reach = end;
+            self.must_flush_lsn = end;
         }
-        let is_near =
-            standby.is_some_and(|standby| standby.is_streaming && end.bytes_since(flushed) < NEAR_BYTES);
-        if standby.is_some() && !self.is_suspect && flushed >= self.must_reach && (is_waited_for || is_near) {
+        let is_near = standby
+            .is_some_and(|standby| standby.is_streaming && end.bytes_since(flushed) < MAX_JOIN_LAG_BYTES);
+        if standby.is_some()
+            && !self.may_have_missed_commits
+            && flushed >= self.must_flush_lsn
+            && (is_waited_for || is_near)
+        {
             self.followed = now;
             return Some(true);
         }
-        (hangs || self.is_suspect || now > self.followed + GONE).then_some(false)
+        (hangs || self.may_have_missed_commits || now > self.followed + GONE).then_some(false)
     }
 }
 
@@ -155,16 +162,16 @@ mod tests {
     /// What is said each second about a standby that has flushed so many MiB of a WAL of 1,000 MiB.
     fn verdicts(is_waited_for: bool, flushed_mib: &[Option<u64>]) -> String {
         let begun = Instant::now();
-        let mut follower = Follower::new(begun, Lsn(0));
+        let mut follower = FollowerTracker::new(begun, Lsn(0));
         let look = |(second, mib): (u64, &Option<u64>)| {
-            let standby = mib.map(|mib| Lsn(mib << 20)).map(|at| Standby {
+            let standby = mib.map(|mib| Lsn(mib << 20)).map(|at| StandbyProgress {
                 host: HostId::new(1).unwrap(),
                 is_streaming: true,
                 written: at,
                 flushed: at,
                 replayed: at,
             });
-            let follows = follower.follows(
+            let follows = follower.check_following(
                 standby,
                 Lsn(1000 << 20),
                 is_waited_for,
@@ -188,9 +195,9 @@ mod tests {
             (":8", ":null", false),
             ("palisade_1", "palisade_strict", false),
         ] {
-            let sender: Sender = serde_json::from_str(&row.replace(own, other)).unwrap();
+            let sender: WalSender = serde_json::from_str(&row.replace(own, other)).unwrap();
             assert_eq!(
-                sender.standby(&serde_json::from_str(settings).unwrap()).is_some(),
+                sender.as_standby(&serde_json::from_str(settings).unwrap()).is_some(),
                 is_standby,
                 "{other}"
             );

@@ -14,11 +14,11 @@ use palisade_postgres::Lsn;
 use palisade_postgres::files::{RESTORED_AT_MARKER, WAL_POSITIONS_FILE};
 use ring::digest::{SHA256, digest};
 
-use super::positions::Positions;
-use super::remote::Remote;
-use super::server::Server;
-use crate::copy_file::CopyFile;
+use super::remote::RemoteServer;
+use super::server::LocalServer;
+use super::wal_positions::SeenPositions;
 use crate::files::with_path;
+use crate::replica_file::ReplicaFile;
 
 /// So much of the last WAL is compared. Each record has a checksum, and names the record before it.
 const COMPARED_BYTES: usize = 16 << 10;
@@ -34,98 +34,106 @@ const IS_STUCK: &str = "it cannot get or apply the primary's next WAL record, ev
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lineage {
     /// Nothing shows that it cannot. The primary writes this timeline.
-    Follows(u32),
+    CanFollow(u32),
     /// It has to be made anew, for this reason.
-    Outdated(&'static str),
+    NeedsRebuild(&'static str),
     /// SAFE-13: it has writes that the primary has had and lost. Only an operator may discard them.
-    Ahead,
+    AheadOfPrimary,
     /// It has such writes, but the primary's data is of a newer generation. So an operator has given them up, and they are set aside.
-    Superseded,
+    OlderGeneration,
 }
 
 /// Compares a standby that has applied the WAL up to `end` with its primary. An error if the primary has not answered.
 ///
 /// SAFE-13: a standby that `is_stuck` goes through the same test for lost writes as one whose WAL differs.
-pub(super) fn examine(
-    server: &Server,
-    primary: &mut Remote<'_>,
+pub(super) fn compare_with_primary(
+    server: &LocalServer,
+    primary: &mut RemoteServer<'_>,
     end: Lsn,
-    own: &Positions,
+    own: &SeenPositions,
     is_stuck: bool,
 ) -> Result<Lineage, String> {
-    let listed = primary.ask(
+    let listed = primary.query_value(
         "select coalesce(string_agg(name, ' ' order by name), '') from pg_ls_dir('pg_wal', false, false) name where not pg_is_in_recovery()",
     )?;
     // The names go into queries.
-    let theirs: Vec<&str> = listed.split(' ').filter(|name| is_history(name) || is_segment(name)).collect();
+    let theirs: Vec<&str> =
+        listed.split(' ').filter(|name| is_history(name) || is_wal_segment(name)).collect();
     if theirs.is_empty() {
         return Err("it is not promoted yet".to_owned());
     }
-    let (folder, segment_bytes) =
-        (server.data.join("pg_wal"), server.cluster.read_control_data(&server.data)?.segment_bytes);
+    let (folder, segment_bytes) = (
+        server.data_folder.join("pg_wal"),
+        server.cluster.read_control_data(&server.data_folder)?.segment_bytes,
+    );
     let difference = compare(&folder, segment_bytes, end, &theirs, has_the_same(primary))?;
     let Some(why) = difference.or(is_stuck.then_some(IS_STUCK)) else {
-        let timeline =
-            primary.ask("select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint")?;
-        return Ok(Lineage::Follows(
+        let timeline = primary
+            .query_value("select ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint")?;
+        return Ok(Lineage::CanFollow(
             timeline.parse().map_err(|error| format!("timeline {timeline}: {error}"))?,
         ));
     };
-    let system = primary.system()?;
-    let Some(seen) = own.expected_of(primary.host).filter(|seen| seen.system_identifier == system) else {
-        return Ok(Lineage::Outdated(why));
+    let system = primary.system_identifier()?;
+    let Some(seen) = own.expected_position_of(primary.host).filter(|seen| seen.system_identifier == system)
+    else {
+        return Ok(Lineage::NeedsRebuild(why));
     };
-    let history = primary.ask(
+    let history = primary.query_value(
         "select coalesce(encode(pg_read_binary_file('pg_wal/' || timeline || '.history', 0, 16777216, true), 'escape'), '') \
          || chr(10) || ('x' || timeline)::bit(32)::int || chr(9) || pg_current_wal_lsn() \
          from left(pg_walfile_name(pg_current_wal_lsn()), 8) timeline",
     )?;
-    let is_lost = match fate(&history, seen) {
-        Fate::GivenUp => false,
-        Fate::Lost => true,
-        Fate::Passed if own.is_ahead => true,
-        Fate::Passed => {
+    let is_lost = match position_fate(&history, seen) {
+        PositionFate::DiscardedByRestore => false,
+        PositionFate::Lost => true,
+        PositionFate::InHistory if own.is_ahead_of_primary => true,
+        PositionFate::InHistory => {
             match compare_records(&folder, segment_bytes, Lsn(seen.lsn), &theirs, has_the_same(primary))? {
                 Some(why) if why == HAS_OWN_WRITES => true,
                 // The primary has recycled that WAL.
                 Some(_) => {
-                    let file = primary.ask(&format!(
+                    let file = primary.query_value(&format!(
                         "select encode(pg_read_binary_file('{WAL_POSITIONS_FILE}', 0, 1048576, true), 'escape')"
                     ))?;
-                    let there = serde_json::from_str::<Positions>(&file).ok();
-                    there.zip(own.newest_write_ms).is_some_and(|(there, ms)| there.has_gone_back(seen, ms))
+                    let there = serde_json::from_str::<SeenPositions>(&file).ok();
+                    there.zip(own.newest_write_ms).is_some_and(|(there, ms)| there.was_rolled_back(seen, ms))
                 }
                 None => false,
             }
         }
     };
     if !is_lost {
-        return Ok(Lineage::Outdated(why));
+        return Ok(Lineage::NeedsRebuild(why));
     }
-    Ok(if has_newer_generation(server, primary)? { Lineage::Superseded } else { Lineage::Ahead })
+    Ok(if has_newer_generation(server, primary)? {
+        Lineage::OlderGeneration
+    } else {
+        Lineage::AheadOfPrimary
+    })
 }
 
-fn has_newer_generation(server: &Server, primary: &mut Remote<'_>) -> Result<bool, String> {
-    let text = primary.ask(&format!(
+fn has_newer_generation(server: &LocalServer, primary: &mut RemoteServer<'_>) -> Result<bool, String> {
+    let text = primary.query_value(&format!(
         "select coalesce(encode(pg_read_binary_file('{REPLICA_FILE}', 0, 1048576, true), 'escape'), '')"
     ))?;
     // A file that cannot be read shows no generation, so the standby keeps its data.
-    let files = serde_json::from_str::<CopyFile>(&text).ok().zip(CopyFile::find(&server.data)?);
+    let files = serde_json::from_str::<ReplicaFile>(&text).ok().zip(ReplicaFile::find(&server.data_folder)?);
     Ok(files.is_some_and(|(theirs, own)| theirs.sync_set.supersedes(&own.sync_set)))
 }
 
 /// What a primary's history says about a position that it once had.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum PositionFate {
     /// Its WAL passes the position, though maybe with other records.
-    Passed,
+    InHistory,
     /// An operator has restored a backup since.
-    GivenUp,
+    DiscardedByRestore,
     Lost,
 }
 
 /// Each line of `history` has a timeline, its end, and the reason for the next one. The last line is about the present timeline.
-pub(super) fn fate(history: &str, seen: &WalPosition) -> Fate {
+pub(super) fn position_fate(history: &str, seen: &WalPosition) -> PositionFate {
     let read = |line: &str| {
         let mut words = line.split_whitespace();
         Some((
@@ -140,21 +148,21 @@ pub(super) fn fate(history: &str, seen: &WalPosition) -> Fate {
         .zip(ends.iter().skip(1))
         .any(|((.., is_restore), (next, ..))| *is_restore && *next > seen.timeline)
     {
-        Fate::GivenUp
+        PositionFate::DiscardedByRestore
     } else if ends.iter().any(|(timeline, end, _)| *timeline == seen.timeline && end.0 >= seen.lsn)
         // The file with the earlier timelines was deleted.
         || ends.first().is_some_and(|(oldest, ..)| *oldest > seen.timeline)
     {
-        Fate::Passed
+        PositionFate::InHistory
     } else {
-        Fate::Lost
+        PositionFate::Lost
     }
 }
 
-fn has_the_same(primary: &mut Remote<'_>) -> impl FnMut(&str, u64, &[u8]) -> Result<bool, String> {
+fn has_the_same(primary: &mut RemoteServer<'_>) -> impl FnMut(&str, u64, &[u8]) -> Result<bool, String> {
     |name, offset, own| {
         let theirs = format!("pg_read_binary_file('pg_wal/{name}', {offset}, {}, false)", own.len());
-        primary.is(&format!(
+        primary.query_bool(&format!(
             "select sha256({theirs}) = decode('{}', 'base64')",
             STANDARD.encode(digest(&SHA256, own))
         ))
@@ -164,16 +172,16 @@ fn has_the_same(primary: &mut Remote<'_>) -> impl FnMut(&str, u64, &[u8]) -> Res
 /// The newest timeline of which this data directory has WAL.
 pub(super) fn newest_timeline(data: &Path) -> Result<u32, String> {
     let names = names_in(&data.join("pg_wal"))?;
-    let newest = names.iter().filter(|name| is_segment(name)).max();
+    let newest = names.iter().filter(|name| is_wal_segment(name)).max();
     let timeline = newest.and_then(|name| u32::from_str_radix(name.get(..8)?, 16).ok());
     timeline.ok_or_else(|| format!("{} has no WAL", data.display()))
 }
 
 /// The history files of timelines of which this data directory has no WAL. A standby has fetched them from another server.
-pub(super) fn foreign_histories(data: &Path) -> Result<Vec<PathBuf>, String> {
+pub(super) fn foreign_history_files(data: &Path) -> Result<Vec<PathBuf>, String> {
     let folder = data.join("pg_wal");
     let names = names_in(&folder)?;
-    let Some(newest) = names.iter().filter(|name| is_segment(name)).max() else { return Ok(Vec::new()) };
+    let Some(newest) = names.iter().filter(|name| is_wal_segment(name)).max() else { return Ok(Vec::new()) };
     // Both kinds of names begin with the timeline, in eight hexadecimal digits.
     let is_foreign = |name: &&String| is_history(name) && name.get(..8) > newest.get(..8);
     Ok(names.iter().filter(is_foreign).map(|name| folder.join(name)).collect())
@@ -224,8 +232,9 @@ fn compare_records(
     mut has_the_same: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
 ) -> Result<Option<&'static str>, String> {
     let last = Lsn(end.0.saturating_sub(1));
-    let holds =
-        |name: &str, position: Lsn| is_segment(name) && name.ends_with(&position.segment_name(segment_bytes));
+    let holds = |name: &str, position: Lsn| {
+        is_wal_segment(name) && name.ends_with(&position.segment_name(segment_bytes))
+    };
     // The primary's own timeline has the highest number.
     let Some(their_file) = theirs.iter().rfind(|name| holds(name, last)) else {
         return Ok((!theirs.iter().any(|name| holds(name, end)))
@@ -271,7 +280,7 @@ fn is_hex(text: &str, length: usize) -> bool {
     text.len() == length && text.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-pub(super) fn is_segment(name: &str) -> bool {
+pub(super) fn is_wal_segment(name: &str) -> bool {
     is_hex(name, 24)
 }
 
@@ -295,17 +304,17 @@ mod tests {
         let (promoted, restored) =
             ("no recovery target specified", format!("before 2026-12-30{RESTORED_AT_MARKER}noon"));
         for (history, expected) in [
-            (format!("1\t0/10\t{promoted}\n\n2\t0/80"), Fate::Passed),
-            (format!("1\t0/10\t{promoted}\n\n2\t0/80\t{promoted}\n\n3\t0/90"), Fate::Passed),
-            ("\n3\t0/90".to_owned(), Fate::Passed),
-            (format!("1\t0/10\t{promoted}\n\n2\t0/78"), Fate::Lost),
-            (format!("1\t0/10\t{promoted}\n\n2\t0/78\t{promoted}\n\n3\t0/90"), Fate::Lost),
-            ("\n1\t0/90".to_owned(), Fate::Lost),
-            (format!("1\t0/10\t{restored}\n\n2\t0/78"), Fate::Lost),
-            (format!("1\t0/8\t{restored}\n\n3\t0/9"), Fate::GivenUp),
+            (format!("1\t0/10\t{promoted}\n\n2\t0/80"), PositionFate::InHistory),
+            (format!("1\t0/10\t{promoted}\n\n2\t0/80\t{promoted}\n\n3\t0/90"), PositionFate::InHistory),
+            ("\n3\t0/90".to_owned(), PositionFate::InHistory),
+            (format!("1\t0/10\t{promoted}\n\n2\t0/78"), PositionFate::Lost),
+            (format!("1\t0/10\t{promoted}\n\n2\t0/78\t{promoted}\n\n3\t0/90"), PositionFate::Lost),
+            ("\n1\t0/90".to_owned(), PositionFate::Lost),
+            (format!("1\t0/10\t{restored}\n\n2\t0/78"), PositionFate::Lost),
+            (format!("1\t0/8\t{restored}\n\n3\t0/9"), PositionFate::DiscardedByRestore),
         ] {
             let seen = WalPosition { system_identifier: String::new(), timeline: 2, lsn: 0x80 };
-            assert_eq!(fate(&history, &seen), expected, "{history}");
+            assert_eq!(position_fate(&history, &seen), expected, "{history}");
         }
     }
 
@@ -317,9 +326,13 @@ mod tests {
         for name in ["00000002.history", "0000000A.history"] {
             fs::write(wal.join(name), "").unwrap();
         }
-        assert_eq!(foreign_histories(data.path()), Ok(Vec::new()), "without WAL, the timeline is unknown");
+        assert_eq!(
+            foreign_history_files(data.path()),
+            Ok(Vec::new()),
+            "without WAL, the timeline is unknown"
+        );
         fs::write(wal.join("000000020000000000000007"), "").unwrap();
-        assert_eq!(foreign_histories(data.path()), Ok(vec![wal.join("0000000A.history")]));
+        assert_eq!(foreign_history_files(data.path()), Ok(vec![wal.join("0000000A.history")]));
     }
 
     #[test]
@@ -373,7 +386,7 @@ mod tests {
             for (name, text) in own {
                 fs::write(
                     folder.path().join(name),
-                    if is_segment(name) { padded(text) } else { text.as_bytes().into() },
+                    if is_wal_segment(name) { padded(text) } else { text.as_bytes().into() },
                 )
                 .unwrap();
             }

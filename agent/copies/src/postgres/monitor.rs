@@ -1,7 +1,7 @@
 //! Reads the server once a second, and carries out the reloads and checkpoints that operators order. A thread of its own does this, so that no
 //! promotion waits for it. The thread never starts, stops or promotes a server.
 
-mod pending;
+mod pending_restart;
 mod programs;
 
 use std::collections::VecDeque;
@@ -19,10 +19,10 @@ use palisade_os::time::duration_ms;
 use palisade_os::wait;
 use palisade_postgres::Lsn;
 
-use super::Keeper;
-use super::role::Role;
-use super::server::Server;
-use super::session::{LONG_TIMEOUT, Session};
+use super::PostgresKeeper;
+use super::role::KeeperRole;
+use super::server::LocalServer;
+use super::session::{LONG_TIMEOUT, LocalSession};
 use crate::pause;
 
 /// The pause between two readings.
@@ -41,7 +41,7 @@ const POSITIONS_MAX: usize = 3600;
 const ENTRIES_MAX: usize = 12;
 
 /// The thread. It ends when this is dropped.
-pub(super) struct Monitor {
+pub(super) struct ServerMonitor {
     tasks: Sender<ReplicaTask>,
     newest: Arc<Mutex<Reading>>,
 }
@@ -52,8 +52,8 @@ struct Reading {
     restart_pending: Vec<String>,
 }
 
-impl Monitor {
-    pub(super) fn begin(server: Server) -> Self {
+impl ServerMonitor {
+    pub(super) fn spawn(server: LocalServer) -> Self {
         let ((tasks, ordered), newest) = (channel(), Arc::default());
         let reader = Reader { server, session: None, files: None, received: VecDeque::new() };
         let of_thread = Arc::clone(&newest);
@@ -62,15 +62,16 @@ impl Monitor {
     }
 }
 
-impl Keeper {
+impl PostgresKeeper {
     /// Begins what an operator has ordered. A later reading shows the result.
-    pub(super) fn carry_out(&mut self, task: ReplicaTask) -> Result<(), String> {
+    pub(super) fn start_task(&mut self, task: ReplicaTask) -> Result<(), String> {
         match task {
             // Only the agent stops a primary. The next look starts the standby.
             ReplicaTask::Restart
-                if matches!(self.replica.role, Role::Standby(_)) && !self.server.accepts_writes()? =>
+                if matches!(self.state_machine.role, KeeperRole::Standby(_))
+                    && !self.server.accepts_writes()? =>
             {
-                self.replica.start_afresh(Instant::now());
+                self.state_machine.reset_to_standby(Instant::now());
                 self.standby.forget_server();
                 self.details.takeover_obstacle = Some("PostgreSQL restarts".to_owned());
                 self.server.stop()
@@ -85,21 +86,22 @@ impl Keeper {
     }
 
     /// Adds the newest reading. Before the first look at the copy, it would pass for the word that nothing is wrong.
-    pub(super) fn with_reading(&self, mut details: ReplicaDetails) -> ReplicaDetails {
+    pub(super) fn add_latest_reading(&self, mut details: ReplicaDetails) -> ReplicaDetails {
         if details.activity.is_empty() && details.takeover_obstacle.is_none() {
             return details;
         }
         let newest = lock(&self.monitor.newest).clone();
         details.restart_pending.extend(newest.restart_pending);
         let mut server = newest.server;
-        let guard = self.primary.as_ref().map_or(&self.standby.guard, |primary| &primary.guard);
-        server.config_file_errors.extend(guard.misplaced.clone());
-        server.lacks_connection_slot = self.server.needs_connection();
+        let guard =
+            self.primary.as_ref().map_or(&self.standby.settings_guard, |primary| &primary.settings_guard);
+        server.config_file_errors.extend(guard.path_problem.clone());
+        server.lacks_connection_slot = self.server.needs_free_connection();
         // The positions change with each look at a primary, and no other host is promoted beside one.
-        if let Role::Standby(standby) = &self.replica.role {
-            let positions = &self.replica.positions;
+        if let KeeperRole::Standby(standby) = &self.state_machine.role {
+            let positions = &self.state_machine.positions;
             server.wal_seen_by_host.clone_from(&positions.seen_on);
-            server.is_reading_wal = positions.source.is_some() && self.standby.is_reading_wal;
+            server.is_reading_wal = positions.wal_source.is_some() && self.standby.is_reading_wal;
             server.is_archiving = standby.is_archiving(Instant::now());
         }
         details.server = Some(server);
@@ -108,9 +110,9 @@ impl Keeper {
 }
 
 struct Reader {
-    server: Server,
-    session: Option<Session>,
-    files: Option<pending::Verdict>,
+    server: LocalServer,
+    session: Option<LocalSession>,
+    files: Option<pending_restart::ConfigAssessment>,
     /// The positions that a standby has received and not applied, each with the time of its reading.
     received: VecDeque<(Lsn, Instant)>,
 }
@@ -150,7 +152,8 @@ impl Reader {
                 Ok(ReplicaTask::Checkpoint) => {
                     let server = self.server.clone();
                     let make = move || {
-                        Ok(Session::open(&server, APPLICATION)?.execute_within(LONG_TIMEOUT, "checkpoint")?)
+                        Ok(LocalSession::open(&server, APPLICATION)?
+                            .execute_within(LONG_TIMEOUT, "checkpoint")?)
                     };
                     checkpoint.get_or_insert_with(|| std::thread::spawn(make));
                 }
@@ -170,7 +173,7 @@ impl Reader {
                 .server
                 .pid()
                 .is_none()
-                .then(|| self.server.cluster.last_error(&self.server.data))
+                .then(|| self.server.cluster.last_error(&self.server.data_folder))
                 .flatten();
             let server = DatabaseServerStatus {
                 no_answer_reason: Some(why),
@@ -192,15 +195,15 @@ impl Reader {
             applied: Option<String>,
         }
         let session = self.session.take();
-        let Server { cluster, data, .. } = &self.server;
+        let LocalServer { cluster, data_folder: data, .. } = &self.server;
         let pid = self.server.pid().ok_or("PostgreSQL is not running")?;
-        let mut session = session.map_or_else(|| Session::open(&self.server, APPLICATION), Ok)?;
+        let mut session = session.map_or_else(|| LocalSession::open(&self.server, APPLICATION), Ok)?;
         let Row { started_ms, version, is_standby, received, applied } = session.typed_row(
             "select (extract(epoch from pg_postmaster_start_time()) * 1000)::bigint as started_ms, current_setting('server_version') as version, \
              pg_is_in_recovery() as is_standby, pg_last_wal_receive_lsn() as received, pg_last_wal_replay_lsn() as applied",
         )?;
         let [received, applied] = [received, applied].map(|position| position?.parse().ok());
-        let files = pending::judge(&mut session, cluster, self.files.take())?;
+        let files = pending_restart::assess_config(&mut session, cluster, self.files.take())?;
         let minimums = || {
             cluster
                 .read_control_data(data)
@@ -208,10 +211,11 @@ impl Reader {
                 .filter(|_| is_standby)
                 .map(|control| control.standby_minimums)
         };
-        let changes = files.changes(minimums);
-        let mut restart_pending = programs::replaced(pid, &cluster.program_path("postgres"));
+        let changes = files.pending_settings(minimums);
+        let mut restart_pending = programs::replaced_binaries(pid, &cluster.program_path("postgres"));
         restart_pending.truncate(ENTRIES_MAX);
-        restart_pending.extend(changes.iter().take(ENTRIES_MAX).map(pending::Change::words));
+        restart_pending
+            .extend(changes.iter().take(ENTRIES_MAX).map(pending_restart::PendingSetting::describe));
         let lowered = changes.iter().filter(|change| change.is_lowered());
         let server = DatabaseServerStatus {
             started_at_ms: Some(started_ms),
@@ -221,7 +225,7 @@ impl Reader {
                 .errors
                 .iter()
                 .cloned()
-                .chain(pending::access_errors(&mut session))
+                .chain(pending_restart::auth_file_errors(&mut session))
                 .take(ENTRIES_MAX)
                 .collect(),
             lowered_settings: lowered.map(|change| change.name.clone()).collect(),
@@ -252,8 +256,8 @@ impl Reader {
     /// Ends when a process of the server has read the files. The signal also helps if a wrong `pg_hba.conf` keeps this program out.
     fn reload(&mut self) -> Result<(), String> {
         let pid = self.server.pid().ok_or("PostgreSQL is not running")?;
-        let loaded = |session: &mut Session| session.rows("select pg_conf_load_time()");
-        let before = Session::open(&self.server, APPLICATION)
+        let loaded = |session: &mut LocalSession| session.query_rows("select pg_conf_load_time()");
+        let before = LocalSession::open(&self.server, APPLICATION)
             .and_then(|mut session| Ok((loaded(&mut session)?, session)));
         kill(pid, Signal::SIGHUP).map_err(|error| format!("cannot send PostgreSQL a signal: {error}"))?;
         let (before, mut session) =

@@ -7,17 +7,17 @@ use palisade_core::status::{ReplicaStatus, WalPosition};
 use palisade_postgres::{ControlState, Lsn, PostmasterState};
 use palisade_proto::HostId;
 
-use super::followers::{self, Sender};
-use super::gate::{Gate, Progress};
-use super::guard::{ALARM_TIME, Found, Guard};
-use super::probe::{Health, Probe, refusal_in_words};
-use super::problems::Problem;
-use super::role::{Life, Primary, PrimaryReading, Replication, Role};
-use super::server::Server;
-use super::session::Session;
-use super::settings::{TEST, WaitsFor};
-use super::{Keeper, archive, crowd, retention};
-use crate::link::Agent;
+use super::followers::{self, WalSender};
+use super::problems::ReplicaProblemKind;
+use super::role::{KeeperRole, PrimaryReading, PrimaryRole, ReplicationReading, ServerLiveness};
+use super::server::LocalServer;
+use super::session::LocalSession;
+use super::settings::{SyncStandbys, TEST_STANDBY_NAME};
+use super::settings_guard::{ALARM_DURATION, SettingsGuard, SettingsStatus};
+use super::sync_gate::{SyncGate, SyncGateProgress};
+use super::write_probe::{WriteHealth, WriteProbe, describe_refusal};
+use super::{PostgresKeeper, archive_gap, connection_limit, wal_retention};
+use crate::agent_link::AgentLink;
 
 /// How often the work is done that can wait.
 const CHORES_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,13 +37,13 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(1500);
 /// The connections to a primary, and its readings over time.
 pub(super) struct PrimaryWatch {
     /// The keeper's own connection, which it keeps while the server accepts no new one.
-    session: Option<Session>,
+    session: Option<LocalSession>,
     next_login: Instant,
-    pub(super) guard: Guard,
-    probe: Probe,
-    gate: Option<Gate>,
+    pub(super) settings_guard: SettingsGuard,
+    probe: WriteProbe,
+    gate: Option<SyncGate>,
     /// The last full reading, with its time and its [`SUMMARY`].
-    last: Option<(Instant, [String; 2], Replication)>,
+    last: Option<(Instant, [String; 2], ReplicationReading)>,
     /// Whether that reading has left nothing to wait for.
     is_settled: bool,
     others: Others,
@@ -72,11 +72,11 @@ pub(super) fn hang_timeout(settings: &ReplicaSettings) -> Duration {
 
 impl Others {
     /// Asks again when that is due, and returns a recent answer.
-    fn poll(&mut self, agent: &Agent) -> Vec<ReplicaStatus> {
-        self.answer = self.asked.zip(agent.take_others()).or(self.answer.take());
+    fn poll(&mut self, agent: &AgentLink) -> Vec<ReplicaStatus> {
+        self.answer = self.asked.zip(agent.take_peer_statuses()).or(self.answer.take());
         if self.asked.is_none_or(|at| at.elapsed() > OTHERS_INTERVAL) {
             self.asked = Some(Instant::now());
-            agent.ask_others();
+            agent.request_peer_statuses();
         }
         self.answer.take_if(|(asked, _)| asked.elapsed() > OTHERS_TIMEOUT);
         self.answer.as_ref().map(|(_, others)| others.clone()).unwrap_or_default()
@@ -85,19 +85,19 @@ impl Others {
 
 impl PrimaryWatch {
     pub(super) fn new(
-        server: &Server,
+        server: &LocalServer,
         settings: &ReplicaSettings,
-        mut session: Option<Session>,
-        guard: Guard,
+        mut session: Option<LocalSession>,
+        guard: SettingsGuard,
     ) -> Self {
         let now = Instant::now();
         Self {
             // The standbys log in as soon as the agent reports the start. After a failure, the next reading tries again.
-            login_role: session.as_mut().and_then(|session| session.allow_copies(settings).ok()),
+            login_role: session.as_mut().and_then(|session| session.ensure_replication_role(settings).ok()),
             session,
             next_login: now,
-            guard,
-            probe: Probe::new(server.clone()),
+            settings_guard: guard,
+            probe: WriteProbe::new(server.clone()),
             gate: None,
             last: None,
             is_settled: false,
@@ -113,25 +113,26 @@ impl PrimaryWatch {
         self.login_role = None;
     }
 
-    pub(super) fn note_new_settings(&mut self) {
+    pub(super) fn record_new_settings(&mut self) {
         self.is_settled = false;
         // An idle server notices only with the next write that nothing keeps its sessions waiting. The probe writes soon, too.
-        drop(self.session.as_mut().map(Session::write));
+        drop(self.session.as_mut().map(LocalSession::test_write));
     }
 
-    pub(super) fn begin_gate(
+    pub(super) fn begin_sync_gate(
         &mut self,
-        server: &Server,
+        server: &LocalServer,
         settings: &ReplicaSettings,
         hosts: &[HostId],
     ) -> Result<(), String> {
-        let writer = Session::open(server, TEST).or_else(|why| self.probe.take_spare().ok_or(why))?;
-        server.configure(settings, None, &WaitsFor::Test(hosts.to_vec()))?;
-        self.gate = Some(Gate::begin(writer)?);
+        let writer = LocalSession::open(server, TEST_STANDBY_NAME)
+            .or_else(|why| self.probe.take_spare_session().ok_or(why))?;
+        server.configure(settings, None, &SyncStandbys::HostsAndTestStandby(hosts.to_vec()))?;
+        self.gate = Some(SyncGate::begin(writer)?);
         Ok(())
     }
 
-    pub(super) fn note_namesake(&mut self, Sender { name, address, .. }: &Sender) {
+    pub(super) fn record_name_collision(&mut self, WalSender { name, address, .. }: &WalSender) {
         let place = address.map_or_else(|| "this host".to_owned(), |address| address.to_string());
         let what = match name.starts_with("palisade_") {
             true => format!(
@@ -147,17 +148,18 @@ impl PrimaryWatch {
     /// The reading, and whether it is the last one again.
     fn read(
         &mut self,
-        server: &Server,
+        server: &LocalServer,
         settings: &ReplicaSettings,
-        primary: &Primary,
-    ) -> Result<Option<(Replication, bool)>, String> {
+        primary: &PrimaryRole,
+    ) -> Result<Option<(ReplicationReading, bool)>, String> {
         if self.session.is_none() && Instant::now() >= self.next_login {
-            self.session = Session::open(server, "palisade").ok().or_else(|| self.probe.take_spare());
+            self.session =
+                LocalSession::open(server, "palisade").ok().or_else(|| self.probe.take_spare_session());
             self.next_login = Instant::now() + LOGIN_INTERVAL;
         }
         let Some(session) = &mut self.session else { return Ok(None) };
-        let was_settled = std::mem::take(&mut self.is_settled) && primary.is_at_rest();
-        let summary: [String; 2] = session.polled_row(SUMMARY)?;
+        let was_settled = std::mem::take(&mut self.is_settled) && primary.is_idle();
+        let summary: [String; 2] = session.prepared_row(SUMMARY)?;
         if let Some((at, before, last)) = &self.last
             && was_settled
             && *before == summary
@@ -167,18 +169,31 @@ impl PrimaryWatch {
             return Ok(Some((last.clone(), true)));
         }
         let end: Lsn = summary[0].parse()?;
-        let first =
-            self.last.as_ref().map_or_else(|| position(session, end), |(.., last)| Ok(last.first.clone()))?;
-        let senders = followers::senders(session)?;
-        let found = self.guard.look(server, session)?;
-        self.gate.take_if(|_| primary.test.is_none());
-        let gate = self.gate.as_mut().zip(primary.test.as_ref()).map_or(Progress::Waits, |(gate, test)| {
-            let standbys: Vec<_> = senders.iter().filter_map(|sender| sender.standby(settings)).collect();
-            // SAFE-13: the reading of the settings must not get lost with it.
-            gate.look(session, test, &standbys, end).unwrap_or_else(|_| Progress::Late(Vec::new(), end))
-        });
-        self.is_settled = found == Found::InEffect && primary.is_at_rest() && !senders.is_empty();
-        let reading = Replication { end, first, senders, settings: found, gate };
+        let first = self
+            .last
+            .as_ref()
+            .map_or_else(|| position(session, end), |(.., last)| Ok(last.first_wal_end.clone()))?;
+        let senders = followers::read_senders(session)?;
+        let found = self.settings_guard.enforce(server, session)?;
+        self.gate.take_if(|_| primary.gate_test.is_none());
+        let gate = self.gate.as_mut().zip(primary.gate_test.as_ref()).map_or(
+            SyncGateProgress::Waiting,
+            |(gate, test)| {
+                let standbys: Vec<_> =
+                    senders.iter().filter_map(|sender| sender.as_standby(settings)).collect();
+                // SAFE-13: the reading of the settings must not get lost with it.
+                gate.poll(session, test, &standbys, end)
+                    .unwrap_or_else(|_| SyncGateProgress::StandbysLate(Vec::new(), end))
+            },
+        );
+        self.is_settled = found == SettingsStatus::InEffect && primary.is_idle() && !senders.is_empty();
+        let reading = ReplicationReading {
+            wal_end: end,
+            first_wal_end: first,
+            senders,
+            settings: found,
+            gate_progress: gate,
+        };
         self.last = Some((Instant::now(), summary, reading.clone()));
         Ok(Some((reading, false)))
     }
@@ -186,75 +201,80 @@ impl PrimaryWatch {
     /// What can wait for some seconds. Returns whether the settings have to be written again.
     fn do_chores(
         &mut self,
-        server: &Server,
+        server: &LocalServer,
         settings: &ReplicaSettings,
-        primary: &Primary,
+        primary: &PrimaryRole,
     ) -> Result<bool, String> {
         let Some(session) = &mut self.session else { return Ok(false) };
         let is_due = Instant::now() >= self.next_chores;
         if is_due {
             self.next_chores = Instant::now() + CHORES_INTERVAL;
             // An administrator may have changed its password, or dropped it.
-            let role = session.role()?;
+            let role = session.role_fingerprint()?;
             self.login_role.take_if(|left| *left != role);
             self.subscription = session.weak_subscription()?.filter(|_| !settings.reports_data_age);
         }
         if self.login_role.is_none() {
-            self.login_role = Some(session.allow_copies(settings)?);
+            self.login_role = Some(session.ensure_replication_role(settings)?);
         }
         let is_needed = primary.needs_old_wal();
-        let is_urgent = is_needed && server.kept_wal_mib() == retention::USUAL_MIB;
-        Ok((is_due || is_urgent) && retention::adjust(server, session, is_needed)?)
+        let is_urgent = is_needed && server.kept_wal_mib() == wal_retention::DEFAULT_KEEP_MIB;
+        Ok((is_due || is_urgent) && wal_retention::adjust_keep_size(server, session, is_needed)?)
     }
 }
 
-impl Keeper {
-    pub(super) fn look_at_primary(&mut self, agent: &Agent) -> Result<(), String> {
+impl PostgresKeeper {
+    pub(super) fn poll_primary(&mut self, agent: &AgentLink) -> Result<(), String> {
         let Some((reading, is_idle)) = self.read_primary(agent) else { return Ok(()) };
         // A smart shutdown by hand would reject new clients, and wait for the keeper's sessions without end.
-        if reading.life == Life::Stops {
+        if reading.liveness == ServerLiveness::Stopping {
             // After a failure, the next reading tries again.
             drop(self.server.begin_stop());
         }
-        let steps = self.replica.next_as_primary(&reading, Instant::now());
-        let stepped = self.run(steps, agent);
+        let steps = self.state_machine.handle_primary_reading(&reading, Instant::now());
+        let stepped = self.run_steps(steps, agent);
         self.raise_alarms(&reading.health);
         stepped?;
-        let (Some(watch), Role::Primary(primary)) = (&mut self.primary, &self.replica.role) else {
+        let (Some(watch), KeeperRole::Primary(primary)) = (&mut self.primary, &self.state_machine.role)
+        else {
             return Ok(());
         };
         if is_idle {
             return Ok(());
         }
-        self.details.bytes_behind_by_host = primary.behind();
-        if reading.replication.is_some() && watch.do_chores(&self.server, &self.replica.settings, primary)? {
-            self.run(Vec::from_iter(self.replica.configuration()), agent)?;
+        self.details.bytes_behind_by_host = primary.lag_bytes();
+        if reading.replication.is_some()
+            && watch.do_chores(&self.server, &self.state_machine.settings, primary)?
+        {
+            self.run_steps(Vec::from_iter(self.state_machine.configure_step()), agent)?;
         }
-        self.problems.set(Problem::Archive, archive::gap_in_words(&self.server));
-        self.file().map(drop)
+        self.problems.set(ReplicaProblemKind::ArchiveGap, archive_gap::describe_gap(&self.server));
+        self.read_replica_file().map(drop)
     }
 
     /// The reading, and whether nothing has changed since the last one.
-    fn read_primary(&mut self, agent: &Agent) -> Option<(PrimaryReading, bool)> {
-        let (Some(watch), Role::Primary(primary)) = (&mut self.primary, &self.replica.role) else {
+    fn read_primary(&mut self, agent: &AgentLink) -> Option<(PrimaryReading, bool)> {
+        let (Some(watch), KeeperRole::Primary(primary)) = (&mut self.primary, &self.state_machine.role)
+        else {
             return None;
         };
-        let settings = &self.replica.settings;
-        let before = watch.last.as_ref().map(|(.., last)| last.end);
+        let settings = &self.state_machine.settings;
+        let before = watch.last.as_ref().map(|(.., last)| last.wal_end);
         let read = watch.read(&self.server, settings, primary).unwrap_or_else(|why| {
             eprintln!("{why}");
             // PostgreSQL ends all connections when one of its processes crashes, and goes on.
-            watch.session.take_if(|session| session.position().is_err());
+            watch.session.take_if(|session| session.wal_position().is_err());
             None
         });
-        let has_advanced = read.as_ref().is_some_and(|(now, _)| Some(now.end) > before);
-        let health = watch.probe.look(has_advanced, hang_timeout(settings));
-        let is_idle = health == Health::Works && read.as_ref().is_some_and(|(_, is_same)| *is_same);
+        let has_advanced = read.as_ref().is_some_and(|(now, _)| Some(now.wal_end) > before);
+        let health = watch.probe.poll(has_advanced, hang_timeout(settings));
+        let is_idle = health == WriteHealth::Healthy && read.as_ref().is_some_and(|(_, is_same)| *is_same);
         let replication = read.map(|(replication, _)| replication);
         let waits_alone =
             settings.is_synchronous_strict && replication.as_ref().is_some_and(|now| now.senders.is_empty());
-        let needs_others =
-            waits_alone || matches!(health, Health::Full(_)) || primary.misses_standby(Instant::now());
+        let needs_others = waits_alone
+            || matches!(health, WriteHealth::DiskFull(_))
+            || primary.is_missing_standby(Instant::now());
         let others =
             if needs_others && settings.supports_ask_others { watch.others.poll(agent) } else { Vec::new() };
         let is_turned_away =
@@ -262,17 +282,24 @@ impl Keeper {
         if let Some(session) =
             watch.session.as_mut().filter(|_| waits_alone && others.iter().any(is_turned_away))
         {
-            crowd::free_connections(session).unwrap_or_else(|why| eprintln!("{why}"));
+            connection_limit::free_up_connections(session).unwrap_or_else(|why| eprintln!("{why}"));
         }
-        let life = if is_idle { Life::Runs } else { life(&self.server) };
-        Some((PrimaryReading { life, health, replication, others }, is_idle))
+        let life = if is_idle { ServerLiveness::Running } else { life(&self.server) };
+        Some((PrimaryReading { liveness: life, health, replication, peer_statuses: others }, is_idle))
     }
 
-    fn raise_alarms(&mut self, health: &Health) {
-        let (Some(watch), Role::Primary(primary)) = (&mut self.primary, &self.replica.role) else { return };
-        watch.namesake.take_if(|(at, _)| at.elapsed() > ALARM_TIME);
-        let refusal = if let Health::Refuses(why) = health { Some(refusal_in_words(why)) } else { None };
-        let full_disk = if let Health::Full(disk) = health { Some(disk) } else { None };
+    fn raise_alarms(&mut self, health: &WriteHealth) {
+        let (Some(watch), KeeperRole::Primary(primary)) = (&mut self.primary, &self.state_machine.role)
+        else {
+            return;
+        };
+        watch.namesake.take_if(|(at, _)| at.elapsed() > ALARM_DURATION);
+        let refusal = if let WriteHealth::RefusesConnections(why) = health {
+            Some(describe_refusal(why))
+        } else {
+            None
+        };
+        let full_disk = if let WriteHealth::DiskFull(disk) = health { Some(disk) } else { None };
         let stays = |disk| {
             format!(
                 "{disk}, and no other host could do better. PostgreSQL stops when it cannot write its WAL. Free some space"
@@ -283,17 +310,17 @@ impl Keeper {
                 "a failover can lose rows of the subscription {name}, whose commits wait for no standby. In its database, run `alter subscription {name} set (synchronous_commit = on)`"
             )
         };
-        let is_alone = watch.session.is_some() && primary.alone_for(Instant::now()) > STRICT_ALARM;
+        let is_alone = watch.session.is_some() && primary.time_without_standby(Instant::now()) > STRICT_ALARM;
         let waits = "writes wait, because `synchronous_strict` is set and no standby follows. Repair the standby, or remove this setting and run `palisade push`";
         for (kind, what) in [
-            (Problem::Login, refusal),
-            (Problem::Room, full_disk.map(stays)),
-            (Problem::Settings, watch.guard.problem()),
-            (Problem::Namesake, watch.namesake.as_ref().map(|(_, what)| what.clone())),
-            (Problem::Subscription, watch.subscription.as_ref().map(may_lose)),
+            (ReplicaProblemKind::LoginRefused, refusal),
+            (ReplicaProblemKind::DiskSpace, full_disk.map(stays)),
+            (ReplicaProblemKind::Settings, watch.settings_guard.problem()),
+            (ReplicaProblemKind::StandbyNameCollision, watch.namesake.as_ref().map(|(_, what)| what.clone())),
+            (ReplicaProblemKind::WeakSubscription, watch.subscription.as_ref().map(may_lose)),
             (
-                Problem::Strict,
-                (self.replica.settings.is_synchronous_strict && is_alone).then(|| waits.to_owned()),
+                ReplicaProblemKind::StrictWithoutStandby,
+                (self.state_machine.settings.is_synchronous_strict && is_alone).then(|| waits.to_owned()),
             ),
         ] {
             self.problems.set(kind, what);
@@ -301,21 +328,23 @@ impl Keeper {
     }
 }
 
-fn life(server: &Server) -> Life {
+fn life(server: &LocalServer) -> ServerLiveness {
     match server.postmaster() {
-        Ok(PostmasterState::Running(running)) if running.is_stopping => Life::Stops,
+        Ok(PostmasterState::Running(running)) if running.is_stopping => ServerLiveness::Stopping,
         // SAFE-1: a failed reading does not prove that the server has exited.
-        Ok(PostmasterState::Running(_) | PostmasterState::WithoutPidFile(_)) | Err(_) => Life::Runs,
-        Ok(PostmasterState::Absent) if server.state() == Some(ControlState::StoppedPrimary) => {
-            Life::HasStopped
+        Ok(PostmasterState::Running(_) | PostmasterState::WithoutPidFile(_)) | Err(_) => {
+            ServerLiveness::Running
         }
-        Ok(PostmasterState::Absent) => Life::HasCrashed,
+        Ok(PostmasterState::Absent) if server.control_state() == Some(ControlState::StoppedPrimary) => {
+            ServerLiveness::HasStopped
+        }
+        Ok(PostmasterState::Absent) => ServerLiveness::HasCrashed,
     }
 }
 
-fn position(session: &mut Session, end: Lsn) -> Result<WalPosition, String> {
-    let timeline = session.value("select left(pg_walfile_name(pg_current_wal_lsn()), 8)")?;
+fn position(session: &mut LocalSession, end: Lsn) -> Result<WalPosition, String> {
+    let timeline = session.query_value("select left(pg_walfile_name(pg_current_wal_lsn()), 8)")?;
     let timeline =
         u32::from_str_radix(&timeline, 16).map_err(|error| format!("timeline {timeline}: {error}"))?;
-    Ok(WalPosition { system_identifier: session.system()?, timeline, lsn: end.0 })
+    Ok(WalPosition { system_identifier: session.system_identifier()?, timeline, lsn: end.0 })
 }

@@ -4,37 +4,37 @@ use std::collections::BTreeMap;
 
 /// The kinds, in the order in which people read them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Problem {
-    Format,
-    Start,
-    NewCopy,
+pub(super) enum ReplicaProblemKind {
+    UnreadableReplicaFile,
+    StartFailure,
+    RebuildFailure,
     RolledBack,
-    Ahead,
-    Recovery,
-    Archive,
-    Namesake,
+    AheadOfPrimary,
+    AwaitsRecovery,
+    ArchiveGap,
+    StandbyNameCollision,
     PromotedByHand,
-    Strict,
-    Login,
+    StrictWithoutStandby,
+    LoginRefused,
     Settings,
-    Subscription,
-    Collation,
-    Room,
+    WeakSubscription,
+    CollationMismatch,
+    DiskSpace,
     Replay,
 }
 
 #[derive(Default)]
-pub(super) struct Problems(BTreeMap<Problem, String>);
+pub(super) struct ReplicaProblems(BTreeMap<ReplicaProblemKind, String>);
 
-impl Problems {
-    pub(super) fn set(&mut self, kind: Problem, what: Option<String>) {
+impl ReplicaProblems {
+    pub(super) fn set(&mut self, kind: ReplicaProblemKind, what: Option<String>) {
         match what {
             Some(what) => self.0.insert(kind, what),
             None => self.0.remove(&kind),
         };
     }
 
-    pub(super) fn in_words(&self) -> Option<String> {
+    pub(super) fn describe(&self) -> Option<String> {
         (!self.0.is_empty()).then(|| self.0.values().map(String::as_str).collect::<Vec<_>>().join(". Also, "))
     }
 }

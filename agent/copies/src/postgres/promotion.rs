@@ -7,30 +7,34 @@ use palisade_os::time::now_ms;
 use palisade_postgres::ControlState;
 use palisade_postgres::files::YIELD_RECOVERY_MARKER;
 
-use super::client::Failure;
-use super::role::{Phase, PromotionReading, Role};
-use super::session::Session;
-use super::{Keeper, fitness, lineage, probe, replay, rollback};
-use crate::link::Agent;
+use super::client::PostgresClientError;
+use super::role::{KeeperRole, PromotionPhase, PromotionReading};
+use super::session::LocalSession;
+use super::{PostgresKeeper, lineage, replay, rollback_detection, standby_fitness, write_probe};
+use crate::agent_link::AgentLink;
 use crate::pause;
 
-impl Keeper {
-    pub(super) fn promote(&mut self, agent: &Agent) -> Result<(), String> {
+impl PostgresKeeper {
+    pub(super) fn promote(&mut self, agent: &AgentLink) -> Result<(), String> {
         self.upkeep = None;
-        let found = self.found()?;
-        let steps = self.replica.promote(found, probe::has_room(&self.server).err(), Instant::now());
-        self.run(steps, agent)?;
+        let found = self.read_local_state()?;
+        let steps = self.state_machine.promote(
+            found,
+            write_probe::check_free_space(&self.server).err(),
+            Instant::now(),
+        );
+        self.run_steps(steps, agent)?;
         while let Some(phase) = self.phase() {
             let stepped = self.read_phase(&phase, agent).and_then(|reading| {
-                let steps = self.replica.next_in_promotion(reading, Instant::now());
-                self.run(steps, agent)
+                let steps = self.state_machine.handle_promotion_reading(reading, Instant::now());
+                self.run_steps(steps, agent)
             });
             // After the end of the server, or only of this connection, the next reading shows how to go on.
             if let Err(why) = stepped
                 && (self.phase().is_none()
-                    || self.standby.session.take_if(|one| one.rows("select").is_err()).is_none())
+                    || self.standby.session.take_if(|one| one.query_rows("select").is_err()).is_none())
             {
-                self.replica.end_promotion(Instant::now());
+                self.state_machine.abort_promotion(Instant::now());
                 return Err(why);
             }
             if self.phase().as_ref() == Some(&phase) {
@@ -40,14 +44,20 @@ impl Keeper {
         Ok(())
     }
 
-    fn phase(&self) -> Option<Phase> {
-        if let Role::Promoting(promotion) = &self.replica.role { Some(promotion.phase.clone()) } else { None }
+    fn phase(&self) -> Option<PromotionPhase> {
+        if let KeeperRole::Promoting(promotion) = &self.state_machine.role {
+            Some(promotion.phase.clone())
+        } else {
+            None
+        }
     }
 
-    fn read_phase(&mut self, phase: &Phase, agent: &Agent) -> Result<PromotionReading, String> {
-        if let Phase::Asking { .. } = phase {
-            let generation = self.file()?.sync_set.generation();
-            return Ok(PromotionReading::Others(rollback::ask_others(agent, generation)));
+    fn read_phase(&mut self, phase: &PromotionPhase, agent: &AgentLink) -> Result<PromotionReading, String> {
+        if let PromotionPhase::QueryingPeers { .. } = phase {
+            let generation = self.read_replica_file()?.sync_set.generation();
+            return Ok(PromotionReading::PeerStatuses(rollback_detection::query_peer_statuses(
+                agent, generation,
+            )));
         }
         // The keeper's session may be the only connection that the server allows.
         let session = match &mut self.standby.session {
@@ -57,60 +67,69 @@ impl Keeper {
                 Err(reading) => return Ok(reading),
             },
         };
-        if *phase == Phase::Configuring {
-            return Ok(PromotionReading::Settings(self.standby.guard.look(&self.server, session)?));
+        if *phase == PromotionPhase::Configuring {
+            return Ok(PromotionReading::Settings(
+                self.standby.settings_guard.enforce(&self.server, session)?,
+            ));
         }
-        let is_in_recovery = session.is("select pg_is_in_recovery()")?;
+        let is_in_recovery = session.query_bool("select pg_is_in_recovery()")?;
         Ok(match phase {
-            Phase::Comparing { .. } if is_in_recovery => {
-                let replay = replay::Reading::of(session)?;
-                let timeline = lineage::newest_timeline(&self.server.data)?;
-                let position =
-                    WalPosition { system_identifier: session.system()?, timeline, lsn: replay.replayed.0 };
-                PromotionReading::Replays { replay, position }
+            PromotionPhase::ReplayingToExpected { .. } if is_in_recovery => {
+                let replay = replay::ReplayReading::read(session)?;
+                let timeline = lineage::newest_timeline(&self.server.data_folder)?;
+                let position = WalPosition {
+                    system_identifier: session.system_identifier()?,
+                    timeline,
+                    lsn: replay.replayed.0,
+                };
+                PromotionReading::Replaying { replay, position }
             }
-            Phase::Ending if is_in_recovery => {
-                PromotionReading::Answers { is_in_recovery, other_collation: None }
+            PromotionPhase::Promoting if is_in_recovery => {
+                PromotionReading::Responding { is_in_recovery, collation_mismatch: None }
             }
-            Phase::Ending => session.write().map(|()| PromotionReading::AcceptsWrites)?,
-            Phase::Asking { .. }
-            | Phase::Starting
-            | Phase::Recovering
-            | Phase::Comparing { .. }
-            | Phase::Configuring
-            | Phase::EndingWithoutLogin => {
-                let other_collation = fitness::other_collation(&self.server, session)?;
-                PromotionReading::Answers { is_in_recovery, other_collation }
+            PromotionPhase::Promoting => session.test_write().map(|()| PromotionReading::AcceptsWrites)?,
+            PromotionPhase::QueryingPeers { .. }
+            | PromotionPhase::Starting
+            | PromotionPhase::Recovering
+            | PromotionPhase::ReplayingToExpected { .. }
+            | PromotionPhase::Configuring
+            | PromotionPhase::PromotingWithoutLogin => {
+                let other_collation = standby_fitness::collation_mismatch(&self.server, session)?;
+                PromotionReading::Responding { is_in_recovery, collation_mismatch: other_collation }
             }
         })
     }
 
     /// The error is the reading of a server that gives no session.
-    fn log_in(&self) -> Result<Session, PromotionReading> {
-        let Some(running) = self.server.running() else {
+    fn log_in(&self) -> Result<LocalSession, PromotionReading> {
+        let Some(running) = self.server.running_server() else {
             let now_ms = now_ms();
             return Err(PromotionReading::Stopped { data: self.server.stopped_data(), now_ms });
         };
-        if running.is_stopping && self.server.only_archives() {
-            return Err(PromotionReading::Archives);
+        if running.is_stopping && self.server.is_only_archiving() {
+            return Err(PromotionReading::OnlyArchiving);
         }
-        Session::log_in(&self.server, "palisade").map_err(|failure| match failure {
-            Failure::Refused(_) | Failure::Crowded(_) => PromotionReading::RefusesLogin {
-                accepts_writes: self.server.state() == Some(ControlState::Primary),
-            },
-            Failure::NotReady(_) | Failure::Broken(_) => PromotionReading::Starts {
-                is_marked: self.server.config.join(YIELD_RECOVERY_MARKER).exists(),
+        LocalSession::log_in(&self.server, "palisade").map_err(|failure| match failure {
+            PostgresClientError::Refused(_) | PostgresClientError::TooManyConnections(_) => {
+                PromotionReading::RefusesLogin {
+                    accepts_writes: self.server.control_state() == Some(ControlState::Primary),
+                }
+            }
+            PostgresClientError::NotReady(_) | PostgresClientError::Broken(_) => PromotionReading::Starting {
+                has_yield_marker: self.server.config_folder.join(YIELD_RECOVERY_MARKER).exists(),
             },
         })
     }
 }
 
 /// The pause between two readings in one phase. Clients wait, so it is as short as the cost of the reading allows.
-fn interval(phase: &Phase) -> Duration {
+fn interval(phase: &PromotionPhase) -> Duration {
     Duration::from_millis(match phase {
-        Phase::Configuring => 2,
-        Phase::Ending => 5,
-        Phase::Asking { .. } | Phase::Starting => 30,
-        Phase::Comparing { .. } | Phase::Recovering | Phase::EndingWithoutLogin => 50,
+        PromotionPhase::Configuring => 2,
+        PromotionPhase::Promoting => 5,
+        PromotionPhase::QueryingPeers { .. } | PromotionPhase::Starting => 30,
+        PromotionPhase::ReplayingToExpected { .. }
+        | PromotionPhase::Recovering
+        | PromotionPhase::PromotingWithoutLogin => 50,
     })
 }

@@ -13,17 +13,17 @@ use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::data_format::DataFormat;
-use super::full_copy::{self, copy_all, make_aside};
-use super::old_copy::{OldCopy, Rewindable};
-use super::other_files;
-use super::remote::Remote;
-use super::server::Server;
-use crate::copy_file::CopyFile;
+use super::foreign_files;
+use super::full_copy::{self, copy_all, create_set_aside_folder};
+use super::old_replica::{OldReplica, RewindableReplica};
+use super::remote::RemoteServer;
+use super::server::LocalServer;
 use crate::files::with_path;
+use crate::replica_file::ReplicaFile;
 
 /// How a copy is made anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Old {
+pub(super) enum OldDataPolicy {
     /// Change the old copy back to where it had left the primary's data. If that is not possible, copy all data, and remove the old copy
     /// afterwards.
     Rewind,
@@ -35,7 +35,7 @@ pub(super) enum Old {
 
 /// The longest `checkpoint_timeout` of PostgreSQL.
 const CHECKPOINT: Duration = Duration::from_secs(24 * 3600);
-/// So long `pg_rewind` is repeated while clients use all connections. In strict mode, the primary's keeper frees some meanwhile (`crowd.rs`).
+/// So long `pg_rewind` is repeated while clients use all connections. In strict mode, the primary's keeper frees some meanwhile (`connection_limit.rs`).
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(10);
 const CROWDED_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -43,11 +43,11 @@ const CROWDED_RETRY_DELAY: Duration = Duration::from_millis(50);
 const NO_LOGIN: &str = "connection to server at";
 
 /// A copy was made anew.
-pub(super) struct Done {
+pub(super) struct RebuildOutcome {
     /// For people.
-    pub(super) what: String,
+    pub(super) description: String,
     /// A folder with data that only this host had.
-    pub(super) kept_aside: Option<String>,
+    pub(super) set_aside_folder: Option<String>,
 }
 
 /// A replica was not rewound, so all data has to be copied.
@@ -66,55 +66,61 @@ impl From<String> for NotRewound {
 }
 
 /// The primary from which a copy was made. The copy is whole only when it has read this primary's log.
-pub(super) struct Source {
+pub(super) struct RebuildSource {
     start: String,
     /// The copy was rewound, so a copy of all data may still help if it does not start.
-    pub(super) is_rewound: bool,
+    pub(super) was_rewound: bool,
 }
 
-impl Source {
+impl RebuildSource {
     /// Whether this host runs another primary, whose log may not lead on from the copy, such as after a restore.
-    pub(super) fn is_replaced(&self, server: &Server, settings: &ReplicaSettings, primary: HostId) -> bool {
-        let start = Remote::new(server, settings, primary).and_then(|primary| Ok(primary.start_at_once()?));
+    pub(super) fn has_primary_changed(
+        &self,
+        server: &LocalServer,
+        settings: &ReplicaSettings,
+        primary: HostId,
+    ) -> bool {
+        let start = RemoteServer::new(server, settings, primary)
+            .and_then(|primary| Ok(primary.start_time_quickly()?));
         start.is_ok_and(|start| start != self.start)
     }
 }
 
 /// Makes the copy anew. The server is stopped at the end.
 pub(super) fn reinitialise(
-    server: &Server,
+    server: &LocalServer,
     settings: &ReplicaSettings,
     primary: HostId,
-    old: Old,
-) -> Result<(Done, Source), String> {
-    let file = CopyFile::new(settings.local_host, ReplicaState::Partial, SyncSet::default());
-    let control = server.data.join("global/pg_control");
-    let before = CopyFile::read(&server.data, settings.local_host, file::exists(&control)?)?;
-    full_copy::check_marks(server)?;
-    if old == Old::Rewind && before.state == ReplicaState::Partial && before.is_made {
+    old: OldDataPolicy,
+) -> Result<(RebuildOutcome, RebuildSource), String> {
+    let file = ReplicaFile::new(settings.local_host, ReplicaState::Partial, SyncSet::default());
+    let control = server.data_folder.join("global/pg_control");
+    let before = ReplicaFile::read(&server.data_folder, settings.local_host, file::exists(&control)?)?;
+    full_copy::check_marker_formats(server)?;
+    if old == OldDataPolicy::Rewind && before.state == ReplicaState::Partial && before.has_complete_files {
         // The last copy has never become whole: it has changes that its log lacks, which `pg_rewind` would not take back.
-        full_copy::begin_to_mix(server)?;
+        full_copy::mark_mixed_files(server)?;
     }
-    if old == Old::Keep {
-        full_copy::keep_old(server)?;
+    if old == OldDataPolicy::Keep {
+        full_copy::mark_old_replica_as_kept(server)?;
     }
     if file::exists(&control)? {
         // A power failure from now on leaves a copy that nobody starts.
         // On a full disk, only the other way is possible: data without the file is partial, too.
-        file.write(&server.data).or_else(|_| CopyFile::remove(&server.data))?;
+        file.write(&server.data_folder).or_else(|_| ReplicaFile::remove(&server.data_folder))?;
     }
     server.stop()?;
-    other_files::put_back(server)?;
-    let primary = &mut Remote::new(server, settings, primary)?;
+    foreign_files::put_back(server)?;
+    let primary = &mut RemoteServer::new(server, settings, primary)?;
     server.write_password(settings)?;
-    let start = primary.start()?;
+    let start = primary.start_time()?;
     let rewound = match old {
-        Old::Rewind if file::exists(&control)? && !full_copy::is_needed(server) => {
+        OldDataPolicy::Rewind if file::exists(&control)? && !full_copy::is_needed(server) => {
             try_to_rewind(server, primary)?
         }
-        Old::Rewind | Old::Keep | Old::Remove => Err(NotRewound::default()),
+        OldDataPolicy::Rewind | OldDataPolicy::Keep | OldDataPolicy::Remove => Err(NotRewound::default()),
     };
-    let source = Source { start, is_rewound: rewound.is_ok() };
+    let source = RebuildSource { start, was_rewound: rewound.is_ok() };
     let done = match rewound {
         Ok(done) => done,
         Err(NotRewound { why, kept_aside }) => {
@@ -129,44 +135,52 @@ pub(super) fn reinitialise(
                 }
             };
             let copied = copy_all(server, primary, old).map_err(failed)?;
-            Done { what: copied.what, kept_aside: copied.kept_aside.or(kept_aside) }
+            RebuildOutcome {
+                description: copied.description,
+                set_aside_folder: copied.set_aside_folder.or(kept_aside),
+            }
         }
     };
     // A primary that release 0.4 has restored has this file.
-    DatalessFile.remove(&server.recovery_signal()).map_err(with_path(&server.data))?;
-    CopyFile { is_made: true, ..file }.write(&server.data)?;
+    DatalessFile.remove(&server.recovery_signal_path()).map_err(with_path(&server.data_folder))?;
+    ReplicaFile { has_complete_files: true, ..file }.write(&server.data_folder)?;
     full_copy::finish(server)?;
     Ok((done, source))
 }
 
 /// The inner error says why all data has to be copied instead.
-fn try_to_rewind(server: &Server, primary: &mut Remote<'_>) -> Result<Result<Done, NotRewound>, String> {
-    let old_copy = OldCopy::find(&server.cluster, &server.data)?;
+fn try_to_rewind(
+    server: &LocalServer,
+    primary: &mut RemoteServer<'_>,
+) -> Result<Result<RebuildOutcome, NotRewound>, String> {
+    let old_copy = OldReplica::find(&server.cluster, &server.data_folder)?;
     // `pg_rewind` would notice that only after it has changed the data.
-    full_copy::tablespaces(server, &old_copy, &full_copy::sizes_there(primary)?)?;
+    full_copy::plan_tablespaces(server, &old_copy, &full_copy::read_primary_sizes(primary)?)?;
     await_checkpoint(primary)?;
     let primary_format = DataFormat::read(primary)?;
-    let checked = other_files::set_aside(server, &old_copy).and_then(|()| {
-        old_copy.rewindable()?.map_err(|file| format!("pg_rewind would delete or change {}", file.display()))
+    let checked = foreign_files::set_aside(server, &old_copy).and_then(|()| {
+        old_copy
+            .check_rewindable()?
+            .map_err(|file| format!("pg_rewind would delete or change {}", file.display()))
     });
     let rewound = match checked {
-        Ok(checked) => rewind(server, &primary.login(), primary_format, checked),
+        Ok(checked) => rewind(server, &primary.connection_string(), primary_format, checked),
         Err(why) => Err(why.into()),
     };
-    other_files::put_back(server)?;
+    foreign_files::put_back(server)?;
     Ok(rewound)
 }
 
 /// Until the first checkpoint after a promotion, `pg_rewind` takes the primary's previous timeline for its present one, and leaves a copy that
 /// never starts. By default, PostgreSQL spreads that checkpoint over 4.5 minutes.
-fn await_checkpoint(primary: &mut Remote<'_>) -> Result<(), String> {
+fn await_checkpoint(primary: &mut RemoteServer<'_>) -> Result<(), String> {
     let has_it = "select left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8) from pg_control_checkpoint()";
     let end = Instant::now() + CHECKPOINT;
-    if !primary.is(has_it)? {
+    if !primary.query_bool(has_it)? {
         // A primary of release 0.3 does not permit it.
         drop(primary.checkpoint());
     }
-    while !primary.is(has_it)? {
+    while !primary.query_bool(has_it)? {
         if Instant::now() > end {
             return Err("the primary has not completed a checkpoint since its promotion".to_owned());
         }
@@ -177,15 +191,15 @@ fn await_checkpoint(primary: &mut Remote<'_>) -> Result<(), String> {
 
 /// Takes back the writes that the primary lacks, which is quick.
 fn rewind(
-    server: &Server,
+    server: &LocalServer,
     login: &str,
     primary_format: DataFormat,
-    _: Rewindable,
-) -> Result<Done, NotRewound> {
+    _: RewindableReplica,
+) -> Result<RebuildOutcome, NotRewound> {
     let rewind = |options: &[&str]| {
         let mut command = server.program("pg_rewind");
-        command.arg("--target-pgdata").arg(&server.data).arg("--source-server").arg(login);
-        command.arg("--config-file").arg(server.config.join("postgresql.conf")).args(options);
+        command.arg("--target-pgdata").arg(&server.data_folder).arg("--source-server").arg(login);
+        command.arg("--config-file").arg(server.config_folder.join("postgresql.conf")).args(options);
         let end = Instant::now() + CROWDED_TIMEOUT;
         loop {
             let ended = program::output(&mut command, TimeLimit::Unlimited)?;
@@ -193,7 +207,7 @@ fn rewind(
             if !ended.stderr.contains(NO_LOGIN) || Instant::now() > end {
                 return Ok::<_, String>(ended);
             }
-            server.ask_for_connection();
+            server.note_connection_refused();
             crate::pause(CROWDED_RETRY_DELAY);
         }
     };
@@ -212,8 +226,8 @@ fn rewind(
         Some((position, timeline)) => keep_own_writes(server, &position, &timeline)?,
         None => None,
     };
-    let own_format = DataFormat::from_control(&server.cluster.read_control_data(&server.data)?);
-    full_copy::begin_to_mix(server)?;
+    let own_format = DataFormat::from_control(&server.cluster.read_control_data(&server.data_folder)?);
+    full_copy::mark_mixed_files(server)?;
     // This check comes after the dry run, so that the replica's own writes are saved before a full copy too.
     if let Some(why) = own_format.difference_from(primary_format) {
         return Err(NotRewound { why, kept_aside });
@@ -223,9 +237,9 @@ fn rewind(
         let why = format!("pg_rewind has failed: {}", rewound.stderr.trim().replace('\n', "; "));
         return Err(NotRewound { why, kept_aside });
     }
-    Ok(Done {
-        what: "the replica was changed back to where it had left the primary's data".to_owned(),
-        kept_aside,
+    Ok(RebuildOutcome {
+        description: "the replica was changed back to where it had left the primary's data".to_owned(),
+        set_aside_folder: kept_aside,
     })
 }
 
@@ -237,8 +251,8 @@ fn fork(words: &str) -> Option<(String, String)> {
 }
 
 /// Lists the transactions that only this copy has, and keeps their part of the log. No client was told that they are safe.
-fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Option<String>, String> {
-    let log = server.data.join("pg_wal");
+fn keep_own_writes(server: &LocalServer, position: &str, timeline: &str) -> Result<Option<String>, String> {
+    let log = server.data_folder.join("pg_wal");
     let mut dump = server.program("pg_waldump");
     dump.arg("--path").arg(&log).args(["--timeline", timeline, "--start", position, "--rmgr", "Transaction"]);
     let mut commits = String::new();
@@ -259,8 +273,8 @@ fn keep_own_writes(server: &Server, position: &str, timeline: &str) -> Result<Op
     if commits.is_empty() {
         return Ok(None);
     }
-    let kept = make_aside(server, "own-writes")?;
-    let segment_bytes = server.cluster.read_control_data(&server.data)?.segment_bytes;
+    let kept = create_set_aside_folder(server, "own-writes")?;
+    let segment_bytes = server.cluster.read_control_data(&server.data_folder)?.segment_bytes;
     let write = || -> std::io::Result<()> {
         fs::write(kept.join("transactions.txt"), &commits)?;
         let first = segment(position, timeline, segment_bytes);

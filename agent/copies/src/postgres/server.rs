@@ -18,56 +18,56 @@ use palisade_postgres::{ControlState, PgCluster, PostmasterState, RunningServer,
 use palisade_proto::HostId;
 use palisade_proto::replication::SyncSet;
 
-use super::settings::Wanted;
+use super::settings::DesiredSettings;
 use crate::files::{sync_folder, with_path};
 use crate::hung_disk::{self, HungDisk};
 
 /// The role by which the copies follow each other.
-pub(crate) const ROLE: &str = palisade_postgres::REPLICATION_ROLE;
+pub(crate) const REPLICATION_ROLE: &str = palisade_postgres::REPLICATION_ROLE;
 /// The port that is assumed while the configuration cannot be read.
 const DEFAULT_PORT: u16 = 5432;
 
 /// The cluster, as `pg_lsclusters` describes it.
 #[derive(Clone, Debug)]
-pub(crate) struct Server {
+pub(crate) struct LocalServer {
     pub(crate) cluster: PgCluster,
     pub(crate) version: String,
     pub(crate) name: String,
     /// The port of the last start, which is the same on every host.
     pub(crate) port: u16,
-    pub(crate) data: PathBuf,
-    pub(crate) config: PathBuf,
+    pub(crate) data_folder: PathBuf,
+    pub(crate) config_folder: PathBuf,
     /// `wal_keep_size`. Zero: as the last keeper has left it.
     pub(super) kept_wal_mib: Arc<AtomicU64>,
-    pub(super) wanted: Arc<Mutex<Wanted>>,
+    pub(super) desired_settings: Arc<Mutex<DesiredSettings>>,
     /// When the primary last had no connection for this copy.
-    pub(super) turned_away: Arc<Mutex<Option<Instant>>>,
+    pub(super) connection_refused_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// The name under which the standby on this host logs in to the primary.
 pub(crate) fn standby_name(host: HostId) -> String {
-    format!("{ROLE}_{}", host.number())
+    format!("{REPLICATION_ROLE}_{}", host.number())
 }
 
-impl Server {
+impl LocalServer {
     /// Looks for a cluster such as `15/main`.
     pub(crate) fn find(cluster: PgCluster) -> Result<Self, SettingError> {
         let (data, port) = find_data_and_port(&cluster)?;
         Ok(Self {
             version: cluster.version.to_string(),
             name: cluster.name.clone(),
-            config: cluster.config_folder(),
+            config_folder: cluster.config_folder(),
             port,
-            data,
+            data_folder: data,
             cluster,
             kept_wal_mib: Arc::default(),
-            wanted: Arc::default(),
-            turned_away: Arc::default(),
+            desired_settings: Arc::default(),
+            connection_refused_at: Arc::default(),
         })
     }
 
     /// Takes the port from the files, as the next start does. True if it is another one.
-    pub(super) fn read_port(&mut self) -> bool {
+    pub(super) fn refresh_port(&mut self) -> bool {
         configured_port(&self.cluster).is_some_and(|port| std::mem::replace(&mut self.port, port) != port)
     }
 
@@ -80,59 +80,59 @@ impl Server {
 
     /// Whether there is any data. A failed reading counts as "no", so no start, stop or deletion may depend on this.
     pub(crate) fn has_data(&self) -> bool {
-        self.data.join("PG_VERSION").exists()
+        self.data_folder.join("PG_VERSION").exists()
     }
 
-    pub(crate) fn running(&self) -> Option<RunningServer> {
-        RunningServer::from_data_dir(&self.data)
+    pub(crate) fn running_server(&self) -> Option<RunningServer> {
+        RunningServer::from_data_dir(&self.data_folder)
     }
 
     /// Finds out whether a server runs. An error means that this is unknown.
     pub(crate) fn postmaster(&self) -> Result<PostmasterState, String> {
-        PostmasterState::find(&self.data)
+        PostmasterState::find(&self.data_folder)
             .map_err(|why| format!("cannot tell whether PostgreSQL {} is running: {why}", self.cluster))
     }
 
-    /// The process that `postmaster.pid` names. Only [`Server::postmaster`] can prove that no server runs.
+    /// The process that `postmaster.pid` names. Only [`LocalServer::postmaster`] can prove that no server runs.
     pub(crate) fn pid(&self) -> Option<Pid> {
-        self.running().map(|running| running.pid)
+        self.running_server().map(|running| running.pid)
     }
 
     /// Adds PostgreSQL's own last error to the words about a state.
     pub(super) fn with_last_error(&self, state: &str) -> String {
         self.cluster
-            .last_error(&self.data)
+            .last_error(&self.data_folder)
             .map_or_else(|| state.to_owned(), |error| format!("{state}: {error}"))
     }
 
     /// Removes one of Palisade's files from the folder of the configuration.
-    pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
-        let path = self.config.join(name);
-        GeneratedFiles(&self.config).remove(&path).map_err(with_path(&path))
+    pub(super) fn remove_generated_file(&self, name: &str) -> Result<(), String> {
+        let path = self.config_folder.join(name);
+        GeneratedFiles(&self.config_folder).remove(&path).map_err(with_path(&path))
     }
 
     /// Ends the processes that would prevent a start: the children of a killed server, or a server that has lost its `postmaster.pid`.
-    pub(crate) fn end_orphans(&self) -> Result<(), String> {
+    pub(crate) fn clean_up_orphans(&self) -> Result<(), String> {
         match self.postmaster()? {
             PostmasterState::Running(_) => return Ok(()),
             PostmasterState::WithoutPidFile(_) => self.stop()?,
             PostmasterState::Absent => self.kill(),
         }
-        if self.pid().is_none() && self.data.join("postmaster.pid").exists() {
+        if self.pid().is_none() && self.data_folder.join("postmaster.pid").exists() {
             // Another process can have the number in these files by now. PostgreSQL or `pg_ctlcluster` would take it for a server.
             drop(
                 self.cluster
                     .read_setting("external_pid_file")
                     .map(|file| ServerMarkerFiles.remove(file.as_ref())),
             );
-            drop(ServerMarkerFiles.remove(&self.data.join("postmaster.pid")));
+            drop(ServerMarkerFiles.remove(&self.data_folder.join("postmaster.pid")));
         }
         Ok(())
     }
 
     /// Kills the server with all its processes.
     pub(crate) fn kill(&self) {
-        for pid in RunningServer::processes(&self.data) {
+        for pid in RunningServer::processes(&self.data_folder) {
             // It may have ended by itself.
             let _ = kill(pid, Signal::SIGKILL);
         }
@@ -141,15 +141,16 @@ impl Server {
     /// Kills a server that hangs, and finds out whether its disk is the cause. While its main process is left, the agent sees it running.
     pub(super) fn kill_hung(&self, sync_set: Option<SyncSet>) -> Option<HungDisk> {
         self.kill();
-        let disk = self.hung_disk(sync_set?, hung_disk::PATIENCE).filter(|_| self.pid().is_none());
+        let disk =
+            self.detect_hung_disk(sync_set?, hung_disk::WRITE_TIMEOUT).filter(|_| self.pid().is_none());
         // It may have started a process during the first round.
         self.kill();
         disk
     }
 
     /// `None`: the disks of the data and the WAL have taken a write within this time.
-    pub(super) fn hung_disk(&self, sync_set: SyncSet, patience: Duration) -> Option<HungDisk> {
-        HungDisk::find(vec![self.data.clone(), self.data.join("pg_wal")], sync_set, patience)
+    pub(super) fn detect_hung_disk(&self, sync_set: SyncSet, patience: Duration) -> Option<HungDisk> {
+        HungDisk::detect(vec![self.data_folder.clone(), self.data_folder.join("pg_wal")], sync_set, patience)
     }
 
     /// Has a running server read its files.
@@ -163,33 +164,33 @@ impl Server {
     pub(crate) fn accepts_writes(&self) -> Result<bool, String> {
         let Some(pid) = self.postmaster()?.pid() else { return Ok(false) };
         // PostgreSQL removes this file when a promotion begins.
-        if file::exists(&self.standby_signal())? {
+        if file::exists(&self.standby_signal_path())? {
             return Ok(false);
         }
-        if !file::exists(&self.data.join("PG_VERSION"))? {
+        if !file::exists(&self.data_folder.join("PG_VERSION"))? {
             return Err(format!(
                 "PostgreSQL {} is running as process {pid}, but its data is no longer in {}. Put the data back, or stop that process",
                 self.cluster,
-                self.data.display()
+                self.data_folder.display()
             ));
         }
         Ok(true)
     }
 
     /// What the last server has done with the data, if PostgreSQL can tell.
-    pub(super) fn state(&self) -> Option<ControlState> {
-        self.cluster.read_control_data(&self.data).ok().map(|control| control.state)
+    pub(super) fn control_state(&self) -> Option<ControlState> {
+        self.cluster.read_control_data(&self.data_folder).ok().map(|control| control.state)
     }
 
-    pub(super) fn standby_signal(&self) -> PathBuf {
-        self.data.join("standby.signal")
+    pub(super) fn standby_signal_path(&self) -> PathBuf {
+        self.data_folder.join("standby.signal")
     }
 
     /// From now on, the server starts as a standby, also by hand.
     pub(super) fn make_standby(&self) -> Result<(), String> {
-        let path = self.standby_signal();
+        let path = self.standby_signal_path();
         let create = || {
-            let (file, owner) = (File::create_new(&path)?, fs::metadata(&self.data)?);
+            let (file, owner) = (File::create_new(&path)?, fs::metadata(&self.data_folder)?);
             // `palisade keep-copy stop` runs as root.
             fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
             file.sync_all()
@@ -197,7 +198,7 @@ impl Server {
         if !path.exists() {
             create().map_err(with_path(&path))?;
         }
-        sync_folder(&self.data)
+        sync_folder(&self.data_folder)
     }
 }
 

@@ -9,9 +9,9 @@ use postgres_protocol::password::scram_sha_256;
 use serde::de::DeserializeOwned;
 use tokio_postgres::{SimpleQueryMessage, Statement};
 
-use super::client::{Client, Failure, Target};
-use super::relied::{self, OTHER_COLLATION};
-use super::server::{ROLE, Server};
+use super::client::{ConnectTarget, PostgresClient, PostgresClientError};
+use super::required_settings::{self, COLLATION_MISMATCH_QUERY};
+use super::server::{LocalServer, REPLICATION_ROLE};
 
 /// It takes the weakest lock on a row that never changes. Unlike a message or a change, that does not show in logical decoding.
 const WRITE: &str = "select from pg_am where amname = 'heap' for key share";
@@ -19,34 +19,35 @@ const WRITE: &str = "select from pg_am where amname = 'heap' for key share";
 const CLIENT_WRITE: &str =
     "set synchronous_commit = on; select from pg_am where amname = 'btree' for key share";
 /// SQL shows the identifier with a sign, and `pg_controldata` without one.
-pub(super) const SYSTEM: &str = "select ((system_identifier + 18446744073709551616) % 18446744073709551616)::text from pg_control_system()";
+pub(super) const SYSTEM_IDENTIFIER_QUERY: &str = "select ((system_identifier + 18446744073709551616) % 18446744073709551616)::text from pg_control_system()";
 /// For a checkpoint, or a commit that waits for a standby.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A connection as the superuser `postgres`. Its own writes wait for no other copy.
-pub(crate) struct Session {
-    client: Client,
+pub(crate) struct LocalSession {
+    client: PostgresClient,
     /// The queries that come ten times a second. PostgreSQL needs longer to plan them than to answer them.
     prepared: BTreeMap<&'static str, Statement>,
 }
 
-impl Session {
-    pub(crate) fn open(server: &Server, application: &str) -> Result<Self, String> {
+impl LocalSession {
+    pub(crate) fn open(server: &LocalServer, application: &str) -> Result<Self, String> {
         Ok(Self::log_in(server, application)?)
     }
 
-    pub(crate) fn log_in(server: &Server, application: &str) -> Result<Self, Failure> {
-        let target = Target::Here { data: server.data.clone(), database: "postgres".to_owned() };
-        Ok(Self { client: Client::log_in(&target, application)?, prepared: BTreeMap::new() })
+    pub(crate) fn log_in(server: &LocalServer, application: &str) -> Result<Self, PostgresClientError> {
+        let target =
+            ConnectTarget::Local { data: server.data_folder.clone(), database: "postgres".to_owned() };
+        Ok(Self { client: PostgresClient::log_in(&target, application)?, prepared: BTreeMap::new() })
     }
 
     /// The rows of a query that comes again and again. All its columns are texts.
-    pub(super) fn polled(&mut self, query: &'static str) -> Result<Vec<Vec<String>>, String> {
+    pub(super) fn prepared_rows(&mut self, query: &'static str) -> Result<Vec<Vec<String>>, String> {
         self.polled_as(query, || query.to_owned())
     }
 
     /// The rows of a query that comes again and again, by the names of its columns.
-    pub(super) fn typed<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<Vec<T>, String> {
+    pub(super) fn typed_rows<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<Vec<T>, String> {
         let rows = self.polled_as(query, || format!("select to_json(one)::text from ({query}) one"))?;
         let read = |row: &String| {
             serde_json::from_str(row)
@@ -57,11 +58,11 @@ impl Session {
 
     /// The only row of such a query.
     pub(super) fn typed_row<T: DeserializeOwned>(&mut self, query: &'static str) -> Result<T, String> {
-        self.typed(query)?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
+        self.typed_rows(query)?.pop().ok_or_else(|| "PostgreSQL has returned no row".to_owned())
     }
 
     /// The answer to a query with one row and one column of the type `boolean`.
-    pub(super) fn is(&mut self, query: &str) -> Result<bool, String> {
+    pub(super) fn query_bool(&mut self, query: &str) -> Result<bool, String> {
         Ok(self.client.run(async |client| client.query_one(query, &[]).await?.try_get(0))?)
     }
 
@@ -82,7 +83,7 @@ impl Session {
         Ok(rows?)
     }
 
-    pub(super) fn rows(&mut self, query: &str) -> Result<Vec<Vec<String>>, String> {
+    pub(super) fn query_rows(&mut self, query: &str) -> Result<Vec<Vec<String>>, String> {
         let messages = self.client.run(async |client| client.simple_query(query).await)?;
         let rows = messages.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => {
@@ -93,98 +94,105 @@ impl Session {
         Ok(rows.collect())
     }
 
-    pub(super) fn value(&mut self, query: &str) -> Result<String, String> {
-        first_value(self.rows(query)?)
+    pub(super) fn query_value(&mut self, query: &str) -> Result<String, String> {
+        first_value(self.query_rows(query)?)
     }
 
     /// The only row of a query that comes again and again.
-    pub(super) fn polled_row<const N: usize>(&mut self, query: &'static str) -> Result<[String; N], String> {
-        let row = self.polled(query)?.pop().and_then(|row| row.try_into().ok());
+    pub(super) fn prepared_row<const N: usize>(
+        &mut self,
+        query: &'static str,
+    ) -> Result<[String; N], String> {
+        let row = self.prepared_rows(query)?.pop().and_then(|row| row.try_into().ok());
         row.ok_or_else(|| "PostgreSQL has returned no row".to_owned())
     }
 
     /// Commits a transaction that needs the disk. A server that cannot write does not answer, or fails.
-    pub(crate) fn write(&mut self) -> Result<(), Failure> {
+    pub(crate) fn test_write(&mut self) -> Result<(), PostgresClientError> {
         self.client.run(async |client| client.batch_execute(WRITE).await)
     }
 
-    /// As [`Session::write`], on a thread that may wait longer.
-    pub(super) fn write_within(&mut self, limit: Duration) -> Result<(), Failure> {
+    /// As [`LocalSession::test_write`], on a thread that may wait longer.
+    pub(super) fn test_write_within(&mut self, limit: Duration) -> Result<(), PostgresClientError> {
         self.execute_within(limit, WRITE)
     }
 
-    pub(super) fn execute_within(&mut self, limit: Duration, command: &str) -> Result<(), Failure> {
+    pub(super) fn execute_within(
+        &mut self,
+        limit: Duration,
+        command: &str,
+    ) -> Result<(), PostgresClientError> {
         self.client.run_within(limit, async |client| client.batch_execute(command).await)
     }
 
     /// Writes as an ordinary client does: the commit waits for the standbys.
     pub(super) fn write_as_client(&mut self) -> Result<(), String> {
-        self.rows(CLIENT_WRITE).map(drop)
+        self.query_rows(CLIENT_WRITE).map(drop)
     }
 
-    /// As [`Session::write_as_client`], on a thread that may wait long.
+    /// As [`LocalSession::write_as_client`], on a thread that may wait long.
     pub(crate) fn write_and_wait(&mut self) -> Result<(), String> {
         Ok(self.execute_within(LONG_TIMEOUT, CLIENT_WRITE)?)
     }
 
     /// The identifier that all copies of this database share.
-    pub(super) fn system(&mut self) -> Result<String, String> {
-        self.polled_row(SYSTEM).map(|[system]| system)
+    pub(super) fn system_identifier(&mut self) -> Result<String, String> {
+        self.prepared_row(SYSTEM_IDENTIFIER_QUERY).map(|[system]| system)
     }
 
     /// The end of the last write.
-    pub(crate) fn position(&mut self) -> Result<Lsn, String> {
-        let [position] = self.polled_row("select pg_current_wal_flush_lsn()::text")?;
+    pub(crate) fn wal_position(&mut self) -> Result<Lsn, String> {
+        let [position] = self.prepared_row("select pg_current_wal_flush_lsn()::text")?;
         position.parse()
     }
 
     /// Creates the role by which the other copies log in, or gives it the password of the cluster's current key. Returns the
-    /// role as [`Session::role`] describes it then.
-    pub(crate) fn allow_copies(&mut self, settings: &ReplicaSettings) -> Result<String, String> {
-        let verb = if self.role()?.is_empty() { "create" } else { "alter" };
+    /// role as [`LocalSession::role_fingerprint`] describes it then.
+    pub(crate) fn ensure_replication_role(&mut self, settings: &ReplicaSettings) -> Result<String, String> {
+        let verb = if self.role_fingerprint()?.is_empty() { "create" } else { "alter" };
         // PostgreSQL may log this statement, so it gets only what it stores of a password.
         let password = scram_sha_256(settings.password.as_bytes());
         // It reads the size of the databases, and what `pg_rewind` reads after a checkpoint (PostgreSQL's manual, "pg_rewind").
-        self.rows(&format!(
-            "{verb} role {ROLE} login replication password '{password}' valid until 'infinity' connection limit -1; \
-             grant pg_read_all_stats, pg_checkpoint to {ROLE}; grant connect on database postgres to {ROLE}; \
+        self.query_rows(&format!(
+            "{verb} role {REPLICATION_ROLE} login replication password '{password}' valid until 'infinity' connection limit -1; \
+             grant pg_read_all_stats, pg_checkpoint to {REPLICATION_ROLE}; grant connect on database postgres to {REPLICATION_ROLE}; \
              grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text), \
-             pg_read_binary_file(text, bigint, bigint, boolean) to {ROLE}"
+             pg_read_binary_file(text, bigint, bigint, boolean) to {REPLICATION_ROLE}"
         ))?;
-        self.role()
+        self.role_fingerprint()
     }
 
     /// A text that changes with the password and the rights of the role by which the copies log in. Empty if the role does not exist.
-    pub(crate) fn role(&mut self) -> Result<String, String> {
-        let query = format!("select role::text from pg_authid role where rolname = '{ROLE}'");
-        Ok(self.rows(&query)?.concat().concat())
+    pub(crate) fn role_fingerprint(&mut self) -> Result<String, String> {
+        let query = format!("select role::text from pg_authid role where rolname = '{REPLICATION_ROLE}'");
+        Ok(self.query_rows(&query)?.concat().concat())
     }
 
     /// A database whose text this host's glibc sorts in another way than the host where its indexes were made. Queries could miss rows.
-    pub(crate) fn other_collation(&mut self) -> Result<Option<String>, String> {
-        Ok(self.rows(OTHER_COLLATION)?.concat().pop())
+    pub(crate) fn collation_mismatch(&mut self) -> Result<Option<String>, String> {
+        Ok(self.query_rows(COLLATION_MISMATCH_QUERY)?.concat().pop())
     }
 
     /// Until when this standby has all writes, in ms since 1970. After a start, this is known from the last checkpoint.
     pub(crate) fn newest_write_ms(&mut self) -> Result<Option<u64>, String> {
         let time = "select (extract(epoch from coalesce(pg_last_xact_replay_timestamp(), checkpoint_time)) * 1000)::bigint \
                     from pg_control_checkpoint()";
-        Ok(self.value(time)?.parse().ok())
+        Ok(self.query_value(time)?.parse().ok())
     }
 
     /// A subscription has its own `synchronous_commit`, which is off by default (PostgreSQL's manual, "CREATE SUBSCRIPTION").
     pub(super) fn weak_subscription(&mut self) -> Result<Option<String>, String> {
-        let weak = relied::WEAK_COMMITS.join("|");
+        let weak = required_settings::WEAK_COMMIT_MODES.join("|");
         let query = format!(
             "select quote_ident(subname) from pg_subscription where subenabled and subsynccommit ~* '^({weak})$' order by 1 limit 1"
         );
-        Ok(self.rows(&query)?.concat().pop())
+        Ok(self.query_rows(&query)?.concat().pop())
     }
 
     /// Whether this server has started with a setting with which the copies do not work.
-    pub(super) fn breaks_a_rule(&mut self) -> Result<bool, String> {
-        for (name, _) in relied::AT_START {
-            if relied::forbids(name, &self.value(&format!("show {name}"))?) {
+    pub(super) fn has_forbidden_setting(&mut self) -> Result<bool, String> {
+        for (name, _) in required_settings::STARTUP_SETTINGS {
+            if required_settings::is_forbidden_setting(name, &self.query_value(&format!("show {name}"))?) {
                 return Ok(true);
             }
         }
@@ -192,13 +200,15 @@ impl Session {
     }
 
     /// Whether this server has to start again before it archives its log.
-    pub(crate) fn lacks_archiver(&mut self) -> Result<bool, String> {
-        self.is("select setting = 'off' and pending_restart from pg_settings where name = 'archive_mode'")
+    pub(crate) fn needs_restart_to_archive(&mut self) -> Result<bool, String> {
+        self.query_bool(
+            "select setting = 'off' and pending_restart from pg_settings where name = 'archive_mode'",
+        )
     }
 
     /// How many milliseconds ago this standby had every write of the primary, if it has those of the primary's last message.
-    pub(crate) fn age_ms(&mut self) -> Result<Option<u64>, String> {
-        let rows = self.rows(
+    pub(crate) fn data_age_ms(&mut self) -> Result<Option<u64>, String> {
+        let rows = self.query_rows(
             "select greatest(extract(epoch from clock_timestamp() - last_msg_receipt_time) * 1000, 0)::bigint \
              from pg_stat_wal_receiver where status = 'streaming' and flushed_lsn >= latest_end_lsn",
         )?;

@@ -14,9 +14,9 @@ use palisade_postgres::files::{
 };
 use palisade_proto::HostId;
 
-use super::retention::USUAL_MIB;
-use super::server::{ROLE, Server, standby_name};
-use super::session::Session;
+use super::server::{LocalServer, REPLICATION_ROLE, standby_name};
+use super::session::LocalSession;
+use super::wal_retention::DEFAULT_KEEP_MIB;
 use crate::files::{with_path, write_if_changed};
 
 pub(super) const HBA_BEGIN: &str =
@@ -30,24 +30,24 @@ const DISCARD_WAL: &str = "archive_command = 'true'\n";
 /// The name of a standby that does not exist. The commits of a server that the agent has not promoted wait for it.
 const NOBODY: &str = "palisade_not_promoted";
 /// The name of another one, for which PostgreSQL waits while the keeper tests its settings.
-pub(super) const TEST: &str = "palisade_test";
+pub(super) const TEST_STANDBY_NAME: &str = "palisade_test";
 /// The name of a third one. It marks a list of standbys that do not count, of which `synchronous_strict` wants one to have each write.
 const STRICT: &str = "palisade_strict";
 
 /// The standbys that must have a write before PostgreSQL acknowledges it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum WaitsFor {
+pub(super) enum SyncStandbys {
     /// A standby that does not exist: the agent has not promoted this server, so its commits must not end.
     NotPromoted,
     /// All of these hosts.
     Hosts(Vec<HostId>),
     /// All of these hosts, and the test.
-    Test(Vec<HostId>),
+    HostsAndTestStandby(Vec<HostId>),
 }
 
 /// What the keeper wants in its files.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct DesiredSettings {
     /// The text of [`SETTINGS_FILE`], and the settings from which the other files follow. `None`: this keeper has written nothing yet.
     files: Option<(String, ReplicaSettings)>,
     edit: Option<Edit>,
@@ -58,12 +58,12 @@ pub(super) struct Wanted {
 pub(super) struct Edit {
     pub(super) file: PathBuf,
     /// Commits may have ended without the standbys.
-    pub(super) is_about_waiting: bool,
+    pub(super) affects_sync_commit: bool,
 }
 
-impl WaitsFor {
+impl SyncStandbys {
     /// The value of `synchronous_standby_names`.
-    pub(super) fn names(&self, settings: &ReplicaSettings) -> String {
+    pub(super) fn setting_value(&self, settings: &ReplicaSettings) -> String {
         let all = |hosts: &[HostId], more: Option<&str>| {
             let names: Vec<String> =
                 hosts.iter().copied().map(standby_name).chain(more.map(str::to_owned)).collect();
@@ -71,7 +71,7 @@ impl WaitsFor {
         };
         match self {
             Self::NotPromoted => all(&[], Some(NOBODY)),
-            Self::Test(hosts) => all(hosts, Some(TEST)),
+            Self::HostsAndTestStandby(hosts) => all(hosts, Some(TEST_STANDBY_NAME)),
             Self::Hosts(hosts) if !hosts.is_empty() => all(hosts, None),
             Self::Hosts(_) if settings.is_synchronous_strict => {
                 let others = settings.hosts.keys().copied().filter(|host| *host != settings.local_host);
@@ -85,21 +85,21 @@ impl WaitsFor {
     pub(super) fn read(names: &str, settings: &ReplicaSettings) -> Self {
         let has = |word: &str| names.split([' ', ',', '(', ')']).any(|one| one == word);
         let hosts = settings.hosts.keys().copied().filter(|host| has(&standby_name(*host)) && !has(STRICT));
-        match (has(NOBODY), has(TEST)) {
+        match (has(NOBODY), has(TEST_STANDBY_NAME)) {
             (true, _) => Self::NotPromoted,
-            (false, true) => Self::Test(hosts.collect()),
+            (false, true) => Self::HostsAndTestStandby(hosts.collect()),
             (false, false) => Self::Hosts(hosts.collect()),
         }
     }
 }
 
-impl Server {
+impl LocalServer {
     /// Writes the settings of this copy, and has a running server read them.
     pub(crate) fn configure(
         &self,
         settings: &ReplicaSettings,
         primary: Option<HostId>,
-        waits_for: &WaitsFor,
+        waits_for: &SyncStandbys,
     ) -> Result<(), String> {
         let login = primary.and_then(|host| self.standby_login(settings, host));
         let text = format!(
@@ -114,7 +114,7 @@ impl Server {
              {}",
             self.kept_wal_mib(),
             login.unwrap_or_default(),
-            waits_for.names(settings),
+            waits_for.setting_value(settings),
             self.archiving(settings)
         );
         self.find_edit();
@@ -122,12 +122,12 @@ impl Server {
     }
 
     /// Writes the keeper's files again if one of them was changed or deleted.
-    pub(super) fn restore_files(&self) -> Result<(), String> {
+    pub(super) fn rewrite_changed_files(&self) -> Result<(), String> {
         self.find_edit().map_or(Ok(()), |(text, settings)| self.write_files(&text, &settings))
     }
 
     /// The change that was found since the last call.
-    pub(super) fn take_edit(&self) -> Option<Edit> {
+    pub(super) fn take_external_edit(&self) -> Option<Edit> {
         self.lock_wanted().edit.take()
     }
 
@@ -136,7 +136,7 @@ impl Server {
         let (text, settings) = self.lock_wanted().files.clone()?;
         // A file that cannot be read counts as edited, and writing it anew reports the failure.
         let read = |path: &PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        let (own, hba) = (self.config.join(SETTINGS_FILE), self.config.join("pg_hba.conf"));
+        let (own, hba) = (self.config_folder.join(SETTINGS_FILE), self.config_folder.join("pg_hba.conf"));
         let (found, rules) = (read(&own), read(&hba));
         let file = if found != text {
             own
@@ -153,27 +153,27 @@ impl Server {
         let edit = &mut self.lock_wanted().edit;
         *edit = edit
             .take()
-            .filter(|earlier| earlier.is_about_waiting)
-            .or(Some(Edit { file, is_about_waiting: differs }));
+            .filter(|earlier| earlier.affects_sync_commit)
+            .or(Some(Edit { file, affects_sync_commit: differs }));
         Some((text, settings))
     }
 
     fn write_files(&self, text: &str, settings: &ReplicaSettings) -> Result<(), String> {
         self.write_password(settings)?;
-        let path = self.config.join(SETTINGS_FILE);
+        let path = self.config_folder.join(SETTINGS_FILE);
         path.parent().map_or(Ok(()), fs::create_dir_all).map_err(with_path(&path))?;
         write_if_changed(&path, text, 0o600)?;
         self.lock_wanted().files = Some((text.to_owned(), settings.clone()));
         self.allow_logins(settings).and(self.reload())
     }
 
-    fn lock_wanted(&self) -> MutexGuard<'_, Wanted> {
-        lock(&self.wanted)
+    fn lock_wanted(&self) -> MutexGuard<'_, DesiredSettings> {
+        lock(&self.desired_settings)
     }
 
     /// The host that the settings name as the primary.
     pub(super) fn configured_primary(&self, settings: &ReplicaSettings) -> Option<HostId> {
-        let login = self.wanted("primary_conninfo")?;
+        let login = self.desired_value("primary_conninfo")?;
         settings
             .hosts
             .keys()
@@ -184,60 +184,62 @@ impl Server {
     /// SAFE-13: it has no `application_name`, so the standby logs in under the `cluster_name` of its command line. A server that starts with
     /// a copy of these files has another name, and cannot confirm commits.
     fn standby_login(&self, settings: &ReplicaSettings, primary: HostId) -> Option<String> {
-        let name = self.is_named_in_file().then(|| standby_name(settings.local_host));
-        Some(self.login(settings.hosts.get(&primary)?.address, name.as_deref()))
+        let name = self.has_legacy_standby_name().then(|| standby_name(settings.local_host));
+        Some(self.connection_string(settings.hosts.get(&primary)?.address, name.as_deref()))
     }
 
     /// Whether a standby that release 0.4 has started still runs. It keeps its name in the file until it stops or disconnects.
-    pub(super) fn is_named_in_file(&self) -> bool {
-        self.wanted("primary_conninfo").is_some_and(|login| login.contains(" application_name="))
+    pub(super) fn has_legacy_standby_name(&self) -> bool {
+        self.desired_value("primary_conninfo").is_some_and(|login| login.contains(" application_name="))
             && self.pid().is_some()
     }
 
-    /// The value that [`Server::configure`] has last given a setting, which need not be in effect. A new keeper takes it from the file.
-    pub(super) fn wanted(&self, name: &str) -> Option<String> {
+    /// The value that [`LocalServer::configure`] has last given a setting, which need not be in effect. A new keeper takes it from the file.
+    pub(super) fn desired_value(&self, name: &str) -> Option<String> {
         let own = self.lock_wanted().files.as_ref().map(|(text, _)| text.clone());
-        let text = own.or_else(|| fs::read_to_string(self.config.join(SETTINGS_FILE)).ok())?;
+        let text = own.or_else(|| fs::read_to_string(self.config_folder.join(SETTINGS_FILE)).ok())?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = "))?;
         Some(value.trim_matches('\'').to_owned())
     }
 
     pub(super) fn kept_wal_mib(&self) -> u64 {
-        let written = || self.wanted("wal_keep_size")?.strip_suffix("MB")?.parse().ok();
+        let written = || self.desired_value("wal_keep_size")?.strip_suffix("MB")?.parse().ok();
         Some(self.kept_wal_mib.load(Ordering::Relaxed))
             .filter(|mib| *mib > 0)
             .or_else(written)
-            .unwrap_or(USUAL_MIB)
+            .unwrap_or(DEFAULT_KEEP_MIB)
     }
 
     /// What the running server waits for. Its file counts only if the server does not say it.
-    pub(super) fn configured(&self, settings: &ReplicaSettings) -> WaitsFor {
+    pub(super) fn configured_sync_standbys(&self, settings: &ReplicaSettings) -> SyncStandbys {
         let name = "synchronous_standby_names";
-        let shown = Session::open(self, ROLE).and_then(|mut session| session.value(&format!("show {name}")));
+        let shown = LocalSession::open(self, REPLICATION_ROLE)
+            .and_then(|mut session| session.query_value(&format!("show {name}")));
         // An `ALTER SYSTEM` must not turn a promotion by hand into one of the agent.
-        match self.wanted(name) {
+        match self.desired_value(name) {
             Some(names)
-                if names.contains(NOBODY) && !shown.as_ref().is_ok_and(|shown| shown.contains(ROLE)) =>
+                if names.contains(NOBODY)
+                    && !shown.as_ref().is_ok_and(|shown| shown.contains(REPLICATION_ROLE)) =>
             {
-                WaitsFor::NotPromoted
+                SyncStandbys::NotPromoted
             }
-            names => WaitsFor::read(&shown.ok().or(names).unwrap_or_default(), settings),
+            names => SyncStandbys::read(&shown.ok().or(names).unwrap_or_default(), settings),
         }
     }
 
     /// Whether a server that starts now lets no commit end, whatever other files say.
-    pub(super) fn holds_commits_back(&self) -> Result<bool, String> {
+    pub(super) fn would_block_commits(&self) -> Result<bool, String> {
         Ok(self.cluster.read_setting("synchronous_standby_names")?.contains(NOBODY))
     }
 
     /// The settings by which PostgreSQL sends its log to the repository of a backup.
     fn archiving(&self, settings: &ReplicaSettings) -> String {
         let Some(backup) = &settings.wal_archive_backup else {
-            let still_archives = self.wanted("archive_command").is_some() && self.pid().is_some();
+            let still_archives = self.desired_value("archive_command").is_some() && self.pid().is_some();
             return if still_archives { DISCARD_WAL.to_owned() } else { String::new() };
         };
         let [restoring, config, script] = [RESTORING_MARKER, LEGACY_PGBACKREST_FILE, ARCHIVE_SCRIPT]
-            .map(|name| self.config.join(name).display().to_string());
+            .map(|name| self.config_folder.join(name).display().to_string());
         let mut send = format!("pgbackrest --config={config} --stanza={backup} archive-push %p");
         if let Some(machine) = &settings.machine {
             send = format!("if test -e {script}; then sh {script} {machine} %p; else {send}; fi");
@@ -251,27 +253,27 @@ impl Server {
 
     /// How PostgreSQL's programs reach the server on another host. The password is in a file, because everybody can read the arguments of a
     /// process, and PostgreSQL writes a changed setting to its log.
-    pub(crate) fn login(&self, address: IpAddr, name: Option<&str>) -> String {
+    pub(crate) fn connection_string(&self, address: IpAddr, name: Option<&str>) -> String {
         let name = name.map(|name| format!(" application_name={name}")).unwrap_or_default();
         format!(
-            "host={address} port={} dbname=postgres user={ROLE} passfile={}{name} connect_timeout=3",
+            "host={address} port={} dbname=postgres user={REPLICATION_ROLE} passfile={}{name} connect_timeout=3",
             self.port,
             self.password_file().display()
         )
     }
 
     fn password_file(&self) -> PathBuf {
-        self.config.join(REPLICATION_PASSWORD_FILE)
+        self.config_folder.join(REPLICATION_PASSWORD_FILE)
     }
 
-    /// Writes the file that [`Server::login`] names.
+    /// Writes the file that [`LocalServer::connection_string`] names.
     pub(crate) fn write_password(&self, settings: &ReplicaSettings) -> Result<(), String> {
         write_if_changed(&self.password_file(), &password_line(settings), 0o600)
     }
 
     /// Whether PostgreSQL archives into a backup of Palisade, to which the next primary sends what is missing.
-    pub(super) fn has_own_archive(&self) -> bool {
-        self.wanted("archive_command").is_some_and(|command| command.contains("archive-push"))
+    pub(super) fn uses_palisade_archive(&self) -> bool {
+        self.desired_value("archive_command").is_some_and(|command| command.contains("archive-push"))
     }
 
     /// For a server with an administrator's `archive_command`, which [`DISCARD_WAL`] would override.
@@ -282,14 +284,14 @@ impl Server {
 
     /// Lets the other hosts log in, for replication and for `pg_rewind`.
     fn allow_logins(&self, settings: &ReplicaSettings) -> Result<(), String> {
-        let path = self.config.join("pg_hba.conf");
+        let path = self.config_folder.join("pg_hba.conf");
         let old = fs::read_to_string(&path).map_err(with_path(&path))?;
         write_if_changed(&path, &(login_rules(settings) + &without_login_rules(&old)), 0o640)
     }
 }
 
 fn password_line(settings: &ReplicaSettings) -> String {
-    format!("*:*:*:{ROLE}:{}\n", settings.password)
+    format!("*:*:*:{REPLICATION_ROLE}:{}\n", settings.password)
 }
 
 /// The keeper's lines of `pg_hba.conf`.
@@ -300,7 +302,7 @@ fn login_rules(settings: &ReplicaSettings) -> String {
     {
         let length = if address.is_ipv4() { 32 } else { 128 };
         for database in ["replication", "postgres"] {
-            let _ = writeln!(text, "host {database} {ROLE} {address}/{length} scram-sha-256");
+            let _ = writeln!(text, "host {database} {REPLICATION_ROLE} {address}/{length} scram-sha-256");
         }
     }
     format!("{text}{HBA_END}\n")
@@ -312,7 +314,7 @@ pub(super) fn without_login_rules(text: &str) -> String {
     let is_foreign = |line: &&str| {
         let is_mark = [HBA_BEGIN, HBA_END].contains(line);
         is_in_block = if is_mark { *line == HBA_BEGIN } else { is_in_block };
-        !(is_mark || (is_in_block && line.split_whitespace().nth(2) == Some(ROLE)))
+        !(is_mark || (is_in_block && line.split_whitespace().nth(2) == Some(REPLICATION_ROLE)))
     };
     text.lines().filter(is_foreign).flat_map(|line| [line, "\n"]).collect()
 }
@@ -352,14 +354,18 @@ mod tests {
             supports_ask_others: true,
         };
         for (waits_for, is_strict, names) in [
-            (WaitsFor::NotPromoted, true, "FIRST 1 (palisade_not_promoted)"),
-            (WaitsFor::Hosts(vec![]), false, ""),
-            (WaitsFor::Hosts(vec![]), true, "ANY 1 (palisade_1, palisade_11, palisade_strict)"),
-            (WaitsFor::Hosts(vec![c]), true, "FIRST 1 (palisade_11)"),
-            (WaitsFor::Test(vec![b, c]), false, "FIRST 3 (palisade_1, palisade_11, palisade_test)"),
+            (SyncStandbys::NotPromoted, true, "FIRST 1 (palisade_not_promoted)"),
+            (SyncStandbys::Hosts(vec![]), false, ""),
+            (SyncStandbys::Hosts(vec![]), true, "ANY 1 (palisade_1, palisade_11, palisade_strict)"),
+            (SyncStandbys::Hosts(vec![c]), true, "FIRST 1 (palisade_11)"),
+            (
+                SyncStandbys::HostsAndTestStandby(vec![b, c]),
+                false,
+                "FIRST 3 (palisade_1, palisade_11, palisade_test)",
+            ),
         ] {
-            assert_eq!(waits_for.names(&settings(is_strict)), names);
-            assert_eq!(WaitsFor::read(names, &settings(is_strict)), waits_for);
+            assert_eq!(waits_for.setting_value(&settings(is_strict)), names);
+            assert_eq!(SyncStandbys::read(names, &settings(is_strict)), waits_for);
         }
     }
 }

@@ -3,37 +3,37 @@
 //! Each standby keeps a copy of the primary's physical slots. From version 17 on, PostgreSQL copies logical failover slots itself, if the
 //! standby streams through a slot. Only then does Palisade have slots of its own, and only for a standby that is there.
 
+mod droppable;
 mod lost;
+mod managed;
 mod mirror;
-mod own;
-mod unwanted;
 
 use std::collections::BTreeSet;
 use std::fs;
 
 pub(super) use lost::{ExpectedSlots, LostSlots};
-pub(super) use mirror::{Mirror, Primary};
+pub(super) use managed::ManagedSlots;
+pub(super) use mirror::{PrimarySlots, SlotMirror};
 use nix::sys::signal::{Signal, kill};
-pub(super) use own::OwnSlots;
 use palisade_os::destroy::{OwnershipCheck as _, rename_no_replace};
 use palisade_os::file;
 use palisade_postgres::files::{GeneratedFiles, SLOT_SETTINGS_FILE};
 use palisade_postgres::{Lsn, PostmasterState, RunningServer};
 use serde::Deserialize;
 
-use super::server::ROLE;
-use super::upkeep::{Connection, Instance, Shared};
+use super::server::REPLICATION_ROLE;
+use super::upkeep::{LazyConnection, LocalCluster, SharedUpkeepState};
 use crate::files::{with_path, write_if_changed};
 
 /// The first version of PostgreSQL with failover slots.
-const FAILOVER_SLOTS: u32 = 17;
+const FAILOVER_SLOTS_VERSION: u32 = 17;
 /// PostgreSQL's name for the process that copies failover slots.
-const WORKER: &str = "slotsync worker";
+const SLOT_SYNC_WORKER: &str = "slotsync worker";
 
 /// A row of `pg_replication_slots`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Slot {
+pub(super) struct ReplicationSlot {
     pub(super) slot_name: String,
     /// Only a logical slot has one.
     pub(super) plugin: Option<String>,
@@ -59,9 +59,9 @@ enum WalStatus {
     Kept,
 }
 
-impl Slot {
+impl ReplicationSlot {
     /// From where the slot keeps the WAL.
-    fn restart(&self) -> Option<Lsn> {
+    fn restart_position(&self) -> Option<Lsn> {
         self.restart_lsn.as_ref()?.parse().ok()
     }
 
@@ -70,30 +70,30 @@ impl Slot {
     }
 
     /// Whether a standby of Palisade streams through it.
-    fn is_own(&self) -> bool {
-        let number = self.slot_name.strip_prefix(ROLE).and_then(|rest| rest.strip_prefix('_'));
+    fn is_managed(&self) -> bool {
+        let number = self.slot_name.strip_prefix(REPLICATION_ROLE).and_then(|rest| rest.strip_prefix('_'));
         self.plugin.is_none() && number.is_some_and(|number| number.parse::<u8>().is_ok())
     }
 
     /// Whether a user's program expects to find it again.
-    fn is_of_user(&self) -> bool {
-        !self.temporary && !self.is_own()
+    fn is_user_slot(&self) -> bool {
+        !self.temporary && !self.is_managed()
     }
 }
 
-pub(super) fn list(server: &mut Connection) -> Result<Vec<Slot>, String> {
+pub(super) fn list(server: &mut LazyConnection) -> Result<Vec<ReplicationSlot>, String> {
     server.rows("select * from pg_replication_slots order by slot_name", &[])
 }
 
-pub(super) fn names_of_users(slots: &[Slot]) -> BTreeSet<String> {
-    slots.iter().filter(|slot| slot.is_of_user()).map(|slot| slot.slot_name.clone()).collect()
+pub(super) fn user_slot_names(slots: &[ReplicationSlot]) -> BTreeSet<String> {
+    slots.iter().filter(|slot| slot.is_user_slot()).map(|slot| slot.slot_name.clone()).collect()
 }
 
 /// Tells of the primary's slots that no standby can have.
-pub(super) fn lost_by_a_move(site: &Instance, slots: &[Slot]) -> Vec<String> {
-    let lost = slots.iter().filter(|slot| slot.is_of_user() && slot.plugin.is_some() && !slot.failover);
+pub(super) fn describe_unmovable_slots(cluster: &LocalCluster, slots: &[ReplicationSlot]) -> Vec<String> {
+    let lost = slots.iter().filter(|slot| slot.is_user_slot() && slot.plugin.is_some() && !slot.failover);
     let names: Vec<&str> = lost.map(|slot| slot.slot_name.as_str()).collect();
-    let why = if site.cluster.version < FAILOVER_SLOTS {
+    let why = if cluster.cluster.version < FAILOVER_SLOTS_VERSION {
         "PostgreSQL copies logical slots to a standby only from version 17 on. A subscriber then needs a new slot and a new copy of its tables"
     } else {
         "PostgreSQL copies only failover slots to a standby. Set `failover = true` for the subscription, or create the slot with `failover => true`"
@@ -106,30 +106,34 @@ pub(super) fn lost_by_a_move(site: &Instance, slots: &[Slot]) -> Vec<String> {
     if names.is_empty() { Vec::new() } else { vec![note] }
 }
 
-pub(super) fn is_streaming(here: &mut Connection) -> bool {
+pub(super) fn is_streaming(here: &mut LazyConnection) -> bool {
     here.query("select from pg_stat_wal_receiver where status = 'streaming'", &[])
         .is_ok_and(|rows| !rows.is_empty())
 }
 
 /// A standby that names a slot which the primary lacks receives nothing. So it names none while it cannot ask the primary.
-pub(super) fn stream_without_slot(site: &Instance, here: &mut Connection, shared: &Shared) {
-    if site.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && !is_streaming(here) {
+pub(super) fn stream_without_slot(
+    cluster: &LocalCluster,
+    here: &mut LazyConnection,
+    shared: &SharedUpkeepState,
+) {
+    if cluster.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && !is_streaming(here) {
         // The next round tries again.
-        drop(configure(site, "", shared));
+        drop(configure(cluster, "", shared));
     }
 }
 
 /// Before a promotion, and after the server was told to forget its primary. The promotion waits for the process that copies slots, which may
 /// wait for an answer of a dead host.
-pub(super) fn end_copying(site: &Instance) {
-    if site.cluster.version < FAILOVER_SLOTS {
+pub(super) fn stop_slot_sync(cluster: &LocalCluster) {
+    if cluster.cluster.version < FAILOVER_SLOTS_VERSION {
         return;
     }
-    if site.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && remove_settings(site).is_ok() {
-        site.reload();
+    if cluster.cluster.config_folder().join(SLOT_SETTINGS_FILE).exists() && remove_settings(cluster).is_ok() {
+        cluster.reload();
     }
-    for (pid, title) in RunningServer::process_titles(&site.data) {
-        if title.ends_with(&format!(": {WORKER}")) {
+    for (pid, title) in RunningServer::process_titles(&cluster.data_folder) {
+        if title.ends_with(&format!(": {SLOT_SYNC_WORKER}")) {
             // It may have ended by itself.
             let _ = kill(pid, Signal::SIGTERM);
         }
@@ -137,51 +141,54 @@ pub(super) fn end_copying(site: &Instance) {
 }
 
 /// Removes Palisade's slots and their settings from a stopped server, which an operator may start without Palisade next.
-pub(super) fn forget_own(site: &Instance) {
-    if !matches!(PostmasterState::find(&site.data), Ok(PostmasterState::Absent)) {
+pub(super) fn remove_managed(cluster: &LocalCluster) {
+    if !matches!(PostmasterState::find(&cluster.data_folder), Ok(PostmasterState::Absent)) {
         return;
     }
-    drop(remove_settings(site));
+    drop(remove_settings(cluster));
     // A slot that stays only keeps WAL, and must not fail the stop.
-    for entry in file::entries(&site.data.join("pg_replslot")).flatten() {
-        let slot = Slot { slot_name: entry.file_name().to_string_lossy().into_owned(), ..Slot::default() };
+    for entry in file::entries(&cluster.data_folder.join("pg_replslot")).flatten() {
+        let slot = ReplicationSlot {
+            slot_name: entry.file_name().to_string_lossy().into_owned(),
+            ..ReplicationSlot::default()
+        };
         // PostgreSQL does not start with half a slot, and removes a folder with this ending by itself.
-        if slot.is_own() {
+        if slot.is_managed() {
             drop(rename_no_replace(&entry.path(), &entry.path().with_added_extension("tmp")));
         }
     }
 }
 
 /// Gives the server these settings, or none.
-fn configure(site: &Instance, settings: &str, shared: &Shared) -> Result<(), String> {
-    let path = site.cluster.config_folder().join(SLOT_SETTINGS_FILE);
+fn configure(cluster: &LocalCluster, settings: &str, shared: &SharedUpkeepState) -> Result<(), String> {
+    let path = cluster.cluster.config_folder().join(SLOT_SETTINGS_FILE);
     let text =
         format!("# Written by the Palisade agent for failover slots. It overwrites all changes.\n{settings}");
     let wanted = (!settings.is_empty()).then_some(text);
     if fs::read_to_string(&path).ok() == wanted {
         return Ok(());
     }
-    let _permit = shared.permit()?;
+    let _permit = shared.permit_file_changes()?;
     match wanted {
         Some(text) => write_if_changed(&path, &text, 0o600)?,
-        None => remove_settings(site)?,
+        None => remove_settings(cluster)?,
     }
-    site.reload();
+    cluster.reload();
     Ok(())
 }
 
-fn remove_settings(site: &Instance) -> Result<(), String> {
-    let config = site.cluster.config_folder();
+fn remove_settings(cluster: &LocalCluster) -> Result<(), String> {
+    let config = cluster.cluster.config_folder();
     let path = config.join(SLOT_SETTINGS_FILE);
     GeneratedFiles(&config).remove(&path).map_err(with_path(&path))
 }
 
 /// The position that a query returns.
-fn position(server: &mut Connection, query: &str) -> Result<Lsn, String> {
-    server.texts(query, &[])?.concat().parse()
+fn query_position(server: &mut LazyConnection, query: &str) -> Result<Lsn, String> {
+    server.query_first_column(query, &[])?.concat().parse()
 }
 
 /// Whether a slot that keeps so much WAL is about to fill the disk: it keeps more than is left.
-fn fills_disk(site: &Instance, kept_bytes: u64) -> bool {
-    crate::files::free_bytes(&site.data.join("pg_wal")).is_ok_and(|free| kept_bytes > free)
+fn fills_disk(cluster: &LocalCluster, kept_bytes: u64) -> bool {
+    crate::files::free_bytes(&cluster.data_folder.join("pg_wal")).is_ok_and(|free| kept_bytes > free)
 }

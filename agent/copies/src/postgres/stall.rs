@@ -17,10 +17,10 @@ use nix::unistd::Pid;
 use palisade_postgres::{Lsn, RunningServer};
 use palisade_proto::HostId;
 
-use super::lineage::is_segment;
-use super::probe;
-use super::remote::Remote;
-use super::server::{Server, standby_name};
+use super::lineage::is_wal_segment;
+use super::remote::RemoteServer;
+use super::server::{LocalServer, standby_name};
+use super::write_probe;
 use crate::files::with_path;
 
 /// The number of failed attempts that make a verdict. A restart of the primary or a broken connection causes only one.
@@ -42,7 +42,7 @@ pub(super) enum ReplayPosition {
 
 /// What a standby does to get more WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Activity {
+pub(super) enum StandbyActivity {
     /// It has applied all the WAL that it can read, and pauses before its next attempt.
     WaitingToRetry,
     /// This WAL receiver is running.
@@ -54,10 +54,10 @@ pub(super) enum Activity {
 /// One reading of a standby that is told to stream, and whose replay is neither paused nor held by a query.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StallSample {
-    pub(super) server: Pid,
+    pub(super) server_pid: Pid,
     pub(super) primary: HostId,
     pub(super) position: ReplayPosition,
-    pub(super) activity: Activity,
+    pub(super) activity: StandbyActivity,
 }
 
 /// The remedy for a standby that stands still.
@@ -71,7 +71,7 @@ pub(super) enum StallRemedy {
 
 /// Collects the evidence that a standby is stuck.
 #[derive(Default)]
-pub(super) struct StallDetector {
+pub(super) struct StandbyStallDetector {
     stall: Option<Stall>,
     /// The server that was last told to restart, and its position at that time.
     restarted: Option<(Pid, ReplayPosition)>,
@@ -90,11 +90,11 @@ struct Stall {
     failed_attempts: u32,
 }
 
-impl StallDetector {
+impl StandbyStallDetector {
     pub(super) fn handle_sample(&mut self, sample: StallSample, now: Instant) {
         // The position may also fall, because PostgreSQL reads a record that spans two segments from its start at each attempt.
         self.stall.take_if(|Stall { first, .. }| {
-            first.server != sample.server
+            first.server_pid != sample.server_pid
                 || first.primary != sample.primary
                 || sample.position > first.position
         });
@@ -116,7 +116,7 @@ impl StallDetector {
     }
 
     /// Whether to run [`check_preconditions`] now.
-    pub(super) fn poll_check(&mut self, now: Instant) -> bool {
+    pub(super) fn poll_precondition_check(&mut self, now: Instant) -> bool {
         let Some(stall) = &mut self.stall else { return false };
         if !stall.needs_check || now < stall.next_check {
             return false;
@@ -126,7 +126,7 @@ impl StallDetector {
         true
     }
 
-    pub(super) fn handle_check(&mut self, has_passed: bool) {
+    pub(super) fn handle_precondition_result(&mut self, has_passed: bool) {
         let Some(stall) = &mut self.stall else { return };
         stall.is_checked = has_passed;
         if !has_passed {
@@ -136,14 +136,14 @@ impl StallDetector {
 
     /// The server is about to be restarted because of [`StallRemedy::Restart`].
     pub(super) fn handle_restart(&mut self) {
-        self.restarted = self.stall.take().map(|stall| (stall.first.server, stall.first.position));
+        self.restarted = self.stall.take().map(|stall| (stall.first.server_pid, stall.first.position));
     }
 
     pub(super) fn remedy(&self) -> StallRemedy {
         let Some(stall) = self.stall.as_ref().filter(|stall| stall.failed_attempts >= FAILED_ATTEMPTS) else {
             return StallRemedy::Wait;
         };
-        let was_restarted = self.restarted.is_some_and(|(server, _)| server != stall.first.server);
+        let was_restarted = self.restarted.is_some_and(|(server, _)| server != stall.first.server_pid);
         // A new replica has only just started.
         let is_new = matches!(stall.first.position, ReplayPosition::Segment(_));
         if was_restarted || is_new { StallRemedy::Rebuild } else { StallRemedy::Restart }
@@ -151,18 +151,18 @@ impl StallDetector {
 }
 
 impl Stall {
-    fn handle_activity(&mut self, activity: Activity, now: Instant) {
+    fn handle_activity(&mut self, activity: StandbyActivity, now: Instant) {
         let has_failed = match (activity, self.receiver) {
-            (Activity::WaitingToRetry, _) => true,
-            (Activity::Replaying, _) => false,
-            (Activity::Receiving(pid), Some((previous, since))) if pid == previous => {
+            (StandbyActivity::WaitingToRetry, _) => true,
+            (StandbyActivity::Replaying, _) => false,
+            (StandbyActivity::Receiving(pid), Some((previous, since))) if pid == previous => {
                 if now >= since + SLOW_ATTEMPT {
                     self.failed_attempts = 0;
                 }
                 false
             }
             // If connecting takes longer than `wal_retrieve_retry_interval`, one receiver follows the other without a pause.
-            (Activity::Receiving(pid), previous) => {
+            (StandbyActivity::Receiving(pid), previous) => {
                 self.receiver = Some((pid, now));
                 previous.is_some()
             }
@@ -181,12 +181,12 @@ impl Stall {
 /// Fails if something other than the WAL explains why a standby that has applied everything up to `replayed` gets no further. A rebuild
 /// would not repair any of these causes.
 pub(super) fn check_preconditions(
-    server: &Server,
-    primary: &mut Remote<'_>,
+    server: &LocalServer,
+    primary: &mut RemoteServer<'_>,
     me: HostId,
     replayed: Lsn,
 ) -> Result<(), String> {
-    if !primary.is(&format!("select pg_current_wal_flush_lsn() > '{replayed}'"))? {
+    if !primary.query_bool(&format!("select pg_current_wal_flush_lsn() > '{replayed}'"))? {
         return Err("the primary has no newer WAL".to_owned());
     }
     // The keepers replace a slot that is missing, invalidated or held by a dead connection.
@@ -196,7 +196,9 @@ pub(super) fn check_preconditions(
          where slot_name = '{slot}' and wal_status is distinct from 'lost' \
          and (pid is null or backend_start > now() - interval '{SLOT_HOLDER_AGE_S} s'))"
     );
-    if !server.cluster.read_setting("primary_slot_name")?.is_empty() && !primary.is(&is_slot_usable)? {
+    if !server.cluster.read_setting("primary_slot_name")?.is_empty()
+        && !primary.query_bool(&is_slot_usable)?
+    {
         return Err(format!("the replication slot {slot} on the primary is missing, invalidated or in use"));
     }
     // Replication has its own rules in pg_hba.conf, and its own limit on connections.
@@ -208,10 +210,10 @@ pub(super) fn check_preconditions(
         // `pg_basebackup` needs this file too.
         primary.run_replication_command(&format!("TIMELINE_HISTORY {timeline}"))?;
     }
-    probe::has_room(server)?;
+    write_probe::check_free_space(server)?;
     check_segment_fits(
-        &server.data.join("pg_wal"),
-        server.cluster.read_control_data(&server.data)?.segment_bytes,
+        &server.data_folder.join("pg_wal"),
+        server.cluster.read_control_data(&server.data_folder)?.segment_bytes,
     )
 }
 
@@ -230,22 +232,23 @@ fn check_segment_fits(folder: &Path, segment_bytes: u64) -> Result<(), String> {
 }
 
 /// The activity of a standby that answers queries. `is_at_end` is its own report that it waits to retry.
-pub(super) fn read_activity(data: &Path, is_at_end: bool) -> Activity {
+pub(super) fn read_activity(data: &Path, is_at_end: bool) -> StandbyActivity {
     if is_at_end {
-        return Activity::WaitingToRetry;
+        return StandbyActivity::WaitingToRetry;
     }
-    find_process(data, "walreceiver").map_or(Activity::Replaying, |(pid, _)| Activity::Receiving(pid))
+    find_process(data, "walreceiver")
+        .map_or(StandbyActivity::Replaying, |(pid, _)| StandbyActivity::Receiving(pid))
 }
 
 /// Reads the processes of a standby that answers no queries yet. Returns `None` if they do not show a position.
-pub(super) fn read_starting_standby(data: &Path) -> Option<(ReplayPosition, Activity)> {
+pub(super) fn read_starting_standby(data: &Path) -> Option<(ReplayPosition, StandbyActivity)> {
     let (startup, title) = find_process(data, "startup")?;
     let position = segment_in_title(&title)?;
     let activity = match find_process(data, "walreceiver") {
-        Some((receiver, _)) => Activity::Receiving(receiver),
+        Some((receiver, _)) => StandbyActivity::Receiving(receiver),
         // Before the data is consistent, no query or pause can hold the replay. A process that waits for a disk has another state.
-        None if is_sleeping(startup) => Activity::WaitingToRetry,
-        None => Activity::Replaying,
+        None if is_sleeping(startup) => StandbyActivity::WaitingToRetry,
+        None => StandbyActivity::Replaying,
     };
     Some((position, activity))
 }
@@ -257,7 +260,7 @@ fn find_process(data: &Path, kind: &str) -> Option<(Pid, String)> {
 }
 
 fn segment_in_title(title: &str) -> Option<ReplayPosition> {
-    let name = title.split(' ').find(|word| is_segment(word))?;
+    let name = title.split(' ').find(|word| is_wal_segment(word))?;
     // The first eight digits are the timeline.
     u64::from_str_radix(name.get(8..)?, 16).ok().map(ReplayPosition::Segment)
 }
@@ -276,24 +279,24 @@ mod tests {
     /// Takes one sample a second for ten minutes, and restarts the server when told to. Returns the remedies in their order.
     fn remedies(
         position: impl Fn(i32) -> ReplayPosition,
-        activity: impl Fn(i32) -> Activity,
+        activity: impl Fn(i32) -> StandbyActivity,
         passes_check: impl Fn(i32) -> bool,
     ) -> Vec<StallRemedy> {
-        let mut detector = StallDetector::default();
+        let mut detector = StandbyStallDetector::default();
         let mut now = Instant::now();
         let mut server = 1;
         let mut remedies = Vec::new();
         for second in 0..600 {
             now += Duration::from_secs(1);
             let sample = StallSample {
-                server: Pid::from_raw(server),
+                server_pid: Pid::from_raw(server),
                 primary: HostId::new(0).unwrap(),
                 position: position(second),
                 activity: activity(second),
             };
             detector.handle_sample(sample, now);
-            if detector.poll_check(now) {
-                detector.handle_check(passes_check(second));
+            if detector.poll_precondition_check(now) {
+                detector.handle_precondition_result(passes_check(second));
             }
             match detector.remedy() {
                 StallRemedy::Wait => {}
@@ -311,33 +314,37 @@ mod tests {
         remedies
     }
 
-    fn receiver(pid: i32) -> Activity {
-        Activity::Receiving(Pid::from_raw(pid))
+    fn receiver(pid: i32) -> StandbyActivity {
+        StandbyActivity::Receiving(Pid::from_raw(pid))
     }
 
     #[test]
     fn a_standby_whose_attempts_keep_failing_is_restarted_and_then_rebuilt() {
         let expected = [StallRemedy::Restart, StallRemedy::Rebuild];
-        assert_eq!(remedies(|_| POSITION, |_| Activity::WaitingToRetry, |_| true), expected);
+        assert_eq!(remedies(|_| POSITION, |_| StandbyActivity::WaitingToRetry, |_| true), expected);
         assert_eq!(remedies(|_| POSITION, |second| receiver(second / 3), |_| true), expected);
     }
 
     #[test]
     fn a_new_replica_that_is_stuck_between_two_segments_is_rebuilt_without_a_restart() {
         let position = |second| ReplayPosition::Segment(3 + u64::from(second % 2 == 1));
-        assert_eq!(remedies(position, |_| Activity::WaitingToRetry, |_| true), [StallRemedy::Rebuild]);
+        assert_eq!(remedies(position, |_| StandbyActivity::WaitingToRetry, |_| true), [StallRemedy::Rebuild]);
     }
 
     #[test]
     fn safe_14_a_standby_that_only_waits_is_left_alone() {
-        let retries = |_| Activity::WaitingToRetry;
+        let retries = |_| StandbyActivity::WaitingToRetry;
         assert_eq!(remedies(|_| POSITION, retries, |_| false), [], "the primary refuses the login");
         assert_eq!(
             remedies(|_| POSITION, retries, |second| second % 8 < 6),
             [],
             "the primary comes and goes"
         );
-        assert_eq!(remedies(|_| POSITION, |_| Activity::Replaying, |_| true), [], "a record takes long");
+        assert_eq!(
+            remedies(|_| POSITION, |_| StandbyActivity::Replaying, |_| true),
+            [],
+            "a record takes long"
+        );
         assert_eq!(remedies(|_| POSITION, |_| receiver(7), |_| true), [], "the network is slow");
         assert_eq!(
             remedies(|_| POSITION, |second| receiver(second / 60), |_| true),
@@ -351,7 +358,7 @@ mod tests {
     #[test]
     fn safe_14_a_restart_that_has_helped_is_no_reason_for_a_later_rebuild() {
         let position = |second: i32| ReplayPosition::Exact(Lsn((second / 14).try_into().unwrap()));
-        let remedies = remedies(position, |_| Activity::WaitingToRetry, |_| true);
+        let remedies = remedies(position, |_| StandbyActivity::WaitingToRetry, |_| true);
         assert!(remedies.len() > 1 && !remedies.contains(&StallRemedy::Rebuild), "{remedies:?}");
     }
 

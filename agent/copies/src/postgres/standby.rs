@@ -9,29 +9,29 @@ use palisade_postgres::Lsn;
 use palisade_postgres::files::{CORRUPT_DATA_MARKER, LOST_WRITES_MARKER};
 use palisade_proto::replication::ReplicaState;
 
-use super::client::{Failure, takes_connections};
-use super::guard::Guard;
+use super::client::{PostgresClientError, accepts_connections};
 use super::lineage::{self, Lineage};
-use super::positions::Saving;
-use super::problems::{Problem, Problems};
-use super::reinitialise::{Done, Source};
-use super::remote::Remote;
-use super::replay::{Hold, Reading, Replay};
-use super::role::{Link, Role, StandbyReading, Stream, may_be_ahead};
+use super::problems::{ReplicaProblemKind, ReplicaProblems};
+use super::reinitialise::{RebuildOutcome, RebuildSource};
+use super::remote::RemoteServer;
+use super::replay::{ReplayBlocker, ReplayReading, ReplayTracker};
+use super::role::{KeeperRole, PrimaryLink, StandbyReading, StreamReading, may_be_ahead};
 use super::server::standby_name;
-use super::session::Session;
-use super::stall::{self, Activity, ReplayPosition, StallDetector, StallRemedy, StallSample};
-use super::{Keeper, archive, probe};
-use crate::copy_file::CopyFile;
+use super::session::LocalSession;
+use super::settings_guard::SettingsGuard;
+use super::stall::{self, ReplayPosition, StallRemedy, StallSample, StandbyActivity, StandbyStallDetector};
+use super::wal_positions::SaveUrgency;
+use super::{PostgresKeeper, archive_gap, write_probe};
+use crate::agent_link::AgentLink;
 use crate::files::write_if_changed;
-use crate::link::Agent;
+use crate::replica_file::ReplicaFile;
 
 /// How often a standby is read while no client waits for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the source of a new replica is asked for, until the replica answers.
 const SOURCE_POLL_INTERVAL: Duration = Duration::from_secs(8);
 /// A state that lasts so long gets PostgreSQL's last error beside it.
-pub(super) const LASTS: Duration = Duration::from_secs(3);
+pub(super) const SHOW_ERROR_AFTER: Duration = Duration::from_secs(3);
 /// A standby that answers nobody for so long hangs.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 /// A primary writes every second, so a standby that has applied nothing for this long may be stuck.
@@ -40,12 +40,12 @@ const STALL_DELAY: Duration = Duration::from_secs(2);
 /// The connections to a standby, the threads that work on it, and its readings over time.
 pub(super) struct StandbyWatch {
     /// The keeper's own connection. The server may accept no new one when it is to take over.
-    pub(super) session: Option<Session>,
-    pub(super) guard: Guard,
-    pub(super) replay: Replay,
+    pub(super) session: Option<LocalSession>,
+    pub(super) settings_guard: SettingsGuard,
+    pub(super) replay: ReplayTracker,
     pub(super) next_look: Instant,
     /// When the server last answered, or was meant to be stopped.
-    pub(super) answered: Instant,
+    pub(super) last_answered_at: Instant,
     /// The process of the server whose settings of its start were checked.
     pub(super) checked_as: Option<Pid>,
     /// The server starts, and has not reached the end of its WAL yet.
@@ -53,17 +53,17 @@ pub(super) struct StandbyWatch {
     /// Why the last start has failed at once.
     pub(super) start_error: Option<String>,
     /// The comparison with the primary that is under way.
-    pub(super) lineage: Option<Receiver<Result<Lineage, String>>>,
+    pub(super) pending_lineage: Option<Receiver<Result<Lineage, String>>>,
     /// The result of the last one.
-    pub(super) compared: Option<Result<Lineage, String>>,
-    pub(super) stall: StallDetector,
+    pub(super) last_lineage: Option<Result<Lineage, String>>,
+    pub(super) stall_detector: StandbyStallDetector,
     /// The check that is in progress for `stall`.
     pub(super) stall_check: Option<Receiver<Result<(), String>>>,
     /// Why the last of these checks failed. It is kept so that each reason is logged only once.
     pub(super) stall_cause: Option<String>,
-    pub(super) rebuild: Option<Receiver<Result<(Done, Source), String>>>,
+    pub(super) pending_rebuild: Option<Receiver<Result<(RebuildOutcome, RebuildSource), String>>>,
     /// The source of a new replica that has not answered yet, and when to ask next whether that primary is still there.
-    pub(super) source: Option<(Source, Instant)>,
+    pub(super) source: Option<(RebuildSource, Instant)>,
 }
 
 impl StandbyWatch {
@@ -71,164 +71,177 @@ impl StandbyWatch {
         let now = Instant::now();
         Self {
             session: None,
-            guard: Guard::default(),
-            replay: Replay::new(now),
+            settings_guard: SettingsGuard::default(),
+            replay: ReplayTracker::new(now),
             next_look: now,
-            answered: now,
+            last_answered_at: now,
             checked_as: None,
             is_reading_wal: true,
             start_error: None,
-            lineage: None,
-            compared: None,
-            stall: StallDetector::default(),
+            pending_lineage: None,
+            last_lineage: None,
+            stall_detector: StandbyStallDetector::default(),
             stall_check: None,
             stall_cause: None,
-            rebuild: None,
+            pending_rebuild: None,
             source: None,
         }
     }
 
-    pub(super) fn look_at_once(&mut self) {
+    pub(super) fn schedule_immediate_poll(&mut self) {
         self.next_look = Instant::now();
     }
 
     /// The server is about to be stopped.
     pub(super) fn forget_server(&mut self) {
-        let (rebuild, source) = (self.rebuild.take(), self.source.take());
-        *self = Self { rebuild, source, ..Self::new() };
+        let (rebuild, source) = (self.pending_rebuild.take(), self.source.take());
+        *self = Self { pending_rebuild: rebuild, source, ..Self::new() };
     }
 
     fn forget_stall(&mut self) {
-        self.stall.reset();
+        self.stall_detector.reset();
         self.stall_check = None;
         self.stall_cause = None;
     }
 
     fn take_lineage(&mut self) -> Option<Result<Lineage, String>> {
-        let lineage = finished(&mut self.lineage)?;
-        self.compared = Some(lineage.clone());
+        let lineage = finished(&mut self.pending_lineage)?;
+        self.last_lineage = Some(lineage.clone());
         Some(lineage)
     }
 }
 
-impl Keeper {
-    pub(super) fn look_at_standby(&mut self, agent: &Agent) -> Result<(), String> {
+impl PostgresKeeper {
+    pub(super) fn poll_standby(&mut self, agent: &AgentLink) -> Result<(), String> {
         let now = Instant::now();
         if now < self.standby.next_look {
             return Ok(());
         }
         self.standby.next_look = now + POLL_INTERVAL;
-        let file = self.file()?;
+        let file = self.read_replica_file()?;
         self.details.max_takeover_ms = None;
         self.details.replay_behind_bytes = None;
         self.details.takeover_obstacle = Some("PostgreSQL does not answer".to_owned());
         let (reading, failure) = self.read_standby(&file);
         let has_failed_to_start =
-            matches!(&self.replica.role, Role::Standby(standby) if standby.fails_to_start());
-        let steps = self.replica.next_as_standby(&file, &reading, Instant::now());
-        let stepped = self.run(steps, agent);
-        let judged = self.judge_standby(&file, &reading, has_failed_to_start);
-        if matches!(&reading, StandbyReading::Answers(stream) if stream.replay.is_receiving)
-            && self.replica.settings.reports_data_age
+            matches!(&self.state_machine.role, KeeperRole::Standby(standby) if standby.is_failing_to_start());
+        let steps = self.state_machine.handle_standby_reading(&file, &reading, Instant::now());
+        let stepped = self.run_steps(steps, agent);
+        let judged = self.assess_standby(&file, &reading, has_failed_to_start);
+        if matches!(&reading, StandbyReading::Responding(stream) if stream.replay.is_receiving)
+            && self.state_machine.settings.reports_data_age
             && let Some(session) = &mut self.standby.session
-            && let Some(ms) = session.age_ms()?
+            && let Some(ms) = session.data_age_ms()?
         {
             agent.report(ReplicaReport::LagMeasured { lag_ms: ms });
         }
         // After a switchover, the new primary's commits wait until this replica has passed its trial, which takes several readings.
-        if matches!(self.link(), Link::OnTrial(_)) && !self.replica.positions.is_ahead {
+        if matches!(self.primary_link(), PrimaryLink::AwaitingComparison(_))
+            && !self.state_machine.positions.is_ahead_of_primary
+        {
             self.standby.next_look = self.standby.next_look.min(now);
         }
         failure.map_or(Ok(()), Err).and(stepped).and(judged)
     }
 
     /// Goes on as a standby when the rebuild has ended.
-    pub(super) fn look_at_rebuild(&mut self) -> Result<(), String> {
-        let Some(ended) = finished(&mut self.standby.rebuild) else { return Ok(()) };
-        let file = self.file().ok();
-        self.replica.positions = self.positions.read(self.replica.settings.local_host);
-        self.replica.end_rebuild(ended.is_err(), file.as_ref(), Instant::now());
+    pub(super) fn poll_rebuild(&mut self) -> Result<(), String> {
+        let Some(ended) = finished(&mut self.standby.pending_rebuild) else { return Ok(()) };
+        let file = self.read_replica_file().ok();
+        self.state_machine.positions = self.wal_positions.read(self.state_machine.settings.local_host);
+        self.state_machine.end_rebuild(ended.is_err(), file.as_ref(), Instant::now());
         self.standby.forget_server();
         let ended = ended.map_err(|why| format!("the replica could not be rebuilt: {why}"));
-        let (done, source) =
-            ended.inspect_err(|why| self.problems.set(Problem::NewCopy, Some(why.clone())))?;
-        eprintln!("{}", done.what);
+        let (done, source) = ended
+            .inspect_err(|why| self.problems.set(ReplicaProblemKind::RebuildFailure, Some(why.clone())))?;
+        eprintln!("{}", done.description);
         self.standby.source = Some((source, Instant::now() + SOURCE_POLL_INTERVAL));
         // It is there only after a scrub has found the old replica corrupt.
-        drop(self.server.remove_generated(CORRUPT_DATA_MARKER));
-        self.details.set_aside_folders.extend(done.kept_aside.clone());
-        self.problems = Problems::default();
-        let mark = self.server.config.join(LOST_WRITES_MARKER);
+        drop(self.server.remove_generated_file(CORRUPT_DATA_MARKER));
+        self.details.set_aside_folders.extend(done.set_aside_folder.clone());
+        self.problems = ReplicaProblems::default();
+        let mark = self.server.config_folder.join(LOST_WRITES_MARKER);
         let is_open = mark.metadata().is_ok_and(|found| found.len() == 0);
-        done.kept_aside.filter(|_| is_open).map_or(Ok(()), |folder| write_if_changed(&mark, &folder, 0o600))
+        done.set_aside_folder
+            .filter(|_| is_open)
+            .map_or(Ok(()), |folder| write_if_changed(&mark, &folder, 0o600))
     }
 
-    pub(super) fn link(&self) -> Link {
-        if let Role::Standby(standby) = &self.replica.role { standby.link } else { Link::Unnamed }
+    pub(super) fn primary_link(&self) -> PrimaryLink {
+        if let KeeperRole::Standby(standby) = &self.state_machine.role {
+            standby.link
+        } else {
+            PrimaryLink::NoPrimary
+        }
     }
 
     /// With the reason why a server has given no answer.
-    fn read_standby(&mut self, file: &CopyFile) -> (StandbyReading, Option<String>) {
+    fn read_standby(&mut self, file: &ReplicaFile) -> (StandbyReading, Option<String>) {
         let session = self.standby.session.take();
         let accepts_writes = match self.server.accepts_writes() {
             Ok(accepts_writes) => accepts_writes,
-            Err(why) => return (StandbyReading::Silent, Some(why)),
+            Err(why) => return (StandbyReading::NotResponding, Some(why)),
         };
         if accepts_writes {
-            return (StandbyReading::Unexpected(self.server.configured(&self.replica.settings)), None);
+            return (
+                StandbyReading::UnexpectedPrimary(
+                    self.server.configured_sync_standbys(&self.state_machine.settings),
+                ),
+                None,
+            );
         }
         if self.has_lost_source() {
             return (StandbyReading::LacksWal, None);
         }
-        let Some(running) = self.server.running() else { return (self.read_stopped(file), None) };
-        if running.is_stopping && self.server.only_archives() {
-            let files_left = archive::waiting(&self.server.data).map_or(0, |files| files.len());
-            return (StandbyReading::Archives { files_left }, None);
+        let Some(running) = self.server.running_server() else { return (self.read_stopped(file), None) };
+        if running.is_stopping && self.server.is_only_archiving() {
+            let files_left =
+                archive_gap::unarchived_files(&self.server.data_folder).map_or(0, |files| files.len());
+            return (StandbyReading::OnlyArchiving { files_left }, None);
         }
-        let mut session = match session.map_or_else(|| Session::log_in(&self.server, "palisade"), Ok) {
+        let mut session = match session.map_or_else(|| LocalSession::log_in(&self.server, "palisade"), Ok) {
             Ok(session) => session,
             Err(failure) => return (self.read_silent(&failure, file), Some(failure.into())),
         };
         match self.read_stream(&mut session, running.pid) {
             Ok(stream) => {
                 self.standby.session = Some(session);
-                (StandbyReading::Answers(stream), None)
+                (StandbyReading::Responding(stream), None)
             }
-            Err(why) => (StandbyReading::Silent, Some(why)),
+            Err(why) => (StandbyReading::NotResponding, Some(why)),
         }
     }
 
-    fn read_stopped(&mut self, file: &CopyFile) -> StandbyReading {
+    fn read_stopped(&mut self, file: &ReplicaFile) -> StandbyReading {
         // An administrator may exchange the data of a stopped server.
-        if self.positions.save(&self.replica.positions, Saving::AtOnce) {
-            self.replica.positions = self.positions.read(self.replica.settings.local_host);
+        if self.wal_positions.save(&self.state_machine.positions, SaveUrgency::AtOnce) {
+            self.state_machine.positions = self.wal_positions.read(self.state_machine.settings.local_host);
         }
         let data = self.server.stopped_data();
-        let is_to_start =
-            matches!(&self.replica.role, Role::Standby(standby) if standby.is_to_start(file, &data));
-        StandbyReading::Stopped { data, has_files: is_to_start && self.has_files_for_start() }
+        let is_to_start = matches!(&self.state_machine.role, KeeperRole::Standby(standby) if standby.should_start(file, &data));
+        StandbyReading::Stopped { data, has_files_for_start: is_to_start && self.has_files_for_start() }
     }
 
     /// The server runs, and does not let the keeper in.
-    fn read_silent(&mut self, failure: &Failure, file: &CopyFile) -> StandbyReading {
-        let silence = self.standby.answered.elapsed();
+    fn read_silent(&mut self, failure: &PostgresClientError, file: &ReplicaFile) -> StandbyReading {
+        let silence = self.standby.last_answered_at.elapsed();
         match failure {
-            _ if silence <= LASTS => {}
-            Failure::Refused(why) | Failure::Crowded(why) => {
+            _ if silence <= SHOW_ERROR_AFTER => {}
+            PostgresClientError::Refused(why) | PostgresClientError::TooManyConnections(why) => {
                 self.standby.is_reading_wal = false;
                 self.details.takeover_obstacle = Some("Palisade cannot log in to PostgreSQL".to_owned());
-                self.problems.set(Problem::Login, Some(probe::refusal_in_words(why)));
+                self.problems.set(ReplicaProblemKind::LoginRefused, Some(write_probe::describe_refusal(why)));
             }
-            Failure::Broken(_)
+            PostgresClientError::Broken(_)
                 if silence > HANG_TIMEOUT
-                    && self.server.running().is_some_and(|one| !takes_connections(&one)) =>
+                    && self.server.running_server().is_some_and(|one| !accepts_connections(&one)) =>
             {
-                return StandbyReading::Hangs;
+                return StandbyReading::Hung;
             }
-            Failure::Broken(_) | Failure::NotReady(_) => {
+            PostgresClientError::Broken(_) | PostgresClientError::NotReady(_) => {
                 self.details.activity = self.server.with_last_error("PostgreSQL is starting");
                 // A new replica answers only when it has read the WAL that was written while it was made.
-                let error = self.server.cluster.last_error(&self.server.data);
+                let error = self.server.cluster.last_error(&self.server.data_folder);
                 if file.state == ReplicaState::Partial
                     && error.is_some_and(|one| one.contains("has already been removed"))
                 {
@@ -239,24 +252,26 @@ impl Keeper {
                 }
             }
         }
-        StandbyReading::Silent
+        StandbyReading::NotResponding
     }
 
-    fn read_stream(&mut self, session: &mut Session, pid: Pid) -> Result<Stream, String> {
-        let replay = Reading::of(session)?;
+    fn read_stream(&mut self, session: &mut LocalSession, pid: Pid) -> Result<StreamReading, String> {
+        let replay = ReplayReading::read(session)?;
         let now = Instant::now();
         self.standby.source = None;
-        self.standby.replay.take(replay, now);
-        self.standby.is_reading_wal &= !(replay.is_at_end || replay.is_receiving || replay.hold.is_some());
+        self.standby.replay.record(replay, now);
+        self.standby.is_reading_wal &=
+            !(replay.is_at_wal_end || replay.is_receiving || replay.blocker.is_some());
         self.details.newest_write_ms = session.newest_write_ms()?.or(self.details.newest_write_ms);
         let streamed = replay.timeline.filter(|_| replay.is_receiving);
-        Ok(Stream {
+        Ok(StreamReading {
             pid,
-            system: session.system()?,
+            system_identifier: session.system_identifier()?,
             replay,
-            own_timeline: streamed.map_or_else(|| lineage::newest_timeline(&self.server.data), Ok)?,
+            newest_local_timeline: streamed
+                .map_or_else(|| lineage::newest_timeline(&self.server.data_folder), Ok)?,
             newest_write_ms: self.details.newest_write_ms,
-            idle: self.standby.replay.idle_for(now),
+            replay_idle_for: self.standby.replay.idle_for(now),
             must_restart: self.must_restart(session, pid, replay)?
                 || self.must_restart_for_stall(pid, replay, now),
             // Last, because it is given only once.
@@ -265,78 +280,89 @@ impl Keeper {
     }
 
     /// A standby restarts by itself where a primary would interrupt its clients.
-    fn must_restart(&mut self, session: &mut Session, pid: Pid, replay: Reading) -> Result<bool, String> {
-        let settings = &self.replica.settings;
+    fn must_restart(
+        &mut self,
+        session: &mut LocalSession,
+        pid: Pid,
+        replay: ReplayReading,
+    ) -> Result<bool, String> {
+        let settings = &self.state_machine.settings;
         // Clients could not connect after a takeover, for example. The next start corrects that.
-        if self.standby.checked_as != Some(pid) && !self.server.is_named_in_file() {
-            if session.breaks_a_rule()?
-                || session.value("show cluster_name")? != standby_name(settings.local_host)
+        if self.standby.checked_as != Some(pid) && !self.server.has_legacy_standby_name() {
+            if session.has_forbidden_setting()?
+                || session.query_value("show cluster_name")? != standby_name(settings.local_host)
             {
                 return Ok(true);
             }
             self.standby.checked_as = Some(pid);
         }
         // For a new backup, so that it archives after a takeover.
-        if settings.wal_archive_backup.is_some() && session.lacks_archiver()? {
+        if settings.wal_archive_backup.is_some() && session.needs_restart_to_archive()? {
             return Ok(true);
         }
         // PostgreSQL pauses when the primary has started with higher values than this server has.
-        if replay.hold == Some(Hold::Paused) {
-            for (name, minimum) in self.server.cluster.read_control_data(&self.server.data)?.standby_minimums
+        if replay.blocker == Some(ReplayBlocker::Paused) {
+            for (name, minimum) in
+                self.server.cluster.read_control_data(&self.server.data_folder)?.standby_minimums
             {
-                if session.value(&format!("show {name}"))?.parse().is_ok_and(|value: u32| value < minimum) {
+                if session
+                    .query_value(&format!("show {name}"))?
+                    .parse()
+                    .is_ok_and(|value: u32| value < minimum)
+                {
                     return Ok(true);
                 }
             }
         }
         // The primary may have started with another port.
-        let is_cut_off = self.replica.followed().is_some()
+        let is_cut_off = self.state_machine.followed_host().is_some()
             && !replay.is_receiving
-            && self.standby.replay.idle_for(Instant::now()) > LASTS;
-        Ok(is_cut_off && self.server.read_port())
+            && self.standby.replay.idle_for(Instant::now()) > SHOW_ERROR_AFTER;
+        Ok(is_cut_off && self.server.refresh_port())
     }
 
     /// Watches a standby that answers. If a restart does not help, the next comparison with the primary finds it outdated.
-    fn must_restart_for_stall(&mut self, pid: Pid, replay: Reading, now: Instant) -> bool {
-        if replay.hold.is_some() || self.standby.replay.idle_for(now) < STALL_DELAY {
+    fn must_restart_for_stall(&mut self, pid: Pid, replay: ReplayReading, now: Instant) -> bool {
+        if replay.blocker.is_some() || self.standby.replay.idle_for(now) < STALL_DELAY {
             self.standby.forget_stall();
             return false;
         }
-        let activity = stall::read_activity(&self.server.data, replay.is_at_end);
+        let activity = stall::read_activity(&self.server.data_folder, replay.is_at_wal_end);
         let remedy = self.watch_stall(pid, ReplayPosition::Exact(replay.replayed), activity);
-        if remedy != StallRemedy::Restart || self.link().connected().is_none() {
+        if remedy != StallRemedy::Restart || self.primary_link().connected_primary().is_none() {
             return false;
         }
         eprintln!(
             "the standby is restarted, because it cannot get or apply the WAL after {}",
             replay.replayed
         );
-        self.standby.stall.handle_restart();
+        self.standby.stall_detector.handle_restart();
         true
     }
 
     /// Watches a standby that does not answer yet.
-    fn is_new_replica_stuck(&mut self, file: &CopyFile) -> bool {
+    fn is_new_replica_stuck(&mut self, file: &ReplicaFile) -> bool {
         // SAFE-13: any other replica may have writes that the primary has lost, and it can only be compared once it answers.
         if may_be_ahead(file) {
             return false;
         }
         let Some(pid) = self.server.pid() else { return false };
-        let Some((position, activity)) = stall::read_starting_standby(&self.server.data) else {
+        let Some((position, activity)) = stall::read_starting_standby(&self.server.data_folder) else {
             return false;
         };
         self.watch_stall(pid, position, activity) == StallRemedy::Rebuild
     }
 
-    fn watch_stall(&mut self, pid: Pid, position: ReplayPosition, activity: Activity) -> StallRemedy {
-        let (Link::Connected(primary) | Link::Outdated(primary)) = self.link() else {
+    fn watch_stall(&mut self, pid: Pid, position: ReplayPosition, activity: StandbyActivity) -> StallRemedy {
+        let (PrimaryLink::Connected(primary) | PrimaryLink::NeedsRebuild(primary)) = self.primary_link()
+        else {
             self.standby.forget_stall();
             return StallRemedy::Wait;
         };
         let now = Instant::now();
         let watch = &mut self.standby;
         if let Some(result) = finished(&mut watch.stall_check) {
-            watch.stall.handle_check(result.is_ok());
+            watch.stall_detector.handle_precondition_result(result.is_ok());
             if let Err(cause) = &result
                 && watch.stall_cause.as_ref() != Some(cause)
             {
@@ -344,33 +370,34 @@ impl Keeper {
             }
             watch.stall_cause = result.err();
         }
-        watch.stall.handle_sample(StallSample { server: pid, primary, position, activity }, now);
-        if watch.stall_check.is_none() && watch.stall.poll_check(now) {
+        watch.stall_detector.handle_sample(StallSample { server_pid: pid, primary, position, activity }, now);
+        if watch.stall_check.is_none() && watch.stall_detector.poll_precondition_check(now) {
             let replayed = match position {
                 ReplayPosition::Exact(replayed) => replayed,
                 // A replica that is not consistent yet always lacks some of the primary's WAL.
                 ReplayPosition::Segment(_) => Lsn::default(),
             };
             let server = self.server.clone();
-            let settings = self.replica.settings.clone();
+            let settings = self.state_machine.settings.clone();
             let (sender, result) = channel();
             // The primary may be dead, and a takeover must not wait for it.
             std::thread::spawn(move || {
-                let remote = Remote::new(&server, &settings, primary);
+                let remote = RemoteServer::new(&server, &settings, primary);
                 sender.send(remote.and_then(|mut remote| {
                     stall::check_preconditions(&server, &mut remote, settings.local_host, replayed)
                 }))
             });
             watch.stall_check = Some(result);
         }
-        watch.stall.remedy()
+        watch.stall_detector.remedy()
     }
 
     /// Whether a new replica may never answer, because its primary has ended before the replica had read enough of its WAL, or because its
     /// server has not survived the rewind.
     fn has_lost_source(&mut self) -> bool {
         let now = Instant::now();
-        let (Some((source, next)), Some(primary)) = (&mut self.standby.source, self.replica.followed())
+        let (Some((source, next)), Some(primary)) =
+            (&mut self.standby.source, self.state_machine.followed_host())
         else {
             return false;
         };
@@ -378,10 +405,10 @@ impl Keeper {
             return false;
         }
         *next = now + SOURCE_POLL_INTERVAL;
-        let has_died = source.is_rewound && self.server.pid().is_none();
+        let has_died = source.was_rewound && self.server.pid().is_none();
         has_died
-            || (source.is_replaced(&self.server, &self.replica.settings, primary)
-                && Session::open(&self.server, "palisade").is_err())
+            || (source.has_primary_changed(&self.server, &self.state_machine.settings, primary)
+                && LocalSession::open(&self.server, "palisade").is_err())
     }
 }
 

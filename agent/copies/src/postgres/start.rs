@@ -17,9 +17,9 @@ use palisade_postgres::ControlState;
 use palisade_postgres::files::ServerMarkerFiles;
 use palisade_proto::HostId;
 
-use super::role::{Data, Start};
-use super::server::{Server, standby_name};
-use super::{guard, lineage, relied};
+use super::role::{StartMode, StoppedData};
+use super::server::{LocalServer, standby_name};
+use super::{lineage, required_settings, settings_guard};
 use crate::files::with_path;
 
 /// How often the process of a server that starts is looked for.
@@ -37,29 +37,31 @@ impl OwnershipCheck for ForeignHistories {
     }
 }
 
-impl Server {
+impl LocalServer {
     /// Data that cannot be read counts as that of a standby, whose start shows the fault.
-    pub(super) fn stopped_data(&self) -> Data {
-        if lineage::is_restored(&self.data) {
-            return Data::Restored;
+    pub(super) fn stopped_data(&self) -> StoppedData {
+        if lineage::is_restored(&self.data_folder) {
+            return StoppedData::Restored;
         }
         if self.awaits_recovery() {
-            return Data::Recovery;
+            return StoppedData::PreparedRecovery;
         }
-        if self.data.join("backup_label").exists() {
-            return Data::Backup;
+        if self.data_folder.join("backup_label").exists() {
+            return StoppedData::UnstartedBaseBackup;
         }
-        let Ok(control) = self.cluster.read_control_data(&self.data) else { return Data::Standby };
-        match (control.state, lineage::newest_timeline(&self.data)) {
-            (ControlState::StoppedPrimary, Ok(timeline)) => Data::StoppedPrimary(WalPosition {
+        let Ok(control) = self.cluster.read_control_data(&self.data_folder) else {
+            return StoppedData::Standby;
+        };
+        match (control.state, lineage::newest_timeline(&self.data_folder)) {
+            (ControlState::StoppedPrimary, Ok(timeline)) => StoppedData::StoppedPrimary(WalPosition {
                 system_identifier: control.system_id,
                 timeline,
                 lsn: control.checkpoint.0,
             }),
             (ControlState::StoppedPrimary | ControlState::Primary | ControlState::CrashRecovery, _) => {
-                Data::CrashedPrimary
+                StoppedData::CrashedPrimary
             }
-            (ControlState::Standby, _) => Data::Standby,
+            (ControlState::Standby, _) => StoppedData::Standby,
         }
     }
 
@@ -67,7 +69,7 @@ impl Server {
     pub(super) fn awaits_recovery(&self) -> bool {
         // With a fault in the files, no server starts in either case.
         let is_set = |name: &str| self.cluster.read_setting(name).is_ok_and(|value| !value.is_empty());
-        match (self.recovery_signal().exists(), self.data.join("backup_label").exists()) {
+        match (self.recovery_signal_path().exists(), self.data_folder.join("backup_label").exists()) {
             (true, is_backup) => {
                 is_backup || self.cluster.read_setting("restore_command") != Ok(String::new())
             }
@@ -78,11 +80,11 @@ impl Server {
 
     /// Removes a `recovery.signal` that asks for no recovery. PostgreSQL keeps it if `standby.signal` exists too, and then fails to start
     /// as a primary.
-    pub(super) fn remove_idle_signal(&self) -> Result<(), String> {
-        let path = self.recovery_signal();
+    pub(super) fn remove_stale_recovery_signal(&self) -> Result<(), String> {
+        let path = self.recovery_signal_path();
         // No server starts while it is not known whether the data is a backup.
-        file::exists(&self.data.join("backup_label"))?;
-        if !file::exists(&path)? || (self.awaits_recovery() && !lineage::is_restored(&self.data)) {
+        file::exists(&self.data_folder.join("backup_label"))?;
+        if !file::exists(&path)? || (self.awaits_recovery() && !lineage::is_restored(&self.data_folder)) {
             return Ok(());
         }
         eprintln!("{} is removed, because no recovery from an archive is set up", path.display());
@@ -93,9 +95,12 @@ impl Server {
     /// timeline, and either fail or leave out its own later WAL. A standby fetches a history again if it needs it.
     fn remove_foreign_histories(&self) -> Result<(), String> {
         // Data whose WAL cannot be read does not start, and the start says why.
-        let foreign = ForeignHistories(lineage::foreign_histories(&self.data).unwrap_or_default());
+        let foreign = ForeignHistories(lineage::foreign_history_files(&self.data_folder).unwrap_or_default());
         // A base backup gets its WAL only during its recovery.
-        if foreign.0.is_empty() || file::exists(&self.data.join("backup_label"))? || self.awaits_recovery() {
+        if foreign.0.is_empty()
+            || file::exists(&self.data_folder.join("backup_label"))?
+            || self.awaits_recovery()
+        {
             return Ok(());
         }
         for path in &foreign.0 {
@@ -105,49 +110,53 @@ impl Server {
         Ok(())
     }
 
-    pub(super) fn recovery_signal(&self) -> PathBuf {
-        self.data.join("recovery.signal")
+    pub(super) fn recovery_signal_path(&self) -> PathBuf {
+        self.data_folder.join("recovery.signal")
     }
 
     /// Returns when the process of the server exists. Its settings must not let commits end.
-    pub(super) fn start(&self, how: Start, me: HostId) -> Result<(), String> {
+    pub(super) fn start(&self, how: StartMode, me: HostId) -> Result<(), String> {
         let _unchanged = self.lock()?;
         self.remove_foreign_histories()?;
-        self.remove_idle_signal()?;
-        guard::forget_copied_settings(self)?;
+        self.remove_stale_recovery_signal()?;
+        settings_guard::remove_copied_settings(self)?;
         // The command line wins in any case.
-        drop(guard::switch_name(self, false));
+        drop(settings_guard::set_cluster_name_enabled(self, false));
         let mut settings = vec![format!("cluster_name={}", standby_name(me))];
-        let fixed = relied::FIXED.iter().map(|(name, value)| format!("{name}={value}"));
-        if how != Start::HandedOver {
+        let fixed =
+            required_settings::COMMAND_LINE_SETTINGS.iter().map(|(name, value)| format!("{name}={value}"));
+        if how != StartMode::StandbyAfterSwitchover {
             settings.extend(self.corrections());
         }
         // Only a start as a primary keeps the rows of unlogged tables, and can lower a setting such as `max_connections`. The data may
         // have been exchanged before the lock. SAFE-13: no commit may end before the keeper has looked at the server.
-        let resumes = how == Start::Resume
-            && matches!(self.stopped_data(), Data::StoppedPrimary(_))
-            && self.holds_commits_back()?;
-        if how == Start::Recovery {
-            if !self.holds_commits_back()? {
+        let resumes = how == StartMode::ResumePrimary
+            && matches!(self.stopped_data(), StoppedData::StoppedPrimary(_))
+            && self.would_block_commits()?;
+        if how == StartMode::ArchiveRecovery {
+            if !self.would_block_commits()? {
                 return Err(
                     "a file overrides Palisade's `synchronous_standby_names`. Remove that line".to_owned()
                 );
             }
             // The administrator's file may belong to root, which PostgreSQL accepts.
-            if !self.recovery_signal().exists() {
-                File::create_new(self.recovery_signal()).map_err(with_path(&self.recovery_signal()))?;
+            if !self.recovery_signal_path().exists() {
+                File::create_new(self.recovery_signal_path())
+                    .map_err(with_path(&self.recovery_signal_path()))?;
             }
             // The start of the workload is the order to accept writes at the target.
             settings.push("recovery_target_action=promote".to_owned());
         } else {
             settings.extend(fixed);
         }
-        if resumes || how == Start::Recovery {
-            ServerMarkerFiles.remove(&self.standby_signal()).map_err(with_path(&self.standby_signal()))?;
+        if resumes || how == StartMode::ArchiveRecovery {
+            ServerMarkerFiles
+                .remove(&self.standby_signal_path())
+                .map_err(with_path(&self.standby_signal_path()))?;
         } else {
             self.make_standby()?;
         }
-        if !resumes && how != Start::HandedOver {
+        if !resumes && how != StartMode::StandbyAfterSwitchover {
             settings.extend(self.minimums()?);
         }
         self.launch(&settings)
@@ -156,9 +165,14 @@ impl Server {
     /// The settings on which the replicas rely, and which the files have lost.
     fn corrections(&self) -> impl Iterator<Item = String> {
         let is_broken = |(name, _): &(&str, &str)| {
-            self.cluster.read_setting(name).is_ok_and(|value| relied::forbids(name, &value))
+            self.cluster
+                .read_setting(name)
+                .is_ok_and(|value| required_settings::is_forbidden_setting(name, &value))
         };
-        relied::AT_START.into_iter().filter(is_broken).map(|(name, value)| format!("{name}={value}"))
+        required_settings::STARTUP_SETTINGS
+            .into_iter()
+            .filter(is_broken)
+            .map(|(name, value)| format!("{name}={value}"))
     }
 
     /// The settings that must be as high as on the primary that wrote the data, and are lower.
@@ -167,7 +181,7 @@ impl Server {
         // The start shows why the control file cannot be read.
         for (name, minimum) in self
             .cluster
-            .read_control_data(&self.data)
+            .read_control_data(&self.data_folder)
             .map(|control| control.standby_minimums)
             .unwrap_or_default()
         {
@@ -180,8 +194,8 @@ impl Server {
 
     /// `palisade restore` locks this folder while it exchanges the data.
     fn lock(&self) -> Result<File, String> {
-        let folder = File::open(&self.config).map_err(with_path(&self.config))?;
-        folder.lock_shared().map_err(with_path(&self.config))?;
+        let folder = File::open(&self.config_folder).map_err(with_path(&self.config_folder))?;
+        folder.lock_shared().map_err(with_path(&self.config_folder))?;
         Ok(folder)
     }
 
@@ -198,7 +212,7 @@ impl Server {
                 Err(RecvTimeoutError::Disconnected) => return Err("pg_ctlcluster has crashed".to_owned()),
                 Ok(Ok(_)) => break,
                 Ok(Err(why)) => {
-                    return Err(self.cluster.last_error(&self.data).unwrap_or_else(|| why.into()));
+                    return Err(self.cluster.last_error(&self.data_folder).unwrap_or_else(|| why.into()));
                 }
             }
         }

@@ -11,38 +11,40 @@ use palisade_postgres::files::{LOST_WRITES_MARKER, YIELD_RECOVERY_MARKER};
 use palisade_proto::HostId;
 
 use super::primary::PrimaryWatch;
-use super::problems::Problems;
-use super::reinitialise::{self, Old};
-use super::remote::Remote;
-use super::role::{Refusal, Role, Start, Step};
-use super::session::Session;
-use super::settings::WaitsFor;
+use super::problems::ReplicaProblems;
+use super::reinitialise::{self, OldDataPolicy};
+use super::remote::RemoteServer;
+use super::role::{KeeperRole, KeeperStep, PromotionError, StartMode};
+use super::session::LocalSession;
+use super::settings::SyncStandbys;
 use super::stall::StallRemedy;
 use super::standby::StandbyWatch;
-use super::upkeep::Instance;
-use super::{Keeper, archive, lineage, replay, slots};
+use super::upkeep::LocalCluster;
+use super::{PostgresKeeper, archive_gap, lineage, replay, slots};
+use crate::agent_link::AgentLink;
 use crate::files::{with_path, write_if_changed};
-use crate::link::Agent;
 
-impl Keeper {
-    pub(super) fn run(&mut self, steps: Vec<Step>, agent: &Agent) -> Result<(), String> {
+impl PostgresKeeper {
+    pub(super) fn run_steps(&mut self, steps: Vec<KeeperStep>, agent: &AgentLink) -> Result<(), String> {
         self.watch_role();
         for step in steps {
-            self.take_step(&step, agent).inspect_err(|_| self.replica.take_failure(&step, Instant::now()))?;
+            self.take_step(&step, agent)
+                .inspect_err(|_| self.state_machine.handle_failed_step(&step, Instant::now()))?;
         }
         Ok(())
     }
 
     /// Opens or closes what only a primary needs.
     pub(super) fn watch_role(&mut self) {
-        let is_primary = matches!(self.replica.role, Role::Primary(_));
+        let is_primary = matches!(self.state_machine.role, KeeperRole::Primary(_));
         if is_primary == self.primary.is_some() {
             return;
         }
-        let StandbyWatch { session, guard, .. } = std::mem::replace(&mut self.standby, StandbyWatch::new());
+        let StandbyWatch { session, settings_guard: guard, .. } =
+            std::mem::replace(&mut self.standby, StandbyWatch::new());
         self.primary =
-            is_primary.then(|| PrimaryWatch::new(&self.server, &self.replica.settings, session, guard));
-        self.problems = Problems::default();
+            is_primary.then(|| PrimaryWatch::new(&self.server, &self.state_machine.settings, session, guard));
+        self.problems = ReplicaProblems::default();
         self.details.bytes_behind_by_host.clear();
         if is_primary {
             let kept_aside = std::mem::take(&mut self.details.set_aside_folders);
@@ -54,164 +56,175 @@ impl Keeper {
         }
     }
 
-    fn take_step(&mut self, step: &Step, agent: &Agent) -> Result<(), String> {
+    fn take_step(&mut self, step: &KeeperStep, agent: &AgentLink) -> Result<(), String> {
         match step {
-            Step::Report(report) => agent.report(report.clone()),
-            Step::ReportEnd => agent.tell(&ReplicaKeeperMessage::StoppedUnexpectedly),
-            Step::Write(file) => self.write_file(file)?,
-            Step::SavePositions(saving) => drop(self.positions.save(&self.replica.positions, *saving)),
-            Step::Configure { primary, waits_for } => {
-                self.server.configure(&self.replica.settings, *primary, waits_for)?;
-                self.primary.iter_mut().for_each(PrimaryWatch::note_new_settings);
+            KeeperStep::Report(report) => agent.report(report.clone()),
+            KeeperStep::ReportWritesEnded => agent.send(&ReplicaKeeperMessage::StoppedUnexpectedly),
+            KeeperStep::WriteReplicaFile(file) => self.write_replica_file(file)?,
+            KeeperStep::SavePositions(saving) => {
+                drop(self.wal_positions.save(&self.state_machine.positions, *saving))
             }
-            Step::Start { how, primary } => {
+            KeeperStep::Configure { primary, sync_standbys: waits_for } => {
+                self.server.configure(&self.state_machine.settings, *primary, waits_for)?;
+                self.primary.iter_mut().for_each(PrimaryWatch::record_new_settings);
+            }
+            KeeperStep::Start { mode: how, primary } => {
                 let started = self.start(*how, *primary);
                 self.standby.start_error = started.clone().err();
                 // A promotion tries again, and its refusal has the error.
-                if !matches!(self.replica.role, Role::Promoting(_)) {
+                if !matches!(self.state_machine.role, KeeperRole::Promoting(_)) {
                     started?;
                 }
             }
-            Step::Stop => {
+            KeeperStep::Stop => {
                 self.standby.session = None;
                 self.server.stop()?;
             }
-            Step::StopPrimary => {
+            KeeperStep::StopPrimary => {
                 self.server.stop_primary(true)?;
-                slots::forget_own(&Instance::of(&self.server));
+                slots::remove_managed(&LocalCluster::from_server(&self.server));
             }
-            Step::EndArchiver => self.server.end_archiver(),
-            Step::Kill(why) if self.primary.is_some() => self.kill_primary(why),
-            Step::Kill(why) => {
+            KeeperStep::StopArchiver => self.server.stop_archiver(),
+            KeeperStep::Kill(why) if self.primary.is_some() => self.kill_primary(why),
+            KeeperStep::Kill(why) => {
                 eprintln!("PostgreSQL was killed, and starts again: {why}");
                 self.server.kill();
             }
-            Step::Compare { primary, end } => self.begin_to_compare(*primary, *end),
+            KeeperStep::CompareWithPrimary { primary, wal_end: end } => self.begin_to_compare(*primary, *end),
             // The standby matters more.
-            Step::NoteUnarchived => archive::note_gap(&self.server).unwrap_or_else(|why| eprintln!("{why}")),
-            Step::Rebuild { from, old, has_lost_writes } => self.begin_rebuild(*from, *old, *has_lost_writes),
-            Step::MarkGivingWay(true) => {
-                let mark = self.server.config.join(YIELD_RECOVERY_MARKER);
+            KeeperStep::RecordArchiveGap => {
+                archive_gap::record_gap(&self.server).unwrap_or_else(|why| eprintln!("{why}"))
+            }
+            KeeperStep::Rebuild { source_host: from, old_data: old, has_lost_writes } => {
+                self.begin_rebuild(*from, *old, *has_lost_writes)
+            }
+            KeeperStep::SetYieldRecoveryMarker(true) => {
+                let mark = self.server.config_folder.join(YIELD_RECOVERY_MARKER);
                 fs::write(&mark, "").map_err(with_path(&mark))?;
             }
             // A mark that stays costs one more attempt.
-            Step::MarkGivingWay(false) => drop(self.server.remove_generated(YIELD_RECOVERY_MARKER)),
-            Step::ResumeReplay => drop(self.session()?.rows("select pg_wal_replay_resume()")?),
-            Step::EndQueriesThatHoldReplay => replay::end_queries_that_hold_it(self.session()?)?,
-            Step::EndSlotCopies => slots::end_copying(&Instance::of(&self.server)),
-            Step::Promote => {
-                drop(self.session()?.rows("select pg_promote(false) where pg_is_in_recovery()")?)
+            KeeperStep::SetYieldRecoveryMarker(false) => {
+                drop(self.server.remove_generated_file(YIELD_RECOVERY_MARKER))
             }
-            Step::PromoteWithoutLogin(hosts) => self.promote_by_signal(hosts)?,
-            Step::Refuse(why) => return Err(self.refusal_in_words(why)),
-            Step::BeginGate(hosts) => {
+            KeeperStep::ResumeReplay => drop(self.session()?.query_rows("select pg_wal_replay_resume()")?),
+            KeeperStep::TerminateBlockingQueries => replay::terminate_blocking_queries(self.session()?)?,
+            KeeperStep::StopSlotSync => slots::stop_slot_sync(&LocalCluster::from_server(&self.server)),
+            KeeperStep::Promote => {
+                drop(self.session()?.query_rows("select pg_promote(false) where pg_is_in_recovery()")?)
+            }
+            KeeperStep::PromoteWithoutLogin(hosts) => self.promote_by_signal(hosts)?,
+            KeeperStep::FailPromotion(why) => return Err(self.refusal_in_words(why)),
+            KeeperStep::BeginSyncGate(hosts) => {
                 let primary = self.primary.as_mut().ok_or("PostgreSQL is not the primary")?;
-                primary.begin_gate(&self.server, &self.replica.settings, hosts)?;
+                primary.begin_sync_gate(&self.server, &self.state_machine.settings, hosts)?;
             }
-            Step::EndSender(pid) => self.server.end_sender(Pid::from_raw(*pid)),
-            Step::EndNamesake(sender) => {
-                self.primary.iter_mut().for_each(|primary| primary.note_namesake(sender));
-                self.server.end_sender(Pid::from_raw(sender.pid));
+            KeeperStep::TerminateSender(pid) => self.server.terminate_sender(Pid::from_raw(*pid)),
+            KeeperStep::TerminateImpostorSender(sender) => {
+                self.primary.iter_mut().for_each(|primary| primary.record_name_collision(sender));
+                self.server.terminate_sender(Pid::from_raw(sender.pid));
             }
         }
         Ok(())
     }
 
-    pub(super) fn session(&mut self) -> Result<&mut Session, String> {
+    pub(super) fn session(&mut self) -> Result<&mut LocalSession, String> {
         self.standby.session.as_mut().ok_or_else(|| "Palisade has no session on PostgreSQL".to_owned())
     }
 
     /// If its disk hangs, the keeper's loop waits for the disk next.
     pub(super) fn kill_primary(&mut self, why: &str) {
-        let sync_set = self.file().ok().map(|file| file.sync_set);
+        let sync_set = self.read_replica_file().ok().map(|file| file.sync_set);
         self.hung_disk = self.server.kill_hung(sync_set);
         eprintln!("PostgreSQL was killed, and the agent starts it again: {why}");
         if self.hung_disk.is_some() {
-            self.replica.lose_disk(Instant::now());
+            self.state_machine.handle_hung_disk(Instant::now());
             self.watch_role();
         }
     }
 
-    fn start(&mut self, how: Start, primary: Option<HostId>) -> Result<(), String> {
-        self.server.end_orphans()?;
-        if how == Start::HandedOver {
+    fn start(&mut self, how: StartMode, primary: Option<HostId>) -> Result<(), String> {
+        self.server.clean_up_orphans()?;
+        if how == StartMode::StandbyAfterSwitchover {
             // Its archiver may have outlasted the stop.
-            slots::forget_own(&Instance::of(&self.server));
+            slots::remove_managed(&LocalCluster::from_server(&self.server));
         }
-        self.server.read_port();
-        self.server.configure(&self.replica.settings, primary, &WaitsFor::NotPromoted)?;
-        self.server.start(how, self.replica.settings.local_host)
+        self.server.refresh_port();
+        self.server.configure(&self.state_machine.settings, primary, &SyncStandbys::NotPromoted)?;
+        self.server.start(how, self.state_machine.settings.local_host)
     }
 
     /// On a thread, because the primary may be dead, and a takeover must not wait.
     fn begin_to_compare(&mut self, primary: HostId, end: palisade_postgres::Lsn) {
-        let (server, settings) = (self.server.clone(), self.replica.settings.clone());
-        let positions = self.replica.positions.clone();
-        let is_stuck = self.standby.stall.remedy() == StallRemedy::Rebuild;
+        let (server, settings) = (self.server.clone(), self.state_machine.settings.clone());
+        let positions = self.state_machine.positions.clone();
+        let is_stuck = self.standby.stall_detector.remedy() == StallRemedy::Rebuild;
         let (sender, answer) = channel();
         std::thread::spawn(move || {
-            let remote = Remote::new(&server, &settings, primary);
-            sender.send(
-                remote
-                    .and_then(|mut remote| lineage::examine(&server, &mut remote, end, &positions, is_stuck)),
-            )
+            let remote = RemoteServer::new(&server, &settings, primary);
+            sender.send(remote.and_then(|mut remote| {
+                lineage::compare_with_primary(&server, &mut remote, end, &positions, is_stuck)
+            }))
         });
-        self.standby.lineage = Some(answer);
+        self.standby.pending_lineage = Some(answer);
     }
 
     /// On a thread, because a copy of all data takes hours.
-    fn begin_rebuild(&mut self, from: HostId, old: Old, has_lost_writes: bool) {
-        let (server, settings) = (self.server.clone(), self.replica.settings.clone());
+    fn begin_rebuild(&mut self, from: HostId, old: OldDataPolicy, has_lost_writes: bool) {
+        let (server, settings) = (self.server.clone(), self.state_machine.settings.clone());
         let (sender, done) = channel();
         self.upkeep = None;
-        self.remembered = None;
+        self.cached_replica_file = None;
         if has_lost_writes {
             // The old data is kept in any case.
-            write_if_changed(&self.server.config.join(LOST_WRITES_MARKER), "", 0o600)
+            write_if_changed(&self.server.config_folder.join(LOST_WRITES_MARKER), "", 0o600)
                 .unwrap_or_else(|why| eprintln!("{why}"));
         }
-        self.standby = StandbyWatch { rebuild: Some(done), ..StandbyWatch::new() };
+        self.standby = StandbyWatch { pending_rebuild: Some(done), ..StandbyWatch::new() };
         std::thread::spawn(move || {
             drop(sender.send(reinitialise::reinitialise(&server, &settings, from, old)))
         });
-        self.details.activity = format!("is being rebuilt from {}", self.name(from));
+        self.details.activity = format!("is being rebuilt from {}", self.host_name(from));
         self.details.takeover_obstacle = Some("the replica is being rebuilt".to_owned());
         self.details.max_takeover_ms = None;
         self.details.replay_behind_bytes = None;
     }
 
     fn promote_by_signal(&self, hosts: &[HostId]) -> Result<(), String> {
-        let wanted = WaitsFor::Hosts(hosts.to_vec()).names(&self.replica.settings);
+        let wanted = SyncStandbys::Hosts(hosts.to_vec()).setting_value(&self.state_machine.settings);
         if self.server.cluster.read_setting("synchronous_standby_names")? != wanted {
             return Err("Palisade cannot log in to PostgreSQL, and a file overrides its `synchronous_standby_names`. Remove that line".to_owned());
         }
         if !self.server.accepts_writes()? {
             let mut promote = self.server.program("pg_ctl");
-            promote.args(["promote", "--no-wait", "--pgdata"]).arg(&self.server.data);
+            promote.args(["promote", "--no-wait", "--pgdata"]).arg(&self.server.data_folder);
             program::stdout(&mut promote, TimeLimit::QUICK_QUERY)?;
         }
         Ok(())
     }
 
-    fn refusal_in_words(&self, why: &Refusal) -> String {
+    fn refusal_in_words(&self, why: &PromotionError) -> String {
         match why {
-            Refusal::NoOrder => "the agent has not said which replicas must have each write".to_owned(),
-            Refusal::IsBeingRebuilt => "the replica is being rebuilt".to_owned(),
-            Refusal::FullDisk(why) | Refusal::OtherCollation(why) => why.clone(),
-            Refusal::RolledBack(host) => {
+            PromotionError::NoOrder => {
+                "the agent has not said which replicas must have each write".to_owned()
+            }
+            PromotionError::IsBeingRebuilt => "the replica is being rebuilt".to_owned(),
+            PromotionError::FullDisk(why) | PromotionError::CollationMismatch(why) => why.clone(),
+            PromotionError::RolledBack(host) => {
                 format!("this replica lacks writes that {host} has, as after a restore from a snapshot")
             }
-            Refusal::DoesNotStart => self.why_no_start(),
-            Refusal::RecoversSlowly => {
+            PromotionError::StartFailed => self.describe_start_failure(),
+            PromotionError::RecoveryTooSlow => {
                 "PostgreSQL needs longer to recover from its crash than another host needs to take over"
                     .to_owned()
             }
-            Refusal::Overridden => self.standby.guard.problem().unwrap_or_default(),
-            Refusal::TakesTooLong => self.server.with_last_error("PostgreSQL does not end its promotion"),
+            PromotionError::SyncSettingOverridden => {
+                self.standby.settings_guard.problem().unwrap_or_default()
+            }
+            PromotionError::TimedOut => self.server.with_last_error("PostgreSQL does not end its promotion"),
         }
     }
 
-    pub(super) fn why_no_start(&self) -> String {
+    pub(super) fn describe_start_failure(&self) -> String {
         let state = "PostgreSQL does not start";
         let error = self.standby.start_error.as_ref();
         error.map_or_else(|| self.server.with_last_error(state), |why| format!("{state}: {why}"))

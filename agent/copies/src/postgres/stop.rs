@@ -9,9 +9,9 @@ use nix::unistd::Pid;
 use palisade_os::wait;
 use palisade_postgres::{ControlState, PostmasterState, RunningServer};
 
-use self::stalled_senders::{SenderProgress, StallDetector};
-use super::archive;
-use super::server::{ROLE, Server};
+use self::stalled_senders::{SenderProgress, SenderStallDetector};
+use super::archive_gap;
+use super::server::{LocalServer, REPLICATION_ROLE};
 
 /// How often the process of a server that stops is looked for, and how often its other processes are.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -29,7 +29,7 @@ const OWN_ARCHIVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// No other server makes up for an administrator's archiver.
 const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Server {
+impl LocalServer {
     /// Begins a fast shutdown (PostgreSQL's manual, "Shutting Down the Server").
     pub(super) fn begin_stop(&self) -> Result<Option<Pid>, String> {
         let pid = self.postmaster()?.pid();
@@ -41,7 +41,7 @@ impl Server {
         self.shut_down(false)
     }
 
-    /// As [`Server::stop`]. If an administrator starts the server by hand afterwards, it is a standby. With `leaves_archiver`, this returns as
+    /// As [`LocalServer::stop`]. If an administrator starts the server by hand afterwards, it is a standby. With `leaves_archiver`, this returns as
     /// soon as only an administrator's archiver is left, because the server can write no more then.
     pub(super) fn stop_primary(&self, leaves_archiver: bool) -> Result<(), String> {
         // A server whose role is unknown must also come back as a standby.
@@ -55,7 +55,7 @@ impl Server {
     }
 
     /// The last checkpoint is written, so this immediate shutdown needs no recovery.
-    pub(super) fn end_archiver(&self) {
+    pub(super) fn stop_archiver(&self) {
         // It may have ended by itself.
         let _ = self.pid().map(|pid| kill(pid, Signal::SIGQUIT));
     }
@@ -63,10 +63,10 @@ impl Server {
     fn shut_down(&self, leaves_archiver: bool) -> Result<(), String> {
         let Some(pid) = self.begin_stop()? else { return self.kill_orphans() };
         let begun = Instant::now();
-        let patience = if self.has_own_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
+        let patience = if self.uses_palisade_archive() { OWN_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
         let mut next_look = begun + OTHERS_INTERVAL;
         let mut only_archives_since = None;
-        let mut stalls = StallDetector::default();
+        let mut stalls = SenderStallDetector::default();
         while self.postmaster()? != PostmasterState::Absent {
             let now = Instant::now();
             if now > begun + STOP_TIMEOUT {
@@ -77,17 +77,17 @@ impl Server {
                 if now > begun + SUBSCRIBERS_TIMEOUT {
                     self.end_blocking_senders(&mut stalls);
                 }
-                if self.only_archives() {
-                    if leaves_archiver && !self.has_own_archive() {
+                if self.is_only_archiving() {
+                    if leaves_archiver && !self.uses_palisade_archive() {
                         return Ok(());
                     }
                     if now > *only_archives_since.get_or_insert(now) + patience {
-                        self.end_archiver();
+                        self.stop_archiver();
                     }
                 }
                 // The replicas that count have each acknowledged commit already.
                 if now > begun + SESSIONS_TIMEOUT
-                    && RunningServer::process_titles(&self.data).any(|(_, title)| is_session(&title))
+                    && RunningServer::process_titles(&self.data_folder).any(|(_, title)| is_session(&title))
                 {
                     let _ = kill(pid, Signal::SIGQUIT);
                 }
@@ -99,11 +99,13 @@ impl Server {
 
     /// SAFE-1: the children of a killed server can outlive it. `postgres --single` has no checkpointer, and is left alone.
     fn kill_orphans(&self) -> Result<(), String> {
-        if !RunningServer::process_titles(&self.data).any(|(_, title)| title.contains(": checkpointer")) {
+        if !RunningServer::process_titles(&self.data_folder)
+            .any(|(_, title)| title.contains(": checkpointer"))
+        {
             return Ok(());
         }
         let begun = Instant::now();
-        while RunningServer::processes(&self.data).next().is_some() {
+        while RunningServer::processes(&self.data_folder).next().is_some() {
             if begun.elapsed() > STOP_TIMEOUT {
                 return Err(self.with_last_error("PostgreSQL does not stop"));
             }
@@ -114,18 +116,18 @@ impl Server {
     }
 
     /// Whether a server that stops has written its last checkpoint, and has sent it to its standbys.
-    pub(super) fn only_archives(&self) -> bool {
-        archive::waiting(&self.data).is_ok_and(|files| !files.is_empty())
-            && !RunningServer::process_titles(&self.data).any(|(_, title)| is_sender(&title))
-            && self.state() == Some(ControlState::StoppedPrimary)
+    pub(super) fn is_only_archiving(&self) -> bool {
+        archive_gap::unarchived_files(&self.data_folder).is_ok_and(|files| !files.is_empty())
+            && !RunningServer::process_titles(&self.data_folder).any(|(_, title)| is_sender(&title))
+            && self.control_state() == Some(ControlState::StoppedPrimary)
     }
 
     /// Terminates the senders of all clients that are not replicas, and those of replicas that make no progress.
     ///
     /// SAFE-13: a replica that is in sync already has every commit that waited for it, so it loses none of them with its connection.
-    fn end_blocking_senders(&self, stalls: &mut StallDetector) {
+    fn end_blocking_senders(&self, stalls: &mut SenderStallDetector) {
         let mut replica_senders = Vec::new();
-        for (pid, title) in RunningServer::process_titles(&self.data) {
+        for (pid, title) in RunningServer::process_titles(&self.data_folder) {
             if is_replica_sender(&title) {
                 replica_senders.push((pid, title));
             } else if is_sender(&title) {
@@ -137,13 +139,13 @@ impl Server {
             return;
         }
         let is_wal_complete =
-            matches!(self.state(), Some(ControlState::StoppedPrimary | ControlState::Standby));
+            matches!(self.control_state(), Some(ControlState::StoppedPrimary | ControlState::Standby));
         for (pid, title) in replica_senders {
             let queued_bytes = stalled_senders::queued_bytes(pid);
-            let progress = SenderProgress { title: title.clone(), queued_bytes, is_wal_complete };
+            let progress = SenderProgress { process_title: title.clone(), queued_bytes, is_wal_complete };
             if stalls.observe(pid, progress, Instant::now()) {
                 eprintln!("PostgreSQL stops without waiting for a standby that makes no progress ({title})");
-                self.end_sender(pid);
+                self.terminate_sender(pid);
             }
         }
     }
@@ -152,15 +154,15 @@ impl Server {
     ///
     /// After SIGTERM, a sender tries to send an error message to its client, and blocks if its socket is full. Another SIGTERM interrupts
     /// that write, so the signal is repeated until the process has exited.
-    pub(super) fn end_sender(&self, sender: Pid) {
-        if RunningServer::processes(&self.data).any(|pid| pid == sender) {
+    pub(super) fn terminate_sender(&self, sender: Pid) {
+        if RunningServer::processes(&self.data_folder).any(|pid| pid == sender) {
             wait::until_true(SENDER_EXIT_TIMEOUT, POLL_INTERVAL, || kill(sender, Signal::SIGTERM).is_err());
         }
     }
 }
 
 fn is_replica_sender(title: &str) -> bool {
-    title.contains(&format!(": walsender {ROLE} ")) && !title.contains("sending backup")
+    title.contains(&format!(": walsender {REPLICATION_ROLE} ")) && !title.contains("sending backup")
 }
 
 fn is_sender(title: &str) -> bool {

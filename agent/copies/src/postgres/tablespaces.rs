@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_postgres::{DataFolders, PgCluster};
 
-use super::old_copy::{NEW, move_file};
+use super::old_replica::{STAGING_FOLDER, move_file};
 use crate::files::{sync_folder, with_path};
 
-pub(super) const LINKS: &str = "pg_tblspc";
+pub(super) const LINK_FOLDER: &str = "pg_tblspc";
 
 /// The locations of the primary's tablespaces, by their numbers.
 pub(super) struct Tablespaces(BTreeMap<String, PathBuf>);
@@ -51,20 +51,20 @@ impl Tablespaces {
     }
 
     /// For `pg_basebackup`.
-    pub(super) fn options(&self) -> impl Iterator<Item = String> {
+    pub(super) fn basebackup_options(&self) -> impl Iterator<Item = String> {
         let escaped = self.locations().map(|location| location.display().to_string().replace('=', "\\="));
-        escaped.map(|location| format!("--tablespace-mapping={location}={location}/{NEW}"))
+        escaped.map(|location| format!("--tablespace-mapping={location}={location}/{STAGING_FOLDER}"))
     }
 
     /// Has the links of a `new` data directory lead to the locations themselves.
-    pub(super) fn link(&self, new: &Path) -> Result<(), String> {
+    pub(super) fn create_links(&self, new: &Path) -> Result<(), String> {
         self.0.iter().try_for_each(|(oid, location)| relink(new, oid, location))
     }
 
     /// Puts the new files in their locations.
     pub(super) fn move_in(&self, cluster: &PgCluster) -> Result<(), String> {
         for location in self.locations() {
-            for folder in cluster.tablespace_folders(&location.join(NEW))? {
+            for folder in cluster.tablespace_folders(&location.join(STAGING_FOLDER))? {
                 move_file(&folder, &location.join(folder.file_name().unwrap_or_default()))?;
             }
             sync_folder(location)?;
@@ -74,7 +74,7 @@ impl Tablespaces {
 }
 
 pub(super) fn relink(data: &Path, oid: &str, target: &Path) -> Result<(), String> {
-    let links = data.join(LINKS);
+    let links = data.join(LINK_FOLDER);
     let link = links.join(oid);
     DatalessFile.remove(&link).map_err(with_path(&link))?;
     fs::create_dir_all(&links).and_then(|()| symlink(target, &link)).map_err(with_path(&link))?;

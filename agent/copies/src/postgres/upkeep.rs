@@ -18,9 +18,9 @@ use palisade_os::sync::lock;
 use palisade_postgres::{PgCluster, RunningServer};
 use palisade_proto::HostId;
 
-pub(super) use connection::Connection;
+pub(super) use connection::LazyConnection;
 
-use super::server::Server;
+use super::server::LocalServer;
 
 /// The pause between two rounds of the thread.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,20 +35,20 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The cluster on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Instance {
+pub(super) struct LocalCluster {
     pub(super) cluster: PgCluster,
-    pub(super) data: PathBuf,
+    pub(super) data_folder: PathBuf,
     /// The port of the servers on all hosts.
     pub(super) port: u16,
 }
 
-impl Instance {
-    pub(super) fn of(server: &Server) -> Self {
-        Self { cluster: server.cluster.clone(), data: server.data.clone(), port: server.port }
+impl LocalCluster {
+    pub(super) fn from_server(server: &LocalServer) -> Self {
+        Self { cluster: server.cluster.clone(), data_folder: server.data_folder.clone(), port: server.port }
     }
 
     pub(super) fn running(&self) -> Option<RunningServer> {
-        RunningServer::from_data_dir(&self.data)
+        RunningServer::from_data_dir(&self.data_folder)
     }
 
     /// Has a running server read its files.
@@ -62,7 +62,7 @@ impl Instance {
 
 /// What the thread works for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
+enum UpkeepRole {
     Primary,
     /// A standby of this host. Its own server may be stopped.
     Standby(HostId),
@@ -72,42 +72,42 @@ enum Role {
 
 /// What an operator is to be told.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Findings {
+pub(super) struct UpkeepFindings {
     pub(super) problems: Vec<String>,
     pub(super) notes: Vec<String>,
-    pub(super) cannot_take_over: Option<String>,
+    pub(super) takeover_obstacle: Option<String>,
 }
 
-impl Findings {
-    pub(super) fn add_to(self, mut details: ReplicaDetails) -> ReplicaDetails {
+impl UpkeepFindings {
+    pub(super) fn add_to_details(self, mut details: ReplicaDetails) -> ReplicaDetails {
         let problems: Vec<String> = details.problem.into_iter().chain(self.problems).collect();
         details.problem = (!problems.is_empty()).then(|| problems.join(". Also, "));
         details.notes.extend(self.notes);
-        details.takeover_obstacle = details.takeover_obstacle.or(self.cannot_take_over);
+        details.takeover_obstacle = details.takeover_obstacle.or(self.takeover_obstacle);
         details
     }
 
     pub(super) fn add(&mut self, other: &Self) {
         self.problems.extend_from_slice(&other.problems);
         self.notes.extend_from_slice(&other.notes);
-        self.cannot_take_over = self.cannot_take_over.take().or_else(|| other.cannot_take_over.clone());
+        self.takeover_obstacle = self.takeover_obstacle.take().or_else(|| other.takeover_obstacle.clone());
     }
 }
 
 /// What the keeper and its thread share.
 #[derive(Default)]
-pub(super) struct Shared {
+pub(super) struct SharedUpkeepState {
     /// The thread holds this lock while it changes files. `true`: its role has ended.
     is_dismissed: Mutex<bool>,
-    findings: Mutex<Findings>,
+    findings: Mutex<UpkeepFindings>,
     /// The hosts for which the primary waits.
-    counted: Mutex<Vec<HostId>>,
+    sync_standbys: Mutex<Vec<HostId>>,
     has_changed_files: AtomicBool,
 }
 
-impl Shared {
+impl SharedUpkeepState {
     /// Permits changes of files while the result lives.
-    pub(super) fn permit(&self) -> Result<MutexGuard<'_, bool>, String> {
+    pub(super) fn permit_file_changes(&self) -> Result<MutexGuard<'_, bool>, String> {
         Some(lock(&self.is_dismissed))
             .filter(|is_dismissed| !**is_dismissed)
             .ok_or_else(|| "the role of this host has changed".to_owned())
@@ -115,62 +115,75 @@ impl Shared {
 }
 
 /// The work of one role.
-trait Work {
+trait UpkeepTask {
     /// One round. Returns whether nothing is left to wait for.
-    fn poll(&mut self, shared: &Shared) -> bool;
+    fn poll(&mut self, shared: &SharedUpkeepState) -> bool;
 
-    fn findings(&self) -> Findings;
+    fn findings(&self) -> UpkeepFindings;
 
     /// The keeper waits for the next round, which must not rely on an earlier one.
     fn forget_readings(&mut self) {}
 }
 
 /// The thread of one role. It ends when this is dropped, and changes no file after that.
-pub(super) struct Upkeep {
-    task: (Instance, ReplicaSettings, Role),
-    shared: Arc<Shared>,
+pub(super) struct UpkeepThread {
+    task: (LocalCluster, ReplicaSettings, UpkeepRole),
+    shared: Arc<SharedUpkeepState>,
     /// Asks for a round at once. The answer comes when nothing is left to wait for.
     requests: Sender<Sender<()>>,
     /// The request that a start of the server waits for, and its end.
     before_start: Option<(Receiver<()>, Instant)>,
 }
 
-impl Upkeep {
+impl UpkeepThread {
     /// Leaves a thread for this role in `slot`, or none.
-    fn assign(slot: &mut Option<Self>, site: Instance, settings: &ReplicaSettings, role: Option<Role>) {
-        let present = slot.as_ref().map(|Self { task: (site, settings, role), .. }| (site, settings, *role));
-        if present != role.map(|role| (&site, settings, role)) {
+    fn ensure_for_role(
+        slot: &mut Option<Self>,
+        local_cluster: LocalCluster,
+        settings: &ReplicaSettings,
+        role: Option<UpkeepRole>,
+    ) {
+        let present = slot
+            .as_ref()
+            .map(|Self { task: (local_cluster, settings, role), .. }| (local_cluster, settings, *role));
+        if present != role.map(|role| (&local_cluster, settings, role)) {
             *slot = None;
-            *slot = role.map(|role| Self::begin((site, settings.clone(), role)));
+            *slot = role.map(|role| Self::begin((local_cluster, settings.clone(), role)));
         }
     }
 
-    fn begin(task: (Instance, ReplicaSettings, Role)) -> Self {
-        let (shared, (requests, received)) = (Arc::<Shared>::default(), channel());
-        let ((site, settings, role), of_thread) = (task.clone(), Arc::clone(&shared));
+    fn begin(task: (LocalCluster, ReplicaSettings, UpkeepRole)) -> Self {
+        let (shared, (requests, received)) = (Arc::<SharedUpkeepState>::default(), channel());
+        let ((local_cluster, settings, role), of_thread) = (task.clone(), Arc::clone(&shared));
         std::thread::spawn(move || match role {
-            Role::Primary => run(on_primary::OnPrimary::new(site, settings), &of_thread, &received),
-            Role::Standby(of) => run(on_standby::OnStandby::new(site, settings, of), &of_thread, &received),
-            Role::Starting => run(on_standby::BeforeStart::new(site, settings), &of_thread, &received),
+            UpkeepRole::Primary => {
+                run(on_primary::PrimaryUpkeep::new(local_cluster, settings), &of_thread, &received)
+            }
+            UpkeepRole::Standby(of) => {
+                run(on_standby::StandbyUpkeep::new(local_cluster, settings, of), &of_thread, &received)
+            }
+            UpkeepRole::Starting => {
+                run(on_standby::PreStartUpkeep::new(local_cluster, settings), &of_thread, &received)
+            }
         });
         Self { task, shared, requests, before_start: None }
     }
 
-    fn role(&self) -> Role {
+    fn role(&self) -> UpkeepRole {
         self.task.2
     }
 
     /// Names the hosts for which the primary waits.
-    fn count(&self, hosts: &[HostId]) {
-        hosts.clone_into(&mut lock(&self.shared.counted));
+    fn set_sync_standbys(&self, hosts: &[HostId]) {
+        hosts.clone_into(&mut lock(&self.shared.sync_standbys));
     }
 
-    pub(super) fn findings(&self) -> Findings {
+    pub(super) fn findings(&self) -> UpkeepFindings {
         lock(&self.shared.findings).clone()
     }
 
     /// Whether files were changed since the last call, so that a server that did not start may start now.
-    fn take_change(&self) -> bool {
+    fn take_files_changed(&self) -> bool {
         self.shared.has_changed_files.swap(false, Ordering::Relaxed)
     }
 
@@ -180,7 +193,7 @@ impl Upkeep {
             self.before_start.take().unwrap_or_else(|| (self.request(), Instant::now() + START_TIMEOUT));
         if answer.recv_timeout(HAND_OVER_INTERVAL).is_ok() || Instant::now() > end {
             // The start reads these files.
-            self.take_change();
+            self.take_files_changed();
             return true;
         }
         self.before_start = Some((answer, end));
@@ -188,8 +201,8 @@ impl Upkeep {
     }
 
     /// Before a primary stops: waits until the standbys that are connected have its last changes.
-    pub(super) fn hand_over(self) {
-        if self.role() == Role::Primary && self.task.0.running().is_some() {
+    pub(super) fn wait_for_standbys(self) {
+        if self.role() == UpkeepRole::Primary && self.task.0.running().is_some() {
             // The server stops in any case.
             let _ = self.request().recv_timeout(HAND_OVER_TIMEOUT);
         }
@@ -202,13 +215,13 @@ impl Upkeep {
     }
 }
 
-impl Drop for Upkeep {
+impl Drop for UpkeepThread {
     fn drop(&mut self) {
         *lock(&self.shared.is_dismissed) = true;
     }
 }
 
-fn run(mut work: impl Work, shared: &Shared, requests: &Receiver<Sender<()>>) {
+fn run(mut work: impl UpkeepTask, shared: &SharedUpkeepState, requests: &Receiver<Sender<()>>) {
     let mut waiting: Option<Sender<()>> = None;
     loop {
         let is_done = work.poll(shared);
@@ -231,15 +244,15 @@ fn run(mut work: impl Work, shared: &Shared, requests: &Receiver<Sender<()>>) {
 
 /// A failure that is told only when it lasts.
 #[derive(Default)]
-struct Lasting(Option<(Instant, String)>);
+struct DebouncedError(Option<(Instant, String)>);
 
-impl Lasting {
+impl DebouncedError {
     fn set(&mut self, why: Option<String>) {
         let since = self.0.as_ref().map_or_else(Instant::now, |(since, _)| *since);
         self.0 = why.map(|why| (since, why));
     }
 
-    fn why(&self) -> Option<&str> {
+    fn lasting_error(&self) -> Option<&str> {
         self.0.as_ref().filter(|(since, _)| since.elapsed() > FAILURE_TIMEOUT).map(|(_, why)| why.as_str())
     }
 }

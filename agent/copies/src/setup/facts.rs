@@ -7,7 +7,7 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::{PgCluster, SettingError, has_user_data};
 use serde::{Deserialize, Serialize};
 
-use crate::copy_file::CopyFile;
+use crate::replica_file::ReplicaFile;
 
 /// One host's cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,17 +19,22 @@ pub struct DatabaseFacts {
     /// The locales of this host, as `locale -a` lists them.
     pub locales: Vec<String>,
     /// The data directory. `None`: there is no such cluster, or `fault` says why it is not known.
-    pub data: Option<PathBuf>,
+    #[serde(rename = "data")]
+    pub data_folder: Option<PathBuf>,
     /// The port of the next start.
     pub port: Option<u16>,
     /// Why PostgreSQL cannot read the cluster's configuration.
-    pub fault: Option<String>,
+    #[serde(rename = "fault")]
+    pub config_error: Option<String>,
     /// Which data it is: all copies of a database have the same number.
-    pub system: Option<String>,
+    #[serde(rename = "system")]
+    pub system_identifier: Option<String>,
     /// Whether a user has put anything into it.
-    pub is_used: bool,
+    #[serde(rename = "is_used")]
+    pub has_user_data: bool,
     /// Whether its server runs.
-    pub runs: bool,
+    #[serde(rename = "runs")]
+    pub is_running: bool,
     /// Whether its data is that of a standby.
     pub is_standby: bool,
     /// Whether Palisade has finished making this replica. `None`: the data has no file of Palisade.
@@ -38,7 +43,7 @@ pub struct DatabaseFacts {
 
 impl DatabaseFacts {
     /// Asks PostgreSQL and the C library.
-    pub fn of(cluster: &PgCluster) -> Result<Self, String> {
+    pub fn read(cluster: &PgCluster) -> Result<Self, String> {
         let ask = |name: &str, argument: &str| {
             program::stdout(&mut program::command(name, &[argument]), TimeLimit::QUICK_QUERY)
         };
@@ -52,30 +57,32 @@ impl DatabaseFacts {
             .filter(|error| !matches!(error, SettingError::NoSuchCluster(_)))
             .map(String::from);
         let data = data.ok();
-        let copy_file = data.as_deref().map(CopyFile::find).transpose()?.flatten();
+        let copy_file = data.as_deref().map(ReplicaFile::find).transpose()?.flatten();
         Ok(Self {
             is_standby: data.as_ref().map_or(Ok(false), |data| exists(&data.join("standby.signal")))?,
-            is_finished_replica: copy_file.map(|file| file.is_made),
+            is_finished_replica: copy_file.map(|file| file.has_complete_files),
             version: version.and_then(|version| Some(version.split_whitespace().nth(2)?.to_owned())),
             libc: ask("getconf", "GNU_LIBC_VERSION")?.trim().to_owned(),
             locales: ask("locale", "-a")?.lines().map(str::to_owned).collect(),
             port: cluster.read_setting("port").ok().and_then(|port| port.parse().ok()),
-            fault,
-            system: data
+            config_error: fault,
+            system_identifier: data
                 .as_ref()
                 .and_then(|data| cluster.read_control_data(data).ok())
                 .map(|control| control.system_id),
-            is_used: data.as_deref().map_or(Ok(false), has_user_data)?,
-            runs: cluster.is_running()?,
-            data,
+            has_user_data: data.as_deref().map_or(Ok(false), has_user_data)?,
+            is_running: cluster.is_running()?,
+            data_folder: data,
         })
     }
 
     /// SAFE-13: whether this is an earlier replica of the database on `origin`, which may have writes that `origin` lacks.
     pub fn is_earlier_replica_of(&self, origin: &Self) -> bool {
         // A running standby that an administrator has set up has no writes of its own.
-        let is_streaming = self.runs && self.is_standby && origin.runs && !origin.is_standby;
-        self.is_finished_replica.unwrap_or(self.is_used && self.system == origin.system && !is_streaming)
+        let is_streaming = self.is_running && self.is_standby && origin.is_running && !origin.is_standby;
+        self.is_finished_replica.unwrap_or(
+            self.has_user_data && self.system_identifier == origin.system_identifier && !is_streaming,
+        )
     }
 }
 

@@ -14,7 +14,7 @@ use palisade_postgres::files::{AUTO_CONF_FILE, ConfigFileOwnership};
 use palisade_postgres::{DataFolders, OWNER_USER, PgCluster};
 use zeroize::Zeroizing;
 
-use super::{Needs, set_autostart, stop, with_path};
+use super::{DatabaseRequirements, set_autostart, stop, with_path};
 
 /// A file of the configuration: its path, its mode and its content.
 type ConfigurationFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
@@ -23,7 +23,7 @@ type ConfigurationFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
 const DEPTH_MAX: usize = 8;
 
 /// The configuration for the other hosts, except what differs between them. The settings of `ALTER SYSTEM` come last.
-pub fn configuration(cluster: &PgCluster) -> Result<Vec<ConfigurationFile>, String> {
+pub fn read_configuration(cluster: &PgCluster) -> Result<Vec<ConfigurationFile>, String> {
     let owner = owner()?.uid.as_raw();
     let read = |path: PathBuf| {
         let (found, content) =
@@ -55,7 +55,7 @@ pub(super) fn files_below(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
 }
 
 /// Stops this host's cluster, and creates the folders that the copy needs.
-pub fn prepare(cluster: &PgCluster, needs: &Needs) -> Result<(), String> {
+pub fn prepare(cluster: &PgCluster, needs: &DatabaseRequirements) -> Result<(), String> {
     stop(cluster)?;
     let (owner, data) = (owner()?, &needs.data.path);
     make_folder(&cluster.config_folder().join("conf.d"), 0o755, &owner)?;
@@ -83,9 +83,9 @@ pub fn prepare(cluster: &PgCluster, needs: &Needs) -> Result<(), String> {
         .map_err(with_path(&link))
 }
 
-/// Gives this host's cluster the configuration of another host: each file with its mode and its content. [`super::save`] has kept the
+/// Gives this host's cluster the configuration of another host: each file with its mode and its content. [`super::save_config`] has kept the
 /// present files.
-pub fn receive(cluster: &PgCluster, files: &[(&Path, u32, &[u8])]) -> Result<(), String> {
+pub fn install_configuration(cluster: &PgCluster, files: &[(&Path, u32, &[u8])]) -> Result<(), String> {
     let (owner, config) = (owner()?, cluster.config_folder());
     for own in files_below(&config.join("conf.d"))? {
         let is_read = own.extension().is_some_and(|ending| ending == "conf");

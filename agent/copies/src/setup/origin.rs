@@ -11,8 +11,8 @@ use palisade_os::destroy::OwnershipCheck as _;
 use palisade_postgres::files::GeneratedFiles;
 use palisade_postgres::{DataFolders, PgCluster, folder_size, is_mount_point};
 
-use super::needs::{Findings, Folder, KEY, Needs};
-use crate::postgres::relied::{self, AT_START, SENDERS_OF_COPY};
+use super::requirements::{DatabaseFolder, DatabaseRequirements, SSL_KEY_SETTING, SetupFindings};
+use crate::postgres::required_settings::{self, BASE_BACKUP_SENDERS, STARTUP_SETTINGS};
 
 /// Settings that should be on, each with what happens otherwise.
 const ADVISED: [(&str, &str); 2] = [
@@ -25,31 +25,33 @@ const OWN: [(&str, &str); 2] = [("listen_addresses", "*"), ("wal_log_hints", "on
 const MARK: &str = "palisade.check";
 const LIBRARIES: [&str; 2] = ["shared_preload_libraries", "session_preload_libraries"];
 const SSL_FILES: [&str; 6] =
-    ["ssl_cert_file", KEY, "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
+    ["ssl_cert_file", SSL_KEY_SETTING, "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
 /// The jobs cannot write below these folders (`ProtectSystem=full`).
 const READ_ONLY_FOR_JOBS: [&str; 3] = ["/usr", "/etc", "/boot"];
 
 /// The database on this host.
 #[derive(Debug, Default)]
-pub struct Origin {
+pub struct OriginDatabase {
     /// About its settings and its content.
-    pub findings: Findings,
+    pub findings: SetupFindings,
     /// What it needs of this host.
-    pub needs_here: Needs,
+    pub local_requirements: DatabaseRequirements,
     /// What it needs of the other hosts.
-    pub needs_there: Needs,
+    pub peer_requirements: DatabaseRequirements,
     /// The locales of its databases and settings.
     pub locales: Vec<String>,
 }
 
 /// Looks at the database that is to get so many `copies` on other hosts.
-pub fn examine(cluster: &PgCluster, copies: usize) -> Result<Origin, String> {
+pub fn examine(cluster: &PgCluster, copies: usize) -> Result<OriginDatabase, String> {
     let data = cluster.data_dir()?;
     let mut findings = check_settings(cluster, &data)?;
     findings.objections.extend(overridden(cluster)?);
     let contents = contents::examine(cluster, &mut findings);
-    let (senders, needed) =
-        (cluster.read_setting("max_wal_senders")?, contents.senders + copies * SENDERS_OF_COPY);
+    let (senders, needed) = (
+        cluster.read_setting("max_wal_senders")?,
+        contents.replication_connections + copies * BASE_BACKUP_SENDERS,
+    );
     if senders.parse::<usize>().is_ok_and(|senders| senders < needed) {
         findings.objections.push(format!(
             "`max_wal_senders` is {senders}, and the replicas need {needed}. Write `max_wal_senders = {}` in postgresql.conf",
@@ -63,7 +65,7 @@ pub fn examine(cluster: &PgCluster, copies: usize) -> Result<Origin, String> {
         );
     }
     let mut needs = needs(cluster, &data)?;
-    needs.files.extend(contents.included.into_iter().map(|file| ("include".to_owned(), file)));
+    needs.files.extend(contents.included_files.into_iter().map(|file| ("include".to_owned(), file)));
     let mut needs_there = needs.clone();
     let (config, real) = (cluster.config_folder(), |path: &Path| path.parent()?.canonicalize().ok());
     let is_copied = |file: &Path| {
@@ -73,11 +75,16 @@ pub fn examine(cluster: &PgCluster, copies: usize) -> Result<Origin, String> {
         is_in(&config) || (is_in(&data) && !file.is_symlink())
     };
     needs_there.files.retain(|(_, file)| !is_copied(file));
-    Ok(Origin { findings, needs_here: Needs { is_origin: true, ..needs }, needs_there, locales })
+    Ok(OriginDatabase {
+        findings,
+        local_requirements: DatabaseRequirements { is_origin: true, ..needs },
+        peer_requirements: needs_there,
+        locales,
+    })
 }
 
-fn check_settings(cluster: &PgCluster, data: &Path) -> Result<Findings, String> {
-    let mut found = Findings::default();
+fn check_settings(cluster: &PgCluster, data: &Path) -> Result<SetupFindings, String> {
+    let mut found = SetupFindings::default();
     for (name, danger) in ADVISED {
         if cluster.read_setting(name)? == "off" {
             found.warnings.push(format!("`{name}` is off, so {danger}"));
@@ -89,8 +96,13 @@ fn check_settings(cluster: &PgCluster, data: &Path) -> Result<Findings, String> 
             "Palisade sets `synchronous_standby_names`, so commits no longer wait for {standbys}"
         ));
     }
-    for name in relied::PLACES {
-        found.objections.extend(relied::misplaced(cluster, data, name, &cluster.read_setting(name)?));
+    for name in required_settings::PATH_SETTINGS {
+        found.objections.extend(required_settings::path_problem(
+            cluster,
+            data,
+            name,
+            &cluster.read_setting(name)?,
+        ));
     }
     if let Some(folder) = READ_ONLY_FOR_JOBS
         .into_iter()
@@ -115,7 +127,7 @@ fn overridden(cluster: &PgCluster) -> Result<Vec<String>, String> {
         file.write_all(text.as_bytes())
     });
     let (is_read, values) =
-        (cluster.read_setting(MARK).is_ok(), AT_START.map(|(name, _)| cluster.read_setting(name)));
+        (cluster.read_setting(MARK).is_ok(), STARTUP_SETTINGS.map(|(name, _)| cluster.read_setting(name)));
     drop(GeneratedFiles(&cluster.config_folder()).remove(&trial));
     if let Some(error) = written.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
         return Err(format!("{}: {error}", trial.display()));
@@ -126,9 +138,9 @@ fn overridden(cluster: &PgCluster) -> Result<Vec<String>, String> {
         )]);
     }
     let mut found = Vec::new();
-    for ((name, wanted), value) in AT_START.into_iter().zip(values) {
+    for ((name, wanted), value) in STARTUP_SETTINGS.into_iter().zip(values) {
         let value = value?;
-        if relied::forbids(name, &value) {
+        if required_settings::is_forbidden_setting(name, &value) {
             found.push(format!(
                 "Palisade needs `{name} = '{wanted}'`, but a line sets it to '{value}'. Remove that line. `select * from pg_file_settings where name = '{name}'` shows its file"
             ));
@@ -137,7 +149,7 @@ fn overridden(cluster: &PgCluster) -> Result<Vec<String>, String> {
     Ok(found)
 }
 
-fn needs(cluster: &PgCluster, data: &Path) -> Result<Needs, String> {
+fn needs(cluster: &PgCluster, data: &Path) -> Result<DatabaseRequirements, String> {
     let places = DataFolders::read(data)?;
     let port = cluster
         .read_setting("port")?
@@ -148,7 +160,7 @@ fn needs(cluster: &PgCluster, data: &Path) -> Result<Needs, String> {
     let mut tablespaces = Vec::new();
     for location in places.tablespaces.values() {
         let bytes = cluster.tablespace_folders(location)?.iter().map(|folder| folder_size(folder)).sum();
-        tablespaces.push(Folder { path: location.clone(), bytes });
+        tablespaces.push(DatabaseFolder { path: location.clone(), bytes });
     }
     let list = |name: &str| -> Result<Vec<String>, String> {
         let text = cluster.read_setting(name)?;
@@ -175,15 +187,15 @@ fn needs(cluster: &PgCluster, data: &Path) -> Result<Needs, String> {
             .filter(|one| one.is_absolute() && !one.starts_with(data));
         folders.extend(outside.map(|folder| (name.to_owned(), folder)));
     }
-    Ok(Needs {
+    Ok(DatabaseRequirements {
         port,
-        data: Folder {
+        data: DatabaseFolder {
             path: cluster.read_setting("data_directory")?.into(),
             bytes: folder_size(data).saturating_sub(if is_apart { 0 } else { wal_bytes }),
         },
         wal_bytes,
         tablespaces,
-        wal: places.wal,
+        wal_folder: places.wal,
         files,
         folders,
         is_origin: false,

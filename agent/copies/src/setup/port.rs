@@ -14,14 +14,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The way from a standby to a primary.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Route {
+pub struct ReplicationRoute {
     /// The only address of the standby's host that `pg_hba.conf` lets in.
     pub from: IpAddr,
     /// PostgreSQL's port on the primary's host.
     pub to: SocketAddr,
 }
 
-impl Route {
+impl ReplicationRoute {
     /// Stands in for PostgreSQL until the other host has connected, unless a server listens there.
     pub fn listen(self) -> Result<(), String> {
         let failed = |error| format!("cannot listen on {}: {error}", self.to);

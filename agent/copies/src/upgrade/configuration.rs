@@ -10,7 +10,7 @@ use palisade_postgres::PgCluster;
 use palisade_postgres::files::{AUTO_CONF_FILE, ConfigFileOwnership};
 
 use super::data::remove;
-use super::{Record, with_path};
+use super::{UpgradeRecord, with_path};
 
 /// Settings whose file may lie in the data directory. `pg_upgrade` copies none of them.
 const FILES: [&str; 7] = [
@@ -29,11 +29,11 @@ const DEPTH_MAX: usize = 8;
 struct Names(Vec<(String, String)>);
 
 /// Makes the configuration of the new cluster, whose empty data exists.
-pub(super) fn copy(record: &Record) -> Result<(), String> {
-    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.places.data);
+pub(super) fn copy(record: &UpgradeRecord) -> Result<(), String> {
+    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.folders.data);
     let names = Names::of(old, new, data)?;
     copy_tree(&old.config_folder(), &new.config_folder(), Path::new(""), &names, DEPTH_MAX)?;
-    copy_data_files(record, data)?;
+    copy_config_in_data_folder(record, data)?;
     let found =
         new.read_setting("data_directory").map_err(|why| format!("{why}. Correct the setting in {old}"))?;
     if Path::new(&found) != data {
@@ -46,8 +46,8 @@ pub(super) fn copy(record: &Record) -> Result<(), String> {
 }
 
 /// Copies the configuration in the previous data directory to `into`, which is or becomes the new one.
-pub(super) fn copy_data_files(record: &Record, into: &Path) -> Result<(), String> {
-    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.places.data);
+pub(super) fn copy_config_in_data_folder(record: &UpgradeRecord, into: &Path) -> Result<(), String> {
+    let (old, new, data) = (&record.upgrade.old, &record.upgrade.new, &record.folders.data);
     let (names, before) = (Names::of(old, new, data)?, old.data_dir()?);
     let named = FILES.into_iter().map(|name| old.read_setting(name)).collect::<Result<Vec<_>, _>>()?;
     for file in named.iter().map(String::as_str).chain([AUTO_CONF_FILE]).map(|file| before.join(file)) {

@@ -10,7 +10,7 @@ use palisade_postgres::{ControlState, PgCluster, PostmasterState, RunningServer}
 use palisade_proto::HostId;
 
 use super::marks::mark_upgraded;
-use super::{Record, Upgrade, become_owner, configuration, with_path};
+use super::{MajorUpgrade, UpgradeRecord, become_data_owner, configuration, with_path};
 
 /// From this version on, `initdb` switches checksums on by itself.
 const CHECKSUMS_BY_DEFAULT: u32 = 18;
@@ -26,8 +26,8 @@ const STANDBY_SIGNAL: &str = "standby.signal";
 const LINES_MAX: usize = 12;
 
 /// Makes an empty data directory that fits the previous one. `pg_upgrade` brings the encoding and the locale.
-pub(super) fn initialise(record: &Record, data: &Path) -> Result<(), String> {
-    let Record { upgrade, places, .. } = record;
+pub(super) fn initialise(record: &UpgradeRecord, data: &Path) -> Result<(), String> {
+    let UpgradeRecord { upgrade, folders: places, .. } = record;
     let control = upgrade.old.read_control_data(&upgrade.old.data_dir()?)?;
     let mut initdb = upgrade.new.command("initdb")?;
     initdb.args(["--no-sync", "--locale=C", "--encoding=UTF8", "--auth=peer", "--pgdata"]).arg(data);
@@ -45,9 +45,9 @@ pub(super) fn initialise(record: &Record, data: &Path) -> Result<(), String> {
 }
 
 /// Runs `pg_upgrade --check` beside the running server. Returns what the upgrade loses, if anything.
-pub(super) fn rehearse(record: &Record) -> Result<Option<String>, String> {
-    become_owner()?;
-    pg_upgrade(record, &record.places.data, &["--check"])?;
+pub(super) fn run_upgrade_check(record: &UpgradeRecord) -> Result<Option<String>, String> {
+    become_data_owner()?;
+    pg_upgrade(record, &record.folders.data, &["--check"])?;
     let slots = program::stdout(
         &mut record.upgrade.old.psql_command(
             "select string_agg(slot_name, ', ') from pg_replication_slots where not temporary",
@@ -59,10 +59,10 @@ pub(super) fn rehearse(record: &Record) -> Result<Option<String>, String> {
 }
 
 /// Upgrades the data. It takes the place of the empty data only when it is complete. Returns what is left for the operator, if anything.
-pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, String> {
-    let Record { upgrade: Upgrade { old, .. }, places, .. } = record;
-    become_owner()?;
-    let (before, stage) = (old.data_dir()?, places.stage());
+pub(super) fn convert(record: &UpgradeRecord, me: HostId) -> Result<Option<String>, String> {
+    let UpgradeRecord { upgrade: MajorUpgrade { old, .. }, folders: places, .. } = record;
+    become_data_owner()?;
+    let (before, stage) = (old.data_dir()?, places.staging_folder());
     // An earlier run that is still at work would write into the folder that this one deletes.
     let lock = File::open(old.config_folder()).map_err(with_path(&old.config_folder()))?;
     let has_server =
@@ -72,7 +72,7 @@ pub(super) fn convert(record: &Record, me: HostId) -> Result<Option<String>, Str
     }
     record.new_cluster()?.remove_data()?;
     initialise(record, &stage)?;
-    configuration::copy_data_files(record, &stage)?;
+    configuration::copy_config_in_data_folder(record, &stage)?;
     as_primary(old, &before, || pg_upgrade(record, &stage, &[]))?;
     fs::write(stage.join(STANDBY_SIGNAL), "").map_err(with_path(&stage))?;
     remove(record, &stage.join("delete_old_cluster.sh"))?;
@@ -123,12 +123,12 @@ fn as_primary(old: &PgCluster, data: &Path, work: impl FnOnce() -> Result<(), St
 }
 
 /// Removes a file or a folder of the new cluster.
-pub(super) fn remove(record: &Record, path: &Path) -> Result<(), String> {
+pub(super) fn remove(record: &UpgradeRecord, path: &Path) -> Result<(), String> {
     record.new_cluster()?.remove_all(path).map_err(with_path(path))
 }
 
-fn pg_upgrade(record: &Record, data: &Path, options: &[&str]) -> Result<(), String> {
-    let Upgrade { old, new, .. } = &record.upgrade;
+fn pg_upgrade(record: &UpgradeRecord, data: &Path, options: &[&str]) -> Result<(), String> {
+    let MajorUpgrade { old, new, .. } = &record.upgrade;
     // The new server needs the libraries and limits of its configuration. An agent must not take it for the server that it keeps.
     let quoted =
         |path: &Path| format!("'{}'", path.to_string_lossy().replace('\\', r"\\").replace('\'', "''"));

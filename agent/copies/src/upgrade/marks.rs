@@ -6,16 +6,16 @@ use palisade_os::file::exists;
 use palisade_proto::HostId;
 use palisade_proto::replication::ReplicaState;
 
-use crate::copy_file::CopyFile;
+use crate::replica_file::ReplicaFile;
 
-fn read(data: &Path, host: HostId) -> Result<CopyFile, String> {
-    CopyFile::read(data, host, exists(&data.join("PG_VERSION"))?)
+fn read(data: &Path, host: HostId) -> Result<ReplicaFile, String> {
+    ReplicaFile::read(data, host, exists(&data.join("PG_VERSION"))?)
 }
 
 /// Marks the empty data in `new` as a partial copy. With its sync set, the host counts as one that has kept its disk, so the upgraded copy
 /// can also start after a reboot.
 pub(super) fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
-    CopyFile::new(host, ReplicaState::Partial, read(old, host)?.sync_set).write(new)
+    ReplicaFile::new(host, ReplicaState::Partial, read(old, host)?.sync_set).write(new)
 }
 
 /// Lets the upgraded data in `new` count as the data in `old` did.
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn safe_13_new_data_has_writes_once_it_has_been_started() {
         let host = HostId::new(0).unwrap();
-        let file = |state, term| CopyFile::new(host, state, SyncSet { term, ..SyncSet::default() });
+        let file = |state, term| ReplicaFile::new(host, state, SyncSet { term, ..SyncSet::default() });
         for (state, term, has_writes) in [
             (ReplicaState::Partial, 4, false),
             (ReplicaState::Usable, 3, false),

@@ -212,7 +212,7 @@ impl Database {
 }
 
 impl World {
-    /// A new agent numbers its orders from 1 again, so the program that keeps the copy forgets the old numbers (`StoreSyncSet::forget_numbers`).
+    /// A new agent numbers its orders from 1 again, so the program that keeps the copy forgets the old numbers (`StoreSyncSet::forget_order_numbers`).
     pub(super) fn forget_copy_orders(&mut self, host: usize) {
         let copy = self.database.as_mut().and_then(|database| database.copies.get_mut(host));
         if let Some((_, _, order)) = copy.and_then(|copy| copy.catching_up.as_mut()) {

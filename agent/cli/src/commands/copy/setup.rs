@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use clap::Args;
 use palisade_client::{AGENT_SOCKET, format_size, is_agent_absent};
-use palisade_copies::setup::{DatabaseFacts, Origin};
+use palisade_copies::setup::{DatabaseFacts, OriginDatabase};
 use palisade_os::time;
 use plan::Plan;
 
@@ -101,7 +101,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         .iter()
         .map(|host| Ok((*host, hosts.ask(host, &tasks::database_facts(&plan.database))?)));
     let seen = InitialState {
-        own: DatabaseFacts::of(&plan.database)?,
+        own: DatabaseFacts::read(&plan.database)?,
         others: others.collect::<Result<_, Failure>>()?,
     };
     let origin = checks::check(&copies, &plan, &seen)?;
@@ -116,7 +116,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     if !options.yes && !terminal::agrees("Type yes to continue: ")? {
         return Err(Failure::failed("nothing was done, because you did not answer yes"));
     }
-    switch::switch(&copies, &plan, &seen, &origin.needs_there)?;
+    switch::switch(&copies, &plan, &seen, &origin.peer_requirements)?;
     print(&match plan.is_live {
         true => format!(
             "The other replicas are being built. `palisade replica list {}` shows when they are in sync\n",
@@ -138,9 +138,9 @@ fn bytes_per_second(hosts: &Hosts, host: &Host) -> Result<u64, Failure> {
     Ok((SAMPLE as u64 * 1000 / ms).max(1))
 }
 
-fn in_words(plan: &Plan, copies: &Copies<'_>, origin: &Origin, speed: u64) -> String {
+fn in_words(plan: &Plan, copies: &Copies<'_>, origin: &OriginDatabase, speed: u64) -> String {
     let (name, title, here, bytes) =
-        (&plan.workload, &plan.database, &copies.here.name, origin.needs_here.bytes());
+        (&plan.workload, &plan.database, &copies.here.name, origin.local_requirements.total_bytes());
     let others = copies.others.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(" and ");
     let when = match plan.is_live {
         true => format!("PostgreSQL is stopped on {here} for some seconds. Then it runs as workload {name}"),

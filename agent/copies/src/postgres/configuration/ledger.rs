@@ -9,13 +9,14 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use crate::files::write_if_changed;
-use crate::postgres::upkeep::Instance;
+use crate::postgres::upkeep::LocalCluster;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(in crate::postgres) struct Ledger {
+pub(in crate::postgres) struct SyncLedger {
     /// The digest of what travels of each file.
-    pub(super) files: BTreeMap<PathBuf, String>,
+    #[serde(rename = "files")]
+    pub(super) file_digests: BTreeMap<PathBuf, String>,
     /// The replication slots that a primary has had.
     pub(in crate::postgres) slots: BTreeSet<String>,
     /// On a standby: the logical slots that count as lost if this host lacks them after a promotion.
@@ -23,17 +24,17 @@ pub(in crate::postgres) struct Ledger {
     pub(in crate::postgres) expected_logical_slots: BTreeSet<String>,
 }
 
-impl Ledger {
+impl SyncLedger {
     /// Without a readable file, nothing counts as shared.
-    pub(in crate::postgres) fn read(site: &Instance) -> Result<Self, String> {
-        let read = REPLICA_MARKERS.read_if_intact(&site.cluster.config_folder().join(SYNC_LEDGER_FILE));
+    pub(in crate::postgres) fn read(cluster: &LocalCluster) -> Result<Self, String> {
+        let read = REPLICA_MARKERS.read_if_intact(&cluster.cluster.config_folder().join(SYNC_LEDGER_FILE));
         read.map(Option::unwrap_or_default).map_err(|error| error.to_string())
     }
 
-    pub(in crate::postgres) fn write(&self, site: &Instance) -> Result<(), String> {
+    pub(in crate::postgres) fn write(&self, cluster: &LocalCluster) -> Result<(), String> {
         let text = serde_json::to_string_pretty(&REPLICA_MARKERS.versioned(self))
             .map_err(|error| error.to_string())?;
-        write_if_changed(&site.cluster.config_folder().join(SYNC_LEDGER_FILE), &(text + "\n"), 0o600)
+        write_if_changed(&cluster.cluster.config_folder().join(SYNC_LEDGER_FILE), &(text + "\n"), 0o600)
     }
 }
 

@@ -10,9 +10,9 @@ use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::time::unix_now;
 use palisade_postgres::files::{GeneratedFiles, HOST_SETTINGS_FILE, REPLACED_CONFIG_FOLDER};
 
-use super::collect::entries;
+use super::collect::folder_entries;
 use crate::files::with_path;
-use crate::postgres::upkeep::Instance;
+use crate::postgres::upkeep::LocalCluster;
 
 /// A tool may put its own file back again and again. Beyond so many files, only the last version of each is added.
 const ASIDE_MAX: usize = 50;
@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 5;
 /// The files that were changed so far.
 #[derive(Default)]
 #[must_use]
-pub(super) struct Changes {
+pub(super) struct ConfigFileChanges {
     files: Vec<Change>,
     has_new_mode: bool,
 }
@@ -36,7 +36,7 @@ struct Change {
     written: Option<CreatedFile>,
 }
 
-impl Changes {
+impl ConfigFileChanges {
     pub(super) fn is_empty(&self) -> bool {
         self.files.is_empty() && !self.has_new_mode
     }
@@ -47,7 +47,7 @@ impl Changes {
     }
 
     /// Gives a file this content and mode, or removes it.
-    pub(super) fn make(
+    pub(super) fn apply(
         &mut self,
         path: &Path,
         new: Option<(&[u8], u32)>,
@@ -71,16 +71,16 @@ impl Changes {
         Ok(())
     }
 
-    pub(super) fn take_back(self) -> Result<(), String> {
+    pub(super) fn roll_back(self) -> Result<(), String> {
         self.files
             .iter()
             .map(|change| change.take_back().map_err(with_path(&change.path)))
             .fold(Ok(()), Result::and)
     }
 
-    pub(super) fn keep(self, site: &Instance) -> Result<(), String> {
+    pub(super) fn commit(self, cluster: &LocalCluster) -> Result<(), String> {
         let finish = |change: &Change| match &change.previous {
-            Some(previous) if change.keeps_previous => put_aside(site, &change.path, previous),
+            Some(previous) if change.keeps_previous => put_aside(cluster, &change.path, previous),
             Some(previous) => PrivateFiles.remove(previous).map_err(with_path(previous)),
             None => Ok(()),
         };
@@ -106,18 +106,18 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     file::replace(path, content, FileAccess::Mode(mode), Durability::PowerFailure)
 }
 
-fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String> {
-    let folder = site.cluster.config_folder().join(REPLACED_CONFIG_FOLDER);
+fn put_aside(cluster: &LocalCluster, path: &Path, previous: &Path) -> Result<(), String> {
+    let folder = cluster.cluster.config_folder().join(REPLACED_CONFIG_FOLDER);
     fs::create_dir_all(&folder).map_err(with_path(&folder))?;
     let now = unix_now().as_secs();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let free =
         (now..).take(ASIDE_MAX).map(|time| folder.join(format!("{name}.{time}"))).find(|kept| !kept.exists());
-    let has_room = entries(&folder)?.len() < ASIDE_MAX;
+    let has_room = folder_entries(&folder)?.len() < ASIDE_MAX;
     let kept = free.filter(|_| has_room);
     let kept = kept.unwrap_or_else(|| folder.join(format!("{name}.last")));
     // The data directory may be on another disk.
-    GeneratedFiles(&site.cluster.config_folder())
+    GeneratedFiles(&cluster.cluster.config_folder())
         .claim(&kept)
         .and_then(|earlier| earlier.replace_with(previous))
         .or_else(|_| fs::copy(previous, &kept).and_then(|_| PrivateFiles.remove(previous)))
@@ -131,9 +131,9 @@ fn put_aside(site: &Instance, path: &Path, previous: &Path) -> Result<(), String
 }
 
 /// Tells of the files that are kept aside, until an operator removes them.
-pub(in crate::postgres) fn replaced_files(site: &Instance) -> Option<String> {
-    let folder = site.cluster.config_folder();
-    let paths = match entries(&folder.join(REPLACED_CONFIG_FOLDER)) {
+pub(in crate::postgres) fn describe_replaced_files(cluster: &LocalCluster) -> Option<String> {
+    let folder = cluster.cluster.config_folder();
+    let paths = match folder_entries(&folder.join(REPLACED_CONFIG_FOLDER)) {
         Ok(paths) => paths,
         Err(error) => return Some(error.into()),
     };
@@ -162,12 +162,12 @@ mod tests {
                 [(Some("new"), None), (None, None), (Some("new"), Some("edited")), (None, Some("edited"))]
             {
                 let folder = tempfile::tempdir().unwrap();
-                let (path, mut changes) = (folder.path().join("pg_hba.conf"), Changes::default());
+                let (path, mut changes) = (folder.path().join("pg_hba.conf"), ConfigFileChanges::default());
                 before.iter().for_each(|text| fs::write(&path, text).unwrap());
-                changes.make(&path, new.map(|text| (text.as_bytes(), 0o600)), false).unwrap();
+                changes.apply(&path, new.map(|text| (text.as_bytes(), 0o600)), false).unwrap();
                 assert_eq!(fs::read_to_string(&path).ok().as_deref(), new);
                 edited.iter().for_each(|text| write(&path, text.as_bytes(), 0o600).unwrap());
-                assert_eq!(changes.take_back().is_ok(), edited.is_none());
+                assert_eq!(changes.roll_back().is_ok(), edited.is_none());
                 assert_eq!(
                     fs::read_to_string(&path).ok().as_deref(),
                     edited.or(before),

@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::unistd::Pid;
 
 /// What the first process of a server has loaded, and a new one would not. `program` is the file that a start would run.
-pub(super) fn replaced(server: Pid, program: &Path) -> Vec<String> {
+pub(super) fn replaced_binaries(server: Pid, program: &Path) -> Vec<String> {
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let running = identity(Path::new(&format!("/proc/{server}/exe")));
     if running.is_some() && running != identity(program) {

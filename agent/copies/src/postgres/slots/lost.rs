@@ -11,37 +11,37 @@ use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file;
 use palisade_postgres::files::{GeneratedFiles, LOST_SLOTS_FILE};
 
-use super::Slot;
+use super::ReplicationSlot;
 use crate::files::{with_path, write_if_changed};
-use crate::postgres::configuration::Ledger;
-use crate::postgres::upkeep::{Instance, Shared};
+use crate::postgres::configuration::SyncLedger;
+use crate::postgres::upkeep::{LocalCluster, SharedUpkeepState};
 
 /// On a standby: the slots that subscribers would look for on this host after a promotion.
 #[derive(Default)]
 pub(in crate::postgres) struct ExpectedSlots {
-    /// The names in the ledger, or `None` until the first call of [`Self::record`] has succeeded.
+    /// The names in the ledger, or `None` until the first call of [`Self::record_primary_slots`] has succeeded.
     recorded: Option<BTreeSet<String>>,
 }
 
 impl ExpectedSlots {
     /// Records the logical slots of the primary, and those that the primary itself reports as lost.
-    pub(in crate::postgres) fn record(
+    pub(in crate::postgres) fn record_primary_slots(
         &mut self,
-        site: &Instance,
-        primary_slots: &[Slot],
+        cluster: &LocalCluster,
+        primary_slots: &[ReplicationSlot],
         lost_on_primary: &BTreeSet<String>,
-        shared: &Shared,
+        shared: &SharedUpkeepState,
     ) -> Result<(), String> {
         let names = lost_on_primary | &usable_logical_slots(primary_slots);
         if self.recorded.as_ref() == Some(&names) {
             return Ok(());
         }
-        let _permit = shared.permit()?;
-        let mut ledger = Ledger::read(site)?;
+        let _permit = shared.permit_file_changes()?;
+        let mut ledger = SyncLedger::read(cluster)?;
         ledger.expected_logical_slots.clone_from(&names);
-        ledger.write(site)?;
+        ledger.write(cluster)?;
         // A list from this host's time as the primary is out of date.
-        write_list(&site.cluster.config_folder(), &BTreeSet::new())?;
+        write_list(&cluster.cluster.config_folder(), &BTreeSet::new())?;
         self.recorded = Some(names);
         Ok(())
     }
@@ -59,25 +59,26 @@ impl LostSlots {
     /// Compares the list with the slots that the server has now.
     pub(in crate::postgres) fn update(
         &mut self,
-        site: &Instance,
-        slots: &[Slot],
-        shared: &Shared,
+        cluster: &LocalCluster,
+        slots: &[ReplicationSlot],
+        shared: &SharedUpkeepState,
     ) -> Result<(), String> {
-        let config = site.cluster.config_folder();
-        let mut ledger = if self.has_emptied_ledger { Ledger::default() } else { Ledger::read(site)? };
+        let config = cluster.cluster.config_folder();
+        let mut ledger =
+            if self.has_emptied_ledger { SyncLedger::default() } else { SyncLedger::read(cluster)? };
         let listed = read_list(&config)?;
         let expected = &listed | &ledger.expected_logical_slots;
         // This comes before the writes, so that the alarm is also raised on a full disk.
         self.names = &expected - &usable_logical_slots(slots);
         if self.names != listed {
-            let _permit = shared.permit()?;
+            let _permit = shared.permit_file_changes()?;
             write_list(&config, &self.names)?;
         }
         // Otherwise a slot that an administrator drops later would count as lost after the next restart.
         if !ledger.expected_logical_slots.is_empty() {
-            let _permit = shared.permit()?;
+            let _permit = shared.permit_file_changes()?;
             ledger.expected_logical_slots.clear();
-            ledger.write(site)?;
+            ledger.write(cluster)?;
         }
         self.has_emptied_ledger = true;
         Ok(())
@@ -88,7 +89,7 @@ impl LostSlots {
     }
 
     /// The text of the alarm, if any slot is lost.
-    pub(in crate::postgres) fn problem(&self, site: &Instance) -> Option<String> {
+    pub(in crate::postgres) fn problem(&self, cluster: &LocalCluster) -> Option<String> {
         let names = self.names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         let (subject, advice) = match self.names.len() {
             0 => return None,
@@ -100,13 +101,13 @@ impl LostSlots {
         };
         Some(format!(
             "the logical replication {subject} lost in a failover or a move. {advice} and resynchronize the subscriber's tables, because it may have missed changes. If a slot is no longer needed, remove its name from {} on this host",
-            site.cluster.config_folder().join(LOST_SLOTS_FILE).display()
+            cluster.cluster.config_folder().join(LOST_SLOTS_FILE).display()
         ))
     }
 }
 
-fn usable_logical_slots(slots: &[Slot]) -> BTreeSet<String> {
-    let usable = slots.iter().filter(|slot| slot.plugin.is_some() && slot.is_of_user() && slot.is_valid());
+fn usable_logical_slots(slots: &[ReplicationSlot]) -> BTreeSet<String> {
+    let usable = slots.iter().filter(|slot| slot.plugin.is_some() && slot.is_user_slot() && slot.is_valid());
     usable.map(|slot| slot.slot_name.clone()).collect()
 }
 

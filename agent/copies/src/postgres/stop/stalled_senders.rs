@@ -18,7 +18,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SenderProgress {
     /// The process title, which contains the position up to which the WAL has been sent.
-    pub(super) title: String,
+    pub(super) process_title: String,
     /// The bytes in the socket that the standby's host has not acknowledged, or `None` if that is unknown.
     pub(super) queued_bytes: Option<u64>,
     /// Whether the server has written its last WAL record.
@@ -34,11 +34,11 @@ impl SenderProgress {
 
 /// Remembers when each sender last made progress during one shutdown.
 #[derive(Default)]
-pub(super) struct StallDetector {
+pub(super) struct SenderStallDetector {
     last_progress: BTreeMap<Pid, (SenderProgress, Instant)>,
 }
 
-impl StallDetector {
+impl SenderStallDetector {
     /// Records a reading of a sender, and returns whether that sender is stalled.
     pub(super) fn observe(&mut self, sender: Pid, progress: SenderProgress, now: Instant) -> bool {
         if let Some((previous, since)) = self.last_progress.get(&sender)
@@ -87,11 +87,14 @@ mod tests {
     /// Takes one reading a second, and returns the first second in which the sender counts as stalled.
     fn first_stall(reading: impl Fn(u64) -> (u64, Option<u64>, bool)) -> Option<u64> {
         let start = Instant::now();
-        let mut detector = StallDetector::default();
+        let mut detector = SenderStallDetector::default();
         (0..60).find(|second| {
             let (sent, queued_bytes, is_wal_complete) = reading(*second);
-            let progress =
-                SenderProgress { title: format!("streaming 0/{sent}"), queued_bytes, is_wal_complete };
+            let progress = SenderProgress {
+                process_title: format!("streaming 0/{sent}"),
+                queued_bytes,
+                is_wal_complete,
+            };
             detector.observe(Pid::from_raw(7), progress, start + Duration::from_secs(*second))
         })
     }

@@ -2,34 +2,41 @@
 
 use std::time::Instant;
 
-use super::{Instance, Role, Upkeep};
-use crate::postgres::{Keeper, role};
+use super::{LocalCluster, UpkeepRole, UpkeepThread};
+use crate::postgres::{PostgresKeeper, role};
 
-impl Keeper {
+impl PostgresKeeper {
     /// Has a thread work for the role that this host has now. `is_starting`: a stopped standby is about to start.
-    pub(in crate::postgres) fn keep_up(&mut self, is_starting: bool) {
-        let was_starting = self.upkeep.as_ref().is_some_and(|upkeep| upkeep.role() == Role::Starting);
-        let role = match (&self.primary, self.replica.followed()) {
-            (Some(_), _) => Some(Role::Primary),
-            (None, Some(host)) => Some(Role::Standby(host)),
+    pub(in crate::postgres) fn assign_upkeep(&mut self, is_starting: bool) {
+        let was_starting = self.upkeep.as_ref().is_some_and(|upkeep| upkeep.role() == UpkeepRole::Starting);
+        let role = match (&self.primary, self.state_machine.followed_host()) {
+            (Some(_), _) => Some(UpkeepRole::Primary),
+            (None, Some(host)) => Some(UpkeepRole::Standby(host)),
             (None, None) => {
-                (is_starting || (was_starting && self.server.pid().is_none())).then_some(Role::Starting)
+                (is_starting || (was_starting && self.server.pid().is_none())).then_some(UpkeepRole::Starting)
             }
         };
-        Upkeep::assign(&mut self.upkeep, Instance::of(&self.server), &self.replica.settings, role);
+        UpkeepThread::ensure_for_role(
+            &mut self.upkeep,
+            LocalCluster::from_server(&self.server),
+            &self.state_machine.settings,
+            role,
+        );
         if let Some(upkeep) = &self.upkeep {
-            upkeep.count(self.replica.counted());
+            upkeep.set_sync_standbys(self.state_machine.sync_standbys());
         }
     }
 
     /// A stopped standby first gets the files of the primary, and new files end the pause after a failed start.
     pub(in crate::postgres) fn has_files_for_start(&mut self) -> bool {
-        self.keep_up(true);
-        let (role::Role::Standby(standby), Some(upkeep)) = (&mut self.replica.role, &mut self.upkeep) else {
+        self.assign_upkeep(true);
+        let (role::KeeperRole::Standby(standby), Some(upkeep)) =
+            (&mut self.state_machine.role, &mut self.upkeep)
+        else {
             return false;
         };
         let now = Instant::now();
-        if upkeep.take_change() {
+        if upkeep.take_files_changed() {
             standby.retry_at_once(now);
         }
         if !standby.is_start_due(now) {
@@ -37,7 +44,7 @@ impl Keeper {
         }
         let has_files = upkeep.may_start();
         if !has_files {
-            self.standby.look_at_once();
+            self.standby.schedule_immediate_poll();
         }
         has_files
     }

@@ -6,8 +6,8 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_postgres::files::ACCEPT_COLLATIONS_FILE;
 use palisade_postgres::{OWNER_USER, PgCluster};
 
-use crate::postgres::relied::{self, OTHER_COLLATION, WEAK_COMMITS};
-use crate::setup::Findings;
+use crate::postgres::required_settings::{self, COLLATION_MISMATCH_QUERY, WEAK_COMMIT_MODES};
+use crate::setup::SetupFindings;
 
 /// So many names stand in one warning.
 const NAMES_MAX: usize = 5;
@@ -20,12 +20,12 @@ const SLOTS_FAIL_OVER: u32 = 17;
 pub(super) struct Contents {
     pub(super) locales: Vec<String>,
     /// The connections for replication that other programs have.
-    pub(super) senders: usize,
+    pub(super) replication_connections: usize,
     /// The files from which the settings come.
-    pub(super) included: Vec<PathBuf>,
+    pub(super) included_files: Vec<PathBuf>,
 }
 
-pub(super) fn examine(cluster: &PgCluster, found: &mut Findings) -> Contents {
+pub(super) fn examine(cluster: &PgCluster, found: &mut SetupFindings) -> Contents {
     if cluster.running_server().is_none() {
         found.warnings.push(format!(
             "PostgreSQL {cluster} is not running, so its login, locales, unlogged tables and replication slots were not checked"
@@ -40,7 +40,7 @@ pub(super) fn examine(cluster: &PgCluster, found: &mut Findings) -> Contents {
     })
 }
 
-fn read(cluster: &PgCluster, found: &mut Findings) -> Result<Contents, String> {
+fn read(cluster: &PgCluster, found: &mut SetupFindings) -> Result<Contents, String> {
     let ask = |query: &str| ask(cluster, "postgres", query);
     if !ask("select 1 where pg_is_in_recovery()")?.is_empty() {
         found
@@ -60,7 +60,7 @@ fn read(cluster: &PgCluster, found: &mut Findings) -> Result<Contents, String> {
         );
     }
     let accepted = cluster.config_folder().join(ACCEPT_COLLATIONS_FILE);
-    for other in ask(OTHER_COLLATION)?.into_iter().filter(|_| !accepted.exists()) {
+    for other in ask(COLLATION_MISMATCH_QUERY)?.into_iter().filter(|_| !accepted.exists()) {
         found.objections.push(format!(
             "the C library of this host may sort text in another way than the indexes ({other}). Run `reindexdb --all`, and then `alter database NAME refresh collation version` for each database"
         ));
@@ -69,7 +69,7 @@ fn read(cluster: &PgCluster, found: &mut Findings) -> Result<Contents, String> {
         "select coalesce('role ' || rolname, 'all roles') || coalesce(' in database ' || datname, '') \
          from pg_db_role_setting left join pg_roles r on r.oid = setrole left join pg_database d on d.oid = setdatabase \
          where exists (select from unnest(setconfig) one where one ~* '^synchronous_commit=({})$')",
-        WEAK_COMMITS.join("|")
+        WEAK_COMMIT_MODES.join("|")
     ))?;
     if !weak.is_empty() {
         found.warnings.push(format!(
@@ -77,7 +77,10 @@ fn read(cluster: &PgCluster, found: &mut Findings) -> Result<Contents, String> {
             weak.join(", ")
         ));
     }
-    if relied::forbids("synchronous_commit", &cluster.read_setting("synchronous_commit")?) {
+    if required_settings::is_forbidden_setting(
+        "synchronous_commit",
+        &cluster.read_setting("synchronous_commit")?,
+    ) {
         found.warnings.push(
             "`synchronous_commit` is switched off or weakened for the whole server. Palisade switches it on, so commits take longer".to_owned(),
         );
@@ -87,8 +90,8 @@ fn read(cluster: &PgCluster, found: &mut Findings) -> Result<Contents, String> {
     let included = ask("select distinct sourcefile from pg_file_settings where sourcefile is not null")?;
     Ok(Contents {
         locales: ask("select datcollate from pg_database union select datctype from pg_database")?,
-        senders: ask("select pid from pg_stat_replication")?.len(),
-        included: included.into_iter().map(PathBuf::from).collect(),
+        replication_connections: ask("select pid from pg_stat_replication")?.len(),
+        included_files: included.into_iter().map(PathBuf::from).collect(),
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use palisade_copies::setup::{self, DatabaseFacts, Origin, Route};
+use palisade_copies::setup::{self, DatabaseFacts, OriginDatabase, ReplicationRoute};
 use palisade_postgres::PgCluster as Database;
 
 use super::plan::Plan;
@@ -15,7 +15,11 @@ use crate::tasks;
 const OLDEST_MINORS: [(u32, u32); 5] = [(13, 21), (14, 18), (15, 13), (16, 9), (17, 5)];
 
 /// Returns the database with the warnings of all hosts, or all objections.
-pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -> Result<Origin, Failure> {
+pub(super) fn check(
+    copies: &Copies<'_>,
+    plan: &Plan,
+    seen: &InitialState<'_>,
+) -> Result<OriginDatabase, Failure> {
     let (here, database) = (&copies.here.name, &plan.database);
     let others: Vec<_> = seen.others.iter().map(|(host, facts)| (host.name.as_str(), facts)).collect();
     let mut objections = objections(database, (here, &seen.own), &others);
@@ -34,8 +38,8 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
     let examined = setup::examine(database, others.len());
     let mut origin = examined.map_err(|why| Failure::failed(format!("{here}: {why}")))?;
     objections.extend(origin.findings.objections.iter().map(|why| format!("{here}: {why}")));
-    let is_recovering = |name| origin.needs_here.data.path.join(name).exists();
-    if !seen.own.runs
+    let is_recovering = |name| origin.local_requirements.data.path.join(name).exists();
+    if !seen.own.is_running
         && !plan.was_copied
         && ["standby.signal", "recovery.signal"].into_iter().any(is_recovering)
     {
@@ -44,7 +48,7 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
     objections
         .extend(others.iter().filter_map(|(name, there)| missing_locales(&origin.locales, name, there)));
     for host in copies.all() {
-        let needs = if host == copies.here { &origin.needs_here } else { &origin.needs_there };
+        let needs = if host == copies.here { &origin.local_requirements } else { &origin.peer_requirements };
         let found = copies.hosts.ask(host, &tasks::check_database_needs(database, needs))?;
         let named = |text: &String| format!("{}: {text}", host.name);
         objections.extend(found.objections.iter().map(named));
@@ -54,7 +58,7 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
         let pairs = copies.all().flat_map(|from| copies.all().map(move |to| (from, to)));
         let tried = pairs
             .filter(|(from, to)| from != to)
-            .map(|pair| reach(copies, plan, pair, origin.needs_here.port));
+            .map(|pair| reach(copies, plan, pair, origin.local_requirements.port));
         objections.extend(tried.filter_map(Result::err).map(|failure| failure.message));
     }
     if objections.is_empty() { Ok(origin) } else { Err(together(&objections)) }
@@ -64,7 +68,7 @@ pub(super) fn check(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>) -
 fn reach(copies: &Copies<'_>, plan: &Plan, (from, to): (&Host, &Host), port: u16) -> Result<(), Failure> {
     let address = |host: &Host| Some(plan.new.cluster().host_named(&host.name)?.link_addresses.first()?.ip());
     let Some((own, other)) = address(from).zip(address(to)) else { return Ok(()) };
-    let route = Route { from: own, to: SocketAddr::new(other, port) };
+    let route = ReplicationRoute { from: own, to: SocketAddr::new(other, port) };
     std::thread::scope(|scope| {
         let listened = scope.spawn(|| copies.hosts.ask(to, &tasks::listen(&route)));
         let connected = copies.hosts.ask(from, &tasks::connect(&route));
@@ -79,7 +83,7 @@ fn objections(
     others: &[(&str, &DatabaseFacts)],
 ) -> Vec<String> {
     let version = database.version;
-    if own.data.is_none() && own.fault.is_none() {
+    if own.data_folder.is_none() && own.config_error.is_none() {
         return vec![format!(
             "{here} has no PostgreSQL cluster {database}: see `pg_lsclusters`. Run this command on the host that has the data"
         )];
@@ -93,10 +97,10 @@ fn objections(
             })),
         }
         found.extend(
-            facts.fault.iter().filter(|_| facts.version.is_some()).map(|why| format!("{name}: {why}")),
+            facts.config_error.iter().filter(|_| facts.version.is_some()).map(|why| format!("{name}: {why}")),
         );
     }
-    if let Some(data) = own.data.as_ref().filter(|_| own.system.is_none()) {
+    if let Some(data) = own.data_folder.as_ref().filter(|_| own.system_identifier.is_none()) {
         found.push(format!(
             "{here}: {} has no data of PostgreSQL {version}. Run this command on the host that has the data",
             data.display()
@@ -109,16 +113,24 @@ fn objections(
                 there.libc, own.libc
             ));
         }
-        if there.is_used && there.system != own.system && !there.is_earlier_replica_of(own) {
+        if there.has_user_data
+            && there.system_identifier != own.system_identifier
+            && !there.is_earlier_replica_of(own)
+        {
             found.push(format!(
                 "{name} has a PostgreSQL cluster {database} with other data. Give it another name on {name}: `pg_renamecluster {version} {} other`",
                 database.name
             ));
         }
         // The cluster that Debian has created with the package is given up.
-        let is_chosen = |data: &&std::path::PathBuf| there.is_used || **data != database.default_data_dir();
-        if let Some((its, data)) =
-            there.data.as_ref().filter(is_chosen).zip(own.data.as_ref()).filter(|(its, data)| its != data)
+        let is_chosen =
+            |data: &&std::path::PathBuf| there.has_user_data || **data != database.default_data_dir();
+        if let Some((its, data)) = there
+            .data_folder
+            .as_ref()
+            .filter(is_chosen)
+            .zip(own.data_folder.as_ref())
+            .filter(|(its, data)| its != data)
         {
             found.push(format!(
                 "{name} has the data of {database} in {}, and {here} in {1}. All hosts need the same `data_directory`. Write {1} on {name} too, which may be a link",
@@ -155,24 +167,27 @@ mod tests {
             version: Some("15.13".to_owned()),
             libc: "glibc 2.36".to_owned(),
             locales: vec!["C.utf8".to_owned(), "de_DE.utf8".to_owned()],
-            data: Some("/var/lib/postgresql/15/main".into()),
-            system: Some("1".to_owned()),
-            is_used: true,
+            data_folder: Some("/var/lib/postgresql/15/main".into()),
+            system_identifier: Some("1".to_owned()),
+            has_user_data: true,
             ..DatabaseFacts::default()
         }
     }
 
     #[test]
     fn safe_13_only_a_finished_replica_or_stopped_data_of_the_same_database_is_an_earlier_replica() {
-        let origin = DatabaseFacts { runs: true, ..facts() };
+        let origin = DatabaseFacts { is_running: true, ..facts() };
         let standby = DatabaseFacts { is_standby: true, ..facts() };
         for (there, is_earlier) in [
-            (DatabaseFacts { is_finished_replica: Some(true), runs: true, ..standby.clone() }, true),
+            (DatabaseFacts { is_finished_replica: Some(true), is_running: true, ..standby.clone() }, true),
             (DatabaseFacts { is_finished_replica: Some(false), ..standby.clone() }, false),
             (standby.clone(), true),
-            (DatabaseFacts { runs: true, ..standby }, false),
-            (DatabaseFacts { runs: true, ..facts() }, true),
-            (DatabaseFacts { is_used: false, system: Some("2".to_owned()), ..facts() }, false),
+            (DatabaseFacts { is_running: true, ..standby }, false),
+            (DatabaseFacts { is_running: true, ..facts() }, true),
+            (
+                DatabaseFacts { has_user_data: false, system_identifier: Some("2".to_owned()), ..facts() },
+                false,
+            ),
         ] {
             assert_eq!(there.is_earlier_replica_of(&origin), is_earlier, "{there:?}");
         }
@@ -185,10 +200,11 @@ mod tests {
             let locales = missing_locales(&["C".to_owned(), "de_DE.UTF-8".to_owned()], "b", &there);
             [objections(&database, ("a", own), &[("b", &there)]), Vec::from_iter(locales)].concat().join("\n")
         };
-        let new = || DatabaseFacts { is_used: false, system: Some("2".to_owned()), ..facts() };
+        let new =
+            || DatabaseFacts { has_user_data: false, system_identifier: Some("2".to_owned()), ..facts() };
         assert_eq!(told(&facts(), new()), "");
         assert_eq!(told(&facts(), facts()), "", "an older copy of the same data");
-        assert_eq!(told(&DatabaseFacts { data: Some("/srv/pg".into()), ..facts() }, new()), "");
+        assert_eq!(told(&DatabaseFacts { data_folder: Some("/srv/pg".into()), ..facts() }, new()), "");
         for (there, words) in [
             (
                 DatabaseFacts { version: None, ..new() },
@@ -203,14 +219,20 @@ mod tests {
                 "b has glibc 2.41, and a has glibc 2.36",
             ),
             (DatabaseFacts { locales: vec!["C.utf8".to_owned()], ..new() }, "b lacks the locale de_DE.UTF-8"),
-            (DatabaseFacts { data: Some("/srv/pg".into()), ..new() }, "b has the data of 15/main in /srv/pg"),
-            (DatabaseFacts { is_used: true, ..new() }, "b has a PostgreSQL cluster 15/main with other data"),
+            (
+                DatabaseFacts { data_folder: Some("/srv/pg".into()), ..new() },
+                "b has the data of 15/main in /srv/pg",
+            ),
+            (
+                DatabaseFacts { has_user_data: true, ..new() },
+                "b has a PostgreSQL cluster 15/main with other data",
+            ),
         ] {
             let told = told(&facts(), there);
             assert!(told.starts_with(words) && !told.contains('\n'), "{told}");
         }
         assert!(
-            told(&DatabaseFacts { data: None, ..facts() }, new())
+            told(&DatabaseFacts { data_folder: None, ..facts() }, new())
                 .starts_with("a has no PostgreSQL cluster 15/main")
         );
     }

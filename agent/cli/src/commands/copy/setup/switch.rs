@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_client::AGENT_SOCKET;
-use palisade_copies::setup::{self, Needs};
+use palisade_copies::setup::{self, DatabaseRequirements};
 use palisade_core::config::{ConfigWithText, OrderKind};
 use palisade_proto::HostId;
 
@@ -34,7 +34,7 @@ pub(super) fn switch(
     copies: &Copies<'_>,
     plan: &Plan,
     seen: &InitialState<'_>,
-    needs: &Needs,
+    needs: &DatabaseRequirements,
 ) -> Result<(), Failure> {
     copies
         .all()
@@ -57,7 +57,7 @@ pub(super) fn switch(
     };
     eprintln!("The setup has failed, and everything is put back as it was");
     let outcome = match put_back(copies, plan, seen, stage.get()) {
-        Ok(()) if seen.own.runs => {
+        Ok(()) if seen.own.is_running => {
             "PostgreSQL runs as before. Correct the cause, then run the same command again".to_owned()
         }
         Ok(()) => {
@@ -82,8 +82,8 @@ fn id_of(plan: &Plan, host: &Host) -> Result<HostId, Failure> {
 }
 
 /// Gives the other hosts the configuration of PostgreSQL. Their data follows when the agents run.
-fn prepare(copies: &Copies<'_>, plan: &Plan, needs: &Needs) -> Result<(), Failure> {
-    let files = setup::configuration(&plan.database)?;
+fn prepare(copies: &Copies<'_>, plan: &Plan, needs: &DatabaseRequirements) -> Result<(), Failure> {
+    let files = setup::read_configuration(&plan.database)?;
     let packed: Vec<Packed<'_>> =
         files.iter().map(|(path, mode, content)| Packed { path, mode: *mode, content }).collect();
     for host in &copies.others {
@@ -91,8 +91,8 @@ fn prepare(copies: &Copies<'_>, plan: &Plan, needs: &Needs) -> Result<(), Failur
         copies.hosts.ask(host, &tasks::prepare_database(&plan.database, needs))?;
         copies.hosts.ask(host, &tasks::receive_database(&plan.database, &packed))?;
         let there = copies.hosts.ask(host, &tasks::database_facts(&plan.database))?;
-        if (there.port, there.data.as_ref()) != (Some(needs.port), Some(&needs.data.path)) {
-            return Err(failed(there.fault.unwrap_or_else(|| {
+        if (there.port, there.data_folder.as_ref()) != (Some(needs.port), Some(&needs.data.path)) {
+            return Err(failed(there.config_error.unwrap_or_else(|| {
                 format!(
                     "with the configuration of {}, PostgreSQL has another `port` or `data_directory` on this host. Remove them from its own files in conf.d",
                     copies.here.name
@@ -138,9 +138,9 @@ fn put_back(copies: &Copies<'_>, plan: &Plan, seen: &InitialState<'_>, stage: St
         push(copies, &plan.before, &|_| Ok(()))?;
     }
     // The database comes first, and does not wait for a host that has failed.
-    let own = restore(copies, plan, copies.here, seen.own.runs && !plan.is_guarded);
+    let own = restore(copies, plan, copies.here, seen.own.is_running && !plan.is_guarded);
     let others: Vec<_> =
-        seen.others.iter().map(|(host, was)| restore(copies, plan, host, was.runs)).collect();
+        seen.others.iter().map(|(host, was)| restore(copies, plan, host, was.is_running)).collect();
     own?;
     if stage > Stage::Preparing && plan.was_wanted {
         start(plan, true)?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{DesiredState, ReplicaStatus, ReplicationStatus, WorkloadStatus};
-use palisade_copies::upgrade::{Record, Upgrade};
+use palisade_copies::upgrade::{MajorUpgrade, UpgradeRecord};
 use palisade_core::config::{Backup, ConfigWithText, PartKind, Workload};
 use palisade_core::record::AlarmCode;
 use palisade_os::wait;
@@ -66,12 +66,12 @@ impl Database {
     }
 
     /// The upgrade that was prepared last.
-    pub(super) fn prepared(&self) -> Result<Option<Record>, Failure> {
-        Ok(Record::read(&self.workload.name)?)
+    pub(super) fn prepared(&self) -> Result<Option<UpgradeRecord>, Failure> {
+        Ok(UpgradeRecord::read(&self.workload.name)?)
     }
 
     /// The upgrade that was prepared last, if the configuration names one of its two clusters.
-    pub(super) fn upgrade(&self) -> Result<Upgrade, Failure> {
+    pub(super) fn upgrade(&self) -> Result<MajorUpgrade, Failure> {
         let upgrade = self.prepared()?.map(|record| record.upgrade);
         upgrade.filter(|upgrade| [&upgrade.old, &upgrade.new].contains(&&self.configured)).ok_or_else(|| {
             let name = &self.workload.name;
@@ -82,7 +82,7 @@ impl Database {
     }
 
     /// The upgrade that was prepared last, once the configuration has been switched to its new cluster.
-    pub(super) fn switched(&self) -> Result<Upgrade, Failure> {
+    pub(super) fn switched(&self) -> Result<MajorUpgrade, Failure> {
         let (upgrade, name) = (self.upgrade()?, &self.workload.name);
         if self.configured == upgrade.new {
             return Ok(upgrade);
@@ -152,7 +152,7 @@ impl Database {
     }
 
     /// Names this cluster in the configuration of all hosts, and waits until the other one has stopped everywhere.
-    pub(super) fn configure(&self, cluster: &PgCluster, upgrade: &Upgrade) -> Result<(), Failure> {
+    pub(super) fn configure(&self, cluster: &PgCluster, upgrade: &MajorUpgrade) -> Result<(), Failure> {
         if self.configured != *cluster {
             let name = cluster.to_string();
             let new =

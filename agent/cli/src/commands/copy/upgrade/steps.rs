@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_copies::upgrade::{self, Record, Upgrade};
+use palisade_copies::upgrade::{self, MajorUpgrade, UpgradeRecord};
 use palisade_jobs::backup::BackupHere;
 use palisade_postgres::PgCluster;
 
@@ -43,11 +43,11 @@ impl Database {
                 old.version
             ))
         })?;
-        let upgrade = Upgrade {
+        let upgrade = MajorUpgrade {
             workload: name.clone(),
             old: old.clone(),
             new: PgCluster { version, name: old.name.clone() },
-            origin: self.here.name.clone(),
+            origin_host: self.here.name.clone(),
             has_backup: self.backup().is_some(),
         };
         // The settings may have changed since.
@@ -68,7 +68,7 @@ impl Database {
     }
 
     pub(super) fn switch(&self) -> Result<String, Failure> {
-        let upgrade = Upgrade { origin: self.here.name.clone(), ..self.upgrade()? };
+        let upgrade = MajorUpgrade { origin_host: self.here.name.clone(), ..self.upgrade()? };
         self.require_stopped_here()?;
         if self.configured == upgrade.old {
             self.everywhere(&tasks::reserve_upgrade(&upgrade))?;
@@ -123,7 +123,7 @@ impl Database {
 
     pub(super) fn back(&self, accepts_loss: bool) -> Result<String, Failure> {
         let (upgrade, name) = (self.upgrade()?, &self.workload.name);
-        let Upgrade { old, new, origin, .. } = &upgrade;
+        let MajorUpgrade { old, new, origin_host: origin, .. } = &upgrade;
         let is_switched = self.configured == *new;
         if is_switched {
             self.require_stopped()?;
@@ -163,7 +163,7 @@ impl Database {
     }
 
     pub(super) fn discard(&self) -> Result<String, Failure> {
-        let Some(Record { upgrade, .. }) = self.prepared()? else {
+        let Some(UpgradeRecord { upgrade, .. }) = self.prepared()? else {
             return Ok(format!("no upgrade of {} is prepared", self.workload.name));
         };
         if upgrade.new == self.configured {
@@ -173,7 +173,7 @@ impl Database {
         Ok(format!("the unused clusters {} were removed", upgrade.new))
     }
 
-    fn remove(&self, upgrade: &Upgrade) -> Result<(), Failure> {
+    fn remove(&self, upgrade: &MajorUpgrade) -> Result<(), Failure> {
         self.everywhere(&tasks::remove_upgrade(upgrade))?;
         self.everywhere(&tasks::forget_upgrade(upgrade)).map(drop)
     }
