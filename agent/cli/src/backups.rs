@@ -10,9 +10,9 @@ use std::time::Duration;
 use palisade_client::jobs::{JobFiles, JobProgress};
 use palisade_client::{AGENT_SOCKET, Status, format_size, join_with_and, time};
 use palisade_core::config::{Backup, BackupTask, Cluster, Host};
-use palisade_jobs::backup::BackupHere;
+use palisade_jobs::backup::LocalBackup;
 use palisade_jobs::start::{start, unit_name};
-use palisade_jobs::{Job, RunsHere};
+use palisade_jobs::{Job, JobAssignment};
 use palisade_os::wait;
 
 use crate::command::{Ended, Failure, failed, print};
@@ -44,7 +44,7 @@ impl Backups {
     }
 
     /// The backup with this name.
-    pub(crate) fn named(&self, name: &str) -> Result<BackupHere, Failure> {
+    pub(crate) fn named(&self, name: &str) -> Result<LocalBackup, Failure> {
         let backups = &self.cluster.backups;
         backups.iter().find(|backup| backup.name == name).map(|backup| self.here(backup)).ok_or_else(|| {
             let known: Vec<&str> = backups.iter().map(|backup| backup.name.as_str()).collect();
@@ -59,9 +59,9 @@ impl Backups {
     }
 
     /// The backup with this name. If each host saves itself, there is one for each host.
-    pub(crate) fn of_each_host(&self, name: &str) -> Result<Vec<BackupHere>, Failure> {
+    pub(crate) fn of_each_host(&self, name: &str) -> Result<Vec<LocalBackup>, Failure> {
         let backup = self.named(name)?;
-        let of_host = |host: &Host| BackupHere::new(&self.cluster, &backup.settings, &host.name);
+        let of_host = |host: &Host| LocalBackup::new(&self.cluster, &backup.settings, &host.name);
         Ok(if backup.workload.is_some() {
             vec![backup]
         } else {
@@ -70,29 +70,29 @@ impl Backups {
     }
 
     /// The `[[backup]]` with `guests = true`.
-    pub(crate) fn table_of_guests(&self) -> Option<BackupHere> {
+    pub(crate) fn table_of_guests(&self) -> Option<LocalBackup> {
         self.cluster.guest_backup.as_ref().map(|table| self.here(&table.settings))
     }
 
-    pub(crate) fn here(&self, backup: &Backup) -> BackupHere {
-        BackupHere::new(&self.cluster, backup, &self.host)
+    pub(crate) fn here(&self, backup: &Backup) -> LocalBackup {
+        LocalBackup::new(&self.cluster, backup, &self.host)
     }
 
     /// Fails unless this host has to run the job.
     pub(crate) fn check_here(&self, job: &impl Job) -> Result<(), Failure> {
-        match self.status.as_ref().map(|status| job.runs_here(status)) {
-            Some(RunsHere::Yes) => Ok(()),
-            Some(RunsHere::No(why)) => {
+        match self.status.as_ref().map(|status| job.assignment(status)) {
+            Some(JobAssignment::Assigned) => Ok(()),
+            Some(JobAssignment::NotAssigned(why)) => {
                 Err(Failure::failed(format!("{why}. Run this command on the host that runs the workload")))
             }
-            Some(RunsHere::Unknown) | None => {
+            Some(JobAssignment::Unknown) | None => {
                 Err(Failure::failed("the agent does not know yet what this host runs. See `palisade status`"))
             }
         }
     }
 
     /// Fails unless this host can make the backup now.
-    pub(crate) fn check_saves_here(&self, backup: &BackupHere) -> Result<(), Failure> {
+    pub(crate) fn check_saves_here(&self, backup: &LocalBackup) -> Result<(), Failure> {
         if self.status.as_ref().is_some_and(|status| backup.has_stopped_guest(status)) {
             return Ok(());
         }
@@ -100,7 +100,7 @@ impl Backups {
     }
 
     /// Runs a job of a backup now, and prints its result.
-    pub(crate) fn run_now(&self, backup: &BackupHere, task: BackupTask) -> Ended {
+    pub(crate) fn run_now(&self, backup: &LocalBackup, task: BackupTask) -> Ended {
         let job = backup.job(task);
         if !backup.settings.tasks().any(|own| own == task) {
             let name = &backup.settings.name;
@@ -110,21 +110,21 @@ impl Backups {
             )));
         }
         self.check_here(&job)?;
-        job.catch_up();
+        job.fetch_last_record();
         run_job(job.name(), || Ok(()))
     }
 
     /// Makes a backup now, and prints its result. If it `is_routine`, `keep` treats it like a scheduled one.
-    pub(crate) fn save_now(&self, backup: &BackupHere, is_routine: bool) -> Ended {
+    pub(crate) fn save_now(&self, backup: &LocalBackup, is_routine: bool) -> Ended {
         let job = backup.job(BackupTask::Save);
         self.check_saves_here(backup)?;
-        job.catch_up();
+        job.fetch_last_record();
         run_job(job.name(), || backup.set_next_is_routine(is_routine))
     }
 }
 
 /// The retention of an earlier release knows neither pins nor backups by hand.
-pub(crate) fn warn_of_older_hosts(backup: &BackupHere) {
+pub(crate) fn warn_of_older_hosts(backup: &LocalBackup) {
     let Ok(status) = socket::status(Path::new(AGENT_SOCKET)) else { return };
     if backup.settings.retention.is_none() || backup.workload.is_none() {
         return;
@@ -140,14 +140,14 @@ pub(crate) fn warn_of_older_hosts(backup: &BackupHere) {
 }
 
 /// Pins a backup with a `note`, or unpins it without one, and prints the result.
-pub(crate) fn set_pin(backup: &BackupHere, id: Option<&str>, note: Option<&str>) -> Ended {
+pub(crate) fn set_pin(backup: &LocalBackup, id: Option<&str>, note: Option<&str>) -> Ended {
     let results = backup.set_pin(id, note, &by_operator(None));
     let state =
         if note.is_some() { "is pinned" } else { "is not pinned, and stays as long as `keep` wants it" };
     for one in results.iter().flatten() {
         print(&format!(
             "snapshot {} of {} in {} {state}\n",
-            one.lasting_id(),
+            one.stable_id(),
             time::format_utc(one.time),
             one.repository
         ));
@@ -187,7 +187,7 @@ pub(crate) fn covered_guests(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Creates the repositories of a backup that do not exist yet, and prints what the operator has to do about them.
-pub(crate) fn create_repositories(backup: &BackupHere, anew: bool) -> Result<(), Failure> {
+pub(crate) fn create_repositories(backup: &LocalBackup, anew: bool) -> Result<(), Failure> {
     let created = backup.create_repositories(anew).map_err(|why| Failure::failed(why.to_string()))?;
     let repositories = &backup.settings.repositories;
     let is_table = backup.settings.is_guest_backup() && backup.workload.is_none();
@@ -202,7 +202,7 @@ pub(crate) fn create_repositories(backup: &BackupHere, anew: bool) -> Result<(),
     if !created.is_empty() && repositories.iter().any(|repository| repository.password.is_some()) {
         print("Keep a copy of the password apart from the hosts: without it, no backup can be restored\n");
     }
-    if let Some(command) = backup.command_for_server().filter(|_| !is_table) {
+    if let Some(command) = backup.server_prune_command().filter(|_| !is_table) {
         print(&format!("To delete old backups, let the server run this command every day:\n  {command}\n"));
     }
     Ok(())

@@ -10,7 +10,7 @@ use palisade_client::duration::seconds_with_tenths;
 use palisade_client::notes::NoteHead;
 use palisade_client::time::format_utc_ms;
 use palisade_client::{AGENT_SOCKET, OrderBody};
-use palisade_jobs::drill::{self, outlook};
+use palisade_jobs::drill::{self, preflight};
 use palisade_jobs::notes;
 use palisade_os::wait;
 use serde::de::DeserializeOwned;
@@ -47,9 +47,10 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
     orders::check_reason(&options.reason)?;
     let (socket, fault) = (Path::new(AGENT_SOCKET), DrillFault { kind, target: about.to_owned() });
     let status = socket::status(socket)?;
-    let look = || outlook::of(&configuration(Path::new(CONFIG_PATH))?, &fault).map_err(Failure::usage);
+    let look =
+        || preflight::evaluate(&configuration(Path::new(CONFIG_PATH))?, &fault).map_err(Failure::usage);
     let mut outlook = look()?;
-    let refusals = if options.wait { outlook.objections.clone() } else { outlook.refusals() };
+    let refusals = if options.wait { outlook.objections.clone() } else { outlook.refusal_reasons() };
     outlook.effects.iter().for_each(|effect| print(&format!("{effect}\n")));
     if options.dry_run {
         refusals.iter().for_each(|why| print(&format!("REFUSED: {why}\n")));
@@ -62,7 +63,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
         );
     }
     outlook
-        .backups
+        .interrupted_backups
         .iter()
         .filter(|_| options.wait)
         .for_each(|backup| print(&format!("the drill waits, because {backup}\n")));
@@ -70,7 +71,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
     if refusals.is_empty() && !options.yes && !terminal::agrees("Type yes to begin the drill: ")? {
         return Err(Failure::failed("nothing was done, because you did not answer yes"));
     }
-    while options.wait && outlook.objections.is_empty() && !outlook.backups.is_empty() {
+    while options.wait && outlook.objections.is_empty() && !outlook.interrupted_backups.is_empty() {
         wait::pause(POLL_INTERVAL * 10);
         outlook = look()?;
     }
@@ -81,7 +82,7 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
         return Ok(ExitCode::SUCCESS);
     };
     let mut shown: Vec<DrillEvent> = Vec::new();
-    let drill = follow(&drill::note(number), |drill: &Drill| {
+    let drill = follow(&drill::note_name(number), |drill: &Drill| {
         drill
             .events
             .iter()

@@ -73,11 +73,11 @@ pub(crate) fn stop(name: &str, question: Option<QuestionId>, reason: &str) -> En
         orders::unknown(name, known)
     })?;
     let begun = Instant::now();
-    let run = drills::follow(&plan::note(name), |run: &PlanRun| {
+    let run = drills::follow(&plan::note_name(name), |run: &PlanRun| {
         run.step_may_run_on.is_none() || begun.elapsed() > ENDS
     })?;
     if let Some(host) = &run.step_may_run_on {
-        let unit = palisade_jobs::start::unit_name(&plan::note(name));
+        let unit = palisade_jobs::start::unit_name(&plan::note_name(name));
         return Err(Failure::failed(format!("{}. Run `systemctl status {unit}` on {host}", run.summary())));
     }
     print(&format!("{}\n", run.summary()));
@@ -106,7 +106,7 @@ fn ask_time(question: &str) -> Result<Option<RestorePoint>, Failure> {
 /// The plan of this name in this host's configuration.
 pub(crate) fn named(name: &str) -> Result<(Cluster, Plan), Failure> {
     let cluster = configuration(Path::new(CONFIG_PATH))?;
-    let plan = plan::named(&cluster, name).map_err(Failure::usage)?;
+    let plan = plan::find_plan(&cluster, name).map_err(Failure::usage)?;
     Ok((cluster, plan))
 }
 
@@ -123,7 +123,7 @@ impl Following {
         }
         let mut shown: Vec<StepRun> = Vec::new();
         loop {
-            let run = drills::follow(&plan::note(name), |run: &PlanRun| {
+            let run = drills::follow(&plan::note_name(name), |run: &PlanRun| {
                 let news = run
                     .steps
                     .iter()

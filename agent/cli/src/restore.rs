@@ -14,9 +14,9 @@ use clap::Args;
 use live::LiveWorkload;
 use palisade_client::jobs::JobFiles;
 use palisade_client::time;
-use palisade_jobs::Run;
-use palisade_jobs::backup::restore::{RESTORE_JOB, Restore, Wanted};
-use palisade_jobs::backup::{BackupHere, Fetched, Snapshot};
+use palisade_jobs::JobRun;
+use palisade_jobs::backup::restore::{PlannedRestore, RESTORE_JOB, RestoreRequest};
+use palisade_jobs::backup::{BackupSnapshot, FetchResult, LocalBackup};
 
 use crate::backups::choice::Choice;
 use crate::backups::{Backups, by_operator, show_progress};
@@ -66,16 +66,20 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    fn wanted<'a>(&'a self, backup: &'a BackupHere, below: Option<&'a Path>) -> Result<Wanted<'a>, Failure> {
+    fn wanted<'a>(
+        &'a self,
+        backup: &'a LocalBackup,
+        below: Option<&'a Path>,
+    ) -> Result<RestoreRequest<'a>, Failure> {
         let (at, which) = self.choice.of(backup)?;
-        Ok(Wanted {
-            at,
-            only: self.only.as_deref(),
-            below,
-            images: Some(&self.images),
-            salvages: self.salvage,
+        Ok(RestoreRequest {
+            point_in_time: at,
+            only_path: self.only.as_deref(),
+            target_folder: below,
+            image_folder: Some(&self.images),
+            skips_damaged_data: self.salvage,
             trusts_backup: self.trust_backup,
-            which,
+            filter: which,
         })
     }
 }
@@ -88,9 +92,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     } else {
         None
     };
-    let run = Run::begin(RESTORE_JOB)?;
+    let run = JobRun::begin(RESTORE_JOB)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
-    run.clean_up_earlier()?.iter().for_each(|left| eprintln!("warning: {left}"));
+    run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = restore(options, &backup, live.as_ref(), backups.status.is_some(), &run);
     match run.clean_up() {
         Ok(_) => ended,
@@ -103,10 +107,10 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// Tries the repositories in turn.
 fn restore(
     options: &Options,
-    backup: &BackupHere,
+    backup: &LocalBackup,
     live: Option<&LiveWorkload<'_>>,
     has_agent: bool,
-    run: &Run<'_>,
+    run: &JobRun<'_>,
 ) -> Ended {
     let other = options
         .other
@@ -116,7 +120,7 @@ fn restore(
         .map_err(|error| failed("--as", &error))?;
     let wanted = options.wanted(backup, other.as_deref())?;
     let (mut last, mut of_first) = (String::new(), String::new());
-    for (tried, restore) in Restore::of_each(backup, wanted, run).enumerate() {
+    for (tried, restore) in PlannedRestore::for_each_repository(backup, wanted, run).enumerate() {
         if tried > 0 {
             eprintln!("warning: {last}. Trying the second repository");
             of_first = format!(". With the first repository: {last}");
@@ -139,7 +143,7 @@ fn restore(
         }
         agree(options, &restore, live)?;
         let record = |text: String| {
-            let (Snapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
+            let (BackupSnapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
             let into =
                 other.as_ref().map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
             let text = format!(
@@ -147,7 +151,7 @@ fn restore(
                 options.name
             );
             backup
-                .record(&text)
+                .write_to_journal(&text)
                 .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
         };
         record(format!("has begun, {}", by_operator(options.reason.as_deref())));
@@ -155,7 +159,9 @@ fn restore(
             Ok(fetched) => {
                 let placed = put_in_place(options, &restore, &fetched, live, run);
                 record(match &placed {
-                    Ok(_) => format!("has brought back the data of {}", time::format_utc(fetched.reached)),
+                    Ok(_) => {
+                        format!("has brought back the data of {}", time::format_utc(fetched.restored_to_time))
+                    }
                     Err(failure) => format!("has failed: {}", failure.message),
                 });
                 return placed;
@@ -169,30 +175,36 @@ fn restore(
 
 fn put_in_place(
     options: &Options,
-    restore: &Restore<'_>,
-    fetched: &Fetched,
+    restore: &PlannedRestore<'_>,
+    fetched: &FetchResult,
     live: Option<&LiveWorkload<'_>>,
-    run: &Run<'_>,
+    run: &JobRun<'_>,
 ) -> Ended {
-    terminal::accept(fetched.gap.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
+    terminal::accept(fetched.gap_reason.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
     match live {
         Some(live) => live.replace(restore, !options.no_start, run)?,
         None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),
     }
-    print(&format!("restored the data of {}\n", time::format_utc(fetched.reached)));
+    print(&format!("restored the data of {}\n", time::format_utc(fetched.restored_to_time)));
     for place in restore.paths.iter().filter(|_| options.other.is_some()) {
-        print(&format!("the copy of {} is {}\n", place.saved.display(), place.target.display()));
+        print(&format!("the copy of {} is {}\n", place.backup_path.display(), place.target.display()));
     }
-    let of_copy =
-        restore.use_copy(run).map_err(|why| Failure::failed(format!("the files are restored, but {why}")))?;
-    fetched.advice.iter().chain(&of_copy).for_each(|advice| print(&format!("{advice}\n")));
+    let of_copy = restore
+        .prepare_side_restore(run)
+        .map_err(|why| Failure::failed(format!("the files are restored, but {why}")))?;
+    fetched.hint.iter().chain(&of_copy).for_each(|advice| print(&format!("{advice}\n")));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Says what will happen, and asks.
-fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_>>) -> Result<(), Failure> {
+fn agree(
+    options: &Options,
+    restore: &PlannedRestore<'_>,
+    live: Option<&LiveWorkload<'_>>,
+) -> Result<(), Failure> {
     let time = time::format_utc(restore.snapshot.time);
-    if let Some(there) = restore.paths.iter().find(|place| place.kept.is_some()).filter(|_| !options.replace)
+    if let Some(there) =
+        restore.paths.iter().find(|place| place.set_aside_path.is_some()).filter(|_| !options.replace)
     {
         let there = there.target.display();
         return Err(Failure::failed(match options.other {
@@ -205,7 +217,7 @@ fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_
     devices::check(restore, options.replace, live.is_some() && !options.no_start)?;
     live.and_then(|live| live.lost.as_ref()).map_or(Ok(()), |lost| lost.check(restore))?;
     live.map_or(Ok(()), |live| live.check_mounts(restore, !options.no_start))?;
-    match &restore.obstacle {
+    match &restore.start_obstacle {
         Some(why) if live.is_some() && !options.no_start => {
             return Err(Failure::failed(format!(
                 "nothing was restored, because the guest of this backup could not start here: {why}. To restore it all the same, add --no-start. To keep the present definition, restore each disk with --only"
@@ -218,7 +230,7 @@ fn agree(options: &Options, restore: &Restore<'_>, live: Option<&LiveWorkload<'_
     print(&format!("{}:\n", plan.headline()));
     print(&devices::in_words(restore, &options.images));
     for place in restore.paths.iter().filter(|place| !place.is_for_device) {
-        let kept = place.kept.as_deref().map(Path::display);
+        let kept = place.set_aside_path.as_deref().map(Path::display);
         let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
         print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
     }

@@ -1,62 +1,62 @@
 //! `[[backup]]`: its jobs, and restores. Each job has a file in the folder `backup`, and each tool that stores the data one in `backup/tool`.
 
 mod adopt;
-mod archive;
 mod attributes;
-mod choice;
 mod database;
 mod excluded;
 mod expire;
 pub mod first_start;
 mod fuse;
 pub(crate) mod guest;
-mod hold;
 pub(crate) mod hooks;
 mod job;
-mod keep;
 mod ledger;
-mod marks;
-mod new_guest;
+mod new_guest_repository;
 mod owner;
-mod places;
-mod prove;
-mod ready;
+mod readiness;
 mod repository;
 pub mod restore;
+mod restore_paths;
+mod restore_test;
+mod retention;
+mod retention_hold;
 mod save;
 mod scrub;
-mod shrink;
+mod selection;
+mod shrink_detection;
+mod snapshot_marks;
 mod sources;
 pub(crate) mod swap;
 #[cfg(test)]
 pub(crate) mod testing;
 mod tool;
 mod verify;
+mod wal_archive;
 mod watch;
 mod write_back;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-pub use adopt::Adoption;
-pub use choice::Which;
-use database::Database;
+pub use adopt::BackupAdoption;
+use database::LiveDatabase;
 pub use guest::files::GuestFiles;
-use ledger::Ledger;
-pub use owner::{Maker, Owner};
+use ledger::BackupLedger;
+pub use owner::{BackupOrigin, SnapshotOwner};
 use palisade_client::jobs::JobFiles;
 use palisade_client::{Status, format_size};
 use palisade_core::config::{
     Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubTool, SecretRef, referenced_files,
 };
-use tool::Tool;
-pub(crate) use tool::restic::{LOCK_NOTE, LeftLock};
-pub use tool::{Fetched, Snapshot};
-pub(crate) use watch::Watch;
+pub use selection::SnapshotFilter;
+use tool::RepositoryTool;
+pub(crate) use tool::restic::{LOCK_NOTE, LeftoverLock};
+pub use tool::{BackupSnapshot, FetchResult};
+pub(crate) use watch::BackupWatcher;
 
-use crate::job::{Job, Stopped, Succeeded};
-use crate::secrets::CREDENTIALS;
-use crate::trouble::Trouble;
+use crate::failure::JobFailure;
+use crate::job::{Job, JobError, JobOutput};
+use crate::secrets::CREDENTIALS_FOLDER;
 
 /// The configuration, with the keys that `palisade init` makes.
 const SETTINGS: &str = "/etc/palisade";
@@ -65,7 +65,7 @@ const JOURNAL: &str = "/var/lib/palisade/journal";
 /// The jobs of all backups of the cluster, as this host has to run them.
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let of_backup = |backup: &Backup| {
-        let here = BackupHere::new(cluster, backup, &status.host);
+        let here = LocalBackup::new(cluster, backup, &status.host);
         backup.tasks().map(move |task| Box::new(here.job(task)) as Box<dyn Job>)
     };
     let me = cluster.host_named(&status.host).map(|host| host.id);
@@ -77,14 +77,15 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let (guests, others): (Vec<&Backup>, Vec<_>) =
         cluster.backups.iter().filter(may_run_here).partition(|backup| backup.is_guest_backup());
     let table = guests.first().and(cluster.guest_backup.as_ref()).map(|table| &table.settings);
-    let own = others.into_iter().chain(table).map(|backup| BackupHere::new(cluster, backup, &status.host));
-    let ready = (!cluster.backups.is_empty()).then(|| Box::new(ready::Ready(own.collect())) as Box<dyn Job>);
+    let own = others.into_iter().chain(table).map(|backup| LocalBackup::new(cluster, backup, &status.host));
+    let ready = (!cluster.backups.is_empty())
+        .then(|| Box::new(readiness::BackupReadinessJob(own.collect())) as Box<dyn Job>);
     cluster.backups.iter().flat_map(of_backup).chain(ready).collect()
 }
 
 /// One backup on one host.
 #[derive(Clone, Debug)]
-pub struct BackupHere {
+pub struct LocalBackup {
     /// As the configuration has it.
     pub settings: Backup,
     /// The workload that it saves. `None`: it saves the host itself, or is the table of all guests.
@@ -92,25 +93,25 @@ pub struct BackupHere {
     /// This host.
     host: String,
     /// What its new backups say of their origin.
-    maker: Maker,
+    origin: BackupOrigin,
     /// The machines of all hosts.
-    machines: BTreeSet<String>,
+    machine_ids: BTreeSet<String>,
     /// The name under which its backups stand in a repository. For a workload it is the same on every host: else the backups of a host that
     /// no longer makes them would never expire.
-    owner: String,
+    name_in_repository: String,
     /// The files that it saves, unless its tool finds them by itself.
     paths: Vec<PathBuf>,
     /// The other backups that share a repository of restic with it, and so their data.
-    neighbours: Vec<Backup>,
+    backups_sharing_repository: Vec<Backup>,
     /// An empty folder that the tool uses instead of this host's cache.
-    new_cache: Option<PathBuf>,
+    fresh_cache_folder: Option<PathBuf>,
     /// Whether it is used by a job, for which nobody waits.
     is_in_job: bool,
     /// Whether it makes a backup that an operator counts on.
-    is_by_hand: bool,
+    is_manual: bool,
 }
 
-impl BackupHere {
+impl LocalBackup {
     /// The backup as it is made on the named host.
     #[must_use]
     pub fn new(cluster: &Cluster, backup: &Backup, host: &str) -> Self {
@@ -122,7 +123,7 @@ impl BackupHere {
             false => (format!("{}@{host}", backup.name), own_files(cluster)),
         };
         let machine = cluster.host_named(host).map(|host| host.machine_id.to_string()).unwrap_or_default();
-        let maker = Maker { cluster: cluster.name.clone(), machine };
+        let maker = BackupOrigin { cluster: cluster.name.clone(), machine_id: machine };
         let machines = cluster.hosts.iter().map(|host| host.machine_id.to_string()).collect();
         let is_neighbour = |other: &&Backup| {
             other.name != backup.name
@@ -133,17 +134,17 @@ impl BackupHere {
                     .any(|one| backup.repositories.iter().any(|own| own.location == one.location))
         };
         Self {
-            neighbours: cluster.backups.iter().filter(is_neighbour).cloned().collect(),
+            backups_sharing_repository: cluster.backups.iter().filter(is_neighbour).cloned().collect(),
             settings: backup.clone(),
             workload,
             host: host.to_owned(),
-            maker,
-            machines,
-            owner,
+            origin: maker,
+            machine_ids: machines,
+            name_in_repository: owner,
             paths,
-            new_cache: None,
+            fresh_cache_folder: None,
             is_in_job: false,
-            is_by_hand: false,
+            is_manual: false,
         }
     }
 
@@ -158,16 +159,16 @@ impl BackupHere {
     }
 
     /// Lets this host show the last runs of the backup's jobs on any host.
-    pub fn catch_up(&self) {
-        Ledger::read(self).show_runs(self);
+    pub fn sync_job_records(&self) {
+        BackupLedger::read(self).import_job_records(self);
     }
 
     /// The command by which a server that lets no host delete a backup applies `keep`.
     #[must_use]
-    pub fn command_for_server(&self) -> Option<String> {
+    pub fn server_prune_command(&self) -> Option<String> {
         let keep =
             self.settings.retention.filter(|_| self.settings.repositories.iter().any(|one| one.append_only));
-        keep.map(|keep| tool::restic::command_for_server(self, &keep))
+        keep.map(|keep| tool::restic::server_prune_command(self, &keep))
     }
 
     /// The files that it saves. Empty if its tool finds them by itself.
@@ -179,12 +180,12 @@ impl BackupHere {
     /// The PostgreSQL cluster that it saves, as `pg_lsclusters` names it.
     #[must_use]
     pub fn database_name(&self) -> Option<String> {
-        self.database().map(|database| database.title())
+        self.database().map(|database| database.display_name())
     }
 
-    fn database(&self) -> Option<Database> {
+    fn database(&self) -> Option<LiveDatabase> {
         match &self.settings.tool {
-            BackupTool::PgBackRest { database, .. } => Some(Database::of(database)),
+            BackupTool::PgBackRest { database, .. } => Some(LiveDatabase::from_part(database)),
             BackupTool::Restic { .. }
             | BackupTool::ResticGuest { .. }
             | BackupTool::VirtNbdBackup { .. }
@@ -199,40 +200,42 @@ impl BackupHere {
         self.workload.is_some() && !(task == BackupTask::Scrub && scrubs_copies)
     }
 
-    fn runs(&self, task: BackupTask) -> bool {
+    fn is_job_running(&self, task: BackupTask) -> bool {
         JobFiles(&task.job_name(&self.settings.name)).is_running()
     }
 
     /// Does something with each repository, also if it fails with the first one. Returns the results in words.
-    fn with_each(
+    fn for_each_repository(
         &self,
-        mut work: impl FnMut(&dyn Tool) -> Result<Succeeded, Stopped>,
-    ) -> Result<Succeeded, Stopped> {
-        let tools = tool::all(self);
+        mut work: impl FnMut(&dyn RepositoryTool) -> Result<JobOutput, JobError>,
+    ) -> Result<JobOutput, JobError> {
+        let tools = tool::tools_for(self);
         let (mut results, mut warnings, mut failures, mut done_ago) =
             (Vec::new(), Vec::new(), Vec::new(), None);
         for tool in &tools {
             let place =
                 if tools.len() > 1 { format!("{}: ", tool.repository().location) } else { String::new() };
-            let named = |trouble: Trouble| trouble.reworded(|text| format!("{place}{text}"));
+            let named = |trouble: JobFailure| trouble.map_message(|text| format!("{place}{text}"));
             match work(tool.as_ref()) {
                 Ok(succeeded) => {
-                    results.push(format!("{place}{}", succeeded.result));
+                    results.push(format!("{place}{}", succeeded.summary));
                     warnings.extend(succeeded.warning.map(named));
-                    done_ago = done_ago.max(succeeded.done_ago);
+                    done_ago = done_ago.max(succeeded.done_elsewhere_ago);
                 }
-                Err(Stopped::Failed(why)) => failures.push(named(why)),
-                Err(elsewhere @ Stopped::NotHere(_)) => return Err(elsewhere),
+                Err(JobError::Failed(why)) => failures.push(named(why)),
+                Err(elsewhere @ JobError::NoLongerAssigned(_)) => return Err(elsewhere),
             }
         }
-        match Trouble::joined(failures) {
+        match JobFailure::combine_all(failures) {
             Some(failure) => {
-                let others = results.into_iter().map(Trouble::from).chain(warnings);
-                Err(others.fold(failure, Trouble::and).into())
+                let others = results.into_iter().map(JobFailure::from).chain(warnings);
+                Err(others.fold(failure, JobFailure::combine).into())
             }
-            None => {
-                Ok(Succeeded { result: results.join(". "), warning: Trouble::joined(warnings), done_ago })
-            }
+            None => Ok(JobOutput {
+                summary: results.join(". "),
+                warning: JobFailure::combine_all(warnings),
+                done_elsewhere_ago: done_ago,
+            }),
         }
     }
 }
@@ -250,12 +253,14 @@ fn own_files(cluster: &Cluster) -> Vec<PathBuf> {
         referenced_files::all_secrets(cluster).into_iter().filter_map(|(_, secret, _)| match secret {
             SecretRef::File(path) => Some(path.clone()),
             // A drop-in may have taken it from elsewhere.
-            SecretRef::SystemdCredential(name) => Some(Path::new(CREDENTIALS).join(name)).filter(may_exist),
+            SecretRef::SystemdCredential(name) => {
+                Some(Path::new(CREDENTIALS_FOLDER).join(name)).filter(may_exist)
+            }
         });
     // What a workload needs before its data can be restored, as far as this host has it.
     let parts = cluster.workloads.iter().flat_map(|workload| &workload.parts).filter_map(|part| {
         if let PartKind::Postgres(database) = &part.kind {
-            return Some(Database::of(database).config("").components().collect());
+            return Some(LiveDatabase::from_part(database).config_path("").components().collect());
         }
         if let PartKind::Libvirt(guest) = &part.kind {
             return guest.xml.clone();

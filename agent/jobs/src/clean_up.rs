@@ -7,8 +7,8 @@ use palisade_client::jobs::interrupted_jobs;
 use palisade_core::config::{CLEAN_UP_JOB, Cluster};
 
 use crate::backup::LOCK_NOTE;
-use crate::job::{Job, RunsHere, Stopped, Succeeded};
-use crate::run::Run;
+use crate::job::{Job, JobAssignment, JobError, JobOutput};
+use crate::run::JobRun;
 
 /// It runs whenever there is something to remove. So this is only for how long its warning stands.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -27,7 +27,7 @@ impl Job for CleanUp {
         CLEAN_UP_JOB
     }
 
-    fn every(&self) -> Duration {
+    fn interval(&self) -> Duration {
         HOUR
     }
 
@@ -35,21 +35,21 @@ impl Job for CleanUp {
         HOUR
     }
 
-    fn runs_here(&self, _: &Status) -> RunsHere {
-        RunsHere::Yes
+    fn assignment(&self, _: &Status) -> JobAssignment {
+        JobAssignment::Assigned
     }
 
-    fn begins(&self, is_due: bool) -> bool {
+    fn should_start(&self, is_due: bool) -> bool {
         (is_due && self.has_probe) || !interrupted_jobs().is_empty()
     }
 
-    fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, _: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let (mut jobs, mut notes, mut failures) = (interrupted_jobs(), Vec::new(), Vec::new());
         // A frozen guest or a half-done restore must not wait for a repository.
         jobs.sort_by_key(|job| job.starts_with(LOCK_NOTE));
         for job in &jobs {
             // A new run of the job cleans up by itself.
-            match Run::begin(job)?.map(|run| run.clean_up()) {
+            match JobRun::begin(job)?.map(|run| run.clean_up()) {
                 Some(Ok(said)) => notes.extend(said),
                 Some(Err(why)) => failures.push(format!("the leftovers of {job} cannot be removed: {why}")),
                 None => {}
@@ -62,6 +62,6 @@ impl Job for CleanUp {
             [] => "nothing was left".to_owned(),
             jobs => format!("cleaned up after {}", jobs.join(", ")),
         };
-        Ok(Succeeded { warning: (!notes.is_empty()).then(|| notes.join(". ").into()), ..result.into() })
+        Ok(JobOutput { warning: (!notes.is_empty()).then(|| notes.join(". ").into()), ..result.into() })
     }
 }

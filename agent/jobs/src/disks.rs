@@ -14,7 +14,7 @@ use palisade_client::format_size;
 use palisade_client::jobs::JobFailureCause;
 use palisade_os::file;
 
-use crate::trouble::Trouble;
+use crate::failure::JobFailure;
 
 /// A partition on LVM on a RAID on a partition has some; more is a circle.
 const LAYERS_MAX: usize = 16;
@@ -26,38 +26,44 @@ const RESERVE: u64 = 1 << 30;
 const COMPRESSING: [FsType; 2] = [BTRFS_SUPER_MAGIC, FsType(0x2fc1_2fc1)];
 
 /// A folder into which a backup is restored.
-pub(crate) struct Room {
+pub(crate) struct SpaceBudget {
     folder: PathBuf,
     free_at_first: u64,
     /// The bytes of the backup. Zero: not known.
-    pub(crate) needed: u64,
+    pub(crate) needed_bytes: u64,
     /// The most bytes that the folder may take.
     limit: u64,
 }
 
-impl Room {
+impl SpaceBudget {
     /// Checks beforehand that the backup has room.
-    pub(crate) fn new(folder: &Path, needed: u64, limit: u64) -> Result<Self, Trouble> {
-        let room = Self { folder: folder.to_owned(), free_at_first: usable(folder)?, needed, limit };
+    pub(crate) fn new(folder: &Path, needed: u64, limit: u64) -> Result<Self, JobFailure> {
+        let room = Self {
+            folder: folder.to_owned(),
+            free_at_first: usable_bytes(folder)?,
+            needed_bytes: needed,
+            limit,
+        };
         room.allows(needed, needed >= room.free_at_first)?;
         Ok(room)
     }
 
     /// Checks that the folder has room for so many further bytes.
-    pub(crate) fn expect(&mut self, bytes: u64) -> Result<(), Trouble> {
-        self.needed = self.needed.saturating_add(bytes);
+    pub(crate) fn require_room_for(&mut self, bytes: u64) -> Result<(), JobFailure> {
+        self.needed_bytes = self.needed_bytes.saturating_add(bytes);
         let compresses = statfs(&self.folder).is_ok_and(|disk| COMPRESSING.contains(&disk.filesystem_type()));
-        if compresses { Ok(()) } else { self.allows(self.needed, bytes >= usable(&self.folder)?) }
+        if compresses { Ok(()) } else { self.allows(self.needed_bytes, bytes >= usable_bytes(&self.folder)?) }
     }
 
     /// Whether it has.
-    pub(crate) fn takes(&self, bytes: u64) -> bool {
-        self.needed.saturating_add(bytes) <= self.limit && usable(&self.folder).is_ok_and(|free| bytes < free)
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        self.needed_bytes.saturating_add(bytes) <= self.limit
+            && usable_bytes(&self.folder).is_ok_and(|free| bytes < free)
     }
 
     /// Checks it again during the restore. Returns about how many bytes it has written.
-    pub(crate) fn check(&self) -> Result<u64, Trouble> {
-        let free = usable(&self.folder)?;
+    pub(crate) fn check_during_restore(&self) -> Result<u64, JobFailure> {
+        let free = usable_bytes(&self.folder)?;
         let mut taken = self.free_at_first.saturating_sub(free);
         if taken > self.limit {
             // Other programs write to this disk, too.
@@ -66,10 +72,10 @@ impl Room {
         self.allows(taken, free == 0).map(|()| taken)
     }
 
-    fn allows(&self, bytes: u64, is_full: bool) -> Result<(), Trouble> {
+    fn allows(&self, bytes: u64, is_full: bool) -> Result<(), JobFailure> {
         if bytes > self.limit {
-            let (needs, limit) = (format_size(bytes.max(self.needed)), format_size(self.limit));
-            return Err(Trouble::new(
+            let (needs, limit) = (format_size(bytes.max(self.needed_bytes)), format_size(self.limit));
+            return Err(JobFailure::new(
                 JobFailureCause::Full,
                 format!(
                     "no room: the restored copy needs at least {needs}, and may take {limit}. Raise `space` of `prove` in cluster.toml"
@@ -78,19 +84,19 @@ impl Room {
         }
         if is_full {
             let folder = self.folder.parent().unwrap_or(&self.folder).display().to_string();
-            return Err(no_room(bytes.max(self.needed), &folder, self.free_at_first));
+            return Err(no_room(bytes.max(self.needed_bytes), &folder, self.free_at_first));
         }
         Ok(())
     }
 }
 
 /// Checks beforehand that the disks of these folders have room for a backup, of which only the whole size is known.
-pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), Trouble> {
+pub(crate) fn check_free_space(folders: &[&Path], bytes: u64) -> Result<(), JobFailure> {
     let disks: BTreeMap<u64, &Path> =
         folders.iter().filter_map(|folder| Some((fs::metadata(folder).ok()?.dev(), *folder))).collect();
     let free = disks
         .values()
-        .try_fold(0, |free: u64, folder| usable(folder).map(|more| free.saturating_add(more)))?;
+        .try_fold(0, |free: u64, folder| usable_bytes(folder).map(|more| free.saturating_add(more)))?;
     if bytes < free || disks.is_empty() {
         return Ok(());
     }
@@ -98,17 +104,17 @@ pub(crate) fn have_room(folders: &[&Path], bytes: u64) -> Result<(), Trouble> {
     Err(no_room(bytes, &folders.join(" and "), free))
 }
 
-fn no_room(needed: u64, folder: &str, free: u64) -> Trouble {
+fn no_room(needed: u64, folder: &str, free: u64) -> JobFailure {
     let text = format!(
         "no room: the restored copy needs at least {}, and {folder} can spare only {}. Free some space, or choose a folder on another disk",
         format_size(needed),
         format_size(free)
     );
-    Trouble::new(JobFailureCause::Full, text)
+    JobFailure::new(JobFailureCause::Full, text)
 }
 
 /// The free bytes of a folder's disk beyond the reserve. A restore renames its folder at the end, so the folders above it count too.
-pub(crate) fn usable(folder: &Path) -> Result<u64, Trouble> {
+pub(crate) fn usable_bytes(folder: &Path) -> Result<u64, JobFailure> {
     let disk = folder.ancestors().map(statvfs).find(|disk| disk.err() != Some(Errno::ENOENT));
     let disk = disk.unwrap_or(Err(Errno::ENOENT)).map_err(|error| {
         format!("the free space of {} cannot be read: {}. Check its mount", folder.display(), error.desc())
@@ -135,7 +141,7 @@ pub(crate) fn bytes_in(folder: &Path) -> u64 {
 }
 
 /// Whether some disk holds a part of both. Network file systems and the like have no disks, and are told apart by their mounts.
-pub(crate) fn share_one(one: &Path, other: &Path) -> io::Result<bool> {
+pub(crate) fn share_a_disk(one: &Path, other: &Path) -> io::Result<bool> {
     let device =
         |found: fs::Metadata| if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
     let (one, other) = (device(fs::metadata(one)?), device(fs::metadata(other)?));
@@ -171,7 +177,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (circle, gone) = (folder.path().join("circle"), folder.path().join("gone"));
         std::os::unix::fs::symlink(&circle, &circle).unwrap();
-        assert!(Room::new(&circle, 1, u64::MAX).is_err_and(|why| why.to_string().contains("cannot be read")));
-        assert!(usable(&gone).is_ok_and(|free| free < u64::MAX));
+        assert!(
+            SpaceBudget::new(&circle, 1, u64::MAX)
+                .is_err_and(|why| why.to_string().contains("cannot be read"))
+        );
+        assert!(usable_bytes(&gone).is_ok_and(|free| free < u64::MAX));
     }
 }

@@ -8,13 +8,13 @@
 
 mod attempts;
 mod client;
-mod entrance;
+mod client_check;
 pub(crate) mod fault;
+mod ingress;
 mod lead;
 mod network;
 pub(crate) mod order;
-pub mod outlook;
-mod question;
+pub mod preflight;
 pub(crate) mod remote;
 mod round;
 pub(crate) mod schedule;
@@ -28,7 +28,7 @@ use palisade_core::config::Cluster;
 use palisade_core::record::{self, AlarmCode};
 
 use crate::job::Job;
-use crate::notes::{self, Change, Content, Needs};
+use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 use crate::time::now_ms;
 
 /// The most events of a drill (SAFE-12), and the most bytes of each.
@@ -42,19 +42,19 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
         return Vec::new();
     };
     vec![
-        Box::new(lead::Lead { cluster: cluster.clone(), number }),
-        Box::new(fault::Fault { cluster: cluster.clone(), number }),
-        Box::new(writes::Writer { cluster: cluster.clone(), number }),
+        Box::new(lead::DrillLeadJob { cluster: cluster.clone(), drill_number: number }),
+        Box::new(fault::DrillFaultJob { cluster: cluster.clone(), drill_number: number }),
+        Box::new(writes::DrillWritesJob { cluster: cluster.clone(), drill_number: number }),
     ]
 }
 
 /// The name of the note of a drill.
 #[must_use]
-pub fn note(number: u32) -> String {
+pub fn note_name(number: u32) -> String {
     format!("{}{number}", NoteHead::DRILL_PREFIX)
 }
 
-impl Content for Drill {
+impl NoteContent for Drill {
     fn head(&self) -> NoteHead {
         // An operator who has begun a drill sees that it is aborted. The schedule has no such witness.
         let has_failed = self.verdict == Some(DrillVerdict::Failed)
@@ -76,27 +76,28 @@ impl Content for Drill {
 }
 
 fn read(number: u32) -> Result<Drill, String> {
-    notes::read(&note(number))?.ok_or_else(|| format!("this host has no note of drill {number}"))
+    notes::read(&note_name(number))?.ok_or_else(|| format!("this host has no note of drill {number}"))
 }
 
 /// Changes a drill that has not ended. The journals record its last new event, or its report.
-fn change(
+fn update(
     number: u32,
     mut apply: impl FnMut(&mut Drill, &Status) -> Result<(), String>,
 ) -> Result<Drill, String> {
-    let changed = notes::change(&note(number), Needs::Nothing, |drill: Option<Drill>, status| {
-        let mut drill = drill
-            .filter(|drill| drill.stage != DrillStage::Ended)
-            .ok_or_else(|| format!("drill {number} has ended"))?;
-        let last = drill.events.last().cloned();
-        apply(&mut drill, status)?;
-        let has_news = drill.events.last() != last.as_ref() || drill.stage == DrillStage::Ended;
-        Ok(if has_news { recorded(drill) } else { Change::silent(drill) })
-    });
+    let changed =
+        notes::update(&note_name(number), RequiredHosts::LocalOnly, |drill: Option<Drill>, status| {
+            let mut drill = drill
+                .filter(|drill| drill.stage != DrillStage::Ended)
+                .ok_or_else(|| format!("drill {number} has ended"))?;
+            let last = drill.events.last().cloned();
+            apply(&mut drill, status)?;
+            let has_news = drill.events.last() != last.as_ref() || drill.stage == DrillStage::Ended;
+            Ok(if has_news { journaled_change(drill) } else { NoteChange::unjournaled(drill) })
+        });
     Ok(changed?)
 }
 
-fn recorded(drill: Drill) -> Change<Drill> {
+fn journaled_change(drill: Drill) -> NoteChange<Drill> {
     let report =
         (drill.stage == DrillStage::Ended).then(|| serde_json::to_string(&drill).unwrap_or_default());
     let text = if report.is_some() {
@@ -105,13 +106,13 @@ fn recorded(drill: Drill) -> Change<Drill> {
         format!("drill {}: {}", drill.number, drill.describe_result())
     };
     let host = drill.fault.host().map(str::to_owned);
-    Change {
-        record: Some(record::Job { text, fault_host: host, report, ..record::Job::default() }),
-        ..Change::silent(drill)
+    NoteChange {
+        journal_record: Some(record::Job { text, fault_host: host, report, ..record::Job::default() }),
+        ..NoteChange::unjournaled(drill)
     }
 }
 
-fn event(text: &str) -> DrillEvent {
+fn new_event(text: &str) -> DrillEvent {
     DrillEvent { time_ms: now_ms(), text: crate::truncate_line(text, EVENT_MAX) }
 }
 
@@ -129,6 +130,6 @@ fn abort(drill: &mut Drill, why: &str) {
     if drill.stage < DrillStage::Recovering {
         (drill.stage, drill.abort_reason) =
             (DrillStage::Recovering, Some(crate::truncate_line(why, EVENT_MAX)));
-        add_event(drill, event(&format!("the drill is aborted: {why}")));
+        add_event(drill, new_event(&format!("the drill is aborted: {why}")));
     }
 }

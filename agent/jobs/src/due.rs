@@ -9,7 +9,7 @@ use palisade_client::jobs::{DualTimestamp, JobRecord};
 use palisade_core::config::WeeklyTimes;
 use palisade_os::time::from_unix_ms;
 
-use crate::job::Lane;
+use crate::job::JobLane;
 
 /// A job that failed runs again after this time, if its next run is not sooner.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -21,27 +21,27 @@ const FOR_REPOSITORY: Duration = Duration::from_secs(3600);
 
 /// When a job runs.
 #[derive(Clone, Copy)]
-pub(crate) enum When<'a> {
+pub(crate) enum JobSchedule<'a> {
     /// It counts the time since its last run: neither a clock that jumps nor daylight saving changes that.
     Every(Duration),
     /// `idle`: for how long the job has waited for its first run. `None`: that is due at once.
-    At { times: &'a WeeklyTimes, zone: &'a TimeZone, idle: Option<Duration> },
+    AtTimes { times: &'a WeeklyTimes, zone: &'a TimeZone, idle: Option<Duration> },
 }
 
 /// For how long a job that does not run at present has been due. A host that was off runs the job once.
-pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &DualTimestamp) -> Option<Duration> {
+pub(crate) fn overdue_by(record: &JobRecord, when: JobSchedule<'_>, now: &DualTimestamp) -> Option<Duration> {
     let clock = from_unix_ms(now.unix_ms);
     let passed = match (&record.last_started_at, when) {
         (Some(begun), _) => now.since(begun),
-        (None, When::At { times, zone, idle: Some(idle) }) => {
+        (None, JobSchedule::AtTimes { times, zone, idle: Some(idle) }) => {
             return since_time_of_day(times, idle, clock, zone);
         }
-        (None, When::At { idle: None, .. } | When::Every(_)) => None,
+        (None, JobSchedule::AtTimes { idle: None, .. } | JobSchedule::Every(_)) => None,
     };
     let Some(passed) = passed else { return Some(Duration::MAX) };
     let regular = match when {
-        When::Every(every) => passed.checked_sub(every),
-        When::At { times, zone, .. } => at_times(times, passed, clock, zone),
+        JobSchedule::Every(every) => passed.checked_sub(every),
+        JobSchedule::AtTimes { times, zone, .. } => overdue_by_times(times, passed, clock, zone),
     };
     let again = record.last_outcome(false).filter(|end| end.failure.is_some()).and_then(|end| {
         // What has failed on another host, or before a reboot, may well succeed here.
@@ -57,7 +57,7 @@ pub(crate) fn overdue(record: &JobRecord, when: When<'_>, now: &DualTimestamp) -
 }
 
 /// For how long a job with times of day has been due, whose last run began so long ago.
-pub(crate) fn at_times(
+pub(crate) fn overdue_by_times(
     times: &WeeklyTimes,
     passed: Duration,
     now: SystemTime,
@@ -99,20 +99,20 @@ fn since_time_of_day(
 }
 
 /// Of the jobs that are due, with how long, the positions of those that begin now beside the `running` ones. The most overdue one comes first.
-pub(crate) fn next(due: &[(Lane, Duration)], running: &[Lane]) -> Vec<usize> {
+pub(crate) fn select_next(due: &[(JobLane, Duration)], running: &[JobLane]) -> Vec<usize> {
     let mut order: Vec<_> = due.iter().enumerate().collect();
-    order.sort_by_key(|(_, (lane, overdue))| (Reverse(*overdue), !matches!(lane, Lane::Saves(_))));
-    let (mut busy, mut begin): (Vec<&Lane>, _) = (running.iter().collect(), Vec::new());
+    order.sort_by_key(|(_, (lane, overdue))| (Reverse(*overdue), !matches!(lane, JobLane::BackupTo(_))));
+    let (mut busy, mut begin): (Vec<&JobLane>, _) = (running.iter().collect(), Vec::new());
     for (at, (lane, overdue)) in order {
-        let count = |counts: &dyn Fn(&Lane) -> bool| busy.iter().filter(|other| counts(other)).count();
-        let has_room = count(&|other| matches!(other, Lane::Saves(_) | Lane::Reads)) < AT_A_TIME;
+        let count = |counts: &dyn Fn(&JobLane) -> bool| busy.iter().filter(|other| counts(other)).count();
+        let has_room = count(&|other| matches!(other, JobLane::BackupTo(_) | JobLane::HeavyRead)) < AT_A_TIME;
         let may_begin = match lane {
-            Lane::AtOnce => true,
-            Lane::Brief => count(&|other| *other == Lane::Brief) < AT_A_TIME,
+            JobLane::Immediate => true,
+            JobLane::Short => count(&|other| *other == JobLane::Short) < AT_A_TIME,
             // Proofs take hours, and must leave room for backups.
-            Lane::Reads => has_room && count(&|other| *other == Lane::Reads) == 0,
-            Lane::Saves(places) => {
-                let shares = |other: &Lane| matches!(other, Lane::Saves(others) if others.iter().any(|place| places.contains(place)));
+            JobLane::HeavyRead => has_room && count(&|other| *other == JobLane::HeavyRead) == 0,
+            JobLane::BackupTo(places) => {
+                let shares = |other: &JobLane| matches!(other, JobLane::BackupTo(others) if others.iter().any(|place| places.contains(place)));
                 has_room && (count(&shares) == 0 || (FOR_REPOSITORY..Duration::MAX).contains(overdue))
             }
         };

@@ -10,9 +10,9 @@ use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
 use palisade_os::time::duration_ms;
 
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
-use crate::run::Run;
-use crate::{agent, configuration};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
+use crate::run::JobRun;
+use crate::{agent, load_config};
 
 /// Each look asks every member.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,28 +37,28 @@ impl Job for Evacuate {
         "evacuate"
     }
 
-    fn every(&self) -> Duration {
-        ON_DEMAND
+    fn interval(&self) -> Duration {
+        ON_DEMAND_INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
-        ON_DEMAND
+        ON_DEMAND_INTERVAL
     }
 
-    fn runs_here(&self, _: &Status) -> RunsHere {
-        RunsHere::Yes
+    fn assignment(&self, _: &Status) -> JobAssignment {
+        JobAssignment::Assigned
     }
 
-    fn begins(&self, _: bool) -> bool {
+    fn should_start(&self, _: bool) -> bool {
         true
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         // For a workload and a host: when the move failed, and for how long it is not repeated.
         let mut failures: BTreeMap<(String, String), (Instant, Duration)> = BTreeMap::new();
         loop {
             // An agent that restarts, or a file that is being edited, must not end the run and with it the memory of its failures.
-            if let (Ok(cluster), Ok(status)) = (configuration(), agent::status()) {
+            if let (Ok(cluster), Ok(status)) = (load_config(), agent::status()) {
                 if !is_needed(&cluster, &status) {
                     return Ok("this host is no longer about to fail".to_owned().into());
                 }
@@ -84,21 +84,28 @@ impl Job for Evacuate {
 }
 
 /// Returns for how long a move that has failed must not be repeated.
-fn try_move(run: &Run<'_>, status: &Status, workload: &str, to: &str) -> Result<Option<Duration>, Stopped> {
-    run.step(&format!("{workload} moves to {to}"));
+fn try_move(
+    run: &JobRun<'_>,
+    status: &Status,
+    workload: &str,
+    to: &str,
+) -> Result<Option<Duration>, JobError> {
+    run.report_step(&format!("{workload} moves to {to}"));
     let part = status
         .alarm(AlarmCode::HostFailing)
         .and_then(|alarm| alarm.subject.host_part.clone())
         .unwrap_or_default();
     let reason = format!("{} is about to fail, by its part {part}", status.host);
-    let mut command = crate::palisade()?;
+    let mut command = crate::palisade_command()?;
     command.args(["workload", "move", workload, "--to", to, "--reason", &reason]);
     let begun = Instant::now();
-    let Err(why) = run.within(ON_DEMAND, &mut command, b"")?.0.succeeded() else { return Ok(None) };
+    let Err(why) = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success() else {
+        return Ok(None);
+    };
     eprintln!("palisade-jobs: {workload} has not moved to {to}: {why}");
     let took = begun.elapsed();
     let running_ms = agent::status().ok().and_then(|status| status.workload_named(workload)?.running_for_ms);
-    let migrates = configuration()
+    let migrates = load_config()
         .is_ok_and(|cluster| cluster.workload_named(workload).is_some_and(|one| one.can_migrate()));
     Ok(Some(match running_ms.is_some_and(|running| running > duration_ms(took)) {
         true if took < REJECTED_WITHIN => AFTER_REJECTION,

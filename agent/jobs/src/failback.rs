@@ -9,9 +9,9 @@ use palisade_client::{Status, routes};
 use palisade_core::config::Cluster;
 use palisade_os::time::duration_ms;
 
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
-use crate::run::Run;
-use crate::{agent, configuration, time};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
+use crate::run::JobRun;
+use crate::{agent, load_config, time};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -26,29 +26,29 @@ impl Job for Failback {
         "failback"
     }
 
-    fn every(&self) -> Duration {
-        ON_DEMAND
+    fn interval(&self) -> Duration {
+        ON_DEMAND_INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
-        ON_DEMAND
+        ON_DEMAND_INTERVAL
     }
 
-    fn runs_here(&self, status: &Status) -> RunsHere {
+    fn assignment(&self, status: &Status) -> JobAssignment {
         match status.quorate && status.coordinator.as_ref() == Some(&status.host) {
-            true => RunsHere::Yes,
-            false => RunsHere::No("this host is not the coordinator".to_owned()),
+            true => JobAssignment::Assigned,
+            false => JobAssignment::NotAssigned("this host is not the coordinator".to_owned()),
         }
     }
 
-    fn begins(&self, _: bool) -> bool {
+    fn should_start(&self, _: bool) -> bool {
         true
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let (mut watch, begun) = (FailbackTracker::default(), Instant::now());
         loop {
-            let (cluster, status) = (configuration()?, agent::status()?);
+            let (cluster, status) = (load_config()?, agent::status()?);
             if candidates(&cluster, &status).is_empty() && status.workloads.iter().all(|one| !one.is_down()) {
                 return Ok("no workload waits for its failback".to_owned().into());
             }
@@ -62,10 +62,10 @@ impl Job for Failback {
                 // It waits its whole time again.
                 watch.record_move(name, true);
             } else if let Some(name) = due {
-                run.step(&format!("{name} fails back"));
-                let mut command = crate::palisade()?;
+                run.report_step(&format!("{name} fails back"));
+                let mut command = crate::palisade_command()?;
                 command.args(["workload", "home", &name, "--yes", "--reason", "failback"]);
-                let moved = run.within(ON_DEMAND, &mut command, b"")?.0.succeeded();
+                let moved = run.run_within(ON_DEMAND_INTERVAL, &mut command, b"")?.0.check_success();
                 if let Err(why) = &moved {
                     eprintln!(
                         "palisade-jobs: the failback of {name} is not repeated until its home has rejoined the cluster: {why}"

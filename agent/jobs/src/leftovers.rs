@@ -9,10 +9,10 @@ use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
 use palisade_postgres::files::GeneratedFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::hooks::After;
-use crate::backup::swap::Swap;
-use crate::backup::{LeftLock, guest};
-use crate::layout::{Layout, exists};
+use crate::backup::hooks::AfterHook;
+use crate::backup::swap::RestoreSwap;
+use crate::backup::{LeftoverLock, guest};
+use crate::mounts::{MountLayout, exists};
 use crate::{any_path, time, with_path};
 
 /// A host waits so long for the file system of a stage. The workload may have taken it to another host.
@@ -22,29 +22,35 @@ const STAGE_WAIT_MS: u64 = 24 * 3600 * 1000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Leftover {
     /// A private folder with all its content, or one of Palisade's files in the configuration of PostgreSQL.
-    Path(#[serde(with = "any_path")] PathBuf),
+    #[serde(rename = "Path")]
+    PrivatePath(#[serde(with = "any_path")] PathBuf),
     /// A file that another program has made for the run, in a folder that others use too.
     File(#[serde(with = "any_path")] PathBuf, CreatedFile),
     /// The virtual machine of a proof of release 0.3.0.
-    Guest(String),
+    #[serde(rename = "Guest")]
+    RestoreTestGuest(String),
     /// libvirt's backup job of this virtual machine, which prevents the next backup and a live migration, and its frozen file systems.
     GuestBackup(String),
     /// Restored files that are taking the place of the present ones.
-    Swap(Swap),
+    Swap(RestoreSwap),
     /// A restore has stopped this workload.
-    Stopped(String),
+    #[serde(rename = "Stopped")]
+    StoppedWorkload(String),
     /// The firewall rules of a drill. They have no effect after their time-out.
     DrillRules,
     /// The program `after` of a backup, which undoes what `before` has done.
-    After(After),
+    #[serde(rename = "After")]
+    AfterHook(AfterHook),
     /// The lock of a command of restic, which prevents a prune and a new tag.
-    ResticLock(LeftLock),
+    ResticLock(LeftoverLock),
     /// The folder into which a restore writes, on a file system that may be unmounted meanwhile.
-    Stage {
+    #[serde(rename = "Stage")]
+    StagingFolder {
         #[serde(with = "any_path")]
         path: PathBuf,
         #[serde(with = "any_path")]
-        mount: PathBuf,
+        #[serde(rename = "mount")]
+        mount_point: PathBuf,
         since_ms: u64,
     },
 }
@@ -53,8 +59,8 @@ impl Leftover {
     /// Removes it, if it is there. Returns what an operator has to know.
     pub(crate) fn remove(&self) -> Result<Option<String>, String> {
         match self {
-            Self::Path(path) if PrivateFiles.owns(path) || !exists(path) => remove(path)?,
-            Self::Path(path) => match GeneratedFiles(path.parent().unwrap_or(path)).claim(path) {
+            Self::PrivatePath(path) if PrivateFiles.owns(path) || !exists(path) => remove(path)?,
+            Self::PrivatePath(path) => match GeneratedFiles(path.parent().unwrap_or(path)).claim(path) {
                 Ok(file) => file.remove().map_err(with_path(path))?,
                 // Release 0.3 has noted paths that an administrator may have used since.
                 Err(_) => {
@@ -66,14 +72,14 @@ impl Leftover {
             },
             Self::File(path, made) if made.owns(path) => made.remove(path).map_err(with_path(path))?,
             Self::File(..) => {}
-            Self::Guest(name) => guest::destroy(name)?,
-            Self::GuestBackup(name) => guest::release(name)?,
+            Self::RestoreTestGuest(name) => guest::destroy(name)?,
+            Self::GuestBackup(name) => guest::thaw_and_end_backup(name)?,
             Self::DrillRules => crate::drill::fault::remove_rules()?,
             Self::ResticLock(lock) => lock.remove(),
-            Self::After(after) => return Ok(after.run("interrupted")),
+            Self::AfterHook(after) => return Ok(after.run("interrupted")),
             Self::Swap(swap) => return swap.undo(),
-            Self::Stage { path, mount, since_ms } => {
-                if exists(path) || Layout::read()?.point_of(path) == *mount {
+            Self::StagingFolder { path, mount_point: mount, since_ms } => {
+                if exists(path) || MountLayout::read()?.mount_point_of(path) == *mount {
                     return remove(path).map(|()| None);
                 }
                 let said = format!(
@@ -87,7 +93,7 @@ impl Leftover {
                     Ok(Some(said))
                 };
             }
-            Self::Stopped(name) => {
+            Self::StoppedWorkload(name) => {
                 return Ok(Some(format!(
                     "a restore was interrupted after it had stopped workload {name}. If the workload is still stopped, run `palisade restore` again, or `palisade workload start {name}`"
                 )));
@@ -103,7 +109,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), String> {
 }
 
 /// Kills the processes that the programs of a run have started. Under systemd they end with the job's unit, but `palisade restore` has none.
-pub(crate) fn kill_marked(run: &str) {
+pub(crate) fn kill_marked_processes(run: &str) {
     for pid in job_processes::marked_pids(run).unwrap_or_default() {
         // It may have ended by itself.
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -134,7 +140,7 @@ mod tests {
             std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
             child
         });
-        kill_marked(&run);
+        kill_marked_processes(&run);
         let signals = children.each_mut().map(|child| child.wait().unwrap().signal());
         assert_eq!(signals, [Some(Signal::SIGKILL as i32), None, None]);
     }

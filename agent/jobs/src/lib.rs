@@ -11,9 +11,10 @@ pub mod drill;
 mod due;
 mod evacuate;
 mod failback;
+mod failure;
 mod job;
-mod layout;
 mod leftovers;
+mod mounts;
 pub mod notes;
 pub mod notify;
 mod old_secrets;
@@ -22,24 +23,23 @@ mod outdated_hosts;
 pub mod plan;
 mod program;
 mod push;
-mod recorded;
+mod recorded_run;
 mod run;
 mod sandbox;
 mod scheduler;
 pub mod secrets;
 pub mod start;
-mod trouble;
 
 use std::path::Path;
 use std::process::ExitCode;
 
-pub use job::{Job, Lane, RunsHere, Stopped, Succeeded};
+pub use failure::JobFailure;
+pub use job::{Job, JobAssignment, JobError, JobLane, JobOutput};
 pub use palisade_client::truncate_line;
 use palisade_client::{CONFIG_PATH, Status, time};
 use palisade_core::config::Cluster;
 use palisade_os::file::with_path;
-pub use run::Run;
-pub use trouble::Trouble;
+pub use run::JobRun;
 
 /// The jobs of one kind that a cluster has on the host whose status this is.
 type JobsOfKind = fn(&Cluster, &Status) -> Vec<Box<dyn Job>>;
@@ -66,14 +66,14 @@ fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 /// `clients` is for a drill of another machine.
 #[must_use]
 pub fn main() -> ExitCode {
-    if let Some(ended) = sandbox::main() {
+    if let Some(ended) = sandbox::run_if_sandbox_process() {
         return ended;
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let ended = match arguments.as_slice() {
         [] => scheduler::run(),
-        ["run", name] => recorded::run(name),
+        ["run", name] => recorded_run::run(name),
         ["push", id] => push::run(id),
         ["clients"] => drill::remote::serve(),
         _ => {
@@ -91,13 +91,13 @@ pub fn main() -> ExitCode {
 }
 
 /// This host's configuration. Jobs go on with the last accepted one while the file is invalid, as the agent does.
-fn configuration() -> Result<Cluster, String> {
+fn load_config() -> Result<Cluster, String> {
     let usable = palisade_os::config_file::accepted::load_usable(Path::new(CONFIG_PATH))?;
     Ok(Cluster::clone(usable.config.cluster()))
 }
 
 /// The command line, which lies beside this program.
-fn palisade() -> Result<std::process::Command, String> {
+fn palisade_command() -> Result<std::process::Command, String> {
     Ok(std::process::Command::new(
         std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade"),
     ))

@@ -1,22 +1,22 @@
 //! Notifications. `watch` and `power` turn the state of the cluster into problems, `lookout` and `incidents` make incidents of them in the
-//! note of this host's `seat`, and `due` says when which host sends. The `job` `notify-NAME` does so: `message` and `formats` word a message, and `send` and
+//! note of this host's `seat`, and `due` says when which host sends. The `job` `notify-NAME` does so: `message` and `webhook_formats` word a message, and `send` and
 //! `curl` hand it over.
 
 mod curl;
-mod due;
-mod formats;
+mod debounce;
+mod delivery_schedule;
+mod incident_note;
+mod incident_watcher;
 mod incidents;
 mod job;
-mod lookout;
 mod message;
-pub(crate) mod power;
 #[cfg(test)]
 mod receivers;
-mod seat;
 mod send;
 #[cfg(test)]
 mod tests;
-mod watch;
+pub(crate) mod ups_incident;
+mod webhook_formats;
 
 use palisade_client::Status;
 use palisade_client::notes::NoteHead;
@@ -25,14 +25,14 @@ use palisade_client::status::NoteState;
 use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
 
-use crate::notes::{self, Change, Content, Needs};
+use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 use crate::time::{format_utc_ms, now_ms};
-pub use job::ask_for_test;
+pub(crate) use incident_watcher::{IncidentWatcher, POLL_INTERVAL};
 pub(crate) use job::jobs;
-pub(crate) use watch::{EVERY, Watch};
+pub use job::request_test;
 
 /// The most bytes of a server's answer that are kept.
-const ANSWER_MAX: usize = 240;
+const MAX_ANSWER_BYTES: usize = 240;
 /// The longest mute.
 const MUTE_MAX_MS: u64 = 24 * 3_600_000;
 
@@ -40,30 +40,35 @@ const MUTE_MAX_MS: u64 = 24 * 3_600_000;
 ///
 /// # Errors
 /// The agent does not answer.
-pub fn all() -> Result<Notices, String> {
+pub fn read_all_notices() -> Result<Notices, String> {
     let status = crate::agent::status()?;
-    let mut notices = read(NOTICES_NOTE, &status)?;
-    notices.all.extend(read(&own_note(&status), &status)?.all);
+    let mut notices = read_notices(NOTICES_NOTE, &status)?;
+    notices.all.extend(read_notices(&local_note_name(&status), &status)?.all);
     Ok(notices)
 }
 
-fn own_note(status: &Status) -> String {
+fn local_note_name(status: &Status) -> String {
     host_note_name(status.host_named(&status.host).map_or(0, |host| host.id))
 }
 
-fn read(note: &str, status: &Status) -> Result<Notices, String> {
+fn read_notices(note: &str, status: &Status) -> Result<Notices, String> {
     // Most hosts have never been without a quorum for long.
     let may_exist = note == NOTICES_NOTE || status.notes.iter().any(|head| head.name == note);
     Ok(if may_exist { notes::read(note)?.unwrap_or_default() } else { Notices::default() })
 }
 
 /// Sends a message of a drill or a plan to the channels that want it. A second message with the same `key` is dropped.
-pub(crate) fn post(cluster: &Cluster, event: NotifyEvent, key: &str, text: &str) -> Result<(), String> {
+pub(crate) fn post_message(
+    cluster: &Cluster,
+    event: NotifyEvent,
+    key: &str,
+    text: &str,
+) -> Result<(), String> {
     if !cluster.notify_channels.iter().any(|channel| channel.events.contains(&event)) {
         return Ok(());
     }
-    change(NOTICES_NOTE, |notices| {
-        incidents::post(notices, event, key, text, now_ms());
+    update_notices(NOTICES_NOTE, |notices| {
+        incidents::add_message(notices, event, key, text, now_ms());
         Ok(None)
     })
 }
@@ -75,14 +80,14 @@ pub(crate) fn acknowledge(by: &str) -> Result<String, String> {
     // The agent ends these alarms when it records the order.
     let ends_alarm =
         [AlarmCode::DataLost, AlarmCode::SplitBrain].into_iter().any(|code| status.alarm(code).is_some());
-    let note = own_note(&status);
+    let note = local_note_name(&status);
     if status.notes.iter().any(|head| head.name == note && head.state == NoteState::Waiting) {
-        change(&note, |notices| {
+        update_notices(&note, |notices| {
             own = incidents::acknowledge(notices, by);
             Ok(None)
         })?;
     }
-    change(NOTICES_NOTE, |notices| {
+    update_notices(NOTICES_NOTE, |notices| {
         let numbers = [incidents::acknowledge(notices, by), own.clone()].concat();
         if numbers.is_empty() {
             return if ends_alarm {
@@ -102,8 +107,8 @@ pub(crate) fn mute(length_ms: u64, by: &str, reason: &str) -> Result<String, Str
     if length_ms > MUTE_MAX_MS {
         return Err("notifications can be muted for at most 24 h".to_owned());
     }
-    let (from_ms, by) = (now_ms(), crate::truncate_line(&format!("{by} ({reason})"), ANSWER_MAX));
-    change(NOTICES_NOTE, |notices| {
+    let (from_ms, by) = (now_ms(), crate::truncate_line(&format!("{by} ({reason})"), MAX_ANSWER_BYTES));
+    update_notices(NOTICES_NOTE, |notices| {
         let earlier = notices.mute_at(from_ms).map(|mute| mute.from_ms);
         if length_ms == 0 && earlier.is_none() {
             return Err("notifications are not muted".to_owned());
@@ -131,27 +136,29 @@ fn end_mute(status: &Status) -> Result<(), String> {
         && status.coordinator.as_ref() == Some(&status.host)
         && notes::read::<Notices>(NOTICES_NOTE)?.is_some_and(|notices| notices.mute_at(now_ms()).is_none())
     {
-        change(NOTICES_NOTE, |_| Ok(Some("the mute is over, and notifications are sent again".to_owned())))?;
+        update_notices(NOTICES_NOTE, |_| {
+            Ok(Some("the mute is over, and notifications are sent again".to_owned()))
+        })?;
     }
     Ok(())
 }
 
 /// `apply` returns what the journals say about the change.
-fn change(
+fn update_notices(
     note: &str,
     mut apply: impl FnMut(&mut Notices) -> Result<Option<String>, String>,
 ) -> Result<(), String> {
-    notes::change(note, Needs::Nothing, |notices: Option<Notices>, _| {
+    notes::update(note, RequiredHosts::LocalOnly, |notices: Option<Notices>, _| {
         let mut notices = notices.unwrap_or_default();
         Ok(match apply(&mut notices)? {
-            Some(text) => Change::told(notices, text),
-            None => Change::silent(notices),
+            Some(text) => NoteChange::journaled(notices, text),
+            None => NoteChange::unjournaled(notices),
         })
     })?;
     Ok(())
 }
 
-impl Content for Notices {
+impl NoteContent for Notices {
     fn head(&self) -> NoteHead {
         let waiting: Vec<String> =
             self.all.iter().filter(|notice| notice.awaits_acknowledgement()).map(Notice::label).collect();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use palisade_client::{Status, join_with_and};
 use palisade_core::config::{Cluster, referenced_files};
 
-use crate::job::{Job, RunsHere, Stopped, Succeeded};
-use crate::run::Run;
+use crate::job::{Job, JobAssignment, JobError, JobOutput};
+use crate::run::JobRun;
 use crate::secrets;
 
 /// So soon after a change, the alarm ends.
@@ -24,7 +24,7 @@ impl Job for OldSecrets {
         self.0
     }
 
-    fn every(&self) -> Duration {
+    fn interval(&self) -> Duration {
         EVERY
     }
 
@@ -32,12 +32,12 @@ impl Job for OldSecrets {
         EVERY
     }
 
-    fn runs_here(&self, _: &Status) -> RunsHere {
-        RunsHere::Yes
+    fn assignment(&self, _: &Status) -> JobAssignment {
+        JobAssignment::Assigned
     }
 
-    fn run(&self, _: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let cluster = crate::configuration()?;
+    fn run(&self, _: &JobRun<'_>) -> Result<JobOutput, JobError> {
+        let cluster = crate::load_config()?;
         let kinds = [
             (true, cluster.reminders.max_key_age, "To change the keys, run `palisade plan run rotate-keys`"),
             (
@@ -50,7 +50,8 @@ impl Job for OldSecrets {
         for (is_key, most, remedy) in kinds {
             let Some(most) = most.map(|most| Duration::from_millis(most.0)) else { continue };
             // `palisade push` leaves a file alone whose content stays. A credential without a file has no age.
-            let age = |secret| secrets::original(secret).metadata().ok()?.modified().ok()?.elapsed().ok();
+            let age =
+                |secret| secrets::original_path(secret).metadata().ok()?.modified().ok()?.elapsed().ok();
             let all = referenced_files::all_secrets(&cluster).into_iter().filter(|(.., key)| *key == is_key);
             let old: Vec<String> = all
                 .filter_map(|(whose, secret, _)| {
@@ -65,6 +66,6 @@ impl Job for OldSecrets {
             }
         }
         let warning = (!warnings.is_empty()).then(|| warnings.join(". ").into());
-        Ok(Succeeded { warning, ..Succeeded::from("the ages of the secrets were checked".to_owned()) })
+        Ok(JobOutput { warning, ..JobOutput::from("the ages of the secrets were checked".to_owned()) })
     }
 }

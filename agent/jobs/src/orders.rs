@@ -13,9 +13,9 @@ use palisade_client::{MissingRequirements, OrderResponse, ProtectionLossesRespon
 use palisade_core::config::OrderKind;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 
-use crate::plan::answer::Answer;
+use crate::plan::operator_answer::OperatorAnswer;
 use crate::start::start;
-use crate::{RunsHere, agent, configuration, drill, jobs, notify, plan};
+use crate::{JobAssignment, agent, drill, jobs, load_config, notify, plan};
 
 /// The longest request (SAFE-12) is a piece of a push.
 const REQUEST_MAX: u64 = palisade_client::push::REQUEST_BYTES_MAX as u64 + 1024;
@@ -65,11 +65,13 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
         JobsRequest::Preview(order) => serde_json::to_vec(&ProtectionLossesResponse {
             losses: preview(&order).unwrap_or_else(|why| vec![why]),
         }),
-        JobsRequest::Push(request) => serde_json::to_vec(&crate::push::answer(request)),
+        JobsRequest::Push(request) => serde_json::to_vec(&crate::push::handle_request(request)),
         JobsRequest::MissingRequirements(name) => {
             let missing = match name.as_str() {
-                "" => Ok(drill::fault::lacks()),
-                plan => configuration().and_then(|cluster| plan::check::lacks_here(&cluster, plan)),
+                "" => Ok(drill::fault::missing_requirements()),
+                plan => {
+                    load_config().and_then(|cluster| plan::preflight::missing_local_programs(&cluster, plan))
+                }
             };
             serde_json::to_vec(&MissingRequirements { missing: missing.unwrap_or_else(|why| vec![why]) })
         }
@@ -80,19 +82,21 @@ fn answer(stream: &UnixStream, news: &SyncSender<()>) -> io::Result<()> {
 /// Starts a job of a backup. Its result is in its files.
 fn begin(name: &str, backup: &str) -> Result<String, String> {
     let status = agent::status()?;
-    let all = jobs(&configuration()?, &status);
+    let all = jobs(&load_config()?, &status);
     let job = all.iter().find(|job| job.name() == name);
     let job = job
         .ok_or_else(|| format!("there is no job {name}. Check the [[backup]] `{backup}` in cluster.toml"))?;
-    match job.runs_here(&status) {
-        RunsHere::No(why) => return Err(format!("{} does not run {name}, because {why}", status.host)),
-        RunsHere::Unknown => {
+    match job.assignment(&status) {
+        JobAssignment::NotAssigned(why) => {
+            return Err(format!("{} does not run {name}, because {why}", status.host));
+        }
+        JobAssignment::Unknown => {
             return Err("the agent does not know yet what this host runs. Try again".to_owned());
         }
-        RunsHere::Yes if JobFiles(name).is_running() => {
+        JobAssignment::Assigned if JobFiles(name).is_running() => {
             return Err(format!("{name} is running already. Wait for its end"));
         }
-        RunsHere::Yes => job.catch_up(),
+        JobAssignment::Assigned => job.fetch_last_record(),
     }
     let started = JobFiles(name).request_run().and_then(|()| start(name, mpsc::channel().0));
     started.map_err(|error| format!("{name} cannot start: {error}"))?;
@@ -115,32 +119,33 @@ fn carry_out(
 ) -> Result<String, String> {
     let JobsOrder { kind: verb, subject: name, reason, ordered_by: by, duration_ms: length_ms } = order;
     if let Some(fault) = fault(order) {
-        return drill::order::begin(&configuration()?, fault, by, reason);
+        return drill::order::begin(&load_config()?, fault, by, reason);
     }
     if let Some(task) = verb.backup_task() {
         return begin(&task.job_name(name), name);
     }
-    let answer = |answer| plan::answer::give(name, answer, question, by);
+    let answer = |answer| plan::operator_answer::submit(name, answer, question, by);
     if let (OrderKind::PlanNext | OrderKind::PlanAgain, Some(point)) = (verb, point) {
-        return answer(Answer::Restore(point));
+        return answer(OperatorAnswer::Restore(point));
     }
     match verb {
         OrderKind::Acknowledge => notify::acknowledge(by),
         OrderKind::Mute => notify::mute(*length_ms, by, reason),
         OrderKind::Unmute => notify::mute(0, by, reason),
         OrderKind::DrillStop => drill::order::stop(by),
-        OrderKind::PlanRun => plan::begin(&configuration()?, name, point, by, reason),
-        OrderKind::PlanNext => answer(Answer::Next),
-        OrderKind::PlanAgain => answer(Answer::Again),
-        OrderKind::PlanUndo => answer(Answer::Undo),
-        OrderKind::PlanStop => answer(Answer::Stop),
+        OrderKind::PlanRun => plan::begin_run(&load_config()?, name, point, by, reason),
+        OrderKind::PlanNext => answer(OperatorAnswer::ConfirmOrSkip),
+        OrderKind::PlanAgain => answer(OperatorAnswer::RetryStep),
+        OrderKind::PlanUndo => answer(OperatorAnswer::Undo),
+        OrderKind::PlanStop => answer(OperatorAnswer::Stop),
         _ => Err(format!("palisade-jobs does not know the command `{}`", verb.name)),
     }
 }
 
 fn preview(order: &JobsOrder) -> Result<Vec<String>, String> {
     let Some(fault) = fault(order) else { return Ok(Vec::new()) };
-    let outlook = drill::outlook::of(&configuration()?, &fault)?;
-    let refusals = outlook.refusals().into_iter().map(|why| format!("the drill would be refused: {why}"));
+    let outlook = drill::preflight::evaluate(&load_config()?, &fault)?;
+    let refusals =
+        outlook.refusal_reasons().into_iter().map(|why| format!("the drill would be refused: {why}"));
     Ok(refusals.chain(outlook.effects).collect())
 }

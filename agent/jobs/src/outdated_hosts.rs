@@ -6,8 +6,8 @@ use palisade_client::Status;
 use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
 
-use crate::job::{Job, RunsHere, Stopped, Succeeded};
-use crate::run::Run;
+use crate::job::{Job, JobAssignment, JobError, JobOutput};
+use crate::run::JobRun;
 
 /// Only ssh tells that a host is back whose keys are outdated.
 const EVERY: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ impl Job for OutdatedHosts {
         "outdated-hosts"
     }
 
-    fn every(&self) -> Duration {
+    fn interval(&self) -> Duration {
         if self.is_back { EVERY / 6 } else { EVERY }
     }
 
@@ -40,19 +40,20 @@ impl Job for OutdatedHosts {
         10 * EVERY
     }
 
-    fn runs_here(&self, status: &Status) -> RunsHere {
+    fn assignment(&self, status: &Status) -> JobAssignment {
         match status.quorate && status.coordinator.as_ref() == Some(&status.host) {
-            true => RunsHere::Yes,
-            false => RunsHere::No("this host is not the coordinator".to_owned()),
+            true => JobAssignment::Assigned,
+            false => JobAssignment::NotAssigned("this host is not the coordinator".to_owned()),
         }
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         // The host that joins may become the coordinator before its push has ended.
-        run.stays_here();
+        run.keep_on_this_host();
         let mut told = String::new();
         let mut last = |line: &str| line.clone_into(&mut told);
-        run.program(crate::palisade()?.args(["remote", "catch-up"]), &mut last)?.succeeded()?;
+        run.run_program(crate::palisade_command()?.args(["remote", "catch-up"]), &mut last)?
+            .check_success()?;
         eprintln!("palisade-jobs: {told}");
         Ok(told.into())
     }

@@ -6,15 +6,15 @@
 //! `kept` has the steps with which a run has begun, and `ending` sees to it that a stopped run leaves no process.
 //! `power_off` shuts this host down, and `ups` reads whether it has to. `update` has the steps that update a host.
 
-pub(crate) mod answer;
-pub mod check;
 mod ending;
-#[cfg(test)]
-mod histories;
-mod kept;
+pub(crate) mod operator_answer;
 pub mod power_off;
+pub mod preflight;
 mod rules;
 mod runner;
+mod saved_steps;
+#[cfg(test)]
+mod simulation;
 mod step;
 mod update;
 mod ups;
@@ -29,10 +29,10 @@ use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Cluster, Plan, closest_names};
 use palisade_core::record::AlarmCode;
 
-pub use update::against_update;
+pub use update::describe_obstacles;
 
 use crate::job::Job;
-use crate::notes::{self, Content, Needs};
+use crate::notes::{self, NoteContent, RequiredHosts};
 use crate::time::now_ms;
 use crate::{agent, truncate_line};
 
@@ -44,31 +44,34 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     };
     let open = notes(|head| head.runs_on.is_some() || head.state == NoteState::Waiting);
     if !open.is_empty() {
-        jobs.push(Box::new(kept::KeepPlans { cluster: cluster.clone(), notes: open }));
+        jobs.push(Box::new(saved_steps::SavePlanStepsJob {
+            cluster: cluster.clone(),
+            unfinished_run_notes: open,
+        }));
     }
     let stopped = notes(|head| head.state == NoteState::Stopped);
     if !stopped.is_empty() {
-        jobs.push(Box::new(ending::EndPlans { status: status.clone(), notes: stopped }));
+        jobs.push(Box::new(ending::EndPlansJob { status: status.clone(), stopped_run_notes: stopped }));
     }
     let running = notes(|head| head.runs_on.is_some());
     for note in &running {
-        jobs.push(Box::new(runner::Runner { cluster: cluster.clone(), note: note.clone() }));
+        jobs.push(Box::new(runner::PlanRunnerJob { cluster: cluster.clone(), note_name: note.clone() }));
     }
     if !running.is_empty() {
-        jobs.push(Box::new(power_off::PowerOff {
-            notes: running,
+        jobs.push(Box::new(power_off::PowerOffJob {
+            running_plan_notes: running,
             channels: cluster.notify_channels.clone(),
         }));
     }
     if !cluster.plans.is_empty() {
-        jobs.push(Box::new(check::CheckPlans));
+        jobs.push(Box::new(preflight::CheckPlansJob));
     }
     jobs
 }
 
 /// The name of the note of a plan's last run.
 #[must_use]
-pub fn note(plan: &str) -> String {
+pub fn note_name(plan: &str) -> String {
     format!("{}{plan}", NoteHead::PLAN_PREFIX)
 }
 
@@ -76,7 +79,7 @@ pub fn note(plan: &str) -> String {
 ///
 /// # Errors
 /// There is none.
-pub fn named(cluster: &Cluster, name: &str) -> Result<Plan, String> {
+pub fn find_plan(cluster: &Cluster, name: &str) -> Result<Plan, String> {
     let all = cluster.all_plans();
     all.iter().find(|plan| plan.name == name).cloned().ok_or_else(|| {
         let near = closest_names(name, all.iter().map(|plan| plan.name.as_str()));
@@ -90,7 +93,7 @@ pub fn named(cluster: &Cluster, name: &str) -> Result<Plan, String> {
 ///
 /// # Errors
 /// The plan would ignore the choice.
-pub fn takes_time(plan: &Plan) -> Result<(), String> {
+pub fn check_accepts_restore_point(plan: &Plan) -> Result<(), String> {
     if plan.asks_restore_time() {
         return Ok(());
     }
@@ -100,7 +103,7 @@ pub fn takes_time(plan: &Plan) -> Result<(), String> {
     ))
 }
 
-impl Content for PlanRun {
+impl NoteContent for PlanRun {
     fn head(&self) -> NoteHead {
         NoteHead {
             state: self.note_state(),
@@ -114,25 +117,27 @@ impl Content for PlanRun {
 }
 
 /// The order `plan-run`.
-pub(crate) fn begin(
+pub(crate) fn begin_run(
     cluster: &Cluster,
     name: &str,
     point: Option<&RestorePoint>,
     by: &str,
     reason: &str,
 ) -> Result<String, String> {
-    let plan = named(cluster, name)?;
+    let plan = find_plan(cluster, name)?;
     if let Some(point) = point {
-        takes_time(&plan)?;
+        check_accepts_restore_point(&plan)?;
         point.time().map_or(Ok(()), |time| restore_point::check_in_past(time, SystemTime::now()))?;
     }
     // Any member may have to go on with it.
-    let lacks = check::lacks_of_members(&agent::status()?, name);
+    let lacks = preflight::missing_on_members(&agent::status()?, name);
     if !lacks.is_empty() {
         return Err(format!("plan {name} could not go on after the loss of a host. {}", lacks.join(". ")));
     }
-    let order = rules::Order { plan: &plan, point, by, reason, time_ms: now_ms() };
-    let run = notes::change(&note(name), Needs::Quorum, |last, status| order.new_run(last, status))?;
+    let order =
+        rules::PlanOrder { plan: &plan, restore_point: point, operator: by, reason, time_ms: now_ms() };
+    let run =
+        notes::update(&note_name(name), RequiredHosts::Quorum, |last, status| order.new_run(last, status))?;
     Ok(format!(
         "run {} of plan {name} has begun. `palisade plan show {name}` shows how far it is",
         run.number
@@ -140,17 +145,17 @@ pub(crate) fn begin(
 }
 
 /// The most bytes of the result of a step (SAFE-12).
-const RESULT_MAX: usize = 300;
+const MAX_RESULT_BYTES: usize = 300;
 
 /// Gives the present step its state and its result.
-fn mark(run: &mut PlanRun, state: StepState, result: &str) {
+fn set_step_state(run: &mut PlanRun, state: StepState, result: &str) {
     if let Some(step) = run.steps.get_mut(run.step_index) {
-        (step.state, step.result) = (state, truncate_line(result, RESULT_MAX));
+        (step.state, step.result) = (state, truncate_line(result, MAX_RESULT_BYTES));
     }
 }
 
 /// Turns to the next step, in the direction of the run.
-fn go_on(run: &mut PlanRun) {
+fn advance_step(run: &mut PlanRun) {
     run.state = PlanRunState::Running;
     run.shutdown_incarnations.clear();
     match (run.is_undoing, run.step_index) {

@@ -15,8 +15,8 @@ use palisade_os::program::{
 pub(crate) use palisade_os::program::{command_from_argv, find};
 use palisade_os::time::duration_ms;
 
-use crate::job::Stopped;
-use crate::trouble::Trouble;
+use crate::failure::JobFailure;
+use crate::job::JobError;
 
 /// The most lines of an error that are kept.
 const ERRORS_MAX: usize = 8;
@@ -27,31 +27,31 @@ const ANSWER_MAX: usize = program::OUTPUT_MAX;
 
 /// How long a program may run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Limit {
+pub(crate) enum ProgramTimeLimit {
     /// As long as its run may.
-    OfRun,
+    SameAsRun,
     /// So long for its work.
-    Work(Duration),
+    ForWork(Duration),
     /// So long for its answer. Silence has this cause.
-    Answer(Duration, JobFailureCause),
+    ForAnswer(Duration, JobFailureCause),
 }
 
 /// How a program ended.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct JobProgramExit {
     /// Its exit status.
     pub(crate) status: ExitStatus,
     /// The last lines of its standard error.
-    pub(crate) errors: Vec<String>,
+    pub(crate) stderr_lines: Vec<String>,
     /// A moment before its start.
-    pub(crate) begun: Instant,
+    pub(crate) started_at: Instant,
     name: String,
 }
 
-impl Ended {
+impl JobProgramExit {
     /// Why the program has failed, in its own words.
-    pub(crate) fn succeeded(&self) -> Result<(), String> {
-        match self.errors.as_slice() {
+    pub(crate) fn check_success(&self) -> Result<(), String> {
+        match self.stderr_lines.as_slice() {
             _ if self.status.success() => Ok(()),
             [] => Err(format!("{}: {}", self.name, self.status)),
             errors => Err(format!("{}: {}", self.name, errors.join(" "))),
@@ -62,7 +62,7 @@ impl Ended {
 /// Why a program has no exit status.
 enum Interrupted {
     Program(ProgramError),
-    Run(Stopped),
+    Run(JobError),
 }
 
 impl From<ProgramError> for Interrupted {
@@ -72,9 +72,9 @@ impl From<ProgramError> for Interrupted {
 }
 
 /// Starts a server that the run needs. It dies with this process.
-pub(crate) fn start(command: &mut Command) -> Result<RunningProgram, Trouble> {
+pub(crate) fn start(command: &mut Command) -> Result<RunningProgram, JobFailure> {
     RunningProgram::start(without_terminal(command).stdin(Stdio::null()), ProcessGroup::TiedToCaller)
-        .map_err(|error| trouble(&error, Limit::OfRun))
+        .map_err(|error| trouble(&error, ProgramTimeLimit::SameAsRun))
 }
 
 /// restic gives the terminal to ssh, and then takes it for its own process group. A command could no longer read its operator's answer.
@@ -94,10 +94,10 @@ fn without_terminal(command: &mut Command) -> &mut Command {
 pub(crate) fn run(
     command: &mut Command,
     input: Stdio,
-    limit: Limit,
-    may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
+    limit: ProgramTimeLimit,
+    may_go_on: &mut dyn FnMut() -> Result<(), JobError>,
     line: &mut dyn FnMut(OutputStream, &str),
-) -> Result<Ended, Stopped> {
+) -> Result<JobProgramExit, JobError> {
     let (name, begun, mut errors) = (program::name(command), Instant::now(), Vec::<String>::new());
     let mut keep = |stream: OutputStream, text: &str| match stream {
         OutputStream::Stdout => line(stream, text),
@@ -112,8 +112,8 @@ pub(crate) fn run(
         }
     };
     let time = match limit {
-        Limit::OfRun => TimeLimit::Unlimited,
-        Limit::Work(time) | Limit::Answer(time, _) => TimeLimit::After(time),
+        ProgramTimeLimit::SameAsRun => TimeLimit::Unlimited,
+        ProgramTimeLimit::ForWork(time) | ProgramTimeLimit::ForAnswer(time, _) => TimeLimit::After(time),
     };
     let mut may_go_on = || may_go_on().map_err(Interrupted::Run);
     match program::stream_lines(
@@ -124,7 +124,7 @@ pub(crate) fn run(
         &mut may_go_on,
         &mut keep,
     ) {
-        Ok(status) => Ok(Ended { status, errors, begun, name }),
+        Ok(status) => Ok(JobProgramExit { status, stderr_lines: errors, started_at: begun, name }),
         Err(Interrupted::Program(error)) => Err(trouble(&error, limit).into()),
         Err(Interrupted::Run(stopped)) => Err(stopped),
     }
@@ -150,11 +150,11 @@ fn keep_error(errors: &mut Vec<String>, line: &str) {
 }
 
 /// Runs a program without input. Returns how it ended, and its whole standard output.
-pub(crate) fn answer(
+pub(crate) fn capture_output(
     command: &mut Command,
-    limit: Limit,
-    may_go_on: &mut dyn FnMut() -> Result<(), Stopped>,
-) -> Result<(Ended, String), Stopped> {
+    limit: ProgramTimeLimit,
+    may_go_on: &mut dyn FnMut() -> Result<(), JobError>,
+) -> Result<(JobProgramExit, String), JobError> {
     let mut answer = String::new();
     let ended = run(command, Stdio::null(), limit, may_go_on, &mut |stream, line| {
         if stream == OutputStream::Stdout && answer.len() <= ANSWER_MAX {
@@ -169,16 +169,16 @@ pub(crate) fn answer(
     Ok((ended, answer))
 }
 
-fn trouble(error: &ProgramError, limit: Limit) -> Trouble {
+fn trouble(error: &ProgramError, limit: ProgramTimeLimit) -> JobFailure {
     let name = &error.program;
     match (&error.kind, limit) {
         (ProgramErrorKind::NotStarted(error), _) => {
             format!("cannot run {name}: {error}. Install it on every host that can run this job").into()
         }
-        (ProgramErrorKind::TimedOut(time), Limit::Answer(_, cause)) => {
-            Trouble::new(cause, format!("{name}: no answer within {} s", time.as_secs()))
+        (ProgramErrorKind::TimedOut(time), ProgramTimeLimit::ForAnswer(_, cause)) => {
+            JobFailure::new(cause, format!("{name}: no answer within {} s", time.as_secs()))
         }
-        (ProgramErrorKind::TimedOut(time), Limit::OfRun | Limit::Work(_)) => {
+        (ProgramErrorKind::TimedOut(time), ProgramTimeLimit::SameAsRun | ProgramTimeLimit::ForWork(_)) => {
             format!("{name} was ended after {}", format_duration(duration_ms(*time))).into()
         }
         (
@@ -194,15 +194,16 @@ fn trouble(error: &ProgramError, limit: Limit) -> Trouble {
 mod tests {
     use super::*;
 
-    fn shell(script: &str, limit: Limit) -> Result<(Ended, String), Stopped> {
-        answer(Command::new("/bin/sh").args(["-c", script]), limit, &mut || Ok(()))
+    fn shell(script: &str, limit: ProgramTimeLimit) -> Result<(JobProgramExit, String), JobError> {
+        capture_output(Command::new("/bin/sh").args(["-c", script]), limit, &mut || Ok(()))
     }
 
     #[test]
     fn the_last_errors_are_kept() {
-        let (ended, answer) = shell("echo one; seq 10 >&2; echo >&2; exit 3", Limit::OfRun).unwrap();
+        let (ended, answer) =
+            shell("echo one; seq 10 >&2; echo >&2; exit 3", ProgramTimeLimit::SameAsRun).unwrap();
         assert_eq!(answer, "one\n");
-        assert_eq!(ended.succeeded().unwrap_err(), "/bin/sh: 3 4 5 6 7 8 9 10");
+        assert_eq!(ended.check_success().unwrap_err(), "/bin/sh: 3 4 5 6 7 8 9 10");
     }
 
     #[test]
@@ -210,8 +211,10 @@ mod tests {
         let error = format!("id 1 not found{}", "\nrestic.LoadTree\n\trestic/tree.go:115".repeat(20));
         let json = serde_json::json!({ "message_type": "exit_error", "code": 1, "message": error });
         for printed in [json.to_string(), error] {
-            let (ended, _) = shell(&format!("printf '%s\\n' '{printed}' >&2; exit 1"), Limit::OfRun).unwrap();
-            assert_eq!(ended.errors, ["id 1 not found"]);
+            let (ended, _) =
+                shell(&format!("printf '%s\\n' '{printed}' >&2; exit 1"), ProgramTimeLimit::SameAsRun)
+                    .unwrap();
+            assert_eq!(ended.stderr_lines, ["id 1 not found"]);
         }
     }
 
@@ -219,14 +222,18 @@ mod tests {
     fn only_the_caller_says_what_silence_means() {
         for (limit, cause, text) in [
             (
-                Limit::Answer(Duration::ZERO, JobFailureCause::Unreachable),
+                ProgramTimeLimit::ForAnswer(Duration::ZERO, JobFailureCause::Unreachable),
                 JobFailureCause::Unreachable,
                 "/bin/sh: no answer within 0 s",
             ),
-            (Limit::Work(Duration::ZERO), JobFailureCause::Other, "/bin/sh was ended after 0 ms"),
+            (
+                ProgramTimeLimit::ForWork(Duration::ZERO),
+                JobFailureCause::Other,
+                "/bin/sh was ended after 0 ms",
+            ),
         ] {
-            let Err(Stopped::Failed(trouble)) = shell("exec sleep 1000", limit) else { panic!("{limit:?}") };
-            assert_eq!(trouble, Trouble::new(cause, text.to_owned()));
+            let Err(JobError::Failed(trouble)) = shell("exec sleep 1000", limit) else { panic!("{limit:?}") };
+            assert_eq!(trouble, JobFailure::new(cause, text.to_owned()));
         }
     }
 }

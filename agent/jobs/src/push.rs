@@ -37,7 +37,7 @@ fn file(id: u64, kind: &str) -> PathBuf {
 }
 
 /// Answers one request.
-pub(crate) fn answer(PushRequest { id, task }: PushRequest) -> PushAnswer {
+pub(crate) fn handle_request(PushRequest { id, task }: PushRequest) -> PushAnswer {
     let answered = match task {
         PushTask::StdinChunk(from, piece) => admit().and_then(|()| keep(id, from, &piece)),
         PushTask::Begin(words) => admit().and_then(|()| begin(id, &words)),
@@ -96,7 +96,7 @@ fn begin(id: u64, words: &[String]) -> Result<PushAnswer, String> {
     let mut command = if uses_systemd_units() {
         systemctl(&["start", &unit])
     } else {
-        let mut command = Command::new(crate::start::program().map_err(with_path(&path))?);
+        let mut command = Command::new(crate::start::program_path().map_err(with_path(&path))?);
         command.args(["push", &id.to_string()]);
         command
     };
@@ -139,8 +139,11 @@ pub(crate) fn run(id: &str) -> Result<(), String> {
     let words: Vec<String> =
         fs::read(&path).and_then(|words| Ok(serde_json::from_slice(&words)?)).map_err(with_path(&path))?;
     let input = File::open(file(id, "input")).map_or_else(|_| Stdio::null(), Stdio::from);
-    let output =
-        crate::palisade()?.args(words).stdin(input).output().map_err(|error| format!("palisade: {error}"))?;
+    let output = crate::palisade_command()?
+        .args(words)
+        .stdin(input)
+        .output()
+        .map_err(|error| format!("palisade: {error}"))?;
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let result = match output.status.success() {
         true => PushAnswer::Succeeded(text(&output.stdout)),

@@ -14,10 +14,10 @@ use palisade_core::config::Cluster;
 use palisade_os::time::duration_ms;
 
 use crate::agent::status;
-use crate::due::{self, When};
-use crate::job::Lane;
+use crate::due::{self, JobSchedule};
+use crate::job::JobLane;
 use crate::start::start;
-use crate::{Job, RunsHere, backup, configuration, drill, jobs, notes, notify, orders, time};
+use crate::{Job, JobAssignment, backup, drill, jobs, load_config, notes, notify, orders, time};
 
 /// How often this program looks whether a job is due. After a failover, the next host begins within this time.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,8 +35,8 @@ pub(crate) fn run() -> Result<(), String> {
     let events = events(woken);
     orders::serve(wake).map_err(|error| format!("{JOBS_SOCKET}: {error}"))?;
     let (mut file, mut members, mut watch) =
-        (Watched::default(), Members::default(), notify::Watch::default());
-    let mut backups = backup::Watch::default();
+        (Watched::default(), Members::default(), notify::IncidentWatcher::default());
+    let mut backups = backup::BackupWatcher::default();
     let mut next_look = Instant::now();
     loop {
         let mut pause = POLL_INTERVAL;
@@ -45,16 +45,16 @@ pub(crate) fn run() -> Result<(), String> {
             && let Ok(status) = members.status()
         {
             let report = |trouble: String| eprintln!("palisade-jobs: {trouble}");
-            if watch.look(cluster, &status).map_err(report) == Ok(true) || Instant::now() >= next_look {
+            if watch.poll(cluster, &status).map_err(report) == Ok(true) || Instant::now() >= next_look {
                 next_look = Instant::now() + POLL_INTERVAL;
-                drill::schedule::look(cluster, &status).unwrap_or_else(report);
-                backups.look(cluster, &status);
+                drill::schedule::poll(cluster, &status).unwrap_or_else(report);
+                backups.poll(cluster, &status);
                 starter.look(cluster, &status);
             }
-            pause = if watch.is_at_rest {
-                next_look.saturating_duration_since(Instant::now()).max(notify::EVERY)
+            pause = if watch.is_idle {
+                next_look.saturating_duration_since(Instant::now()).max(notify::POLL_INTERVAL)
             } else {
-                notify::EVERY
+                notify::POLL_INTERVAL
             };
         }
         if events.recv_timeout(pause) == Ok(Event::Work) {
@@ -119,10 +119,10 @@ impl Starter {
             // The lock before the record: a run that ends in between has a result there.
             let runs = self.under_way.contains(job.name()) || JobFiles(job.name()).is_running();
             running.extend(runs.then(|| job.lane()));
-            match job.runs_here(status) {
-                RunsHere::Yes => match self.overdue(job.as_ref()).filter(|_| !runs) {
+            match job.assignment(status) {
+                JobAssignment::Assigned => match self.overdue(job.as_ref()).filter(|_| !runs) {
                     // The fault of a drill would interrupt it.
-                    Some(_) if is_drilled && matches!(job.lane(), Lane::Saves(_)) => {
+                    Some(_) if is_drilled && matches!(job.lane(), JobLane::BackupTo(_)) => {
                         keep_plan(job.as_ref(), None, true)
                     }
                     Some(time) => {
@@ -131,18 +131,18 @@ impl Starter {
                     }
                     None => keep_plan(job.as_ref(), None, false),
                 },
-                RunsHere::No(why) => keep_plan(job.as_ref(), Some(why), false),
-                RunsHere::Unknown if matches!(JobFiles(job.name()).read_scheduling(), Ok(None)) => {
+                JobAssignment::NotAssigned(why) => keep_plan(job.as_ref(), Some(why), false),
+                JobAssignment::Unknown if matches!(JobFiles(job.name()).read_scheduling(), Ok(None)) => {
                     keep_plan(
                         job.as_ref(),
                         Some("the agent does not know yet what this host runs".to_owned()),
                         false,
                     );
                 }
-                RunsHere::Unknown => {}
+                JobAssignment::Unknown => {}
             }
         }
-        let next = due::next(&overdue, &running);
+        let next = due::select_next(&overdue, &running);
         for (at, job) in waiting.iter().enumerate() {
             keep_plan(job.as_ref(), None, !next.contains(&at));
             if next.contains(&at) {
@@ -168,18 +168,23 @@ impl Starter {
                 .and_then(|begun| now.since(begun))
                 .is_some_and(|ago| ago <= at.elapsed())
         };
-        if self.started.get(job.name()).is_some_and(|at| at.elapsed() < job.pause() && !has_succeeded(at)) {
+        if self
+            .started
+            .get(job.name())
+            .is_some_and(|at| at.elapsed() < job.retry_delay() && !has_succeeded(at))
+        {
             return None;
         }
         let idle = self.known.entry(job.name().to_owned()).or_insert_with(Instant::now).elapsed();
         // A first backup does not wait for its time of day.
-        let idle = Some(idle).filter(|_| !matches!(job.lane(), Lane::Saves(_)));
-        let when =
-            job.times().map_or(When::Every(job.every()), |times| When::At { times, zone: &zone, idle });
-        let overdue = due::overdue(&record, when, &now);
+        let idle = Some(idle).filter(|_| !matches!(job.lane(), JobLane::BackupTo(_)));
+        let when = job.times_of_day().map_or(JobSchedule::Every(job.interval()), |times| {
+            JobSchedule::AtTimes { times, zone: &zone, idle }
+        });
+        let overdue = due::overdue_by(&record, when, &now);
         match files.is_run_requested() {
             true => Some(Duration::MAX),
-            false => job.begins(overdue.is_some()).then(|| overdue.unwrap_or_default()),
+            false => job.should_start(overdue.is_some()).then(|| overdue.unwrap_or_default()),
         }
     }
 }
@@ -189,7 +194,7 @@ fn keep_plan(job: &dyn Job, not_here: Option<String>, is_queued: bool) {
     let (files, plan) = (
         JobFiles(job.name()),
         JobScheduling {
-            interval_ms: duration_ms(job.every()),
+            interval_ms: duration_ms(job.interval()),
             skip_reason: not_here,
             is_queued,
             workload: job.workload().map(str::to_owned),
@@ -217,7 +222,7 @@ impl Members {
         if lives == self.lives && self.next.is_some_and(|next| Instant::now() < next) {
             return Ok(now);
         }
-        let pause = if notes::catch_up(&now) { CATCH_UP } else { CATCH_UP / 10 };
+        let pause = if notes::fetch_newer_notes(&now) { CATCH_UP } else { CATCH_UP / 10 };
         (self.lives, self.next) = (lives, Some(Instant::now() + pause));
         status()
     }
@@ -237,7 +242,7 @@ impl Watched {
         let seen = found.map(|file| (file.ino(), file.mtime(), file.mtime_nsec(), file.size()));
         if seen != self.seen {
             self.seen = seen;
-            match configuration() {
+            match load_config() {
                 Ok(cluster) => self.cluster = Some(cluster),
                 Err(error) => eprintln!("palisade-jobs: still using the previous configuration: {error}"),
             }

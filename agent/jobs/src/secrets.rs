@@ -1,8 +1,8 @@
 //! The passwords and logins of repositories and webhooks. They reach a tool by a file or by its environment, never by its arguments (SAFE-6).
 //! `palisade check config` reads them by the same code as the jobs.
 
-mod lines;
 mod overrides;
+mod parser;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +13,7 @@ use palisade_core::config::{Repository, SecretRef};
 use crate::with_path;
 
 /// Where systemd looks for the credential of a service.
-pub(crate) const CREDENTIALS: &str = "/etc/credstore";
+pub(crate) const CREDENTIALS_FOLDER: &str = "/etc/credstore";
 /// The credentials of the running agent: where palisade-job@.service shows them to a job, and where a command of root finds them.
 const OF_AGENT: [&str; 2] = ["/run/palisade/credentials", "/run/credentials/palisade.service"];
 /// The largest file of a secret (SAFE-12). A login for object storage, with its certificate, has a tenth of it.
@@ -26,7 +26,7 @@ pub struct SecretFiles(pub fn(&Path) -> PathBuf);
 
 impl SecretFiles {
     /// The files as they are.
-    pub const PRESENT: Self = Self(Path::to_path_buf);
+    pub const CURRENT: Self = Self(Path::to_path_buf);
 
     /// The file of a secret. `None`: this host does not have the credential now.
     #[must_use]
@@ -35,8 +35,9 @@ impl SecretFiles {
             SecretRef::File(path) => Some(self.0(path)),
             SecretRef::SystemdCredential(name) => {
                 let own = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
-                let folders =
-                    own.into_iter().chain(OF_AGENT.into_iter().chain([CREDENTIALS]).map(PathBuf::from));
+                let folders = own
+                    .into_iter()
+                    .chain(OF_AGENT.into_iter().chain([CREDENTIALS_FOLDER]).map(PathBuf::from));
                 folders.map(|folder| folder.join(name)).find(|path| path.exists())
             }
         }
@@ -46,7 +47,7 @@ impl SecretFiles {
     fn file(self, secret: &SecretRef) -> Result<PathBuf, String> {
         let path = self.path(secret).ok_or_else(|| {
             format!(
-                "{secret} is missing on this host. Add it with LoadCredential= by `systemctl edit palisade`, then run `systemctl restart palisade`. While the agent is stopped, only {CREDENTIALS} is read"
+                "{secret} is missing on this host. Add it with LoadCredential= by `systemctl edit palisade`, then run `systemctl restart palisade`. While the agent is stopped, only {CREDENTIALS_FOLDER} is read"
             )
         })?;
         let name = path.display();
@@ -82,7 +83,7 @@ impl SecretFiles {
     ///
     /// # Errors
     /// The file is missing, is open to other users, or is not a text.
-    pub fn text(self, secret: &SecretRef) -> Result<String, String> {
+    pub fn read_text(self, secret: &SecretRef) -> Result<String, String> {
         Ok(self.content(secret)?.trim().to_owned())
     }
 
@@ -90,11 +91,12 @@ impl SecretFiles {
     ///
     /// # Errors
     /// A line cannot be read, or contradicts cluster.toml.
-    pub fn variables(self, repository: &Repository) -> Result<Vec<(String, String)>, String> {
+    pub fn read_variables(self, repository: &Repository) -> Result<Vec<(String, String)>, String> {
         let Some(secret) = &repository.environment_file else { return Ok(Vec::new()) };
-        let written = lines::variables(&self.content(secret)?);
-        let kept =
-            written.and_then(|written| overrides::without(written, repository, &|other| self.text(other)));
+        let written = parser::parse_variables(&self.content(secret)?);
+        let kept = written.and_then(|written| {
+            overrides::filter_variables(written, repository, &|other| self.read_text(other))
+        });
         kept.map_err(|fault| format!("{secret}, {fault}"))
     }
 
@@ -102,8 +104,8 @@ impl SecretFiles {
     ///
     /// # Errors
     /// The file does not have exactly one URL.
-    pub fn webhook(self, secret: &SecretRef) -> Result<String, String> {
-        lines::url(&self.content(secret)?).ok_or_else(|| {
+    pub fn read_webhook_url(self, secret: &SecretRef) -> Result<String, String> {
+        parser::parse_url(&self.content(secret)?).ok_or_else(|| {
             format!(
                 "{secret} does not contain one URL that begins with https:// or http://. Write only the URL into it, without a name before it"
             )
@@ -112,26 +114,28 @@ impl SecretFiles {
 }
 
 /// The text of a secret.
-pub(crate) fn text(secret: &SecretRef) -> Result<String, String> {
-    SecretFiles::PRESENT.text(secret)
+pub(crate) fn read_text(secret: &SecretRef) -> Result<String, String> {
+    SecretFiles::CURRENT.read_text(secret)
 }
 
 /// The variables for the tool of a repository. None of them changes the place or the password that cluster.toml names.
-pub(crate) fn variables(repository: &Repository) -> Result<Vec<(String, String)>, String> {
-    let mut variables = SecretFiles::PRESENT.variables(repository)?;
-    variables.extend(overrides::cleared(repository).iter().map(|name| ((*name).to_owned(), String::new())));
+pub(crate) fn read_variables(repository: &Repository) -> Result<Vec<(String, String)>, String> {
+    let mut variables = SecretFiles::CURRENT.read_variables(repository)?;
+    variables.extend(
+        overrides::variables_to_clear(repository).iter().map(|name| ((*name).to_owned(), String::new())),
+    );
     Ok(variables)
 }
 
 /// The file of a secret, which only root may read.
-pub(crate) fn file(secret: &SecretRef) -> Result<PathBuf, String> {
-    SecretFiles::PRESENT.file(secret)
+pub(crate) fn checked_path(secret: &SecretRef) -> Result<PathBuf, String> {
+    SecretFiles::CURRENT.file(secret)
 }
 
 /// The file in which an administrator keeps a secret. systemd's copy of a credential is only as old as the agent's last start.
-pub(crate) fn original(secret: &SecretRef) -> PathBuf {
+pub(crate) fn original_path(secret: &SecretRef) -> PathBuf {
     match secret {
         SecretRef::File(path) => path.clone(),
-        SecretRef::SystemdCredential(name) => Path::new(CREDENTIALS).join(name),
+        SecretRef::SystemdCredential(name) => Path::new(CREDENTIALS_FOLDER).join(name),
     }
 }

@@ -21,7 +21,7 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
     let mut command = if uses_systemd_units() {
         systemctl(&["start", "--wait", &unit_name(job)])
     } else {
-        let mut command = Command::new(program()?);
+        let mut command = Command::new(program_path()?);
         command.args(["run", job]).process_group(0);
         if job.starts_with(NoteHead::PLAN_PREFIX) {
             // By this mark, the agent finds the run when the host leaves.
@@ -40,6 +40,6 @@ pub fn start(job: &str, ended: Sender<String>) -> io::Result<()> {
 }
 
 /// The program of this crate, which lies beside the command line.
-pub(crate) fn program() -> io::Result<std::path::PathBuf> {
+pub(crate) fn program_path() -> io::Result<std::path::PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("palisade-jobs"))
 }

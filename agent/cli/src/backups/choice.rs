@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::time;
-use palisade_jobs::backup::{BackupHere, Which};
+use palisade_jobs::backup::{LocalBackup, SnapshotFilter};
 
 use crate::command::Failure;
 
@@ -47,8 +47,8 @@ fn moment(text: &str) -> Result<At, String> {
 impl Choice {
     pub(crate) fn of<'a>(
         &'a self,
-        backup: &'a BackupHere,
-    ) -> Result<(Option<SystemTime>, Which<'a>), Failure> {
+        backup: &'a LocalBackup,
+    ) -> Result<(Option<SystemTime>, SnapshotFilter<'a>), Failure> {
         let (at, snapshot) = match &self.at {
             Some(At::Time(time)) => (Some(*time), self.snapshot.as_deref()),
             Some(At::Snapshot(_)) if self.snapshot.is_some() => {
@@ -77,7 +77,12 @@ impl Choice {
                 })
         };
         let repository = self.repository.as_deref().map(place).transpose()?;
-        let which = Which { snapshot, proven: self.proven, cluster: self.cluster.as_deref(), repository };
+        let which = SnapshotFilter {
+            snapshot_id: snapshot,
+            restore_tested_only: self.proven,
+            cluster: self.cluster.as_deref(),
+            repository,
+        };
         Ok((at, which))
     }
 }

@@ -51,13 +51,13 @@ impl<'a> OfJob<'a> {
         let note = match self {
             Self::Password(repository) if repository.tool == "restic" => Ok(misspelt(&bytes)),
             Self::Password(_) => {
-                files.text(secret).map(Zeroizing::new).map(|text| match text.contains('\n') {
+                files.read_text(secret).map(Zeroizing::new).map(|text| match text.contains('\n') {
                     true => Some("the file has several lines, and only the first one counts as the password"),
                     false => misspelt(&bytes),
                 })
             }
-            Self::Environment(repository) => files.variables(repository).map(|_| None),
-            Self::Webhook => files.webhook(secret).map(|_| None),
+            Self::Environment(repository) => files.read_variables(repository).map(|_| None),
+            Self::Webhook => files.read_webhook_url(secret).map(|_| None),
         };
         note.map(|note| note.map(str::to_owned)).map_err(Unusable::Wrong)
     }

@@ -4,20 +4,20 @@ use std::path::{Path, PathBuf};
 
 use palisade_core::config::Workload;
 use palisade_guests::backup::devices::{self, PreservedDevice, StagedVolumeState};
-use palisade_jobs::backup::restore::{Restore, RestoredPath};
+use palisade_jobs::backup::restore::{PlannedRestore, RestoredPath};
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
 
 use crate::command::{Failure, print};
 use crate::guests::copied;
 use crate::hosts::{Host, Hosts};
 
-fn of<'a>(restore: &'a Restore<'_>) -> impl Iterator<Item = &'a RestoredPath> {
+fn of<'a>(restore: &'a PlannedRestore<'_>) -> impl Iterator<Item = &'a RestoredPath> {
     restore.paths.iter().filter(|place| place.is_for_device)
 }
 
 /// Whether the restore may begin. It `starts` the workload if an agent runs, and the operator has not forbidden that.
-pub(super) fn check(restore: &Restore<'_>, replaces: bool, starts: bool) -> Result<(), Failure> {
-    let Some(device) = of(restore).next().map(|place| place.saved.display()) else { return Ok(()) };
+pub(super) fn check(restore: &PlannedRestore<'_>, replaces: bool, starts: bool) -> Result<(), Failure> {
+    let Some(device) = of(restore).next().map(|place| place.backup_path.display()) else { return Ok(()) };
     match (replaces, starts) {
         (true, true) => Ok(()),
         (false, _) => Err(Failure::failed(format!(
@@ -29,8 +29,8 @@ pub(super) fn check(restore: &Restore<'_>, replaces: bool, starts: bool) -> Resu
     }
 }
 
-pub(super) fn in_words(restore: &Restore<'_>, folder: &Path) -> String {
-    let all: String = of(restore).map(|place| format!("  {}\n", place.saved.display())).collect();
+pub(super) fn in_words(restore: &PlannedRestore<'_>, folder: &Path) -> String {
+    let all: String = of(restore).map(|place| format!("  {}\n", place.backup_path.display())).collect();
     if all.is_empty() {
         return all;
     }
@@ -52,11 +52,12 @@ pub(super) struct Devices<'a> {
 
 impl<'a> Devices<'a> {
     /// Lets the next start use the restored files. The workload must be stopped.
-    pub(super) fn use_next(restore: &'a Restore<'_>, workload: &'a Workload) -> Result<Self, String> {
+    pub(super) fn use_next(restore: &'a PlannedRestore<'_>, workload: &'a Workload) -> Result<Self, String> {
         let guest = workload.guests().next();
         let domain = guest.map_or("", |guest| &guest.domain);
-        let (state, disks): (Vec<_>, Vec<_>) = of(restore)
-            .partition(|place| guest.is_some_and(|guest| guest.state_path.as_ref() == Some(&place.saved)));
+        let (state, disks): (Vec<_>, Vec<_>) = of(restore).partition(|place| {
+            guest.is_some_and(|guest| guest.state_path.as_ref() == Some(&place.backup_path))
+        });
         let made = |place: &'a RestoredPath| {
             Ok((
                 place,
@@ -77,11 +78,12 @@ impl<'a> Devices<'a> {
     /// The guest runs from the images. No device changes.
     pub(super) fn keep_content(&mut self) -> Result<(), String> {
         for (place, _) in &self.disks {
-            let kept =
-                devices::preserve_device(self.domain, &place.saved, &place.target, || place.spare_bytes())?;
+            let kept = devices::preserve_device(self.domain, &place.backup_path, &place.target, || {
+                place.spare_bytes()
+            })?;
             print(&format!(
                 "the previous content of {} is kept as {}\n",
-                place.saved.display(),
+                place.backup_path.display(),
                 kept.content_file.display()
             ));
             self.kept.push(kept);
@@ -100,7 +102,7 @@ impl<'a> Devices<'a> {
             .kept
             .iter()
             .zip(&self.disks)
-            .map(|(kept, (place, _))| (kept.disk.clone(), place.saved.clone()))
+            .map(|(kept, (place, _))| (kept.disk.clone(), place.backup_path.clone()))
             .collect();
         if !places.is_empty() {
             let host = Host { name: here.to_owned(), at: None };

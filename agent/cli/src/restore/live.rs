@@ -10,9 +10,9 @@ use palisade_client::status::{CheckState, HostHealth, RestoredDataRole, Workload
 use palisade_client::verdict::unmanaged_message;
 use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_core::config::{BackupTask, OrderKind, Workload};
-use palisade_jobs::Run;
-use palisade_jobs::backup::restore::{NotInPlace, Restore};
-use palisade_jobs::backup::{BackupHere, first_start};
+use palisade_jobs::JobRun;
+use palisade_jobs::backup::restore::{PlacementError, PlannedRestore};
+use palisade_jobs::backup::{LocalBackup, first_start};
 use palisade_os::host::is_on_shared_fs;
 use palisade_os::wait;
 
@@ -37,7 +37,7 @@ const SUCCESS_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct LiveWorkload<'a> {
     backups: &'a Backups,
-    backup: &'a BackupHere,
+    backup: &'a LocalBackup,
     workload: &'a Workload,
     /// Of the orders that stop and start it.
     reason: String,
@@ -52,7 +52,7 @@ impl<'a> LiveWorkload<'a> {
     /// `None` if the backup has no workload, or no agent runs here.
     pub(super) fn of(
         backups: &'a Backups,
-        backup: &'a BackupHere,
+        backup: &'a LocalBackup,
         reason: Option<&str>,
     ) -> Result<Option<Self>, Failure> {
         let Some(workload) = backup.settings.workload.and_then(|id| backups.cluster.workload(id)) else {
@@ -77,12 +77,12 @@ impl<'a> LiveWorkload<'a> {
         Ok(Some(Self { backups, backup, workload, reason, was_running: state.should_run(), is_origin, lost }))
     }
 
-    fn goes_on(&self, restore: &Restore<'_>, starts: bool) -> bool {
-        self.was_running && starts && restore.only_adds()
+    fn goes_on(&self, restore: &PlannedRestore<'_>, starts: bool) -> bool {
+        self.was_running && starts && restore.is_add_only()
     }
 
     /// Data on a file system that the stop unmounts cannot be exchanged afterwards.
-    pub(super) fn check_mounts(&self, restore: &Restore<'_>, starts: bool) -> Result<(), Failure> {
+    pub(super) fn check_mounts(&self, restore: &PlannedRestore<'_>, starts: bool) -> Result<(), Failure> {
         let in_use = restore.mount_points();
         for mount in unmounts::of(self.workload, &in_use) {
             let stays = self.goes_on(restore, starts) && in_use.iter().all(|point| point.starts_with(&mount));
@@ -101,7 +101,7 @@ impl<'a> LiveWorkload<'a> {
         Ok(())
     }
 
-    pub(super) fn in_words(&self, restore: &Restore<'_>, starts: bool) -> String {
+    pub(super) fn in_words(&self, restore: &PlannedRestore<'_>, starts: bool) -> String {
         let name = &self.workload.name;
         if self.goes_on(restore, starts) {
             return format!("Workload {name} keeps running, because no file is replaced.\n");
@@ -122,7 +122,12 @@ impl<'a> LiveWorkload<'a> {
     }
 
     /// Puts the fetched data in the place of the present data.
-    pub(super) fn replace(&self, restore: &Restore<'_>, starts: bool, run: &Run<'_>) -> Result<(), Failure> {
+    pub(super) fn replace(
+        &self,
+        restore: &PlannedRestore<'_>,
+        starts: bool,
+        run: &JobRun<'_>,
+    ) -> Result<(), Failure> {
         // Hours may have passed.
         if check_host(self.backups, self.backup, &self.state()?)? != self.is_origin {
             return Err(Failure::failed(
@@ -130,11 +135,11 @@ impl<'a> LiveWorkload<'a> {
             ));
         }
         if self.goes_on(restore, starts) {
-            return Ok(restore.add()?);
+            return Ok(restore.add_missing_path()?);
         }
         let lost = lost_volumes(self.backups, self.workload, self.is_origin)?;
-        restore.note_stopped(true, run)?;
-        run.step("stopping the workload, and exchanging its data");
+        restore.record_workload_stopped(true, run)?;
+        run.report_step("stopping the workload, and exchanging its data");
         let make_volumes =
             |()| lost.map_or(Ok(()), |lost| lost.make(&self.backups.host, &self.workload.name));
         let data = ReplicatedData::of(self.backups, self.backup, self.workload)
@@ -151,8 +156,8 @@ impl<'a> LiveWorkload<'a> {
         };
         let replaced = match self.stop().and_then(make_volumes).and_then(&mut put_in_place) {
             Ok(Ok(in_place)) => Ok(in_place),
-            Ok(Err(NotInPlace::AsBefore(why))) => Err(Failure::failed(why)),
-            Ok(Err(NotInPlace::HalfDone(why))) => return Err(self.stays_stopped(&why)),
+            Ok(Err(PlacementError::PreviousDataIntact(why))) => Err(Failure::failed(why)),
+            Ok(Err(PlacementError::RollbackFailed(why))) => return Err(self.stays_stopped(&why)),
             Err(failure) => Err(failure),
         };
         let mut devices = None;
@@ -163,9 +168,9 @@ impl<'a> LiveWorkload<'a> {
                 self.await_only_here();
             }
             if starts {
-                run.step("starting the workload");
+                run.report_step("starting the workload");
                 self.start_and_ask(restore)?;
-                restore.is_visible().and_then(|()| devices.keep_content())?;
+                restore.check_not_hidden_by_mount().and_then(|()| devices.keep_content())?;
             }
             Ok::<_, Failure>(())
         });
@@ -174,7 +179,7 @@ impl<'a> LiveWorkload<'a> {
                 if starts {
                     self.free_start();
                 }
-                restore.note_stopped(false, run)?;
+                restore.record_workload_stopped(false, run)?;
                 devices.map_or(Ok(()), |devices| devices.overwrite(&self.backups.host))?;
                 return self.save_anew(starts, run);
             }
@@ -186,7 +191,7 @@ impl<'a> LiveWorkload<'a> {
                 let generation = data.as_ref().map(|_| self.begin_generation()).transpose();
                 let generation = generation.map_err(|failure| self.stays_stopped(&failure.message))?;
                 devices.map_or(Ok(()), Devices::take_back).map_err(|why| self.stays_stopped(&why))?;
-                for written in in_place.take_back(run).map_err(|why| self.stays_stopped(&why))? {
+                for written in in_place.roll_back(run).map_err(|why| self.stays_stopped(&why))? {
                     eprintln!(
                         "The restored files that the workload has changed are kept as {}",
                         written.display()
@@ -268,7 +273,7 @@ impl<'a> LiveWorkload<'a> {
         let is_service = state.guest.is_none() && state.replication.is_none();
         let is_preferred = is_first && is_healthy && !self.workload.prefers_free_memory;
         if is_service && !is_preferred && able.contains(here) {
-            first_start::set(&self.workload.name, true)?;
+            first_start::require_start_on_this_host(&self.workload.name, true)?;
             return Ok(true);
         }
         if is_service && !able.is_empty() && !able.contains(here) {
@@ -288,7 +293,7 @@ impl<'a> LiveWorkload<'a> {
             .is_ok_and(|status| status.notes.iter().any(|head| workload_awaiting_start(head) == Some(name)))
         {
             // `palisade-jobs` does the same when the workload runs.
-            drop(first_start::set(name, false));
+            drop(first_start::require_start_on_this_host(name, false));
         }
     }
 
@@ -301,7 +306,7 @@ impl<'a> LiveWorkload<'a> {
     }
 
     /// Another host starts the service if it has release 0.4.0, or if this host cannot.
-    fn bring_here(&self, restore: &Restore<'_>) -> Result<(), Failure> {
+    fn bring_here(&self, restore: &PlannedRestore<'_>) -> Result<(), Failure> {
         let (name, here, state) = (&self.workload.name, &self.backups.host, self.state()?);
         let is_service = state.guest.is_none() && state.replication.is_none();
         let Some(host) = state.running_host().filter(|host| is_service && host != here) else {
@@ -323,7 +328,7 @@ impl<'a> LiveWorkload<'a> {
     }
 
     /// Starts the workload, and waits until its `check` has passed.
-    fn start_and_ask(&self, restore: &Restore<'_>) -> Result<(), Failure> {
+    fn start_and_ask(&self, restore: &PlannedRestore<'_>) -> Result<(), Failure> {
         let (name, here) = (&self.workload.name, &self.backups.host);
         let failed_before = self.state()?.last_failure;
         self.order(OrderKind::Start)?;
@@ -379,7 +384,7 @@ impl<'a> LiveWorkload<'a> {
     }
 
     /// The earlier backups of a database may be of a history that has just been given up.
-    fn save_anew(&self, runs: bool, run: &Run<'_>) -> Result<(), Failure> {
+    fn save_anew(&self, runs: bool, run: &JobRun<'_>) -> Result<(), Failure> {
         if runs && self.backup.settings.archives_wal() {
             // From now on, PostgreSQL archives its log again.
             run.clean_up()?;
@@ -406,7 +411,7 @@ fn lost_volumes(
 }
 
 /// Whether the data may be replaced on this host. Returns whether it becomes the origin of all copies.
-fn check_host(backups: &Backups, backup: &BackupHere, state: &WorkloadStatus) -> Result<bool, Failure> {
+fn check_host(backups: &Backups, backup: &LocalBackup, state: &WorkloadStatus) -> Result<bool, Failure> {
     let workload = backup.settings.workload.and_then(|id| backups.cluster.workload(id));
     let is_copied = workload.is_some_and(|workload| ReplicatedData::of(backups, backup, workload).is_some());
     match unmanaged_message(state).map_or_else(|| state.check_restore_on(&backups.host, is_copied), Err) {

@@ -5,8 +5,8 @@ use std::path::Path;
 use palisade_client::replication::data_locator;
 use palisade_copies::SavedReplicaFile;
 use palisade_core::config::{PartKind, Workload};
-use palisade_jobs::backup::BackupHere;
-use palisade_jobs::backup::restore::Restore;
+use palisade_jobs::backup::LocalBackup;
+use palisade_jobs::backup::restore::PlannedRestore;
 use palisade_proto::HostId;
 
 use crate::backups::Backups;
@@ -21,7 +21,7 @@ pub(super) struct ReplicatedData<'a> {
 
 impl<'a> ReplicatedData<'a> {
     /// `None` if the workload has no replicas, or the backup has only other files of it.
-    pub(super) fn of(backups: &Backups, backup: &BackupHere, workload: &'a Workload) -> Option<Self> {
+    pub(super) fn of(backups: &Backups, backup: &LocalBackup, workload: &'a Workload) -> Option<Self> {
         let kind = workload.parts.iter().map(|part| &part.kind).find(|kind| kind.is_replicated())?;
         let data = Self { kind, me: backups.cluster.host_named(&backups.host)?.id };
         let is_saved = match data.folder() {
@@ -37,7 +37,7 @@ impl<'a> ReplicatedData<'a> {
     }
 
     /// With `--only`, a restore may leave the folder of a `copy` alone.
-    pub(super) fn is_replaced_by(&self, restore: &Restore<'_>) -> bool {
+    pub(super) fn is_replaced_by(&self, restore: &PlannedRestore<'_>) -> bool {
         self.folder().is_none_or(|folder| restore.paths.iter().any(|place| overlaps(&place.target, folder)))
     }
 

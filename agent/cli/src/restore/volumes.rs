@@ -6,7 +6,7 @@ use palisade_client::AGENT_SOCKET;
 use palisade_client::status::ReplicaRole;
 use palisade_core::config::Cluster;
 use palisade_guests::disk_replication::{DrbdLayout, LayoutHost};
-use palisade_jobs::backup::restore::Restore;
+use palisade_jobs::backup::restore::PlannedRestore;
 
 use crate::command::{Failure, print};
 use crate::guests::copied;
@@ -57,13 +57,13 @@ impl LostVolumes {
     }
 
     /// A backup may be from a time when the guest had other devices.
-    pub(super) fn check(&self, restore: &Restore<'_>) -> Result<(), Failure> {
+    pub(super) fn check(&self, restore: &PlannedRestore<'_>) -> Result<(), Failure> {
         let DrbdLayout { name, volumes, .. } = &self.layout;
         let mut devices = restore.paths.iter().filter(|place| place.is_for_device);
-        devices.find(|place| volumes.iter().all(|volume| volume.device() != place.saved)).map_or(Ok(()), |place| {
+        devices.find(|place| volumes.iter().all(|volume| volume.device() != place.backup_path)).map_or(Ok(()), |place| {
             Err(Failure::failed(format!(
                 "the backup has {}, which is not a device in /etc/drbd.d/{name}.res. Choose a backup from the time of that file, or restore with --as DIR",
-                place.saved.display()
+                place.backup_path.display()
             )))
         })
     }

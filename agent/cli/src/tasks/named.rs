@@ -12,7 +12,7 @@ use palisade_guests::adoption::{self, AdoptionCandidate, DiscoveredGuest, HostFi
 use palisade_guests::cpu_compatibility::{self, CpuMismatches};
 use palisade_guests::deletion::{self, DeletedGuest, GuestLeftovers};
 use palisade_guests::disk_replication::{self, DiskCopyProgress, DrbdLayout, GuestFacts};
-use palisade_jobs::backup::BackupHere;
+use palisade_jobs::backup::LocalBackup;
 use palisade_os::config_file::accepted;
 use palisade_postgres::PgCluster;
 use palisade_proto::HostId;
@@ -111,7 +111,7 @@ tasks! {
     fn check_upgrade(upgrade: &MajorUpgrade) -> () {
         upgrade.check_programs()?;
         if upgrade.has_backup {
-            BackupHere::can_save_version(upgrade.new.version)?;
+            LocalBackup::check_version_supported(upgrade.new.version)?;
         }
         upgrade.check_folders()
     }

@@ -21,7 +21,7 @@ const EXTENDED_MAX: usize = 64 << 10;
 const OF_THE_DATA: [&str; 2] = ["user.", "system.posix_acl_"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Attributes {
+pub(super) struct FileAttributes {
     pub(super) uid: u32,
     pub(super) gid: u32,
     /// The permissions, with the bits setuid, setgid and sticky.
@@ -29,11 +29,12 @@ pub(super) struct Attributes {
     /// Since 1970.
     pub(super) accessed_ns: i64,
     pub(super) modified_ns: i64,
-    pub(super) extended: BTreeMap<String, Vec<u8>>,
+    #[serde(rename = "extended")]
+    pub(super) xattrs: BTreeMap<String, Vec<u8>>,
 }
 
-impl Attributes {
-    pub(super) fn of(path: &Path) -> Result<Self, String> {
+impl FileAttributes {
+    pub(super) fn from_path(path: &Path) -> Result<Self, String> {
         open(path).and_then(|file| Self::read(&file)).map_err(with_path(path))
     }
 
@@ -46,12 +47,12 @@ impl Attributes {
             mode: found.mode() & 0o7777,
             accessed_ns: ns(found.atime(), found.atime_nsec()),
             modified_ns: ns(found.mtime(), found.mtime_nsec()),
-            extended: extended(file)?,
+            xattrs: extended(file)?,
         })
     }
 
     /// Changes only what differs, because a file server may let root change nothing.
-    pub(super) fn give_to(&self, path: &Path) -> Result<(), String> {
+    pub(super) fn apply_to(&self, path: &Path) -> Result<(), String> {
         let give = || {
             let file = open(path)?;
             // This comes first, because it clears setuid and the capabilities.
@@ -59,13 +60,12 @@ impl Attributes {
                 fchown(&file, Some(self.uid), Some(self.gid))?;
             }
             let present = extended(&file)?;
-            for name in present.keys().filter(|name| !self.extended.contains_key(*name)) {
+            for name in present.keys().filter(|name| !self.xattrs.contains_key(*name)) {
                 if OF_THE_DATA.iter().any(|kind| name.starts_with(kind)) {
                     remove(&file, name)?;
                 }
             }
-            for (name, value) in
-                self.extended.iter().filter(|(name, value)| present.get(*name) != Some(value))
+            for (name, value) in self.xattrs.iter().filter(|(name, value)| present.get(*name) != Some(value))
             {
                 set(&file, name, value).or_else(unless_unsupported)?;
             }
@@ -87,7 +87,7 @@ impl Attributes {
 }
 
 /// Keeps a new directory from passing the default ACL of its parent on to the files in it.
-pub(super) fn inherit_nothing(folder: &Path) -> Result<(), String> {
+pub(super) fn remove_default_acl(folder: &Path) -> Result<(), String> {
     let names = ["system.posix_acl_default", "system.posix_acl_access"];
     open(folder)
         .and_then(|open| names.iter().try_for_each(|name| remove(&open, name)))
@@ -95,7 +95,7 @@ pub(super) fn inherit_nothing(folder: &Path) -> Result<(), String> {
 }
 
 /// Whether the file system of one of our own directories stores extended attributes.
-pub(super) fn are_stored_in(folder: &Path) -> bool {
+pub(super) fn supports_xattrs(folder: &Path) -> bool {
     let stored = open(folder).and_then(|open| set(&open, "user.palisade", b"1"));
     stored.err().and_then(|error| error.raw_os_error()) != Some(libc::EOPNOTSUPP)
 }

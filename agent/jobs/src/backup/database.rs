@@ -1,9 +1,9 @@
 //! The live PostgreSQL cluster of a workload, as Debian installs it.
 
-mod harmless;
-mod requests;
+mod isolation;
 pub(super) mod scratch;
 mod tablespaces;
+mod wal_requests;
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -24,25 +24,25 @@ use palisade_postgres::PgCluster;
 use palisade_postgres::files::{GeneratedFiles, RESTORED_AT_MARKER, RESTORING_MARKER};
 use serde::{Deserialize, Serialize};
 
-use crate::job::Stopped;
+use crate::job::JobError;
 use crate::leftovers::Leftover;
-use crate::run::Run;
+use crate::run::JobRun;
 use crate::with_path;
 
 /// The folder of PostgreSQL's sockets.
-pub(super) const SOCKETS: &str = "/run/postgresql";
+pub(super) const SOCKET_FOLDER: &str = "/run/postgresql";
 /// The most bytes that are read of a small file in a data directory (SAFE-12).
 const FILE_MAX: u64 = 16 << 20;
 
 /// A cluster such as `15/main`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Database {
+pub(super) struct LiveDatabase {
     pub(super) version: u32,
     name: String,
 }
 
-impl Database {
-    pub(super) fn of(part: &Postgres) -> Self {
+impl LiveDatabase {
+    pub(super) fn from_part(part: &Postgres) -> Self {
         Self { version: part.version, name: part.name.clone() }
     }
 
@@ -50,22 +50,22 @@ impl Database {
         PgCluster { version: self.version, name: self.name.clone() }
     }
 
-    pub(super) fn title(&self) -> String {
+    pub(super) fn display_name(&self) -> String {
         self.cluster().to_string()
     }
 
     /// A file beside `postgresql.conf`.
-    pub(super) fn config(&self, name: &str) -> PathBuf {
+    pub(super) fn config_path(&self, name: &str) -> PathBuf {
         self.cluster().config_folder().join(name)
     }
 
-    pub(super) fn remove_generated(&self, name: &str) -> Result<(), String> {
-        let path = self.config(name);
+    pub(super) fn remove_generated_file(&self, name: &str) -> Result<(), String> {
+        let path = self.config_path(name);
         GeneratedFiles(&self.cluster().config_folder()).remove(&path).map_err(with_path(&path))
     }
 
     /// Its data directory.
-    pub(super) fn data(&self) -> Result<PathBuf, String> {
+    pub(super) fn data_folder(&self) -> Result<PathBuf, String> {
         self.cluster().data_dir()
     }
 
@@ -77,7 +77,7 @@ impl Database {
     }
 
     /// The folder of its socket, and its port.
-    pub(super) fn socket(&self) -> Result<(PathBuf, String), String> {
+    pub(super) fn socket_folder_and_port(&self) -> Result<(PathBuf, String), String> {
         self.cluster().socket().map(|(folder, port)| (folder, port.to_string()))
     }
 
@@ -94,37 +94,37 @@ impl Database {
     }
 
     /// The answer of the live server to a query.
-    pub(super) fn ask(&self, query: &str, run: &Run<'_>) -> Result<String, Stopped> {
-        let (sockets, port) = self.socket()?;
-        Ok(run.ask(&mut self.psql(&sockets, &port, query)?)?.trim().to_owned())
+    pub(super) fn query(&self, query: &str, run: &JobRun<'_>) -> Result<String, JobError> {
+        let (sockets, port) = self.socket_folder_and_port()?;
+        Ok(run.query(&mut self.psql(&sockets, &port, query)?)?.trim().to_owned())
     }
 
     /// Has the live server make a checkpoint at full speed. That may write all of `shared_buffers`, so it has no time limit.
-    pub(super) fn checkpoint(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        let (sockets, port) = self.socket()?;
+    pub(super) fn checkpoint(&self, run: &JobRun<'_>) -> Result<(), JobError> {
+        let (sockets, port) = self.socket_folder_and_port()?;
         let mut psql = self.psql(&sockets, &port, "checkpoint")?;
-        run.program(psql.env("PGOPTIONS", "-c statement_timeout=0"), &mut |_| ())?.succeeded()?;
+        run.run_program(psql.env("PGOPTIONS", "-c statement_timeout=0"), &mut |_| ())?.check_success()?;
         Ok(())
     }
 
     /// The timelines of which the live data has the history.
     pub(super) fn timelines(&self) -> Vec<u32> {
         // A restore beside the live data must work when that is damaged. One that replaces it checks again.
-        self.data().and_then(|data| timelines(&data)).unwrap_or_default()
+        self.data_folder().and_then(|data| timelines(&data)).unwrap_or_default()
     }
 
     /// The other clusters on this host that have the same version.
-    fn others_of_its_version(&self) -> Result<impl Iterator<Item = Self>, String> {
+    fn same_version_clusters(&self) -> Result<impl Iterator<Item = Self>, String> {
         let others = PgCluster::list()?.into_iter().map(|PgCluster { version, name }| Self { version, name });
         Ok(others.filter(|other| other.version == self.version && other.name != self.name))
     }
 
     /// Stops the standby on this host. It does not start again until the file is closed.
-    pub(super) fn hold(&self) -> Result<File, String> {
-        let folder = self.config("");
+    pub(super) fn hold_standby_stopped(&self) -> Result<File, String> {
+        let folder = self.config_path("");
         let held = File::open(&folder).map_err(with_path(&folder))?;
         held.lock().map_err(with_path(&folder))?;
-        let data = self.data()?;
+        let data = self.data_folder()?;
         let control = |words: &[&str]| -> Result<bool, String> {
             // `pg_ctl` waits for at most a minute.
             let ended = program::output(
@@ -140,21 +140,21 @@ impl Database {
         if !data.join("standby.signal").exists() {
             return Err(format!(
                 "PostgreSQL {} accepts writes on this host. Stop its workload first",
-                self.title()
+                self.display_name()
             ));
         }
         match control(&["stop", "--mode", "fast"])? {
             true => Ok(held),
             false => Err(format!(
                 "the standby of PostgreSQL {} does not stop. See its log in /var/log/postgresql",
-                self.title()
+                self.display_name()
             )),
         }
     }
 
     /// Prepares restored data for the place of the live data.
-    pub(super) fn take_over(&self, staged: &Path, run: &Run<'_>) -> Result<(), String> {
-        let live = self.data()?;
+    pub(super) fn prepare_replacement(&self, staged: &Path, run: &JobRun<'_>) -> Result<(), String> {
+        let live = self.data_folder()?;
         // A takeover during the restore has used the number that the restored data has for its timeline.
         if let Some(newest) = used_timeline(staged, &live)? {
             return Err(format!(
@@ -174,8 +174,8 @@ impl Database {
         if file::exists(&from)? {
             write_as_postgres(&to, &fs::read_to_string(&from).map_err(with_path(&from))?)?;
         }
-        let restoring = self.config(RESTORING_MARKER);
-        run.will_remove(Leftover::Path(restoring.clone()))?;
+        let restoring = self.config_path(RESTORING_MARKER);
+        run.register_leftover(Leftover::PrivatePath(restoring.clone()))?;
         write_as_postgres(&restoring, "")
     }
 }
@@ -198,7 +198,7 @@ pub(super) fn timeline_of(name: &str) -> Option<u32> {
 }
 
 /// A text as one word for a shell.
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn shell_quote(text: &str) -> String {
     let is_plain =
         !text.is_empty() && text.chars().all(|one| one.is_ascii_alphanumeric() || "/._-".contains(one));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
@@ -211,7 +211,7 @@ pub(super) fn read_file(path: &Path) -> io::Result<String> {
     file.take(FILE_MAX).read_to_string(&mut text).map(|_| text)
 }
 
-fn user() -> Result<User, String> {
+fn postgres_user() -> Result<User, String> {
     User::from_name("postgres")
         .ok()
         .flatten()
@@ -220,7 +220,7 @@ fn user() -> Result<User, String> {
 
 /// A program that runs as PostgreSQL's user, and speaks English.
 pub(super) fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Result<Command, String> {
-    let (user, mut command) = (user()?, Command::new(program));
+    let (user, mut command) = (postgres_user()?, Command::new(program));
     command.uid(user.uid.as_raw()).gid(user.gid.as_raw()).current_dir("/").env_clear();
     command
         .env("PATH", "/usr/local/bin:/usr/bin:/bin")
@@ -231,8 +231,8 @@ pub(super) fn as_postgres(program: impl AsRef<std::ffi::OsStr>) -> Result<Comman
 }
 
 /// Gives a file, a folder or a link to PostgreSQL's user.
-pub(super) fn give(path: &Path) -> Result<(), String> {
-    let user = user()?;
+pub(super) fn chown_to_postgres(path: &Path) -> Result<(), String> {
+    let user = postgres_user()?;
     lchown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())).map_err(with_path(path))
 }
 
@@ -241,7 +241,7 @@ pub(super) fn write_as_postgres(path: &Path, text: &str) -> Result<(), String> {
     if read_file(path).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    let user = user()?;
+    let user = postgres_user()?;
     let access = FileAccess::Owned { uid: user.uid.as_raw(), gid: user.gid.as_raw(), mode: 0o600 };
     file::replace(path, text.as_bytes(), access, Durability::PowerFailure).map_err(with_path(path))
 }

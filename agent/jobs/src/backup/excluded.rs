@@ -7,24 +7,28 @@ use std::process::Command;
 
 use palisade_os::file;
 
-use super::attributes::Attributes;
-use super::places::RestoredPath;
-use super::swap::is_left_alone;
-use crate::job::Stopped;
-use crate::layout::{Layout, exists, is_directory};
-use crate::run::Run;
+use super::attributes::FileAttributes;
+use super::restore_paths::RestoredPath;
+use super::swap::is_reserved_entry;
+use crate::job::JobError;
+use crate::mounts::{MountLayout, exists, is_directory};
+use crate::run::JobRun;
 
 /// The most paths in one command line.
 const PATHS_MAX: usize = 200;
 
 /// Links the present files that match these patterns of restic into the restored tree. The workload must be stopped.
-pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_>) -> Result<(), Stopped> {
+pub(super) fn link_into_restored_tree(
+    place: &RestoredPath,
+    patterns: &[String],
+    run: &JobRun<'_>,
+) -> Result<(), JobError> {
     if patterns.is_empty() || !place.has_files() {
         return Ok(());
     }
     let mounts: Vec<PathBuf> =
-        Layout::read()?.below(&place.target).into_iter().map(|inner| inner.point).collect();
-    let mut open = vec![(place.target.clone(), place.staged())];
+        MountLayout::read()?.mounts_below(&place.target).into_iter().map(|inner| inner.mount_point).collect();
+    let mut open = vec![(place.target.clone(), place.staged_path())];
     while let Some((live, staged)) = open.pop() {
         if !is_directory(&live) || (exists(&staged) && !is_directory(&staged)) {
             continue;
@@ -32,12 +36,12 @@ pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_
         let mut excluded = Vec::new();
         for entry in file::list(&live)? {
             let Some(name) =
-                entry.file_name().filter(|name| !is_left_alone(name) && !mounts.contains(&entry))
+                entry.file_name().filter(|name| !is_reserved_entry(name) && !mounts.contains(&entry))
             else {
                 continue;
             };
             let restored = staged.join(name);
-            if !exists(&restored) && is_excluded(&place.saved_as(&entry), patterns) {
+            if !exists(&restored) && is_excluded(&place.backup_path_of(&entry), patterns) {
                 excluded.push(entry);
             } else {
                 open.push((entry, restored));
@@ -50,7 +54,7 @@ pub(super) fn carry_over(place: &RestoredPath, patterns: &[String], run: &Run<'_
                 .arg(&staged)
                 .arg("--")
                 .args(some);
-            run.does(&mut link)?;
+            run.run_checked(&mut link)?;
         }
     }
     Ok(())
@@ -62,7 +66,7 @@ fn make_like(live: &Path, staged: &Path) -> Result<(), String> {
         live.ancestors().zip(staged.ancestors()).take_while(|(_, staged)| !exists(staged)).collect();
     missing.into_iter().rev().try_for_each(|(live, staged)| {
         std::fs::create_dir(staged).map_err(crate::with_path(staged))?;
-        Attributes::of(live)?.give_to(staged)
+        FileAttributes::from_path(live)?.apply_to(staged)
     })
 }
 

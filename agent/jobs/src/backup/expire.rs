@@ -6,14 +6,14 @@ use std::time::SystemTime;
 use palisade_client::jobs::{JobFailureCause, JobFiles};
 use palisade_core::config::BackupTask;
 
-use super::ledger::Ledger;
+use super::ledger::BackupLedger;
 use super::restore::RESTORE_JOB;
-use super::tool::Tool;
-use super::{BackupHere, Owner, Snapshot, keep};
-use crate::job::Stopped;
-use crate::run::Run;
+use super::tool::RepositoryTool;
+use super::{BackupSnapshot, LocalBackup, SnapshotOwner, retention};
+use crate::failure::JobFailure;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::time;
-use crate::trouble::Trouble;
 
 /// So many deleted backups are named in one record, and in the result of a run.
 const NAMED_MAX: usize = 8;
@@ -21,32 +21,34 @@ const NAMED_MAX: usize = 8;
 /// `all` are the backups of the repository, and lose those that are deleted. The `result` of the run gets a sentence about these. An error
 /// is a warning of a backup that has succeeded.
 pub(super) fn run(
-    backup: &BackupHere,
-    tool: &dyn Tool,
-    all: &mut Vec<Snapshot>,
-    ledger: &Ledger,
+    backup: &LocalBackup,
+    tool: &dyn RepositoryTool,
+    all: &mut Vec<BackupSnapshot>,
+    ledger: &BackupLedger,
     result: &mut String,
-    run: &Run<'_>,
-) -> Result<(), Stopped> {
+    run: &JobRun<'_>,
+) -> Result<(), JobError> {
     let series = ledger.series(backup);
     let Some(keep) = backup.settings.retention else { return Ok(()) };
-    if series.sizes.hold().is_some() || is_being_read(backup) {
+    if series.sizes.deletion_hold_reason().is_some() || is_being_read(backup) {
         return Ok(());
     }
-    run.step("deleting old backups");
-    let undeleted = |why: Stopped| why.beginning_with("old backups were not deleted");
+    run.report_step("deleting old backups");
+    let undeleted = |why: JobError| why.with_prefix("old backups were not deleted");
     // An operator may have pinned one while another repository got its backup.
-    *all = Ledger::read(backup).marked(backup, std::mem::take(all));
-    let mut outdated = keep::outdated(all, &keep, &series, SystemTime::now());
+    *all = BackupLedger::read(backup).annotate_snapshots(backup, std::mem::take(all));
+    let mut outdated = retention::find_outdated(all, &keep, &series, SystemTime::now());
     if !outdated.is_empty() {
-        outdated.spare(&tool.needed_for_log(run).map_err(undeleted)?);
+        outdated.exclude(&tool.backups_needed_for_wal(run).map_err(undeleted)?);
     }
     let today = time::unix_seconds(SystemTime::now()) / (24 * 3600);
     let may_wait =
-        run.memory.borrow().pruned_day.get(&tool.repository().location).is_some_and(|day| day + 2 >= today);
+        run.history.borrow().pruned_day.get(&tool.repository().location).is_some_and(|day| day + 2 >= today);
     let deleted = match tool.delete(&outdated, run) {
         // Another backup in this repository is being made or read. That is worth an alarm only if it lasts for days.
-        Err(Stopped::Failed(why)) if why.cause == JobFailureCause::Locked && may_wait && !run.is_asked => {
+        Err(JobError::Failed(why))
+            if why.cause == JobFailureCause::Locked && may_wait && !run.is_requested_by_operator =>
+        {
             return Ok(());
         }
         deleted => deleted.map_err(undeleted),
@@ -62,16 +64,16 @@ pub(super) fn run(
     let compared = compare(all, &outdated, &after);
     let after: BTreeSet<&String> = after.iter().map(|one| &one.id).collect();
     all.retain(|one| after.contains(&one.id));
-    let gone: Vec<&Snapshot> = outdated.iter().filter(|one| !after.contains(&one.id)).collect();
+    let gone: Vec<&BackupSnapshot> = outdated.iter().filter(|one| !after.contains(&one.id)).collect();
     let recorded = tell_deleted(backup, &tool.repository().location, &gone, result);
     deleted?;
     Ok(compared.and(recorded)?)
 }
 
 fn tell_deleted(
-    backup: &BackupHere,
+    backup: &LocalBackup,
     place: &str,
-    gone: &[&Snapshot],
+    gone: &[&BackupSnapshot],
     result: &mut String,
 ) -> Result<(), String> {
     let names: Vec<String> =
@@ -84,15 +86,17 @@ fn tell_deleted(
     }
     names.chunks(NAMED_MAX).try_for_each(|some| {
         let name = &backup.settings.name;
-        backup
-            .record(&format!("the retention of backup {name} has deleted from {place}: {}", some.join(", ")))
+        backup.write_to_journal(&format!(
+            "the retention of backup {name} has deleted from {place}: {}",
+            some.join(", ")
+        ))
     })
 }
 
 /// The warning about a backup that is dated in the future.
-pub(super) fn future(all: &[Snapshot]) -> Option<String> {
-    let future = all.iter().rfind(|one| one.owner != Owner::OtherCluster && one.age().is_none())?;
-    let effect = if future.owner == Owner::Own { ", so no old backups are deleted" } else { "" };
+pub(super) fn future_date_warning(all: &[BackupSnapshot]) -> Option<String> {
+    let future = all.iter().rfind(|one| one.owner != SnapshotOwner::OtherCluster && one.age().is_none())?;
+    let effect = if future.owner == SnapshotOwner::Own { ", so no old backups are deleted" } else { "" };
     Some(format!(
         "backup {} is dated {}, in the future{effect}. Correct the clock of this host, or delete that backup",
         future.short_id(),
@@ -100,12 +104,17 @@ pub(super) fn future(all: &[Snapshot]) -> Option<String> {
     ))
 }
 
-fn compare(before: &[Snapshot], outdated: &[Snapshot], after: &[Snapshot]) -> Result<(), String> {
-    let ids = |snapshots: &[Snapshot]| snapshots.iter().map(|one| one.id.clone()).collect::<BTreeSet<_>>();
+fn compare(
+    before: &[BackupSnapshot],
+    outdated: &[BackupSnapshot],
+    after: &[BackupSnapshot],
+) -> Result<(), String> {
+    let ids =
+        |snapshots: &[BackupSnapshot]| snapshots.iter().map(|one| one.id.clone()).collect::<BTreeSet<_>>();
     let (outdated, after) = (ids(outdated), ids(after));
     match before
         .iter()
-        .find(|one| one.owner == Owner::Own && outdated.contains(&one.id) == after.contains(&one.id))
+        .find(|one| one.owner == SnapshotOwner::Own && outdated.contains(&one.id) == after.contains(&one.id))
     {
         None => Ok(()),
         Some(one) if after.contains(&one.id) => Err(format!(
@@ -120,7 +129,7 @@ fn compare(before: &[Snapshot], outdated: &[Snapshot], after: &[Snapshot]) -> Re
 }
 
 /// The warning of every run, from a shrink until an operator accepts the size.
-pub(super) fn hold(backup: &BackupHere, ledger: &Ledger) -> Option<Trouble> {
+pub(super) fn shrink_warning(backup: &LocalBackup, ledger: &BackupLedger) -> Option<JobFailure> {
     let (sizes, name) = (ledger.series(backup).sizes, &backup.settings.name);
     let way_out = match sizes.is_last_shrunk() {
         true => {
@@ -130,14 +139,14 @@ pub(super) fn hold(backup: &BackupHere, ledger: &Ledger) -> Option<Trouble> {
     };
     let text = format!(
         "{}, so no old backups are deleted. {way_out} `palisade backup accept {name}`",
-        sizes.hold()?
+        sizes.deletion_hold_reason()?
     );
-    Some(Trouble::new(JobFailureCause::BackupShrank, text))
+    Some(JobFailure::new(JobFailureCause::BackupShrank, text))
 }
 
 /// Tells of the backups that would expire if they were adopted.
-pub(super) fn unclaimed(backup: &BackupHere, all: &[Snapshot]) -> String {
-    match all.iter().filter(|one| one.owner == Owner::Unclaimed).count() {
+pub(super) fn describe_unclaimed(backup: &LocalBackup, all: &[BackupSnapshot]) -> String {
+    match all.iter().filter(|one| one.owner == SnapshotOwner::Unclaimed).count() {
         count if count == 0 || backup.settings.retention.is_none() => String::new(),
         count => format!(
             ". Earlier backups that do not expire until `palisade backup adopt {}` has run: {count}",
@@ -147,8 +156,8 @@ pub(super) fn unclaimed(backup: &BackupHere, all: &[Snapshot]) -> String {
 }
 
 /// While one of these reads, the next backup deletes what is too old.
-fn is_being_read(backup: &BackupHere) -> bool {
-    backup.runs(BackupTask::RestoreTest)
-        || backup.runs(BackupTask::VerifyRepository)
+fn is_being_read(backup: &LocalBackup) -> bool {
+    backup.is_job_running(BackupTask::RestoreTest)
+        || backup.is_job_running(BackupTask::VerifyRepository)
         || JobFiles(RESTORE_JOB).is_running()
 }

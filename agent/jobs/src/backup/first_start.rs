@@ -6,14 +6,14 @@ use palisade_client::restore::{RESTORED_NOTE_PREFIX, workload_awaiting_start};
 use palisade_client::status::NoteState;
 use serde::{Deserialize, Serialize};
 
-use crate::notes::{self, Change, Content, Needs};
+use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstStart {
     is_awaited: bool,
 }
 
-impl Content for FirstStart {
+impl NoteContent for FirstStart {
     fn head(&self) -> NoteHead {
         NoteHead {
             state: if self.is_awaited { NoteState::Held } else { NoteState::Normal },
@@ -26,19 +26,19 @@ impl Content for FirstStart {
 ///
 /// # Errors
 /// The agent does not take the note.
-pub fn set(workload: &str, is_awaited: bool) -> Result<(), String> {
-    let change = |_, _: &Status| Ok(Change::silent(FirstStart { is_awaited }));
-    notes::change(&format!("{RESTORED_NOTE_PREFIX}{workload}"), Needs::Nothing, change)
+pub fn require_start_on_this_host(workload: &str, is_awaited: bool) -> Result<(), String> {
+    let change = |_, _: &Status| Ok(NoteChange::unjournaled(FirstStart { is_awaited }));
+    notes::update(&format!("{RESTORED_NOTE_PREFIX}{workload}"), RequiredHosts::LocalOnly, change)
         .map(drop)
         .map_err(String::from)
 }
 
 /// Ends the wait for the workloads that run on this host, or are no longer configured.
-pub(super) fn end_for_running(status: &Status) {
+pub(super) fn clear_for_running(status: &Status) {
     for name in status.notes.iter().filter_map(workload_awaiting_start) {
         if status.workload_named(name).is_none_or(|workload| workload.running_host() == Some(&status.host)) {
             // The next look tries again.
-            drop(set(name, false));
+            drop(require_start_on_this_host(name, false));
         }
     }
 }

@@ -30,21 +30,21 @@ const ROOT: u64 = 1;
 /// Nothing in the tree ever changes.
 const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
-pub(super) struct ShownFile<K> {
+pub(super) struct VirtualFile<K> {
     /// Relative to the tree.
     pub(super) path: String,
     pub(super) bytes: u64,
     /// Of its last change, since 1970.
-    pub(super) time_s: u64,
+    pub(super) modified_s: u64,
     /// By which the reader knows it.
     pub(super) key: K,
 }
 
 /// Why a file could not be read.
 #[derive(Clone, Default)]
-pub(super) struct ReadFailure(Arc<OnceLock<String>>);
+pub(super) struct ReadErrorSlot(Arc<OnceLock<String>>);
 
-impl ReadFailure {
+impl ReadErrorSlot {
     pub(super) fn check(&self) -> Result<(), String> {
         self.0.get().cloned().map_or(Ok(()), Err)
     }
@@ -62,11 +62,11 @@ pub(super) fn enter_own_namespace() -> io::Result<()> {
 }
 
 /// Prepares a command that is run once. `read` fills a buffer from an offset of a file. If it fails, the reading process is interrupted.
-pub(super) fn show<K: Send + Sync + 'static>(
+pub(super) fn mount_for_command<K: Send + Sync + 'static>(
     command: &mut Command,
-    files: impl Iterator<Item = ShownFile<K>>,
+    files: impl Iterator<Item = VirtualFile<K>>,
     read: impl FnMut(&K, &mut [u8], u64) -> Result<(), String> + Send + 'static,
-) -> Result<ReadFailure, String> {
+) -> Result<ReadErrorSlot, String> {
     let failed = |error: io::Error| format!("{MOUNT_POINT}: {error}");
     fs::create_dir_all(MOUNT_POINT).map_err(failed)?;
     let device = open_device()?;
@@ -85,7 +85,7 @@ pub(super) fn show<K: Send + Sync + 'static>(
     };
     // SAFETY: between fork and exec, this makes only system calls. The thread below keeps the device open until then.
     unsafe { command.pre_exec(enter) };
-    let failure = ReadFailure::default();
+    let failure = ReadErrorSlot::default();
     let mut tree = Tree {
         folders: [(ROOT, BTreeMap::new())].into(),
         files: HashMap::new(),
@@ -104,15 +104,15 @@ pub(super) fn show<K: Send + Sync + 'static>(
 /// By the numbers of the inodes.
 struct Tree<K, R> {
     folders: HashMap<u64, BTreeMap<String, u64>>,
-    files: HashMap<u64, ShownFile<K>>,
+    files: HashMap<u64, VirtualFile<K>>,
     /// With its buffer.
     read: Mutex<(R, Vec<u8>)>,
-    failure: ReadFailure,
+    failure: ReadErrorSlot,
 }
 
 impl<K, R> Tree<K, R> {
     /// A path gets the same inode in each tree, because restic reads a file again whose inode has changed.
-    fn add(&mut self, file: ShownFile<K>) {
+    fn add(&mut self, file: VirtualFile<K>) {
         let mut inode = ROOT;
         for name in file.path.split('/') {
             let mut free = checksum(&[&inode.to_le_bytes(), name.as_bytes()].concat());
@@ -126,7 +126,7 @@ impl<K, R> Tree<K, R> {
 
     fn attributes(&self, inode: u64) -> FileAttr {
         let (kind, perm, size, time_s) = match self.files.get(&inode) {
-            Some(file) => (FileType::RegularFile, 0o600, file.bytes, file.time_s),
+            Some(file) => (FileType::RegularFile, 0o600, file.bytes, file.modified_s),
             None => (FileType::Directory, 0o700, 0, 0),
         };
         let time = checked_from_unix_seconds(time_s).unwrap_or(UNIX_EPOCH);

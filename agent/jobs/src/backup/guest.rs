@@ -24,13 +24,13 @@ use palisade_libvirt::{
 use palisade_os::{file, wait};
 use serde_json::{Value, json};
 
-use super::BackupHere;
-use crate::job::Stopped;
-use crate::program::{self, Limit};
-use crate::run::Run;
+use super::LocalBackup;
+use crate::job::JobError;
+use crate::program::{self, ProgramTimeLimit};
+use crate::run::JobRun;
 
 /// libvirt itself gives up after 30 s if another command holds the guest.
-const ANSWER: Duration = Duration::from_secs(45);
+const VIRSH_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The name of a backup job's socket ends with the number of the process that has begun the job, as in virtnbdbackup's default.
 const SOCKET: &str = "virtnbdbackup.";
@@ -41,36 +41,41 @@ fn virsh(words: &[&str]) -> Command {
     command
 }
 
-fn domain(name: &str) -> Result<DomainRef, String> {
-    DomainRef::find(name, |words| answer(&mut virsh(words)))?
+fn find_domain(name: &str) -> Result<DomainRef, String> {
+    DomainRef::find(name, |words| run_virsh(&mut virsh(words)))?
         .ok_or_else(|| format!("libvirt has no guest named {name}"))
 }
 
 /// A command of `virsh` about the guest with this name.
 pub(super) fn virsh_for(name: &str, words: &[&str]) -> Result<Command, String> {
-    Ok(virsh(&domain(name)?.command_args(words)))
+    Ok(virsh(&find_domain(name)?.command_args(words)))
 }
 
 /// Asks libvirt about a guest, also when the run has to end.
-fn ask(name: &str, words: &[&str]) -> Result<String, String> {
-    answer(&mut virsh_for(name, words)?)
+fn query_guest(name: &str, words: &[&str]) -> Result<String, String> {
+    run_virsh(&mut virsh_for(name, words)?)
 }
 
-fn answer(virsh: &mut Command) -> Result<String, String> {
-    let answered = program::answer(virsh, Limit::Answer(ANSWER, JobFailureCause::Other), &mut || Ok(()));
+fn run_virsh(virsh: &mut Command) -> Result<String, String> {
+    let answered = program::capture_output(
+        virsh,
+        ProgramTimeLimit::ForAnswer(VIRSH_TIMEOUT, JobFailureCause::Other),
+        &mut || Ok(()),
+    );
     let (ended, answer) = answered.map_err(|why| why.to_string())?;
-    ended.succeeded().map(|()| answer)
+    ended.check_success().map(|()| answer)
 }
 
 /// Switches off the guest of a proof that release 0.3.0 has started in the host's libvirt, if it runs.
 pub(crate) fn destroy(name: &str) -> Result<(), String> {
-    let is_off =
-        || answer(&mut virsh(&["list", "--name"])).is_ok_and(|all| all.lines().all(|one| one.trim() != name));
-    ask(name, &["destroy"]).map(drop).or_else(|why| if is_off() { Ok(()) } else { Err(why) })
+    let is_off = || {
+        run_virsh(&mut virsh(&["list", "--name"])).is_ok_and(|all| all.lines().all(|one| one.trim() != name))
+    };
+    query_guest(name, &["destroy"]).map(drop).or_else(|why| if is_off() { Ok(()) } else { Err(why) })
 }
 
 /// The socket of the backup job that this process begins. AppArmor and SELinux let QEMU make a socket only in the guest's own folder.
-pub(super) fn socket(name: &str) -> Result<PathBuf, String> {
+pub(super) fn backup_socket_path(name: &str) -> Result<PathBuf, String> {
     let path = Path::new(STATUS_FOLDER).join(format!("{name}.xml"));
     let status = fs::read_to_string(&path)
         .map_err(|error| format!("{name} does not run ({}: {error})", path.display()))?;
@@ -87,16 +92,16 @@ pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
         return Ok(Vec::new());
     }
     let mut images = Vec::new();
-    let running = || answer(&mut virsh(&["list", "--uuid"]));
+    let running = || run_virsh(&mut virsh(&["list", "--uuid"]));
     for uuid in running()?.split_whitespace() {
         let Some(domain) = DomainRef::by_uuid(uuid) else { continue };
-        let xml = match answer(&mut virsh(&domain.command_args(&["dumpxml"]))) {
+        let xml = match run_virsh(&mut virsh(&domain.command_args(&["dumpxml"]))) {
             Ok(xml) => xml,
             // The guest has ended since it was listed.
             Err(_) if !running()?.contains(uuid) => continue,
             Err(why) => return Err(why),
         };
-        let disks = backup_xml::disks_to_save(&xml, export::path_of)?.0;
+        let disks = backup_xml::disks_to_save(&xml, export::disk_path)?.0;
         images.extend(disks.into_iter().filter_map(|disk| disk.file.canonicalize().ok()));
     }
     let saved = |image: &PathBuf| {
@@ -108,8 +113,8 @@ pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
 }
 
 /// Asks about a running guest. `None`: it does not run.
-fn ask_running(name: &str, words: &[&str]) -> Result<Option<String>, String> {
-    ask(name, words).map(Some).or_else(|why| {
+fn query_running_guest(name: &str, words: &[&str]) -> Result<Option<String>, String> {
+    query_guest(name, words).map(Some).or_else(|why| {
         match Path::new(STATUS_FOLDER).join(format!("{name}.xml")).try_exists() {
             Ok(false) => Ok(None),
             Ok(true) | Err(_) => Err(why),
@@ -118,26 +123,26 @@ fn ask_running(name: &str, words: &[&str]) -> Result<Option<String>, String> {
 }
 
 /// The description of the guest's backup job, if it has one.
-fn backup_job(name: &str) -> Result<Option<String>, String> {
+fn backup_job_xml(name: &str) -> Result<Option<String>, String> {
     // libvirt's words for `VIR_ERR_NO_DOMAIN_BACKUP`.
-    ask_running(name, &["backup-dumpxml"])
+    query_running_guest(name, &["backup-dumpxml"])
         .or_else(|why| if why.contains("backup job id not found") { Ok(None) } else { Err(why) })
 }
 
 /// Whether this host has the programs for the backups of a guest. `own` is one that only this tool needs, with its package.
-pub(super) fn check_programs(backup: &BackupHere, own: (&str, &str)) -> Result<(), String> {
+pub(super) fn check_programs(backup: &LocalBackup, own: (&str, &str)) -> Result<(), String> {
     let all = [own, ("virsh", "libvirt-clients"), ("qemu-img", "qemu-utils"), ("qemu-nbd", "qemu-utils")];
     if let Some((name, package)) = all.iter().find(|(name, _)| program::find(name).is_none()) {
         return Err(format!("{name} is missing. Install the package {package}"));
     }
-    backup.settings.restore_test.as_ref().map_or(Ok(()), |_| scratch::daemon().map(drop))
+    backup.settings.restore_test.as_ref().map_or(Ok(()), |_| scratch::libvirtd_path().map(drop))
 }
 
 /// Whether a backup job can begin. The job of a process that has ended is ended first.
-pub(super) fn check_is_free(name: &str) -> Result<(), String> {
+pub(super) fn check_no_backup_job(name: &str) -> Result<(), String> {
     end_backup(name)?;
     check_survives(name).map_err(|why| why.to_string())?;
-    backup_job(name)?.map_or(Ok(()), |_| {
+    backup_job_xml(name)?.map_or(Ok(()), |_| {
         Err(format!(
             "another program is making a backup of {name}, and libvirt allows only one. If no such program runs, run `virsh domjobabort {name}`"
         ))
@@ -145,8 +150,8 @@ pub(super) fn check_is_free(name: &str) -> Result<(), String> {
 }
 
 /// Before version 9, QEMU closes a client of NBD in the I/O thread of its disk. Since the fix of CVE-2024-7409, that fails an assertion.
-fn check_survives(name: &str) -> Result<(), Stopped> {
-    let query = |command| bitmaps::monitor(name, command, &json!({}), &Run::for_questions());
+fn check_survives(name: &str) -> Result<(), JobError> {
+    let query = |command| bitmaps::run_monitor_command(name, command, &json!({}), &JobRun::for_queries());
     if query("query-iothreads")? == json!([])
         || query("query-version")?.pointer("/qemu/major").and_then(Value::as_u64) >= Some(9)
     {
@@ -158,7 +163,7 @@ fn check_survives(name: &str) -> Result<(), Stopped> {
 }
 
 /// Undoes all that a backup does to a guest: its frozen file systems, and libvirt's job.
-pub(crate) fn release(name: &str) -> Result<(), String> {
+pub(crate) fn thaw_and_end_backup(name: &str) -> Result<(), String> {
     let ended = end_backup(name);
     freeze::thaw(name).and(ended)
 }
@@ -166,7 +171,7 @@ pub(crate) fn release(name: &str) -> Result<(), String> {
 /// Ends libvirt's backup job, if this process has begun it, or a process that has ended. The backup of another program goes on.
 fn end_backup(name: &str) -> Result<(), String> {
     let has_one = || {
-        let job = backup_job(name).map_err(|why| format!("{name} may still have a backup job: {why}"))?;
+        let job = backup_job_xml(name).map_err(|why| format!("{name} may still have a backup job: {why}"))?;
         Ok::<_, String>(
             job.and_then(|job| backup_xml::backup_job_socket(&job)).is_some_and(|one| may_end(&one)),
         )
@@ -175,20 +180,20 @@ fn end_backup(name: &str) -> Result<(), String> {
         return Ok(());
     }
     // The job may end by itself meanwhile. libvirt ends it when QEMU has confirmed the abort.
-    let why = ask(name, &["domjobabort"]).err().unwrap_or_default();
-    if !wait::until_true(ANSWER, POLL_INTERVAL, || has_one() == Ok(false)) {
+    let why = query_guest(name, &["domjobabort"]).err().unwrap_or_default();
+    if !wait::until_true(VIRSH_TIMEOUT, POLL_INTERVAL, || has_one() == Ok(false)) {
         return Err(format!("{name} still has a backup job. Run `virsh domjobabort {name}`. {why}"));
     }
     // QEMU pauses a guest whose write has found the scratch file full.
     let is_paused = || {
-        let state = ask_running(name, &["domstate", "--reason"])?;
+        let state = query_running_guest(name, &["domstate", "--reason"])?;
         Ok::<_, String>(
             state.and_then(|state| DomainState::from_domstate(&state))
                 == Some(DomainState::Paused(PauseReason::StorageFailed)),
         )
     };
     if is_paused()? {
-        ask(name, &["resume"])?;
+        query_guest(name, &["resume"])?;
         if is_paused()? {
             return Err(format!(
                 "{name} is paused, because a write has failed. Check its storage, and run `virsh resume {name}`"

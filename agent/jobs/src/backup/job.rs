@@ -6,15 +6,15 @@ use palisade_client::Status;
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_core::config::{BackupTask, Schedule, WeeklyTimes};
 
-use super::ledger::Ledger;
-use super::{BackupHere, archive, marks, prove, save, scrub, verify};
-use crate::job::{Job, Lane, RunsHere, Stopped, Succeeded, where_it_runs};
-use crate::run::Run;
+use super::ledger::BackupLedger;
+use super::{LocalBackup, restore_test, save, scrub, snapshot_marks, verify, wal_archive};
+use crate::job::{Job, JobAssignment, JobError, JobLane, JobOutput, assign_to_workload_host};
+use crate::run::JobRun;
 
 pub(super) struct BackupJob {
     pub(super) name: String,
     pub(super) task: BackupTask,
-    pub(super) backup: BackupHere,
+    pub(super) backup: LocalBackup,
 }
 
 impl BackupJob {
@@ -35,12 +35,13 @@ impl Job for BackupJob {
         &self.name
     }
 
-    fn every(&self) -> Duration {
-        let own = if self.task == BackupTask::WatchWalArchive { archive::EVERY } else { verify::EVERY };
+    fn interval(&self) -> Duration {
+        let own =
+            if self.task == BackupTask::WatchWalArchive { wal_archive::INTERVAL } else { verify::INTERVAL };
         self.schedule().map_or(own, |schedule| Duration::from_millis(schedule.longest_gap().0))
     }
 
-    fn times(&self) -> Option<&WeeklyTimes> {
+    fn times_of_day(&self) -> Option<&WeeklyTimes> {
         match self.schedule()? {
             Schedule::At(times) => Some(times),
             Schedule::Every(_) => None,
@@ -51,26 +52,27 @@ impl Job for BackupJob {
         self.backup.workload.as_deref()
     }
 
-    fn lane(&self) -> Lane {
+    fn lane(&self) -> JobLane {
         match self.task {
-            BackupTask::Save => Lane::Saves(
+            BackupTask::Save => JobLane::BackupTo(
                 self.backup.settings.repositories.iter().map(|one| one.configured_location.clone()).collect(),
             ),
-            BackupTask::RestoreTest | BackupTask::VerifyRepository | BackupTask::Scrub => Lane::Reads,
-            BackupTask::WatchWalArchive => Lane::Brief,
+            BackupTask::RestoreTest | BackupTask::VerifyRepository | BackupTask::Scrub => JobLane::HeavyRead,
+            BackupTask::WatchWalArchive => JobLane::Short,
         }
     }
 
-    fn catch_up(&self) {
-        self.backup.catch_up();
+    fn fetch_last_record(&self) {
+        self.backup.sync_job_records();
     }
 
-    fn share(&self, record: &mut JobRecord) {
+    fn share_record(&self, record: &mut JobRecord) {
         let mut serial = record.finished_run_count;
-        let shared = self
-            .backup
-            .follows_workload(self.task)
-            .then(|| Ledger::change(&self.backup, None, |ledger| serial = ledger.share(&self.name, record)));
+        let shared = self.backup.follows_workload(self.task).then(|| {
+            BackupLedger::update(&self.backup, None, |ledger| {
+                serial = ledger.record_job_run(&self.name, record)
+            })
+        });
         match shared {
             Some(Err(why)) => eprintln!("palisade-jobs: the other hosts do not learn of this run: {why}"),
             Some(Ok(_)) | None => record.finished_run_count = serial,
@@ -81,24 +83,26 @@ impl Job for BackupJob {
         Duration::from_millis(self.backup.settings.timeout.0)
     }
 
-    fn runs_here(&self, status: &Status) -> RunsHere {
+    fn assignment(&self, status: &Status) -> JobAssignment {
         let files = JobFiles(&self.name);
         match &self.backup.workload {
-            None => RunsHere::Yes,
+            None => JobAssignment::Assigned,
             // A stopped guest is saved only on request.
             Some(_)
                 if self.task == BackupTask::Save
                     && self.backup.has_stopped_guest(status)
                     && (files.is_run_requested() || files.is_running()) =>
             {
-                RunsHere::Yes
+                JobAssignment::Assigned
             }
-            Some(workload) if self.backup.follows_workload(self.task) => where_it_runs(workload, status),
-            Some(workload) => scrub::where_a_copy_is(workload, status),
+            Some(workload) if self.backup.follows_workload(self.task) => {
+                assign_to_workload_host(workload, status)
+            }
+            Some(workload) => scrub::assign_to_replica_hosts(workload, status),
         }
     }
 
-    fn begins(&self, is_due: bool) -> bool {
+    fn should_start(&self, is_due: bool) -> bool {
         // Before the first backup, each of these would only repeat the alarm of the backup.
         let has_backup = || {
             let record = JobFiles(&BackupTask::Save.job_name(&self.backup.settings.name)).read_record();
@@ -110,24 +114,24 @@ impl Job for BackupJob {
             BackupTask::WatchWalArchive => is_due && has_backup(),
             // Their lock would keep the backup from deleting old ones.
             BackupTask::RestoreTest | BackupTask::VerifyRepository => {
-                is_due && has_backup() && !self.backup.runs(BackupTask::Save)
+                is_due && has_backup() && !self.backup.is_job_running(BackupTask::Save)
             }
         }
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let work = match self.task {
             BackupTask::Save => save::run,
-            BackupTask::RestoreTest => prove::run,
+            BackupTask::RestoreTest => restore_test::run,
             BackupTask::VerifyRepository => verify::run,
-            BackupTask::WatchWalArchive => return archive::run(&self.backup, run),
+            BackupTask::WatchWalArchive => return wal_archive::run(&self.backup, run),
             BackupTask::Scrub => return scrub::run(&self.backup, run),
         };
-        let held = marks::hold(&self.backup);
+        let held = snapshot_marks::lock_marks(&self.backup);
         let ended = work(&self.backup, run);
         drop(held);
-        if !matches!(ended, Err(Stopped::NotHere(_))) {
-            marks::store(&self.backup, run);
+        if !matches!(ended, Err(JobError::NoLongerAssigned(_))) {
+            snapshot_marks::store(&self.backup, run);
         }
         ended
     }

@@ -13,13 +13,13 @@ use palisade_client::status::NoteState;
 use palisade_core::config::Backup;
 use serde::{Deserialize, Serialize};
 
-use super::choice::is_offered;
-use super::hold::Holds;
-use super::shrink::Sizes;
-use super::tool::{Identity, Tool};
-use super::{BackupHere, Owner, Snapshot};
-use crate::notes::{self, Change, Content, Needs, Unchanged};
-use crate::run::Run;
+use super::retention_hold::RetentionHolds;
+use super::selection::is_default_candidate;
+use super::shrink_detection::SizeHistory;
+use super::tool::{RepositoryIdentity, RepositoryTool};
+use super::{BackupSnapshot, LocalBackup, SnapshotOwner};
+use crate::notes::{self, NoteChange, NoteContent, NoteError, RequiredHosts};
+use crate::run::JobRun;
 
 /// Where the agent keeps the notes.
 const NOTES_DIR: &str = "/var/lib/palisade/notes";
@@ -32,11 +32,11 @@ const MACHINES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Ledger {
+pub(super) struct BackupLedger {
     /// The machines that have been hosts, so that the backups of a replaced host stay this cluster's.
     machines: BTreeSet<String>,
     /// By the name under which the backups stand in a repository.
-    series: BTreeMap<String, Series>,
+    series: BTreeMap<String, BackupSeries>,
     /// The last runs of the jobs that follow the workload, by their names.
     jobs: BTreeMap<String, JobRecord>,
     /// See [`BackupListing`].
@@ -50,10 +50,11 @@ pub(super) struct Ledger {
 /// The backups of a workload, or of one host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Series {
-    pub(super) sizes: Sizes,
+pub(super) struct BackupSeries {
+    pub(super) sizes: SizeHistory,
     /// The users that own the saved directories, with their numbers.
-    pub(super) users: BTreeMap<String, u32>,
+    #[serde(rename = "users")]
+    pub(super) owner_uids: BTreeMap<String, u32>,
     /// By the place, once a backup was stored there.
     pub(super) repositories: BTreeMap<String, Stored>,
 }
@@ -63,18 +64,22 @@ pub(super) struct Series {
 #[serde(default)]
 pub(super) struct Stored {
     /// The repositories that may be there: disks can take turns.
-    pub(super) ids: BTreeSet<String>,
+    #[serde(rename = "ids")]
+    pub(super) repository_ids: BTreeSet<String>,
     /// The mount point on which a directory was last.
-    pub(super) mount: Option<PathBuf>,
+    #[serde(rename = "mount")]
+    pub(super) last_mount_point: Option<PathBuf>,
     /// The newest backup, and the begin of the run that has made it.
-    pub(super) last_ms: Option<(u64, u64)>,
+    #[serde(rename = "last_ms")]
+    pub(super) last_backup_and_run_ms: Option<(u64, u64)>,
     proven_ms: BTreeSet<u64>,
     /// The backup that has last passed a proof. It is kept even if a later proof fails, because that may be the fault of the `check`.
-    pub(super) last_passed_ms: Option<u64>,
+    #[serde(rename = "last_passed_ms")]
+    pub(super) last_restore_tested_ms: Option<u64>,
     incomplete_ms: BTreeSet<u64>,
     /// The failed runs whose backups could not be looked up. A backup with such a time is incomplete.
     pub(super) failed_runs_ms: Vec<RangeInclusive<u64>>,
-    pub(super) holds: Holds,
+    pub(super) holds: RetentionHolds,
     /// The backups whose last proof has failed.
     unproven_ms: BTreeSet<u64>,
     /// Damage was last found at this time, so no proof counts that the repository has of an earlier backup.
@@ -82,7 +87,8 @@ pub(super) struct Stored {
     /// By the repository's id, which is empty if it could not be read. It lasts until all of the repository has been read without an error.
     pub(super) damage: BTreeMap<String, Damage>,
     /// Whether the repository may lack a change of the marks.
-    pub(super) has_new_marks: bool,
+    #[serde(rename = "has_new_marks")]
+    pub(super) has_unstored_marks: bool,
     /// The newest backup has this image of a guest, which was copied while the guest wrote to it.
     pub(super) live_image: Option<PathBuf>,
     /// The backups that are this cluster's although they cannot say so, by [`fingerprint`].
@@ -90,37 +96,39 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    pub(super) fn note_failed_run(&mut self, run_ms: RangeInclusive<u64>) {
+    pub(super) fn record_failed_run(&mut self, run_ms: RangeInclusive<u64>) {
         self.failed_runs_ms.push(run_ms);
         self.failed_runs_ms.drain(..self.failed_runs_ms.len().saturating_sub(TIMES_MAX));
     }
 
     /// Backups share their data, and the tools do not say which of them the damage concerns. So none stays proven.
-    fn note_verdict(&mut self, id: &str, verdict: Verdict<'_>, now_ms: u64) {
+    fn note_verdict(&mut self, id: &str, verdict: RepositoryVerdict<'_>, now_ms: u64) {
         match verdict {
-            Verdict::Sound => return self.damage.retain(|of, _| of != id && !of.is_empty()),
-            Verdict::Doubtful => {}
-            Verdict::Damaged(text) => {
+            RepositoryVerdict::Sound => return self.damage.retain(|of, _| of != id && !of.is_empty()),
+            RepositoryVerdict::MaybeDamaged => {}
+            RepositoryVerdict::Damaged(text) => {
                 // A fault keeps the time at which it was first found, unless a backup was proven in between.
-                let earlier =
-                    self.damage.get(id).filter(|earlier| earlier.text == text && self.proven_ms.is_empty());
+                let earlier = self
+                    .damage
+                    .get(id)
+                    .filter(|earlier| earlier.description == text && self.proven_ms.is_empty());
                 let found_ms = earlier.map_or(now_ms, |earlier| earlier.found_ms);
-                self.damage.insert(id.to_owned(), Damage { found_ms, text: text.to_owned() });
+                self.damage.insert(id.to_owned(), Damage { found_ms, description: text.to_owned() });
             }
         }
-        self.last_passed_ms = self.last_passed_ms.or(self.proven_ms.last().copied());
+        self.last_restore_tested_ms = self.last_restore_tested_ms.or(self.proven_ms.last().copied());
         self.doubted_until_ms = std::mem::take(&mut self.proven_ms).into_iter().fold(now_ms, u64::max);
-        self.has_new_marks = true;
+        self.has_unstored_marks = true;
     }
 }
 
 /// What a reading of a repository has shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict<'a> {
+pub(super) enum RepositoryVerdict<'a> {
     /// All of it was read without an error.
     Sound,
     /// Data is missing, which another program may have just replaced.
-    Doubtful,
+    MaybeDamaged,
     Damaged(&'a str),
 }
 
@@ -130,29 +138,30 @@ pub(super) struct Damage {
     /// When it was first found.
     pub(super) found_ms: u64,
     /// With the way out.
-    pub(super) text: String,
+    #[serde(rename = "text")]
+    pub(super) description: String,
 }
 
-impl Content for Ledger {
+impl NoteContent for BackupLedger {
     fn head(&self) -> NoteHead {
-        let hold = self.series.values().find_map(|series| series.sizes.hold());
+        let hold = self.series.values().find_map(|series| series.sizes.deletion_hold_reason());
         let state = if hold.is_some() { NoteState::Held } else { NoteState::Normal };
         NoteHead { state, summary: hold.unwrap_or_default().to_owned(), ..NoteHead::default() }
     }
 }
 
-impl Ledger {
+impl BackupLedger {
     /// The newest version that a member has. Without an agent, that on this host's disk: a restore must work then, too.
-    pub(super) fn read(backup: &BackupHere) -> Self {
-        let name = note(&backup.settings);
+    pub(super) fn read(backup: &LocalBackup) -> Self {
+        let name = note_name(&backup.settings);
         let on_disk = || {
             format_versions::NOTE
                 .read_if_intact::<Note<Self>>(&Path::new(NOTES_DIR).join(format!("{name}.json")))
         };
-        let read = match notes::newest(&name) {
+        let read = match notes::read_newest(&name) {
             Ok(ledger) => Ok(ledger),
-            Err(Unchanged::Refused(newer)) => Err(newer),
-            Err(Unchanged::Unreachable(_)) => {
+            Err(NoteError::Refused(newer)) => Err(newer),
+            Err(NoteError::Unreachable(_)) => {
                 on_disk().map(|note| note.map(|note| note.content)).map_err(|newer| newer.to_string())
             }
         };
@@ -165,21 +174,25 @@ impl Ledger {
     }
 
     /// Changes the newest version on all members, and returns it. Their journals get the `record`.
-    pub(super) fn change(
-        backup: &BackupHere,
+    pub(super) fn update(
+        backup: &LocalBackup,
         record: Option<&str>,
         mut change: impl FnMut(&mut Self),
     ) -> Result<Self, String> {
-        let changed = notes::change(&note(&backup.settings), Needs::Nothing, |ledger: Option<Self>, _| {
-            let mut ledger = ledger.unwrap_or_default();
-            let room = MACHINES_MAX.saturating_sub(ledger.machines.len());
-            ledger.machines.extend(backup.machines.iter().take(room).cloned());
-            change(&mut ledger);
-            Ok(match record {
-                Some(text) => Change::told(ledger, text.to_owned()),
-                None => Change::silent(ledger),
-            })
-        });
+        let changed = notes::update(
+            &note_name(&backup.settings),
+            RequiredHosts::LocalOnly,
+            |ledger: Option<Self>, _| {
+                let mut ledger = ledger.unwrap_or_default();
+                let room = MACHINES_MAX.saturating_sub(ledger.machines.len());
+                ledger.machines.extend(backup.machine_ids.iter().take(room).cloned());
+                change(&mut ledger);
+                Ok(match record {
+                    Some(text) => NoteChange::journaled(ledger, text.to_owned()),
+                    None => NoteChange::unjournaled(ledger),
+                })
+            },
+        );
         changed.map_err(|why| {
             format!(
                 "the agent has not taken the record of backup {}: {}",
@@ -189,60 +202,66 @@ impl Ledger {
         })
     }
 
-    pub(super) fn series(&self, backup: &BackupHere) -> Series {
-        self.series.get(&backup.owner).cloned().unwrap_or_default()
+    pub(super) fn series(&self, backup: &LocalBackup) -> BackupSeries {
+        self.series.get(&backup.name_in_repository).cloned().unwrap_or_default()
     }
 
-    pub(super) fn series_mut(&mut self, backup: &BackupHere) -> &mut Series {
-        self.series.entry(backup.owner.clone()).or_default()
+    pub(super) fn series_mut(&mut self, backup: &LocalBackup) -> &mut BackupSeries {
+        self.series.entry(backup.name_in_repository.clone()).or_default()
     }
 
-    pub(super) fn stored_mut(&mut self, backup: &BackupHere, place: &str) -> &mut Stored {
+    pub(super) fn repository_entry_mut(&mut self, backup: &LocalBackup, place: &str) -> &mut Stored {
         let repositories = &mut self.series_mut(backup).repositories;
         repositories.retain(|known, _| backup.settings.repositories.iter().any(|one| one.location == *known));
         repositories.entry(place.to_owned()).or_default()
     }
 
     /// The machines that this cluster has or had.
-    pub(super) fn machines(&self, backup: &BackupHere) -> BTreeSet<String> {
-        self.machines.union(&backup.machines).cloned().collect()
+    pub(super) fn machines(&self, backup: &LocalBackup) -> BTreeSet<String> {
+        self.machines.union(&backup.machine_ids).cloned().collect()
     }
 
     /// Adds to the backups of a repository whose they are, and what is known of them. The oldest one comes first.
-    pub(super) fn marked(&self, backup: &BackupHere, mut snapshots: Vec<Snapshot>) -> Vec<Snapshot> {
+    pub(super) fn annotate_snapshots(
+        &self,
+        backup: &LocalBackup,
+        mut snapshots: Vec<BackupSnapshot>,
+    ) -> Vec<BackupSnapshot> {
         let (series, machines, unknown) = (self.series(backup), self.machines(backup), Stored::default());
         for one in &mut snapshots {
             let (stored, time_ms) =
                 (series.repositories.get(&one.repository).unwrap_or(&unknown), one.time_ms());
             one.owner =
-                one.maker.as_ref().map_or(one.owner, |maker| maker.owner(&backup.maker.cluster, &machines));
+                one.origin.as_ref().map_or(one.owner, |maker| maker.owner(&backup.origin.cluster, &machines));
             if !stored.claimed.is_empty() && stored.claimed.contains(&fingerprint(one)) {
-                one.owner = Owner::Own;
+                one.owner = SnapshotOwner::Own;
             }
-            stored.holds.apply(one);
+            stored.holds.apply_to_snapshot(one);
             let marks = one.stored_marks.unwrap_or_default();
             let still_holds = time_ms > stored.doubted_until_ms && !stored.unproven_ms.contains(&time_ms);
-            one.proven = ((one.proven || marks.proven) && still_holds)
-                || (one.owner != Owner::OtherCluster && stored.proven_ms.contains(&time_ms));
+            one.restore_tested = ((one.restore_tested || marks.restore_tested) && still_holds)
+                || (one.owner != SnapshotOwner::OtherCluster && stored.proven_ms.contains(&time_ms));
             one.complete &= !marks.incomplete && !stored.incomplete_ms.contains(&time_ms);
-            one.complete &= matches!(one.owner, Owner::Manual | Owner::OtherCluster)
+            one.complete &= matches!(one.owner, SnapshotOwner::Manual | SnapshotOwner::OtherCluster)
                 || !stored.failed_runs_ms.iter().any(|run| run.contains(&time_ms));
-            one.proven &= one.complete;
+            one.restore_tested &= one.complete;
             one.shrunk = (marks.shrunk && !series.sizes.is_accepted(time_ms))
-                || (one.owner == Owner::Own && series.sizes.is_shrunk(time_ms));
+                || (one.owner == SnapshotOwner::Own && series.sizes.is_shrunk(time_ms));
         }
         snapshots.sort_by_key(|one| one.time);
         snapshots
     }
 
     /// `all` are the backups in the repository at `place`, the oldest first.
-    pub(super) fn note_listed(&mut self, backup: &BackupHere, place: &str, all: &[Snapshot]) {
-        let usable =
-            all.iter().rev().filter(|one| one.complete && is_offered(one, backup.settings.tool.paths()));
-        let listed = |one: &Snapshot| ListedBackup {
+    pub(super) fn record_listing(&mut self, backup: &LocalBackup, place: &str, all: &[BackupSnapshot]) {
+        let usable = all
+            .iter()
+            .rev()
+            .filter(|one| one.complete && is_default_candidate(one, backup.settings.tool.paths()));
+        let listed = |one: &BackupSnapshot| ListedBackup {
             id: one.short_id().to_owned(),
             time_ms: one.time_ms(),
-            is_restore_tested: one.proven,
+            is_restore_tested: one.restore_tested,
             has_shrunk: one.shrunk,
         };
         self.scope = Some(BackupScope {
@@ -255,16 +274,26 @@ impl Ledger {
     }
 
     /// The newest proof of a backup counts.
-    pub(super) fn note_proof(&mut self, backup: &BackupHere, snapshot: &Snapshot, has_passed: bool) {
-        let Stored { proven_ms, unproven_ms, has_new_marks, last_passed_ms, .. } =
-            self.stored_mut(backup, &snapshot.repository);
-        if has_passed || snapshot.proven {
+    pub(super) fn record_restore_test(
+        &mut self,
+        backup: &LocalBackup,
+        snapshot: &BackupSnapshot,
+        has_passed: bool,
+    ) {
+        let Stored {
+            proven_ms,
+            unproven_ms,
+            has_unstored_marks: has_new_marks,
+            last_restore_tested_ms: last_passed_ms,
+            ..
+        } = self.repository_entry_mut(backup, &snapshot.repository);
+        if has_passed || snapshot.restore_tested {
             *last_passed_ms = Some(snapshot.time_ms());
         }
         let (now, before) = if has_passed { (proven_ms, unproven_ms) } else { (unproven_ms, proven_ms) };
         before.remove(&snapshot.time_ms());
         add_time(now, snapshot);
-        *has_new_marks |= snapshot.stored_marks.is_some_and(|stored| stored.proven != has_passed);
+        *has_new_marks |= snapshot.stored_marks.is_some_and(|stored| stored.restore_tested != has_passed);
         let listed = self.listed.get_mut(&snapshot.repository).into_iter().flatten();
         listed
             .filter(|one| one.time_ms == snapshot.time_ms())
@@ -272,22 +301,24 @@ impl Ledger {
     }
 
     /// Notes a verdict for all backups in a repository.
-    pub(super) fn note_verdict(
-        backup: &BackupHere,
-        tool: &dyn Tool,
-        verdict: Verdict<'_>,
+    pub(super) fn record_verdict(
+        backup: &LocalBackup,
+        tool: &dyn RepositoryTool,
+        verdict: RepositoryVerdict<'_>,
     ) -> Result<(), String> {
         let (place, id) = (&tool.repository().location, id_of(tool));
-        let ids = Self::read(backup).stored_mut(backup, place).ids.clone();
-        for settings in [&backup.settings].into_iter().chain(&backup.neighbours) {
-            Self::change(&BackupHere { settings: settings.clone(), ..backup.clone() }, None, |ledger| {
+        let ids = Self::read(backup).repository_entry_mut(backup, place).repository_ids.clone();
+        for settings in [&backup.settings].into_iter().chain(&backup.backups_sharing_repository) {
+            Self::update(&LocalBackup { settings: settings.clone(), ..backup.clone() }, None, |ledger| {
                 if settings.name == backup.settings.name {
-                    ledger.stored_mut(backup, place);
+                    ledger.repository_entry_mut(backup, place);
                 }
                 // Each host may have a repository of its own in that place.
                 let there =
                     ledger.series.values_mut().filter_map(|series| series.repositories.get_mut(place));
-                for stored in there.filter(|stored| stored.ids == ids || !stored.ids.is_disjoint(&ids)) {
+                for stored in there
+                    .filter(|stored| stored.repository_ids == ids || !stored.repository_ids.is_disjoint(&ids))
+                {
                     stored.note_verdict(&id, verdict, crate::time::now_ms());
                 }
                 ledger
@@ -295,28 +326,34 @@ impl Ledger {
                     .get_mut(place)
                     .into_iter()
                     .flatten()
-                    .for_each(|one| one.is_restore_tested &= verdict == Verdict::Sound);
+                    .for_each(|one| one.is_restore_tested &= verdict == RepositoryVerdict::Sound);
             })?;
         }
         Ok(())
     }
 
     /// The damage of the repository that is at its place now.
-    pub(super) fn damage(&self, backup: &BackupHere, tool: &dyn Tool) -> Option<Damage> {
+    pub(super) fn damage(&self, backup: &LocalBackup, tool: &dyn RepositoryTool) -> Option<Damage> {
         let all = self.series(backup).repositories.remove(&tool.repository().location)?.damage;
         let id = (!all.is_empty()).then(|| id_of(tool))?;
         all.into_iter().find(|(of, _)| *of == id || of.is_empty() || id.is_empty()).map(|(_, damage)| damage)
     }
 
-    pub(super) fn note_incomplete(&mut self, backup: &BackupHere, snapshot: &Snapshot) {
-        let stored = self.stored_mut(backup, &snapshot.repository);
+    pub(super) fn record_incomplete(&mut self, backup: &LocalBackup, snapshot: &BackupSnapshot) {
+        let stored = self.repository_entry_mut(backup, &snapshot.repository);
         add_time(&mut stored.incomplete_ms, snapshot);
-        stored.has_new_marks |= snapshot.stored_marks.is_some();
+        stored.has_unstored_marks |= snapshot.stored_marks.is_some();
     }
 
     /// Notes that the `new` backups are this cluster's, and forgets those that are no longer among `all`.
-    pub(super) fn claim(&mut self, backup: &BackupHere, place: &str, new: &[Snapshot], all: &[Snapshot]) {
-        let stored = self.stored_mut(backup, place);
+    pub(super) fn claim_snapshots(
+        &mut self,
+        backup: &LocalBackup,
+        place: &str,
+        new: &[BackupSnapshot],
+        all: &[BackupSnapshot],
+    ) {
+        let stored = self.repository_entry_mut(backup, place);
         if stored.claimed.len() + new.len() > CLAIMED_MAX {
             let there: BTreeSet<String> = all.iter().map(fingerprint).collect();
             stored.claimed.retain(|one| there.contains(one));
@@ -326,7 +363,7 @@ impl Ledger {
     }
 
     /// Notes the end of a job's run, so that the next host of the workload goes on from there.
-    pub(super) fn share(&mut self, job: &str, record: &JobRecord) -> u64 {
+    pub(super) fn record_job_run(&mut self, job: &str, record: &JobRecord) -> u64 {
         let serial = self
             .jobs
             .get(job)
@@ -338,7 +375,7 @@ impl Ledger {
     }
 
     /// Lets the programs of this host see the runs of the other hosts.
-    pub(super) fn show_runs(&self, backup: &BackupHere) {
+    pub(super) fn import_job_records(&self, backup: &LocalBackup) {
         let shared = backup.settings.tasks().filter(|task| backup.follows_workload(*task));
         for job in shared.map(|task| task.job_name(&backup.settings.name)) {
             if let Some(Err(error)) =
@@ -351,15 +388,19 @@ impl Ledger {
 }
 
 /// The name of the note.
-pub(super) fn note(backup: &Backup) -> String {
+pub(super) fn note_name(backup: &Backup) -> String {
     format!("{LEDGER_NOTE_PREFIX}{}", backup.name)
 }
 
-fn id_of(tool: &dyn Tool) -> String {
-    if let Ok(Identity::Id(id)) = tool.identity(&Run::for_quick_questions()) { id } else { String::new() }
+fn id_of(tool: &dyn RepositoryTool) -> String {
+    if let Ok(RepositoryIdentity::Id(id)) = tool.identity(&JobRun::for_quick_queries()) {
+        id
+    } else {
+        String::new()
+    }
 }
 
-fn add_time(times: &mut BTreeSet<u64>, snapshot: &Snapshot) {
+fn add_time(times: &mut BTreeSet<u64>, snapshot: &BackupSnapshot) {
     times.insert(snapshot.time_ms());
     if times.len() > TIMES_MAX {
         times.pop_first();
@@ -367,7 +408,7 @@ fn add_time(times: &mut BTreeSet<u64>, snapshot: &Snapshot) {
 }
 
 /// A short name for a backup whose own name may be long, or be used again: the FNV-1a hash of its name and its time.
-fn fingerprint(snapshot: &Snapshot) -> String {
+fn fingerprint(snapshot: &BackupSnapshot) -> String {
     let bytes = snapshot.id.bytes().chain(snapshot.time_ms().to_le_bytes());
     let hash = bytes
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));

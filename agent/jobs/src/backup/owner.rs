@@ -6,17 +6,18 @@ use serde::{Deserialize, Serialize};
 
 /// The origin that a backup names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Maker {
+pub struct BackupOrigin {
     /// The name of the cluster.
     pub cluster: String,
     /// The `machine` of the host. It tells a cluster from a copy with the same name.
-    pub machine: String,
+    #[serde(rename = "machine")]
+    pub machine_id: String,
 }
 
 /// Whose a backup is, as this cluster sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Owner {
+pub enum SnapshotOwner {
     /// This cluster has made or adopted it.
     Own,
     /// Version 0.3 has made it, or a machine that this cluster has never had. It may be this cluster's from before an upgrade or a rebuild.
@@ -27,13 +28,13 @@ pub enum Owner {
     OtherCluster,
 }
 
-impl Maker {
+impl BackupOrigin {
     /// `machines` are those that the cluster has, or once had.
-    pub(super) fn owner(&self, cluster: &str, machines: &BTreeSet<String>) -> Owner {
-        match (self.cluster == cluster, machines.contains(&self.machine)) {
-            (true, true) => Owner::Own,
-            (true, false) => Owner::Unclaimed,
-            (false, _) => Owner::OtherCluster,
+    pub(super) fn owner(&self, cluster: &str, machines: &BTreeSet<String>) -> SnapshotOwner {
+        match (self.cluster == cluster, machines.contains(&self.machine_id)) {
+            (true, true) => SnapshotOwner::Own,
+            (true, false) => SnapshotOwner::Unclaimed,
+            (false, _) => SnapshotOwner::OtherCluster,
         }
     }
 }

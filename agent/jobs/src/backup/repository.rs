@@ -6,55 +6,60 @@ use palisade_client::jobs::{JobFailureCause, JobFiles};
 use palisade_core::config::{BackupTask, Repository};
 use palisade_os::host;
 
-use super::ledger::{Ledger, Verdict};
+use super::ledger::{BackupLedger, RepositoryVerdict};
 use super::tool::restic::ReadLock;
-use super::tool::{self, Identity, Tool};
-use super::{BackupHere, Owner, Snapshot, sources};
-use crate::job::Stopped;
-use crate::layout::{Layout, resolved};
-use crate::run::Run;
-use crate::trouble::Trouble;
+use super::tool::{self, RepositoryIdentity, RepositoryTool};
+use super::{BackupSnapshot, LocalBackup, SnapshotOwner, sources};
+use crate::failure::JobFailure;
+use crate::job::JobError;
+use crate::mounts::{MountLayout, resolve_path};
+use crate::run::JobRun;
 
 /// Checks that the repository at its place is one that has this cluster's backups.
-pub(super) fn open(
-    backup: &BackupHere,
-    tool: &dyn Tool,
-    ledger: &Ledger,
-    run: &Run<'_>,
-) -> Result<(), Stopped> {
-    let found = find(backup, tool, ledger, run)?;
-    Ok(unknown(&found, backup, tool.repository(), ledger).map_or(Ok(()), Err)?)
+pub(super) fn check_known(
+    backup: &LocalBackup,
+    tool: &dyn RepositoryTool,
+    ledger: &BackupLedger,
+    run: &JobRun<'_>,
+) -> Result<(), JobError> {
+    let found = identify(backup, tool, ledger, run)?;
+    Ok(unknown_repository_reason(&found, backup, tool.repository(), ledger).map_or(Ok(()), Err)?)
 }
 
 /// The repository at its place, which may be an unknown one. One that lies below the mount point of a missing share counts as missing.
-pub(super) fn find(
-    backup: &BackupHere,
-    tool: &dyn Tool,
-    ledger: &Ledger,
-    run: &Run<'_>,
-) -> Result<Identity, Stopped> {
+pub(super) fn identify(
+    backup: &LocalBackup,
+    tool: &dyn RepositoryTool,
+    ledger: &BackupLedger,
+    run: &JobRun<'_>,
+) -> Result<RepositoryIdentity, JobError> {
     ledger.check_format()?;
     let (found, repository) = (tool.identity(run)?, tool.repository());
-    let earlier =
-        ledger.series(backup).repositories.remove(&repository.location).and_then(|stored| stored.mount);
-    let has_moved = || earlier.is_some() && earlier != mount(repository);
-    match found == Identity::Missing || (!is_known(&found, backup, repository, ledger) && has_moved()) {
-        true => Err(missing(backup, repository, ledger).into()),
+    let earlier = ledger
+        .series(backup)
+        .repositories
+        .remove(&repository.location)
+        .and_then(|stored| stored.last_mount_point);
+    let has_moved = || earlier.is_some() && earlier != mount_point(repository);
+    match found == RepositoryIdentity::Missing
+        || (!is_known(&found, backup, repository, ledger) && has_moved())
+    {
+        true => Err(missing_message(backup, repository, ledger).into()),
         false => Ok(found),
     }
 }
 
 /// The mount point of a repository's directory.
-pub(super) fn mount(repository: &Repository) -> Option<PathBuf> {
-    Some(Layout::read().ok()?.point_of(&resolved(repository.local_directory()?)))
+pub(super) fn mount_point(repository: &Repository) -> Option<PathBuf> {
+    Some(MountLayout::read().ok()?.mount_point_of(&resolve_path(repository.local_directory()?)))
 }
 
 /// Why a repository that was found does not count.
-pub(super) fn unknown(
-    found: &Identity,
-    backup: &BackupHere,
+pub(super) fn unknown_repository_reason(
+    found: &RepositoryIdentity,
+    backup: &LocalBackup,
     repository: &Repository,
-    ledger: &Ledger,
+    ledger: &BackupLedger,
 ) -> Option<String> {
     (!is_known(found, backup, repository, ledger)).then(|| {
         format!(
@@ -66,13 +71,14 @@ pub(super) fn unknown(
 
 /// The first repository that is found at a place is the right one.
 pub(super) fn is_known(
-    found: &Identity,
-    backup: &BackupHere,
+    found: &RepositoryIdentity,
+    backup: &LocalBackup,
     repository: &Repository,
-    ledger: &Ledger,
+    ledger: &BackupLedger,
 ) -> bool {
-    let ids = ledger.series(backup).repositories.remove(&repository.location).unwrap_or_default().ids;
-    ids.is_empty() || matches!(found, Identity::Id(id) if ids.contains(id))
+    let ids =
+        ledger.series(backup).repositories.remove(&repository.location).unwrap_or_default().repository_ids;
+    ids.is_empty() || matches!(found, RepositoryIdentity::Id(id) if ids.contains(id))
 }
 
 /// A file system that /etc/fstab wants at or above this path, and that is not mounted.
@@ -86,7 +92,11 @@ fn unmounted_above(path: &Path) -> Result<Option<PathBuf>, String> {
 }
 
 /// Why a repository that is not at its place probably exists all the same.
-pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
+pub(super) fn unavailable_reason(
+    backup: &LocalBackup,
+    repository: &Repository,
+    ledger: &BackupLedger,
+) -> Option<String> {
     let (place, name) = (&repository.location, &backup.settings.name);
     let unmounted = match repository.local_directory().map_or(Ok(None), unmounted_above) {
         Ok(point) => point,
@@ -111,16 +121,22 @@ pub(super) fn is_away(backup: &BackupHere, repository: &Repository, ledger: &Led
 }
 
 /// Why a repository must not be created.
-fn objection(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> Option<String> {
+fn objection(backup: &LocalBackup, repository: &Repository, ledger: &BackupLedger) -> Option<String> {
     // The paths may be mounted only by `before`.
     let on_same_disk = || {
-        sources::are_apart(&backup.paths, repository).err().filter(|_| backup.settings.pre_command.is_none())
+        sources::check_separate_storage(&backup.paths, repository)
+            .err()
+            .filter(|_| backup.settings.pre_command.is_none())
     };
-    is_away(backup, repository, ledger).or_else(on_same_disk)
+    unavailable_reason(backup, repository, ledger).or_else(on_same_disk)
 }
 
 /// The message for a repository that is not at its place.
-pub(super) fn missing(backup: &BackupHere, repository: &Repository, ledger: &Ledger) -> String {
+pub(super) fn missing_message(
+    backup: &LocalBackup,
+    repository: &Repository,
+    ledger: &BackupLedger,
+) -> String {
     objection(backup, repository, ledger).unwrap_or_else(|| {
         format!(
             "the repository {} does not exist. If it is on a share or a disk, mount it. If it is new, run `palisade backup run {} --init`",
@@ -130,12 +146,12 @@ pub(super) fn missing(backup: &BackupHere, repository: &Repository, ledger: &Led
 }
 
 /// The backups in a repository, with whose they are and what is known of them. The oldest one comes first.
-pub(super) fn list(
-    backup: &BackupHere,
-    tool: &dyn Tool,
-    ledger: &Ledger,
-    run: &Run<'_>,
-) -> Result<Vec<Snapshot>, Stopped> {
+pub(super) fn list_snapshots(
+    backup: &LocalBackup,
+    tool: &dyn RepositoryTool,
+    ledger: &BackupLedger,
+    run: &JobRun<'_>,
+) -> Result<Vec<BackupSnapshot>, JobError> {
     ledger.check_format()?;
     let mut snapshots = tool.snapshots(run)?;
     // Version 0.3 has noted its proofs only in the record of their job.
@@ -144,56 +160,59 @@ pub(super) fn list(
         .unwrap_or_default()
         .history
         .passed_restore_tests;
-    for one in snapshots.iter_mut().filter(|one| one.maker.is_none() && one.owner == Owner::Unclaimed) {
-        one.proven |= proofs.iter().any(|proof| proof.snapshot == one.short_id());
+    for one in
+        snapshots.iter_mut().filter(|one| one.origin.is_none() && one.owner == SnapshotOwner::Unclaimed)
+    {
+        one.restore_tested |= proofs.iter().any(|proof| proof.snapshot == one.short_id());
     }
-    Ok(ledger.marked(backup, snapshots))
+    Ok(ledger.annotate_snapshots(backup, snapshots))
 }
 
 /// Reads from a repository under its `lock`. If the tool meets damage twice, no backup there stays proven. A connection that breaks
 /// looks like damage, so `work` is repeated, and has to begin anew.
-pub(super) fn read<T>(
-    backup: &BackupHere,
-    tool: &dyn Tool,
+pub(super) fn read_recording_damage<T>(
+    backup: &LocalBackup,
+    tool: &dyn RepositoryTool,
     lock: Option<&ReadLock>,
-    mut work: impl FnMut() -> Result<T, Stopped>,
-) -> Result<T, Stopped> {
+    mut work: impl FnMut() -> Result<T, JobError>,
+) -> Result<T, JobError> {
     match work() {
-        Err(Stopped::Failed(why)) if why.cause == JobFailureCause::Corrupt => {
+        Err(JobError::Failed(why)) if why.cause == JobFailureCause::Corrupt => {
             eprintln!("warning: {} has returned bad data, which is read again", tool.repository().location);
         }
-        ended @ (Ok(_) | Err(Stopped::Failed(_) | Stopped::NotHere(_))) => return ended,
+        ended @ (Ok(_) | Err(JobError::Failed(_) | JobError::NoLongerAssigned(_))) => return ended,
     }
     let why = match work() {
-        Err(Stopped::Failed(why)) if why.cause == JobFailureCause::Corrupt => why,
-        ended @ (Ok(_) | Err(Stopped::Failed(_) | Stopped::NotHere(_))) => return ended,
+        Err(JobError::Failed(why)) if why.cause == JobFailureCause::Corrupt => why,
+        ended @ (Ok(_) | Err(JobError::Failed(_) | JobError::NoLongerAssigned(_))) => return ended,
     };
     let is_certain = !lock.is_some_and(ReadLock::was_refused);
-    let verdict = if is_certain { Verdict::Damaged(&why.text) } else { Verdict::Doubtful };
-    let unnoted = Ledger::note_verdict(backup, tool, verdict).err().map(Trouble::from);
+    let verdict =
+        if is_certain { RepositoryVerdict::Damaged(&why.message) } else { RepositoryVerdict::MaybeDamaged };
+    let unnoted = BackupLedger::record_verdict(backup, tool, verdict).err().map(JobFailure::from);
     let doubt = "Another program had locked the repository meanwhile, and may have deleted that data. Try again first";
-    let doubt = (!is_certain).then(|| Trouble::new(JobFailureCause::Locked, doubt.to_owned()));
-    Err(doubt.into_iter().chain(unnoted).fold(why, Trouble::and).into())
+    let doubt = (!is_certain).then(|| JobFailure::new(JobFailureCause::Locked, doubt.to_owned()));
+    Err(doubt.into_iter().chain(unnoted).fold(why, JobFailure::combine).into())
 }
 
-impl BackupHere {
+impl LocalBackup {
     /// The backups of any owner in each repository, the oldest first, or why a repository does not tell.
     #[must_use]
-    pub fn snapshots(&self) -> Vec<Result<Vec<Snapshot>, String>> {
-        let (run, ledger) = (Run::for_questions(), Ledger::read(self));
-        tool::all(self)
+    pub fn snapshots(&self) -> Vec<Result<Vec<BackupSnapshot>, String>> {
+        let (run, ledger) = (JobRun::for_queries(), BackupLedger::read(self));
+        tool::tools_for(self)
             .iter()
-            .map(|tool| list(self, tool.as_ref(), &ledger, &run).map_err(|why| why.to_string()))
+            .map(|tool| list_snapshots(self, tool.as_ref(), &ledger, &run).map_err(|why| why.to_string()))
             .collect()
     }
 
     /// A sentence for each period to whose every second a database can be restored.
     #[must_use]
-    pub fn periods_with_log(&self) -> Vec<String> {
+    pub fn describe_recovery_windows(&self) -> Vec<String> {
         let mut sentences = Vec::new();
-        for tool in tool::all(self) {
+        for tool in tool::tools_for(self) {
             let place = &tool.repository().location;
-            match tool.periods_with_log(&Run::for_questions()) {
+            match tool.recovery_windows(&JobRun::for_queries()) {
                 Ok(periods) => sentences.extend(periods.iter().map(|period| {
                     let [from, until] = [period.start(), period.end()]
                         .map(|second| crate::time::format_utc_ms(second.saturating_mul(1000)));
@@ -209,13 +228,13 @@ impl BackupHere {
     ///
     /// # Errors
     /// A repository cannot be created, or may only be unmounted.
-    pub fn create_repositories(&self, anew: bool) -> Result<Vec<String>, Stopped> {
-        let (run, tools) = (Run::for_questions(), tool::all(self));
-        let ledger = if anew { Ledger::default() } else { Ledger::read(self) };
+    pub fn create_repositories(&self, anew: bool) -> Result<Vec<String>, JobError> {
+        let (run, tools) = (JobRun::for_queries(), tool::tools_for(self));
+        let ledger = if anew { BackupLedger::default() } else { BackupLedger::read(self) };
         ledger.check_format()?;
         let mut missing = Vec::new();
         for tool in &tools {
-            if tool.identity(&run)? == Identity::Missing {
+            if tool.identity(&run)? == RepositoryIdentity::Missing {
                 objection(self, tool.repository(), &ledger)
                     .map_or(Ok(()), |why| Err(format!("nothing was created: {why}")))?;
                 missing.push(tool);
@@ -223,17 +242,17 @@ impl BackupHere {
         }
         for tool in &missing {
             let place = &tool.repository().location;
-            tool.create(&run)?;
+            tool.create_repository(&run)?;
             match tool.identity(&run)? {
-                Identity::Missing => {
+                RepositoryIdentity::Missing => {
                     return Err(
                         format!("the repository {place} is still missing after it was created").into()
                     );
                 }
-                Identity::Unnamed => {}
-                Identity::Id(id) => drop(Ledger::change(self, None, |ledger| {
-                    let stored = ledger.stored_mut(self, place);
-                    stored.ids.insert(id.clone());
+                RepositoryIdentity::WithoutId => {}
+                RepositoryIdentity::Id(id) => drop(BackupLedger::update(self, None, |ledger| {
+                    let stored = ledger.repository_entry_mut(self, place);
+                    stored.repository_ids.insert(id.clone());
                     stored.damage.remove("");
                 })?),
             }

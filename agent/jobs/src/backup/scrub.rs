@@ -10,63 +10,68 @@ use palisade_core::config::{OrderKind, ScrubTool};
 use palisade_drbd::VolumeStates;
 use palisade_postgres::files::CORRUPT_DATA_MARKER;
 
-use super::database::{Database, write_as_postgres};
-use super::{BackupHere, format_size};
-use crate::job::{RunsHere, Stopped, Succeeded};
+use super::database::{LiveDatabase, write_as_postgres};
+use super::{LocalBackup, format_size};
+use crate::job::{JobAssignment, JobError, JobOutput};
 use crate::program;
-use crate::run::Run;
+use crate::run::JobRun;
 
 /// By this exit status, `pg_amcheck` says that it has found corruption.
 const CORRUPT: i32 = 2;
 /// How often DRBD is asked how far it is.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
     let scrub = backup.settings.scrub.as_ref().ok_or_else(|| "this backup has no `scrub`".to_owned())?;
     let workload = backup.workload.as_deref().unwrap_or_default();
-    run.step("checking the live data");
+    run.report_step("checking the live data");
     match &scrub.tool {
-        ScrubTool::Postgres(part) => postgres(&Database::of(part), workload, &backup.host, run)?,
+        ScrubTool::Postgres(part) => postgres(&LiveDatabase::from_part(part), workload, &backup.host, run)?,
         ScrubTool::Drbd(resource) => drbd(resource, workload, run)?,
-        ScrubTool::Program(words) => run.does(&mut program::command_from_argv(words))?,
+        ScrubTool::Program(words) => run.run_checked(&mut program::command_from_argv(words))?,
     }
     Ok("found no corruption in the live data".to_owned().into())
 }
 
 /// For a job that runs on each host with a usable copy of this workload's data.
-pub(super) fn where_a_copy_is(name: &str, status: &Status) -> RunsHere {
+pub(super) fn assign_to_replica_hosts(name: &str, status: &Status) -> JobAssignment {
     let workload = status.workloads.iter().find(|workload| workload.name == name);
     match workload
         .and_then(|workload| workload.replication.as_ref())
         .map(|copies| copies.replica_on(&status.host))
     {
-        None => RunsHere::Unknown,
-        Some(Some(own)) if own.is_in_sync && own.state.is_usable() => RunsHere::Yes,
-        Some(_) => RunsHere::No(format!("this host has no complete replica of the data of {name}")),
+        None => JobAssignment::Unknown,
+        Some(Some(own)) if own.is_in_sync && own.state.is_usable() => JobAssignment::Assigned,
+        Some(_) => {
+            JobAssignment::NotAssigned(format!("this host has no complete replica of the data of {name}"))
+        }
     }
 }
 
-fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> Result<(), Stopped> {
-    let is_standby = database.ask("select pg_is_in_recovery()", run)? == "t";
+fn postgres(database: &LiveDatabase, workload: &str, host: &str, run: &JobRun<'_>) -> Result<(), JobError> {
+    let is_standby = database.query("select pg_is_in_recovery()", run)? == "t";
     let mut check = database.program("pg_amcheck")?;
-    let (sockets, port) = database.socket()?;
+    let (sockets, port) = database.socket_folder_and_port()?;
     check
         .args(["--all", "--port", &port, "--host"])
         .arg(sockets)
         .args((!is_standby).then_some("--install-missing"));
     let mut found = Vec::new();
-    let ended =
-        run.program(&mut check, &mut |line| found.extend((found.len() < 2).then(|| line.trim().to_owned())))?;
+    let ended = run.run_program(&mut check, &mut |line| {
+        found.extend((found.len() < 2).then(|| line.trim().to_owned()))
+    })?;
     let was_ended = found.iter().any(|line| is_interruption(line));
     let found = found.join(" ");
-    if is_standby && ended.errors.iter().any(|line| line.ends_with(": no relations to check")) {
-        return Err(Stopped::NotHere("the primary has not installed the extension amcheck yet".to_owned()));
+    if is_standby && ended.stderr_lines.iter().any(|line| line.ends_with(": no relations to check")) {
+        return Err(JobError::NoLongerAssigned(
+            "the primary has not installed the extension amcheck yet".to_owned(),
+        ));
     }
     if ended.status.code() != Some(CORRUPT) || was_ended {
-        return Ok(ended.succeeded()?);
+        return Ok(ended.check_success()?);
     }
     let corrupt = format!("the replica of {workload} on {host} is corrupt: {found}");
-    let failed = |why| Stopped::failed(JobFailureCause::Corrupt, why);
+    let failed = |why| JobError::failed(JobFailureCause::Corrupt, why);
     if !is_standby {
         return Err(failed(format!(
             "{corrupt}. If `palisade backup list` shows that the other replica has passed its scrub, run `palisade workload move {workload} --reason corrupt`: this replica is then rebuilt. Otherwise restore a backup"
@@ -74,7 +79,7 @@ fn postgres(database: &Database, workload: &str, host: &str, run: &Run<'_>) -> R
     }
     let primary = proven_primary(workload, run.files.0)
         .map_err(|why| failed(format!("{corrupt}. It is not rebuilt, because {why}")))?;
-    write_as_postgres(&database.config(CORRUPT_DATA_MARKER), &found).map_err(failed)?;
+    write_as_postgres(&database.config_path(CORRUPT_DATA_MARKER), &found).map_err(failed)?;
     rebuild(workload, host, &corrupt).map_err(failed)?;
     // It fails until the new copy has passed.
     Err(failed(format!("{corrupt}. It is kept aside, and rebuilt from {primary}")))
@@ -117,13 +122,13 @@ fn proven_primary(workload: &str, job: &str) -> Result<String, String> {
 fn rebuild(workload: &str, host: &str, reason: &str) -> Result<(), String> {
     let reason: String = reason.chars().take(200).collect();
     let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(workload, &reason) };
-    crate::agent::order(OrderKind::RebuildReplica, &body, None)
+    crate::agent::send_order(OrderKind::RebuildReplica, &body, None)
         .map(drop)
         .map_err(|why| format!("{reason}. It cannot be rebuilt: {why}"))
 }
 
-fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
-    let drbdadm = |verb: &str| run.ask(Command::new("drbdadm").args([verb, resource]));
+fn drbd(resource: &str, workload: &str, run: &JobRun<'_>) -> Result<(), JobError> {
+    let drbdadm = |verb: &str| run.query(Command::new("drbdadm").args([verb, resource]));
     drbdadm("verify").map_err(|why| format!("{why}. Both hosts must be connected, and the resource needs a setting such as `net {{ verify-alg crc32c; }}`"))?;
     let minors: Vec<u32> =
         drbdadm("sh-minor")?.lines().filter_map(|minor| minor.trim().parse().ok()).collect();
@@ -140,7 +145,7 @@ fn drbd(resource: &str, workload: &str, run: &Run<'_>) -> Result<(), Stopped> {
         };
         return match state.out_of_sync_kib {
             0 => Ok(()),
-            kib => Err(Stopped::failed(
+            kib => Err(JobError::failed(
                 JobFailureCause::Corrupt,
                 format!(
                     "one of the disks of {workload} is corrupt: they differ in {}, and DRBD cannot tell which one is right. If the workload's data is sound, run `palisade replica rebuild {workload} HOST --reason corrupt` for the standby's host",

@@ -8,7 +8,7 @@ use nix::unistd::{Uid, User};
 use palisade_core::config::Repository;
 use palisade_os::{file, host};
 
-use super::shrink::Sizes;
+use super::shrink_detection::SizeHistory;
 use crate::disks;
 
 /// The most directories whose content is watched (SAFE-12).
@@ -17,10 +17,10 @@ const WATCHED_MAX: usize = 128;
 const PASSING: [&str; 5] = ["overlay", "nsfs", "proc", "sysfs", "squashfs"];
 
 /// A repository must not be lost together with the paths that it saves.
-pub(super) fn are_apart(paths: &[PathBuf], repository: &Repository) -> Result<(), String> {
+pub(super) fn check_separate_storage(paths: &[PathBuf], repository: &Repository) -> Result<(), String> {
     let Some(directory) = repository.local_directory() else { return Ok(()) };
     let there = directory.ancestors().find(|folder| folder.exists()).unwrap_or(directory);
-    match paths.iter().find(|path| disks::share_one(there, path).unwrap_or(false)) {
+    match paths.iter().find(|path| disks::share_a_disk(there, path).unwrap_or(false)) {
         Some(path) => Err(format!(
             "the repository {} is on the same disk as {}: if the disk breaks, both are lost. Mount its share or disk, or use a repository on another machine",
             directory.display(),
@@ -31,7 +31,7 @@ pub(super) fn are_apart(paths: &[PathBuf], repository: &Repository) -> Result<()
 }
 
 /// Tools end with status 0 if only some of their paths are missing.
-pub(super) fn are_there(paths: &[PathBuf]) -> Result<(), String> {
+pub(super) fn check_exist(paths: &[PathBuf]) -> Result<(), String> {
     for path in paths {
         let shown = path.display();
         let file = path.symlink_metadata().map_err(|error| {
@@ -47,7 +47,7 @@ pub(super) fn are_there(paths: &[PathBuf]) -> Result<(), String> {
 }
 
 /// The directories and the mount points in them, as far as they have content.
-pub(super) fn filled(paths: &[PathBuf]) -> Vec<PathBuf> {
+pub(super) fn non_empty_folders(paths: &[PathBuf]) -> Vec<PathBuf> {
     // Without the mounts, the directories themselves are still watched.
     let mounts = host::mounts()
         .unwrap_or_default()
@@ -66,16 +66,16 @@ pub(super) fn filled(paths: &[PathBuf]) -> Vec<PathBuf> {
 }
 
 /// The directories that had content at earlier backups, and have none now.
-pub(super) fn emptied(paths: &[PathBuf], sizes: &Sizes) -> Vec<PathBuf> {
+pub(super) fn emptied_folders(paths: &[PathBuf], sizes: &SizeHistory) -> Vec<PathBuf> {
     sizes
-        .watched()
+        .watched_folders()
         .filter(|path| is_saved(path, paths) && has_content(path) == Some(false))
         .cloned()
         .collect()
 }
 
 /// Why a backup of files that has this image of a running guest is of doubtful use.
-pub(super) fn about_live_image(image: &Path) -> String {
+pub(super) fn live_image_warning(image: &Path) -> String {
     format!(
         "{} is a disk of a running guest, so its copy may be inconsistent. Give the guest a backup with `restic` and without `paths`, and leave the image out here",
         image.display()
@@ -94,7 +94,7 @@ pub(super) fn has_content(path: &Path) -> Option<bool> {
 }
 
 /// The users that own the paths, with their numbers.
-pub(super) fn users(paths: &[PathBuf]) -> BTreeMap<String, u32> {
+pub(super) fn owning_users(paths: &[PathBuf]) -> BTreeMap<String, u32> {
     let user = |path: &PathBuf| User::from_uid(Uid::from_raw(path.metadata().ok()?.uid())).ok()?;
     paths.iter().filter_map(user).map(|user| (user.name, user.uid.as_raw())).collect()
 }

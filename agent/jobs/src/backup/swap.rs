@@ -1,8 +1,8 @@
 //! Restored files take the place of the present ones, by renaming alone. So it is quick, and can be taken back. It is never taken back once
 //! the workload may have written to the restored files.
 
-mod earlier;
 mod exchange;
+mod legacy;
 #[cfg(test)]
 mod tests;
 
@@ -14,54 +14,54 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::database::Database;
-use super::places::listed;
-use super::restore::STAGE;
-use crate::layout::{Layout, exists};
+use super::database::LiveDatabase;
+use super::restore::STAGE_PREFIX;
+use super::restore_paths::format_paths;
+use crate::mounts::{MountLayout, exists};
 use crate::time;
-pub(super) use exchange::Exchange;
+pub(super) use exchange::FileExchange;
 
 /// The names of data that a restore has set aside, as patterns of restic. A backup leaves them out.
-pub(super) const SET_ASIDE: [&str; 2] = [
+pub(super) const SET_ASIDE_PATTERNS: [&str; 2] = [
     "*before-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
     "*failed-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
 ];
 /// In the name of the previous data.
 const BEFORE: &str = "before-restore-of-";
 /// In the name of restored data that the workload has changed, and that was taken back.
-const FAILED: &str = "failed-restore-of-";
+const FAILED_RESTORE_PREFIX: &str = "failed-restore-of-";
 /// So many bytes of a name are kept in front of these words. A name has at most 255.
 const NAME_MAX: usize = 200;
 
 /// All renamings of one restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Swap {
+pub(crate) struct RestoreSwap {
     #[serde(default)]
-    pub(super) exchanges: Vec<Exchange>,
+    pub(super) exchanges: Vec<FileExchange>,
     /// What version 0.3 has noted instead.
     #[serde(flatten)]
-    earlier: earlier::Moves,
+    earlier: legacy::LegacyRenames,
     /// The workload whose files these are.
     pub(super) workload: Option<String>,
     /// The PostgreSQL cluster whose standby must not run meanwhile.
-    pub(super) database: Option<Database>,
+    pub(super) database: Option<LiveDatabase>,
 }
 
-impl Swap {
+impl RestoreSwap {
     pub(super) fn new(
-        exchanges: Vec<Exchange>,
+        exchanges: Vec<FileExchange>,
         workload: Option<String>,
-        database: Option<Database>,
+        database: Option<LiveDatabase>,
     ) -> Self {
-        Self { exchanges, earlier: earlier::Moves::default(), workload, database }
+        Self { exchanges, earlier: legacy::LegacyRenames::default(), workload, database }
     }
 
     /// Renames everything. The caller has noted this swap as a leftover, so a half-done one is taken back.
-    pub(super) fn carry_out(&self) -> Result<(), String> {
+    pub(super) fn apply(&self) -> Result<(), String> {
         // The restored data must be on the disk before it has its name, and the names before the workload starts.
-        self.exchanges.iter().try_for_each(Exchange::sync)?;
-        self.exchanges.iter().try_for_each(Exchange::carry_out)?;
-        self.exchanges.iter().try_for_each(Exchange::sync)
+        self.exchanges.iter().try_for_each(FileExchange::sync)?;
+        self.exchanges.iter().try_for_each(FileExchange::apply)?;
+        self.exchanges.iter().try_for_each(FileExchange::sync)
     }
 
     /// Takes back what was renamed, however far that had got. Returns why all files stay as they are instead.
@@ -77,24 +77,24 @@ impl Swap {
             status.as_ref().zip(self.workload.as_ref()).and_then(|(all, name)| all.workload_named(name));
         let is_running = workload.is_some_and(|workload| !workload.busy_hosts.is_empty());
         // A standby is not stopped for files that stay.
-        let _held = if is_running || self.may_be_used(false) { None } else { self.hold()? };
-        self.undo_unless(is_running)
+        let _held = if is_running || self.may_be_used(false) { None } else { self.hold_standby_stopped()? };
+        self.undo_unless_running(is_running)
     }
 
     /// Keeps the standby from running, and so from writing, until the file is closed.
-    pub(super) fn hold(&self) -> Result<Option<File>, String> {
-        self.database.as_ref().map(Database::hold).transpose()
+    pub(super) fn hold_standby_stopped(&self) -> Result<Option<File>, String> {
+        self.database.as_ref().map(LiveDatabase::hold_standby_stopped).transpose()
     }
 
-    /// As [`Self::undo`], for a caller that [holds](Self::hold) the standby.
-    pub(super) fn undo_unless(&self, is_running: bool) -> Result<Option<String>, String> {
-        let layout = Layout::read()?;
-        self.exchanges.iter().try_for_each(|exchange| exchange.is_in_reach(&layout))?;
+    /// As [`Self::undo`], for a caller that [holds](Self::hold_standby_stopped) the standby.
+    pub(super) fn undo_unless_running(&self, is_running: bool) -> Result<Option<String>, String> {
+        let layout = MountLayout::read()?;
+        self.exchanges.iter().try_for_each(|exchange| exchange.check_mounted(&layout))?;
         if self.may_be_used(is_running) {
             return self.left_as_it_is();
         }
         self.earlier.undo()?;
-        self.exchanges.iter().rev().try_for_each(Exchange::undo)?;
+        self.exchanges.iter().rev().try_for_each(FileExchange::undo)?;
         Ok(None)
     }
 
@@ -102,18 +102,18 @@ impl Swap {
         let mut begun = self.exchanges.iter().filter(|exchange| exchange.has_begun());
         self.earlier.has_placed()
             || is_running && self.earlier.has_begun()
-            || begun.any(|exchange| is_running || exchange.is_changed())
+            || begun.any(|exchange| is_running || exchange.has_outside_changes())
     }
 
     fn left_as_it_is(&self) -> Result<Option<String>, String> {
-        let (mut targets, mut kept) = (self.earlier.targets(), self.earlier.kept());
+        let (mut targets, mut kept) = (self.earlier.targets(), self.earlier.set_aside_paths());
         targets.extend(self.exchanges.iter().map(|exchange| exchange.target.clone()));
-        kept.extend(self.exchanges.iter().filter_map(Exchange::kept));
-        let (targets, is_empty, kept) = (listed(&targets), kept.is_empty(), listed(&kept));
+        kept.extend(self.exchanges.iter().filter_map(FileExchange::set_aside_path));
+        let (targets, is_empty, kept) = (format_paths(&targets), kept.is_empty(), format_paths(&kept));
         let said = format!(
             "a restore to {targets} was interrupted. It was not taken back, because the files may have been used since"
         );
-        match self.earlier.is_complete() && self.exchanges.iter().all(Exchange::is_complete) {
+        match self.earlier.is_complete() && self.exchanges.iter().all(FileExchange::is_complete) {
             _ if is_empty => Ok(Some(format!("{said}. Check that they are complete"))),
             true => Ok(Some(format!(
                 "{said}. All restored files are in their place. The previous files are in {kept}"
@@ -126,11 +126,11 @@ impl Swap {
 }
 
 /// A free name for the present content, which tells what has taken its place. A mount point keeps it inside.
-pub(super) fn kept_name(target: &Path, is_mount: bool, time: SystemTime) -> PathBuf {
-    free_name(target, is_mount, BEFORE, time)
+pub(super) fn set_aside_name(target: &Path, is_mount: bool, time: SystemTime) -> PathBuf {
+    unused_name(target, is_mount, BEFORE, time)
 }
 
-fn free_name(target: &Path, is_mount: bool, words: &str, time: SystemTime) -> PathBuf {
+fn unused_name(target: &Path, is_mount: bool, words: &str, time: SystemTime) -> PathBuf {
     let time = time::format_utc(time);
     let (folder, name) = if is_mount {
         (target, String::new())
@@ -147,14 +147,14 @@ fn free_name(target: &Path, is_mount: bool, words: &str, time: SystemTime) -> Pa
 }
 
 /// Whether an entry of a mount point is not a part of the data: the file system keeps it there, or a restore has made it.
-pub(super) fn is_left_alone(name: &OsStr) -> bool {
+pub(super) fn is_reserved_entry(name: &OsStr) -> bool {
     let is_set_aside = |words: &&str| {
         let time = name.to_str().and_then(|name| name.split_once(words)?.1.split_inclusive('Z').next());
         time.and_then(time::parse).is_some()
     };
     name == "lost+found"
-        || name.as_bytes().starts_with(STAGE.as_bytes())
-        || [BEFORE, FAILED].iter().any(is_set_aside)
+        || name.as_bytes().starts_with(STAGE_PREFIX.as_bytes())
+        || [BEFORE, FAILED_RESTORE_PREFIX].iter().any(is_set_aside)
 }
 
 /// FNV-1a. Its results are stored, so they must be the same in every release.

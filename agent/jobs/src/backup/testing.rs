@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use palisade_core::config::Cluster;
 
-use super::{BackupHere, Owner, Snapshot};
+use super::{BackupSnapshot, LocalBackup, SnapshotOwner};
 
 /// A cluster of the host a, with further tables.
 pub(crate) fn cluster(tables: &str) -> Cluster {
@@ -16,21 +16,21 @@ pub(crate) fn cluster(tables: &str) -> Cluster {
 }
 
 /// A backup of /srv/shop with the repositories /first and /second, and further settings.
-pub(crate) fn backup(settings: &str) -> BackupHere {
+pub(crate) fn backup(settings: &str) -> LocalBackup {
     let text = format!(
         "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\nsystemd = \"shop.service\"\n\
          [[backup]]\nname = \"shop\"\nworkload = \"shop\"\nsecond = {{ repository = \"/second\" }}\n{settings}\n\
          restic = {{ repository = \"/first\", paths = [\"/srv/shop\"], password = {{ file = \"/p\" }} }}\n"
     );
     let cluster = cluster(&text);
-    BackupHere::new(&cluster, &cluster.backups[0], "a")
+    LocalBackup::new(&cluster, &cluster.backups[0], "a")
 }
 
 /// A good backup of that cluster in /first.
-pub(super) fn snapshot(id: &str, time: SystemTime) -> Snapshot {
-    thread_local!(static BACKUP: BackupHere = backup(""));
-    let new = |backup: &BackupHere| {
-        Snapshot::new(id.to_owned(), time, backup.paths.clone(), &backup.settings.repositories[0])
+pub(super) fn snapshot(id: &str, time: SystemTime) -> BackupSnapshot {
+    thread_local!(static BACKUP: LocalBackup = backup(""));
+    let new = |backup: &LocalBackup| {
+        BackupSnapshot::new(id.to_owned(), time, backup.paths.clone(), &backup.settings.repositories[0])
     };
-    Snapshot { owner: Owner::Own, ..BACKUP.with(new) }
+    BackupSnapshot { owner: SnapshotOwner::Own, ..BACKUP.with(new) }
 }

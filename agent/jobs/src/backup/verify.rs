@@ -3,49 +3,57 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::ledger::{Ledger, Verdict};
-use super::tool::PARTS;
-use super::{BackupHere, repository};
-use crate::job::{Stopped, Succeeded};
-use crate::run::Run;
+use super::ledger::{BackupLedger, RepositoryVerdict};
+use super::tool::VERIFY_PARTS;
+use super::{LocalBackup, repository};
+use crate::job::{JobError, JobOutput};
+use crate::run::JobRun;
 use crate::time;
 
-pub(super) const EVERY: Duration = Duration::from_secs(24 * 3600);
+pub(super) const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-pub(super) fn run(backup: &BackupHere, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-    let today = time::unix_seconds(SystemTime::now()) / EVERY.as_secs();
-    let parts = if run.is_asked { vec![None] } else { parts(run.memory.borrow().verified_day, today) };
-    let ledger = Ledger::read(backup);
-    let verified = backup.with_each(|tool| {
+pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
+    let today = time::unix_seconds(SystemTime::now()) / INTERVAL.as_secs();
+    let parts = if run.is_requested_by_operator {
+        vec![None]
+    } else {
+        parts(run.history.borrow().verified_day, today)
+    };
+    let ledger = BackupLedger::read(backup);
+    let verified = backup.for_each_repository(|tool| {
         let lock = tool.lock_for_reading();
-        repository::read(backup, tool, lock.as_ref(), || repository::open(backup, tool, &ledger, run))?;
+        repository::read_recording_damage(backup, tool, lock.as_ref(), || {
+            repository::check_known(backup, tool, &ledger, run)
+        })?;
         let mut read = Vec::new();
         for part in &parts {
-            let words = part.map_or_else(|| "all data".to_owned(), |part| format!("part {part} of {PARTS}"));
-            run.step(&format!("reading {words}"));
+            let words =
+                part.map_or_else(|| "all data".to_owned(), |part| format!("part {part} of {VERIFY_PARTS}"));
+            run.report_step(&format!("reading {words}"));
             read.extend(
-                repository::read(backup, tool, lock.as_ref(), || tool.verify(*part, run))?.then_some(words),
+                repository::read_recording_damage(backup, tool, lock.as_ref(), || tool.verify(*part, run))?
+                    .then_some(words),
             );
         }
         if parts == [None] && ledger.damage(backup, tool).is_some() {
-            Ledger::note_verdict(backup, tool, Verdict::Sound)?;
+            BackupLedger::record_verdict(backup, tool, RepositoryVerdict::Sound)?;
         }
         Ok(match read.is_empty() {
             true => "nothing is to be read today".to_owned().into(),
             false => format!("read {} without an error", read.join(", ")).into(),
         })
     })?;
-    run.memory.borrow_mut().verified_day = Some(today);
+    run.history.borrow_mut().verified_day = Some(today);
     Ok(verified)
 }
 
 /// Today's part, and those of the days that were missed, or on which it failed. `None`: all data.
 fn parts(last: Option<u64>, today: u64) -> Vec<Option<u64>> {
     let first = last.map_or(today, |last| today.min(last + 1));
-    if today - first + 1 >= PARTS {
+    if today - first + 1 >= VERIFY_PARTS {
         return vec![None];
     }
-    (first..=today).map(|day| Some(day % PARTS + 1)).collect()
+    (first..=today).map(|day| Some(day % VERIFY_PARTS + 1)).collect()
 }
 
 #[cfg(test)]

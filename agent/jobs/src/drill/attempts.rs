@@ -5,18 +5,18 @@ pub(super) const STEADY_MS: u64 = 2000;
 
 /// The attempts of one client.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Attempts {
+pub(super) struct ClientAttempts {
     /// Those that have ended: when each began, and when it got its answer. In ms since the clients began.
-    pub(super) ended: Vec<(u64, Option<u64>)>,
+    pub(super) start_and_answer_ms: Vec<(u64, Option<u64>)>,
     /// The interface by which the last answered attempt has entered this host. `None`: it has not taken that way.
-    pub(super) entered_by: Option<String>,
+    pub(super) entry_interface: Option<String>,
 }
 
-impl Attempts {
+impl ClientAttempts {
     /// Whether the service has answered every attempt of the last two seconds.
     pub(super) fn is_steady(&self) -> bool {
         let last = |answered: bool| {
-            self.ended
+            self.start_and_answer_ms
                 .iter()
                 .filter(|(_, answer)| answer.is_some() == answered)
                 .map(|(began, _)| *began)
@@ -27,7 +27,7 @@ impl Attempts {
 
     /// For how long there was no answer: from each failed attempt that follows an answer, until the next answer.
     pub(super) fn outage_ms(&self) -> u64 {
-        let mut attempts = self.ended.clone();
+        let mut attempts = self.start_and_answer_ms.clone();
         attempts.sort_unstable();
         let (mut sum, mut since) = (0, None);
         for (began, answer) in &attempts {
@@ -54,7 +54,7 @@ mod tests {
             (&[(10, None), (20, Some(25)), (100, None), (110, None), (120, Some(121))], 36, false),
             (&[(0, Some(1)), (10, None), (5000, None)], 4990, false),
         ] {
-            let attempts = Attempts { ended: ended.to_vec(), entered_by: None };
+            let attempts = ClientAttempts { start_and_answer_ms: ended.to_vec(), entry_interface: None };
             assert_eq!((attempts.outage_ms(), attempts.is_steady()), (outage_ms, is_steady), "{attempts:?}");
         }
     }

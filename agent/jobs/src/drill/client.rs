@@ -11,87 +11,94 @@ use palisade_os::sync::lock;
 use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
-use super::attempts::Attempts;
-use super::entrance::Entrance;
+use super::attempts::ClientAttempts;
+use super::client_check::ClientCheck;
+use super::ingress::ClientIngress;
 use super::network;
-use super::question::Question;
-use super::remote::Remote;
+use super::remote::RemoteClients;
 use crate::agent;
 
 /// An attempt without an answer by then has failed. After a second, the kernel would repeat its first packet, and hide the outage.
-pub(super) const PATIENCE: Duration = Duration::from_millis(900);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
 /// The rest between two runs of a program, and between two questions to an agent.
 const REST: Duration = Duration::from_millis(50);
 /// A program that has failed late hides the moment at which the service has returned.
 const PROGRAM: TimeLimit = TimeLimit::After(Duration::from_secs(5));
 
 /// The attempts of all clients, in the order of their questions.
-pub(super) type Shared = Mutex<Vec<Attempts>>;
+pub(super) type SharedAttempts = Mutex<Vec<ClientAttempts>>;
 
 /// An attempt that has just ended.
-pub(super) struct Ended {
+pub(super) struct FinishedAttempt {
     /// The place of its client.
-    pub(super) of: usize,
-    pub(super) began: Instant,
+    pub(super) client_index: usize,
+    pub(super) started_at: Instant,
     pub(super) is_answered: bool,
-    pub(super) entered_by: Option<String>,
+    pub(super) entry_interface: Option<String>,
 }
 
 /// The clients end when this is dropped.
-pub(super) struct Clients {
-    all: Arc<Shared>,
-    remote: Option<Remote>,
+pub(super) struct DrillClients {
+    all: Arc<SharedAttempts>,
+    remote: Option<RemoteClients>,
     /// Why a client that asks an address of this host does not enter by its interface.
-    pub(super) no_entrance: Option<String>,
+    pub(super) no_ingress_reason: Option<String>,
 }
 
-impl Clients {
+impl DrillClients {
     /// `machine` is that of `clients_on`.
-    pub(super) fn start(questions: &[Question], machine: Option<&str>) -> Self {
-        let all = Arc::new(Mutex::new(vec![Attempts::default(); questions.len()]));
-        let (far, near): (BTreeMap<_, _>, _) = (0..)
-            .zip(questions.iter().cloned())
-            .partition(|(_, question)| machine.is_some() && !matches!(question, Question::Check(_)));
-        let remote = machine.map(|machine| Remote::start(machine, &far, Arc::downgrade(&all)));
+    pub(super) fn start(questions: &[ClientCheck], machine: Option<&str>) -> Self {
+        let all = Arc::new(Mutex::new(vec![ClientAttempts::default(); questions.len()]));
+        let (far, near): (BTreeMap<_, _>, _) =
+            (0..).zip(questions.iter().cloned()).partition(|(_, question)| {
+                machine.is_some() && !matches!(question, ClientCheck::WorkloadChecks(_))
+            });
+        let remote = machine.map(|machine| RemoteClients::start(machine, &far, Arc::downgrade(&all)));
         let (entrance, no_entrance) =
-            match Entrance::open(near.values().flat_map(Question::addresses).collect()) {
+            match ClientIngress::open(near.values().flat_map(ClientCheck::addresses).collect()) {
                 Ok(entrance) => (entrance, None),
                 Err(why) => (None, Some(why)),
             };
-        begin(near, entrance, &all);
-        Self { all, remote, no_entrance }
+        spawn_clients(near, entrance, &all);
+        Self { all, remote, no_ingress_reason: no_entrance }
     }
 
     /// Looks at the attempts of each client, in their order.
-    pub(super) fn each<T>(&self, look: impl Fn(&Attempts) -> T) -> Vec<T> {
+    pub(super) fn map_attempts<T>(&self, look: impl Fn(&ClientAttempts) -> T) -> Vec<T> {
         lock(&self.all).iter().map(look).collect()
     }
 
     /// Forgets the attempts so far.
-    pub(super) fn begin_anew(&self) {
-        lock(&self.all).fill(Attempts::default());
+    pub(super) fn reset_attempts(&self) {
+        lock(&self.all).fill(ClientAttempts::default());
     }
 
     /// Why the attempts of the other machine are missing or late.
-    pub(super) fn trouble(&self) -> Option<String> {
-        self.remote.as_ref()?.trouble()
+    pub(super) fn remote_problem(&self) -> Option<String> {
+        self.remote.as_ref()?.problem()
     }
 }
 
 /// Starts the threads that ask these questions. They end with `all`.
-pub(super) fn begin(questions: BTreeMap<usize, Question>, entrance: Option<Entrance>, all: &Arc<Shared>) {
+pub(super) fn spawn_clients(
+    questions: BTreeMap<usize, ClientCheck>,
+    entrance: Option<ClientIngress>,
+    all: &Arc<SharedAttempts>,
+) {
     let (notes, mut services) = (Notes { all: Arc::downgrade(all), begin: Instant::now() }, BTreeMap::new());
     for (of, question) in questions {
         match question {
-            Question::Network(service) => drop(services.insert(of, service)),
-            Question::Program(words) => notes.repeat(of, move || {
+            ClientCheck::Network(service) => drop(services.insert(of, service)),
+            ClientCheck::Program(words) => notes.repeat(of, move || {
                 output(command_from_argv(&words).stdin(Stdio::null()), PROGRAM)
                     .is_ok_and(|ended| ended.status.success())
             }),
-            Question::Check(name) => notes.repeat(of, move || passes_check(&name).unwrap_or(false)),
+            ClientCheck::WorkloadChecks(name) => {
+                notes.repeat(of, move || passes_check(&name).unwrap_or(false))
+            }
         }
     }
-    std::thread::spawn(move || network::ask(&services, entrance.as_ref(), |ended| notes.add(ended)));
+    std::thread::spawn(move || network::run_clients(&services, entrance.as_ref(), |ended| notes.add(ended)));
 }
 
 fn passes_check(name: &str) -> Option<bool> {
@@ -102,28 +109,36 @@ fn passes_check(name: &str) -> Option<bool> {
 /// Where the threads leave their attempts.
 #[derive(Clone)]
 struct Notes {
-    all: Weak<Shared>,
+    all: Weak<SharedAttempts>,
     begin: Instant,
 }
 
 impl Notes {
     /// False: the clients have ended.
-    fn add(&self, ended: Vec<Ended>) -> bool {
+    fn add(&self, ended: Vec<FinishedAttempt>) -> bool {
         let (Some(all), now_ms) = (self.all.upgrade(), duration_ms(self.begin.elapsed())) else {
             return false;
         };
         let mut all = lock(&all);
-        for Ended { of, began, is_answered, entered_by } in ended {
+        for FinishedAttempt {
+            client_index: of,
+            started_at: began,
+            is_answered,
+            entry_interface: entered_by,
+        } in ended
+        {
             let Some(attempts) = all.get_mut(of) else { continue };
-            attempts.ended.push((duration_ms(began - self.begin), is_answered.then_some(now_ms)));
+            attempts
+                .start_and_answer_ms
+                .push((duration_ms(began - self.begin), is_answered.then_some(now_ms)));
             if is_answered {
-                attempts.entered_by = entered_by;
+                attempts.entry_interface = entered_by;
             }
         }
         true
     }
 
-    /// One attempt after the other. One that waits for longer than twice the usual time, and than [`PATIENCE`], has had an outage.
+    /// One attempt after the other. One that waits for longer than twice the usual time, and than [`ATTEMPT_TIMEOUT`], has had an outage.
     fn repeat(&self, of: usize, answers: impl Fn() -> bool + Send + 'static) {
         let notes = self.clone();
         std::thread::spawn(move || {
@@ -131,8 +146,13 @@ impl Notes {
             loop {
                 let (began, is_answered) = (Instant::now(), answers());
                 let usual = *usual.get_or_insert(began.elapsed());
-                let has_waited = is_answered && began.elapsed() > PATIENCE.max(usual * 2);
-                let ended = |began, is_answered| Ended { of, began, is_answered, entered_by: None };
+                let has_waited = is_answered && began.elapsed() > ATTEMPT_TIMEOUT.max(usual * 2);
+                let ended = |began, is_answered| FinishedAttempt {
+                    client_index: of,
+                    started_at: began,
+                    is_answered,
+                    entry_interface: None,
+                };
                 let late = has_waited.then(|| ended(Instant::now(), true));
                 if !notes.add([ended(began, is_answered && !has_waited)].into_iter().chain(late).collect()) {
                     return;

@@ -14,10 +14,10 @@ use palisade_os::file;
 use palisade_os::program::{TimeLimit, output};
 use palisade_os::wait;
 
-use super::{abort, add_event, change, event, outlook, read};
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
+use super::{abort, add_event, new_event, preflight, read, update};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::leftovers::Leftover;
-use crate::run::Run;
+use crate::run::JobRun;
 use crate::{agent, program};
 
 const TABLE: &str = "palisade_drill";
@@ -32,13 +32,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ALL_KNOW: Duration = Duration::from_secs(2);
 const NFT_LIMIT: Duration = Duration::from_secs(10);
 
-pub(super) struct Fault {
+pub(super) struct DrillFaultJob {
     pub(super) cluster: Cluster,
-    pub(super) number: u32,
+    pub(super) drill_number: u32,
 }
 
 /// For so long, a site is cut off. It has left well before that.
-pub(super) fn cut_length(cluster: &Cluster) -> Duration {
+pub(super) fn site_isolation_duration(cluster: &Cluster) -> Duration {
     Duration::from_millis(cluster.losing_site_grace().0 + cluster.timing.lease.0) + Duration::from_secs(15)
 }
 
@@ -48,12 +48,12 @@ pub(super) fn fence_delay(cluster: &Cluster) -> Duration {
 }
 
 /// A host is silent for at most so long.
-pub(super) fn silence_length(cluster: &Cluster) -> Duration {
+pub(super) fn max_silence_duration(cluster: &Cluster) -> Duration {
     fence_delay(cluster) + SILENCE
 }
 
 /// What this host lacks for a fault.
-pub(crate) fn lacks() -> Vec<String> {
+pub(crate) fn missing_requirements() -> Vec<String> {
     let missing = program::find("nft").is_none();
     missing.then(|| "`nft` is missing. Install the package nftables".to_owned()).into_iter().collect()
 }
@@ -71,31 +71,34 @@ pub(crate) fn remove_rules() -> Result<(), String> {
     Ok(())
 }
 
-impl Job for Fault {
+impl Job for DrillFaultJob {
     fn name(&self) -> &str {
         "drill-fault"
     }
 
-    fn every(&self) -> Duration {
-        ON_DEMAND
+    fn interval(&self) -> Duration {
+        ON_DEMAND_INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
-        Duration::from_secs(600) + silence_length(&self.cluster).max(cut_length(&self.cluster))
+        Duration::from_secs(600)
+            + max_silence_duration(&self.cluster).max(site_isolation_duration(&self.cluster))
     }
 
     /// SAFE-8: only the life whose fence the members do not count, and only for that time. A site that is cut off leaves without a fence.
-    fn runs_here(&self, status: &Status) -> RunsHere {
+    fn assignment(&self, status: &Status) -> JobAssignment {
         match &status.budget_exemption {
-            _ if read(self.number).is_ok_and(|drill| drill.site_incarnations.contains_key(&status.host)) => {
-                RunsHere::Yes
+            _ if read(self.drill_number)
+                .is_ok_and(|drill| drill.site_incarnations.contains_key(&status.host)) =>
+            {
+                JobAssignment::Assigned
             }
-            Some(exempt) if exempt.incarnation == status.incarnation => RunsHere::Yes,
-            Some(_) | None => RunsHere::No("the drill has no fault on this host".to_owned()),
+            Some(exempt) if exempt.incarnation == status.incarnation => JobAssignment::Assigned,
+            Some(_) | None => JobAssignment::NotAssigned("the drill has no fault on this host".to_owned()),
         }
     }
 
-    fn begins(&self, _: bool) -> bool {
+    fn should_start(&self, _: bool) -> bool {
         let is_over_here = |drill: &Drill| {
             let is_meant = |status: Status| {
                 drill.site_incarnations.get(&status.host) == Some(&status.incarnation)
@@ -103,21 +106,21 @@ impl Job for Fault {
             };
             drill.fault.kind == DrillKind::SiteCut && !agent::status().is_ok_and(is_meant)
         };
-        read(self.number).is_ok_and(|drill| {
+        read(self.drill_number).is_ok_and(|drill| {
             drill.stage == DrillStage::InjectingFault && !drill.has_fault_ended && !is_over_here(&drill)
         })
     }
 
-    fn pause(&self) -> Duration {
+    fn retry_delay(&self) -> Duration {
         Duration::from_secs(2)
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        if read(self.number)?.fault.kind == DrillKind::SiteCut {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
+        if read(self.drill_number)?.fault.kind == DrillKind::SiteCut {
             return self.cut_site(run);
         }
         let mut members = Vec::new();
-        let drill = change(self.number, |drill, status| {
+        let drill = update(self.drill_number, |drill, status| {
             members.clone_from(&status.view);
             match self.objection(drill, status) {
                 Some(why) => {
@@ -131,7 +134,7 @@ impl Job for Fault {
                     } else {
                         "cuts each of its links in turn"
                     };
-                    add_event(drill, event(&format!("{} {fault}", status.host)));
+                    add_event(drill, new_event(&format!("{} {fault}", status.host)));
                 }
             }
             Ok(())
@@ -139,26 +142,26 @@ impl Job for Fault {
         if drill.has_fault_ended {
             return Ok("no fault was caused".to_owned().into());
         }
-        run.will_remove(Leftover::DrillRules)?;
+        run.register_leftover(Leftover::DrillRules)?;
         let ended = match drill.fault.kind == DrillKind::Host {
             true => self.silence(run),
             false => self.cut_links(&drill.fault.target, &members, run),
         };
         remove_rules()?;
-        change(self.number, |drill, status| {
+        update(self.drill_number, |drill, status| {
             drill.has_fault_ended = true;
             match &ended {
                 Ok(failure) => drill.failure = drill.failure.take().or_else(|| failure.clone()),
                 Err(why) => abort(drill, &format!("the fault on {} has failed: {why}", status.host)),
             }
-            add_event(drill, event(&format!("{} has ended the fault", status.host)));
+            add_event(drill, new_event(&format!("{} has ended the fault", status.host)));
             Ok(())
         })?;
         Ok("the fault has ended".to_owned().into())
     }
 }
 
-impl Fault {
+impl DrillFaultJob {
     /// The last look before the fault.
     fn objection(&self, drill: &Drill, status: &Status) -> Option<String> {
         let host = &status.host;
@@ -179,7 +182,7 @@ impl Fault {
             () if !status.quorate || status.view != status.electorate => {
                 Some(format!("{host} does not reach every member"))
             }
-            () if !outlook::is_within_hours(&self.cluster) => {
+            () if !preflight::is_within_hours(&self.cluster) => {
                 Some("the hours of [drills] are over".to_owned())
             }
             () => None,
@@ -187,11 +190,11 @@ impl Fault {
     }
 
     /// This host is powered off long before this returns. Returns why the drill has failed.
-    fn silence(&self, run: &Run<'_>) -> Result<Option<String>, Stopped> {
+    fn silence(&self, run: &JobRun<'_>) -> Result<Option<String>, JobError> {
         // Virtual machines on a bridge must fall silent with their host.
         let interfaces = file::list("/sys/class/net".as_ref())?;
         let has_bridge = interfaces.into_iter().any(|interface| interface.join("bridge").exists());
-        let length = silence_length(&self.cluster);
+        let length = max_silence_duration(&self.cluster);
         nft(&silence_rules(has_bridge, length), run)?;
         let begun = Instant::now();
         while begun.elapsed() < length {
@@ -203,7 +206,12 @@ impl Fault {
         Ok(Some(format!("the silent host was not powered off within {} s", length.as_secs())))
     }
 
-    fn cut_links(&self, host: &str, members: &[String], run: &Run<'_>) -> Result<Option<String>, Stopped> {
+    fn cut_links(
+        &self,
+        host: &str,
+        members: &[String],
+        run: &JobRun<'_>,
+    ) -> Result<Option<String>, JobError> {
         let suspect = Duration::from_millis(self.cluster.timing.suspect_after.0);
         let links = self.cluster.host_named(host).map_or(&[][..], |host| &host.link_addresses);
         for link in links {
@@ -233,9 +241,9 @@ impl Fault {
     }
 
     /// All hosts of the site begin at once. A single one would be fenced. No note reaches them afterwards, so the cut lasts for its whole time.
-    fn cut_site(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn cut_site(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let me = agent::status()?.host;
-        let mut drill = change(self.number, |drill, status| {
+        let mut drill = update(self.drill_number, |drill, status| {
             if !status.quorate || status.view != status.electorate {
                 abort(drill, &format!("{me} does not reach every member"));
             } else if drill.stage == DrillStage::InjectingFault
@@ -243,7 +251,7 @@ impl Fault {
                 && drill.hosts_ready_for_cut.len() == drill.site_incarnations.len()
             {
                 drill.has_fault_begun = true;
-                add_event(drill, event(&format!("site {} is cut off", drill.fault.target)));
+                add_event(drill, new_event(&format!("site {} is cut off", drill.fault.target)));
             }
             Ok(())
         })?;
@@ -252,12 +260,12 @@ impl Fault {
                 return Ok("no fault was caused".to_owned().into());
             }
             run.pause(POLL_INTERVAL)?;
-            drill = read(self.number)?;
+            drill = read(self.drill_number)?;
         }
-        run.will_remove(Leftover::DrillRules)?;
+        run.register_leftover(Leftover::DrillRules)?;
         run.pause(ALL_KNOW)?;
         let far = self.cluster.hosts.iter().filter(|host| host.site.as_ref() != Some(&drill.fault.target));
-        let (begun, length) = (Instant::now(), cut_length(&self.cluster));
+        let (begun, length) = (Instant::now(), site_isolation_duration(&self.cluster));
         nft(
             &site_rules(
                 &far.flat_map(|host| &host.link_addresses).map(SocketAddr::ip).collect::<Vec<_>>(),
@@ -270,14 +278,14 @@ impl Fault {
     }
 
     fn is_ending(&self) -> bool {
-        read(self.number).is_ok_and(|drill| drill.stage != DrillStage::InjectingFault)
+        read(self.drill_number).is_ok_and(|drill| drill.stage != DrillStage::InjectingFault)
     }
 }
 
-fn nft(rules: &str, run: &Run<'_>) -> Result<(), Stopped> {
+fn nft(rules: &str, run: &JobRun<'_>) -> Result<(), JobError> {
     remove_rules()?;
-    let (ended, _) = run.within(NFT_LIMIT, Command::new("nft").args(["-f", "-"]), rules.as_bytes())?;
-    Ok(ended.succeeded()?)
+    let (ended, _) = run.run_within(NFT_LIMIT, Command::new("nft").args(["-f", "-"]), rules.as_bytes())?;
+    Ok(ended.check_success()?)
 }
 
 /// A table whose set `cut` has these values for so long. Each chain comes before connection tracking and all other firewalls.

@@ -13,10 +13,10 @@ use palisade_client::{OrderBody, Status};
 use palisade_core::config::{Cluster, OrderKind};
 use palisade_os::time::duration_ms;
 
-use super::round::{LATE, MOVES, POLL_INTERVAL, Round};
-use super::{abort, add_event, change, event, fault, note, order, outlook, read};
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
-use crate::run::Run;
+use super::round::{DrillRound, MAX_ORDER_AGE, MOVE_TIMEOUT, POLL_INTERVAL};
+use super::{abort, add_event, fault, new_event, note_name, order, preflight, read, update};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
+use crate::run::JobRun;
 use crate::time::now_ms;
 use crate::{agent, notes, notify};
 
@@ -31,45 +31,45 @@ const STILL_OFF: Duration = Duration::from_secs(20);
 /// A backup may have begun just before the drill. No other one begins meanwhile, so the drill does not wait for longer.
 const BACKUP: Duration = Duration::from_secs(900);
 
-pub(super) struct Lead {
+pub(super) struct DrillLeadJob {
     pub(super) cluster: Cluster,
-    pub(super) number: u32,
+    pub(super) drill_number: u32,
 }
 
-impl Job for Lead {
+impl Job for DrillLeadJob {
     fn name(&self) -> &str {
         "drill-lead"
     }
 
-    fn every(&self) -> Duration {
-        ON_DEMAND
+    fn interval(&self) -> Duration {
+        ON_DEMAND_INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
         Duration::from_secs(25 * 3600)
     }
 
-    fn runs_here(&self, status: &Status) -> RunsHere {
-        notes::where_it_runs(
-            status.newest_drill().filter(|head| head.drill_number() == Some(self.number)),
+    fn assignment(&self, status: &Status) -> JobAssignment {
+        notes::assign_to_note_host(
+            status.newest_drill().filter(|head| head.drill_number() == Some(self.drill_number)),
             status,
         )
     }
 
-    fn begins(&self, _: bool) -> bool {
+    fn should_start(&self, _: bool) -> bool {
         true
     }
 
-    fn pause(&self) -> Duration {
+    fn retry_delay(&self) -> Duration {
         Duration::from_secs(2)
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        let drill = change(self.number, |drill, status| {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
+        let drill = update(self.drill_number, |drill, status| {
             let leader = std::mem::replace(&mut drill.led_by, status.host.clone());
-            let is_late = now_ms().saturating_sub(drill.began_ms) > duration_ms(LATE);
+            let is_late = now_ms().saturating_sub(drill.began_ms) > duration_ms(MAX_ORDER_AGE);
             match drill.stage {
-                _ if leader != status.host && !notes::is_gone(&leader, status) => {
+                _ if leader != status.host && !notes::is_host_dead_or_departed(&leader, status) => {
                     return Err(format!("host {leader} leads the drill"));
                 }
                 _ if leader != status.host => {
@@ -88,8 +88,8 @@ impl Job for Lead {
         })?;
         if drill.stage == DrillStage::Preparing {
             match self.measure(&drill, run) {
-                Err(Stopped::Failed(why)) => drop(change(self.number, |drill, _| {
-                    abort(drill, &why.text);
+                Err(JobError::Failed(why)) => drop(update(self.drill_number, |drill, _| {
+                    abort(drill, &why.message);
                     Ok(())
                 })?),
                 ended => ended?,
@@ -99,11 +99,11 @@ impl Job for Lead {
     }
 }
 
-impl Lead {
+impl DrillLeadJob {
     /// From the first client to the last answer. A failure aborts the drill.
-    fn measure(&self, drill: &Drill, run: &Run<'_>) -> Result<(), Stopped> {
+    fn measure(&self, drill: &Drill, run: &JobRun<'_>) -> Result<(), JobError> {
         self.wait_for_backups(drill, run)?;
-        let round = |is_return| Round { cluster: &self.cluster, drill, run, is_return };
+        let round = |is_return| DrillRound { cluster: &self.cluster, drill, run, is_failback: is_return };
         round(false).measure(|| Ok(self.cause_fault(drill).map(|()| None)?))?;
         if let Some(site) = drill.fault.site() {
             for host in drill.site_incarnations.keys() {
@@ -111,20 +111,20 @@ impl Lead {
             }
             round(true).measure(|| self.bring_home(site, run))?;
         }
-        change(self.number, |drill, _| {
+        update(self.drill_number, |drill, _| {
             drill.stage = DrillStage::Recovering;
             Ok(())
         })?;
         Ok(())
     }
 
-    fn wait_for_backups(&self, drill: &Drill, run: &Run<'_>) -> Result<(), Stopped> {
+    fn wait_for_backups(&self, drill: &Drill, run: &JobRun<'_>) -> Result<(), JobError> {
         let (begun, mut told) = (Instant::now(), Vec::new());
         loop {
-            let backups = outlook::backups(&drill.fault, &agent::status()?);
+            let backups = preflight::running_backups(&drill.fault, &agent::status()?);
             if backups.is_empty()
                 || begun.elapsed() > BACKUP
-                || read(self.number)?.stage != DrillStage::Preparing
+                || read(self.drill_number)?.stage != DrillStage::Preparing
             {
                 return Ok(());
             }
@@ -137,8 +137,8 @@ impl Lead {
     }
 
     fn tell(&self, text: &str) -> Result<(), String> {
-        change(self.number, |drill, _| {
-            add_event(drill, event(text));
+        update(self.drill_number, |drill, _| {
+            add_event(drill, new_event(text));
             Ok(())
         })
         .map(drop)
@@ -146,9 +146,9 @@ impl Lead {
 
     /// Notes what has become of a host of the fault.
     fn note_host(&self, result: &Result<String, String>) -> Result<(), String> {
-        change(self.number, |drill, _| {
+        update(self.drill_number, |drill, _| {
             let (Ok(text) | Err(text)) = result;
-            add_event(drill, event(text));
+            add_event(drill, new_event(text));
             drill.failure = result.clone().err().or(drill.failure.take());
             drill.has_fault_ended = true;
             Ok(())
@@ -158,15 +158,15 @@ impl Lead {
 
     fn cause_fault(&self, drill: &Drill) -> Result<(), String> {
         let status = agent::status()?;
-        let objections = outlook::without_the_newest(&self.cluster, &drill.fault, &status)?.refusals();
+        let objections = preflight::evaluate_running(&self.cluster, &drill.fault, &status)?.refusal_reasons();
         if !objections.is_empty() {
-            return Err(order::in_words(&objections));
+            return Err(order::describe_objections(&objections));
         }
-        let body = OrderBody::new(&drill.fault.target, &format!("drill {}", self.number));
+        let body = OrderBody::new(&drill.fault.target, &format!("drill {}", self.drill_number));
         let length_ms = duration_ms(EXEMPT_MAX.min(EXEMPT + fault::fence_delay(&self.cluster)));
         for host in status.view.iter().filter(|_| drill.fault.host().is_some()) {
             let body = OrderBody { duration_ms: length_ms, ..OrderBody::new(&body.subject, &body.reason) };
-            agent::order(OrderKind::Exempt, &body, Some(host))
+            agent::send_order(OrderKind::Exempt, &body, Some(host))
                 .map_err(|why| format!("{host} cannot be told of the drill: {why}"))?;
         }
         let order = match drill.fault.kind {
@@ -177,34 +177,37 @@ impl Lead {
             // The job `drill-fault` causes these.
             DrillKind::Host | DrillKind::Link | DrillKind::SiteCut => None,
         };
-        change(self.number, |drill, _| {
+        update(self.drill_number, |drill, _| {
             if drill.stage != DrillStage::Preparing {
                 return Err("it was ended before its fault".to_owned());
             }
             drill.stage = DrillStage::InjectingFault;
             if let Some((_, text)) = &order {
                 (drill.has_fault_begun, drill.has_fault_ended) = (true, true);
-                add_event(drill, event(text));
+                add_event(drill, new_event(text));
             }
             Ok(())
         })?;
-        order.map_or(Ok(()), |(verb, _)| agent::order(verb, &body, None).map(drop))
+        order.map_or(Ok(()), |(verb, _)| agent::send_order(verb, &body, None).map(drop))
     }
 
     /// By the command of an operator, which waits for copies and backups. Returns why it has failed.
-    fn bring_home(&self, site: &str, run: &Run<'_>) -> Result<Option<String>, Stopped> {
-        read(self.number)?.abort_reason.map_or(Ok(()), Err)?;
+    fn bring_home(&self, site: &str, run: &JobRun<'_>) -> Result<Option<String>, JobError> {
+        read(self.drill_number)?.abort_reason.map_or(Ok(()), Err)?;
         self.tell(&format!("the workloads of site {site} fail back"))?;
         let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
-        let reason = format!("drill {}", self.number);
-        let (ended, _) =
-            run.within(MOVES, Command::new(own).args(["site", "back", site, "--reason", &reason]), b"")?;
-        Ok(ended.succeeded().err())
+        let reason = format!("drill {}", self.drill_number);
+        let (ended, _) = run.run_within(
+            MOVE_TIMEOUT,
+            Command::new(own).args(["site", "back", site, "--reason", &reason]),
+            b"",
+        )?;
+        Ok(ended.check_success().err())
     }
 
     /// Waits for the fault's host, ends its exemption, and writes the report.
-    fn end(&self, run: &Run<'_>) -> Result<Drill, Stopped> {
-        let drill = read(self.number)?;
+    fn end(&self, run: &JobRun<'_>) -> Result<Drill, JobError> {
+        let drill = read(self.drill_number)?;
         if let Some(host) = drill.fault.host().filter(|_| drill.has_fault_begun) {
             self.note_host(&self.wait_for(host, &drill, run)?)?;
         }
@@ -212,9 +215,9 @@ impl Lead {
         if let Some(host) = drill.fault.host() {
             for member in &status.view {
                 // It also ends by itself.
-                drop(agent::order(
+                drop(agent::send_order(
                     OrderKind::EndExempt,
-                    &OrderBody::new(host, &format!("drill {} is over", self.number)),
+                    &OrderBody::new(host, &format!("drill {} is over", self.drill_number)),
                     Some(member),
                 ));
             }
@@ -222,18 +225,18 @@ impl Lead {
         let is_away =
             |site: &&str| status.sites.iter().any(|one| one.name == *site && one.state == SiteState::Drained);
         if let Some(site) = drill.fault.site().filter(|site| drill.has_fault_begun && is_away(site)) {
-            agent::order(
+            agent::send_order(
                 OrderKind::SiteBack,
-                &OrderBody::new(site, &format!("drill {} is over", self.number)),
+                &OrderBody::new(site, &format!("drill {} is over", self.drill_number)),
                 None,
             )?;
             self.tell(&format!(
                 "site {site} may run workloads again. To fail them back, run `palisade site back {site}`"
             ))?;
         }
-        let drill = change(self.number, |drill, _| {
+        let drill = update(self.drill_number, |drill, _| {
             if !drill.has_fault_begun {
-                add_event(drill, event("no fault was caused"));
+                add_event(drill, new_event("no fault was caused"));
             }
             drill.test_writes.clear();
             let failed = drill.failure.iter().map(|_| DrillVerdict::Failed);
@@ -244,25 +247,38 @@ impl Lead {
             Ok(())
         })?;
         // A drill with an alarm is sent as an incident.
-        if notes::Content::head(&drill).alarm.is_none() {
-            notify::post(&self.cluster, NotifyEvent::Drill, &note(self.number), &drill.summary())?;
+        if notes::NoteContent::head(&drill).alarm.is_none() {
+            notify::post_message(
+                &self.cluster,
+                NotifyEvent::Drill,
+                &note_name(self.drill_number),
+                &drill.summary(),
+            )?;
         }
         Ok(drill)
     }
 
     /// What has become of the fault's host, or why it is not back.
-    fn wait_for(&self, host: &str, drill: &Drill, run: &Run<'_>) -> Result<Result<String, String>, Stopped> {
+    fn wait_for(
+        &self,
+        host: &str,
+        drill: &Drill,
+        run: &JobRun<'_>,
+    ) -> Result<Result<String, String>, JobError> {
         let (begun, mut powered) = (Instant::now(), Instant::now());
         loop {
-            let (status, noted) =
-                (agent::status().unwrap_or_default(), read(self.number).unwrap_or_else(|_| drill.clone()));
+            let (status, noted) = (
+                agent::status().unwrap_or_default(),
+                read(self.drill_number).unwrap_or_else(|_| drill.clone()),
+            );
             let state = status.host_named(host).map(|host| &host.state);
             match (state, drill.has_incarnation_ended(host, &status)) {
                 // It need not have booted: a host also leaves by itself when it hears of its fence.
                 (Some(HostState::Member), true) => return Ok(Ok(format!("{host} is a member again"))),
                 // A host that has just fallen silent still counts as a member.
                 (Some(HostState::Member), false)
-                    if noted.has_fault_ended || begun.elapsed() > fault::silence_length(&self.cluster) =>
+                    if noted.has_fault_ended
+                        || begun.elapsed() > fault::max_silence_duration(&self.cluster) =>
                 {
                     return Ok(Ok(format!("{host} was not powered off, and is a member")));
                 }
@@ -275,9 +291,9 @@ impl Lead {
                 (Some(HostState::Dead), _) if powered.elapsed() > STILL_OFF => {
                     powered = Instant::now() + RETURN;
                     // The result shows in the state of the host.
-                    drop(agent::order(
+                    drop(agent::send_order(
                         OrderKind::Unfence,
-                        &OrderBody::new(host, &format!("drill {} has powered it off", self.number)),
+                        &OrderBody::new(host, &format!("drill {} has powered it off", self.drill_number)),
                         None,
                     ));
                 }

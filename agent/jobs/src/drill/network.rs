@@ -11,9 +11,9 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, connect, socket};
 
-use super::client::{Ended, PATIENCE};
-use super::entrance::Entrance;
-use super::question::Service;
+use super::client::{ATTEMPT_TIMEOUT, FinishedAttempt};
+use super::client_check::ServiceEndpoint;
+use super::ingress::ClientIngress;
 
 const EVERY: Duration = Duration::from_millis(10);
 
@@ -29,10 +29,10 @@ struct Connection {
 }
 
 /// Asks until `note` returns false. Each service has the place of its client.
-pub(super) fn ask(
-    services: &BTreeMap<usize, Service>,
-    entrance: Option<&Entrance>,
-    note: impl Fn(Vec<Ended>) -> bool,
+pub(super) fn run_clients(
+    services: &BTreeMap<usize, ServiceEndpoint>,
+    entrance: Option<&ClientIngress>,
+    note: impl Fn(Vec<FinishedAttempt>) -> bool,
 ) {
     // Each service that hangs holds 90 sockets. With too few, attempts fail that would have got an answer.
     let _ = getrlimit(Resource::RLIMIT_NOFILE)
@@ -48,17 +48,17 @@ pub(super) fn ask(
                     let way =
                         entrance.and_then(|entrance| Some((entrance, entrance.interface_for(address.ip())?)));
                     let stream = match way {
-                        Some((entrance, _)) => entrance.outside(|| begin_connection(address))?,
+                        Some((entrance, _)) => entrance.in_namespace(|| begin_connection(address))?,
                         None => begin_connection(address),
                     }?;
                     let entered_by = way.map(|(_, interface)| interface.to_owned());
                     Some(Connection { of, began, address, entered_by, stream, answer: None })
                 }));
-                ended.extend((open.len() == before).then_some(Ended {
-                    of,
-                    began,
+                ended.extend((open.len() == before).then_some(FinishedAttempt {
+                    client_index: of,
+                    started_at: began,
                     is_answered: false,
-                    entered_by: None,
+                    entry_interface: None,
                 }));
             }
         }
@@ -87,7 +87,11 @@ fn begin_connection(address: SocketAddr) -> Option<TcpStream> {
 }
 
 /// Waits for the sockets, at most `until`. Returns the attempts that have ended.
-fn advance(open: &mut Vec<Connection>, services: &BTreeMap<usize, Service>, until: Instant) -> Vec<Ended> {
+fn advance(
+    open: &mut Vec<Connection>,
+    services: &BTreeMap<usize, ServiceEndpoint>,
+    until: Instant,
+) -> Vec<FinishedAttempt> {
     let wanted =
         |attempt: &Connection| if attempt.answer.is_some() { PollFlags::POLLIN } else { PollFlags::POLLOUT };
     let mut sockets: Vec<PollFd<'_>> =
@@ -101,20 +105,22 @@ fn advance(open: &mut Vec<Connection>, services: &BTreeMap<usize, Service>, unti
         let service = services.get(&attempt.of).filter(|_| ready.next().unwrap_or(false));
         let result = service
             .and_then(|service| attempt.go_on(service))
-            .or((attempt.began.elapsed() > PATIENCE).then_some(false));
+            .or((attempt.began.elapsed() > ATTEMPT_TIMEOUT).then_some(false));
         let (of, began) = (attempt.of, attempt.began);
-        ended.extend(result.map(|is_answered| Ended {
-            of,
-            began,
+        ended.extend(result.map(|is_answered| FinishedAttempt {
+            client_index: of,
+            started_at: began,
             is_answered,
-            entered_by: attempt.entered_by.take(),
+            entry_interface: attempt.entered_by.take(),
         }));
         result.is_none()
     });
     // An attempt ends with its first answer, or with its last failure.
-    ended.sort_unstable_by_key(|one| (one.of, one.began, !one.is_answered));
-    ended.dedup_by_key(|one| (one.of, one.began));
-    let is_same = |one: &Ended, other: &Connection| (one.of, one.began) == (other.of, other.began);
+    ended.sort_unstable_by_key(|one| (one.client_index, one.started_at, !one.is_answered));
+    ended.dedup_by_key(|one| (one.client_index, one.started_at));
+    let is_same = |one: &FinishedAttempt, other: &Connection| {
+        (one.client_index, one.started_at) == (other.of, other.began)
+    };
     open.retain(|other| !ended.iter().any(|one| one.is_answered && is_same(one, other)));
     ended.retain(|one| !open.iter().any(|other| is_same(one, other)));
     ended
@@ -122,10 +128,10 @@ fn advance(open: &mut Vec<Connection>, services: &BTreeMap<usize, Service>, unti
 
 impl Connection {
     /// The next step on a socket that is ready. Returns whether the service has answered, once that is known.
-    fn go_on(&mut self, service: &Service) -> Option<bool> {
+    fn go_on(&mut self, service: &ServiceEndpoint) -> Option<bool> {
         let Some(answer) = &mut self.answer else {
             let is_connected = matches!(self.stream.take_error(), Ok(None));
-            let Some(path) = service.path.as_ref().filter(|_| is_connected) else {
+            let Some(path) = service.http_path.as_ref().filter(|_| is_connected) else {
                 return Some(is_connected);
             };
             let request = format!(
@@ -160,10 +166,14 @@ mod tests {
         for (addresses, is_answered) in [([refuses, listens], true), ([refuses, refuses], false)] {
             let answers = RefCell::new(Vec::new());
             // Each attempt ends within its patience.
-            ask(&[(0, Service { addresses: addresses.to_vec(), path: None })].into(), None, |ended| {
-                answers.borrow_mut().extend(ended.iter().map(|one| one.is_answered));
-                answers.borrow().len() < 3
-            });
+            run_clients(
+                &[(0, ServiceEndpoint { addresses: addresses.to_vec(), http_path: None })].into(),
+                None,
+                |ended| {
+                    answers.borrow_mut().extend(ended.iter().map(|one| one.is_answered));
+                    answers.borrow().len() < 3
+                },
+            );
             assert!(answers.take().iter().all(|answer| *answer == is_answered));
         }
     }

@@ -8,8 +8,8 @@ use palisade_client::notes::NoteHead;
 use palisade_client::status::WorkloadStatus;
 use palisade_core::config::Cluster;
 
-use super::{abort, change, event, note, outlook, recorded};
-use crate::notes::{self, Change, Needs};
+use super::{abort, journaled_change, new_event, note_name, preflight, update};
+use crate::notes::{self, NoteChange, RequiredHosts};
 use crate::time::now_ms;
 use crate::{agent, truncate_line};
 
@@ -42,18 +42,18 @@ pub(super) fn begin_scheduled(cluster: &Cluster, fault: DrillFault, status: &Sta
 }
 
 fn allowed(cluster: &Cluster, fault: &DrillFault) -> Result<Status, String> {
-    notes::catch_up(&agent::status()?);
+    notes::fetch_newer_notes(&agent::status()?);
     // Before the outlook: a drill that begins in between takes the same number, so one of the two is refused.
     let status = agent::status()?;
-    let mut objections = outlook::of(cluster, fault)?.refusals();
+    let mut objections = preflight::evaluate(cluster, fault)?.refusal_reasons();
     let leader = leader(&status, fault);
     if objections.is_empty() && leader != status.host {
-        objections = agent::lacks_at(&leader, None);
+        objections = agent::missing_requirements_at(&leader, None);
     }
-    if objections.is_empty() { Ok(status) } else { Err(in_words(&objections)) }
+    if objections.is_empty() { Ok(status) } else { Err(describe_objections(&objections)) }
 }
 
-pub(super) fn in_words(objections: &[String]) -> String {
+pub(super) fn describe_objections(objections: &[String]) -> String {
     let more = objections.len().saturating_sub(OBJECTIONS_MAX);
     let more = (more > 0).then(|| format!("{more} more reasons, which --dry-run shows"));
     objections.iter().take(OBJECTIONS_MAX).cloned().chain(more).collect::<Vec<_>>().join("; ")
@@ -97,7 +97,7 @@ fn new(status: &Status, fault: DrillFault, by: &str, reason: &str) -> Drill {
         failure: None,
         has_fault_begun: false,
         has_fault_ended: false,
-        events: vec![event(&format!("{by} orders a drill of {fault}"))],
+        events: vec![new_event(&format!("{by} orders a drill of {fault}"))],
         workloads: Vec::new(),
         is_dismissed: false,
         fault: fault.clone(),
@@ -108,10 +108,16 @@ fn create(drill: Drill, status: &Status) -> Result<Drill, String> {
     if let Some(running) = status.newest_drill().filter(|head| head.runs_on.is_some()) {
         return Err(running.summary.clone());
     }
-    let created = notes::change(&note(drill.number), Needs::Quorum, |other: Option<Drill>, _| match other {
-        Some(other) if other != drill => Err(format!("{} has just begun another drill", other.ordered_by)),
-        Some(_) | None => Ok(recorded(drill.clone())),
-    });
+    let created = notes::update(
+        &note_name(drill.number),
+        RequiredHosts::Quorum,
+        |other: Option<Drill>, _| match other {
+            Some(other) if other != drill => {
+                Err(format!("{} has just begun another drill", other.ordered_by))
+            }
+            Some(_) | None => Ok(journaled_change(drill.clone())),
+        },
+    );
     Ok(created?)
 }
 
@@ -121,7 +127,7 @@ pub(crate) fn stop(by: &str) -> Result<String, String> {
     if let Some(number) =
         status.newest_drill().filter(|head| head.runs_on.is_some()).and_then(NoteHead::drill_number)
     {
-        change(number, |drill, status| {
+        update(number, |drill, status| {
             // A drill that is ending already may have lost its program. This host then writes the report, and waits for nothing.
             if drill.stage == DrillStage::Recovering && status.quorate {
                 (drill.led_by, drill.is_dismissed) = (status.host.clone(), true);
@@ -136,8 +142,11 @@ pub(crate) fn stop(by: &str) -> Result<String, String> {
     let numbers: Vec<u32> =
         status.notes.iter().filter(|head| head.alarm.is_some()).filter_map(NoteHead::drill_number).collect();
     for number in &numbers {
-        notes::change(&note(*number), Needs::Nothing, |drill: Option<Drill>, _| {
-            Ok(Change::silent(Drill { is_dismissed: true, ..drill.ok_or("the drill is no longer known")? }))
+        notes::update(&note_name(*number), RequiredHosts::LocalOnly, |drill: Option<Drill>, _| {
+            Ok(NoteChange::unjournaled(Drill {
+                is_dismissed: true,
+                ..drill.ok_or("the drill is no longer known")?
+            }))
         })?;
     }
     Ok(format!(

@@ -11,9 +11,9 @@ use palisade_os::sync::lock;
 use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
-use super::attempts::Attempts;
-use super::client::{self, Shared};
-use super::question::Question;
+use super::attempts::ClientAttempts;
+use super::client::{self, SharedAttempts};
+use super::client_check::ClientCheck;
 
 const EVERY: Duration = Duration::from_millis(50);
 /// Older news do not tell how the services are now.
@@ -25,15 +25,19 @@ const LINE_MAX: u64 = 1 << 20;
 type News = (u64, Vec<Vec<(u64, Option<u64>)>>);
 
 /// The connection, which ends when this is dropped.
-pub(super) struct Remote {
+pub(super) struct RemoteClients {
     machine: String,
     ssh: Option<Child>,
     /// When the last line was written, or why no line comes.
     heard: Arc<Mutex<Result<Instant, String>>>,
 }
 
-impl Remote {
-    pub(super) fn start(machine: &str, questions: &BTreeMap<usize, Question>, all: Weak<Shared>) -> Self {
+impl RemoteClients {
+    pub(super) fn start(
+        machine: &str,
+        questions: &BTreeMap<usize, ClientCheck>,
+        all: Weak<SharedAttempts>,
+    ) -> Self {
         let mut ssh = Command::new("ssh");
         ssh.args([
             "-T",
@@ -66,7 +70,7 @@ impl Remote {
         Self { machine: machine.to_owned(), ssh: ssh.ok(), heard }
     }
 
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<String> {
         let why = match &*lock(&self.heard) {
             Ok(at) if at.elapsed() < FRESH => return None,
             Ok(_) => "their answers are late".to_owned(),
@@ -79,7 +83,7 @@ impl Remote {
     }
 }
 
-impl Drop for Remote {
+impl Drop for RemoteClients {
     fn drop(&mut self) {
         if let Some(mut ssh) = self.ssh.take() {
             drop((ssh.kill(), ssh.wait()));
@@ -87,13 +91,13 @@ impl Drop for Remote {
     }
 }
 
-fn listen(output: impl Read, all: &Weak<Shared>, heard: &Mutex<Result<Instant, String>>) {
+fn listen(output: impl Read, all: &Weak<SharedAttempts>, heard: &Mutex<Result<Instant, String>>) {
     let (mut output, mut line, mut began) = (BufReader::new(output), String::new(), None::<Instant>);
     while output.by_ref().take(LINE_MAX).read_line(&mut line).is_ok_and(|length| length > 0) {
         // A login script may print something too.
         let Ok((at_ms, news)) = serde_json::from_str::<News>(&std::mem::take(&mut line)) else { continue };
         let Some(all) = all.upgrade() else { return };
-        lock(&all).iter_mut().zip(news).for_each(|(attempts, new)| attempts.ended.extend(new));
+        lock(&all).iter_mut().zip(news).for_each(|(attempts, new)| attempts.start_and_answer_ms.extend(new));
         // The quickest line tells best when the clock of the other machine began.
         let at = Duration::from_millis(at_ms);
         began = began.into_iter().chain(Instant::now().checked_sub(at)).min();
@@ -107,15 +111,20 @@ fn listen(output: impl Read, all: &Weak<Shared>, heard: &Mutex<Result<Instant, S
 pub(crate) fn serve() -> Result<(), String> {
     let mut line = String::new();
     std::io::stdin().lock().take(LINE_MAX).read_line(&mut line).map_err(|error| error.to_string())?;
-    let questions: BTreeMap<u16, Question> = serde_json::from_str(&line).map_err(|error| {
+    let questions: BTreeMap<u16, ClientCheck> = serde_json::from_str(&line).map_err(|error| {
         format!("the questions are not valid: {error}. Install the same version of palisade as on the hosts")
     })?;
     let count = questions.keys().last().map_or(0, |last| usize::from(*last) + 1);
-    let (all, begun) = (Arc::new(Mutex::new(vec![Attempts::default(); count])), Instant::now());
-    client::begin(questions.into_iter().map(|(of, question)| (of.into(), question)).collect(), None, &all);
+    let (all, begun) = (Arc::new(Mutex::new(vec![ClientAttempts::default(); count])), Instant::now());
+    client::spawn_clients(
+        questions.into_iter().map(|(of, question)| (of.into(), question)).collect(),
+        None,
+        &all,
+    );
     let input = std::thread::spawn(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
     while !input.is_finished() {
-        let new = lock(&all).iter_mut().map(|attempts| std::mem::take(&mut attempts.ended)).collect();
+        let new =
+            lock(&all).iter_mut().map(|attempts| std::mem::take(&mut attempts.start_and_answer_ms)).collect();
         let news: News = (duration_ms(begun.elapsed()), new);
         writeln!(std::io::stdout(), "{}", serde_json::json!(news)).map_err(|error| error.to_string())?;
         wait::pause(EVERY);

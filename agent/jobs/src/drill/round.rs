@@ -11,18 +11,18 @@ use palisade_client::{Status, format_seconds, join_with_and};
 use palisade_core::config::{Cluster, Workload};
 use palisade_os::time::duration_ms;
 
-use super::attempts::Attempts;
-use super::client::Clients;
-use super::question::{self, Question};
-use super::verdict::{Blow, RoundObservation, Watched};
-use super::{add_event, change, event, fault, read, writes};
+use super::attempts::ClientAttempts;
+use super::client::DrillClients;
+use super::client_check::{self, ClientCheck};
+use super::verdict::{DrillImpact, RoundObservation, WatchedWorkload};
+use super::{add_event, fault, new_event, read, update, writes};
 use crate::agent;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::job::JobError;
+use crate::run::JobRun;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An order that has waited for longer is not carried out, and neither is a fault.
-pub(super) const LATE: Duration = Duration::from_secs(30);
+pub(super) const MAX_ORDER_AGE: Duration = Duration::from_secs(30);
 /// The clients ask for so long before the fault. A client without an answer by then has [`FIRST_ANSWER`].
 const BEFORE: Duration = Duration::from_secs(1);
 const FIRST_ANSWER: Duration = Duration::from_secs(8);
@@ -31,57 +31,57 @@ const RECOVERY: Duration = Duration::from_secs(600);
 /// A workload with a target is watched for so much longer, so that the report can say by how much it has missed the target.
 const OVERTIME: Duration = Duration::from_secs(20);
 /// Guests migrate with their memory.
-pub(super) const MOVES: Duration = Duration::from_secs(3 * 3600);
+pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 /// The most workloads of a round, the worst first (SAFE-12).
 const MEASURED_MAX: usize = 100;
 
-pub(super) struct Round<'a> {
+pub(super) struct DrillRound<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) drill: &'a Drill,
-    pub(super) run: &'a Run<'a>,
+    pub(super) run: &'a JobRun<'a>,
     /// The workloads of a site move home again.
-    pub(super) is_return: bool,
+    pub(super) is_failback: bool,
 }
 
-impl Round<'_> {
+impl DrillRound<'_> {
     /// `act` returns why the drill has failed. An error aborts the drill.
     pub(super) fn measure(
         &self,
-        act: impl FnOnce() -> Result<Option<String>, Stopped>,
-    ) -> Result<(), Stopped> {
+        act: impl FnOnce() -> Result<Option<String>, JobError>,
+    ) -> Result<(), JobError> {
         let (before, number) = (agent::status()?, self.drill.number);
         let (mut watched, questions) = self.watched(&before);
         let machine = self.cluster.drills.client_machine.as_deref();
-        let clients = Clients::start(&questions, machine);
+        let clients = DrillClients::start(&questions, machine);
         self.begin_writes(&watched, &before)?;
         self.try_clients(&mut watched, &clients, machine.unwrap_or(&before.host))?;
         let (mut failure, mut events) = (act()?, Vec::new());
         let followed = self.follow(&before, &watched, &clients, &mut events);
-        if let Some(why) = clients.trouble() {
+        if let Some(why) = clients.remote_problem() {
             watched.iter_mut().for_each(|one| one.clients = Err(why.clone()));
         }
-        let (after, attempts) = (agent::status()?, clients.each(Attempts::clone));
+        let (after, attempts) = (agent::status()?, clients.map_attempts(ClientAttempts::clone));
         for one in watched.iter_mut().filter(|_| machine.is_none()) {
-            one.clients = one.out_of_reach(&after).map_or(one.clients.clone(), Err);
+            one.clients = one.unreachable_reason(&after).map_or(one.clients.clone(), Err);
         }
         let (writes, lost) = (self.end_writes()?, self.lost_hosts(&before));
-        let seen = |one: &Watched<'_>| RoundObservation {
+        let seen = |one: &WatchedWorkload<'_>| RoundObservation {
             attempts: &attempts,
             writes: writes.get(&one.workload.name),
-            after: &after,
-            lost: &lost,
-            machine,
-            no_entrance: clients.no_entrance.as_deref(),
+            status_after: &after,
+            lost_hosts: &lost,
+            client_machine: machine,
+            no_ingress_reason: clients.no_ingress_reason.as_deref(),
         };
-        let measured = watched.iter().filter_map(|one| one.measured(&seen(one))).filter(|_| followed.is_ok());
+        let measured = watched.iter().filter_map(|one| one.measure(&seen(one))).filter(|_| followed.is_ok());
         let mut measured: Vec<WorkloadMeasurement> =
-            measured.map(|one| WorkloadMeasurement { is_failback: self.is_return, ..one }).collect();
+            measured.map(|one| WorkloadMeasurement { is_failback: self.is_failback, ..one }).collect();
         measured.sort_by_key(|one| std::cmp::Reverse(one.verdict));
         measured.truncate(if self.drill.fault.site().is_some() { MEASURED_MAX / 2 } else { MEASURED_MAX });
         failure = failure.or(followed.as_ref().ok().cloned().flatten());
-        change(number, |drill, _| {
+        update(number, |drill, _| {
             events.iter().for_each(|event| add_event(drill, event.clone()));
-            drill.workloads.retain(|one| one.is_failback != self.is_return);
+            drill.workloads.retain(|one| one.is_failback != self.is_failback);
             drill.workloads.extend(measured.iter().cloned());
             drill.failure = drill.failure.take().or_else(|| failure.clone());
             drill.test_writes.clear();
@@ -91,7 +91,7 @@ impl Round<'_> {
     }
 
     /// The running workloads, and the questions of all their clients.
-    fn watched<'s>(&'s self, before: &'s Status) -> (Vec<Watched<'s>>, Vec<Question>) {
+    fn watched<'s>(&'s self, before: &'s Status) -> (Vec<WatchedWorkload<'s>>, Vec<ClientCheck>) {
         let (mut watched, mut all) = (Vec::new(), Vec::new());
         for workload in &self.cluster.workloads {
             let is_watched = |state: &&WorkloadStatus| {
@@ -100,7 +100,7 @@ impl Round<'_> {
             let Some(state) = before.workload_named(&workload.name).filter(is_watched) else {
                 continue;
             };
-            let questions = Question::all_for(workload);
+            let questions = ClientCheck::for_workload(workload);
             let clients = match questions.is_empty() {
                 true => Err(
                     "it has neither a `check` by HTTP or TCP, nor a `client` or a `program` in its `target`"
@@ -109,17 +109,17 @@ impl Round<'_> {
                 false => Ok((all.len()..).zip(questions.iter().cloned()).collect()),
             };
             all.extend(questions);
-            watched.push(Watched {
+            watched.push(WatchedWorkload {
                 workload,
-                before: state,
-                blow: self.blow(workload, state, before),
+                status_before: state,
+                impact: self.blow(workload, state, before),
                 clients,
             });
         }
         (watched, all)
     }
 
-    fn blow(&self, workload: &Workload, state: &WorkloadStatus, before: &Status) -> Blow {
+    fn blow(&self, workload: &Workload, state: &WorkloadStatus, before: &Status) -> DrillImpact {
         let (fault, hosts) = (&self.drill.fault, self.drill.fault.hosts(before));
         let is_there = state.running_host().is_some_and(|host| hosts.contains(&host));
         let has_copy_there = state
@@ -127,36 +127,42 @@ impl Round<'_> {
             .as_ref()
             .is_some_and(|copies| hosts.iter().any(|host| copies.replica_on(host).is_some()));
         match fault.kind {
-            _ if self.is_return && !is_there && state.home_site.as_ref() == Some(&fault.target) => {
-                Blow::Moved
+            _ if self.is_failback && !is_there && state.home_site.as_ref() == Some(&fault.target) => {
+                DrillImpact::Moved
             }
-            _ if self.is_return => Blow::Spared,
-            DrillKind::Workload if workload.name == fault.target => Blow::Killed,
-            DrillKind::Host | DrillKind::SiteCut if is_there => Blow::Killed,
-            DrillKind::Host | DrillKind::SiteCut if has_copy_there => Blow::LosesCopy,
-            DrillKind::Site if is_there => Blow::Moved,
+            _ if self.is_failback => DrillImpact::Unaffected,
+            DrillKind::Workload if workload.name == fault.target => DrillImpact::Killed,
+            DrillKind::Host | DrillKind::SiteCut if is_there => DrillImpact::Killed,
+            DrillKind::Host | DrillKind::SiteCut if has_copy_there => DrillImpact::LosesReplica,
+            DrillKind::Site if is_there => DrillImpact::Moved,
             DrillKind::Host
             | DrillKind::Link
             | DrillKind::Workload
             | DrillKind::Site
-            | DrillKind::SiteCut => Blow::Spared,
+            | DrillKind::SiteCut => DrillImpact::Unaffected,
         }
     }
 
     /// A workload that does not answer before the fault is not measured.
-    fn try_clients(&self, watched: &mut [Watched<'_>], clients: &Clients, from: &str) -> Result<(), Stopped> {
+    fn try_clients(
+        &self,
+        watched: &mut [WatchedWorkload<'_>],
+        clients: &DrillClients,
+        from: &str,
+    ) -> Result<(), JobError> {
         let begun = Instant::now();
         let is_silent = || {
-            clients.trouble().is_some() || clients.each(|attempts| attempts.ended.is_empty()).contains(&true)
+            clients.remote_problem().is_some()
+                || clients.map_attempts(|attempts| attempts.start_and_answer_ms.is_empty()).contains(&true)
         };
         while begun.elapsed() < BEFORE || (is_silent() && begun.elapsed() < FIRST_ANSWER) {
             self.run.pause(POLL_INTERVAL)?;
         }
         // A fault that no client sees would only do harm.
-        clients.trouble().map_or(Ok(()), Err)?;
-        let answers = clients.each(Attempts::is_steady);
+        clients.remote_problem().map_or(Ok(()), Err)?;
+        let answers = clients.map_attempts(ClientAttempts::is_steady);
         for one in watched {
-            let silent: Vec<&Question> = one
+            let silent: Vec<&ClientCheck> = one
                 .clients
                 .iter()
                 .flatten()
@@ -166,23 +172,24 @@ impl Round<'_> {
             if !silent.is_empty() {
                 one.clients = Err(format!(
                     "beforehand, {from} got no answer to {}",
-                    question::in_words(silent.into_iter())
+                    client_check::describe(silent.into_iter())
                 ));
             }
         }
-        clients.begin_anew();
+        clients.reset_attempts();
         Ok(())
     }
 
     /// Each affected database gets a writer: a host with a copy that the fault spares.
-    fn begin_writes(&self, watched: &[Watched<'_>], before: &Status) -> Result<(), Stopped> {
+    fn begin_writes(&self, watched: &[WatchedWorkload<'_>], before: &Status) -> Result<(), JobError> {
         let lost = self.lost_hosts(before);
-        let wanted =
-            watched.iter().filter(|one| one.blow != Blow::Spared && writes::database(one.workload).is_some());
+        let wanted = watched
+            .iter()
+            .filter(|one| one.impact != DrillImpact::Unaffected && writes::database(one.workload).is_some());
         let wanted = wanted.map(|one| {
             let hosts = one.workload.hosts.iter().filter_map(|id| Some(&self.cluster.host(*id)?.name));
             let spared = hosts.filter(|host| before.view.contains(host) && !lost.contains(&host.as_str()));
-            let writes = match spared.max_by_key(|host| one.before.running_host() != Some(host)) {
+            let writes = match spared.max_by_key(|host| one.status_before.running_host() != Some(host)) {
                 Some(host) => TestWrites { writer_host: host.clone(), stage: TestWritesStage::Requested },
                 None => TestWrites {
                     writer_host: String::new(),
@@ -202,7 +209,7 @@ impl Round<'_> {
         .map(drop)
     }
 
-    fn end_writes(&self) -> Result<BTreeMap<String, TestWrites>, Stopped> {
+    fn end_writes(&self) -> Result<BTreeMap<String, TestWrites>, JobError> {
         if read(self.drill.number)?.test_writes.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -219,9 +226,9 @@ impl Round<'_> {
         &self,
         apply: impl Fn(&mut BTreeMap<String, TestWrites>),
         has_gone_on: impl Fn(&TestWritesStage) -> bool,
-    ) -> Result<BTreeMap<String, TestWrites>, Stopped> {
+    ) -> Result<BTreeMap<String, TestWrites>, JobError> {
         let begun = Instant::now();
-        let mut drill = change(self.drill.number, |drill, _| {
+        let mut drill = update(self.drill.number, |drill, _| {
             apply(&mut drill.test_writes);
             Ok(())
         })?;
@@ -237,22 +244,22 @@ impl Round<'_> {
     /// The hosts that the fault takes out of the cluster.
     fn lost_hosts<'s>(&'s self, before: &'s Status) -> Vec<&'s str> {
         let is_lost = matches!(self.drill.fault.kind, DrillKind::Host | DrillKind::Link | DrillKind::SiteCut);
-        if is_lost && !self.is_return { self.drill.fault.hosts(before) } else { Vec::new() }
+        if is_lost && !self.is_failback { self.drill.fault.hosts(before) } else { Vec::new() }
     }
 
     /// Until all is back but the lost hosts. Returns why the drill has failed, apart from the workloads.
     fn follow(
         &self,
         before: &Status,
-        watched: &[Watched<'_>],
-        clients: &Clients,
+        watched: &[WatchedWorkload<'_>],
+        clients: &DrillClients,
         events: &mut Vec<DrillEvent>,
-    ) -> Result<Option<String>, Stopped> {
+    ) -> Result<Option<String>, JobError> {
         let (drill, lost) = (self.drill, self.lost_hosts(before));
         let (begun, mut over_since, mut last) = (Instant::now(), None, before.clone());
         let limit = match drill.fault.kind {
-            DrillKind::Site => MOVES,
-            DrillKind::SiteCut => fault::cut_length(self.cluster) + LATE,
+            DrillKind::Site => MOVE_TIMEOUT,
+            DrillKind::SiteCut => fault::site_isolation_duration(self.cluster) + MAX_ORDER_AGE,
             DrillKind::Host | DrillKind::Link | DrillKind::Workload => RECOVERY,
         };
         loop {
@@ -263,7 +270,7 @@ impl Round<'_> {
             if let Some(why) = noted.abort_reason.or_else(|| real_fault(before, &now, &lost, watched)) {
                 return Err(why.into());
             }
-            if !noted.has_fault_begun && begun.elapsed() > LATE {
+            if !noted.has_fault_begun && begun.elapsed() > MAX_ORDER_AGE {
                 let hosts = join_with_and(&lost);
                 return Err(format!(
                     "the fault has not begun on {hosts}. See `journalctl -u palisade-jobs` there"
@@ -272,7 +279,7 @@ impl Round<'_> {
             }
             let are_lost = lost.iter().all(|host| drill.has_incarnation_ended(host, &now));
             let is_over = match drill.fault.kind {
-                _ if self.is_return => true,
+                _ if self.is_failback => true,
                 DrillKind::Host => are_lost || noted.has_fault_ended,
                 DrillKind::Link if are_lost => {
                     return Ok(Some(format!("{} was lost with one of its links", drill.fault.target)));
@@ -297,8 +304,9 @@ impl Round<'_> {
                 }
                 continue;
             };
-            let (steady, are_heard) = (clients.each(Attempts::is_steady), clients.trouble().is_none());
-            let is_decided = |one: &Watched<'_>| {
+            let (steady, are_heard) =
+                (clients.map_attempts(ClientAttempts::is_steady), clients.remote_problem().is_none());
+            let is_decided = |one: &WatchedWorkload<'_>| {
                 let runs = now.workload_named(&one.workload.name).is_some_and(|state| !state.is_down());
                 let answers =
                     are_heard && one.clients.iter().flatten().all(|(at, _)| steady.get(*at) == Some(&true));
@@ -308,7 +316,7 @@ impl Round<'_> {
                     .max_downtime
                     .map_or(RECOVERY, |target| Duration::from_millis(target.0) + OVERTIME);
                 let is_in_vain =
-                    self.cluster.drills.client_machine.is_none() && one.out_of_reach(&now).is_some();
+                    self.cluster.drills.client_machine.is_none() && one.unreachable_reason(&now).is_some();
                 (runs && (answers || is_in_vain)) || since.elapsed() > patience
             };
             if watched.iter().all(is_decided) {
@@ -319,15 +327,20 @@ impl Round<'_> {
 }
 
 /// A fault that is not the drill's.
-fn real_fault(before: &Status, now: &Status, lost: &[&str], watched: &[Watched<'_>]) -> Option<String> {
+fn real_fault(
+    before: &Status,
+    now: &Status,
+    lost: &[&str],
+    watched: &[WatchedWorkload<'_>],
+) -> Option<String> {
     let mut others = before.view.iter().filter(|host| !lost.contains(&host.as_str()));
     let host = others.find(|host| !now.view.contains(host)).map(|host| format!("host {host} has failed too"));
-    let is_down = |one: &&Watched<'_>| {
+    let is_down = |one: &&WatchedWorkload<'_>| {
         now.quorate && now.workload_named(&one.workload.name).is_some_and(WorkloadStatus::is_down)
     };
-    let is_spared = |one: &&Watched<'_>| {
-        matches!(one.blow, Blow::Spared | Blow::LosesCopy)
-            && one.before.running_host().is_none_or(|host| !lost.contains(&host))
+    let is_spared = |one: &&WatchedWorkload<'_>| {
+        matches!(one.impact, DrillImpact::Unaffected | DrillImpact::LosesReplica)
+            && one.status_before.running_host().is_none_or(|host| !lost.contains(&host))
     };
     host.or_else(|| {
         watched
@@ -360,5 +373,5 @@ fn changes(last: &Status, now: &Status, drill: &Drill, lost: &[&str]) -> Vec<Dri
     {
         texts.extend(new.running_host().map(|host| format!("{} runs on {host}", old.name)));
     }
-    texts.iter().map(|text| event(text)).collect()
+    texts.iter().map(|text| new_event(text)).collect()
 }

@@ -10,8 +10,8 @@ use palisade_client::status::NoteState;
 use palisade_core::config::{Cluster, DrillSchedule, TimeWindow};
 use serde::{Deserialize, Serialize};
 
-use super::{order, outlook};
-use crate::notes::{self, Change, Content, Needs};
+use super::{order, preflight};
+use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 use crate::notify;
 use crate::time::{format_utc_ms, local_weekday_and_minute, now_ms};
 
@@ -37,7 +37,7 @@ struct Schedule {
     is_announced: bool,
 }
 
-impl Content for Schedule {
+impl NoteContent for Schedule {
     fn head(&self) -> NoteHead {
         let summary = match self.next_ms {
             None => "no drill is scheduled".to_owned(),
@@ -53,7 +53,7 @@ impl Content for Schedule {
 }
 
 /// Plans, announces or begins the next drill, if it is time for that.
-pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
+pub(crate) fn poll(cluster: &Cluster, status: &Status) -> Result<(), String> {
     let is_known = status.notes.iter().any(|head| head.name == NOTE && head.state != NoteState::Unscheduled);
     if status.coordinator.as_ref() != Some(&status.host) || (cluster.drills.schedule.is_none() && !is_known) {
         return Ok(());
@@ -78,12 +78,12 @@ pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
     };
     let Some(fault) = fault(cluster, settings, new.turn) else { return Ok(()) };
     if now_ms >= next_ms && status.newest_drill().is_none_or(|drill| drill.runs_on.is_none()) {
-        let is_saving = !outlook::backups(&fault, status).is_empty();
-        if is_saving && outlook::is_within_hours(cluster) {
+        let is_saving = !preflight::running_backups(&fault, status).is_empty();
+        if is_saving && preflight::is_within_hours(cluster) {
             return Ok(());
         }
         // If a backup has outlasted the hours, the refusal tells people about it.
-        let is_in_time = is_saving || outlook::is_within_hours(cluster);
+        let is_in_time = is_saving || preflight::is_within_hours(cluster);
         // First the note, so that no failure can make the drill begin twice.
         plan(&mut new, if is_in_time { now_ms + AGAIN_MS.min(settings.interval.0) } else { now_ms });
         new.turn += usize::from(is_in_time);
@@ -100,15 +100,15 @@ pub(crate) fn look(cluster: &Cluster, status: &Status) -> Result<(), String> {
             "a drill of {fault} begins at {}. To prevent it, remove `every` from [drills]",
             format_utc_ms(next_ms)
         );
-        notify::post(cluster, NotifyEvent::Drill, &format!("announce {next_ms}"), &text)?;
+        notify::post_message(cluster, NotifyEvent::Drill, &format!("announce {next_ms}"), &text)?;
         return replace(old.as_ref(), Schedule { is_announced: true, ..new });
     }
     Ok(())
 }
 
 fn replace(old: Option<&Schedule>, new: Schedule) -> Result<(), String> {
-    notes::change(NOTE, Needs::Quorum, |newest: Option<Schedule>, _| match newest.as_ref() == old {
-        true => Ok(Change::silent(new.clone())),
+    notes::update(NOTE, RequiredHosts::Quorum, |newest: Option<Schedule>, _| match newest.as_ref() == old {
+        true => Ok(NoteChange::unjournaled(new.clone())),
         false => Err("another host has changed the schedule of drills".to_owned()),
     })?;
     Ok(())
@@ -119,7 +119,7 @@ fn fault(cluster: &Cluster, settings: &DrillSchedule, turn: usize) -> Option<Dri
     let mut all = Vec::new();
     for kind in settings.kinds.iter().copied() {
         all.extend(
-            outlook::names(cluster, kind)
+            preflight::target_names(cluster, kind)
                 .into_iter()
                 .map(|name| DrillFault { kind, target: name.to_owned() }),
         );

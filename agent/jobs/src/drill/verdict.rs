@@ -7,48 +7,48 @@ use palisade_client::status::WorkloadStatus;
 use palisade_client::{Status, format_seconds};
 use palisade_core::config::Workload;
 
-use super::attempts::Attempts;
-use super::entrance::SOURCES;
+use super::attempts::ClientAttempts;
+use super::client_check::{self, ClientCheck};
+use super::ingress::SOURCE_ADDRESSES;
 use super::network;
-use super::question::{self, Question};
 
 /// A workload that ran before the fault.
-pub(super) struct Watched<'a> {
+pub(super) struct WatchedWorkload<'a> {
     pub(super) workload: &'a Workload,
-    pub(super) before: &'a WorkloadStatus,
-    pub(super) blow: Blow,
+    pub(super) status_before: &'a WorkloadStatus,
+    pub(super) impact: DrillImpact,
     /// The place of each of its clients and what it asks, or why it has none.
-    pub(super) clients: Result<Vec<(usize, Question)>, String>,
+    pub(super) clients: Result<Vec<(usize, ClientCheck)>, String>,
 }
 
 /// What a drill does to a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Blow {
-    Spared,
+pub(super) enum DrillImpact {
+    Unaffected,
     Killed,
     /// It is stopped and started, or migrates.
     Moved,
     /// It loses one of its copies, for which its writes may wait.
-    LosesCopy,
+    LosesReplica,
 }
 
 /// What the clients have seen by the end of a round.
 pub(super) struct RoundObservation<'a> {
-    pub(super) attempts: &'a [Attempts],
+    pub(super) attempts: &'a [ClientAttempts],
     pub(super) writes: Option<&'a TestWrites>,
     /// The status of the host that leads the drill.
-    pub(super) after: &'a Status,
+    pub(super) status_after: &'a Status,
     /// The hosts that the fault has taken out of the cluster.
-    pub(super) lost: &'a [&'a str],
+    pub(super) lost_hosts: &'a [&'a str],
     /// The machine of `clients_on`.
-    pub(super) machine: Option<&'a str>,
+    pub(super) client_machine: Option<&'a str>,
     /// Why no client enters this host by an interface.
-    pub(super) no_entrance: Option<&'a str>,
+    pub(super) no_ingress_reason: Option<&'a str>,
 }
 
-impl Watched<'_> {
+impl WatchedWorkload<'_> {
     /// `None`: the fault has spared the workload, and its clients have noticed nothing.
-    pub(super) fn measured(&self, seen: &RoundObservation<'_>) -> Option<WorkloadMeasurement> {
+    pub(super) fn measure(&self, seen: &RoundObservation<'_>) -> Option<WorkloadMeasurement> {
         let (name, target) = (&self.workload.name, &self.workload.recovery_target);
         let counted = seen.writes.and_then(TestWrites::counts);
         let outages = self.attempts(seen).map(|(_, attempts)| attempts.outage_ms());
@@ -58,8 +58,9 @@ impl Watched<'_> {
             (None, Some(why)) => (DrillVerdict::NoData, Some(format!("{name} was not measured: {why}"))),
             (None, None) => (DrillVerdict::Passed, None),
         };
-        let is_affected =
-            self.blow != Blow::Spared || verdict == DrillVerdict::Failed || recovery_ms > Some(0);
+        let is_affected = self.impact != DrillImpact::Unaffected
+            || verdict == DrillVerdict::Failed
+            || recovery_ms > Some(0);
         let is_back = self.attempts(seen).all(|(_, attempts)| attempts.is_steady())
             && counted.is_none_or(|counted| counted.has_recovered);
         let by_copy = || {
@@ -82,7 +83,7 @@ impl Watched<'_> {
     }
 
     /// Why this host cannot ask the workload where it runs now. The workload itself may be sound.
-    pub(super) fn out_of_reach(&self, now: &Status) -> Option<String> {
+    pub(super) fn unreachable_reason(&self, now: &Status) -> Option<String> {
         let site = now.site_of(now.workload_named(&self.workload.name)?.running_host()?)?;
         let is_there = |ip: &IpAddr| {
             self.workload
@@ -100,19 +101,19 @@ impl Watched<'_> {
     fn attempts<'s>(
         &'s self,
         seen: &'s RoundObservation<'_>,
-    ) -> impl Iterator<Item = (&'s Question, &'s Attempts)> {
+    ) -> impl Iterator<Item = (&'s ClientCheck, &'s ClientAttempts)> {
         self.clients.iter().flatten().filter_map(|(at, question)| Some((question, seen.attempts.get(*at)?)))
     }
 
     fn runs_on<'s>(&self, seen: &'s RoundObservation<'_>) -> Option<&'s str> {
-        seen.after.workload_named(&self.workload.name)?.running_host()
+        seen.status_after.workload_named(&self.workload.name)?.running_host()
     }
 
     /// SAFE-13: a copy that had every acknowledged write has lost none. A planned move waits until the copy has them.
     fn was_complete(&self, seen: &RoundObservation<'_>) -> Option<bool> {
         Some(
-            self.before.replication.as_ref()?.replica_on(self.runs_on(seen)?)?.is_in_sync
-                || self.blow == Blow::Moved,
+            self.status_before.replication.as_ref()?.replica_on(self.runs_on(seen)?)?.is_in_sync
+                || self.impact == DrillImpact::Moved,
         )
     }
 
@@ -123,8 +124,8 @@ impl Watched<'_> {
         Some(match (counted, late) {
             _ if self.runs_on(seen).is_none() => "has not started again".to_owned(),
             // After a real loss, that host would not be there.
-            _ if self.blow == Blow::Killed
-                && self.runs_on(seen).is_some_and(|host| seen.lost.contains(&host)) =>
+            _ if self.impact == DrillImpact::Killed
+                && self.runs_on(seen).is_some_and(|host| seen.lost_hosts.contains(&host)) =>
             {
                 "runs on no other host than the one of the fault".to_owned()
             }
@@ -151,21 +152,21 @@ impl Watched<'_> {
 
     /// What no client has seen.
     fn gap(&self, seen: &RoundObservation<'_>) -> Option<String> {
-        let here = &seen.after.host;
+        let here = &seen.status_after.host;
         let has_program = self.workload.recovery_target.client_program.is_some();
         let reached_itself = self.attempts(seen).any(|(question, attempts)| {
-            !matches!(question, Question::Check(_)) && attempts.entered_by.is_none()
+            !matches!(question, ClientCheck::WorkloadChecks(_)) && attempts.entry_interface.is_none()
         });
         Some(match (&self.clients, seen.writes.map(|writes| &writes.stage)) {
             (Err(why), _) => why.clone(),
             (_, Some(TestWritesStage::Failed(why))) => format!("its numbered writes have failed: {why}"),
             (_, Some(stage)) if !matches!(stage, TestWritesStage::Counted(_)) => "its numbered writes were not counted".to_owned(),
-            (_, None) if self.blow == Blow::LosesCopy && !has_program => {
+            (_, None) if self.impact == DrillImpact::LosesReplica && !has_program => {
                 "its writes may have waited for the lost replica, and no client writes. Add a `program` that does to its `target`".to_owned()
             }
-            _ if seen.machine.is_none() && self.runs_on(seen) == Some(here) && reached_itself => format!(
+            _ if seen.client_machine.is_none() && self.runs_on(seen) == Some(here) && reached_itself => format!(
                 "{here} runs it, and so has only reached itself{}. Name a machine outside the cluster in `clients_on` of [drills]",
-                seen.no_entrance.map(|why| format!(" ({why})")).unwrap_or_default()
+                seen.no_ingress_reason.map(|why| format!(" ({why})")).unwrap_or_default()
             ),
             _ => return None,
         })
@@ -173,18 +174,18 @@ impl Watched<'_> {
 
     /// What was asked, and from where.
     fn asked(&self, seen: &RoundObservation<'_>) -> Option<String> {
-        let (name, from) = (&self.workload.name, seen.machine.unwrap_or(&seen.after.host));
+        let (name, from) = (&self.workload.name, seen.client_machine.unwrap_or(&seen.status_after.host));
         let clients = self.clients.as_ref().ok().map(|clients| {
             let entered = self.attempts(seen).find_map(|(question, attempts)| {
-                let Question::Network(service) = question else { return None };
-                let [ipv4, ipv6] = SOURCES;
+                let ClientCheck::Network(service) = question else { return None };
+                let [ipv4, ipv6] = SOURCE_ADDRESSES;
                 let source = if service.addresses.first()?.is_ipv4() { ipv4 } else { ipv6 };
                 Some(format!(
                     ", at the end from {source} through its own interface {}",
-                    attempts.entered_by.as_ref()?
+                    attempts.entry_interface.as_ref()?
                 ))
             });
-            let questions = question::in_words(clients.iter().map(|(_, question)| question));
+            let questions = client_check::describe(clients.iter().map(|(_, question)| question));
             format!("{from} has asked {name} by {questions}{}", entered.unwrap_or_default())
         });
         let writes = seen.writes.and_then(|writes| {
@@ -206,9 +207,10 @@ mod tests {
 
     #[test]
     fn only_what_a_client_from_outside_has_seen_passes() {
-        use Blow::{Killed, LosesCopy, Spared};
+        use DrillImpact::{Killed, LosesReplica, Unaffected};
         use DrillVerdict::{Failed, NoData, Passed};
-        let workload = question::tests::workload(r#"target = { recovery = "1s", client = "10.0.0.5:80" }"#);
+        let workload =
+            client_check::tests::workload(r#"target = { recovery = "1s", client = "10.0.0.5:80" }"#);
         let outage = |ms| vec![(0, Some(1)), (10, None), (ms, Some(ms)), (ms + 2000, Some(ms + 2001))];
         let unbroken = || vec![(0, Some(1))];
         let wrote = |lost, outage_ms| {
@@ -231,10 +233,10 @@ mod tests {
             (Killed, "a", outage(1500), None, None, None, Some(Failed)),
             (Killed, "b", outage(500), None, None, wrote(1, 500), Some(Failed)),
             (Killed, "b", outage(500), None, None, Some(TestWritesStage::Stopping), Some(NoData)),
-            (Spared, "a", unbroken(), None, None, None, None),
-            (LosesCopy, "b", unbroken(), None, None, None, Some(NoData)),
-            (LosesCopy, "b", unbroken(), None, None, wrote(0, 900), Some(Passed)),
-            (LosesCopy, "b", unbroken(), None, None, wrote(0, 1500), Some(Failed)),
+            (Unaffected, "a", unbroken(), None, None, None, None),
+            (LosesReplica, "b", unbroken(), None, None, None, Some(NoData)),
+            (LosesReplica, "b", unbroken(), None, None, wrote(0, 900), Some(Passed)),
+            (LosesReplica, "b", unbroken(), None, None, wrote(0, 1500), Some(Failed)),
         ] {
             let state = WorkloadStatus {
                 name: "web".to_owned(),
@@ -242,18 +244,23 @@ mod tests {
                 ..WorkloadStatus::default()
             };
             let after = Status { host: "a".to_owned(), workloads: vec![state.clone()], ..Status::default() };
-            let clients = Ok((0..).zip(Question::all_for(&workload)).collect());
-            let attempts = &[Attempts { ended, entered_by: entered_by.map(str::to_owned) }];
+            let clients = Ok((0..).zip(ClientCheck::for_workload(&workload)).collect());
+            let attempts = &[ClientAttempts {
+                start_and_answer_ms: ended,
+                entry_interface: entered_by.map(str::to_owned),
+            }];
             let writes = writes.map(|stage| TestWrites { writer_host: "a".to_owned(), stage });
             let seen = RoundObservation {
                 attempts,
                 writes: writes.as_ref(),
-                after: &after,
-                lost: &["c"],
-                machine,
-                no_entrance: None,
+                status_after: &after,
+                lost_hosts: &["c"],
+                client_machine: machine,
+                no_ingress_reason: None,
             };
-            let measured = Watched { workload: &workload, before: &state, blow, clients }.measured(&seen);
+            let measured =
+                WatchedWorkload { workload: &workload, status_before: &state, impact: blow, clients }
+                    .measure(&seen);
             assert_eq!(measured.as_ref().map(|one| one.verdict), expected, "{measured:?}");
         }
     }

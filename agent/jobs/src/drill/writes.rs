@@ -19,9 +19,9 @@ use palisade_postgres::files::REPLICATION_PASSWORD_FILE;
 use palisade_postgres::{PgCluster as Database, REPLICATION_ROLE};
 
 use super::attempts::STEADY_MS;
-use super::{change, read};
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
-use crate::run::Run;
+use super::{read, update};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
+use crate::run::JobRun;
 use crate::{agent, truncate_line};
 
 /// In the database `postgres`.
@@ -43,37 +43,37 @@ pub(super) fn database(workload: &Workload) -> Option<Database> {
     })
 }
 
-pub(super) struct Writer {
+pub(super) struct DrillWritesJob {
     pub(super) cluster: Cluster,
-    pub(super) number: u32,
+    pub(super) drill_number: u32,
 }
 
-impl Job for Writer {
+impl Job for DrillWritesJob {
     fn name(&self) -> &str {
         "drill-writes"
     }
 
-    fn every(&self) -> Duration {
-        ON_DEMAND
+    fn interval(&self) -> Duration {
+        ON_DEMAND_INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
         Duration::from_secs(25 * 3600)
     }
 
-    fn runs_here(&self, _: &Status) -> RunsHere {
-        RunsHere::Yes
+    fn assignment(&self, _: &Status) -> JobAssignment {
+        JobAssignment::Assigned
     }
 
-    fn begins(&self, _: bool) -> bool {
+    fn should_start(&self, _: bool) -> bool {
         !self.due().is_empty()
     }
 
-    fn pause(&self) -> Duration {
+    fn retry_delay(&self) -> Duration {
         Duration::from_secs(2)
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         std::thread::scope(|scope| {
             let mut working = BTreeMap::new();
             loop {
@@ -92,10 +92,11 @@ impl Job for Writer {
     }
 }
 
-impl Writer {
+impl DrillWritesJob {
     /// The databases whose next stage is the work of this host.
     fn due(&self) -> Vec<(&Workload, TestWritesStage)> {
-        let (Ok(Drill { test_writes: writes, .. }), Ok(status)) = (read(self.number), agent::status()) else {
+        let (Ok(Drill { test_writes: writes, .. }), Ok(status)) = (read(self.drill_number), agent::status())
+        else {
             return Vec::new();
         };
         let due = writes.into_iter().filter(|(name, writes)| match writes.stage {
@@ -125,7 +126,7 @@ impl Writer {
 
     /// The leader does not wait for ever if this fails.
     fn set(&self, name: &str, stage: &TestWritesStage) {
-        drop(change(self.number, |drill, _| {
+        drop(update(self.drill_number, |drill, _| {
             drill.test_writes.get_mut(name).into_iter().for_each(|writes| writes.stage = stage.clone());
             Ok(())
         }));
@@ -165,7 +166,7 @@ impl Writer {
             if let Some(gap_ms) = gap_ms.filter(|_| looked.elapsed() > POLL_INTERVAL) {
                 looked = Instant::now();
                 // The note is missing while the agent restarts.
-                let stage = read(self.number)
+                let stage = read(self.drill_number)
                     .map(|mut drill| drill.test_writes.remove(name).map(|writes| writes.stage));
                 if stage.is_ok_and(|stage| stage != Some(TestWritesStage::Writing)) {
                     stops_at.get_or_insert(looked + SETTLE_TIMEOUT);

@@ -38,7 +38,11 @@ fn a_job_runs_once_at_its_time_and_sooner_after_a_failure() {
         ),
         (interrupted, moment("two", 100 * HOUR + 600_000, 5), true, "ten minutes after that"),
     ] {
-        assert_eq!(overdue(&record, When::Every(Duration::from_millis(HOUR)), &now).is_some(), due, "{case}");
+        assert_eq!(
+            overdue_by(&record, JobSchedule::Every(Duration::from_millis(HOUR)), &now).is_some(),
+            due,
+            "{case}"
+        );
     }
 }
 
@@ -65,9 +69,13 @@ fn a_time_of_day_comes_once_on_its_days_also_when_the_clocks_change() {
         for up_ms in (0..days * 86_400_000).step_by(1_800_000) {
             let now =
                 DualTimestamp { unix_ms: first + up_ms + 3000, boot_id: String::new(), uptime_ms: up_ms };
-            if overdue(
+            if overdue_by(
                 &record,
-                When::At { times: &times, zone: &berlin, idle: Some(Duration::from_millis(up_ms)) },
+                JobSchedule::AtTimes {
+                    times: &times,
+                    zone: &berlin,
+                    idle: Some(Duration::from_millis(up_ms)),
+                },
                 &now,
             )
             .is_some()
@@ -85,10 +93,10 @@ fn a_time_of_day_comes_once_on_its_days_also_when_the_clocks_change() {
 fn two_jobs_run_at_a_time_and_the_most_overdue_one_first() {
     // A capital is a backup into the repository of that letter. `r` reads, `b` is brief, and `o` begins at once. Each has its minutes.
     let lane = |letter: char| match letter {
-        'r' => Lane::Reads,
-        'b' => Lane::Brief,
-        'o' => Lane::AtOnce,
-        place => Lane::Saves(vec![place.to_string()]),
+        'r' => JobLane::HeavyRead,
+        'b' => JobLane::Short,
+        'o' => JobLane::Immediate,
+        place => JobLane::BackupTo(vec![place.to_string()]),
     };
     for (running, due, begin) in [
         ("", "A1 B3 C2", vec![1, 2]),
@@ -104,6 +112,10 @@ fn two_jobs_run_at_a_time_and_the_most_overdue_one_first() {
             (lane(word.chars().next().unwrap()), Duration::from_secs(60 * word[1..].parse::<u64>().unwrap()))
         };
         let jobs: Vec<_> = due.split(' ').map(job).collect();
-        assert_eq!(next(&jobs, &running.chars().map(lane).collect::<Vec<_>>()), begin, "{running} {due}");
+        assert_eq!(
+            select_next(&jobs, &running.chars().map(lane).collect::<Vec<_>>()),
+            begin,
+            "{running} {due}"
+        );
     }
 }

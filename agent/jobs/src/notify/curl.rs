@@ -11,11 +11,11 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::{Mail, MaybeSecret, SecretRef, SmtpRelay, Webhook};
 
-use super::due::Fault;
-use super::formats::Post;
-use super::send::{Accepted, Refusal};
-use crate::job::Stopped;
-use crate::run::Run;
+use super::delivery_schedule::DeliveryFault;
+use super::send::{DeliveryAccepted, DeliveryError};
+use super::webhook_formats::HttpPost;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::secrets::{self, SecretFiles};
 
 /// Longer than the limits that `curl` gets.
@@ -27,19 +27,19 @@ const PIECE_MIN: usize = 4;
 
 /// The settings of one run of `curl`.
 #[derive(Clone, Default)]
-pub(super) struct Curl {
+pub(super) struct CurlRequest {
     settings: String,
     /// What no answer may repeat.
     secrets: Vec<String>,
 }
 
-impl Curl {
+impl CurlRequest {
     /// Returns the URL too.
-    pub(super) fn of(webhook: &Webhook) -> Result<(Self, String), String> {
+    pub(super) fn for_webhook(webhook: &Webhook) -> Result<(Self, String), String> {
         let mut curl = Self::default();
         let url = match &webhook.url {
             MaybeSecret::Plain(url) => url.clone(),
-            MaybeSecret::Secret(secret) => SecretFiles::PRESENT.webhook(secret)?,
+            MaybeSecret::Secret(secret) => SecretFiles::CURRENT.read_webhook_url(secret)?,
         };
         // Also a URL of the configuration: the topic is the password of ntfy, which repeats it.
         let mut parts = url.splitn(4, '/').skip(2);
@@ -49,7 +49,7 @@ impl Curl {
         for (name, value) in &webhook.headers {
             let value = match value {
                 MaybeSecret::Plain(text) => text.clone(),
-                MaybeSecret::Secret(secret) => curl.secret(secret)?,
+                MaybeSecret::Secret(secret) => curl.read_secret(secret)?,
             };
             let option =
                 if name.eq_ignore_ascii_case("proxy-authorization") { "proxy-header" } else { "header" };
@@ -63,8 +63,8 @@ impl Curl {
     }
 
     /// The text of a secret, which no answer may repeat from now on.
-    pub(super) fn secret(&mut self, secret: &SecretRef) -> Result<String, String> {
-        let text = secrets::text(secret)?;
+    pub(super) fn read_secret(&mut self, secret: &SecretRef) -> Result<String, String> {
+        let text = secrets::read_text(secret)?;
         if text.is_empty() || text.contains(char::is_control) {
             return Err(format!("{secret} does not contain exactly one line. Write only the secret into it"));
         }
@@ -83,12 +83,12 @@ impl Curl {
     }
 
     /// A GET, or this POST. A header of the configuration replaces one of the format.
-    pub(super) fn request(
+    pub(super) fn send_http(
         mut self,
         webhook: &Webhook,
-        post: Option<&Post>,
-        run: &Run<'_>,
-    ) -> Result<String, Refusal> {
+        post: Option<&HttpPost>,
+        run: &JobRun<'_>,
+    ) -> Result<String, DeliveryError> {
         for (name, value) in post.iter().flat_map(|post| &post.headers) {
             if !webhook.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)) {
                 self.set("header", &format!("{name}: {value}"));
@@ -108,20 +108,24 @@ impl Curl {
             )
             .into()),
             class => {
-                let refusal = Refusal::from(format!("the server answered {code}{words}"));
-                let fault = Fault::Service(pause_ms(retry_after, crate::time::now_ms()));
-                Err(if class == Some('5') || code == "429" { Refusal { fault, ..refusal } } else { refusal })
+                let refusal = DeliveryError::from(format!("the server answered {code}{words}"));
+                let fault = DeliveryFault::ServiceError(pause_ms(retry_after, crate::time::now_ms()));
+                Err(if class == Some('5') || code == "429" {
+                    DeliveryError { fault, ..refusal }
+                } else {
+                    refusal
+                })
             }
         }
     }
 
     /// Hands the text of a mail to a relay.
-    pub(super) fn mail(
+    pub(super) fn send_mail(
         mail: &Mail,
         relay: &SmtpRelay,
         text: &str,
-        run: &Run<'_>,
-    ) -> Result<Accepted, Stopped> {
+        run: &JobRun<'_>,
+    ) -> Result<DeliveryAccepted, JobError> {
         let mut curl = Self::default();
         // The path is the name with which this host greets. Relays reject one without a domain.
         let domain = mail
@@ -133,7 +137,7 @@ impl Curl {
         mail.from.iter().for_each(|from| curl.set("mail-from", from));
         mail.to.iter().for_each(|to| curl.set("mail-rcpt", to));
         if let Some(login) = &relay.login {
-            let password = curl.secret(&login.password)?;
+            let password = curl.read_secret(&login.password)?;
             curl.set("user", &format!("{}:{password}", login.username));
         }
         curl.trust(relay.ca.as_deref());
@@ -152,15 +156,18 @@ impl Curl {
         let last =
             answers.iter().rfind(|answer| answer.starts_with("250")).map_or("", |answer| answer.trim());
         Ok(match rejected(&answers, &mail.to).as_slice() {
-            [] => Accepted::Wholly(format!("the relay has accepted the mail with {}", curl.hide(last))),
-            some => Accepted::InPart(format!(
+            [] => DeliveryAccepted::AllRecipients(format!(
+                "the relay has accepted the mail with {}",
+                curl.hide(last)
+            )),
+            some => DeliveryAccepted::SomeRecipients(format!(
                 "the relay has accepted the mail for the other addresses, but has rejected {}",
                 curl.hide(&some.join(", "))
             )),
         })
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Vec<String>, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<Vec<String>, JobError> {
         let mut command = Command::new("curl");
         command.args([
             "--disable",
@@ -172,12 +179,12 @@ impl Curl {
             "--config",
             "-",
         ]);
-        let (ended, lines) = run.within(LIMIT, &mut command, self.settings.as_bytes())?;
+        let (ended, lines) = run.run_within(LIMIT, &mut command, self.settings.as_bytes())?;
         let is_unreachable = ended.status.code().is_some_and(|status| UNREACHABLE.contains(&status));
         let cause = if is_unreachable { JobFailureCause::Unreachable } else { JobFailureCause::Other };
         ended
-            .succeeded()
-            .map_err(|why| Stopped::failed(cause, self.hide(&why.replace("curl: curl:", "curl:"))))?;
+            .check_success()
+            .map_err(|why| JobError::failed(cause, self.hide(&why.replace("curl: curl:", "curl:"))))?;
         Ok(lines)
     }
 
@@ -255,7 +262,10 @@ mod tests {
 
     #[test]
     fn safe_6_no_answer_repeats_a_secret() {
-        let curl = Curl { secrets: vec!["hooks/s3cretToken?sig=AbCd-9876".to_owned()], ..Curl::default() };
+        let curl = CurlRequest {
+            secrets: vec!["hooks/s3cretToken?sig=AbCd-9876".to_owned()],
+            ..CurlRequest::default()
+        };
         for (answer, shown) in [
             ("Cannot POST /hooks/s3cretToken", "Cannot POST /.../..."),
             ("to=%2Fhooks%2Fs3crettoken%3Fsig", "to=%...%...%3Fsig"),

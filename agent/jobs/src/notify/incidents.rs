@@ -18,48 +18,52 @@ const MORE_MAX: usize = 600;
 /// Of the outages that begin at once, so many causes are told apart. The rest is one problem.
 const CAUSES_MAX: usize = 3;
 /// For so long after its end, an incident is kept for a channel that still shows it as open.
-pub(super) const UNRESOLVED_MS: u64 = 7 * 24 * 3_600_000;
+pub(super) const UNRESOLVED_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 /// The key of an outage of one workload is this, followed by its name.
 const DOWN: &str = "down ";
 
 /// A problem as the cluster has it now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Observation {
+pub(super) struct ObservedProblem {
     pub(super) key: String,
     pub(super) event: NotifyEvent,
-    pub(super) what: String,
+    pub(super) summary: String,
     pub(super) more: String,
     /// Whether `more` says what a person can do.
-    pub(super) has_remedy: bool,
+    pub(super) has_hint: bool,
     /// The workloads that are down for this cause. Empty: it is another kind of problem.
-    pub(super) workloads: Vec<String>,
+    pub(super) down_workloads: Vec<String>,
 }
 
-impl Observation {
+impl ObservedProblem {
     pub(super) fn new(key: &str, event: NotifyEvent, what: &str, more: &str) -> Self {
         Self {
             key: truncate_line(key, KEY_MAX),
             event,
-            what: truncate_line(what, WHAT_MAX),
+            summary: truncate_line(what, WHAT_MAX),
             more: truncate_line(more, MORE_MAX),
-            has_remedy: false,
-            workloads: Vec::new(),
+            has_hint: false,
+            down_workloads: Vec::new(),
         }
     }
 
     /// This outage, for these workloads.
     fn of_workloads(&self, names: Vec<String>) -> Self {
         let (key, what) = match names.as_slice() {
-            [one] if self.workloads == names => (down_key(one), self.what.clone()),
-            [one] => (down_key(one), format!("{one} is down")),
+            [one] if self.down_workloads == names => (workload_down_key(one), self.summary.clone()),
+            [one] => (workload_down_key(one), format!("{one} is down")),
             all => (format!("together {}", all.join(" ")), down_in_words(all)),
         };
         let workloads = if names.len() > 1 { names } else { Vec::new() };
-        Self { has_remedy: self.has_remedy, workloads, ..Self::new(&key, self.event, &what, &self.more) }
+        Self {
+            has_hint: self.has_hint,
+            down_workloads: workloads,
+            ..Self::new(&key, self.event, &what, &self.more)
+        }
     }
 }
 
-pub(super) fn down_key(workload: &str) -> String {
+pub(super) fn workload_down_key(workload: &str) -> String {
     format!("{DOWN}{workload}")
 }
 
@@ -78,23 +82,23 @@ fn down_in_words(names: &[String]) -> String {
 }
 
 /// The workloads that an open problem says are down.
-pub(super) fn workloads_of(item: &NoticeProblem) -> impl Iterator<Item = &str> {
+pub(super) fn down_workloads(item: &NoticeProblem) -> impl Iterator<Item = &str> {
     let names = item.key.strip_prefix(DOWN).into_iter().chain(item.workloads_down.iter().map(String::as_str));
     names.filter(|_| !item.is_over)
 }
 
 /// Takes in the outages that have lasted long enough, one for each cause. Returns how many have found no room.
-pub(super) fn add_outages(notices: &mut Notices, causes: &[Observation], now_ms: u64) -> usize {
-    let mut fresh: Vec<(&Observation, Vec<String>)> = Vec::new();
+pub(super) fn add_workload_outages(notices: &mut Notices, causes: &[ObservedProblem], now_ms: u64) -> usize {
+    let mut fresh: Vec<(&ObservedProblem, Vec<String>)> = Vec::new();
     for cause in causes {
-        let mut names = cause.workloads.clone();
+        let mut names = cause.down_workloads.clone();
         names.retain(|name| fresh.iter().all(|(_, others)| !others.contains(name)));
         for notice in &mut notices.all {
             for item in &mut notice.problems {
                 let count = names.len();
-                names.retain(|name| workloads_of(item).all(|told| told != name));
+                names.retain(|name| down_workloads(item).all(|told| told != name));
                 // The way out is often known only after the first message.
-                if names.len() < count && cause.has_remedy && !item.has_remedy {
+                if names.len() < count && cause.has_hint && !item.has_remedy {
                     notice.revision += 1;
                     (item.reason_and_remedy, item.has_remedy, item.changed_in_revision) =
                         (cause.more.clone(), true, notice.revision);
@@ -105,25 +109,28 @@ pub(super) fn add_outages(notices: &mut Notices, causes: &[Observation], now_ms:
     }
     let rest = fresh.split_off(if fresh.len() > CAUSES_MAX + 1 { CAUSES_MAX } else { fresh.len() });
     let several =
-        Observation::new("", NotifyEvent::WorkloadOrQuorumDown, "", "`palisade status` shows the causes");
+        ObservedProblem::new("", NotifyEvent::WorkloadOrQuorumDown, "", "`palisade status` shows the causes");
     fresh.extend(
         (!rest.is_empty()).then(|| (&several, rest.into_iter().flat_map(|(_, names)| names).collect())),
     );
-    fresh.iter().filter(|(cause, names)| !add(notices, &cause.of_workloads(names.clone()), now_ms)).count()
+    fresh
+        .iter()
+        .filter(|(cause, names)| !add_problem(notices, &cause.of_workloads(names.clone()), now_ms))
+        .count()
 }
 
 /// Gives a problem the key under which it is open already. Release 0.3 has made some keys from the words of the problem.
-pub(super) fn recognise(notices: &Notices, seen: &mut Observation) {
+pub(super) fn adopt_existing_key(notices: &Notices, seen: &mut ObservedProblem) {
     let mut open = notices.all.iter().flat_map(|notice| &notice.problems).filter(|item| !item.is_over);
     if open.clone().all(|item| item.key != seen.key)
-        && let Some(item) = open.find(|item| item.event == seen.event && item.description == seen.what)
+        && let Some(item) = open.find(|item| item.event == seen.event && item.description == seen.summary)
     {
         seen.key.clone_from(&item.key);
     }
 }
 
 /// Takes in a problem that has lasted long enough. False: no incident has room for it.
-pub(super) fn add(notices: &mut Notices, seen: &Observation, now_ms: u64) -> bool {
+pub(super) fn add_problem(notices: &mut Notices, seen: &ObservedProblem, now_ms: u64) -> bool {
     let is_recent =
         |notice: &Notice| !notice.is_one_off_message && now_ms.abs_diff(notice.changed_ms) < TOGETHER_MS;
     for notice in notices.all.iter_mut().rev() {
@@ -132,14 +139,14 @@ pub(super) fn add(notices: &mut Notices, seen: &Observation, now_ms: u64) -> boo
         let is_same = |item: &&mut NoticeProblem| {
             item.key == seen.key
                 && if item.is_over {
-                    may_return && (item.description == seen.what || !is_urgent(seen.event))
+                    may_return && (item.description == seen.summary || !is_urgent(seen.event))
                 } else {
-                    seen.workloads.is_empty()
+                    seen.down_workloads.is_empty()
                 }
         };
         let Some(item) = notice.problems.iter_mut().find(is_same) else { continue };
         // The way out is often known only after the first message.
-        if item.is_over || (seen.has_remedy && !item.has_remedy) {
+        if item.is_over || (seen.has_hint && !item.has_remedy) {
             notice.revision += 1;
             let returned = if item.is_over { notice.revision } else { item.returned_in_revision };
             if item.is_over {
@@ -149,7 +156,7 @@ pub(super) fn add(notices: &mut Notices, seen: &Observation, now_ms: u64) -> boo
             *item = NoticeProblem {
                 added_in_revision: item.added_in_revision,
                 returned_in_revision: returned,
-                ..item_of(seen, notice.revision)
+                ..new_notice_problem(seen, notice.revision)
             };
         }
         return true;
@@ -157,7 +164,7 @@ pub(super) fn add(notices: &mut Notices, seen: &Observation, now_ms: u64) -> boo
     let Some(notice) = place_for(notices, seen.event, now_ms) else { return false };
     (notice.revision, notice.changed_ms) = (notice.revision + 1, now_ms);
     notice.acknowledged_by.take_if(|_| is_urgent(seen.event));
-    notice.problems.push(item_of(seen, notice.revision));
+    notice.problems.push(new_notice_problem(seen, notice.revision));
     true
 }
 
@@ -200,11 +207,11 @@ fn make_room(notice: &mut Notice, may_go: &dyn Fn(&NoticeProblem, &Notice) -> bo
 /// Whether it is open, here or in a channel.
 fn is_needed(notice: &Notice, now_ms: u64) -> bool {
     let is_shown = notice.deliveries.values().any(|sent| sent.has_open_alert);
-    notice.is_open() || (is_shown && now_ms.abs_diff(notice.changed_ms) <= UNRESOLVED_MS)
+    notice.is_open() || (is_shown && now_ms.abs_diff(notice.changed_ms) <= UNRESOLVED_RETENTION_MS)
 }
 
 /// Has the newest open incident say how many problems have found no room.
-pub(super) fn count_unlisted(notices: &mut Notices, count: usize) {
+pub(super) fn set_unlisted_count(notices: &mut Notices, count: usize) {
     let mut count = u32::try_from(count).unwrap_or(u32::MAX);
     for notice in notices.all.iter_mut().rev() {
         let unlisted = if notice.is_open() { std::mem::take(&mut count) } else { 0 };
@@ -221,10 +228,10 @@ pub(super) fn count_unlisted(notices: &mut Notices, count: usize) {
 }
 
 /// Ends the problems and the outages of workloads for whose key `is_over` says so.
-pub(super) fn end(notices: &mut Notices, is_over: impl Fn(&str) -> bool, now_ms: u64) {
+pub(super) fn resolve_problems(notices: &mut Notices, is_over: impl Fn(&str) -> bool, now_ms: u64) {
     for notice in &mut notices.all {
         for item in notice.problems.iter_mut().filter(|item| !item.is_over) {
-            let back = item.workloads_down.extract_if(.., |name| is_over(&down_key(name))).count();
+            let back = item.workloads_down.extract_if(.., |name| is_over(&workload_down_key(name))).count();
             item.is_over = item.workloads_down.is_empty() && (back > 0 || is_over(&item.key));
             if item.is_over || back > 0 {
                 (notice.revision, notice.changed_ms) = (notice.revision + 1, now_ms);
@@ -236,11 +243,11 @@ pub(super) fn end(notices: &mut Notices, is_over: impl Fn(&str) -> bool, now_ms:
 }
 
 /// Adds a message, unless one with this key is there.
-pub(super) fn post(notices: &mut Notices, event: NotifyEvent, key: &str, text: &str, now_ms: u64) {
-    let seen = Observation::new(key, event, text, "");
-    if !has(notices, &seen.key) {
+pub(super) fn add_message(notices: &mut Notices, event: NotifyEvent, key: &str, text: &str, now_ms: u64) {
+    let seen = ObservedProblem::new(key, event, text, "");
+    if !has_key(notices, &seen.key) {
         begin(notices, true, now_ms);
-        let item = NoticeProblem { is_over: true, ..item_of(&seen, 1) };
+        let item = NoticeProblem { is_over: true, ..new_notice_problem(&seen, 1) };
         notices
             .all
             .last_mut()
@@ -250,12 +257,12 @@ pub(super) fn post(notices: &mut Notices, event: NotifyEvent, key: &str, text: &
 }
 
 /// Whether a notice tells this, also if it is over.
-pub(super) fn has(notices: &Notices, key: &str) -> bool {
+pub(super) fn has_key(notices: &Notices, key: &str) -> bool {
     notices.all.iter().flat_map(|notice| &notice.problems).any(|item| item.key == key)
 }
 
 /// The problem with this key, while it lasts.
-pub(super) fn open_item(
+pub(super) fn find_open_problem(
     notices: &Notices,
     is_its: impl Fn(&str) -> bool,
 ) -> Option<(&Notice, &NoticeProblem)> {
@@ -280,8 +287,9 @@ pub(super) fn is_urgent(event: NotifyEvent) -> bool {
     [NotifyEvent::WorkloadOrQuorumDown, NotifyEvent::HostLost, NotifyEvent::Plan].contains(&event)
 }
 
-pub(super) fn item_of(seen: &Observation, revision: u32) -> NoticeProblem {
-    let Observation { key, event, what, more, has_remedy, workloads } = seen.clone();
+pub(super) fn new_notice_problem(seen: &ObservedProblem, revision: u32) -> NoticeProblem {
+    let ObservedProblem { key, event, summary: what, more, has_hint: has_remedy, down_workloads: workloads } =
+        seen.clone();
     let (added, changed) = (revision, revision);
     NoticeProblem {
         key,
@@ -299,7 +307,7 @@ pub(super) fn item_of(seen: &Observation, revision: u32) -> NoticeProblem {
 }
 
 /// Takes over the incidents that a host has had without a quorum, as far as there is room. Returns their numbers.
-pub(super) fn adopt(notices: &mut Notices, own: &Notices, now_ms: u64) -> Vec<u32> {
+pub(super) fn adopt_local_incidents(notices: &mut Notices, own: &Notices, now_ms: u64) -> Vec<u32> {
     let mut numbers = Vec::new();
     for notice in &own.all {
         // The host may have been interrupted before it has forgotten them.

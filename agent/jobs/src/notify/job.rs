@@ -7,13 +7,13 @@ use palisade_client::jobs::JobFiles;
 use palisade_client::notices::{NOTICES_NOTE, Notice, Notices};
 use palisade_core::config::{Cluster, NotifyChannel, NotifyTransport, Webhook};
 
-use super::due::{self, Fault};
-use super::message::{Message, Sender};
-use super::send::{self, Accepted, Refusal};
-use super::{ANSWER_MAX, change};
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
+use super::delivery_schedule::{self, DeliveryFault};
+use super::message::{NotificationMessage, NotificationOrigin};
+use super::send::{self, DeliveryAccepted, DeliveryError};
+use super::{MAX_ANSWER_BYTES, update_notices};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::notes;
-use crate::run::Run;
+use crate::run::JobRun;
 use crate::time::now_ms;
 
 /// So many failures in a row raise no alarm, if the service has asked for a pause.
@@ -24,7 +24,7 @@ const TEST: &str = "+test";
 struct Notify {
     name: String,
     channel: NotifyChannel,
-    sender: Sender,
+    sender: NotificationOrigin,
     host_id: u8,
     /// The note in which this host keeps incidents now.
     note: String,
@@ -35,13 +35,13 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let job = |channel: &NotifyChannel| Notify {
         name: channel.job_name(),
         channel: channel.clone(),
-        sender: Sender {
+        sender: NotificationOrigin {
             cluster: cluster.name.clone(),
             host: status.host.clone(),
-            link: cluster.web_url.clone(),
+            page_url: cluster.web_url.clone(),
         },
         host_id: status.host_named(&status.host).map_or(0, |host| host.id),
-        note: if status.quorate { NOTICES_NOTE.to_owned() } else { super::own_note(status) },
+        note: if status.quorate { NOTICES_NOTE.to_owned() } else { super::local_note_name(status) },
         is_coordinator: status.quorate && status.coordinator.as_ref() == Some(&status.host),
     };
     cluster.notify_channels.iter().map(|channel| Box::new(job(channel)) as Box<dyn Job>).collect()
@@ -51,7 +51,7 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 ///
 /// # Errors
 /// /run is full.
-pub fn ask_for_test(channel: &NotifyChannel) -> std::io::Result<()> {
+pub fn request_test(channel: &NotifyChannel) -> std::io::Result<()> {
     JobFiles(&(channel.job_name() + TEST)).request_run()
 }
 
@@ -68,21 +68,23 @@ impl Notify {
     /// Sends a message, and has every member record what came of it. A test has no `notice`.
     fn deliver(
         &self,
-        message: &Message,
+        message: &NotificationMessage,
         notice: Option<&Notice>,
-        run: &Run<'_>,
-    ) -> Result<Succeeded, Refusal> {
+        run: &JobRun<'_>,
+    ) -> Result<JobOutput, DeliveryError> {
         let result = send::send(&self.channel.transport, message, run);
-        let (what, host, channel) = (message.name(), &self.sender.host, &self.channel.name);
+        let (what, host, channel) = (message.label(), &self.sender.host, &self.channel.name);
         let (did, answer, fault) = match &result {
-            Ok(Accepted::Wholly(answer) | Accepted::InPart(answer)) => ("has sent", answer, None),
-            Err(Refusal { why, fault }) => ("could not send", &why.text, Some(*fault)),
+            Ok(DeliveryAccepted::AllRecipients(answer) | DeliveryAccepted::SomeRecipients(answer)) => {
+                ("has sent", answer, None)
+            }
+            Err(DeliveryError { failure: why, fault }) => ("could not send", &why.message, Some(*fault)),
         };
-        let answer = crate::truncate_line(answer, ANSWER_MAX);
+        let answer = crate::truncate_line(answer, MAX_ANSWER_BYTES);
         let text = format!("{host} {did} {what} to channel {channel}: {answer}");
-        change(&self.note, |notices| {
+        update_notices(&self.note, |notices| {
             if let Some(notice) = notice {
-                due::note_delivery(
+                delivery_schedule::record_delivery(
                     notices,
                     (notice, &self.channel, self.host_id),
                     (&answer, fault),
@@ -93,16 +95,18 @@ impl Notify {
         })?;
         let alarm = format!("{text}. Correct the cause, then run `palisade notify test {channel}` on {host}");
         match result {
-            Ok(Accepted::Wholly(_)) => Ok(text.into()),
-            Ok(Accepted::InPart(_)) if notice.is_some() => {
-                Ok(Succeeded { warning: Some(alarm.into()), ..text.into() })
+            Ok(DeliveryAccepted::AllRecipients(_)) => Ok(text.into()),
+            Ok(DeliveryAccepted::SomeRecipients(_)) if notice.is_some() => {
+                Ok(JobOutput { warning: Some(alarm.into()), ..text.into() })
             }
-            Ok(Accepted::InPart(_)) => Err(alarm.into()),
-            Err(Refusal { why, fault }) => Err(Refusal { why: why.reworded(|_| alarm), fault }),
+            Ok(DeliveryAccepted::SomeRecipients(_)) => Err(alarm.into()),
+            Err(DeliveryError { failure: why, fault }) => {
+                Err(DeliveryError { failure: why.map_message(|_| alarm), fault })
+            }
         }
     }
 
-    fn ping(&self, webhook: &Webhook, run: &Run<'_>) -> Result<String, Stopped> {
+    fn ping(&self, webhook: &Webhook, run: &JobRun<'_>) -> Result<String, JobError> {
         let notices = self.read()?;
         let mut items = notices
             .all
@@ -115,21 +119,29 @@ impl Notify {
         }
     }
 
-    fn send_due(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn send_due(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let (notices, mut result) = (self.read()?, Ok("nothing was due".to_owned().into()));
         // The newest first. A message that the server rejects does not keep the others back.
-        for notice in due::all(&notices, &self.channel, now_ms()).collect::<Vec<_>>().into_iter().rev() {
-            let message = Message::of(notice, &self.channel, &self.sender, now_ms());
+        for notice in delivery_schedule::due_notices(&notices, &self.channel, now_ms())
+            .collect::<Vec<_>>()
+            .into_iter()
+            .rev()
+        {
+            let message = NotificationMessage::from_notice(notice, &self.channel, &self.sender, now_ms());
             let failures =
                 notice.deliveries.get(&self.channel.name).map_or(0, |sent| sent.consecutive_failures);
             match self.deliver(&message, Some(notice), run) {
-                Err(Refusal { why, fault: Fault::Service(1..) }) if failures < PAUSES_MAX => {
+                Err(DeliveryError { failure: why, fault: DeliveryFault::ServiceError(1..) })
+                    if failures < PAUSES_MAX =>
+                {
                     let text = format!("the service of channel {} has asked for a pause", self.channel.name);
                     eprintln!("{why}");
                     return result.map(|_| text.into());
                 }
-                Err(Refusal { why, fault: Fault::Service(1..) }) => return result.and(Err(why.into())),
-                sent => result = result.and(sent.map_err(|refusal| refusal.why.into())),
+                Err(DeliveryError { failure: why, fault: DeliveryFault::ServiceError(1..) }) => {
+                    return result.and(Err(why.into()));
+                }
+                sent => result = result.and(sent.map_err(|refusal| refusal.failure.into())),
             }
         }
         result
@@ -141,9 +153,9 @@ impl Job for Notify {
         &self.name
     }
 
-    fn every(&self) -> Duration {
+    fn interval(&self) -> Duration {
         let ping = self.channel.repeat_interval.filter(|_| self.is_ping());
-        ping.map_or(ON_DEMAND, |every| Duration::from_millis(every.0))
+        ping.map_or(ON_DEMAND_INTERVAL, |every| Duration::from_millis(every.0))
     }
 
     fn time_limit(&self) -> Duration {
@@ -151,32 +163,32 @@ impl Job for Notify {
     }
 
     /// The watch asks for a run on the host that has to send.
-    fn runs_here(&self, _: &Status) -> RunsHere {
+    fn assignment(&self, _: &Status) -> JobAssignment {
         match self.is_ping()
             && !self.is_coordinator
             && !JobFiles(&(self.channel.job_name() + TEST)).is_run_requested()
         {
-            true => RunsHere::No("the coordinator pings".to_owned()),
-            false => RunsHere::Yes,
+            true => JobAssignment::NotAssigned("the coordinator pings".to_owned()),
+            false => JobAssignment::Assigned,
         }
     }
 
-    fn begins(&self, is_due: bool) -> bool {
+    fn should_start(&self, is_due: bool) -> bool {
         is_due && self.is_ping()
     }
 
-    fn pause(&self) -> Duration {
-        let [soon, late] = due::AGAIN_MS;
+    fn retry_delay(&self) -> Duration {
+        let [soon, late] = delivery_schedule::RETRY_DELAYS_MS;
         Duration::from_millis(if self.is_ping() { late } else { soon })
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         if JobFiles(&(self.channel.job_name() + TEST)).take_run_request() {
-            let test = Message::test(&self.sender, now_ms());
-            return self.deliver(&test, None, run).map_err(|refusal| refusal.why.into());
+            let test = NotificationMessage::test_message(&self.sender, now_ms());
+            return self.deliver(&test, None, run).map_err(|refusal| refusal.failure.into());
         }
         match &self.channel.transport {
-            NotifyTransport::HealthPing(webhook) => self.ping(webhook, run).map(Succeeded::from),
+            NotifyTransport::HealthPing(webhook) => self.ping(webhook, run).map(JobOutput::from),
             NotifyTransport::Mail(_) | NotifyTransport::Webhook(_) | NotifyTransport::Command(_) => {
                 self.send_due(run)
             }

@@ -7,39 +7,40 @@ use palisade_core::config::NotifyChannel;
 use palisade_proto::Duration;
 use serde::Serialize;
 
-use super::due::is_untold;
-use super::incidents::{Observation, item_of};
+use super::delivery_schedule::is_unreported;
+use super::incidents::{ObservedProblem, new_notice_problem};
 use crate::time::format_utc_ms;
 use crate::truncate_line;
 
 /// The most bytes of a problem in a subject.
 const SUBJECT_MAX: usize = 100;
 /// The most bytes of the field `text` in JSON. Discord takes no more, also at its URL for the format of Slack.
-pub(super) const TEXT_MAX: usize = 2000;
+pub(super) const MAX_TEXT_BYTES: usize = 2000;
 /// The bytes of one encoded word of a header, which then has at most 75 characters (RFC 2047).
 const WORD_MAX: usize = 39;
 
 /// Where a message comes from.
-pub(super) struct Sender {
+pub(super) struct NotificationOrigin {
     pub(super) cluster: String,
     pub(super) host: String,
     /// The URL of the cluster's page.
-    pub(super) link: Option<String>,
+    pub(super) page_url: Option<String>,
 }
 
 /// One message. A webhook and a command get it as JSON.
 #[derive(Debug, Serialize)]
-pub(super) struct Message {
+pub(super) struct NotificationMessage {
     /// It is equal in all messages about one incident, whichever host sends them.
     pub(super) id: String,
     pub(super) cluster: String,
     /// The number of the incident or message. A test has 0.
-    pub(super) incident: u32,
+    #[serde(rename = "incident")]
+    pub(super) incident_number: u32,
     pub(super) state: NoticeState,
     /// The kind of its worst problem.
     pub(super) event: NotifyEvent,
     pub(super) subject: String,
-    /// For people, within [`TEXT_MAX`]. Chat programs show this field.
+    /// For people, within [`MAX_TEXT_BYTES`]. Chat programs show this field.
     pub(super) text: String,
     began: String,
     pub(super) sent_by: String,
@@ -53,7 +54,7 @@ pub(super) struct Message {
     pub(super) sent_ms: u64,
     /// It is the first message, or something has gone down that the channel's earlier messages about this incident have not called down.
     #[serde(skip)]
-    pub(super) calls_anew: bool,
+    pub(super) needs_new_alert: bool,
     #[serde(skip)]
     footer: String,
 }
@@ -61,17 +62,24 @@ pub(super) struct Message {
 #[derive(Debug, Serialize)]
 pub(super) struct ReportedProblem {
     pub(super) event: NotifyEvent,
-    pub(super) what: String,
-    pub(super) more: String,
+    #[serde(rename = "what")]
+    pub(super) summary: String,
+    #[serde(rename = "more")]
+    pub(super) details: String,
     pub(super) is_over: bool,
     /// It tells the problems of one incident apart.
     #[serde(skip)]
     pub(super) number: u32,
 }
 
-impl Message {
+impl NotificationMessage {
     /// The notice, as far as the channel wants its events.
-    pub(super) fn of(notice: &Notice, channel: &NotifyChannel, sender: &Sender, now_ms: u64) -> Self {
+    pub(super) fn from_notice(
+        notice: &Notice,
+        channel: &NotifyChannel,
+        sender: &NotificationOrigin,
+        now_ms: u64,
+    ) -> Self {
         let mut notice = notice.clone();
         let is_wanted = |item: &NoticeProblem| channel.events.contains(&item.event);
         // A channel that no longer wants its problems has to resolve their alerts.
@@ -86,14 +94,17 @@ impl Message {
     }
 
     /// It reads like a real one, because a filter for spam may let only harmless messages pass. It is as large as a real one can be.
-    pub(super) fn test(sender: &Sender, now_ms: u64) -> Self {
+    pub(super) fn test_message(sender: &NotificationOrigin, now_ms: u64) -> Self {
         let more = "Its host is lost, and no fence device has confirmed that the host is off. `palisade status` shows what helps. ".repeat(6);
         let item = |number| {
             let what = format!(
                 "example{} is down (this is a TEST, and nothing is wrong)",
                 "-more".repeat(number as usize)
             );
-            item_of(&Observation::new("", NotifyEvent::WorkloadOrQuorumDown, &what, &more), number)
+            new_notice_problem(
+                &ObservedProblem::new("", NotifyEvent::WorkloadOrQuorumDown, &what, &more),
+                number,
+            )
         };
         let notice = Notice { began_ms: now_ms, problems: (0..7).map(item).collect(), ..Notice::default() };
         let real = Self::new(
@@ -110,10 +121,10 @@ impl Message {
         mut notice: Notice,
         sent: &NoticeDelivery,
         repeat: Option<Duration>,
-        Sender { cluster, host, link }: &Sender,
+        NotificationOrigin { cluster, host, page_url: link }: &NotificationOrigin,
         now_ms: u64,
     ) -> Self {
-        notice.problems.sort_by_key(|item| (!is_untold(item, sent), item.is_over, item.event));
+        notice.problems.sort_by_key(|item| (!is_unreported(item, sent), item.is_over, item.event));
         let (state, number, began) = (notice.state(), notice.number, format_utc_ms(notice.began_ms));
         let (event, what) =
             notice.worst_problem().map_or((NotifyEvent::Alarm, ""), |item| (item.event, &item.description));
@@ -158,7 +169,7 @@ impl Message {
         }
         footer.extend(link.iter().map(|link| format!("{link}\n")));
         let calls_anew = sent.delivered_count == 0
-            || notice.problems.iter().any(|item| !item.is_over && is_untold(item, sent));
+            || notice.problems.iter().any(|item| !item.is_over && is_unreported(item, sent));
         let told = |NoticeProblem {
                         event,
                         description: what,
@@ -170,12 +181,12 @@ impl Message {
                     }| {
             let what =
                 if back > 0 && !is_over { format!("{what}. Of these, {back} run again") } else { what };
-            ReportedProblem { event, what, more, is_over, number: added }
+            ReportedProblem { event, summary: what, details: more, is_over, number: added }
         };
         let mut message = Self {
             id,
             cluster: cluster.to_owned(),
-            incident: number,
+            incident_number: number,
             state,
             event,
             subject,
@@ -186,10 +197,10 @@ impl Message {
             problems: notice.problems.into_iter().map(told).collect(),
             began_ms: notice.began_ms.min(now_ms),
             sent_ms: now_ms,
-            calls_anew,
+            needs_new_alert: calls_anew,
             footer,
         };
-        message.text = message.text_within(TEXT_MAX, str::to_owned);
+        message.text = message.text_within(MAX_TEXT_BYTES, str::to_owned);
         message
     }
 
@@ -201,12 +212,12 @@ impl Message {
             for (at, told) in self.problems.iter().enumerate().take(named) {
                 let is_over = told.is_over && self.state != NoticeState::Message;
                 let label = if is_over { "OVER".to_owned() } else { told.event.to_string().to_uppercase() };
-                text += &format!("\n{label}: {}\n", told.what);
+                text += &format!("\n{label}: {}\n", told.summary);
                 if at < explained
-                    && !told.more.is_empty()
+                    && !told.details.is_empty()
                     && (!told.is_over || told.event == NotifyEvent::HostLost)
                 {
-                    text += &format!("  {}\n", told.more);
+                    text += &format!("  {}\n", told.details);
                 }
             }
             if named < count {
@@ -227,19 +238,19 @@ impl Message {
     }
 
     /// How a record names it.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn label(&self) -> String {
         match &self.state {
             NoticeState::Test => "a test".to_owned(),
-            NoticeState::Message => format!("message {}", self.incident),
+            NoticeState::Message => format!("message {}", self.incident_number),
             state @ (NoticeState::Open
             | NoticeState::Acknowledged
             | NoticeState::Resolved
-            | NoticeState::Other(_)) => format!("incident {} ({state})", self.incident),
+            | NoticeState::Other(_)) => format!("incident {} ({state})", self.incident_number),
         }
     }
 
     /// The mail (RFC 5322), with the line ends that `sendmail` expects. All mails about an incident refer to one id, so they are one thread.
-    pub(super) fn mail(&self, to: &[String], from: Option<&str>) -> String {
+    pub(super) fn to_mail(&self, to: &[String], from: Option<&str>) -> String {
         let (Self { id, sent_by, sent_ms, .. }, text) = (self, self.text_within(usize::MAX, str::to_owned));
         let sent =
             jiff::Timestamp::from_millisecond(i64::try_from(*sent_ms).unwrap_or(0)).unwrap_or_default();
@@ -251,13 +262,13 @@ impl Message {
             "Date: {date}\n{from}To: {}\nSubject: {}\nMessage-ID: <{id}.{sent_ms}.{sender}@palisade.invalid>\nIn-Reply-To: {thread}\nReferences: {thread}\n\
              Auto-Submitted: auto-generated\nMIME-Version: 1.0\nContent-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: 8bit\n\n{text}",
             to.join(",\n "),
-            header(&self.subject)
+            encode_header(&self.subject)
         )
     }
 }
 
 /// A text of one line as the value of a header. A mail program would decode a plain text that looks like an encoded word.
-pub(super) fn header(text: &str) -> String {
+pub(super) fn encode_header(text: &str) -> String {
     if text.is_ascii() && !text.contains("=?") {
         return text.to_owned();
     }
@@ -281,15 +292,19 @@ mod tests {
     fn the_text_of_a_device_adds_no_header_and_no_line() {
         for said in ["Gerät kaputt\r\nBcc: spy@example.org\n\n.\n\u{1b}[2J", "=?utf-8?B?eA==?="] {
             let mut notices = Notices::default();
-            incidents::add(&mut notices, &Observation::new("k", NotifyEvent::Alarm, said, said), 0);
-            let message = Message::new(
+            incidents::add_problem(
+                &mut notices,
+                &ObservedProblem::new("k", NotifyEvent::Alarm, said, said),
+                0,
+            );
+            let message = NotificationMessage::new(
                 notices.all.remove(0),
                 &NoticeDelivery::default(),
                 None,
                 &super::super::tests::sender("edge"),
                 7,
             );
-            let mail = message.mail(&["root".to_owned()], None);
+            let mail = message.to_mail(&["root".to_owned()], None);
             let (head, body) = mail.split_once("\n\n").unwrap();
             assert!(
                 head.is_ascii() && !head.contains("Bcc") && head.lines().all(|line| line.len() <= 76),

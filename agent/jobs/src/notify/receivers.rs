@@ -8,13 +8,13 @@ use palisade_core::config::NotifyChannel;
 use proptest::prelude::*;
 use serde_json::Value;
 
-use super::due::{self, Fault};
-use super::incidents::{self, Observation};
-use super::lookout::Lookout;
-use super::message::Message;
-use super::seat::Seat;
+use super::debounce::ProblemDebouncer;
+use super::delivery_schedule::{self, DeliveryFault};
+use super::incident_note::NotifierHost;
+use super::incidents::{self, ObservedProblem};
+use super::message::NotificationMessage;
 use super::tests::{channel, sender};
-use super::{formats, watch};
+use super::{incident_watcher, webhook_formats};
 
 const HOSTS: [u8; 3] = [0, 1, 2];
 /// The time between two looks.
@@ -101,7 +101,7 @@ struct World {
     receiver: Box<dyn Receiver>,
     /// Of each host: its notes by their names, each with its version.
     notes: [BTreeMap<String, (u64, Notices)>; 3],
-    lookouts: [Lookout; 3],
+    lookouts: [ProblemDebouncer; 3],
     phase: Phase,
     now_ms: u64,
     /// Of each note: until when the service has asked it for a pause.
@@ -147,7 +147,7 @@ impl World {
             });
         }
         if self.phase.has_message {
-            incidents::post(
+            incidents::add_message(
                 &mut notices,
                 NotifyEvent::Drill,
                 &now_ms.to_string(),
@@ -159,18 +159,18 @@ impl World {
     }
 
     /// The outages that a host sees, by their words.
-    fn outages(&self, host: u8) -> Vec<Observation> {
+    fn outages(&self, host: u8) -> Vec<ObservedProblem> {
         if !self.members().contains(&host) {
-            return vec![Observation::new(
+            return vec![ObservedProblem::new(
                 &format!("quorum {host}"),
                 NotifyEvent::WorkloadOrQuorumDown,
                 &format!("h{host} has no quorum"),
                 "",
             )];
         }
-        let outage = |name: String| Observation {
-            workloads: vec![name.clone()],
-            ..Observation::new(&name, NotifyEvent::WorkloadOrQuorumDown, &format!("{name} is down"), "")
+        let outage = |name: String| ObservedProblem {
+            down_workloads: vec![name.clone()],
+            ..ObservedProblem::new(&name, NotifyEvent::WorkloadOrQuorumDown, &format!("{name} is down"), "")
         };
         (0..8).filter(|at| self.phase.down & (1 << at) != 0).map(|at| outage(format!("w{at}"))).collect()
     }
@@ -178,32 +178,38 @@ impl World {
     fn look(&mut self, host: u8) {
         let (members, now_ms) = (self.members(), self.now_ms);
         let is_quorate = members.contains(&host);
-        let seat = Seat {
+        let seat = NotifierHost {
             name: format!("h{host}"),
             id: host,
             is_quorate,
-            senders: if is_quorate { members } else { vec![host] },
+            sender_ids: if is_quorate { members } else { vec![host] },
         };
         let (note, mut own, mut shared) =
-            (seat.note(), self.read(host, &host_note_name(host)), self.read(host, NOTICES_NOTE));
+            (seat.note_name(), self.read(host, &host_note_name(host)), self.read(host, NOTICES_NOTE));
         if is_quorate && !own.all.is_empty() {
-            let taken = incidents::adopt(&mut shared, &own, now_ms);
+            let taken = incidents::adopt_local_incidents(&mut shared, &own, now_ms);
             own.all.retain(|notice| !taken.contains(&notice.number));
             self.write(host, NOTICES_NOTE, shared.clone());
             self.write(host, &host_note_name(host), own);
         }
-        let alarms = (0..self.phase.alarms).filter(|_| seat.rank() == Some(0));
+        let alarms = (0..self.phase.alarms).filter(|_| seat.sender_rank() == Some(0));
         let alarms = alarms.map(|at| {
-            Observation::new(&format!("alarm {at}"), NotifyEvent::Alarm, &format!("alarm {at}"), "")
+            ObservedProblem::new(&format!("alarm {at}"), NotifyEvent::Alarm, &format!("alarm {at}"), "")
         });
         let problems = self.outages(host).into_iter().chain(alarms);
-        let problems: Vec<_> = problems.map(|seen| (seen, watch::DOWN.as_secs() * 1000)).collect();
+        let problems: Vec<_> =
+            problems.map(|seen| (seen, incident_watcher::OUTAGE_REPORT_DELAY.as_secs() * 1000)).collect();
         let before = Notices { mute: shared.mute, ..self.read(host, &note) };
         let (mut notices, lookout) = (before.clone(), &mut self.lookouts[usize::from(host)]);
-        lookout.look(&problems, &before, |_| seat.ends(), now_ms).apply(&mut notices, now_ms);
-        seat.sign(&mut notices);
+        lookout.poll(&problems, &before, |_| seat.can_resolve(), now_ms).apply(&mut notices, now_ms);
+        seat.label_incidents(&mut notices);
         if !lookout
-            .turns(&notices, std::slice::from_ref(&self.channel), (&seat.senders, host), (now_ms, now_ms))
+            .due_channels(
+                &notices,
+                std::slice::from_ref(&self.channel),
+                (&seat.sender_ids, host),
+                (now_ms, now_ms),
+            )
             .is_empty()
         {
             self.send(host, &note, &mut notices);
@@ -217,21 +223,24 @@ impl World {
         let now_ms = self.now_ms;
         assert!(self.paused.get(note).is_none_or(|until_ms| now_ms >= *until_ms), "Retry-After is ignored");
         let fault = match () {
-            () if self.phase.failing & (1 << host) != 0 => Some(Fault::Unknown),
-            () => self.phase.is_busy.then_some(Fault::Service(RETRY_AFTER_MS)),
+            () if self.phase.failing & (1 << host) != 0 => Some(DeliveryFault::PossiblyLocal),
+            () => self.phase.is_busy.then_some(DeliveryFault::ServiceError(RETRY_AFTER_MS)),
         };
-        for notice in due::all(notices, &self.channel, now_ms).cloned().collect::<Vec<_>>() {
+        for notice in
+            delivery_schedule::due_notices(notices, &self.channel, now_ms).cloned().collect::<Vec<_>>()
+        {
             if fault.is_none() {
-                let message = Message::of(&notice, &self.channel, &sender("x"), now_ms);
+                let message = NotificationMessage::from_notice(&notice, &self.channel, &sender("x"), now_ms);
                 for post in
-                    formats::posts(self.channel.webhook().unwrap(), "", Some("key"), &message).unwrap()
+                    webhook_formats::build_posts(self.channel.webhook().unwrap(), "", Some("key"), &message)
+                        .unwrap()
                 {
                     self.receiver.take(&serde_json::from_str(&post.body).unwrap());
                 }
             }
-            due::note_delivery(notices, (&notice, &self.channel, host), ("", fault), now_ms);
+            delivery_schedule::record_delivery(notices, (&notice, &self.channel, host), ("", fault), now_ms);
         }
-        if fault == Some(Fault::Service(RETRY_AFTER_MS)) {
+        if fault == Some(DeliveryFault::ServiceError(RETRY_AFTER_MS)) {
             self.paused.insert(note.to_owned(), now_ms + RETRY_AFTER_MS);
         }
     }
@@ -244,7 +253,7 @@ impl World {
                 && mute.is_none_or(|(_, notices)| notices.mute_at(self.now_ms).is_none())
         };
         let hosts = HOSTS.into_iter().filter(|host| !self.phase.is_busy && can_send(host));
-        let name = |seen: Observation| seen.what.split(' ').next().unwrap().to_owned();
+        let name = |seen: ObservedProblem| seen.summary.split(' ').next().unwrap().to_owned();
         hosts.flat_map(|host| self.outages(host)).map(name).collect()
     }
 }

@@ -5,67 +5,76 @@ use std::time::Duration;
 
 use palisade_core::config::{Mail, NotifyTransport, Webhook};
 
-use super::curl::Curl;
-use super::due::Fault;
-use super::formats;
-use super::message::Message;
-use crate::job::Stopped;
+use super::curl::CurlRequest;
+use super::delivery_schedule::DeliveryFault;
+use super::message::NotificationMessage;
+use super::webhook_formats;
+use crate::failure::JobFailure;
+use crate::job::JobError;
 use crate::program;
-use crate::run::Run;
-use crate::trouble::Trouble;
+use crate::run::JobRun;
 
 /// A program that needs longer has failed.
 const LIMIT: Duration = Duration::from_secs(45);
 
 /// The answer of a server that has taken a message.
-pub(super) enum Accepted {
-    Wholly(String),
+pub(super) enum DeliveryAccepted {
+    AllRecipients(String),
     /// It has rejected some of the recipients.
-    InPart(String),
+    SomeRecipients(String),
 }
 
 /// Why a message was not taken.
-pub(super) struct Refusal {
-    pub(super) why: Trouble,
-    pub(super) fault: Fault,
+pub(super) struct DeliveryError {
+    pub(super) failure: JobFailure,
+    pub(super) fault: DeliveryFault,
 }
 
-impl<T: Into<Stopped>> From<T> for Refusal {
+impl<T: Into<JobError>> From<T> for DeliveryError {
     fn from(why: T) -> Self {
-        Self { why: why.into().into_trouble(), fault: Fault::Unknown }
+        Self { failure: why.into().into_failure(), fault: DeliveryFault::PossiblyLocal }
     }
 }
 
-pub(super) fn send(by: &NotifyTransport, message: &Message, run: &Run<'_>) -> Result<Accepted, Refusal> {
-    Ok(Accepted::Wholly(match by {
+pub(super) fn send(
+    by: &NotifyTransport,
+    message: &NotificationMessage,
+    run: &JobRun<'_>,
+) -> Result<DeliveryAccepted, DeliveryError> {
+    Ok(DeliveryAccepted::AllRecipients(match by {
         NotifyTransport::Mail(mail) => {
-            let text = message.mail(&mail.to, mail.from.as_deref());
+            let text = message.to_mail(&mail.to, mail.from.as_deref());
             match &mail.relay {
-                Some(relay) => return Ok(Curl::mail(mail, relay, &text, run)?),
+                Some(relay) => return Ok(CurlRequest::send_mail(mail, relay, &text, run)?),
                 None => sendmail(mail, &text, run)?,
             }
         }
         NotifyTransport::Webhook(webhook) => {
-            let (mut curl, url) = Curl::of(webhook)?;
-            let key = webhook.routing_key.as_ref().map(|key| curl.secret(key)).transpose()?;
-            let posts = formats::posts(webhook, &url, key.as_deref(), message)?;
-            posts.iter().try_fold(String::new(), |_, post| curl.clone().request(webhook, Some(post), run))?
+            let (mut curl, url) = CurlRequest::for_webhook(webhook)?;
+            let key = webhook.routing_key.as_ref().map(|key| curl.read_secret(key)).transpose()?;
+            let posts = webhook_formats::build_posts(webhook, &url, key.as_deref(), message)?;
+            posts
+                .iter()
+                .try_fold(String::new(), |_, post| curl.clone().send_http(webhook, Some(post), run))?
         }
         NotifyTransport::HealthPing(webhook) => ping(webhook, run)?,
         NotifyTransport::Command(words) => {
             let mut command = program::command_from_argv(words);
             command.env("PALISADE_ID", &message.id).env("PALISADE_STATE", message.state.name());
             command.env("PALISADE_SUBJECT", &message.subject).env("PALISADE_TEXT", &message.text);
-            told("the program has succeeded", &mut command, &formats::own_json(message)?, run)?
+            told("the program has succeeded", &mut command, &webhook_formats::generic_json(message)?, run)?
         }
     }))
 }
 
-pub(super) fn ping(webhook: &Webhook, run: &Run<'_>) -> Result<String, Stopped> {
-    Curl::of(webhook)?.0.request(webhook, None, run).map_err(|refusal| refusal.why.into())
+pub(super) fn ping(webhook: &Webhook, run: &JobRun<'_>) -> Result<String, JobError> {
+    CurlRequest::for_webhook(webhook)?
+        .0
+        .send_http(webhook, None, run)
+        .map_err(|refusal| refusal.failure.into())
 }
 
-fn sendmail(Mail { to, from, .. }: &Mail, text: &str, run: &Run<'_>) -> Result<String, Stopped> {
+fn sendmail(Mail { to, from, .. }: &Mail, text: &str, run: &JobRun<'_>) -> Result<String, JobError> {
     let missing = "`sendmail` is missing. Install a mail program, such as the package msmtp-mta or postfix, or name a relay in `smtp`";
     let mut command = Command::new(program::find("sendmail").ok_or(missing.to_owned())?);
     // Without -odi, Exim delivers in a process of its own, which ends with this job. Other programs ignore the option.
@@ -73,9 +82,9 @@ fn sendmail(Mail { to, from, .. }: &Mail, text: &str, run: &Run<'_>) -> Result<S
     told("sendmail has accepted the mail", &mut command, text, run)
 }
 
-fn told(success: &str, command: &mut Command, input: &str, run: &Run<'_>) -> Result<String, Stopped> {
-    let (ended, lines) = run.within(LIMIT, command, input.as_bytes())?;
-    ended.succeeded()?;
-    let words = [lines, ended.errors].concat().join(" ");
+fn told(success: &str, command: &mut Command, input: &str, run: &JobRun<'_>) -> Result<String, JobError> {
+    let (ended, lines) = run.run_within(LIMIT, command, input.as_bytes())?;
+    ended.check_success()?;
+    let words = [lines, ended.stderr_lines].concat().join(" ");
     Ok(if words.is_empty() { success.to_owned() } else { format!("{success}: {words}") })
 }

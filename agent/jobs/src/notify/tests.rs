@@ -5,10 +5,10 @@ use palisade_client::notices::{MutePeriod, NoticeState, Notices, NotifyEvent};
 use palisade_core::config::{Cluster, NotifyChannel};
 use proptest::prelude::*;
 
-use super::incidents::{self, Observation};
-use super::lookout::Lookout;
-use super::message::{self, Message};
-use super::{due, watch};
+use super::debounce::ProblemDebouncer;
+use super::incidents::{self, ObservedProblem};
+use super::message::{self, NotificationMessage};
+use super::{delivery_schedule, incident_watcher};
 
 pub(super) fn channel(settings: &str) -> NotifyChannel {
     let text = format!(
@@ -19,11 +19,11 @@ pub(super) fn channel(settings: &str) -> NotifyChannel {
     Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")).notify_channels.remove(0)
 }
 
-pub(super) fn sender(cluster: &str) -> message::Sender {
-    message::Sender {
+pub(super) fn sender(cluster: &str) -> message::NotificationOrigin {
+    message::NotificationOrigin {
         cluster: cluster.to_owned(),
         host: "a".to_owned(),
-        link: Some("https://ha.lan:9754".to_owned()),
+        page_url: Some("https://ha.lan:9754".to_owned()),
     }
 }
 
@@ -34,7 +34,7 @@ fn a_host_rests_only_while_no_problem_is_about_to_begin_or_end() {
         [(1, &[][..], false), (1, &["db"], true), (5, &["db"], false), (5, &[], true), (10, &[], false)]
     {
         bench.lasts(seconds, causes);
-        assert_eq!(bench.hosts[0].0.is_waiting(), is_waiting, "at second {}", bench.second);
+        assert_eq!(bench.hosts[0].0.has_pending_changes(), is_waiting, "at second {}", bench.second);
     }
 }
 
@@ -51,19 +51,19 @@ enum Sender {
 struct Bench {
     notices: Notices,
     channel: NotifyChannel,
-    hosts: [(Lookout, Sender); 3],
+    hosts: [(ProblemDebouncer, Sender); 3],
     /// The attempts that are under way: the second of their end, the host, and the notice.
     attempts: Vec<(u64, u8, palisade_client::notices::Notice)>,
     second: u64,
     /// The messages that have arrived, each with its second.
-    sent: Vec<(u64, Message)>,
+    sent: Vec<(u64, NotificationMessage)>,
 }
 
 impl Bench {
     fn new(settings: &str, senders: [Sender; 3]) -> Self {
         let (channel, hosts) = (
             channel(&format!("mail = ['root']\n{settings}")),
-            senders.map(|sender| (Lookout::default(), sender)),
+            senders.map(|sender| (ProblemDebouncer::default(), sender)),
         );
         Self {
             notices: Notices::default(),
@@ -78,12 +78,12 @@ impl Bench {
     /// These causes last for so many seconds, and no others. Each has the names of its workloads, or is an alarm with a `!`.
     fn lasts(&mut self, seconds: u64, causes: &[&str]) {
         let seen = |cause: &&str| match cause.strip_prefix('!') {
-            Some(alarm) => Observation::new(alarm, NotifyEvent::Alarm, alarm, ""),
+            Some(alarm) => ObservedProblem::new(alarm, NotifyEvent::Alarm, alarm, ""),
             None => {
                 let workloads = cause.split(' ').map(str::to_owned).collect();
-                Observation {
-                    workloads,
-                    ..Observation::new(
+                ObservedProblem {
+                    down_workloads: workloads,
+                    ..ObservedProblem::new(
                         cause,
                         NotifyEvent::WorkloadOrQuorumDown,
                         &format!("{cause} is down"),
@@ -92,47 +92,61 @@ impl Bench {
                 }
             }
         };
-        let problems: Vec<Observation> = causes.iter().map(seen).collect();
+        let problems: Vec<ObservedProblem> = causes.iter().map(seen).collect();
         for _ in 0..seconds {
             (0..3).for_each(|host| self.look(host, &problems));
             let now_ms = self.second * 1000;
             for (_, host, notice) in self.attempts.extract_if(.., |(end, ..)| *end <= self.second) {
-                let fault = (self.hosts[usize::from(host)].1 != Sender::Works).then_some(due::Fault::Unknown);
-                let message = || (self.second, Message::of(&notice, &self.channel, &sender("x"), now_ms));
+                let fault = (self.hosts[usize::from(host)].1 != Sender::Works)
+                    .then_some(delivery_schedule::DeliveryFault::PossiblyLocal);
+                let message = || {
+                    (
+                        self.second,
+                        NotificationMessage::from_notice(&notice, &self.channel, &sender("x"), now_ms),
+                    )
+                };
                 self.sent.extend(fault.is_none().then(message));
-                due::note_delivery(&mut self.notices, (&notice, &self.channel, host), ("", fault), now_ms);
+                delivery_schedule::record_delivery(
+                    &mut self.notices,
+                    (&notice, &self.channel, host),
+                    ("", fault),
+                    now_ms,
+                );
             }
             self.second += 1;
         }
     }
 
-    fn look(&mut self, host: u8, problems: &[Observation]) {
+    fn look(&mut self, host: u8, problems: &[ObservedProblem]) {
         let ((lookout, sender), now_ms) = (&mut self.hosts[usize::from(host)], self.second * 1000);
         let takes = match *sender {
             Sender::Works => 0,
             Sender::Fails(after) => after,
             Sender::Absent => return,
         };
-        let hold_ms = (watch::DOWN.as_secs() + u64::from(host)) * 1000;
-        let problems = problems.iter().filter(|seen| host == 0 || !seen.workloads.is_empty());
+        let hold_ms = (incident_watcher::OUTAGE_REPORT_DELAY.as_secs() + u64::from(host)) * 1000;
+        let problems = problems.iter().filter(|seen| host == 0 || !seen.down_workloads.is_empty());
         let problems: Vec<_> = problems.map(|seen| (seen.clone(), hold_ms)).collect();
-        let mut findings = lookout.look(&problems, &self.notices, |_| host == 0, now_ms);
-        findings.is_complete = host == 0;
+        let mut findings = lookout.poll(&problems, &self.notices, |_| host == 0, now_ms);
+        findings.sees_all_problems = host == 0;
         findings.apply(&mut self.notices, now_ms);
-        let turns = lookout.turns(
+        let turns = lookout.due_channels(
             &self.notices,
             std::slice::from_ref(&self.channel),
             (&[0, 1, 2], host),
             (now_ms, now_ms),
         );
         if !turns.is_empty() && self.attempts.iter().all(|(_, by, _)| *by != host) {
-            let all = due::all(&self.notices, &self.channel, now_ms);
+            let all = delivery_schedule::due_notices(&self.notices, &self.channel, now_ms);
             self.attempts.extend(all.map(|notice| (self.second + takes, host, notice.clone())));
         }
     }
 
     fn states(&self) -> Vec<(u64, u32, NoticeState)> {
-        self.sent.iter().map(|(second, message)| (*second, message.incident, message.state.clone())).collect()
+        self.sent
+            .iter()
+            .map(|(second, message)| (*second, message.incident_number, message.state.clone()))
+            .collect()
     }
 }
 
@@ -229,7 +243,7 @@ fn every_alarm_is_sent_or_counted() {
 fn a_channel_hears_how_many_notifications_it_has_missed() {
     let mut bench = Bench::new("", [Sender::Fails(0); 3]);
     for number in 0..11 {
-        incidents::post(
+        incidents::add_message(
             &mut bench.notices,
             NotifyEvent::Plan,
             &number.to_string(),
@@ -269,37 +283,43 @@ fn a_mute_ends_and_then_only_what_lasts_is_sent() {
 #[test]
 fn safe_12_the_note_fits_into_a_request_and_keeps_the_worst() {
     let (mut notices, long) = (Notices::default(), "ä".repeat(2000));
-    let (mut channel, answer) = (channel("mail = ['root']"), crate::truncate_line(&long, super::ANSWER_MAX));
+    let (mut channel, answer) =
+        (channel("mail = ['root']"), crate::truncate_line(&long, super::MAX_ANSWER_BYTES));
     for round in 0..20 {
         let now_ms = round * 600_000;
         for at in 0..40 {
-            incidents::add(
+            incidents::add_problem(
                 &mut notices,
-                &Observation::new(&format!("{round} {at} {long}"), NotifyEvent::Alarm, &long, &long),
+                &ObservedProblem::new(&format!("{round} {at} {long}"), NotifyEvent::Alarm, &long, &long),
                 now_ms,
             );
         }
         let workloads = (0..32).map(|at| format!("{:064}", round % 8 * 32 + at)).collect();
-        incidents::add_outages(
+        incidents::add_workload_outages(
             &mut notices,
-            &[Observation {
-                workloads,
-                ..Observation::new("", NotifyEvent::WorkloadOrQuorumDown, &long, &long)
+            &[ObservedProblem {
+                down_workloads: workloads,
+                ..ObservedProblem::new("", NotifyEvent::WorkloadOrQuorumDown, &long, &long)
             }],
             now_ms,
         );
         for number in 0..8 {
             channel.name = format!("{number:064}");
             for notice in notices.all.clone() {
-                for fault in [None, Some(due::Fault::Service(1))] {
-                    due::note_delivery(&mut notices, (&notice, &channel, 31), (&answer, fault), now_ms + 1);
+                for fault in [None, Some(delivery_schedule::DeliveryFault::ServiceError(1))] {
+                    delivery_schedule::record_delivery(
+                        &mut notices,
+                        (&notice, &channel, 31),
+                        (&answer, fault),
+                        now_ms + 1,
+                    );
                 }
             }
         }
-        incidents::post(&mut notices, NotifyEvent::Plan, &format!("{round} {long}"), &long, now_ms);
+        incidents::add_message(&mut notices, NotifyEvent::Plan, &format!("{round} {long}"), &long, now_ms);
     }
     let items = notices.all.iter().flat_map(|notice| &notice.problems);
-    assert_eq!(items.flat_map(incidents::workloads_of).count(), 256);
+    assert_eq!(items.flat_map(incidents::down_workloads).count(), 256);
     let bytes = serde_json::to_vec(&notices).unwrap().len();
     assert!(bytes + 2048 < NOTE_BYTES_MAX, "{bytes}");
 }
@@ -345,8 +365,8 @@ proptest! {
             let name = format!("w{at:02}");
             let is_told = bench.sent.iter().any(|(second, message)| (began..=began + 30).contains(second) && message.text.contains(&name));
             let mut earlier = std::collections::BTreeMap::new();
-            earlier.extend(bench.sent.iter().filter(|(second, _)| *second < began).map(|(_, message)| (message.incident, message)));
-            let is_known = earlier.values().flat_map(|message| &message.problems).any(|told| !told.is_over && told.what.contains(&name));
+            earlier.extend(bench.sent.iter().filter(|(second, _)| *second < began).map(|(_, message)| (message.incident_number, message)));
+            let is_known = earlier.values().flat_map(|message| &message.problems).any(|told| !told.is_over && told.summary.contains(&name));
             prop_assert!(is_told || is_known, "{name} from {began}: {:?}", bench.states());
         }
     }

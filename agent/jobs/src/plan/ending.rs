@@ -10,28 +10,29 @@ use palisade_client::{Status, job_processes};
 use palisade_core::record::AlarmCode;
 
 use super::rules;
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
-use crate::notes::{self, Change, Needs};
-use crate::run::Run;
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
+use crate::notes::{self, NoteChange, RequiredHosts};
+use crate::run::JobRun;
 
 /// So long the process of the plan has to end its step by itself.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// No event tells that a process of another parent has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) struct EndPlans {
+pub(super) struct EndPlansJob {
     pub(super) status: Status,
     /// The notes of the runs that an operator has stopped.
-    pub(super) notes: Vec<String>,
+    pub(super) stopped_run_notes: Vec<String>,
 }
 
-impl EndPlans {
+impl EndPlansJob {
     /// The run, if this host has to note its end. The steps of a host that is gone have ended with it.
     fn ending(&self, note: &str) -> Option<PlanRun> {
         let status = &self.status;
         let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
-        let is_ours =
-            |host: &String| *host == status.host || (is_coordinator && notes::is_gone(host, status));
+        let is_ours = |host: &String| {
+            *host == status.host || (is_coordinator && notes::is_host_dead_or_departed(host, status))
+        };
         notes::read::<PlanRun>(note).ok()?.filter(|run| run.step_may_run_on.as_ref().is_some_and(is_ours))
     }
 
@@ -54,18 +55,22 @@ impl EndPlans {
         let hosts = self.undrained(note);
         let change = |plan: Option<PlanRun>, _: &Status| {
             let mut plan = plan.filter(PlanRun::is_over).ok_or("the plan has begun again")?;
-            let steps = plan.steps.iter_mut().filter(|step| rules::has_effect(step.state));
+            let steps = plan.steps.iter_mut().filter(|step| rules::needs_undo(step.state));
             for step in
                 steps.filter(|step| hosts.iter().any(|host| step.host_for_action("drain") == Some(host)))
             {
                 (step.state, step.result) = (StepState::Undone, "an operator has ended the drain".to_owned());
             }
-            Ok(Change::silent(plan))
+            Ok(NoteChange::unjournaled(plan))
         };
-        if hosts.is_empty() { Ok(()) } else { Ok(notes::change(note, Needs::Quorum, change).map(drop)?) }
+        if hosts.is_empty() {
+            Ok(())
+        } else {
+            Ok(notes::update(note, RequiredHosts::Quorum, change).map(drop)?)
+        }
     }
 
-    fn end(&self, note: &str, run: &Run<'_>) -> Result<(), Stopped> {
+    fn end(&self, note: &str, run: &JobRun<'_>) -> Result<(), JobError> {
         let begun = Instant::now();
         loop {
             // In this order, so that no process of the next run is killed.
@@ -75,9 +80,11 @@ impl EndPlans {
                 let change = |plan: Option<PlanRun>, _: &Status| {
                     let plan = plan.filter(|plan| *plan == ending).ok_or("the plan has begun again")?;
                     let text = format!("plan {}: no program of {} is left", plan.plan, plan.describe_step());
-                    Ok(Change::told(PlanRun { step_may_run_on: None, ..plan }, text))
+                    Ok(NoteChange::journaled(PlanRun { step_may_run_on: None, ..plan }, text))
                 };
-                return Ok(notes::change(note, Needs::Quorum, change).map(drop).map_err(String::from)?);
+                return Ok(notes::update(note, RequiredHosts::Quorum, change)
+                    .map(drop)
+                    .map_err(String::from)?);
             }
             if begun.elapsed() > PATIENCE || !JobFiles(note).is_running() {
                 // It may have ended by itself.
@@ -88,34 +95,36 @@ impl EndPlans {
     }
 }
 
-impl Job for EndPlans {
+impl Job for EndPlansJob {
     fn name(&self) -> &str {
         "end-plans"
     }
 
-    fn every(&self) -> Duration {
-        ON_DEMAND
+    fn interval(&self) -> Duration {
+        ON_DEMAND_INTERVAL
     }
 
     fn time_limit(&self) -> Duration {
         Duration::from_secs(60)
     }
 
-    fn runs_here(&self, status: &Status) -> RunsHere {
-        if status.quorate { RunsHere::Yes } else { RunsHere::Unknown }
+    fn assignment(&self, status: &Status) -> JobAssignment {
+        if status.quorate { JobAssignment::Assigned } else { JobAssignment::Unknown }
     }
 
-    fn begins(&self, _: bool) -> bool {
-        self.notes.iter().any(|note| self.ending(note).is_some() || !self.undrained(note).is_empty())
+    fn should_start(&self, _: bool) -> bool {
+        self.stopped_run_notes
+            .iter()
+            .any(|note| self.ending(note).is_some() || !self.undrained(note).is_empty())
     }
 
-    fn pause(&self) -> Duration {
+    fn retry_delay(&self) -> Duration {
         Duration::from_secs(5)
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
-        self.notes.iter().try_for_each(|note| self.end(note, run))?;
-        self.notes.iter().try_for_each(|note| self.forget_drains(note))?;
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
+        self.stopped_run_notes.iter().try_for_each(|note| self.end(note, run))?;
+        self.stopped_run_notes.iter().try_for_each(|note| self.forget_drains(note))?;
         Ok("no program of a stopped plan is left".to_owned().into())
     }
 }

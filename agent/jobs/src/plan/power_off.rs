@@ -1,4 +1,4 @@
-//! Shuts this host down: the job `power-off` when a plan says so, and [`for_empty_ups`] when its own `upsmon` does.
+//! Shuts this host down: the job `power-off` when a plan says so, and [`shut_down_for_ups`] when its own `upsmon` does.
 //!
 //! The agent stops the workloads. No step changes what operators want to run, so the cluster starts the workloads by itself whenever the
 //! power returns, whatever has become of the run.
@@ -12,16 +12,16 @@ use palisade_os::systemd::systemctl;
 use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
-use super::{note, rules, ups};
-use crate::job::{Job, ON_DEMAND, RunsHere, Stopped, Succeeded};
-use crate::notes::{self, Change, Needs};
-use crate::run::Run;
+use super::{note_name, rules, ups};
+use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
+use crate::notes::{self, NoteChange, RequiredHosts};
+use crate::run::JobRun;
 use crate::time::now_ms;
 use crate::{agent, notify, truncate_line};
 
 const JOB: &str = "power-off";
 /// An operator's power-down has mains, so each workload gets its own time to stop.
-pub(super) const WITH_MAINS: Duration = Duration::from_secs(3600);
+pub(super) const MAINS_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The agent kills the workloads at the deadline, and a restarted agent answers again, within this time.
 const MARGIN: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,16 +42,17 @@ fn is_recent(file: &str) -> bool {
     matches!(age, Ok(Ok(age)) if age < SHUTS_DOWN)
 }
 
-pub(super) struct PowerOff {
+pub(super) struct PowerOffJob {
     /// The notes of the plans that are running.
-    pub(super) notes: Vec<String>,
+    pub(super) running_plan_notes: Vec<String>,
     pub(super) channels: Vec<NotifyChannel>,
 }
 
-impl PowerOff {
+impl PowerOffJob {
     /// The run names the life that it means, so it is void for a host that has booted since.
     fn wanted_by(&self, status: &Status) -> Option<PlanRun> {
-        let mut plans = self.notes.iter().filter_map(|note| notes::read::<PlanRun>(note).ok().flatten());
+        let mut plans =
+            self.running_plan_notes.iter().filter_map(|note| notes::read::<PlanRun>(note).ok().flatten());
         plans.find(|plan| {
             plan.state == PlanRunState::Running
                 && !plan.is_undoing
@@ -60,35 +61,35 @@ impl PowerOff {
     }
 }
 
-impl Job for PowerOff {
+impl Job for PowerOffJob {
     fn name(&self) -> &str {
         JOB
     }
 
-    fn every(&self) -> Duration {
-        ON_DEMAND
+    fn interval(&self) -> Duration {
+        ON_DEMAND_INTERVAL
     }
 
     /// Each order has its own deadline.
     fn time_limit(&self) -> Duration {
-        ON_DEMAND
+        ON_DEMAND_INTERVAL
     }
 
-    fn runs_here(&self, _: &Status) -> RunsHere {
-        RunsHere::Yes
+    fn assignment(&self, _: &Status) -> JobAssignment {
+        JobAssignment::Assigned
     }
 
-    fn begins(&self, _: bool) -> bool {
+    fn should_start(&self, _: bool) -> bool {
         !is_recent(ORDERED)
             && !is_recent(ORDERED_BY_UPSMON)
             && agent::status().is_ok_and(|status| self.wanted_by(&status).is_some())
     }
 
-    fn pause(&self) -> Duration {
+    fn retry_delay(&self) -> Duration {
         Duration::from_secs(2)
     }
 
-    fn run(&self, run: &Run<'_>) -> Result<Succeeded, Stopped> {
+    fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let status = agent::status()?;
         let Some(plan) = self.wanted_by(&status) else {
             return Ok("no plan wants this host off".to_owned().into());
@@ -126,7 +127,7 @@ impl Job for PowerOff {
 ///
 /// # Errors
 /// The host was not told to shut down.
-pub fn for_empty_ups(cluster: &Cluster, reason: &str) -> Result<String, String> {
+pub fn shut_down_for_ups(cluster: &Cluster, reason: &str) -> Result<String, String> {
     let within = Duration::from_millis(cluster.power_down_timeout.0);
     let mut shutdown = Shutdown::new(Some(within), reason, &cluster.notify_channels);
     // Without the file, the job goes on, and powers the host off.
@@ -142,10 +143,10 @@ pub fn for_empty_ups(cluster: &Cluster, reason: &str) -> Result<String, String> 
     });
     // The job may have begun at the order of another host, and may leave this host on. But `upsmon` has ended, and gives no second order.
     let run = loop {
-        match Run::begin(JOB) {
+        match JobRun::begin(JOB) {
             Ok(Some(run)) => break run,
             Ok(None) if shutdown.begun.elapsed() < within + MARGIN => wait::pause(POLL_INTERVAL),
-            Ok(None) | Err(_) => break Run::for_questions(),
+            Ok(None) | Err(_) => break JobRun::for_queries(),
         }
     };
     shutdown.is_told = false;
@@ -154,21 +155,23 @@ pub fn for_empty_ups(cluster: &Cluster, reason: &str) -> Result<String, String> 
 
 /// Begins a run for the members at this site, unless one is under way for this host.
 fn tell_other_hosts(cluster: &Cluster, reason: &str) -> Result<(), String> {
-    let (plan, by) = (super::named(cluster, POWER_DOWN_PLAN)?, format!("root on {}", agent::status()?.host));
-    let order = rules::Order { plan: &plan, point: None, by: &by, reason, time_ms: now_ms() };
-    notes::change(&note(POWER_DOWN_PLAN), Needs::Nothing, |last, status| {
-        order.run_for_ups(last, cluster.power_down_timeout.0, status)
+    let (plan, by) =
+        (super::find_plan(cluster, POWER_DOWN_PLAN)?, format!("root on {}", agent::status()?.host));
+    let order =
+        rules::PlanOrder { plan: &plan, restore_point: None, operator: &by, reason, time_ms: now_ms() };
+    notes::update(&note_name(POWER_DOWN_PLAN), RequiredHosts::LocalOnly, |last, status| {
+        order.new_ups_shutdown_run(last, cluster.power_down_timeout.0, status)
     })?;
     Ok(())
 }
 
 /// Changes a run that waits for hosts to shut down. Its steps may be repeated, so this needs no quorum.
 fn change(text: &str, apply: impl Fn(&mut PlanRun)) -> Result<(), String> {
-    notes::change(&note(POWER_DOWN_PLAN), Needs::Nothing, |plan: Option<PlanRun>, _| {
+    notes::update(&note_name(POWER_DOWN_PLAN), RequiredHosts::LocalOnly, |plan: Option<PlanRun>, _| {
         let mut plan =
             plan.filter(|plan| !plan.shutdown_incarnations.is_empty()).ok_or("the plan has gone on")?;
         apply(&mut plan);
-        Ok(Change::told(plan, text.to_owned()))
+        Ok(NoteChange::journaled(plan, text.to_owned()))
     })?;
     Ok(())
 }
@@ -188,7 +191,7 @@ struct Shutdown<'a> {
     /// Whether the agent has taken the order.
     is_told: bool,
     /// The last answer of the UPS.
-    supply: Option<ups::Supply>,
+    supply: Option<ups::UpsState>,
     /// The order has come from another host, and this host's `upsmon` may still have to give its own.
     awaits_upsmon: bool,
     channels: &'a [NotifyChannel],
@@ -209,7 +212,7 @@ impl<'a> Shutdown<'a> {
     }
 
     fn time_left(&self) -> Duration {
-        self.within.unwrap_or(WITH_MAINS).saturating_sub(self.begun.elapsed())
+        self.within.unwrap_or(MAINS_STOP_TIMEOUT).saturating_sub(self.begun.elapsed())
     }
 
     fn tell_agent(&mut self) {
@@ -217,15 +220,15 @@ impl<'a> Shutdown<'a> {
             duration_ms: duration_ms(self.time_left()).max(1),
             ..OrderBody::new("", &self.reason)
         };
-        self.is_told = agent::order(OrderKind::PowerDown, &body, None).is_ok();
+        self.is_told = agent::send_order(OrderKind::PowerDown, &body, None).is_ok();
     }
 
     /// Waits until the workloads have stopped. `stays` may give a reason that keeps the host on.
     fn prepare(
         &mut self,
-        run: &Run<'_>,
-        mut stays: impl FnMut(Option<&ups::Supply>) -> Option<&'static str>,
-    ) -> Result<Next, Stopped> {
+        run: &JobRun<'_>,
+        mut stays: impl FnMut(Option<&ups::UpsState>) -> Option<&'static str>,
+    ) -> Result<Next, JobError> {
         let (mut answered, mut next_reading, mut is_ready) = (Instant::now(), Instant::now(), false);
         loop {
             if is_ready || Instant::now() >= next_reading {
@@ -237,7 +240,7 @@ impl<'a> Shutdown<'a> {
             }
             if let Some(why) = stays(self.supply.as_ref()) {
                 if self.is_told {
-                    agent::order(OrderKind::EndPowerDown, &OrderBody::new("", why), None)?;
+                    agent::send_order(OrderKind::EndPowerDown, &OrderBody::new("", why), None)?;
                 }
                 return Ok(Next::StayOn(why));
             }
@@ -261,9 +264,9 @@ impl<'a> Shutdown<'a> {
     fn waits(&self) -> bool {
         let passed = self.begun.elapsed();
         let for_upsmon = self.awaits_upsmon
-            && self.supply.as_ref().is_some_and(|supply| passed < supply.order_within + MARGIN);
+            && self.supply.as_ref().is_some_and(|supply| passed < supply.shutdown_order_delay + MARGIN);
         let may_notify = self.within.is_some_and(|within| passed < within.min(NOTIFY_TIMEOUT));
-        for_upsmon || (may_notify && notify::power::is_unsent(self.channels))
+        for_upsmon || (may_notify && notify::ups_incident::is_shutdown_notice_unsent(self.channels))
     }
 
     /// Hosts that monitor no UPS follow the reading of the primary, which decides whether the outlets keep their power.
@@ -282,15 +285,18 @@ impl<'a> Shutdown<'a> {
     }
 
     /// With mains, nothing would power the host on again. But it has to boot: `upsmon` has ended, and `upsd` keeps the mark `FSD`.
-    fn order(&self, run: &Run<'_>) -> Result<String, Stopped> {
-        let (verb, text) =
-            match self.supply.as_ref().is_some_and(|supply| supply.has_mains && supply.remove_flag()) {
-                true => ("reboot", "this host reboots, because its UPS has mains"),
-                false => ("poweroff", "this host shuts down"),
-            };
+    fn order(&self, run: &JobRun<'_>) -> Result<String, JobError> {
+        let (verb, text) = match self
+            .supply
+            .as_ref()
+            .is_some_and(|supply| supply.has_mains && supply.remove_powerdown_flag())
+        {
+            true => ("reboot", "this host reboots, because its UPS has mains"),
+            false => ("poweroff", "this host shuts down"),
+        };
         // Without the file, the order is only repeated.
         drop(std::fs::write(ORDERED, verb));
-        run.does(&mut systemctl(&[verb, "--no-block"]))?;
+        run.run_checked(&mut systemctl(&[verb, "--no-block"]))?;
         Ok(text.to_owned())
     }
 }

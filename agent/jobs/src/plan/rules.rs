@@ -9,33 +9,37 @@ use palisade_client::plans::{PlanRun, PlanRunState, StepRun, StepState};
 use palisade_client::{RestorePoint, Status};
 use palisade_core::config::{Plan, PlanStep};
 
-use super::step::Steps;
-use super::{RESULT_MAX, kept, mark};
-use crate::notes::{Change, is_gone, lives};
+use super::step::StepExecutor;
+use super::{MAX_RESULT_BYTES, saved_steps, set_step_state};
+use crate::notes::{NoteChange, is_host_dead_or_departed, member_incarnations};
 use crate::truncate_line;
 
 /// More answers than operators give to one run.
 const ANSWERS_MAX: u32 = 1000;
 
 /// An operator's order to run a plan.
-pub(super) struct Order<'a> {
+pub(super) struct PlanOrder<'a> {
     pub(super) plan: &'a Plan,
-    pub(super) point: Option<&'a RestorePoint>,
-    pub(super) by: &'a str,
+    pub(super) restore_point: Option<&'a RestorePoint>,
+    pub(super) operator: &'a str,
     pub(super) reason: &'a str,
     pub(super) time_ms: u64,
 }
 
-impl Order<'_> {
+impl PlanOrder<'_> {
     /// The run that follows the `last` one.
-    pub(super) fn new_run(&self, last: Option<PlanRun>, status: &Status) -> Result<Change<PlanRun>, String> {
-        let Self { plan, point, by, reason, time_ms } = *self;
+    pub(super) fn new_run(
+        &self,
+        last: Option<PlanRun>,
+        status: &Status,
+    ) -> Result<NoteChange<PlanRun>, String> {
+        let Self { plan, restore_point: point, operator: by, reason, time_ms } = *self;
         if let Some(last) = last.as_ref().filter(|last| !last.is_over() && !gives_way(last, status)) {
             return Err(format!("{} has already begun this plan: {}", last.ordered_by, last.summary()));
         }
         let open = |step: &PlanStep| StepRun {
             key: step.storage_key(),
-            digest: kept::digest(step),
+            digest: saved_steps::step_digest(step),
             description: step.to_string(),
             state: StepState::Pending,
             result: String::new(),
@@ -67,37 +71,37 @@ impl Order<'_> {
             ups_has_mains: false,
         };
         let text = format!("plan {}: {by} begins run {} ({reason})", plan.name, run.number);
-        Ok(Change::told(run, text))
+        Ok(NoteChange::journaled(run, text))
     }
 
     /// The run by which this host tells the members at its site that a UPS has run out. It begins at once, because no host may have a quorum.
-    pub(super) fn run_for_ups(
+    pub(super) fn new_ups_shutdown_run(
         &self,
         last: Option<PlanRun>,
         within_ms: u64,
         status: &Status,
-    ) -> Result<Change<PlanRun>, String> {
+    ) -> Result<NoteChange<PlanRun>, String> {
         let under_way =
-            last.as_ref().filter(|last| last.state == PlanRunState::Running && shuts_down_first(last));
+            last.as_ref().filter(|last| last.state == PlanRunState::Running && starts_with_power_off(last));
         let mut going: BTreeMap<_, _> = under_way.iter().flat_map(|last| still_up(last, status)).collect();
         if let Some(last) = under_way.filter(|_| going.contains_key(&status.host)) {
-            return Ok(Change::silent(last.clone()));
+            return Ok(NoteChange::unjournaled(last.clone()));
         }
         let is_near = |(host, _): &(String, String)| status.site_of(host) == status.site_of(&status.host);
         going.extend(members(status).into_iter().filter(is_near));
         going.insert(status.host.clone(), status.incarnation.clone());
         let last = last.map(|last| {
-            if shuts_down_first(&last) { PlanRun { state: PlanRunState::Done, ..last } } else { last }
+            if starts_with_power_off(&last) { PlanRun { state: PlanRunState::Done, ..last } } else { last }
         });
         let mut change = self.new_run(last, status)?;
         (change.content.shutdown_incarnations, change.content.ups_stop_timeout_ms) = (going, Some(within_ms));
-        begin(&mut change.content);
+        begin_step(&mut change.content);
         Ok(change)
     }
 }
 
 /// A power-down of an earlier release first stops the workloads for good, and has to start them again.
-pub(super) fn shuts_down_first(run: &PlanRun) -> bool {
+pub(super) fn starts_with_power_off(run: &PlanRun) -> bool {
     run.steps.first().is_some_and(|step| step.matches_step(&PlanStep::PowerOff))
 }
 
@@ -110,7 +114,7 @@ fn still_up(run: &PlanRun, status: &Status) -> impl Iterator<Item = (String, Str
 fn gives_way(run: &PlanRun, status: &Status) -> bool {
     let has_gone_on = run.step_index > 0
         || (!run.shutdown_incarnations.is_empty() && still_up(run, status).next().is_none());
-    shuts_down_first(run) && (has_gone_on || run.awaits_operator())
+    starts_with_power_off(run) && (has_gone_on || run.awaits_operator())
 }
 
 /// The first change of each process that works on a run. It makes a version of its own also on the same host, because a lost host may have
@@ -119,10 +123,10 @@ pub(super) fn take_over(
     run: Option<PlanRun>,
     steps: &[PlanStep],
     status: &Status,
-) -> Result<Change<PlanRun>, String> {
+) -> Result<NoteChange<PlanRun>, String> {
     let mut run = run.filter(|run| run.state == PlanRunState::Running).ok_or("the plan is not running")?;
     let before = std::mem::replace(&mut run.host, status.host.clone());
-    if before != status.host && !is_gone(&before, status) {
+    if before != status.host && !is_host_dead_or_departed(&before, status) {
         return Err(format!("host {before} works on the plan"));
     }
     let has_rebooted =
@@ -143,13 +147,14 @@ pub(super) fn take_over(
         status.host,
         run.describe_step()
     );
-    let change = if before == status.host { Change::silent(run) } else { Change::told(run, text) };
-    Ok(Change { waits_for_suspects, ..change })
+    let change =
+        if before == status.host { NoteChange::unjournaled(run) } else { NoteChange::journaled(run, text) };
+    Ok(NoteChange { waits_for_unreachable: waits_for_suspects, ..change })
 }
 
 /// The members that have been members ever since a host last worked on the run.
 fn stayed<'a>(run: &PlanRun, status: &'a Status) -> impl Iterator<Item = &'a String> {
-    lives(status)
+    member_incarnations(status)
         .filter(|(host, life)| run.member_incarnations.get(*host) == Some(*life))
         .map(|(host, _)| host)
 }
@@ -175,15 +180,15 @@ fn past_unseen_answers(answers: u32, status: &Status) -> u32 {
 
 /// Lets each remaining step that must not run twice count as interrupted.
 fn doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
-    let (begun, _) = states(run);
+    let (begun, _) = begun_and_ended_states(run);
     for (at, (noted, step)) in run.steps.iter_mut().zip(steps).enumerate() {
         let is_in_doubt = match run.is_undoing {
             true => {
                 at <= run.step_index
-                    && has_effect(noted.state)
-                    && Steps::inverse(step).is_some_and(|back| runs_once(&back))
+                    && needs_undo(noted.state)
+                    && StepExecutor::inverse(step).is_some_and(|back| needs_run_once_guard(&back))
             }
-            false => at >= run.step_index && noted.state == StepState::Pending && runs_once(step),
+            false => at >= run.step_index && noted.state == StepState::Pending && needs_run_once_guard(step),
         };
         if is_in_doubt {
             (noted.state, noted.result) = (begun, format!("it may have run on {absent}"));
@@ -193,83 +198,84 @@ fn doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
 
 /// What a host does at a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum StepAction {
     /// It notes that the step begins, and then carries it out.
     Begin,
     /// The step needs no work. It gets this state and this result.
-    End(StepState, &'static str),
+    FinishWithoutWork(StepState, &'static str),
     /// An operator has to decide.
     Halt(&'static str),
 }
 
 /// `step` is the present step, or its inverse while the run is undone. `is_done` is a reading. `None`: the step has none.
-pub(super) fn turn(run: &PlanRun, step: &PlanStep, is_done: Option<bool>) -> Turn {
-    let (begun, done) = states(run);
+pub(super) fn next_action(run: &PlanRun, step: &PlanStep, is_done: Option<bool>) -> StepAction {
+    let (begun, done) = begun_and_ended_states(run);
     match (is_done, run.steps.get(run.step_index).is_some_and(|noted| noted.state == begun)) {
-        (Some(true), true) => Turn::End(done, "it was found done after an interruption"),
-        (Some(true), false) => {
-            Turn::End(if run.is_undoing { done } else { StepState::Skipped }, "there was nothing to do")
-        }
-        (None, true) if !Steps::may_be_repeated(step) => Turn::Halt(
+        (Some(true), true) => StepAction::FinishWithoutWork(done, "it was found done after an interruption"),
+        (Some(true), false) => StepAction::FinishWithoutWork(
+            if run.is_undoing { done } else { StepState::Skipped },
+            "there was nothing to do",
+        ),
+        (None, true) if !StepExecutor::may_be_repeated(step) => StepAction::Halt(
             "the step was interrupted, and may or may not be done. Check it, because it has no `done` that tells",
         ),
-        (Some(false) | None, _) => Turn::Begin,
+        (Some(false) | None, _) => StepAction::Begin,
     }
 }
 
 /// Whether only the note keeps the step from running twice, because no reading tells whether it is done.
-pub(super) fn runs_once(step: &PlanStep) -> bool {
+pub(super) fn needs_run_once_guard(step: &PlanStep) -> bool {
     matches!(step, PlanStep::Restore(_) | PlanStep::RestoreChosen(_) | PlanStep::RotateKeys)
         || matches!(step, PlanStep::RunProgram(program) if program.done_check.is_none())
 }
 
 /// Whether a step in this state has to be undone.
-pub(super) fn has_effect(state: StepState) -> bool {
+pub(super) fn needs_undo(state: StepState) -> bool {
     [StepState::Begun, StepState::Failed, StepState::Done, StepState::Undoing].contains(&state)
 }
 
 /// The states of a step that has begun and of one that has ended, in the direction of the run.
-pub(super) fn states(run: &PlanRun) -> (StepState, StepState) {
+pub(super) fn begun_and_ended_states(run: &PlanRun) -> (StepState, StepState) {
     if run.is_undoing { (StepState::Undoing, StepState::Undone) } else { (StepState::Begun, StepState::Done) }
 }
 
 /// Notes that the present step begins on the host of the run.
-pub(super) fn begin(run: &mut PlanRun) {
-    let (on, (begun, _)) = (format!("on {}", run.host), states(run));
-    mark(run, begun, &on);
+pub(super) fn begin_step(run: &mut PlanRun) {
+    let (on, (begun, _)) = (format!("on {}", run.host), begun_and_ended_states(run));
+    set_step_state(run, begun, &on);
 }
 
 /// Leaves the present step to an operator.
 pub(super) fn halt(run: &mut PlanRun, why: &str) {
     // A step that has not begun has nothing to be undone.
     let state = run.steps.get(run.step_index).map_or(StepState::Pending, |step| step.state);
-    mark(run, if state == StepState::Begun { StepState::Failed } else { state }, why);
-    run.state = PlanRunState::Halted(truncate_line(why, RESULT_MAX));
+    set_step_state(run, if state == StepState::Begun { StepState::Failed } else { state }, why);
+    run.state = PlanRunState::Halted(truncate_line(why, MAX_RESULT_BYTES));
 }
 
 /// One change by the host that works on a run, over all attempts to write it.
-pub(super) struct Progress<'a> {
+pub(super) struct RunUpdate<'a> {
     known: &'a PlanRun,
     /// An attempt that got no answer may have been taken.
     offered: Option<PlanRun>,
 }
 
-impl<'a> Progress<'a> {
+impl<'a> RunUpdate<'a> {
     /// `known` is the version that this process has written last.
-    pub(super) fn after(known: &'a PlanRun) -> Self {
+    pub(super) fn new(known: &'a PlanRun) -> Self {
         Self { known, offered: None }
     }
 
     /// Applies the change, unless an operator or another host has changed the run. `text` follows the step in the journals.
-    pub(super) fn change(
+    pub(super) fn apply(
         &mut self,
         newest: Option<PlanRun>,
         status: &Status,
         apply: &impl Fn(&mut PlanRun, &Status),
         text: Option<&str>,
-    ) -> Result<Change<PlanRun>, String> {
+    ) -> Result<NoteChange<PlanRun>, String> {
         let mut run = match newest {
-            Some(run) if self.offered.as_ref() == Some(&run) => return Ok(Change::silent(run)),
+            Some(run) if self.offered.as_ref() == Some(&run) => return Ok(NoteChange::unjournaled(run)),
             Some(run) if run == *self.known && run.state == PlanRunState::Running => run,
             Some(_) | None => return Err("an operator or another host has changed the run".to_owned()),
         };
@@ -279,18 +285,18 @@ impl<'a> Progress<'a> {
         self.offered = Some(run.clone());
         let end = if run.is_over() { format!(". The plan is {}", run.note_state()) } else { String::new() };
         let change = match text {
-            Some(text) => Change::told(
+            Some(text) => NoteChange::journaled(
                 run,
                 format!("plan {}: {} {text}{end}", self.known.plan, self.known.describe_step()),
             ),
-            None => Change::silent(run),
+            None => NoteChange::unjournaled(run),
         };
-        Ok(Change { outranks_absent, ..change })
+        Ok(NoteChange { overrides_absent_hosts: outranks_absent, ..change })
     }
 }
 
 fn members(status: &Status) -> BTreeMap<String, String> {
-    lives(status).map(|(host, life)| (host.clone(), life.clone())).collect()
+    member_incarnations(status).map(|(host, life)| (host.clone(), life.clone())).collect()
 }
 
 #[cfg(test)]

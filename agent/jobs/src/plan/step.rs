@@ -10,10 +10,10 @@ use palisade_client::status::DesiredState;
 use palisade_client::{AGENT_SOCKET, Status};
 use palisade_core::config::{Cluster, PlanStep, ProgramStep, UpdateStep};
 
-use super::power_off::WITH_MAINS;
-use super::{note, rules, update};
-use crate::job::Stopped;
-use crate::run::Run;
+use super::power_off::MAINS_STOP_TIMEOUT;
+use super::{note_name, rules, update};
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::{agent, notes, notify, program, truncate_line};
 
 /// The commands of Palisade end by themselves. A first backup may take days.
@@ -25,13 +25,13 @@ const REASON_MAX: usize = 500;
 
 /// The steps of one run.
 #[derive(Clone, Copy)]
-pub(super) struct Steps<'a> {
+pub(super) struct StepExecutor<'a> {
     pub(super) cluster: &'a Cluster,
-    pub(super) plan: &'a PlanRun,
-    pub(super) run: &'a Run<'a>,
+    pub(super) plan_run: &'a PlanRun,
+    pub(super) job_run: &'a JobRun<'a>,
 }
 
-impl Steps<'_> {
+impl StepExecutor<'_> {
     /// The step that takes this one back.
     pub(super) fn inverse(step: &PlanStep) -> Option<PlanStep> {
         match step {
@@ -79,7 +79,7 @@ impl Steps<'_> {
     }
 
     /// Notes in the run what a later step, or the host that goes on, has to know.
-    pub(super) fn note_before(step: &PlanStep, plan: &mut PlanRun, status: &Status) {
+    pub(super) fn record_before_step(step: &PlanStep, plan: &mut PlanRun, status: &Status) {
         let running = status
             .workloads
             .iter()
@@ -95,12 +95,12 @@ impl Steps<'_> {
     }
 
     /// The host that has to run it. `None`: any.
-    pub(super) fn host(&self, step: &PlanStep, status: &Status) -> Option<String> {
+    pub(super) fn required_host(&self, step: &PlanStep, status: &Status) -> Option<String> {
         let of_workload = |name: &str| {
             let state = status.workload_named(name)?;
             let last_primary = state.replication.as_ref().and_then(|copies| copies.last_primary.as_deref());
             let last = self
-                .plan
+                .plan_run
                 .last_host_by_workload
                 .get(name)
                 .map(String::as_str)
@@ -116,7 +116,7 @@ impl Steps<'_> {
             return status.view.iter().find(|other| *other != name).filter(|_| *name == status.host).cloned();
         }
         if let PlanStep::UpdateHost(name, step) = step {
-            return update::runs_on(name, *step, self.plan, status).then(|| name.clone());
+            return update::runs_on_updated_host(name, *step, self.plan_run, status).then(|| name.clone());
         }
         if let PlanStep::UpgradePostgres(name, _) = step {
             return of_workload(name);
@@ -138,9 +138,9 @@ impl Steps<'_> {
     }
 
     /// `None`: nothing tells.
-    pub(super) fn is_done(&self, step: &PlanStep) -> Result<Option<bool>, Stopped> {
+    pub(super) fn is_done(&self, step: &PlanStep) -> Result<Option<bool>, JobError> {
         if let PlanStep::RunProgram(program) = step {
-            let ask = |done| Ok(self.program(done, Duration::from_millis(program.timeout.0))?.is_ok());
+            let ask = |done| Ok(self.run_program(done, Duration::from_millis(program.timeout.0))?.is_ok());
             return program.done_check.as_deref().map(ask).transpose();
         }
         // An agent that restarts tells nothing, and an order does no harm then.
@@ -152,11 +152,13 @@ impl Steps<'_> {
         Ok(Some(match step {
             PlanStep::Stop(name) => has_effect(OrderEffect::Stopped(name)),
             PlanStep::WaitUnlessStopped(name)
-                if !self.plan.last_host_by_workload.contains_key(name) && !self.plan.is_undoing =>
+                if !self.plan_run.last_host_by_workload.contains_key(name) && !self.plan_run.is_undoing =>
             {
                 true
             }
-            PlanStep::WaitUnlessStopped(name) if rules::shuts_down_first(self.plan) && is_stopped(name) => {
+            PlanStep::WaitUnlessStopped(name)
+                if rules::starts_with_power_off(self.plan_run) && is_stopped(name) =>
+            {
                 true
             }
             PlanStep::Start(name) | PlanStep::WaitUnlessStopped(name) => has_effect(OrderEffect::Runs(name)),
@@ -171,7 +173,7 @@ impl Steps<'_> {
             }
             // Another host goes on with this step only when the host has left.
             PlanStep::UpdateHost(name, UpdateStep::Reboot) => {
-                *name != self.plan.host || !update::wants_reboot()
+                *name != self.plan_run.host || !update::needs_reboot()
             }
             PlanStep::ReplaceHost(name) | PlanStep::UpdateHost(name, UpdateStep::AwaitRejoin) => {
                 has_effect(OrderEffect::Member(name))
@@ -179,12 +181,12 @@ impl Steps<'_> {
             PlanStep::PowerOff => {
                 let status = agent::status().unwrap_or_default();
                 let has_ended = |(name, life): (&String, &String)| {
-                    notes::is_gone(name, &status)
+                    notes::is_host_dead_or_departed(name, &status)
                         || status.host_named(name).is_some_and(|host| host.incarnation.as_ref() != Some(life))
                 };
                 status.quorate
-                    && !self.plan.shutdown_incarnations.is_empty()
-                    && self.plan.shutdown_incarnations.iter().all(has_ended)
+                    && !self.plan_run.shutdown_incarnations.is_empty()
+                    && self.plan_run.shutdown_incarnations.iter().all(has_ended)
             }
             PlanStep::Backup(_)
             | PlanStep::RestoreTest(_)
@@ -202,11 +204,11 @@ impl Steps<'_> {
     }
 
     /// Returns the last line of the program.
-    pub(super) fn carry_out(&self, step: &PlanStep) -> Result<Option<String>, Stopped> {
+    pub(super) fn execute(&self, step: &PlanStep) -> Result<Option<String>, JobError> {
         let PlanRun { plan, number, step_index: at, ordered_by: by, reason, restore_point: restores, .. } =
-            self.plan;
+            self.plan_run;
         if let PlanStep::Notify(text) = step {
-            notify::post(
+            notify::post_message(
                 self.cluster,
                 NotifyEvent::Plan,
                 &format!("plan {plan} {number} {at}"),
@@ -216,7 +218,7 @@ impl Steps<'_> {
         let reason =
             truncate_line(&format!("step {} of plan {plan}, begun by {by}: {reason}", at + 1), REASON_MAX);
         if let PlanStep::UpdateHost(host, step) = step
-            && let Some(done) = (update::Updating { steps: *self, host, reason: &reason }).carry_out(*step)
+            && let Some(done) = (update::HostUpdate { executor: *self, host, reason: &reason }).execute(*step)
         {
             return done;
         }
@@ -229,12 +231,12 @@ impl Steps<'_> {
         };
         // The job `power-off` of each host shuts it down, and the cluster starts the workloads afterwards.
         let Some(mut words) =
-            words.filter(|_| *step != PlanStep::PowerOff && !rules::shuts_down_first(self.plan))
+            words.filter(|_| *step != PlanStep::PowerOff && !rules::starts_with_power_off(self.plan_run))
         else {
             return self.wait_until_done(step).map(|()| None);
         };
         if let PlanStep::RunProgram(program) = step {
-            let said = self.program(&words, Duration::from_millis(program.timeout.0))??;
+            let said = self.run_program(&words, Duration::from_millis(program.timeout.0))??;
             return match self.is_done(step)? {
                 Some(false) => Err("its program has succeeded, but its `done` says that it is not done"
                     .to_owned()
@@ -250,15 +252,15 @@ impl Steps<'_> {
         }
         let own = std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("palisade");
         words.splice(..1, [own.to_string_lossy().into_owned()]);
-        let said = self.program(&words, COMMAND)??;
+        let said = self.run_program(&words, COMMAND)??;
         self.wait_until_done(step)?;
         // The journal has the words of an order, and the note of a plan with hundreds of them must stay small.
         Ok(said
             .filter(|_| self.saved_workload(step).is_some() || matches!(step, PlanStep::UpgradePostgres(..))))
     }
 
-    pub(super) fn wait_until_done(&self, step: &PlanStep) -> Result<(), Stopped> {
-        let stops = self.plan.ups_stop_timeout_ms.map_or(WITH_MAINS, Duration::from_millis);
+    pub(super) fn wait_until_done(&self, step: &PlanStep) -> Result<(), JobError> {
+        let stops = self.plan_run.ups_stop_timeout_ms.map_or(MAINS_STOP_TIMEOUT, Duration::from_millis);
         let (begun, limit) = (
             Instant::now(),
             if *step == PlanStep::PowerOff { stops + SETTLE_TIMEOUT } else { SETTLE_TIMEOUT },
@@ -272,31 +274,31 @@ impl Steps<'_> {
                 .into());
             }
             // A host may stay on, and the power may fail again.
-            let newest =
-                rules::shuts_down_first(self.plan).then(|| notes::read::<PlanRun>(&note(&self.plan.plan)));
-            if matches!(newest, Some(Ok(Some(newest))) if newest != *self.plan) {
-                return Err(Stopped::NotHere("another host has changed the run".to_owned()));
+            let newest = rules::starts_with_power_off(self.plan_run)
+                .then(|| notes::read::<PlanRun>(&note_name(&self.plan_run.plan)));
+            if matches!(newest, Some(Ok(Some(newest))) if newest != *self.plan_run) {
+                return Err(JobError::NoLongerAssigned("another host has changed the run".to_owned()));
             }
-            self.run.pause(Duration::from_millis(500))?;
+            self.job_run.pause(Duration::from_millis(500))?;
         }
         Ok(())
     }
 
     /// The last line of a program that has succeeded, or why it has not. An error means that it could not be run to its end.
-    pub(super) fn program(
+    pub(super) fn run_program(
         &self,
         words: &[String],
         limit: Duration,
-    ) -> Result<Result<Option<String>, String>, Stopped> {
-        let (ended, mut lines) = self.run.within(
+    ) -> Result<Result<Option<String>, String>, JobError> {
+        let (ended, mut lines) = self.job_run.run_within(
             limit,
-            program::command_from_argv(words).env("PALISADE_PLAN", &self.plan.plan),
+            program::command_from_argv(words).env("PALISADE_PLAN", &self.plan_run.plan),
             b"",
         )?;
         if ended.status.code().is_none() {
-            ended.succeeded()?;
+            ended.check_success()?;
         }
-        Ok(ended.succeeded().map(|()| lines.pop()))
+        Ok(ended.check_success().map(|()| lines.pop()))
     }
 }
 

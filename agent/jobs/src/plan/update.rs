@@ -1,6 +1,6 @@
 //! The steps that update a host, as far as no command of an operator does them.
 
-mod installing;
+mod installer;
 mod obstacles;
 
 use std::path::Path;
@@ -15,10 +15,10 @@ use palisade_client::{AGENT_SOCKET, Status, routes};
 use palisade_core::config::{Cluster, PartKind, RebootPolicy, UpdateStep};
 use palisade_os::systemd::systemctl;
 
-use super::step::Steps;
-use crate::job::Stopped;
+use super::step::StepExecutor;
+use crate::job::JobError;
 use crate::{agent, with_path};
-use obstacles::Obstacle;
+use obstacles::UpdateObstacle;
 
 /// The script that runs apt or dnf.
 const SCRIPT: &str = "/usr/lib/palisade/update";
@@ -31,7 +31,7 @@ const LEAVES: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The programs that this host needs for its own update.
-pub(super) fn programs(cluster: &Cluster) -> Vec<&str> {
+pub(super) fn required_programs(cluster: &Cluster) -> Vec<&str> {
     let own = [&cluster.update.update_command, &cluster.update.check_command]
         .into_iter()
         .flatten()
@@ -39,12 +39,12 @@ pub(super) fn programs(cluster: &Cluster) -> Vec<&str> {
     own.map(String::as_str).chain(["systemd-run", SCRIPT]).collect()
 }
 
-pub(super) fn wants_reboot() -> bool {
+pub(super) fn needs_reboot() -> bool {
     Path::new(WANTS_REBOOT).exists()
 }
 
 /// Whether the step has to run on the host that it is about.
-pub(super) fn runs_on(host: &str, step: UpdateStep, plan: &PlanRun, status: &Status) -> bool {
+pub(super) fn runs_on_updated_host(host: &str, step: UpdateStep, plan: &PlanRun, status: &Status) -> bool {
     let has_begun = plan.steps.get(plan.step_index).is_some_and(|noted| noted.state == StepState::Begun);
     match step {
         UpdateStep::Install | UpdateStep::Verify => true,
@@ -59,28 +59,32 @@ pub(super) fn runs_on(host: &str, step: UpdateStep, plan: &PlanRun, status: &Sta
 }
 
 /// The update of one host.
-pub(super) struct Updating<'a> {
-    pub(super) steps: Steps<'a>,
+pub(super) struct HostUpdate<'a> {
+    pub(super) executor: StepExecutor<'a>,
     pub(super) host: &'a str,
     pub(super) reason: &'a str,
 }
 
-impl Updating<'_> {
+impl HostUpdate<'_> {
     /// The result of a step, with words for the run. `None`: a command does the step.
-    pub(super) fn carry_out(&self, step: UpdateStep) -> Option<Result<Option<String>, Stopped>> {
+    pub(super) fn execute(&self, step: UpdateStep) -> Option<Result<Option<String>, JobError>> {
         let done = match step {
             UpdateStep::Check => {
-                self.until(SETTLE_TIMEOUT, || against_leaving(self.steps.cluster, self.host, true))
+                self.until(SETTLE_TIMEOUT, || against_leaving(self.executor.cluster, self.host, true))
             }
             UpdateStep::Recheck => {
-                self.until(SETTLE_TIMEOUT, || against_leaving(self.steps.cluster, self.host, false))
+                self.until(SETTLE_TIMEOUT, || against_leaving(self.executor.cluster, self.host, false))
             }
             UpdateStep::Install => return Some(self.install()),
             UpdateStep::Reboot => self.reboot(),
-            UpdateStep::AwaitRejoin => self
-                .until(Duration::from_millis(self.steps.cluster.update.boot_timeout.0), || {
-                    Ok(pending(OrderEffect::Member(self.host))?.map(Obstacle::Fault).into_iter().collect())
-                }),
+            UpdateStep::AwaitRejoin => {
+                self.until(Duration::from_millis(self.executor.cluster.update.boot_timeout.0), || {
+                    Ok(pending(OrderEffect::Member(self.host))?
+                        .map(UpdateObstacle::TransientFault)
+                        .into_iter()
+                        .collect())
+                })
+            }
             UpdateStep::Verify => self.verify(),
             UpdateStep::Drain | UpdateStep::Undrain | UpdateStep::MoveWorkloadsHome => return None,
         };
@@ -88,45 +92,51 @@ impl Updating<'_> {
     }
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(self.steps.cluster.update.timeout.0)
+        Duration::from_millis(self.executor.cluster.update.timeout.0)
     }
 
     /// Waits until `read` finds no obstacle. A fault may last for `patience`.
     fn until(
         &self,
         patience: Duration,
-        read: impl Fn() -> Result<Vec<Obstacle>, String>,
-    ) -> Result<(), Stopped> {
+        read: impl Fn() -> Result<Vec<UpdateObstacle>, String>,
+    ) -> Result<(), JobError> {
         let (begun, mut worked) = (Instant::now(), Instant::now());
         loop {
-            let found = read().unwrap_or_else(|why| vec![Obstacle::Fault(why)]);
+            let found = read().unwrap_or_else(|why| vec![UpdateObstacle::TransientFault(why)]);
             if found.is_empty() {
                 return Ok(());
             }
-            let words = found.iter().map(Obstacle::words).collect::<Vec<_>>().join(". ");
-            if found.iter().any(|one| matches!(one, Obstacle::Work(_))) && begun.elapsed() < self.timeout() {
+            let words = found.iter().map(UpdateObstacle::description).collect::<Vec<_>>().join(". ");
+            if found.iter().any(|one| matches!(one, UpdateObstacle::OngoingWork(_)))
+                && begun.elapsed() < self.timeout()
+            {
                 worked = Instant::now();
             }
-            if worked.elapsed() > patience || found.iter().any(|one| matches!(one, Obstacle::Lasting(_))) {
+            if worked.elapsed() > patience
+                || found.iter().any(|one| matches!(one, UpdateObstacle::NeedsOperator(_)))
+            {
                 return Err(words.into());
             }
-            self.steps.run.step(&words);
-            self.steps.run.pause(POLL_INTERVAL)?;
+            self.executor.job_run.report_step(&words);
+            self.executor.job_run.pause(POLL_INTERVAL)?;
         }
     }
 
-    fn install(&self) -> Result<Option<String>, Stopped> {
-        let Steps { cluster, plan, run } = self.steps;
+    fn install(&self) -> Result<Option<String>, JobError> {
+        let StepExecutor { cluster, plan_run: plan, job_run: run } = self.executor;
         let system = [SCRIPT, "install"].map(str::to_owned);
         let words = cluster.update.update_command.as_deref().unwrap_or(&system);
-        let said = installing::run(
+        let said = installer::run(
             run,
             &format!("run {} of plan {}", plan.number, plan.plan),
             words,
             self.timeout(),
         )?;
-        let is_needed =
-            self.steps.program(&[SCRIPT, "needs-reboot"].map(str::to_owned), SETTLE_TIMEOUT)??.is_some();
+        let is_needed = self
+            .executor
+            .run_program(&[SCRIPT, "needs-reboot"].map(str::to_owned), SETTLE_TIMEOUT)??
+            .is_some();
         match (cluster.update.reboot_policy, is_needed) {
             (RebootPolicy::Never, true) => {
                 return Ok(Some("it needs a reboot, which `reboot = \"never\"` leaves to you".to_owned()));
@@ -140,9 +150,9 @@ impl Updating<'_> {
     }
 
     /// The shutdown ends this process, and another host goes on with the plan.
-    fn reboot(&self) -> Result<(), Stopped> {
-        let run = self.steps.run;
-        if run.does(&mut systemctl(&["is-enabled", "--quiet", "palisade"])).is_err() {
+    fn reboot(&self) -> Result<(), JobError> {
+        let run = self.executor.job_run;
+        if run.run_checked(&mut systemctl(&["is-enabled", "--quiet", "palisade"])).is_err() {
             return Err(format!(
                 "the agent would not start at the boot. Run `systemctl enable palisade` on {}",
                 self.host
@@ -150,14 +160,17 @@ impl Updating<'_> {
             .into());
         }
         // The updates may have taken an hour.
-        self.until(SETTLE_TIMEOUT, || against_leaving(self.steps.cluster, self.host, false))?;
-        run.does(&mut systemctl(&["reboot", "--no-block"]))?;
-        self.until(LEAVES, || Ok(vec![Obstacle::Fault(format!("{} has not begun to reboot", self.host))]))
+        self.until(SETTLE_TIMEOUT, || against_leaving(self.executor.cluster, self.host, false))?;
+        run.run_checked(&mut systemctl(&["reboot", "--no-block"]))?;
+        self.until(LEAVES, || {
+            Ok(vec![UpdateObstacle::TransientFault(format!("{} has not begun to reboot", self.host))])
+        })
     }
 
-    fn verify(&self) -> Result<(), Stopped> {
-        let Steps { cluster, run, .. } = self.steps;
-        let is_ready = || self.until(SETTLE_TIMEOUT, || Ok(obstacles::of_host(cluster, &agent::status()?)));
+    fn verify(&self) -> Result<(), JobError> {
+        let StepExecutor { cluster, job_run: run, .. } = self.executor;
+        let is_ready =
+            || self.until(SETTLE_TIMEOUT, || Ok(obstacles::host_obstacles(cluster, &agent::status()?)));
         is_ready()?;
         // Without a reboot, a standby still runs the previous version of PostgreSQL.
         let (me, status) = (cluster.host_named(self.host).map(|host| host.id), agent::status()?);
@@ -167,7 +180,7 @@ impl Updating<'_> {
                 && status.workload_named(&workload.name).is_some_and(|state| state.should_run())
         });
         for database in databases {
-            let mut restart = crate::palisade()?;
+            let mut restart = crate::palisade_command()?;
             restart.args([
                 "copy",
                 "restart",
@@ -177,38 +190,50 @@ impl Updating<'_> {
                 "--reason",
                 self.reason,
             ]);
-            run.within(self.timeout(), &mut restart, b"")?.0.succeeded()?;
+            run.run_within(self.timeout(), &mut restart, b"")?.0.check_success()?;
         }
         if let Some(check) = &cluster.update.check_command {
-            self.steps.program(check, self.timeout())??;
+            self.executor.run_program(check, self.timeout())??;
         }
         is_ready()
     }
 }
 
 /// What keeps the update of a host from going on. `is_first`: the plan has not drained the host yet.
-fn against_leaving(cluster: &Cluster, host: &str, is_first: bool) -> Result<Vec<Obstacle>, String> {
+fn against_leaving(cluster: &Cluster, host: &str, is_first: bool) -> Result<Vec<UpdateObstacle>, String> {
     let status = agent::status()?;
     let members = status.view.iter().map(|host| agent::status_at(host)).collect::<Result<Vec<_>, _>>()?;
-    let mut found = obstacles::of_cluster(host, &members, is_first);
+    let mut found = obstacles::cluster_obstacles(host, &members, is_first);
     let mut forecast =
         request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(host), DepartureKind::Leave);
     // Only a reboot stops an unprotected guest.
     if let (Ok(forecast), RebootPolicy::Never) = (&mut forecast, cluster.update.reboot_policy) {
         forecast.unprotected_guests.clear();
     }
-    found.extend(RebootVerdict::from_forecast(host, forecast).objections.into_iter().map(Obstacle::Fault));
+    found.extend(
+        RebootVerdict::from_forecast(host, forecast)
+            .objections
+            .into_iter()
+            .map(UpdateObstacle::TransientFault),
+    );
     // A move or a reboot would end a backup.
     let saving = agent::send(&routes::running_backups().for_host(host))?.jobs;
-    found.extend(saving.into_iter().map(|job| Obstacle::Work(format!("{job} is running on {host}"))));
+    found.extend(
+        saving.into_iter().map(|job| UpdateObstacle::OngoingWork(format!("{job} is running on {host}"))),
+    );
     Ok(found)
 }
 
 /// What the first step of a host's update would stop at now, a sentence each. Work that the step only waits for is left out.
 #[must_use]
-pub fn against_update(cluster: &Cluster, host: &str) -> Vec<String> {
-    let found = against_leaving(cluster, host, true).unwrap_or_else(|why| vec![Obstacle::Fault(why)]);
-    found.iter().filter(|one| !matches!(one, Obstacle::Work(_))).map(|one| one.words().to_owned()).collect()
+pub fn describe_obstacles(cluster: &Cluster, host: &str) -> Vec<String> {
+    let found =
+        against_leaving(cluster, host, true).unwrap_or_else(|why| vec![UpdateObstacle::TransientFault(why)]);
+    found
+        .iter()
+        .filter(|one| !matches!(one, UpdateObstacle::OngoingWork(_)))
+        .map(|one| one.description().to_owned())
+        .collect()
 }
 
 /// Why an effect is not there.

@@ -17,7 +17,7 @@ const ANSWER: TimeLimit = TimeLimit::After(Duration::from_secs(2));
 
 /// The power of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Supply {
+pub(super) struct UpsState {
     /// `upsmon` shuts this host down. It does so also with mains, once a UPS is marked `FSD`.
     pub(super) is_critical: bool,
     pub(super) has_mains: bool,
@@ -26,19 +26,19 @@ pub(super) struct Supply {
     /// The `POWERDOWNFLAG`.
     flag: Option<PathBuf>,
     /// `upsmon` gives its order within this time after the UPS is critical.
-    pub(super) order_within: Duration,
+    pub(super) shutdown_order_delay: Duration,
 }
 
-impl Supply {
+impl UpsState {
     /// Removes the flag, by which the hook of a reboot, too, would have the UPS cut its outlets. False: it is still there.
-    pub(super) fn remove_flag(&self) -> bool {
+    pub(super) fn remove_powerdown_flag(&self) -> bool {
         let is_of_upsmon = KnownContent(|content: &[u8]| content.starts_with(FLAG_TEXT));
         self.flag.as_ref().is_none_or(|flag| !is_of_upsmon.owns(flag) || is_of_upsmon.remove(flag).is_ok())
     }
 }
 
 /// `None`: this host monitors no UPS, or none answers.
-pub(super) fn read() -> Option<Supply> {
+pub(super) fn read() -> Option<UpsState> {
     let text = UPSMON_CONF.iter().find_map(|path| std::fs::read(path).ok())?;
     supply(&String::from_utf8_lossy(&text), |ups| {
         let answer = output(Command::new("upsc").args([ups, "ups.status"]), ANSWER).ok()?;
@@ -47,7 +47,7 @@ pub(super) fn read() -> Option<Supply> {
 }
 
 /// As upsmon(8) counts in "Power values": each UPS feeds some power supplies, of which the host needs `MINSUPPLIES`.
-fn supply(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Option<Supply> {
+fn supply(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Option<UpsState> {
     let (mut needed, mut lasting, mut on_mains, mut is_known) = (1, 0_u32, 0_u32, false);
     // The defaults of upsmon.conf(5). The primary polls, and so does each secondary.
     let mut delays = [("POLLFREQ", 5), ("POLLFREQALERT", 5), ("HOSTSYNC", 15), ("FINALDELAY", 5_u32)];
@@ -74,12 +74,14 @@ fn supply(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Opti
             _ => {}
         }
     }
-    is_known.then_some(Supply {
+    is_known.then_some(UpsState {
         is_critical: lasting < needed,
         has_mains: on_mains >= needed,
         is_primary,
         flag,
-        order_within: Duration::from_secs(delays.iter().map(|(_, seconds)| u64::from(*seconds)).sum()),
+        shutdown_order_delay: Duration::from_secs(
+            delays.iter().map(|(_, seconds)| u64::from(*seconds)).sum(),
+        ),
     })
 }
 
@@ -93,7 +95,8 @@ mod tests {
         let two = "# MONITOR gone 1 mon x primary\nMONITOR one@nas 1 mon x secondary\n  MONITOR two 1 mon x primary\n";
         let (both, watched) = (format!("{two}MINSUPPLIES 2\n"), "MONITOR one@nas 0 mon x secondary\n");
         let flagged = format!("{one}POWERDOWNFLAG /etc/killpower\nFINALDELAY 60\n");
-        let within = |file: &str| supply(file, |_| Some("OL".to_owned())).unwrap().order_within.as_secs();
+        let within =
+            |file: &str| supply(file, |_| Some("OL".to_owned())).unwrap().shutdown_order_delay.as_secs();
         assert_eq!((within(one), within(&flagged)), (30, 85));
         let read = |file: &str| {
             supply(file, |_| Some("OL".to_owned())).map(|supply| (supply.is_primary, supply.flag))

@@ -25,7 +25,7 @@ use super::Sandbox;
 use crate::with_path;
 
 /// A folder in memory that ends with the sandbox.
-pub(super) const TEMPORARY: &str = "/dev/shm";
+pub(super) const TEMPORARY_FOLDER: &str = "/dev/shm";
 const HARMLESS_DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
 /// Root keeps `CHOWN`, `DAC_OVERRIDE`, `FOWNER`, `FSETID`, `KILL`, `SETGID`, `SETUID` and `NET_BIND_SERVICE`, so that a check can start a service
 /// as its user. Not `DAC_READ_SEARCH`, which opens any file of a file system through its one writable folder (open_by_handle_at(2)).
@@ -113,15 +113,15 @@ fn channels() -> Result<BTreeSet<PathBuf>, String> {
 }
 
 fn arrange(sandbox: &Sandbox, channels: &BTreeSet<PathBuf>) -> Result<(), String> {
-    let folders = std::iter::once((&sandbox.own, &sandbox.own))
-        .chain(sandbox.shown.iter().map(|(from, to)| (from, to)));
+    let folders = std::iter::once((&sandbox.work_folder, &sandbox.work_folder))
+        .chain(sandbox.bind_mounts.iter().map(|(from, to)| (from, to)));
     // Opened first, because one of them may hide another one.
     let opened = folders.map(|(from, to)| Ok((File::open(from).map_err(with_path(from))?, to)));
     let opened = opened.collect::<Result<Vec<_>, String>>()?;
     let is_channel = |path: &&PathBuf| {
         path.metadata().is_ok_and(|file| file.file_type().is_socket() || file.file_type().is_fifo())
     };
-    let own = sandbox.own.canonicalize().map_err(with_path(&sandbox.own))?;
+    let own = sandbox.work_folder.canonicalize().map_err(with_path(&sandbox.work_folder))?;
     for channel in channels.iter().filter(is_channel).filter(|path| !path.starts_with(&own)) {
         // Its program may have ended meanwhile.
         bind(Path::new("/dev/null"), channel)
@@ -132,7 +132,7 @@ fn arrange(sandbox: &Sandbox, channels: &BTreeSet<PathBuf>) -> Result<(), String
     for device in devices.filter(|device| device.exists()) {
         bind(device, device).and_then(|()| change(device, 0, 0, NO_DEVICES))?;
     }
-    in_memory(Path::new(TEMPORARY), "mode=1777")?;
+    in_memory(Path::new(TEMPORARY_FOLDER), "mode=1777")?;
     for (folder, to) in &opened {
         make_mount_point(to)?;
         bind(&by_descriptor(folder), to).and_then(|()| change(to, 0, 0, READ_ONLY))?;
@@ -173,8 +173,8 @@ fn make_mount_point(path: &Path) -> Result<(), String> {
 
 fn start(sandbox: &Sandbox, words: &[OsString]) -> io::Result<Child> {
     let mut first = Command::new("/bin/sh");
-    first.args(["-c", FIRST_PROCESS, "sh"]).args(words).current_dir(&sandbox.own);
-    let (user, extra) = (sandbox.user, sandbox.drops_capabilities.then_some(SETPCAP));
+    first.args(["-c", FIRST_PROCESS, "sh"]).args(words).current_dir(&sandbox.work_folder);
+    let (user, extra) = (sandbox.user, sandbox.may_drop_capabilities.then_some(SETPCAP));
     let confine = move || {
         // Read-only, because root could change the kernel's settings there.
         let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;

@@ -3,7 +3,7 @@
 
 use palisade_core::config::{Repository, SecretRef};
 
-use super::lines::{LineFault, Variable};
+use super::parser::{EnvironmentVariable, LineError};
 
 /// Reads the text of a secret.
 type Read<'a> = &'a dyn Fn(&SecretRef) -> Result<String, String>;
@@ -22,19 +22,19 @@ enum Use {
 }
 
 /// The variables that the tool gets.
-pub(super) fn without(
-    written: Vec<Variable>,
+pub(super) fn filter_variables(
+    written: Vec<EnvironmentVariable>,
     repository: &Repository,
     read: Read<'_>,
-) -> Result<Vec<(String, String)>, LineFault> {
+) -> Result<Vec<(String, String)>, LineError> {
     let mut kept = Vec::new();
-    for Variable { line, name, value } in written {
+    for EnvironmentVariable { line, name, value } in written {
         let judged = match repository.tool {
             "restic" => of_restic(&name, &value, repository, read),
             "pgbackrest" => of_pgbackrest(&name, &value, repository, &kept, read),
             _ => Ok(Use::Keep),
         };
-        match judged.map_err(|why| LineFault { line, why })? {
+        match judged.map_err(|why| LineError { line, reason: why })? {
             Use::Keep => kept.push((name, value)),
             Use::Omit => {}
             Use::Address(address) => kept.push(("RESTIC_REPOSITORY".to_owned(), address)),
@@ -44,7 +44,7 @@ pub(super) fn without(
 }
 
 /// The variables that have to be empty for the tool. The shell of an administrator who restores may have them, for another repository.
-pub(super) fn cleared(repository: &Repository) -> &'static [&'static str] {
+pub(super) fn variables_to_clear(repository: &Repository) -> &'static [&'static str] {
     if repository.tool == "restic" { &["RESTIC_REPOSITORY_FILE", "RESTIC_PASSWORD_COMMAND"] } else { &[] }
 }
 
@@ -189,8 +189,8 @@ mod tests {
             "file /address" => Ok("rest:https://u:hunter2@b.lan/shop".to_owned()),
             _ => Ok("hunter1".to_owned()),
         };
-        let written = super::super::lines::variables(file).unwrap();
-        match without(written, &cluster.backups[0].repositories[0], &read) {
+        let written = super::super::parser::parse_variables(file).unwrap();
+        match filter_variables(written, &cluster.backups[0].repositories[0], &read) {
             Ok(kept) => {
                 format!("kept: {}.", kept.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(" "))
             }
@@ -214,8 +214,9 @@ mod tests {
         );
         let address = |path: &str| ("RESTIC_REPOSITORY".to_owned(), format!("rest:https://u:p@b.lan/{path}"));
         for line in ["RESTIC_REPOSITORY=rest:https://u:p@b.lan/vms/", "RESTIC_REPOSITORY_FILE=/address"] {
-            let written = super::super::lines::variables(line).unwrap();
-            let kept = without(written, &cluster.backups[0].repositories[0], &|_| Ok(address("vms").1));
+            let written = super::super::parser::parse_variables(line).unwrap();
+            let kept =
+                filter_variables(written, &cluster.backups[0].repositories[0], &|_| Ok(address("vms").1));
             assert_eq!(kept.ok(), Some(vec![address("vms/erp")]), "{line}");
         }
     }

@@ -25,7 +25,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(Options { name, reason, yes }: &Options) -> Ended {
     let all = Backups::of_this_host()?.of_each_host(name)?;
-    let shrunk: Vec<_> = all.iter().filter_map(|backup| Some((backup, backup.shrink()?))).collect();
+    let shrunk: Vec<_> = all.iter().filter_map(|backup| Some((backup, backup.pending_shrink()?))).collect();
     if shrunk.is_empty() {
         print(&format!("backup {name} has not shrunk, so there is nothing to accept\n"));
     }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::time;
-use palisade_jobs::backup::Adoption;
+use palisade_jobs::backup::BackupAdoption;
 
 use crate::backups::{Backups, by_operator};
 use crate::command::{Ended, Failure, print};
@@ -35,7 +35,10 @@ pub(crate) struct Options {
 pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) -> Ended {
     let all = Backups::of_this_host()?.of_each_host(name)?;
     let (mut wanted, mut failures) = (Vec::new(), Vec::new());
-    for adoption in all.iter().flat_map(|backup| Adoption::of_each(backup, snapshot, cluster.as_deref())) {
+    for adoption in all
+        .iter()
+        .flat_map(|backup| BackupAdoption::for_each_repository(backup, snapshot, cluster.as_deref()))
+    {
         match adoption {
             Ok(adoption) if adoption.is_new_repository || !adoption.snapshots.is_empty() => {
                 wanted.push(adoption)
@@ -56,17 +59,17 @@ pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) ->
         ));
     }
     for adoption in &wanted {
-        match adoption.carry_out(&by_operator(reason.as_deref())) {
-            Ok(()) => print(&format!("{}: adopted\n", adoption.place())),
-            Err(why) => failures.push(format!("{}: {why}", adoption.place())),
+        match adoption.apply(&by_operator(reason.as_deref())) {
+            Ok(()) => print(&format!("{}: adopted\n", adoption.repository_location())),
+            Err(why) => failures.push(format!("{}: {why}", adoption.repository_location())),
         }
     }
     if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(Failure::failed(failures.join(". "))) }
 }
 
-fn in_words(adoption: &Adoption<'_>) -> String {
-    let Adoption { is_new_repository, snapshots, outdated, .. } = adoption;
-    let mut text = format!("{}:\n", adoption.place());
+fn in_words(adoption: &BackupAdoption<'_>) -> String {
+    let BackupAdoption { is_new_repository, snapshots, outdated_count: outdated, .. } = adoption;
+    let mut text = format!("{}:\n", adoption.repository_location());
     if *is_new_repository {
         text += "  This repository is not one that was here before. Backups will go to it too.\n";
     }

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::time;
-use palisade_jobs::Run;
+use palisade_jobs::JobRun;
 use palisade_jobs::backup::restore::RESTORE_JOB;
-use palisade_jobs::backup::{BackupHere, GuestFiles};
+use palisade_jobs::backup::{GuestFiles, LocalBackup};
 
 use crate::backups::choice::Choice;
 use crate::backups::{Backups, by_operator, for_journal};
@@ -43,9 +43,9 @@ fn absolute(path: &str) -> Result<String, String> {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let backup = Backups::of_this_host()?.named(&options.name)?;
-    let run = Run::begin(RESTORE_JOB)?;
+    let run = JobRun::begin(RESTORE_JOB)?;
     let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
-    run.clean_up_earlier()?.iter().for_each(|left| eprintln!("warning: {left}"));
+    run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = read(options, &backup, &run);
     let cleaned = run.clean_up();
     ended?;
@@ -55,8 +55,8 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 fn read(
     Options { name, path, folder, filesystem, choice }: &Options,
-    backup: &BackupHere,
-    run: &Run<'_>,
+    backup: &LocalBackup,
+    run: &JobRun<'_>,
 ) -> Result<(), Failure> {
     let (at, which) = choice.of(backup)?;
     let files = GuestFiles::open(backup, at, which, filesystem.as_deref(), run)
@@ -75,7 +75,7 @@ fn read(
     let record =
         format!("{} was fetched from the backup {name} of {time}, {}", for_journal(path), by_operator(None));
     backup
-        .record(&record)
+        .write_to_journal(&record)
         .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
     Ok(())
 }

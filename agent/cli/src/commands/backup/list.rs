@@ -8,7 +8,7 @@ use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
 use palisade_client::{format_size, time};
 use palisade_core::config::{BACKUP_READINESS_JOB, Backup, BackupTask};
-use palisade_jobs::backup::{BackupHere, Owner, Snapshot};
+use palisade_jobs::backup::{BackupSnapshot, LocalBackup, SnapshotOwner};
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;
 
@@ -70,21 +70,21 @@ pub(crate) fn run(Options { name, cluster, json }: &Options) -> Ended {
 }
 
 /// The backups in the repositories that answer.
-fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<String, Failure> {
+fn stored(backup: &LocalBackup, cluster: Option<&str>, json: bool) -> Result<String, Failure> {
     let (listed, silent): (Vec<_>, Vec<_>) = backup.snapshots().into_iter().partition(Result::is_ok);
     let silent: Vec<String> = silent.into_iter().filter_map(Result::err).collect();
     if listed.is_empty() {
         return Err(Failure::failed(silent.join(". ")));
     }
     silent.iter().for_each(|why| eprintln!("warning: {why}"));
-    let is_wanted = |one: &Snapshot| match cluster {
-        Some(name) => one.maker.as_ref().is_some_and(|maker| maker.cluster == name),
-        None => one.owner != Owner::OtherCluster,
+    let is_wanted = |one: &BackupSnapshot| match cluster {
+        Some(name) => one.origin.as_ref().is_some_and(|maker| maker.cluster == name),
+        None => one.owner != SnapshotOwner::OtherCluster,
     };
-    let (snapshots, others): (Vec<Snapshot>, Vec<_>) =
+    let (snapshots, others): (Vec<BackupSnapshot>, Vec<_>) =
         listed.into_iter().flatten().flatten().partition(is_wanted);
     let others: BTreeSet<&str> =
-        others.iter().filter_map(|one| Some(&*one.maker.as_ref()?.cluster)).collect();
+        others.iter().filter_map(|one| Some(&*one.origin.as_ref()?.cluster)).collect();
     for other in others.iter().filter(|_| cluster.is_none() && !json) {
         eprintln!(
             "note: cluster {other} also has backups of this name there. To list them, add --cluster {other}"
@@ -100,14 +100,14 @@ fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<Stri
     let with_heads = |heads: &[&str], rows: Vec<Vec<String>>| {
         table(&[vec![heads.iter().map(|head| (*head).to_owned()).collect()], rows].concat())
     };
-    let cells = |one: &Snapshot| {
+    let cells = |one: &BackupSnapshot| {
         let bytes = one.bytes.map_or_else(|| "-".to_owned(), format_size);
         vec![time::format_utc(one.time), one.short_id().to_owned(), bytes, one.repository.clone(), marks(one)]
     };
     let mut text =
         with_heads(&["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""], snapshots.iter().map(cells).collect());
-    text.extend(backup.periods_with_log().into_iter().map(|sentence| sentence + "\n"));
-    backup.catch_up();
+    text.extend(backup.describe_recovery_windows().into_iter().map(|sentence| sentence + "\n"));
+    backup.sync_job_records();
     let proofs = JobFiles(&BackupTask::RestoreTest.job_name(name))
         .read_record()
         .unwrap_or_default()
@@ -125,32 +125,32 @@ fn stored(backup: &BackupHere, cluster: Option<&str>, json: bool) -> Result<Stri
         });
         text += &with_heads(&["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
     }
-    if snapshots.iter().any(|one| one.owner == Owner::Unclaimed) {
+    if snapshots.iter().any(|one| one.owner == SnapshotOwner::Unclaimed) {
         text += &format!(
             "An unclaimed backup does not name this cluster, so it is never deleted. If it is yours, run `palisade backup adopt {name}`\n"
         );
     }
-    if let Some(command) = backup.command_for_server() {
+    if let Some(command) = backup.server_prune_command() {
         text += &format!("The server deletes old backups with:\n  {command}\n");
     }
     Ok(text)
 }
 
-fn marks(one: &Snapshot) -> String {
+fn marks(one: &BackupSnapshot) -> String {
     let owner = match one.owner {
-        Owner::Own => None,
-        Owner::Unclaimed => Some("unclaimed"),
-        Owner::Manual => Some("made without Palisade"),
-        Owner::OtherCluster => Some("of another cluster"),
+        SnapshotOwner::Own => None,
+        SnapshotOwner::Unclaimed => Some("unclaimed"),
+        SnapshotOwner::Manual => Some("made without Palisade"),
+        SnapshotOwner::OtherCluster => Some("of another cluster"),
     };
-    let hold = match one.pinned.as_deref() {
+    let hold = match one.pin_note.as_deref() {
         Some("") => Some("pinned".to_owned()),
         Some(note) => Some(format!("pinned: {note}")),
         None => {
             one.kept_until(SystemTime::now()).map(|until| format!("kept until {}", time::format_utc(until)))
         }
     };
-    let marks = [(one.proven, "proven"), (!one.complete, "incomplete"), (one.shrunk, "shrunk")];
+    let marks = [(one.restore_tested, "proven"), (!one.complete, "incomplete"), (one.shrunk, "shrunk")];
     marks
         .into_iter()
         .filter_map(|(has_it, mark)| has_it.then_some(mark))
@@ -164,7 +164,7 @@ fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
     let here = backups.here(backup);
     // The scheduler keeps these records current. To ask every member about each of hundreds of guests would take long.
     if !backup.is_guest_backup() || !has_scheduler() {
-        here.catch_up();
+        here.sync_job_records();
     }
     let status = |task: BackupTask| {
         JobFiles(&task.job_name(&backup.name))

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::join_with_and;
 use palisade_core::config::BackupTask;
-use palisade_jobs::backup::BackupHere;
+use palisade_jobs::backup::LocalBackup;
 
 use crate::backups::{Backups, create_repositories, set_pin, warn_of_older_hosts};
 use crate::command::{Ended, Failure, print};
@@ -48,7 +48,7 @@ pub(crate) fn run(options @ Options { name, init, anew, .. }: &Options) -> Ended
     save_one(&backups, &backup, options)
 }
 
-fn save_one(backups: &Backups, backup: &BackupHere, options: &Options) -> Ended {
+fn save_one(backups: &Backups, backup: &LocalBackup, options: &Options) -> Ended {
     match (backups.save_now(backup, options.routine), &options.pin) {
         (Ok(_), Some(note)) => set_pin(backup, None, Some(note)),
         (Err(failure), Some(_)) => Err(Failure::failed(format!("nothing was pinned: {}", failure.message))),

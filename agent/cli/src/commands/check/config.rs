@@ -54,7 +54,7 @@ fn check(file: &Path) -> Ended {
     for warning in warnings.chain(guests::told(&cluster)) {
         print(&format!("warning: {warning}\n"));
     }
-    let objections::Judged { notes, doubts, faults } = objections::judge(&cluster, SecretFiles::PRESENT);
+    let objections::Judged { notes, doubts, faults } = objections::judge(&cluster, SecretFiles::CURRENT);
     for note in notes.iter().chain(&doubts) {
         print(&format!("note: {note}\n"));
     }

@@ -42,12 +42,12 @@ pub(crate) fn run(options: &Options) -> Ended {
         .transpose()?
         .map_or(0, |length_ms| now_ms().saturating_sub(length_ms));
     let status = socket::status(Path::new(AGENT_SOCKET))?;
-    let mut numbers: Vec<u32> = notes::heads()?.iter().filter_map(NoteHead::drill_number).collect();
+    let mut numbers: Vec<u32> = notes::read_heads()?.iter().filter_map(NoteHead::drill_number).collect();
     numbers.retain(|one| number.is_none_or(|number| number == *one));
     numbers.sort_unstable();
     let mut all: Vec<Drill> = Vec::new();
     for one in numbers {
-        all.extend(notes::read::<Drill>(&drill::note(one))?.filter(|drill| drill.began_ms >= from_ms));
+        all.extend(notes::read::<Drill>(&drill::note_name(one))?.filter(|drill| drill.began_ms >= from_ms));
     }
     if let (Some(number), []) = (number, all.as_slice()) {
         return Err(Failure::usage(format!(
@@ -55,7 +55,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         )));
     }
     if let Some((path, number)) = certificate.as_ref().zip(*number) {
-        certificates::export_drill(&drill::note(number), path)?;
+        certificates::export_drill(&drill::note_name(number), path)?;
     }
     if let Some(path) = html {
         let page = palisade_web::printable::drills(

@@ -9,7 +9,7 @@ use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
 use palisade_client::verdict::RebootVerdict;
 use palisade_core::config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
-use palisade_jobs::plan::against_update;
+use palisade_jobs::plan::describe_obstacles;
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG_PATH, configuration};
@@ -64,7 +64,7 @@ pub(super) fn run(options: &Options) -> Ended {
             if moves.is_empty() { "no workload moves".to_owned() } else { moves.join(", ") }
         ));
         let (against, notes) =
-            (against_update(&cluster, host), RebootVerdict::from_forecast(host, forecast).notes);
+            (describe_obstacles(&cluster, host), RebootVerdict::from_forecast(host, forecast).notes);
         against.iter().for_each(|why| print(&format!("  NOT SAFE: {why}\n")));
         notes.iter().for_each(|note| print(&format!("  note: {note}\n")));
         is_safe &= against.is_empty();

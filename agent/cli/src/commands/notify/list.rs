@@ -17,7 +17,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Ended {
-    let notices = notify::all()?;
+    let notices = notify::read_all_notices()?;
     if options.json {
         print(&format!("{}\n", serde_json::to_string(&notices.all).map_err(Failure::unreadable)?));
         return Ok(ExitCode::SUCCESS);

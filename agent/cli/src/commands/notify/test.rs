@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_jobs::notify::ask_for_test;
+use palisade_jobs::notify::request_test;
 
 use crate::backups::run_job;
 use crate::command::{Ended, Failure};
@@ -32,7 +32,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         channels.first().ok_or_else(|| unknown_name("channel", name, &known))?;
     }
     let failures =
-        channels.iter().filter_map(|channel| run_job(&channel.job_name(), || ask_for_test(channel)).err());
+        channels.iter().filter_map(|channel| run_job(&channel.job_name(), || request_test(channel)).err());
     let failures: Vec<String> = failures.map(|failure| failure.message).collect();
     if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(together(&failures)) }
 }

@@ -48,7 +48,7 @@ pub(crate) fn run(Options { name, answer, question, choice, reason, following }:
     if point.is_some() && matches!(answer, Some(Answer::No | Answer::Skip | Answer::Undo)) {
         return Err(Failure::usage("only the answers yes and again accept --at and --snapshot"));
     }
-    let run = notes::read::<PlanRun>(&plan::note(name))?;
+    let run = notes::read::<PlanRun>(&plan::note_name(name))?;
     let asks = run.as_ref().is_some_and(|run| matches!(run.state, PlanRunState::AwaitsAnswer(_)));
     let question = question.or_else(|| run.as_ref()?.question());
     let answer = answer.unwrap_or(if asks { Answer::Yes } else { Answer::Again });

@@ -7,8 +7,8 @@ use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::jobs::JobFiles;
 use palisade_core::config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, UpgradeStep};
-use palisade_jobs::Run;
-use palisade_jobs::plan::check::{lacks_of_members, restores_here};
+use palisade_jobs::JobRun;
+use palisade_jobs::plan::preflight::{local_restore_problems, missing_on_members};
 
 use crate::command::{Ended, Failure, print};
 use crate::files::{CONFIG_PATH, checked_configuration};
@@ -36,8 +36,8 @@ pub(crate) fn run(options: &Options) -> Ended {
     let (status, mut has_fault) = (socket::status(Path::new(AGENT_SOCKET))?, false);
     for plan in &plans {
         let faults = [
-            lacks_of_members(&status, &plan.name),
-            restores_here(&cluster, plan, &status, &Run::for_questions()),
+            missing_on_members(&status, &plan.name),
+            local_restore_problems(&cluster, plan, &status, &JobRun::for_queries()),
             logins(&cluster, plan),
         ]
         .concat();

@@ -7,8 +7,8 @@ use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::order::check_reason;
 use palisade_core::config::{OrderKind, PlanStep};
-use palisade_jobs::plan::power_off::for_empty_ups;
-use palisade_jobs::plan::takes_time;
+use palisade_jobs::plan::check_accepts_restore_point;
+use palisade_jobs::plan::power_off::shut_down_for_ups;
 
 use crate::command::{Ended, Failure, NO_REASON, print};
 use crate::plans::{self, Choice, Following};
@@ -40,7 +40,7 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
     let point = choice.point()?;
     crate::orders::check_reason(reason)?;
     if point.is_some() {
-        takes_time(&plan).map_err(Failure::usage)?;
+        check_accepts_restore_point(&plan).map_err(Failure::usage)?;
     }
     if !yes {
         (1..).zip(&plan.steps).for_each(|(number, step)| print(&format!("{number:>3}. {step}\n")));
@@ -51,7 +51,7 @@ pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Optio
     }
     if *join && plan.steps.first() == Some(&PlanStep::PowerOff) {
         let reason = check_reason(reason).map_err(Failure::usage)?;
-        print(&format!("{}\n", for_empty_ups(&cluster, &reason)?));
+        print(&format!("{}\n", shut_down_for_ups(&cluster, &reason)?));
         return Ok(ExitCode::SUCCESS);
     }
     let is_running = || {

@@ -35,7 +35,7 @@ pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
         print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
         return Ok(ExitCode::SUCCESS);
     }
-    let run = notes::read::<PlanRun>(&plan::note(name));
+    let run = notes::read::<PlanRun>(&plan::note_name(name));
     if *json {
         let question = run.as_ref().ok().and_then(|run| run.as_ref()?.question());
         let all = serde_json::json!({ "name": text.name, "about": text.purpose, "steps": text.steps, "asks_time": text.asks_restore_time, "question": question, "last_run": run? });

@@ -14,12 +14,12 @@ use palisade_os::time::checked_unix_ms;
 use palisade_os::wait;
 use palisade_postgres::{ControlData, ControlState};
 
-use super::requests::{Give, Requests};
-use super::tablespaces::Tablespaces;
-use super::{Database, give, read_file, user, write_as_postgres};
-use crate::backup::prove::let_pass;
-use crate::job::Stopped;
-use crate::run::Run;
+use super::tablespaces::StagedTablespaces;
+use super::wal_requests::{WalProvider, WalRequests};
+use super::{LiveDatabase, chown_to_postgres, postgres_user, read_file, write_as_postgres};
+use crate::backup::restore_test::allow_traversal;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::sandbox::Sandbox;
 use crate::{leftovers, program, time, with_path};
 
@@ -74,48 +74,52 @@ const SETTINGS: &[&str] = &[
 ];
 
 /// Restored data, on which a server can run.
-pub(in crate::backup) struct Scratch<'a> {
-    pub(super) database: &'a Database,
+pub(in crate::backup) struct ScratchDatabase<'a> {
+    pub(super) database: &'a LiveDatabase,
     pub(super) data: PathBuf,
     /// It belongs to root, so the server can put no link there.
     folder: PathBuf,
-    pub(in crate::backup) tablespaces: Tablespaces,
+    pub(in crate::backup) tablespaces: StagedTablespaces,
 }
 
 /// The running server. It is killed when this is dropped.
 pub(in crate::backup) struct Server<'a> {
-    copy: &'a Scratch<'a>,
+    copy: &'a ScratchDatabase<'a>,
     process: RunningProgram,
 }
 
 /// How far a server has read the log.
-pub(in crate::backup) struct Replayed {
+pub(in crate::backup) struct WalReplayResult {
     /// False: it had no target, or the log has ended before.
-    pub(in crate::backup) is_at_target: bool,
+    pub(in crate::backup) reached_target: bool,
     /// In ms since 1970.
     pub(in crate::backup) last_commit_ms: Option<u64>,
     /// The date of the first transaction that it has left out.
-    pub(in crate::backup) stopped_before: Option<SystemTime>,
+    pub(in crate::backup) first_skipped_commit_time: Option<SystemTime>,
     /// Such as `16/B374D848`.
     pub(in crate::backup) position: String,
 }
 
-impl<'a> Scratch<'a> {
+impl<'a> ScratchDatabase<'a> {
     /// For the `data` below a `stage`.
-    pub(in crate::backup) fn new(database: &'a Database, stage: &Path, data: &Path) -> Result<Self, String> {
+    pub(in crate::backup) fn new(
+        database: &'a LiveDatabase,
+        stage: &Path,
+        data: &Path,
+    ) -> Result<Self, String> {
         let folder = stage.join(FOLDER);
         leftovers::remove(&folder)?;
         for made in [&folder, &folder.join("socket"), &folder.join("archive")] {
             fs::create_dir(made).map_err(with_path(made))?;
         }
-        let_pass(&folder)?;
-        ["socket", "archive"].into_iter().try_for_each(|name| give(&folder.join(name)))?;
+        allow_traversal(&folder)?;
+        ["socket", "archive"].into_iter().try_for_each(|name| chown_to_postgres(&folder.join(name)))?;
         write_as_postgres(&folder.join("pg_hba.conf"), "local all all trust\n")?;
-        Ok(Self { database, data: data.to_owned(), tablespaces: Tablespaces::below(&folder), folder })
+        Ok(Self { database, data: data.to_owned(), tablespaces: StagedTablespaces::new(&folder), folder })
     }
 
     /// Starts a server on data that needs no archive, and waits until it answers.
-    pub(in crate::backup) fn start(&self, run: &Run<'_>) -> Result<Server<'_>, Stopped> {
+    pub(in crate::backup) fn start(&self, run: &JobRun<'_>) -> Result<Server<'_>, JobError> {
         self.try_to_start(&[], &mut || run.pause(POLL_INTERVAL), run)?.ok_or_else(|| self.does_not_start())
     }
 
@@ -124,26 +128,27 @@ impl<'a> Scratch<'a> {
         &mut self,
         timeline: &str,
         mut target: Option<&str>,
-        give: &mut Give<'_>,
-        run: &Run<'_>,
-    ) -> Result<Replayed, Stopped> {
+        give: &mut WalProvider<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<WalReplayResult, JobError> {
         const QUERY: &str = "select floor(extract(epoch from pg_last_xact_replay_timestamp()) * 1000)::bigint, pg_last_wal_replay_lsn()";
         // A server knows only the commits that it has replayed itself.
         let mut earlier_commit_ms = None;
         for _ in 0..STARTS_MAX {
-            let mut requests = Requests::open(&self.folder.join("socket"), &self.archived_file())?;
-            let mut settings = vec![Requests::setting(), format!("recovery_target_timeline={timeline}")];
+            let mut requests = WalRequests::open(&self.folder.join("socket"), &self.archived_file())?;
+            let mut settings =
+                vec![WalRequests::restore_command_setting(), format!("recovery_target_timeline={timeline}")];
             settings.extend(target.map(str::to_owned));
             if let Some(server) =
-                self.try_to_start(&settings, &mut || requests.answer(POLL_INTERVAL, give, run), run)?
+                self.try_to_start(&settings, &mut || requests.answer_next(POLL_INTERVAL, give, run), run)?
             {
-                let answer = server.ask(QUERY, run)?;
+                let answer = server.query(QUERY, run)?;
                 server.stop(run)?;
                 let (ms, position) = answer.split_once('|').unwrap_or_default();
-                return Ok(Replayed {
-                    is_at_target: target.is_some(),
+                return Ok(WalReplayResult {
+                    reached_target: target.is_some(),
                     last_commit_ms: ms.parse().ok().or(earlier_commit_ms),
-                    stopped_before: stopped_before(&self.messages()),
+                    first_skipped_commit_time: stopped_before(&self.messages()),
                     position: position.to_owned(),
                 });
             }
@@ -155,7 +160,7 @@ impl<'a> Scratch<'a> {
             {
                 continue;
             }
-            if !self.tablespaces.show_created(&messages)? {
+            if !self.tablespaces.expose_missing_location(&messages)? {
                 return Err(self.does_not_start());
             }
         }
@@ -163,19 +168,19 @@ impl<'a> Scratch<'a> {
     }
 
     /// A sandbox in which a program can write to this folder, and reach the server.
-    pub(in crate::backup) fn with_socket(&self, own: &Path) -> Sandbox {
-        Sandbox::new(own).showing(&self.folder.join("socket"), Path::new(SOCKET_FOLDER))
+    pub(in crate::backup) fn client_sandbox(&self, own: &Path) -> Sandbox {
+        Sandbox::new(own).with_bind_mount(&self.folder.join("socket"), Path::new(SOCKET_FOLDER))
     }
 
     /// By these, `psql` and other clients in such a sandbox find the server.
-    pub(in crate::backup) fn variables() -> [(&'static str, &'static OsStr); 3] {
+    pub(in crate::backup) fn client_environment() -> [(&'static str, &'static OsStr); 3] {
         [("PGHOST", SOCKET_FOLDER), ("PGPORT", PORT), ("PGUSER", "postgres")]
             .map(|(name, value)| (name, value.as_ref()))
     }
 
     fn sandbox(&self) -> Result<Sandbox, String> {
-        let user = user()?;
-        Ok(self.with_socket(&self.data).for_user(user.uid.as_raw(), user.gid.as_raw()))
+        let user = postgres_user()?;
+        Ok(self.client_sandbox(&self.data).for_user(user.uid.as_raw(), user.gid.as_raw()))
     }
 
     /// The server can read this file, and can change neither it nor its folder.
@@ -187,12 +192,12 @@ impl<'a> Scratch<'a> {
     fn try_to_start(
         &self,
         settings: &[String],
-        wait: &mut dyn FnMut() -> Result<(), Stopped>,
-        run: &Run<'_>,
-    ) -> Result<Option<Server<'_>>, Stopped> {
+        wait: &mut dyn FnMut() -> Result<(), JobError>,
+        run: &JobRun<'_>,
+    ) -> Result<Option<Server<'_>>, JobError> {
         let [config, logins, log] =
             ["postgresql.conf", "pg_hba.conf", "log"].map(|name| self.folder.join(name));
-        write_as_postgres(&config, &self.limits(run)?)?;
+        write_as_postgres(&config, &self.resource_limit_settings(run)?)?;
         let state = self.data.join("postmaster.pid");
         leftovers::remove(&state)?;
         let mut postgres = self.database.program("postgres")?;
@@ -210,11 +215,12 @@ impl<'a> Scratch<'a> {
         let settings = SETTINGS.iter().copied().chain(settings.iter().map(String::as_str));
         postgres
             .args(settings.map(|setting| format!("--{setting}")))
-            .env(Requests::FILE, self.archived_file());
-        let mut command = self.tablespaces.shown_in(self.sandbox()?).command(&postgres)?;
+            .env(WalRequests::WAL_FILE_VARIABLE, self.archived_file());
+        let mut command = self.tablespaces.add_to_sandbox(self.sandbox()?).wrap_command(&postgres)?;
         let output = File::create(&log).map_err(with_path(&log))?;
         command.stdout(output.try_clone().map_err(with_path(&log))?).stderr(output);
-        let mut server = Server { copy: self, process: program::start(run.marked(&mut command))? };
+        let mut server =
+            Server { copy: self, process: program::start(run.tag_with_run_marker(&mut command))? };
         while !read_file(&state)
             .is_ok_and(|text| palisade_postgres::RunningServer::is_ready_in_pid_file(&text))
         {
@@ -227,8 +233,8 @@ impl<'a> Scratch<'a> {
     }
 
     /// The log can only be read with as many prepared transactions and locks as the live server allowed.
-    pub(in crate::backup) fn limits(&self, run: &Run<'_>) -> Result<String, Stopped> {
-        let control = run.ask(self.database.program("pg_controldata")?.arg(&self.data))?;
+    pub(in crate::backup) fn resource_limit_settings(&self, run: &JobRun<'_>) -> Result<String, JobError> {
+        let control = run.query(self.database.program("pg_controldata")?.arg(&self.data))?;
         let names = [
             ("max_prepared_xacts", "max_prepared_transactions"),
             ("max_locks_per_xact", "max_locks_per_transaction"),
@@ -259,7 +265,7 @@ impl<'a> Scratch<'a> {
         crate::truncate_line(fatal.or_else(|| log.lines().last()).unwrap_or("no message"), 400)
     }
 
-    fn does_not_start(&self) -> Stopped {
+    fn does_not_start(&self) -> JobError {
         format!("PostgreSQL does not start with the restored data: {}", self.last_words()).into()
     }
 }
@@ -277,19 +283,19 @@ fn last_commit_ms(messages: &str) -> Option<u64> {
 }
 
 impl Server<'_> {
-    pub(in crate::backup) fn ask(&self, query: &str, run: &Run<'_>) -> Result<String, Stopped> {
+    pub(in crate::backup) fn query(&self, query: &str, run: &JobRun<'_>) -> Result<String, JobError> {
         let psql = self.copy.database.psql(Path::new(SOCKET_FOLDER), PORT, query)?;
-        Ok(run.ask(&mut self.copy.sandbox()?.command(&psql)?)?.trim().to_owned())
+        Ok(run.query(&mut self.copy.sandbox()?.wrap_command(&psql)?)?.trim().to_owned())
     }
 
     /// Stops the server so that all its data is on the disk.
-    fn stop(mut self, run: &Run<'_>) -> Result<(), Stopped> {
+    fn stop(mut self, run: &JobRun<'_>) -> Result<(), JobError> {
         // "Fast shutdown".
         self.process.signal(Signal::SIGINT);
         while !self.has_ended() {
             run.pause(POLL_INTERVAL)?;
         }
-        let control = run.ask(self.copy.database.program("pg_controldata")?.arg(&self.copy.data))?;
+        let control = run.query(self.copy.database.program("pg_controldata")?.arg(&self.copy.data))?;
         match ControlData::parse(&control)
             .is_some_and(|control| control.state == ControlState::StoppedPrimary)
         {

@@ -11,15 +11,15 @@ use std::time::SystemTime;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _, rename_no_replace};
 use palisade_os::file;
 
-use super::scratch::Scratch;
-use super::{Database, give};
-use crate::backup::places::RestoredPath;
-use crate::backup::restore::{STAGE, make_stage};
-use crate::backup::swap::{Exchange, kept_name};
-use crate::disks::{Room, bytes_in};
-use crate::job::Stopped;
-use crate::layout::{Layout, resolved};
-use crate::run::Run;
+use super::scratch::ScratchDatabase;
+use super::{LiveDatabase, chown_to_postgres};
+use crate::backup::restore::{STAGE_PREFIX, create_stage};
+use crate::backup::restore_paths::RestoredPath;
+use crate::backup::swap::{FileExchange, set_aside_name};
+use crate::disks::{SpaceBudget, bytes_in};
+use crate::job::JobError;
+use crate::mounts::{MountLayout, resolve_path};
+use crate::run::JobRun;
 use crate::sandbox::Sandbox;
 use crate::with_path;
 
@@ -30,7 +30,7 @@ const RESTORED: &str = "restored";
 const ENCLOSED: &str = "palisade-tablespaces";
 
 /// The folders that stand in for the locations.
-pub(in crate::backup) struct Tablespaces {
+pub(in crate::backup) struct StagedTablespaces {
     parent: PathBuf,
     all: Vec<Tablespace>,
 }
@@ -42,8 +42,8 @@ struct Tablespace {
     is_shown: bool,
 }
 
-impl Tablespaces {
-    pub(super) fn below(parent: &Path) -> Self {
+impl StagedTablespaces {
+    pub(super) fn new(parent: &Path) -> Self {
         Self { parent: parent.to_owned(), all: Vec::new() }
     }
 
@@ -56,7 +56,7 @@ impl Tablespaces {
     }
 
     /// Whether a server with these messages has failed to create a tablespace, which the next one can create.
-    pub(super) fn show_created(&mut self, messages: &str) -> Result<bool, String> {
+    pub(super) fn expose_missing_location(&mut self, messages: &str) -> Result<bool, String> {
         let Some(location) = created(messages) else { return Ok(false) };
         if !self.all.iter().any(|one| one.location == location) {
             self.add(location)?;
@@ -65,12 +65,15 @@ impl Tablespaces {
         Ok(found.is_some_and(|one| !std::mem::replace(&mut one.is_shown, true)))
     }
 
-    pub(super) fn shown_in(&self, sandbox: Sandbox) -> Sandbox {
-        let sandbox = self.all.iter().fold(sandbox, |sandbox, one| sandbox.showing(&one.folder, &one.folder));
+    pub(super) fn add_to_sandbox(&self, sandbox: Sandbox) -> Sandbox {
+        let sandbox =
+            self.all.iter().fold(sandbox, |sandbox, one| sandbox.with_bind_mount(&one.folder, &one.folder));
         // One location can lie in another one.
         let shown: BTreeSet<_> =
             self.all.iter().filter(|one| one.is_shown).map(|one| (&one.location, &one.folder)).collect();
-        shown.into_iter().fold(sandbox, |sandbox, (location, folder)| sandbox.showing(folder, location))
+        shown
+            .into_iter()
+            .fold(sandbox, |sandbox, (location, folder)| sandbox.with_bind_mount(folder, location))
     }
 
     /// Each link of stopped data, with its tablespace.
@@ -90,9 +93,9 @@ impl Tablespaces {
     }
 }
 
-impl Scratch<'_> {
+impl ScratchDatabase<'_> {
     /// Moves the tablespaces into the data directory. Their links are relative, so they stay right wherever the directory is moved.
-    pub(in crate::backup) fn enclose_tablespaces(&self) -> Result<(), String> {
+    pub(in crate::backup) fn move_tablespaces_into_data(&self) -> Result<(), String> {
         let (linked, enclosed) = (self.tablespaces.linked(&self.data)?, self.data.join(ENCLOSED));
         if !linked.is_empty() {
             make_for_postgres(&enclosed)?;
@@ -107,16 +110,16 @@ impl Scratch<'_> {
     }
 
     /// Moves each tablespace to the file system of its location, to which its link then leads. Returns what an operator has to know.
-    pub(in crate::backup) fn stage_tablespaces(&self, run: &Run<'_>) -> Result<Option<String>, Stopped> {
+    pub(in crate::backup) fn stage_tablespaces(&self, run: &JobRun<'_>) -> Result<Option<String>, JobError> {
         let linked = self.tablespaces.linked(&self.data)?;
         for (link, Tablespace { location, folder, .. }) in &linked {
-            self.database.may_replace(location)?;
-            let stage = stage_of(&resolved(location), &Layout::read()?);
-            make_stage(&stage, run)?;
-            if crate::disks::share_one(folder, &stage).is_ok_and(|shares| !shares) {
-                run.room.replace(Some(Room::new(&stage, bytes_in(folder), u64::MAX)?));
+            self.database.check_replaceable(location)?;
+            let stage = stage_of(&resolve_path(location), &MountLayout::read()?);
+            create_stage(&stage, run)?;
+            if crate::disks::share_a_disk(folder, &stage).is_ok_and(|shares| !shares) {
+                run.space_budget.replace(Some(SpaceBudget::new(&stage, bytes_in(folder), u64::MAX)?));
             }
-            run.does(
+            run.run_checked(
                 Command::new("mv")
                     .args(["--no-target-directory", "--"])
                     .arg(folder)
@@ -124,25 +127,25 @@ impl Scratch<'_> {
             )?;
             relink(link, location)?;
         }
-        let live = self.database.data()?;
+        let live = self.database.data_folder()?;
         Ok((!linked.is_empty() || !links(&live)?.is_empty()).then(|| {
             format!("The previous files of each tablespace are kept too, under its name with `before-restore-of`. The links in {LINKS} of the previous data lead to them.")
         }))
     }
 }
 
-impl Database {
+impl LiveDatabase {
     /// Whether restored files can take the place of those in the location of a tablespace.
-    pub(in crate::backup) fn may_replace(&self, location: &Path) -> Result<(), String> {
+    pub(in crate::backup) fn check_replaceable(&self, location: &Path) -> Result<(), String> {
         let shown = location.display();
         let Some(real) = location.canonicalize().ok().filter(|real| location.is_absolute() && real.is_dir())
         else {
             return Err(format!(
                 "the database has a tablespace in {shown}, which does not exist on this host. Mount it, or create it on every host with `install -d -o postgres -g postgres -m 0700 {}`",
-                super::quoted(&shown.to_string())
+                super::shell_quote(&shown.to_string())
             ));
         };
-        let live = self.data()?;
+        let live = self.data_folder()?;
         if real.starts_with(live.canonicalize().unwrap_or(live)) {
             return Err(format!(
                 "the database has a tablespace in {shown}, inside of its data directory. Restore it with --as DIR"
@@ -150,14 +153,14 @@ impl Database {
         }
         let uses_it = |other: &Self| {
             // Another cluster that is broken must not block the restore of this one.
-            other.data().and_then(|data| links(&data)).is_ok_and(|links| {
+            other.data_folder().and_then(|data| links(&data)).is_ok_and(|links| {
                 links.iter().any(|(link, _)| link.canonicalize().is_ok_and(|there| there == real))
             })
         };
-        match self.others_of_its_version()?.find(uses_it) {
+        match self.same_version_clusters()?.find(uses_it) {
             Some(other) => Err(format!(
                 "the database has a tablespace in {shown}, which PostgreSQL cluster {} uses on this host. Restore it with --as DIR",
-                other.title()
+                other.display_name()
             )),
             None => Ok(()),
         }
@@ -165,34 +168,35 @@ impl Database {
 
     /// Plans that the staged tablespaces take the place of the live ones, after the data directory. The live ones are kept, and the links of
     /// the kept data directory lead to them.
-    pub(in crate::backup) fn exchange_tablespaces(
+    pub(in crate::backup) fn plan_tablespace_exchanges(
         &self,
         data: &RestoredPath,
         time: SystemTime,
-        run: &Run<'_>,
-    ) -> Result<Vec<Exchange>, String> {
-        let (layout, mut exchanges) = (Layout::read()?, Vec::new());
+        run: &JobRun<'_>,
+    ) -> Result<Vec<FileExchange>, String> {
+        let (layout, mut exchanges) = (MountLayout::read()?, Vec::new());
         let real = |(link, _): (PathBuf, PathBuf)| Some((link.canonicalize().ok()?, link));
         let live: BTreeMap<PathBuf, PathBuf> = links(&data.target)?.into_iter().filter_map(real).collect();
         let restored: BTreeSet<PathBuf> =
-            links(&data.staged())?.iter().map(|(_, location)| resolved(location)).collect();
-        let new_links = data.stage.join(format!("{STAGE}links"));
-        let mut relinked = data
-            .kept
-            .as_ref()
-            .map(|kept| Exchange::empty(&kept.join(LINKS), &new_links, &new_links.join("previous"), &layout));
+            links(&data.staged_path())?.iter().map(|(_, location)| resolve_path(location)).collect();
+        let new_links = data.staging_folder.join(format!("{STAGE_PREFIX}links"));
+        let mut relinked = data.set_aside_path.as_ref().map(|kept| {
+            FileExchange::empty(&kept.join(LINKS), &new_links, &new_links.join("previous"), &layout)
+        });
         // A location in the data directory is kept with that directory.
         let apart = live.keys().filter(|location| !location.starts_with(&data.target));
         for location in restored.iter().chain(apart).collect::<BTreeSet<_>>() {
-            let (stage, kept) =
-                (stage_of(location, &layout), kept_name(location, layout.begins_at(location), time));
+            let (stage, kept) = (
+                stage_of(location, &layout),
+                set_aside_name(location, layout.is_mount_point(location), time),
+            );
             if !restored.contains(location) {
-                make_stage(&stage, run)?;
+                create_stage(&stage, run)?;
             }
             let (present, staged) = (self.own_folders(location)?, stage.join(RESTORED));
-            let mut exchange = Exchange::empty(location, &stage, &kept, &layout);
+            let mut exchange = FileExchange::empty(location, &stage, &kept, &layout);
             for name in &present | &self.own_folders(&staged)? {
-                exchange.replace(&name, location, &staged);
+                exchange.plan_replacement(&name, location, &staged);
             }
             exchanges.push(exchange);
             if present.is_empty() {
@@ -204,7 +208,7 @@ impl Database {
             {
                 fs::create_dir_all(&new_links).map_err(with_path(&new_links))?;
                 relink(&new_links.join(oid), &kept)?;
-                relinked.replace(Path::new(oid), &data.target.join(LINKS), &new_links);
+                relinked.plan_replacement(Path::new(oid), &data.target.join(LINKS), &new_links);
             }
         }
         exchanges.extend(relinked.filter(|_| new_links.exists()));
@@ -217,7 +221,7 @@ impl Database {
         let folders: Vec<&PathBuf> = kept.iter().filter(|folder| folder.is_dir()).collect();
         let all = folders.iter().map(|data| links(data)).collect::<Result<Vec<_>, _>>()?;
         for (link, location) in all.concat() {
-            let location = resolved(&location);
+            let location = resolve_path(&location);
             let mut its = None;
             for folder in &folders {
                 let is_named_after =
@@ -253,18 +257,19 @@ fn links(data: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
 fn relink(link: &Path, target: &Path) -> Result<(), String> {
     DatalessFile.remove(link).map_err(with_path(link))?;
     symlink(target, link).map_err(with_path(link))?;
-    give(link)
+    chown_to_postgres(link)
 }
 
 fn make_for_postgres(folder: &Path) -> Result<(), String> {
     fs::DirBuilder::new().mode(0o700).create(folder).map_err(with_path(folder))?;
-    give(folder)
+    chown_to_postgres(folder)
 }
 
 /// On the file system of a location.
-fn stage_of(location: &Path, layout: &Layout) -> PathBuf {
-    let name = format!("{STAGE}tablespace-{}", location.file_name().unwrap_or_default().to_string_lossy());
-    location.parent().filter(|_| !layout.begins_at(location)).unwrap_or(location).join(name)
+fn stage_of(location: &Path, layout: &MountLayout) -> PathBuf {
+    let name =
+        format!("{STAGE_PREFIX}tablespace-{}", location.file_name().unwrap_or_default().to_string_lossy());
+    location.parent().filter(|_| !layout.is_mount_point(location)).unwrap_or(location).join(name)
 }
 
 /// `CONTEXT:  WAL redo at 0/3000148 for Tablespace/CREATE: 16384 "/srv/fast"`

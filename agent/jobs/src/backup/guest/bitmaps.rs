@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::virsh_for;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// Begins the names of the tool's checkpoints, and of their bitmaps.
 const CHECKPOINT: &str = "virtnbdbackup";
@@ -20,28 +20,28 @@ const CHECKPOINT: &str = "virtnbdbackup";
 const MARK: &str = "palisade:";
 
 /// The name of the checkpoint that a backup of a chain makes. The full backup has the number 0.
-pub(crate) fn checkpoint(number: u32) -> String {
+pub(crate) fn checkpoint_name(number: u32) -> String {
     format!("{CHECKPOINT}.{number}")
 }
 
 /// A running guest, at one moment.
-pub(crate) struct Guest<'a> {
+pub(crate) struct RunningGuest<'a> {
     name: &'a str,
     /// Another one after each start.
     id: String,
     pub(crate) disks: Vec<WritableDisk>,
     /// The targets of the disks that the guest only reads.
-    pub(crate) read_only: Vec<String>,
+    pub(crate) read_only_disks: Vec<String>,
     /// The size of each disk, by its target.
-    pub(crate) sizes: BTreeMap<String, u64>,
+    pub(crate) disk_sizes: BTreeMap<String, u64>,
     checkpoints: BTreeSet<String>,
-    nodes: Vec<Node>,
+    nodes: Vec<BlockNode>,
 }
 
 /// An open image of QEMU.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) struct Node {
+pub(super) struct BlockNode {
     pub(super) node_name: String,
     ro: bool,
     image: Value,
@@ -59,31 +59,31 @@ pub(super) struct Bitmap {
     pub(super) recording: bool,
 }
 
-impl Node {
-    pub(super) fn all(guest: &str, run: &Run<'_>) -> Result<Vec<Self>, Stopped> {
-        let nodes = monitor(guest, "query-named-block-nodes", &json!({ "flat": true }), run)?;
+impl BlockNode {
+    pub(super) fn read_all(guest: &str, run: &JobRun<'_>) -> Result<Vec<Self>, JobError> {
+        let nodes = run_monitor_command(guest, "query-named-block-nodes", &json!({ "flat": true }), run)?;
         serde_json::from_value(nodes)
             .map_err(|error| format!("QEMU's list of the images of {guest} cannot be read: {error}").into())
     }
 
     /// From version 10.1 on, libvirt opens a raw image without a node for its format.
-    pub(super) fn of<'a>(disk: &WritableDisk, all: &'a [Self]) -> Option<&'a Self> {
+    pub(super) fn find_for_disk<'a>(disk: &WritableDisk, all: &'a [Self]) -> Option<&'a Self> {
         let named = |kind| all.iter().find(|node| node.node_name == format!("libvirt-{}-{kind}", disk.index));
         named("format").or_else(|| named("storage"))
     }
 }
 
-impl<'a> Guest<'a> {
-    pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
-        let ask = |words: &[&str]| run.ask(&mut virsh_for(name, words)?);
+impl<'a> RunningGuest<'a> {
+    pub(crate) fn read(name: &'a str, run: &JobRun<'_>) -> Result<Self, JobError> {
+        let ask = |words: &[&str]| run.query(&mut virsh_for(name, words)?);
         let (disks, read_only) = backup_xml::file_disks_to_save(&ask(&["dumpxml"])?)?;
-        let nodes = Node::all(name, run)?;
+        let nodes = BlockNode::read_all(name, run)?;
         let mut guest = Self {
             name,
             id: ask(&["domid"])?,
             disks,
-            read_only,
-            sizes: BTreeMap::new(),
+            read_only_disks: read_only,
+            disk_sizes: BTreeMap::new(),
             checkpoints: ask(&["checkpoint-list", "--name"])?
                 .lines()
                 .filter(|line| !line.is_empty())
@@ -95,13 +95,13 @@ impl<'a> Guest<'a> {
             let size = guest.node(disk).and_then(|node| node.image.get("virtual-size")?.as_u64());
             let size =
                 size.ok_or_else(|| format!("QEMU does not report the size of disk {}", disk.target))?;
-            guest.sizes.insert(disk.target.clone(), size);
+            guest.disk_sizes.insert(disk.target.clone(), size);
         }
         Ok(guest)
     }
 
-    fn node(&self, disk: &WritableDisk) -> Option<&Node> {
-        Node::of(disk, &self.nodes)
+    fn node(&self, disk: &WritableDisk) -> Option<&BlockNode> {
+        BlockNode::find_for_disk(disk, &self.nodes)
     }
 
     fn bitmap(&self, disk: &WritableDisk, name: &str) -> Option<&Bitmap> {
@@ -109,12 +109,12 @@ impl<'a> Guest<'a> {
     }
 
     /// Whether both are the same process with the same disks.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        (&self.id, &self.disks, &self.sizes) == (&other.id, &other.disks, &other.sizes)
+    pub(crate) fn has_same_process_and_disks(&self, other: &Self) -> bool {
+        (&self.id, &self.disks, &self.disk_sizes) == (&other.id, &other.disks, &other.disk_sizes)
     }
 
     /// Why virtnbdbackup cannot make a checkpoint, so that each backup is a full one.
-    pub(crate) fn prevents_checkpoints(&self) -> Option<String> {
+    pub(crate) fn checkpoint_obstacle(&self) -> Option<String> {
         let holds_bitmaps = |disk: &WritableDisk| {
             let version = self.node(disk).and_then(|node| node.image.pointer("/format-specific/data/compat"));
             disk.format == "qcow2" && version.is_none_or(|version| version != "0.10")
@@ -127,15 +127,15 @@ impl<'a> Guest<'a> {
     }
 
     /// The backup that the mark of the first disk names.
-    pub(crate) fn marked(&self) -> Option<&str> {
+    pub(crate) fn marked_backup_id(&self) -> Option<&str> {
         self.node(self.disks.first()?)?.dirty_bitmaps.iter().find_map(|bitmap| bitmap.name.strip_prefix(MARK))
     }
 
     /// At least so many bytes of each disk have changed since a backup. `None`: the guest's checkpoints do not count from this backup.
-    pub(crate) fn changed_since(&self, id: &str, number: u32) -> Option<BTreeMap<String, u64>> {
+    pub(crate) fn changed_bytes_since(&self, id: &str, number: u32) -> Option<BTreeMap<String, u64>> {
         let changed = |disk: &WritableDisk| {
             let (mark, bitmap) =
-                (self.bitmap(disk, &format!("{MARK}{id}"))?, self.bitmap(disk, &checkpoint(number))?);
+                (self.bitmap(disk, &format!("{MARK}{id}"))?, self.bitmap(disk, &checkpoint_name(number))?);
             // A bitmap that was cleared or made anew has fewer blocks. The last block of a disk may be shorter.
             let least = mark.count.saturating_sub(mark.granularity);
             (mark.count == bitmap.count).then(|| (disk.target.clone(), least))
@@ -145,15 +145,16 @@ impl<'a> Guest<'a> {
 
     fn has_checkpoints(&self, last: u32) -> bool {
         self.checkpoints.len() == last as usize + 1
-            && (0..=last).all(|one| self.checkpoints.contains(&checkpoint(one)))
+            && (0..=last).all(|one| self.checkpoints.contains(&checkpoint_name(one)))
     }
 
     /// Notes that the newest checkpoint is that of this backup.
-    pub(crate) fn mark(&self, id: &str, number: u32, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(crate) fn mark_backup(&self, id: &str, number: u32, run: &JobRun<'_>) -> Result<(), JobError> {
         let (name, mut actions) = (format!("{MARK}{id}"), Vec::new());
         for disk in &self.disks {
             // Without a mark, the next backup is a full one.
-            let Some((node, bitmap)) = self.node(disk).zip(self.bitmap(disk, &checkpoint(number))) else {
+            let Some((node, bitmap)) = self.node(disk).zip(self.bitmap(disk, &checkpoint_name(number)))
+            else {
                 return Ok(());
             };
             let add = json!({ "node": node.node_name, "name": name, "granularity": bitmap.granularity });
@@ -161,17 +162,17 @@ impl<'a> Guest<'a> {
             actions.push(json!({ "type": "block-dirty-bitmap-add", "data": add }));
             actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": merge }));
         }
-        monitor(self.name, "transaction", &json!({ "actions": actions }), run).map(drop)
+        run_monitor_command(self.name, "transaction", &json!({ "actions": actions }), run).map(drop)
     }
 
-    pub(crate) fn remove_marks(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(crate) fn remove_marks(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         self.remove_bitmaps(MARK, run)
     }
 
     /// The bitmaps of an earlier chain stay in an image when libvirt has long forgotten their checkpoints, and would prevent a new chain.
-    pub(crate) fn remove_checkpoints(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(crate) fn remove_checkpoints(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         for name in self.checkpoints.iter().filter(|name| name.starts_with(CHECKPOINT)) {
-            run.ask(&mut virsh_for(
+            run.query(&mut virsh_for(
                 self.name,
                 &["checkpoint-delete", "--metadata", "--checkpointname", name],
             )?)?;
@@ -179,20 +180,25 @@ impl<'a> Guest<'a> {
         self.remove_bitmaps(CHECKPOINT, run)
     }
 
-    fn remove_bitmaps(&self, begin: &str, run: &Run<'_>) -> Result<(), Stopped> {
+    fn remove_bitmaps(&self, begin: &str, run: &JobRun<'_>) -> Result<(), JobError> {
         for node in self.nodes.iter().filter(|node| !node.ro) {
             for bitmap in node.dirty_bitmaps.iter().filter(|bitmap| bitmap.name.starts_with(begin)) {
                 let arguments = json!({ "node": node.node_name, "name": bitmap.name });
-                monitor(self.name, "block-dirty-bitmap-remove", &arguments, run)?;
+                run_monitor_command(self.name, "block-dirty-bitmap-remove", &arguments, run)?;
             }
         }
         Ok(())
     }
 }
 
-pub(super) fn monitor(name: &str, command: &str, arguments: &Value, run: &Run<'_>) -> Result<Value, Stopped> {
+pub(super) fn run_monitor_command(
+    name: &str,
+    command: &str,
+    arguments: &Value,
+    run: &JobRun<'_>,
+) -> Result<Value, JobError> {
     let command = json!({ "execute": command, "arguments": arguments }).to_string();
-    let answer = run.ask(&mut virsh_for(name, &["qemu-monitor-command", "--cmd", &command])?)?;
+    let answer = run.query(&mut virsh_for(name, &["qemu-monitor-command", "--cmd", &command])?)?;
     let mut answer: Value = serde_json::from_str(&answer).unwrap_or_default();
     let returned = answer.get_mut("return").map(Value::take);
     returned.ok_or_else(|| format!("QEMU has answered {answer} to {command}").into())

@@ -9,50 +9,50 @@ use palisade_libvirt::backup_xml::{self, WritableDisk, escape_xml};
 use palisade_libvirt::definition::DiskSource;
 use palisade_os::destroy::WORK_NAME_MARKER;
 
-use super::freeze::{FileSystems, thaw};
-use super::guard::SCRATCH;
-use super::nbd::Address;
-use super::{ANSWER, ask, socket, virsh, virsh_for};
-use crate::job::Stopped;
+use super::freeze::{FreezeState, thaw};
+use super::guard::SCRATCH_FOLDER;
+use super::nbd::NbdAddress;
+use super::{VIRSH_TIMEOUT, backup_socket_path, query_guest, virsh, virsh_for};
+use crate::job::JobError;
 use crate::leftovers;
-use crate::run::Run;
+use crate::run::JobRun;
 
 /// A disk that QEMU reaches over the network has no path. In a backup, it is named as a device in this folder, which does not exist.
-pub(crate) const NETWORK: &str = "/dev/network";
+pub(crate) const NETWORK_DISK_FOLDER: &str = "/dev/network";
 
 /// The disks of a running guest.
-pub(crate) struct Export<'a> {
-    pub(super) name: &'a str,
+pub(crate) struct DiskExport<'a> {
+    pub(super) guest_name: &'a str,
     pub(crate) xml: String,
     pub(crate) disks: Vec<WritableDisk>,
     /// The size of each disk, by its target.
-    pub(crate) sizes: BTreeMap<String, u64>,
+    pub(crate) disk_sizes: BTreeMap<String, u64>,
 }
 
-impl<'a> Export<'a> {
-    pub(crate) fn read(name: &'a str, run: &Run<'_>) -> Result<Self, Stopped> {
-        let xml = run.ask(&mut virsh_for(name, &["dumpxml"])?)?;
-        let (disks, _) = backup_xml::disks_to_save(&xml, path_of)?;
+impl<'a> DiskExport<'a> {
+    pub(crate) fn read(name: &'a str, run: &JobRun<'_>) -> Result<Self, JobError> {
+        let xml = run.query(&mut virsh_for(name, &["dumpxml"])?)?;
+        let (disks, _) = backup_xml::disks_to_save(&xml, disk_path)?;
         if disks.is_empty() {
             return Err(format!("{name} has no disk that it writes to. Remove its backup").into());
         }
         let mut sizes = BTreeMap::new();
         for WritableDisk { target, .. } in &disks {
-            let answer = run.ask(&mut virsh_for(name, &["domblkinfo", "--device", target])?)?;
+            let answer = run.query(&mut virsh_for(name, &["domblkinfo", "--device", target])?)?;
             let size = palisade_libvirt::parse_disk_capacity(&answer)
                 .ok_or_else(|| format!("libvirt does not report the size of disk {target}"))?;
             sizes.insert(target.clone(), size);
         }
-        Ok(Self { name, xml, disks, sizes })
+        Ok(Self { guest_name: name, xml, disks, disk_sizes: sizes })
     }
 
-    /// Begins libvirt's job. A [`Guard`](super::guard::Guard) has to end it.
-    pub(crate) fn begin(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        let socket = escape_xml(&socket(self.name)?.to_string_lossy());
+    /// Begins libvirt's job. A [`GuestBackupGuard`](super::guard::GuestBackupGuard) has to end it.
+    pub(crate) fn begin(&self, run: &JobRun<'_>) -> Result<(), JobError> {
+        let socket = escape_xml(&backup_socket_path(self.guest_name)?.to_string_lossy());
         let mut job =
             format!("<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>");
         for WritableDisk { target, .. } in &self.disks {
-            let scratch = format!("{SCRATCH}/backup-{}{WORK_NAME_MARKER}{target}", std::process::id());
+            let scratch = format!("{SCRATCH_FOLDER}/backup-{}{WORK_NAME_MARKER}{target}", std::process::id());
             leftovers::remove(Path::new(&scratch))?;
             let (target, scratch) = (escape_xml(target), escape_xml(&scratch));
             let _ = write!(
@@ -61,50 +61,54 @@ impl<'a> Export<'a> {
             );
         }
         job += "</disks></domainbackup>";
-        let mut begin = virsh_for(self.name, &["backup-begin", "--backupxml", "/dev/stdin"])?;
-        let (freezes, failure) = match FileSystems::read(self.name) {
-            FileSystems::Thawed | FileSystems::Frozen => (true, ask(self.name, &["domfsfreeze"]).err()),
-            FileSystems::OutOfReach => (false, None),
-            FileSystems::Unknown(why) => (false, Some(why)),
+        let mut begin = virsh_for(self.guest_name, &["backup-begin", "--backupxml", "/dev/stdin"])?;
+        let (freezes, failure) = match FreezeState::read(self.guest_name) {
+            FreezeState::Thawed | FreezeState::Frozen => {
+                (true, query_guest(self.guest_name, &["domfsfreeze"]).err())
+            }
+            FreezeState::Unavailable => (false, None),
+            FreezeState::Unknown(why) => (false, Some(why)),
         };
         if let Some(why) = failure {
             eprintln!(
                 "the backup is like a disk after a power failure, because the freeze has failed: {why}"
             );
         }
-        let begun = run.within(ANSWER, &mut begin, job.as_bytes());
+        let begun = run.run_within(VIRSH_TIMEOUT, &mut begin, job.as_bytes());
         if freezes {
-            thaw(self.name)?;
+            thaw(self.guest_name)?;
         }
-        begun?.0.succeeded()?;
+        begun?.0.check_success()?;
         // A snapshot just before the job would give the saved state other disks than these.
-        let now = Self::read(self.name, run)?;
-        match (&now.disks, &now.sizes) == (&self.disks, &self.sizes) {
+        let now = Self::read(self.guest_name, run)?;
+        match (&now.disks, &now.disk_sizes) == (&self.disks, &self.disk_sizes) {
             true => Ok(()),
             false => Err("nothing was saved: the guest's disks have just changed".to_owned().into()),
         }
     }
 
     /// Where the job serves a disk.
-    pub(crate) fn address(&self, disk: &WritableDisk) -> Result<Address, String> {
-        Ok(Address { socket: socket(self.name)?, name: disk.target.clone() })
+    pub(crate) fn address(&self, disk: &WritableDisk) -> Result<NbdAddress, String> {
+        Ok(NbdAddress { socket: backup_socket_path(self.guest_name)?, export_name: disk.target.clone() })
     }
 }
 
 /// The files and devices of this host that hold these disks.
-pub(crate) fn paths(disks: Vec<WritableDisk>) -> Vec<PathBuf> {
-    let paths = disks.into_iter().map(|disk| disk.file).filter(|path| !path.starts_with(NETWORK));
+pub(crate) fn disk_paths(disks: Vec<WritableDisk>) -> Vec<PathBuf> {
+    let paths = disks.into_iter().map(|disk| disk.file).filter(|path| !path.starts_with(NETWORK_DISK_FOLDER));
     paths.map(|path| path.canonicalize().unwrap_or(path)).collect()
 }
 
-pub(super) fn path_of(target: &str, source: &DiskSource) -> Result<PathBuf, String> {
+pub(super) fn disk_path(target: &str, source: &DiskSource) -> Result<PathBuf, String> {
     let path = match source {
         DiskSource::File(path) | DiskSource::Device(path) => path.to_owned(),
         DiskSource::Volume { pool, volume } => {
-            let path = super::answer(&mut virsh(&["vol-path", "--pool", pool, "--vol", volume]))?;
+            let path = super::run_virsh(&mut virsh(&["vol-path", "--pool", pool, "--vol", volume]))?;
             path.trim_end_matches('\n').into()
         }
         DiskSource::Network(_) | DiskSource::Empty => PathBuf::new(),
     };
-    Ok(Some(path).filter(|path| path.is_absolute()).unwrap_or_else(|| Path::new(NETWORK).join(target)))
+    Ok(Some(path)
+        .filter(|path| path.is_absolute())
+        .unwrap_or_else(|| Path::new(NETWORK_DISK_FOLDER).join(target)))
 }

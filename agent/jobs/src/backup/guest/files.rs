@@ -7,30 +7,30 @@ use std::time::SystemTime;
 
 use palisade_os::destroy;
 
-use crate::backup::choice::{self, Chosen, Which};
-use crate::backup::restore::{STAGE, make_stage};
+use crate::backup::restore::{STAGE_PREFIX, create_stage};
+use crate::backup::selection::{self, SelectedSnapshot, SnapshotFilter};
 use crate::backup::tool::restic::ReadLock;
-use crate::backup::tool::{self, Snapshot, Tool};
-use crate::backup::{BackupHere, marks};
-use crate::disks::Room;
-use crate::job::Stopped;
-use crate::program::{self, Ended, Limit};
-use crate::run::Run;
-use crate::{layout, with_path};
+use crate::backup::tool::{self, BackupSnapshot, RepositoryTool};
+use crate::backup::{LocalBackup, snapshot_marks};
+use crate::disks::SpaceBudget;
+use crate::job::JobError;
+use crate::program::{self, JobProgramExit, ProgramTimeLimit};
+use crate::run::JobRun;
+use crate::{mounts, with_path};
 
 /// guestfish's words if it cannot tell where the guest mounts its file systems (`common/options/inspect.c`).
 const NOT_INSPECTED: [&str; 2] = ["virt-filesystems", "dual/multi-boot"];
 
 /// One backup of a guest, which is open for reading.
 pub struct GuestFiles<'a> {
-    tool: Box<dyn Tool + 'a>,
+    tool: Box<dyn RepositoryTool + 'a>,
     /// The backup.
-    pub snapshot: Snapshot,
+    pub snapshot: BackupSnapshot,
     /// What the operator has to know about it, and about newer ones.
     pub remarks: Vec<String>,
     /// The one file system to open. `None`: all, as the guest mounts them.
     device: Option<&'a str>,
-    run: &'a Run<'a>,
+    run: &'a JobRun<'a>,
     _locks: (Option<std::fs::File>, Option<ReadLock>),
 }
 
@@ -40,22 +40,22 @@ impl<'a> GuestFiles<'a> {
     /// # Errors
     /// No repository has such a backup, or guestfish is missing.
     pub fn open(
-        backup: &'a BackupHere,
+        backup: &'a LocalBackup,
         at: Option<SystemTime>,
-        which: Which<'_>,
+        which: SnapshotFilter<'_>,
         device: Option<&'a str>,
-        run: &'a Run<'a>,
-    ) -> Result<Self, Stopped> {
+        run: &'a JobRun<'a>,
+    ) -> Result<Self, JobError> {
         program::find("guestfish")
             .ok_or_else(|| "guestfish is missing. Install the package guestfish".to_owned())?;
         let mut failures = Vec::new();
-        for tool in tool::all(backup) {
+        for tool in tool::tools_for(backup) {
             if which.repository.is_some_and(|wanted| wanted != tool.repository().location) {
                 continue;
             }
-            let _locks = (marks::hold(backup), tool.lock_for_reading());
-            match choice::for_restore(backup, tool.as_ref(), at, which, false, run) {
-                Ok(Chosen { snapshot, remarks }) => {
+            let _locks = (snapshot_marks::lock_marks(backup), tool.lock_for_reading());
+            match selection::select_for_restore(backup, tool.as_ref(), at, which, false, run) {
+                Ok(SelectedSnapshot { snapshot, remarks }) => {
                     return Ok(Self { tool, snapshot, remarks, device, run, _locks });
                 }
                 Err(why) => failures.push(why.to_string()),
@@ -68,7 +68,7 @@ impl<'a> GuestFiles<'a> {
     ///
     /// # Errors
     /// The guest has no such path, or the backup cannot be read.
-    pub fn list(&self, path: &str) -> Result<String, Stopped> {
+    pub fn list(&self, path: &str) -> Result<String, JobError> {
         // The names are the guest's, and go to a terminal.
         Ok(self
             .with_mounts(&["ll", path])?
@@ -80,49 +80,49 @@ impl<'a> GuestFiles<'a> {
     ///
     /// # Errors
     /// The guest has no such path, the backup cannot be read, or the disk has no room.
-    pub fn fetch(&self, path: &str, folder: &Path) -> Result<PathBuf, Stopped> {
-        let stage = folder.join(format!("{STAGE}{}", std::process::id()));
-        make_stage(&stage, self.run)?;
-        self.run.room.replace(Some(Room::new(&stage, 0, u64::MAX)?));
+    pub fn fetch(&self, path: &str, folder: &Path) -> Result<PathBuf, JobError> {
+        let stage = folder.join(format!("{STAGE_PREFIX}{}", std::process::id()));
+        create_stage(&stage, self.run)?;
+        self.run.space_budget.replace(Some(SpaceBudget::new(&stage, 0, u64::MAX)?));
         // The root directory of the guest brings its own mode.
         let inner = stage.join("files");
         std::fs::create_dir(&inner).map_err(with_path(&inner))?;
         self.with_mounts(&["copy-out", path, &inner.to_string_lossy()])?;
-        self.run.room.take();
+        self.run.space_budget.take();
         let copy = Path::new("files").join(Path::new(path).file_name().unwrap_or_default());
-        if !layout::exists(&stage.join(&copy)) {
+        if !mounts::exists(&stage.join(&copy)) {
             return Err(format!("guestfish has not copied {path}").into());
         }
         let id = self.snapshot.short_id();
         let mut names = (1..u32::MAX).map(|number| folder.join(format!("{id}-{number}")));
-        let target = names.find(|name| !layout::exists(name)).unwrap_or_default();
+        let target = names.find(|name| !mounts::exists(name)).unwrap_or_default();
         destroy::rename_no_replace(&stage, &target).map_err(with_path(&target))?;
         Ok(target.join(copy))
     }
 
-    fn with_mounts(&self, command: &[&str]) -> Result<String, Stopped> {
+    fn with_mounts(&self, command: &[&str]) -> Result<String, JobError> {
         let on = |device: &str| self.guestfish(&[&["--mount", device, "--"], command].concat());
         let (mut ended, mut output) =
             self.device.map_or_else(|| self.guestfish(&[&["--inspector", "--"], command].concat()), on)?;
         if self.device.is_none()
-            && ended.errors.iter().any(|line| NOT_INSPECTED.iter().any(|words| line.contains(words)))
+            && ended.stderr_lines.iter().any(|line| NOT_INSPECTED.iter().any(|words| line.contains(words)))
         {
             (ended, output) = on(&self.only_file_system()?)?;
         }
-        ended.succeeded()?;
+        ended.check_success()?;
         // guestfish ends with status 0 if it could mount the root alone.
-        if ended.errors.iter().any(|line| line.contains("could not be mounted")) {
+        if ended.stderr_lines.iter().any(|line| line.contains("could not be mounted")) {
             eprintln!(
                 "warning: files may be missing. To open a file system by itself, add --filesystem. {}",
-                ended.errors.join(" ")
+                ended.stderr_lines.join(" ")
             );
         }
         Ok(output)
     }
 
-    fn only_file_system(&self) -> Result<String, Stopped> {
+    fn only_file_system(&self) -> Result<String, JobError> {
         let (ended, output) = self.guestfish(&["run", ":", "list-filesystems"])?;
-        ended.succeeded()?;
+        ended.check_success()?;
         let all = output.lines().filter_map(|line| line.rsplit_once(": "));
         let devices: Vec<&str> =
             all.filter(|(_, kind)| !["swap", "unknown"].contains(kind)).map(|(device, _)| device).collect();
@@ -133,14 +133,14 @@ impl<'a> GuestFiles<'a> {
         }
     }
 
-    fn guestfish(&self, arguments: &[&str]) -> Result<(Ended, String), Stopped> {
+    fn guestfish(&self, arguments: &[&str]) -> Result<(JobProgramExit, String), JobError> {
         let mut command = Command::new("guestfish");
         // A machine that libvirt starts would not see the disks.
         command.env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C").args(["--ro", "--keys-from-stdin"]);
-        let failure = self.tool.show_disks(&self.snapshot, &mut command, self.run)?.ok_or_else(|| {
+        let failure = self.tool.attach_disks(&self.snapshot, &mut command, self.run)?.ok_or_else(|| {
             "only a virtual machine that restic has saved can be read in this way. Run `palisade restore` with --as DIR".to_owned()
         })?;
-        let answer = self.run.answer(Limit::OfRun, command.args(arguments))?;
+        let answer = self.run.capture_output(ProgramTimeLimit::SameAsRun, command.args(arguments))?;
         failure.check()?;
         Ok(answer)
     }

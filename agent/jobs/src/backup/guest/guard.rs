@@ -21,15 +21,15 @@ use palisade_client::jobs::JobFailureCause;
 use palisade_libvirt::{SYSTEM_URI, backup_xml, connect_args};
 use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _};
 
-use super::freeze::{FileSystems, thaw};
-use super::{backup_job, domain, end_backup, socket};
-use crate::job::Stopped;
+use super::freeze::{FreezeState, thaw};
+use super::{backup_job_xml, backup_socket_path, end_backup, find_domain};
+use crate::failure::JobFailure;
+use crate::job::JobError;
 use crate::leftovers::Leftover;
-use crate::run::Run;
-use crate::trouble::Trouble;
+use crate::run::JobRun;
 
 /// Where the scratch files are.
-pub(super) const SCRATCH: &str = "/var/tmp";
+pub(super) const SCRATCH_FOLDER: &str = "/var/tmp";
 /// How often the scratch files are looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The backup ends when a scratch file has less room. A fast guest writes so much while libvirt ends the job. Twice as much is reserved.
@@ -53,7 +53,7 @@ guest backup-dumpxml "$1" | grep -qF "/$2'" && guest domjobabort "$1"
 wait"#;
 
 /// What the threads of a guard and the backup tell each other.
-pub(crate) struct Guard<'a> {
+pub(crate) struct GuestBackupGuard<'a> {
     name: &'a str,
     socket: PathBuf,
     /// The size of each disk, by its target.
@@ -65,26 +65,26 @@ pub(crate) struct Guard<'a> {
     /// Whether the guest's agent has answered before the backup, and has not reported a thaw since the job began.
     may_be_frozen: AtomicBool,
     /// Why the guard has ended libvirt's job.
-    trouble: OnceLock<Trouble>,
+    trouble: OnceLock<JobFailure>,
 }
 
-impl<'a> Guard<'a> {
-    /// Makes a backup under guard. `backup` has to call [`Guard::look`] regularly. Afterwards the guest is thawed, and has no backup job.
-    pub(crate) fn during<T>(
+impl<'a> GuestBackupGuard<'a> {
+    /// Makes a backup under guard. `backup` has to call [`GuestBackupGuard::note_repository_answer`] regularly. Afterwards the guest is thawed, and has no backup job.
+    pub(crate) fn run_guarded<T>(
         name: &'a str,
         sizes: &'a BTreeMap<String, u64>,
-        run: &Run<'_>,
-        backup: impl FnOnce(&Self) -> Result<T, Stopped>,
-    ) -> Result<T, Stopped> {
+        run: &JobRun<'_>,
+        backup: impl FnOnce(&Self) -> Result<T, JobError>,
+    ) -> Result<T, JobError> {
         has_room(sizes.values().map(|size| still_needed(*size, 0).min(AHEAD)).sum())?;
-        let socket = socket(name)?;
+        let socket = backup_socket_path(name)?;
         DatalessFile.remove(&socket).map_err(crate::with_path(&socket))?;
         let noted = Leftover::GuestBackup(name.to_owned());
-        run.will_remove(noted.clone())?;
+        run.register_leftover(noted.clone())?;
         let mut last_resort = last_resort(name, &socket)?;
         let (scratch_files, is_noted, trouble) = Default::default();
         let may_be_frozen =
-            matches!(FileSystems::read(name), FileSystems::Thawed | FileSystems::Frozen).into();
+            matches!(FreezeState::read(name), FreezeState::Thawed | FreezeState::Frozen).into();
         let guard = Self {
             name,
             socket,
@@ -104,30 +104,30 @@ impl<'a> Guard<'a> {
         });
         let ended = end_backup(name);
         // The silence of an agent that has frozen nothing, as in a paused guest, fails no backup.
-        let needs_thaw = guard.may_be_frozen.load(Relaxed) || FileSystems::read(name) == FileSystems::Frozen;
+        let needs_thaw = guard.may_be_frozen.load(Relaxed) || FreezeState::read(name) == FreezeState::Frozen;
         let released = if needs_thaw { thaw(name).and(ended) } else { ended };
         // If the process has ended, nothing is left to do.
         drop(last_resort.stdin.take().map(|mut pipe| pipe.write_all(b"\n")));
         drop(last_resort.wait());
         released?;
-        run.leave(&noted)?;
+        run.unregister_leftover(&noted)?;
         guard.trouble.into_inner().map_or(result, |why| Err(why.into()))
     }
 
     /// Notes that the repository has answered, and says whether the backup may go on.
-    pub(crate) fn look(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(crate) fn note_repository_answer(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         self.heard.lock().iter_mut().for_each(|heard| **heard = Instant::now());
-        self.check(run)
+        self.check_may_continue(run)
     }
 
     /// Whether the backup may go on.
-    pub(crate) fn check(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(crate) fn check_may_continue(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         // libvirt removes the files with its job, but not after a power failure.
         if let Some(files) = self.scratch_files.get().filter(|_| self.is_noted.set(()).is_ok()) {
             let mut made = files
                 .values()
                 .filter_map(|file| Some(Leftover::File(file.clone(), CreatedFile::from_path(file).ok()?)));
-            made.try_for_each(|file| run.will_remove(file))?;
+            made.try_for_each(|file| run.register_leftover(file))?;
         }
         self.trouble.get().map_or(Ok(()), |why| Err(why.clone().into()))
     }
@@ -145,13 +145,13 @@ impl<'a> Guard<'a> {
         }
     }
 
-    fn check_room(&self) -> Result<(), Trouble> {
+    fn check_room(&self) -> Result<(), JobFailure> {
         if !self.socket.exists() {
             return Ok(());
         }
         if self.scratch_files.get().is_none() {
             // If libvirt does not answer, the next look asks again.
-            let job = backup_job(self.name)
+            let job = backup_job_xml(self.name)
                 .unwrap_or_default()
                 .filter(|job| backup_xml::backup_job_socket(job).is_some_and(|one| self.socket == *one));
             let Some(job) = job else { return Ok(()) };
@@ -161,9 +161,9 @@ impl<'a> Guard<'a> {
         has_room(files.filter_map(|(target, file)| reserve(file, *self.sizes.get(target)?)).sum())
     }
 
-    fn check_silence(&self) -> Result<(), Trouble> {
+    fn check_silence(&self) -> Result<(), JobFailure> {
         match self.heard.lock().is_ok_and(|heard| heard.elapsed() > SILENCE_MAX) {
-            true => Err(Trouble::new(
+            true => Err(JobFailure::new(
                 JobFailureCause::Unreachable,
                 format!(
                     "the repository gave no answer within {} s, so the backup was ended. Check its mount",
@@ -179,12 +179,12 @@ impl<'a> Guard<'a> {
         while goes_on.recv_timeout(ASK) == Err(RecvTimeoutError::Timeout) {
             // The tool freezes only before it begins the job.
             let has_begun = self.scratch_files.get().is_some();
-            match FileSystems::read(self.name) {
-                FileSystems::Thawed | FileSystems::OutOfReach if has_begun => {
+            match FreezeState::read(self.name) {
+                FreezeState::Thawed | FreezeState::Unavailable if has_begun => {
                     return self.may_be_frozen.store(false, Relaxed);
                 }
-                FileSystems::Thawed | FileSystems::OutOfReach => frozen_since = None,
-                FileSystems::Frozen
+                FreezeState::Thawed | FreezeState::Unavailable => frozen_since = None,
+                FreezeState::Frozen
                     if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FROZEN_MAX =>
                 {
                     eprintln!(
@@ -194,7 +194,7 @@ impl<'a> Guard<'a> {
                     );
                     thaw(self.name).unwrap_or_else(|why| eprintln!("{why}"));
                 }
-                FileSystems::Frozen | FileSystems::Unknown(_) => {}
+                FreezeState::Frozen | FreezeState::Unknown(_) => {}
             }
         }
     }
@@ -203,7 +203,8 @@ impl<'a> Guard<'a> {
 /// Unlike the other programs of a run, this one does not die with the job.
 fn last_resort(name: &str, socket: &Path) -> Result<Child, String> {
     let mut shell = Command::new("/bin/sh");
-    let (connection, guest) = (connect_args(SYSTEM_URI).join(" "), domain(name)?.command_args(&[]).join(" "));
+    let (connection, guest) =
+        (connect_args(SYSTEM_URI).join(" "), find_domain(name)?.command_args(&[]).join(" "));
     shell
         .args(["-c", LAST_RESORT, &connection, &guest])
         .arg(socket.file_name().unwrap_or_default())
@@ -241,18 +242,18 @@ fn reserve(file: &Path, disk_bytes: u64) -> Option<u64> {
 /// The free bytes for scratch files, and the size of their file system.
 fn space() -> (u64, u64) {
     #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
-    statvfs(SCRATCH).map_or((0, 0), |disk| {
+    statvfs(SCRATCH_FOLDER).map_or((0, 0), |disk| {
         let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(disk.fragment_size()));
         (bytes(disk.blocks_available()), bytes(disk.blocks()))
     })
 }
 
-fn has_room(needed: u64) -> Result<(), Trouble> {
+fn has_room(needed: u64) -> Result<(), JobFailure> {
     match space().0 {
-        free if free < needed => Err(Trouble::new(
+        free if free < needed => Err(JobFailure::new(
             JobFailureCause::Full,
             format!(
-                "no room in {SCRATCH} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
+                "no room in {SCRATCH_FOLDER} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
                 format_size(free),
                 format_size(needed)
             ),

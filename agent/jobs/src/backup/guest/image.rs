@@ -8,9 +8,9 @@ use std::time::Duration;
 use palisade_libvirt::backup_xml::WritableDisk;
 use serde_json::Value;
 
-use super::nbd::{Connection, Request, Server};
-use crate::job::Stopped;
-use crate::run::Run;
+use super::nbd::{NbdCommand, NbdConnection, NbdServer};
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// The last request flushes the whole image.
 const ANSWER: Duration = Duration::from_secs(3600);
@@ -18,15 +18,15 @@ const ANSWER: Duration = Duration::from_secs(3600);
 const ZEROS_MAX: u64 = 1 << 30;
 
 /// An image that is being written.
-pub(crate) struct Image<'a> {
+pub(crate) struct ImageWriter<'a> {
     path: &'a Path,
     format: &'a str,
     bytes: u64,
-    connection: Connection,
-    server: Server,
+    connection: NbdConnection,
+    server: NbdServer,
 }
 
-impl<'a> Image<'a> {
+impl<'a> ImageWriter<'a> {
     /// Creates an empty image. `options` are those of `qemu-img create`.
     pub(crate) fn create(
         path: &'a Path,
@@ -34,13 +34,13 @@ impl<'a> Image<'a> {
         bytes: u64,
         options: &[String],
         socket: PathBuf,
-        run: &Run<'_>,
-    ) -> Result<Self, Stopped> {
+        run: &JobRun<'_>,
+    ) -> Result<Self, JobError> {
         let (format, mut create) = (disk.format.as_str(), Command::new("qemu-img"));
         create.args(["create", "-q", "-f", format]).args(options.iter().flat_map(|option| ["-o", option]));
-        run.does(create.arg("--").arg(path).arg(bytes.to_string()))?;
+        run.run_checked(create.arg("--").arg(path).arg(bytes.to_string()))?;
         let (server, connection) =
-            Server::start(path, &["--discard=unmap", "--format", format], socket, run)?;
+            NbdServer::start(path, &["--discard=unmap", "--format", format], socket, run)?;
         let mut image = Self { path, format, bytes, connection, server };
         image.connection.set_timeout(ANSWER).map_err(|error| image.failed(&error))?;
         // The description of the guest may name the backing file. Its data would show wherever the image has neither data nor zeros.
@@ -51,11 +51,11 @@ impl<'a> Image<'a> {
     }
 
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
-        self.request(Request::Write, offset, data.len() as u64, data)
+        self.request(NbdCommand::Write, offset, data.len() as u64, data)
     }
 
     /// Writes to a place that has not been written yet, and so has zeros already.
-    pub(crate) fn write_to_new(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
+    pub(crate) fn write_sparse(&mut self, offset: u64, data: &[u8]) -> Result<(), String> {
         static ZEROS: [u8; 4096] = [0; 4096];
         if data.chunks(ZEROS.len()).all(|part| ZEROS.starts_with(part)) {
             Ok(())
@@ -68,17 +68,18 @@ impl<'a> Image<'a> {
     pub(crate) fn write_zeros(&mut self, offset: u64, length: u64) -> Result<(), String> {
         let end = offset + length;
         (offset..end).step_by(ZEROS_MAX as usize).try_for_each(|offset| {
-            self.request(Request::WriteZeros, offset, (end - offset).min(ZEROS_MAX), &[])
+            self.request(NbdCommand::WriteZeros, offset, (end - offset).min(ZEROS_MAX), &[])
         })
     }
 
     /// Brings the image to the disk, and reads its size back.
-    pub(crate) fn finish(mut self, run: &Run<'_>) -> Result<(), Stopped> {
-        self.request(Request::Flush, 0, 0, &[])?;
-        self.connection.send(Request::Disconnect, 0, 0, &[]).map_err(|error| self.failed(&error))?;
-        self.server.await_end(run)?;
+    pub(crate) fn finish(mut self, run: &JobRun<'_>) -> Result<(), JobError> {
+        self.request(NbdCommand::Flush, 0, 0, &[])?;
+        self.connection.send(NbdCommand::Disconnect, 0, 0, &[]).map_err(|error| self.failed(&error))?;
+        self.server.wait_for_exit(run)?;
         let mut ask = Command::new("qemu-img");
-        let answer = run.ask(ask.args(["info", "--output=json", "-f", self.format, "--"]).arg(self.path))?;
+        let answer =
+            run.query(ask.args(["info", "--output=json", "-f", self.format, "--"]).arg(self.path))?;
         let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
         match answer.get("virtual-size").and_then(Value::as_u64).unwrap_or(0) {
             bytes if bytes == self.bytes => Ok(()),
@@ -89,7 +90,7 @@ impl<'a> Image<'a> {
         }
     }
 
-    fn request(&mut self, kind: Request, offset: u64, length: u64, data: &[u8]) -> Result<(), String> {
+    fn request(&mut self, kind: NbdCommand, offset: u64, length: u64, data: &[u8]) -> Result<(), String> {
         self.connection.request(kind, offset, length, data).map_err(|error| self.failed(&error))
     }
 

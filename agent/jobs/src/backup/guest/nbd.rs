@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::program::RunningProgram;
 
-use crate::job::Stopped;
+use crate::job::JobError;
 use crate::program;
-use crate::run::Run;
+use crate::run::JobRun;
 
 /// qemu-nbd starts and ends within this time.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ const REQUEST: u32 = 0x2560_9513;
 const REPLY: u32 = 0x6744_6698;
 
 #[derive(Clone, Copy)]
-pub(super) enum Request {
+pub(super) enum NbdCommand {
     Read = 0,
     Write = 1,
     Disconnect = 2,
@@ -34,54 +34,56 @@ pub(super) enum Request {
 
 /// Where a disk is served.
 #[derive(Clone)]
-pub(crate) struct Address {
+pub(crate) struct NbdAddress {
     pub(crate) socket: PathBuf,
-    pub(crate) name: String,
+    pub(crate) export_name: String,
 }
 
 /// A qemu-nbd, which ends when this is dropped.
-pub(crate) struct Server {
+pub(crate) struct NbdServer {
     process: RunningProgram,
-    pub(crate) address: Address,
+    pub(crate) address: NbdAddress,
 }
 
-pub(crate) struct Connection {
+pub(crate) struct NbdConnection {
     stream: UnixStream,
     /// The size of the disk.
-    pub(crate) bytes: u64,
+    pub(crate) disk_bytes: u64,
 }
 
-impl Address {
-    pub(crate) fn connect(&self) -> io::Result<Connection> {
-        let mut connection = Connection { stream: UnixStream::connect(&self.socket)?, bytes: 0 };
+impl NbdAddress {
+    pub(crate) fn connect(&self) -> io::Result<NbdConnection> {
+        let mut connection = NbdConnection { stream: UnixStream::connect(&self.socket)?, disk_bytes: 0 };
         connection.set_timeout(READ_TIMEOUT)?;
         let stream = &mut connection.stream;
         stream.read_exact(&mut [0; 18])?;
         // The flags FIXED_NEWSTYLE and NO_ZEROES, and the option EXPORT_NAME.
-        let length = (self.name.len() as u32).to_be_bytes();
-        stream.write_all(&[&b"\0\0\0\x03IHAVEOPT\0\0\0\x01"[..], &length, self.name.as_bytes()].concat())?;
+        let length = (self.export_name.len() as u32).to_be_bytes();
+        stream.write_all(
+            &[&b"\0\0\0\x03IHAVEOPT\0\0\0\x01"[..], &length, self.export_name.as_bytes()].concat(),
+        )?;
         let mut bytes = [0; 8];
         stream.read_exact(&mut bytes)?;
         stream.read_exact(&mut [0; 2])?;
-        Ok(Connection { bytes: u64::from_be_bytes(bytes), ..connection })
+        Ok(NbdConnection { disk_bytes: u64::from_be_bytes(bytes), ..connection })
     }
 
     /// Hands each extent of a map of the disk to `take`, with its flags. The map has to cover all of its `bytes`.
-    pub(crate) fn map(
+    pub(crate) fn for_each_extent(
         &self,
         context: &str,
         bytes: u64,
-        run: &Run<'_>,
+        run: &JobRun<'_>,
         mut take: impl FnMut(Range<u64>, u64),
-    ) -> Result<(), Stopped> {
-        let Self { socket, name } = self;
+    ) -> Result<(), JobError> {
+        let Self { socket, export_name: name } = self;
         let mut command = Command::new("nbdinfo");
         // The folder has the guest's name, which may have any letter.
         command.current_dir(socket.parent().unwrap_or(socket)).arg(format!("--map={context}"));
         command
             .arg(format!("nbd+unix:///{name}?socket={}", socket.file_name().unwrap_or_default().display()));
         let mut end = 0;
-        let ended = run.program(&mut command, &mut |line| {
+        let ended = run.run_program(&mut command, &mut |line| {
             let numbers: Vec<u64> =
                 line.split_whitespace().take(3).map_while(|word| word.parse().ok()).collect();
             if let [offset, length, flags] = numbers[..]
@@ -91,7 +93,7 @@ impl Address {
                 take(offset..end, flags);
             }
         })?;
-        ended.succeeded()?;
+        ended.check_success()?;
         if end == bytes {
             Ok(())
         } else {
@@ -100,19 +102,19 @@ impl Address {
     }
 }
 
-impl Server {
+impl NbdServer {
     /// Serves an image, and returns the first connection.
     pub(super) fn start(
         image: &Path,
         options: &[&str],
         socket: PathBuf,
-        run: &Run<'_>,
-    ) -> Result<(Self, Connection), Stopped> {
+        run: &JobRun<'_>,
+    ) -> Result<(Self, NbdConnection), JobError> {
         DatalessFile.remove(&socket).map_err(crate::with_path(&socket))?;
         let mut serve = Command::new("qemu-nbd");
         serve.args(options).arg("--socket").arg(&socket).arg("--").arg(image);
-        let address = Address { socket, name: String::new() };
-        let mut server = Self { process: program::start(run.marked(&mut serve))?, address };
+        let address = NbdAddress { socket, export_name: String::new() };
+        let mut server = Self { process: program::start(run.tag_with_run_marker(&mut serve))?, address };
         loop {
             match server.address.connect() {
                 Ok(connection) => return Ok((server, connection)),
@@ -130,7 +132,7 @@ impl Server {
     }
 
     /// Waits until it has closed its image.
-    pub(super) fn await_end(&mut self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(super) fn wait_for_exit(&mut self, run: &JobRun<'_>) -> Result<(), JobError> {
         let begun = Instant::now();
         while begun.elapsed() < START_TIMEOUT && self.process.is_running() {
             run.pause(POLL_INTERVAL)?;
@@ -139,7 +141,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for NbdServer {
     fn drop(&mut self) {
         self.process.kill();
         // A server that has ended by itself has removed it.
@@ -147,19 +149,25 @@ impl Drop for Server {
     }
 }
 
-impl Connection {
+impl NbdConnection {
     pub(super) fn set_timeout(&self, time: Duration) -> io::Result<()> {
         self.stream.set_read_timeout(Some(time))?;
         self.stream.set_write_timeout(Some(time))
     }
 
     pub(crate) fn read(&mut self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.request(Request::Read, offset, buffer.len() as u64, &[])?;
+        self.request(NbdCommand::Read, offset, buffer.len() as u64, &[])?;
         self.stream.read_exact(buffer)
     }
 
     /// Sends a request, and waits for its reply.
-    pub(super) fn request(&mut self, kind: Request, offset: u64, length: u64, data: &[u8]) -> io::Result<()> {
+    pub(super) fn request(
+        &mut self,
+        kind: NbdCommand,
+        offset: u64,
+        length: u64,
+        data: &[u8],
+    ) -> io::Result<()> {
         self.send(kind, offset, length, data)?;
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
@@ -172,7 +180,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn send(&mut self, kind: Request, offset: u64, length: u64, data: &[u8]) -> io::Result<()> {
+    pub(super) fn send(&mut self, kind: NbdCommand, offset: u64, length: u64, data: &[u8]) -> io::Result<()> {
         let length = u32::try_from(length).map_err(io::Error::other)?;
         let header = [
             &REQUEST.to_be_bytes()[..],

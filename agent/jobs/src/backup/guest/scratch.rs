@@ -17,9 +17,9 @@ use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
 use super::virsh;
-use crate::backup::prove::Check;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::backup::restore_test::RestoreCheckProgram;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::sandbox::Sandbox;
 use crate::{program, truncate_line, with_path};
 
@@ -53,20 +53,20 @@ const BOOT_LOADER_MAX: u64 = 16 << 10;
 const LOG_MAX: usize = 600;
 
 /// The program of libvirt's daemon.
-pub(crate) fn daemon() -> Result<PathBuf, String> {
+pub(crate) fn libvirtd_path() -> Result<PathBuf, String> {
     let found = program::find("libvirtd").or_else(|| program::find("virtqemud"));
     found.ok_or_else(|| "libvirtd is missing. Install the package libvirt-daemon-system".to_owned())
 }
 
 /// Starts a guest like the one of this description with the `disks` and the `state` that were restored below `scratch`, and lets the check ask it.
-pub(crate) fn try_out(
+pub(crate) fn test_guest(
     xml: &str,
     disks: &[WritableDisk],
     state: Option<&Path>,
     scratch: &Path,
-    check: &Check<'_>,
-    run: &Run<'_>,
-) -> Result<(), Stopped> {
+    check: &RestoreCheckProgram<'_>,
+    run: &JobRun<'_>,
+) -> Result<(), JobError> {
     let (name, own) = (format!("palisade-{}", run.files.0), scratch.join(".palisade-libvirt"));
     let sandbox = prepare(scratch, &own)?;
     let (file, console) = (own.join("guest.xml"), own.join("console"));
@@ -79,20 +79,20 @@ pub(crate) fn try_out(
     fs::write(&file, xml).map_err(with_path(&file))?;
 
     let _daemon = Daemon::start(&sandbox, &own, run)?;
-    run.ask(&mut sandbox.command(virsh(&["create"]).arg(&file))?)
-        .map_err(|why| why.beginning_with("the restored virtual machine does not start"))?;
+    run.query(&mut sandbox.wrap_command(virsh(&["create"]).arg(&file))?)
+        .map_err(|why| why.with_prefix("the restored virtual machine does not start"))?;
     let variables = [
         ("PALISADE_GUEST", name.as_ref()),
         ("PALISADE_CONSOLE", console.as_os_str()),
         ("LIBVIRT_DEFAULT_URI", SYSTEM_URI.as_ref()),
     ];
-    check.ask(&sandbox, &variables, run)?;
-    let in_sandbox = |words: &[&str]| run.ask(&mut sandbox.command(&virsh(words))?);
+    check.run(&sandbox, &variables, run)?;
+    let in_sandbox = |words: &[&str]| run.query(&mut sandbox.wrap_command(&virsh(words))?);
     let domain = DomainRef::find(&name, in_sandbox)?
         .ok_or_else(|| "the restored virtual machine has stopped".to_owned())?;
     let ask = |words: &[&str]| {
         let answer = in_sandbox(&domain.command_args(words));
-        answer.map_err(|why| why.beginning_with("the restored virtual machine has stopped"))
+        answer.map_err(|why| why.with_prefix("the restored virtual machine has stopped"))
     };
     let begun = Instant::now();
     loop {
@@ -128,7 +128,7 @@ fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
     };
     for (name, place) in FOLDERS {
         make(&own.join(name))?;
-        sandbox = sandbox.showing(&own.join(name), Path::new(place));
+        sandbox = sandbox.with_bind_mount(&own.join(name), Path::new(place));
     }
     for (name, text) in [("qemu.conf", QEMU), ("libvirtd.conf", DAEMON), ("virtqemud.conf", DAEMON)] {
         fs::write(own.join("settings").join(name), text).map_err(with_path(own))?;
@@ -149,13 +149,14 @@ fn prepare(scratch: &Path, own: &Path) -> Result<Sandbox, String> {
 struct Daemon(RunningProgram);
 
 impl Daemon {
-    fn start(sandbox: &Sandbox, own: &Path, run: &Run<'_>) -> Result<Self, Stopped> {
+    fn start(sandbox: &Sandbox, own: &Path, run: &JobRun<'_>) -> Result<Self, JobError> {
         let mut start = Command::new("/bin/sh");
-        start.args(["-c", START_COPY]).arg(daemon()?).env("LIBVIRT_DRIVER_DIR", own.join("drivers"));
-        let sandbox = sandbox.clone().with_device(Path::new("/dev/kvm")).dropping_capabilities();
-        let (mut command, log) = (sandbox.command(&start)?, own.join("log/daemon"));
+        start.args(["-c", START_COPY]).arg(libvirtd_path()?).env("LIBVIRT_DRIVER_DIR", own.join("drivers"));
+        let sandbox = sandbox.clone().with_device(Path::new("/dev/kvm")).with_setpcap();
+        let (mut command, log) = (sandbox.wrap_command(&start)?, own.join("log/daemon"));
         command.stdout(Stdio::null()).stderr(File::create(&log).map_err(with_path(&log))?);
-        let (mut daemon, begun) = (Self(program::start(run.marked(&mut command))?), Instant::now());
+        let (mut daemon, begun) =
+            (Self(program::start(run.tag_with_run_marker(&mut command))?), Instant::now());
         while !["run/libvirt-sock", "run/virtqemud-sock"].iter().any(|socket| own.join(socket).exists()) {
             if !daemon.runs() || begun.elapsed() > START {
                 let said = truncate_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);

@@ -6,12 +6,12 @@ use palisade_client::Status;
 use palisade_core::config::BackupTool;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 
-use super::export::{NETWORK, path_of};
-use super::nbd::Server;
-use super::restore::RUNS;
-use crate::backup::BackupHere;
-use crate::job::Stopped;
-use crate::run::Run;
+use super::export::{NETWORK_DISK_FOLDER, disk_path};
+use super::nbd::NbdServer;
+use super::restore::RUNTIME_FOLDER;
+use crate::backup::LocalBackup;
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// A guest as it would start next.
 pub(crate) struct StoppedGuest {
@@ -24,8 +24,8 @@ pub(crate) struct StoppedGuest {
 impl StoppedGuest {
     pub(crate) fn read(name: &str) -> Result<Self, String> {
         let (xml, state) = palisade_guests::backup::capture_stopped_state(name)?;
-        let (disks, _) = backup_xml::disks_to_save(&xml, path_of)?;
-        match disks.iter().find(|disk| disk.is_encrypted || disk.file.starts_with(NETWORK)) {
+        let (disks, _) = backup_xml::disks_to_save(&xml, disk_path)?;
+        match disks.iter().find(|disk| disk.is_encrypted || disk.file.starts_with(NETWORK_DISK_FOLDER)) {
             Some(disk) => {
                 Err(format!("only the running guest can read disk {}. Start {name} first", disk.target))
             }
@@ -35,15 +35,15 @@ impl StoppedGuest {
 }
 
 /// Serves a disk, and returns its size.
-pub(crate) fn serve(disk: &WritableDisk, run: &Run<'_>) -> Result<(Server, u64), Stopped> {
-    let socket = Path::new(RUNS).join(format!("{}-{}.nbd", std::process::id(), disk.target));
+pub(crate) fn serve_disk(disk: &WritableDisk, run: &JobRun<'_>) -> Result<(NbdServer, u64), JobError> {
+    let socket = Path::new(RUNTIME_FOLDER).join(format!("{}-{}.nbd", std::process::id(), disk.target));
     // This host may have cached blocks of a device that another host has written since.
     let cache = if disk.file.is_file() { "--cache=writeback" } else { "--cache=none" };
     let options = ["--read-only", "--persistent", "--shared=4", cache, "--format", &disk.format];
-    Server::start(&disk.file, &options, socket, run).map(|(server, first)| (server, first.bytes))
+    NbdServer::start(&disk.file, &options, socket, run).map(|(server, first)| (server, first.disk_bytes))
 }
 
-impl BackupHere {
+impl LocalBackup {
     /// Whether its guest is stopped on all hosts, and this host has its disks.
     #[must_use]
     pub fn has_stopped_guest(&self, status: &Status) -> bool {

@@ -2,15 +2,15 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::*;
-use crate::backup::places::RestoredPath;
+use crate::backup::restore_paths::RestoredPath;
 
 /// Two directories that are replaced, and a missing one on a missing way.
 struct Site(tempfile::TempDir);
 
 impl Site {
-    fn new() -> (Self, Swap) {
+    fn new() -> (Self, RestoreSwap) {
         let site = Self(tempfile::tempdir().unwrap());
-        let layout = Layout::read().unwrap();
+        let layout = MountLayout::read().unwrap();
         let exchange = |name: &str| {
             if !name.contains('/') {
                 write(&site.path(name).join("file"), "live");
@@ -22,10 +22,10 @@ impl Site {
                 &layout,
             )
             .unwrap();
-            write(&place.staged().join("file"), "restored");
-            Exchange::plan(&place, true, &layout).unwrap().with_states()
+            write(&place.staged_path().join("file"), "restored");
+            FileExchange::plan(&place, true, &layout).unwrap().with_file_states()
         };
-        let swap = Swap::new(["one", "two", "way/three"].map(exchange).into(), None, None);
+        let swap = RestoreSwap::new(["one", "two", "way/three"].map(exchange).into(), None, None);
         // As the job `clean-up` reads it.
         (site, serde_json::from_slice(&serde_json::to_vec(&swap).unwrap()).unwrap())
     }
@@ -62,16 +62,26 @@ fn write(path: &Path, text: &str) {
 }
 
 /// The renamings of a swap in their order. Its undo makes them backwards.
-fn renamings(swap: &Swap) -> Vec<(&Path, &Path)> {
+fn renamings(swap: &RestoreSwap) -> Vec<(&Path, &Path)> {
     let mut all = Vec::new();
     for exchange in &swap.exchanges {
-        all.extend(exchange.previous.iter().map(|entry| (entry.live.as_path(), entry.aside.as_path())));
-        all.extend(exchange.restored.iter().map(|entry| (entry.aside.as_path(), entry.live.as_path())));
+        all.extend(
+            exchange
+                .previous_entries
+                .iter()
+                .map(|entry| (entry.live_path.as_path(), entry.aside_path.as_path())),
+        );
+        all.extend(
+            exchange
+                .restored_entries
+                .iter()
+                .map(|entry| (entry.aside_path.as_path(), entry.live_path.as_path())),
+        );
     }
     all
 }
 
-fn interrupt(swap: &Swap, done: usize) {
+fn interrupt(swap: &RestoreSwap, done: usize) {
     for (from, to) in &renamings(swap)[..done] {
         fs::create_dir_all(to.parent().unwrap()).unwrap();
         palisade_testing::rename(from, to).unwrap();
@@ -84,12 +94,12 @@ fn a_swap_is_taken_back_from_every_step_and_twice_and_without_its_stages() {
         let (site, swap) = Site::new();
         interrupt(&swap, done);
         for stage in palisade_testing::read_dir(site.path("")).unwrap().map(Result::unwrap) {
-            if !has_stages && stage.file_name().as_bytes().starts_with(STAGE.as_bytes()) {
+            if !has_stages && stage.file_name().as_bytes().starts_with(STAGE_PREFIX.as_bytes()) {
                 palisade_testing::remove_dir_all(stage.path()).unwrap();
             }
         }
         for _ in 0..2 {
-            assert_eq!(swap.undo_unless(false), Ok(None));
+            assert_eq!(swap.undo_unless_running(false), Ok(None));
             site.is_as_before(&format!("after {done} steps"));
         }
     }
@@ -105,7 +115,7 @@ fn an_undo_moves_nothing_while_the_workload_runs_or_after_it_has_written() {
                 write(&site.path(file), "written since");
             }
             let before = site.all();
-            let said = swap.undo_unless(is_running);
+            let said = swap.undo_unless_running(is_running);
             assert_eq!(site.all(), before, "after {done} steps");
             // A mix stays an alarm.
             assert_eq!(said.is_ok(), done == 5, "{said:?}");
@@ -113,9 +123,9 @@ fn an_undo_moves_nothing_while_the_workload_runs_or_after_it_has_written() {
         }
         swap.exchanges
             .iter()
-            .filter_map(Exchange::kept)
+            .filter_map(FileExchange::set_aside_path)
             .for_each(|kept| palisade_testing::remove_dir_all(kept).unwrap());
-        assert!(swap.undo_unless(false).is_ok());
+        assert!(swap.undo_unless_running(false).is_ok());
         assert_eq!(fs::read_to_string(site.path(file)).unwrap(), "written since");
     }
 }
@@ -123,13 +133,14 @@ fn an_undo_moves_nothing_while_the_workload_runs_or_after_it_has_written() {
 #[test]
 fn restored_files_that_a_failed_start_has_changed_are_kept() {
     let (site, mut swap) = Site::new();
-    swap.carry_out().unwrap();
+    swap.apply().unwrap();
     write(&site.path("two/new"), "written since");
-    let used = swap.exchanges.drain(..).map(|exchange| exchange.after_use(SystemTime::UNIX_EPOCH).unwrap());
+    let used =
+        swap.exchanges.drain(..).map(|exchange| exchange.for_undo_after_use(SystemTime::UNIX_EPOCH).unwrap());
     let (exchanges, kept): (Vec<_>, Vec<_>) = used.unzip();
     let failed = site.path("two.failed-restore-of-1970-01-01T00:00:00Z");
     assert_eq!(kept, [None, Some(failed.clone()), None]);
-    assert_eq!(Swap::new(exchanges, None, None).undo_unless(false), Ok(None));
+    assert_eq!(RestoreSwap::new(exchanges, None, None).undo_unless_running(false), Ok(None));
     assert_eq!(fs::read_to_string(failed.join("new")).unwrap(), "written since");
     palisade_testing::remove_dir_all(failed).unwrap();
     site.is_as_before("after the undo");
@@ -146,7 +157,7 @@ fn a_swap_of_version_0_3_is_taken_back_only_to_free_places() {
         let moves = [(&live, &kept), (&staged, &live)];
         moves[..done].iter().for_each(|(from, to)| palisade_testing::rename(from, to).unwrap());
         let noted = serde_json::json!({ "moves": moves, "made": [], "workload": null, "database": null });
-        let said = serde_json::from_value::<Swap>(noted).unwrap().undo_unless(false).unwrap();
+        let said = serde_json::from_value::<RestoreSwap>(noted).unwrap().undo_unless_running(false).unwrap();
         assert_eq!(fs::read_to_string(&live).unwrap(), if done == 2 { "restored" } else { "live" });
         assert_eq!(said.is_some_and(|said| said.contains("web.kept")), done == 2);
     }

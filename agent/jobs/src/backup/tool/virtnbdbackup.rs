@@ -4,10 +4,10 @@
 mod blocks;
 mod chains;
 mod copy;
-mod intact;
+mod integrity;
+mod manifest;
 mod names;
-mod next;
-mod point;
+mod pending_backup;
 mod restore;
 mod save;
 mod state;
@@ -21,36 +21,36 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use chains::Chains;
-use intact::Intact;
+use chains::ChainRepository;
+use integrity::IntactFiles;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::Repository;
 use palisade_libvirt::backup_xml;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
-use super::{Fetch, Fetched, Identity, Saved, Snapshot, Tool};
-use crate::backup::guest::restore::RUNS;
+use super::{BackupSnapshot, FetchRequest, FetchResult, RepositoryIdentity, RepositoryTool, SavedBackup};
+use crate::backup::guest::restore::RUNTIME_FOLDER;
 use crate::backup::guest::{self, scratch, virsh_for};
-use crate::backup::keep::Outdated;
-use crate::backup::{BackupHere, prove};
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::backup::retention::OutdatedSnapshots;
+use crate::backup::{LocalBackup, restore_test};
+use crate::job::JobError;
+use crate::run::JobRun;
 
 #[derive(Clone)]
 pub(super) struct VirtNbdBackup<'a> {
-    backup: &'a BackupHere,
+    backup: &'a LocalBackup,
     repository: &'a Repository,
     domain: &'a str,
     full_every: Duration,
     /// The backup that this run has made in the first repository.
-    just_saved: Rc<RefCell<Option<String>>>,
+    just_saved_id: Rc<RefCell<Option<String>>>,
 }
 
 impl<'a> VirtNbdBackup<'a> {
     /// One for each repository.
-    pub(super) fn all(
-        backup: &'a BackupHere,
+    pub(super) fn for_each_repository(
+        backup: &'a LocalBackup,
         domain: &'a str,
         full_every: Duration,
     ) -> impl Iterator<Item = Self> {
@@ -60,7 +60,7 @@ impl<'a> VirtNbdBackup<'a> {
             repository,
             domain,
             full_every,
-            just_saved: Rc::clone(&just_saved),
+            just_saved_id: Rc::clone(&just_saved),
         };
         backup.settings.repositories.iter().map(one)
     }
@@ -72,76 +72,81 @@ impl<'a> VirtNbdBackup<'a> {
         Some(Self { repository, ..self.clone() })
     }
 
-    fn chains(&self) -> Chains<'a> {
+    fn chains(&self) -> ChainRepository<'a> {
         let backup = &self.backup.settings.name;
-        Chains {
+        ChainRepository {
             root: Path::new(&self.repository.location).join(backup),
-            backup,
+            backup_name: backup,
             domain: self.domain,
-            own: &self.backup.maker,
-            machines: &self.backup.machines,
+            local_origin: &self.backup.origin,
+            machine_ids: &self.backup.machine_ids,
         }
     }
 
     fn intact_file(&self) -> PathBuf {
         let which = if self.first().is_some() { "second" } else { "first" };
-        Path::new(RUNS).join(format!("{}.intact-{which}", self.backup.settings.name))
+        Path::new(RUNTIME_FOLDER).join(format!("{}.intact-{which}", self.backup.settings.name))
     }
 
-    fn intact(&self) -> Intact {
-        Intact::load(self.intact_file())
+    fn intact_files(&self) -> IntactFiles {
+        IntactFiles::load(self.intact_file())
     }
 
     /// The next backup reads its whole chain before it builds on it.
-    fn distrust(&self) {
+    fn forget_intact_files(&self) {
         // A host that has made no backup has no such file.
         drop(PrivateFiles.remove(&self.intact_file()));
     }
 
     /// No later increment builds on a file that a restore or a verification has found damaged.
-    fn after_damage(&self, stopped: Stopped, advice: &str) -> Stopped {
+    fn after_damage(&self, stopped: JobError, advice: &str) -> JobError {
         match stopped {
-            Stopped::Failed(why) if why.cause == JobFailureCause::Corrupt => {
-                self.distrust();
-                why.and(advice.to_owned().into()).into()
+            JobError::Failed(why) if why.cause == JobFailureCause::Corrupt => {
+                self.forget_intact_files();
+                why.combine(advice.to_owned().into()).into()
             }
-            Stopped::Failed(_) | Stopped::NotHere(_) => stopped,
+            JobError::Failed(_) | JobError::NoLongerAssigned(_) => stopped,
         }
     }
 
-    fn fetch_path(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<(), Stopped> {
-        let (folder, point) = self.chains().named(&fetch.snapshot.id)?;
-        if point.state.as_deref() == Some(fetch.path) {
+    fn fetch_path(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<(), JobError> {
+        let (folder, point) = self.chains().find_backup(&fetch.snapshot.id)?;
+        if point.state_folder.as_deref() == Some(fetch.path) {
             return self.fetch_state(&folder, &point, fetch, run);
         }
         let found = point.disks.iter().find(|(_, file)| *file == fetch.path);
         let (name, _) = found.ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
-        let disk = point.disk(&folder, name, run)?;
-        if fetch.is_live() {
-            guest::restore::check_is_used(self.domain, &disk, fetch.is_whole && point.state.is_some())?;
+        let disk = point.read_disk(&folder, name, run)?;
+        if fetch.replaces_live_data() {
+            guest::restore::check_guest_uses_disk(
+                self.domain,
+                &disk,
+                fetch.is_whole_backup && point.state_folder.is_some(),
+            )?;
         }
         let saved = point.images.get(name).map(|image| (image.user, image.group, image.mode));
-        guest::restore::disk(&disk, saved, fetch, run, |image, socket| {
-            restore::disk(&folder, &point, &disk, image, socket, run)
+        guest::restore::restore_disk(&disk, saved, fetch, run, |image, socket| {
+            restore::restore_disk(&folder, &point, &disk, image, socket, run)
         })
     }
 }
 
-impl Tool for VirtNbdBackup<'_> {
+impl RepositoryTool for VirtNbdBackup<'_> {
     fn repository(&self) -> &Repository {
         self.repository
     }
 
-    fn sources(&self, run: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
-        let disks = backup_xml::file_disks_to_save(&run.ask(&mut virsh_for(self.domain, &["dumpxml"])?)?)?.0;
+    fn source_paths(&self, run: &JobRun<'_>) -> Result<Vec<PathBuf>, JobError> {
+        let disks =
+            backup_xml::file_disks_to_save(&run.query(&mut virsh_for(self.domain, &["dumpxml"])?)?)?.0;
         Ok(disks.into_iter().map(|disk| disk.file.canonicalize().unwrap_or(disk.file)).collect())
     }
 
-    fn identity(&self, _: &Run<'_>) -> Result<Identity, Stopped> {
+    fn identity(&self, _: &JobRun<'_>) -> Result<RepositoryIdentity, JobError> {
         Ok(self.chains().identity()?)
     }
 
-    fn check_host(&self, _: &Run<'_>) -> Result<(), Stopped> {
+    fn check_host(&self, _: &JobRun<'_>) -> Result<(), JobError> {
         guest::check_programs(self.backup, ("virtnbdbackup", "virtnbdbackup"))?;
         let root = self.chains().root;
         Ok(access(&root, AccessFlags::R_OK | AccessFlags::W_OK | AccessFlags::X_OK).map_err(|error| {
@@ -153,34 +158,34 @@ impl Tool for VirtNbdBackup<'_> {
         })?)
     }
 
-    fn create(&self, _: &Run<'_>) -> Result<(), Stopped> {
+    fn create_repository(&self, _: &JobRun<'_>) -> Result<(), JobError> {
         Ok(self.chains().create()?)
     }
 
-    fn snapshots(&self, _: &Run<'_>) -> Result<Vec<Snapshot>, Stopped> {
+    fn snapshots(&self, _: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
         let (chains, mut snapshots) = (self.chains(), Vec::new());
-        for chain in chains.all()? {
-            let maker = chains.maker(&chain);
+        for chain in chains.chain_names()? {
+            let maker = chains.origin(&chain);
             if maker.is_none() {
                 chains.check_formats(&chain)?;
             }
-            for number in chains.numbers(&chain)? {
-                let new = |time, paths| Snapshot {
+            for number in chains.backup_numbers(&chain)? {
+                let new = |time, paths| BackupSnapshot {
                     chain: Some(chain.clone()),
-                    maker: maker.clone(),
-                    ..Snapshot::new(format!("{chain}/{number}"), time, paths, self.repository)
+                    origin: maker.clone(),
+                    ..BackupSnapshot::new(format!("{chain}/{number}"), time, paths, self.repository)
                 };
-                snapshots.extend(match chains.point(&chain, number) {
-                    Ok(point) => point.time().map(|time| Snapshot {
+                snapshots.extend(match chains.read_manifest(&chain, number) {
+                    Ok(point) => point.time().map(|time| BackupSnapshot {
                         bytes: Some(point.bytes),
-                        ..new(time, point.disks.values().chain(&point.state).cloned().collect())
+                        ..new(time, point.disks.values().chain(&point.state_folder).cloned().collect())
                     }),
                     // The other backups of the chain do not need this note. The job `verify` reports it.
                     Err(_) => {
                         chains.check_formats(&chain)?;
                         chains
-                            .without_note(&chain, number)
-                            .map(|(time, paths)| Snapshot { complete: false, ..new(time, paths) })
+                            .recover_metadata(&chain, number)
+                            .map(|(time, paths)| BackupSnapshot { complete: false, ..new(time, paths) })
                     }
                 });
             }
@@ -189,70 +194,74 @@ impl Tool for VirtNbdBackup<'_> {
         Ok(snapshots)
     }
 
-    fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+    fn save(&self, earlier: &[BackupSnapshot], run: &JobRun<'_>) -> Result<SavedBackup, JobError> {
         let (chains, first) = (self.chains(), self.first());
         chains.remove_unfinished()?;
         chains.create()?;
         let mut saved =
-            match first.as_ref().and_then(|first| Some((first, self.to_copy(first, earlier, run)?))) {
-                Some((first, id)) => self.copy(first, &id, run),
+            match first.as_ref().and_then(|first| Some((first, self.backup_to_copy(first, earlier, run)?))) {
+                Some((first, id)) => self.copy_backup(first, &id, run),
                 None => self.save_guest(earlier, run),
             };
         match &mut saved {
-            Ok(saved) => drop(self.just_saved.replace(Some(saved.id.clone()).filter(|_| first.is_none()))),
+            Ok(saved) => drop(self.just_saved_id.replace(Some(saved.id.clone()).filter(|_| first.is_none()))),
             // The files of a backup that has filled the repository must not keep it full. The next backup tries again.
-            Err(Stopped::Failed(why)) => {
-                if why.cause == JobFailureCause::Other && save::is_full(&chains.root) {
+            Err(JobError::Failed(why)) => {
+                if why.cause == JobFailureCause::Other && save::is_disk_full(&chains.root) {
                     why.cause = JobFailureCause::Full;
                 }
                 drop(chains.remove_unfinished());
             }
             // Another host may be saving already.
-            Err(Stopped::NotHere(_)) => {}
+            Err(JobError::NoLongerAssigned(_)) => {}
         }
         saved
     }
 
-    fn adopt(&self, snapshots: &[Snapshot], _: &Run<'_>) -> Result<(), Stopped> {
+    fn adopt(&self, snapshots: &[BackupSnapshot], _: &JobRun<'_>) -> Result<(), JobError> {
         self.chains().create()?;
-        Ok(chains_of(snapshots).into_iter().try_for_each(|chain| self.chains().stamp(chain))?)
+        Ok(chains_of(snapshots).into_iter().try_for_each(|chain| self.chains().write_origin(chain))?)
     }
 
-    fn delete(&self, outdated: &Outdated, _: &Run<'_>) -> Result<(), Stopped> {
+    fn delete(&self, outdated: &OutdatedSnapshots, _: &JobRun<'_>) -> Result<(), JobError> {
         Ok(chains_of(outdated).into_iter().try_for_each(|chain| self.chains().remove(chain))?)
     }
 
-    fn guest_state(&self, snapshot: &Snapshot, run: &Run<'_>) -> Result<Option<Vec<u8>>, Stopped> {
-        let (folder, point) = self.chains().named(&snapshot.id)?;
-        point.state.as_ref().map(|_| state::read(&folder, &point, run)).transpose()
+    fn guest_state(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<Vec<u8>>, JobError> {
+        let (folder, point) = self.chains().find_backup(&snapshot.id)?;
+        point.state_folder.as_ref().map(|_| state::read(&folder, &point, run)).transpose()
     }
 
-    fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
+    fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
         let advice = "Restore an earlier backup, or use the other repository";
-        self.fetch_path(fetch, run).map_err(|why| self.after_damage(why, advice)).map(|()| fetch.done())
+        self.fetch_path(fetch, run)
+            .map_err(|why| self.after_damage(why, advice))
+            .map(|()| fetch.default_result())
     }
 
-    fn try_out(
+    fn test_restored(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &BackupSnapshot,
         scratch: &Path,
-        check: &prove::Check<'_>,
-        run: &Run<'_>,
-    ) -> Result<(), Stopped> {
-        let (folder, point) = self.chains().named(&snapshot.id)?;
-        let (xml, state) =
-            (point.xml(&folder, run)?, point.state.as_ref().map(|state| super::below(scratch, state)));
-        let disks = guest::restore::moved(backup_xml::file_disks_to_save(&xml)?.0, scratch);
-        scratch::try_out(&xml, &disks, state.as_deref(), scratch, check, run)
+        check: &restore_test::RestoreCheckProgram<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
+        let (folder, point) = self.chains().find_backup(&snapshot.id)?;
+        let (xml, state) = (
+            point.read_xml(&folder, run)?,
+            point.state_folder.as_ref().map(|state| super::path_below(scratch, state)),
+        );
+        let disks = guest::restore::relocate_disks(backup_xml::file_disks_to_save(&xml)?.0, scratch);
+        scratch::test_guest(&xml, &disks, state.as_deref(), scratch, check, run)
     }
 
-    fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
+    fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError> {
         let advice =
             "Make a new backup, and remove the damaged chain when you no longer need its earlier backups";
-        intact::verify(&self.chains(), part, run).map_err(|why| self.after_damage(why, advice))
+        integrity::verify(&self.chains(), part, run).map_err(|why| self.after_damage(why, advice))
     }
 }
 
-fn chains_of(snapshots: &[Snapshot]) -> BTreeSet<&str> {
+fn chains_of(snapshots: &[BackupSnapshot]) -> BTreeSet<&str> {
     snapshots.iter().filter_map(|snapshot| snapshot.chain.as_deref()).collect()
 }

@@ -1,14 +1,14 @@
-//! The two rules whose cases are too rare for the seeded histories of `plan::histories`.
+//! The two rules whose cases are too rare for the seeded histories of `plan::simulation`.
 
 use std::cell::{Cell, RefCell};
 
 use palisade_client::notes::NoteWriteOutcome;
 
 use super::*;
-use crate::notes::complete;
+use crate::notes::poll_once;
 
 /// A counter.
-impl Content for u32 {
+impl NoteContent for u32 {
     fn head(&self) -> NoteHead {
         NoteHead::default()
     }
@@ -23,7 +23,7 @@ struct Pair {
     rival: RefCell<Option<Note<u32>>>,
 }
 
-impl Hosts<u32> for Pair {
+impl NoteTransport<u32> for Pair {
     async fn status(&self) -> Result<Status, String> {
         let view = vec!["a".to_owned(), "b".to_owned()];
         Ok(Status { host: "a".to_owned(), quorate: true, view, ..Status::default() })
@@ -33,7 +33,7 @@ impl Hosts<u32> for Pair {
         Ok(self.fetch(host, "").await?.into_iter().map(|note| note.head).collect())
     }
 
-    async fn fetch(&self, host: &str, _: &str) -> Result<Option<Note<u32>>, Unchanged> {
+    async fn fetch(&self, host: &str, _: &str) -> Result<Option<Note<u32>>, NoteError> {
         Ok(self.disks.borrow()[usize::from(host == "b")].clone())
     }
 
@@ -67,13 +67,13 @@ impl Hosts<u32> for Pair {
     }
 }
 
-fn count(pair: &Pair, needs: Needs) -> Result<u32, Unchanged> {
-    complete(change(pair, "count", needs, |count, _| Ok(Change::silent(count.unwrap_or(0) + 1))))
+fn count(pair: &Pair, needs: RequiredHosts) -> Result<u32, NoteError> {
+    poll_once(update(pair, "count", needs, |count, _| Ok(NoteChange::unjournaled(count.unwrap_or(0) + 1))))
 }
 
 #[test]
 fn a_change_whose_answer_is_lost_is_applied_once() {
-    for needs in [Needs::Nothing, Needs::Quorum, Needs::EveryDisk] {
+    for needs in [RequiredHosts::LocalOnly, RequiredHosts::Quorum, RequiredHosts::AllMembersPersisted] {
         let pair = Pair { loses_answer: true.into(), ..Pair::default() };
         assert_eq!(count(&pair, needs).unwrap(), 1);
         assert_eq!(pair.disks.take().map(|note| note.unwrap().content), [1, 1]);
@@ -82,7 +82,7 @@ fn a_change_whose_answer_is_lost_is_applied_once() {
 
 #[test]
 fn another_version_with_the_same_number_does_not_count_as_ours() {
-    let head = NoteHead { version: WITH_QUORUM, written_by: "b".to_owned(), ..NoteHead::default() };
+    let head = NoteHead { version: QUORUM_VERSION_STEP, written_by: "b".to_owned(), ..NoteHead::default() };
     let pair = Pair { rival: Some(Note { head, content: 7 }).into(), ..Pair::default() };
-    assert!(matches!(count(&pair, Needs::EveryDisk), Err(Unchanged::Refused(_))));
+    assert!(matches!(count(&pair, RequiredHosts::AllMembersPersisted), Err(NoteError::Refused(_))));
 }

@@ -7,28 +7,28 @@ use palisade_core::config::Cluster;
 
 /// A reason to wait or to stop, in words.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(super) enum UpdateObstacle {
     /// It ends by itself, and may take long.
-    Work(String),
+    OngoingWork(String),
     /// It may end within seconds.
-    Fault(String),
+    TransientFault(String),
     /// Only an operator can end it.
-    Lasting(String),
+    NeedsOperator(String),
 }
 
-impl Obstacle {
-    pub(super) fn words(&self) -> &str {
-        let (Self::Work(words) | Self::Fault(words) | Self::Lasting(words)) = self;
+impl UpdateObstacle {
+    pub(super) fn description(&self) -> &str {
+        let (Self::OngoingWork(words) | Self::TransientFault(words) | Self::NeedsOperator(words)) = self;
         words
     }
 }
 
 /// What the forecast does not tell: a workload that fails on an updated host. `is_first`: the plan has not drained `host` yet.
-pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<Obstacle> {
+pub(super) fn cluster_obstacles(host: &str, members: &[Status], is_first: bool) -> Vec<UpdateObstacle> {
     let mut found = Vec::new();
     match members.iter().find(|member| member.host == host).and_then(|its| its.host_named(host)) {
-        None => found.push(Obstacle::Fault(format!("{host} is not a member"))),
-        Some(its) if its.drained && is_first => found.push(Obstacle::Lasting(format!(
+        None => found.push(UpdateObstacle::TransientFault(format!("{host} is not a member"))),
+        Some(its) if its.drained && is_first => found.push(UpdateObstacle::NeedsOperator(format!(
             "{host} is drained, and the update would end that drain. If that is right, run `palisade host undrain {host}`"
         ))),
         Some(_) => {}
@@ -39,13 +39,13 @@ pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<
             if let Some(why) = unmanaged_message(workload) {
                 // The reboot of its host would end it.
                 let is_there = member == host && workload.busy_hosts.contains(member);
-                found.extend(is_there.then_some(Obstacle::Lasting(why)));
+                found.extend(is_there.then_some(UpdateObstacle::NeedsOperator(why)));
             } else if let Some(why) = &workload.last_failure {
-                found.push(Obstacle::Lasting(format!(
+                found.push(UpdateObstacle::NeedsOperator(format!(
                     "{name} has failed on {member} within the last 10 min: {why}"
                 )));
             } else if workload.check.as_ref().is_some_and(|check| check.state != CheckState::Answers) {
-                found.push(Obstacle::Fault(format!("{name} does not answer on {member}")));
+                found.push(UpdateObstacle::TransientFault(format!("{name} does not answer on {member}")));
             }
         }
     }
@@ -53,12 +53,12 @@ pub(super) fn of_cluster(host: &str, members: &[Status], is_first: bool) -> Vec<
 }
 
 /// Why the updated host, whose status this is, could not take its workloads back.
-pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
+pub(super) fn host_obstacles(cluster: &Cluster, status: &Status) -> Vec<UpdateObstacle> {
     let host = &status.host;
-    let mut found: Vec<Obstacle> = status
+    let mut found: Vec<UpdateObstacle> = status
         .not_armed_reasons
         .iter()
-        .map(|why| Obstacle::Fault(format!("{host} is not armed: {why}")))
+        .map(|why| UpdateObstacle::TransientFault(format!("{host} is not armed: {why}")))
         .collect();
     let me = cluster.host_named(host).map(|host| host.id);
     for workload in
@@ -80,7 +80,7 @@ pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
                 .missing_prerequisite
                 .clone()
                 .unwrap_or_else(|| format!("see `palisade status` on {host}"));
-            found.push(Obstacle::Fault(format!("{host} could not start {name}: {why}")));
+            found.push(UpdateObstacle::TransientFault(format!("{host} could not start {name}: {why}")));
         }
         let Some(copy) = state.replication.as_ref().and_then(|copies| copies.replica_on(host)) else {
             continue;
@@ -93,9 +93,12 @@ pub(super) fn of_host(cluster: &Cluster, status: &Status) -> Vec<Obstacle> {
             .and_then(|server| server.exit_error.as_ref())
             .or(copy.takeover_obstacle.as_ref())
         {
-            found.push(Obstacle::Fault(format!("the replica of {name} on {host} cannot take over: {why}")));
+            found.push(UpdateObstacle::TransientFault(format!(
+                "the replica of {name} on {host} cannot take over: {why}"
+            )));
         } else if !copy.is_in_sync && !follows {
-            found.push(Obstacle::Work(format!("the replica of {name} on {host} is not in sync")));
+            found
+                .push(UpdateObstacle::OngoingWork(format!("the replica of {name} on {host} is not in sync")));
         }
     }
     found
@@ -126,9 +129,14 @@ mod tests {
         };
         change(&mut status);
         let members = std::slice::from_ref(&status);
-        let kind = |found: Vec<Obstacle>| found.iter().map(|one| format!("{one:?}").remove(0)).collect();
-        [of_cluster("a", members, true), of_cluster("a", members, false), of_host(&cluster, &status)]
-            .map(kind)
+        let kind =
+            |found: Vec<UpdateObstacle>| found.iter().map(|one| format!("{one:?}").remove(0)).collect();
+        [
+            cluster_obstacles("a", members, true),
+            cluster_obstacles("a", members, false),
+            host_obstacles(&cluster, &status),
+        ]
+        .map(kind)
     }
 
     fn copy(status: &mut Status) -> &mut ReplicaStatus {

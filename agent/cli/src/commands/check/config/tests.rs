@@ -206,7 +206,7 @@ fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
     let judged = |environment: &str, url: &str| {
         write_secret(&dir.path().join("env"), environment);
         write_secret(&dir.path().join("url"), url);
-        objections::judge(&cluster, SecretFiles::PRESENT)
+        objections::judge(&cluster, SecretFiles::CURRENT)
     };
     let sound = judged("\u{feff}export A=\"b\" # id\r\nB=c\r\n", "\u{feff}# chat\r\nhttps://chat.lan/x\r\n");
     assert_eq!((sound.notes, sound.faults), (vec![], vec![]));

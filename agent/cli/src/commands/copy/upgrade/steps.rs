@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_copies::upgrade::{self, MajorUpgrade, UpgradeRecord};
-use palisade_jobs::backup::BackupHere;
+use palisade_jobs::backup::LocalBackup;
 use palisade_postgres::PgCluster;
 
 use super::database::{Database, is_usable};
@@ -104,7 +104,7 @@ impl Database {
         let name = &self.workload.name;
         let Some(backup) = self.backup() else { return Ok(format!("{name} has no backup by pgBackRest")) };
         self.require_running_here()?;
-        let here = BackupHere::new(self.configuration.cluster(), backup, &self.here.name);
+        let here = LocalBackup::new(self.configuration.cluster(), backup, &self.here.name);
         here.upgrade_stanzas()?;
         Ok(format!("the stanza {} takes the WAL of PostgreSQL {}", backup.name, self.configured))
     }

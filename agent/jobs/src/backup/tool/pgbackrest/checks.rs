@@ -6,11 +6,11 @@ use nix::unistd::User;
 use palisade_client::jobs::JobFailureCause;
 
 use super::PgBackRest;
-use super::stored::Stored;
-use super::timelines::Point;
+use super::archived_wal::ArchivedWal;
+use super::timelines::WalPoint;
 use crate::backup::database::as_postgres;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// The first release 2.x of pgBackRest for each version of PostgreSQL. Annotations came with 2.41.
 const RELEASES: [(u32, u32); 4] = [(0, 41), (16, 46), (17, 52), (18, 55)];
@@ -20,26 +20,26 @@ const LISTED: Duration = Duration::from_secs(60);
 const LINES_MAX: usize = 10;
 
 impl PgBackRest<'_> {
-    pub(super) fn check_programs(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        run.ask(self.database.program("postgres")?.arg("--version"))?;
-        let said = run.ask(as_postgres("pgbackrest")?.arg("version"))?;
+    pub(super) fn check_programs(&self, run: &JobRun<'_>) -> Result<(), JobError> {
+        run.query(self.database.program("postgres")?.arg("--version"))?;
+        let said = run.query(as_postgres("pgbackrest")?.arg("version"))?;
         match is_new_enough(&said, self.database.version) {
             true => Ok(()),
-            false => Err(format!("this host has {}. {}", said.trim(), self.too_old()).into()),
+            false => Err(format!("this host has {}. {}", said.trim(), self.too_old_message()).into()),
         }
     }
 
     /// Debian gives the user `postgres` the next free uid, so a shared directory can belong to another user on this host.
-    pub(super) fn check_permissions(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(super) fn check_permissions(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let Some(directory) = self.repository.local_directory() else { return Ok(()) };
         let name = &self.backup.settings.name;
         let mut find = as_postgres("find")?;
         find.arg("-H").args(["archive", "backup"].map(|folder| directory.join(folder).join(name)));
         find.args(["-maxdepth", "2", "(", "!", "-readable", "-o", "-type", "d", "!", "-writable", ")"]);
         let (ended, lines) =
-            run.within(LISTED, find.args(["-printf", "%p, which belongs to uid %U\\n", "-quit"]), &[])?;
+            run.run_within(LISTED, find.args(["-printf", "%p, which belongs to uid %U\\n", "-quit"]), &[])?;
         let found = lines.into_iter().next();
-        let is_denied = ended.errors.iter().any(|line| line.ends_with("Permission denied"));
+        let is_denied = ended.stderr_lines.iter().any(|line| line.ends_with("Permission denied"));
         let Some(found) = found.or_else(|| is_denied.then(|| directory.display().to_string())) else {
             return Ok(());
         };
@@ -51,7 +51,7 @@ impl PgBackRest<'_> {
     }
 
     /// Has pgBackRest compare all files with their checksums. It ends with status 0 also if files are damaged.
-    pub(super) fn check_files(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(super) fn check_files(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let info = self.info(run)?;
         let mut unproven: Vec<&str> = info.backup.iter().map(|one| one.label.as_str()).collect();
         let (mut is_ok, mut damage) = (false, Vec::new());
@@ -64,12 +64,12 @@ impl PgBackRest<'_> {
                 backup.is_some() || line == "missing: 0, checksum invalid: 0, size invalid: 0, other: 0";
             damage.extend((!is_fine && damage.len() < LINES_MAX).then(|| line.to_owned()));
         };
-        self.succeeded(
-            &run.program(&mut self.command(&["verify", "--output=text", "--verbose"])?, &mut read)?,
+        self.check_exit(
+            &run.run_program(&mut self.command(&["verify", "--output=text", "--verbose"])?, &mut read)?,
         )?;
         // Another host may have deleted a backup meanwhile.
         let after = self.info(run)?;
-        damage.extend(unproven.iter().find(|label| after.named(label).is_some()).map(|label| {
+        damage.extend(unproven.iter().find(|label| after.find_backup(label).is_some()).map(|label| {
             is_ok = false;
             format!("backup {label} is not valid")
         }));
@@ -81,7 +81,7 @@ impl PgBackRest<'_> {
                     damage.join(", "),
                     self.way_out_of_damage()?
                 );
-                Err(Stopped::failed(JobFailureCause::Corrupt, why))
+                Err(JobError::failed(JobFailureCause::Corrupt, why))
             }
         }
     }
@@ -95,16 +95,20 @@ impl PgBackRest<'_> {
     }
 
     /// pgBackRest does not miss a segment of the log, not even one without which a backup cannot be restored.
-    pub(super) fn check_log(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(super) fn check_wal(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let info = self.info(run)?;
-        let mut stored = Stored::list(self, &info, info.present(), run)?.with_timelines(run)?;
+        let mut stored =
+            ArchivedWal::list(self, &info, info.current_database_id(), run)?.with_timelines(run)?;
         stored.list_from(0, run)?;
-        let (present, mut newest) = (stored.timelines.at(None, stored.size), None::<Point>);
-        for backup in info.backup.iter().filter(|one| one.database.id == info.present()) {
-            let (Some(begin), Some(end)) = (backup.begin(), backup.end()) else { continue };
+        let (present, mut newest) =
+            (stored.timelines.history_at(None, stored.segment_size), None::<WalPoint>);
+        for backup in info.backup.iter().filter(|one| one.database.id == info.current_database_id()) {
+            let (Some(begin), Some(end)) = (backup.wal_start(), backup.wal_end()) else { continue };
             let history = stored.timelines.history(end.timeline);
-            if let Some(segment) = stored.lacks(&history, begin.position, end.position.saturating_sub(1)) {
-                return Err(Stopped::failed(
+            if let Some(segment) =
+                stored.first_missing_segment(&history, begin.position, end.position.saturating_sub(1))
+            {
+                return Err(JobError::failed(
                     JobFailureCause::Corrupt,
                     format!(
                         "the repository is damaged: backup {} cannot be restored without segment {segment} of the WAL, which is missing. {}",
@@ -113,11 +117,11 @@ impl PgBackRest<'_> {
                     ),
                 ));
             }
-            newest = Some(end).filter(|end| present.passes(*end)).or(newest);
+            newest = Some(end).filter(|end| present.contains_point(*end)).or(newest);
         }
-        let span = newest.zip(stored.last(&present));
-        match span.and_then(|(from, to)| stored.lacks(&present, from.position, to)) {
-            Some(segment) => Err(self.gap_since_backup(&segment).into()),
+        let span = newest.zip(stored.last_segment_start(&present));
+        match span.and_then(|(from, to)| stored.first_missing_segment(&present, from.position, to)) {
+            Some(segment) => Err(self.gap_message(&segment).into()),
             None => Ok(()),
         }
     }

@@ -11,7 +11,7 @@ use palisade_postgres::files::{
 };
 
 use super::PgBackRest;
-use crate::backup::database::{SOCKETS, quoted, write_as_postgres};
+use crate::backup::database::{SOCKET_FOLDER, shell_quote, write_as_postgres};
 use crate::secrets;
 
 /// Followed by `-1.conf` or `-2.conf`.
@@ -28,36 +28,36 @@ impl PgBackRest<'_> {
     /// Writes the configuration for this repository if it has changed, and returns its path.
     pub(super) fn write_settings(&self) -> Result<PathBuf, String> {
         let name = FILES
-            .get((self.number as usize).wrapping_sub(1))
+            .get((self.repository_number as usize).wrapping_sub(1))
             .ok_or("a backup has at most two repositories")?;
-        let path = self.database.config(name);
+        let path = self.database.config_path(name);
         write_as_postgres(&path, &self.settings(std::slice::from_ref(self.repository), "")?).map(|()| path)
     }
 
     /// While this file exists, PostgreSQL sends its log to this repository only if the other one fails.
-    pub(super) fn away_file(&self) -> PathBuf {
-        format!("{}{}", self.away_files(), self.number).into()
+    pub(super) fn unavailable_marker_path(&self) -> PathBuf {
+        format!("{}{}", self.away_files(), self.repository_number).into()
     }
 
     fn away_files(&self) -> String {
-        format!("{SOCKETS}/palisade-{}.away-", self.backup.settings.name)
+        format!("{SOCKET_FOLDER}/palisade-{}.away-", self.backup.settings.name)
     }
 
     /// From now on, PostgreSQL archives only into a stanza that names this host. `is_ours`: that of this repository does.
-    pub(super) fn write_archiving(&self, is_ours: bool) -> Result<(), String> {
+    pub(super) fn write_archive_script(&self, is_ours: bool) -> Result<(), String> {
         let repositories = &self.backup.settings.repositories;
         // The jobs of the other repository report what is wrong with its secrets.
-        Self::all(self.backup).for_each(|tool| drop(tool.write_settings()));
+        Self::for_each_repository(self.backup).for_each(|tool| drop(tool.write_settings()));
         FILES
             .iter()
             .skip(repositories.len())
-            .try_for_each(|unused| self.database.remove_generated(unused))?;
+            .try_for_each(|unused| self.database.remove_generated_file(unused))?;
         let waiting_max = self.waiting_max_bytes()?;
         let numbers: Vec<String> = (1..=repositories.len()).map(|number| number.to_string()).collect();
-        let cluster = serde_json::Value::from(self.backup.maker.cluster.as_str());
+        let cluster = serde_json::Value::from(self.backup.origin.cluster.as_str());
         let mut script = format!("{WRITTEN_BY}\n");
         for (name, value) in [
-            ("config", self.database.config(CONFIG).display().to_string()),
+            ("config", self.database.config_path(CONFIG).display().to_string()),
             ("stanza", self.backup.settings.name.clone()),
             ("owner_file", self.owner_file()),
             ("cluster", format!("\"cluster\":{cluster}")),
@@ -68,14 +68,17 @@ impl PgBackRest<'_> {
             ("quick_s", QUICK_S.to_string()),
             ("patient_s", PATIENT_S.to_string()),
         ] {
-            let _ = writeln!(script, "{name}={}", quoted(&value));
+            let _ = writeln!(script, "{name}={}", shell_quote(&value));
         }
-        write_as_postgres(&self.database.config(ARCHIVE_SCRIPT), &(script + include_str!("archive.sh")))?;
+        write_as_postgres(
+            &self.database.config_path(ARCHIVE_SCRIPT),
+            &(script + include_str!("archive.sh")),
+        )?;
 
         // A server that version 0.3 has configured archives with this file.
-        let all = self.database.config(LEGACY_PGBACKREST_FILE);
+        let all = self.database.config_path(LEGACY_PGBACKREST_FILE);
         match self.settings(repositories, &format!("archive-push-queue-max={}GB\n", waiting_max >> 30)) {
-            _ if !is_ours => self.database.remove_generated(LEGACY_PGBACKREST_FILE),
+            _ if !is_ours => self.database.remove_generated_file(LEGACY_PGBACKREST_FILE),
             Ok(text) => write_as_postgres(&all, &text),
             Err(_) => Ok(()),
         }
@@ -83,7 +86,7 @@ impl PgBackRest<'_> {
 
     /// A quarter of the disk, in whole GiB.
     fn waiting_max_bytes(&self) -> Result<u64, String> {
-        let data = self.database.data()?;
+        let data = self.database.data_folder()?;
         let disk = [data.join("pg_wal"), data.clone()]
             .into_iter()
             .chain(data.parent().map(PathBuf::from))
@@ -96,9 +99,9 @@ impl PgBackRest<'_> {
     }
 
     fn settings(&self, repositories: &[Repository], more: &str) -> Result<String, String> {
-        let (data, (sockets, port)) = (self.database.data()?, self.database.socket()?);
+        let (data, (sockets, port)) = (self.database.data_folder()?, self.database.socket_folder_and_port()?);
         let mut text = format!(
-            "{WRITTEN_BY}\n[global]\nlog-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKETS}/palisade-pgbackrest\n\
+            "{WRITTEN_BY}\n[global]\nlog-level-file=off\nlog-level-stderr=warn\nlock-path={SOCKET_FOLDER}/palisade-pgbackrest\n\
              compress-type=zst\nexpire-auto=n\n{more}"
         );
         text.extend(self.backup.settings.process_count.map(|count| format!("process-max={count}\n")));
@@ -124,14 +127,14 @@ fn options(repository: &Repository) -> Result<Vec<(String, String)>, String> {
     let mut options: Vec<(String, String)> =
         own.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     if let Some(password) = &repository.password {
-        let password = secrets::text(password)?.lines().next().unwrap_or_default().trim().to_owned();
+        let password = secrets::read_text(password)?.lines().next().unwrap_or_default().trim().to_owned();
         options.extend([
             ("cipher-type".to_owned(), "aes-256-cbc".to_owned()),
             ("cipher-pass".to_owned(), password),
         ]);
     }
     let fixed = options.len();
-    for (name, value) in secrets::variables(repository)? {
+    for (name, value) in secrets::read_variables(repository)? {
         let file = repository.environment_file.iter().map(ToString::to_string).collect::<String>();
         let option = option(&name).map_err(|why| format!("{file}: {why}"))?;
         // With these, pgBackRest would delete backups and log that Palisade keeps.

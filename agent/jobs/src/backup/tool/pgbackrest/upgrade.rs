@@ -3,18 +3,18 @@
 
 use super::PgBackRest;
 use super::checks::is_new_enough;
-use crate::backup::BackupHere;
+use crate::backup::LocalBackup;
 use crate::backup::database::as_postgres;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::job::JobError;
+use crate::run::JobRun;
 
-impl BackupHere {
+impl LocalBackup {
     /// Checks that the pgBackRest of this host can save this version of PostgreSQL.
     ///
     /// # Errors
     /// It is missing, or too old.
-    pub fn can_save_version(version: u32) -> Result<(), String> {
-        let said = Run::for_questions().ask(as_postgres("pgbackrest")?.arg("version"));
+    pub fn check_version_supported(version: u32) -> Result<(), String> {
+        let said = JobRun::for_queries().query(as_postgres("pgbackrest")?.arg("version"));
         let said = said.map_err(|why| why.to_string())?;
         if is_new_enough(&said, version) {
             return Ok(());
@@ -27,25 +27,25 @@ impl BackupHere {
     /// # Errors
     /// A repository is away, or belongs to another cluster.
     pub fn upgrade_stanzas(&self) -> Result<(), String> {
-        let run = Run::for_questions();
+        let run = JobRun::for_queries();
         let fault = |tool: PgBackRest<'_>| {
             tool.upgrade_stanza(&run).err().map(|why| format!("{}: {why}", tool.repository.location))
         };
-        let faults: Vec<String> = PgBackRest::all(self).filter_map(fault).collect();
+        let faults: Vec<String> = PgBackRest::for_each_repository(self).filter_map(fault).collect();
         if faults.is_empty() { Ok(()) } else { Err(faults.join(". ")) }
     }
 }
 
 impl PgBackRest<'_> {
-    fn upgrade_stanza(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    fn upgrade_stanza(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         // The first backup creates it.
-        if self.info_if_there(&[], run)?.is_none() {
+        if self.info_if_exists(&[], run)?.is_none() {
             return Ok(());
         }
-        self.claim(run)?;
-        self.ask(&mut self.command(&["stanza-upgrade"])?, run)?;
-        let live = self.live(run)?;
-        if self.info(run)?.db.last().is_none_or(|system| system.identifier != live.identifier) {
+        self.claim_stanza(run)?;
+        self.query(&mut self.command(&["stanza-upgrade"])?, run)?;
+        let live = self.read_live_wal(run)?;
+        if self.info(run)?.db.last().is_none_or(|system| system.identifier != live.system_identifier) {
             return Err("after `stanza-upgrade`, pgBackRest still names another database".to_owned().into());
         }
         Ok(())

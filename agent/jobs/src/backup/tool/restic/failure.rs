@@ -12,45 +12,45 @@ const EXIT_WRONG_PASSWORD: i32 = 12;
 const QUESTION: &str = "is there a repository at the following location?";
 
 /// The beginnings of lines, in lower case.
-const BEGINNINGS: [(&str, Failure); 8] = [
-    ("loadindex returned errors", Failure::Damaged),
-    ("wrong password", Failure::WrongPassword),
-    ("repository is already locked", Failure::Locked),
-    ("unable to create lock in backend: repository is already locked", Failure::Locked),
-    ("the `unlock` command can be used", Failure::Locked),
-    ("repository contains errors", Failure::Damaged),
-    ("repository does not exist", Failure::NotOpened),
-    (QUESTION, Failure::NotOpened),
+const BEGINNINGS: [(&str, ResticFailure); 8] = [
+    ("loadindex returned errors", ResticFailure::Damaged),
+    ("wrong password", ResticFailure::WrongPassword),
+    ("repository is already locked", ResticFailure::Locked),
+    ("unable to create lock in backend: repository is already locked", ResticFailure::Locked),
+    ("the `unlock` command can be used", ResticFailure::Locked),
+    ("repository contains errors", ResticFailure::Damaged),
+    ("repository does not exist", ResticFailure::CannotOpen),
+    (QUESTION, ResticFailure::CannotOpen),
 ];
 
 /// The beginnings of the last part of a line, in lower case: errors of Linux, Go, ssh and S3.
-const REASONS: [(&str, Failure); 21] = [
-    ("invalid data returned", Failure::Damaged),
-    ("no space left on device", Failure::Full),
-    ("disk quota exceeded", Failure::Full),
-    ("the request signature we calculated does not match", Failure::LoginRejected),
-    ("the access key id you provided does not exist", Failure::LoginRejected),
-    ("the aws access key id you provided does not exist", Failure::LoginRejected),
-    ("ciphertext verification failed", Failure::Damaged),
-    ("connection lost", Failure::Unreachable),
-    ("connection refused", Failure::Unreachable),
-    ("connection timed out", Failure::Unreachable),
-    ("i/o timeout", Failure::Unreachable),
-    ("tls handshake timeout", Failure::Unreachable),
-    ("no route to host", Failure::Unreachable),
-    ("network is unreachable", Failure::Unreachable),
-    ("no such host", Failure::Unreachable),
-    ("name or service not known", Failure::Unreachable),
-    ("temporary failure in name resolution", Failure::Unreachable),
-    ("access denied", Failure::Refused),
-    ("permission denied", Failure::Refused),
-    ("connection reset by peer", Failure::Refused),
-    ("server gave http response to https client", Failure::Refused),
+const REASONS: [(&str, ResticFailure); 21] = [
+    ("invalid data returned", ResticFailure::Damaged),
+    ("no space left on device", ResticFailure::Full),
+    ("disk quota exceeded", ResticFailure::Full),
+    ("the request signature we calculated does not match", ResticFailure::LoginRejected),
+    ("the access key id you provided does not exist", ResticFailure::LoginRejected),
+    ("the aws access key id you provided does not exist", ResticFailure::LoginRejected),
+    ("ciphertext verification failed", ResticFailure::Damaged),
+    ("connection lost", ResticFailure::Unreachable),
+    ("connection refused", ResticFailure::Unreachable),
+    ("connection timed out", ResticFailure::Unreachable),
+    ("i/o timeout", ResticFailure::Unreachable),
+    ("tls handshake timeout", ResticFailure::Unreachable),
+    ("no route to host", ResticFailure::Unreachable),
+    ("network is unreachable", ResticFailure::Unreachable),
+    ("no such host", ResticFailure::Unreachable),
+    ("name or service not known", ResticFailure::Unreachable),
+    ("temporary failure in name resolution", ResticFailure::Unreachable),
+    ("access denied", ResticFailure::Refused),
+    ("permission denied", ResticFailure::Refused),
+    ("connection reset by peer", ResticFailure::Refused),
+    ("server gave http response to https client", ResticFailure::Refused),
 ];
 
 /// Of several reasons, the first one in this order counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Failure {
+pub(super) enum ResticFailure {
     Full,
     WrongPassword,
     /// The server does not accept the login.
@@ -63,15 +63,15 @@ pub(super) enum Failure {
     /// A check also reports errors for the files that it could not fetch.
     Damaged,
     /// The repository cannot be opened, and no other reason is known.
-    NotOpened,
+    CannotOpen,
     Other,
 }
 
-impl Failure {
+impl ResticFailure {
     /// By restic's exit status, and the last lines of its standard error.
-    pub(super) fn of(status: Option<i32>, errors: &[String]) -> Self {
+    pub(super) fn classify(status: Option<i32>, errors: &[String]) -> Self {
         match status {
-            Some(EXIT_NO_REPOSITORY) => Self::NotOpened,
+            Some(EXIT_NO_REPOSITORY) => Self::CannotOpen,
             Some(EXIT_LOCKED) => Self::Locked,
             Some(EXIT_WRONG_PASSWORD) => Self::WrongPassword,
             Some(_) | None => {
@@ -87,7 +87,7 @@ impl Failure {
             Self::Locked => JobFailureCause::Locked,
             Self::Damaged => JobFailureCause::Corrupt,
             Self::Unreachable => JobFailureCause::Unreachable,
-            Self::NoSftpSession | Self::Refused | Self::NotOpened | Self::Other => JobFailureCause::Other,
+            Self::NoSftpSession | Self::Refused | Self::CannotOpen | Self::Other => JobFailureCause::Other,
         }
     }
 }
@@ -97,7 +97,7 @@ fn errors_of_repository(errors: &[String]) -> Vec<String> {
     let text = |line: &String| match serde_json::from_str::<serde_json::Value>(line) {
         Ok(json) if json.get("item").is_some() => None,
         Err(_) if line.starts_with('/') => None,
-        Ok(_) | Err(_) => Some(super::plain(line).to_lowercase()),
+        Ok(_) | Err(_) => Some(super::plain_error_text(line).to_lowercase()),
     };
     let mut lines = Vec::new();
     for line in errors.iter().filter_map(text).collect::<Vec<_>>().iter().flat_map(|text| text.lines()) {
@@ -109,7 +109,7 @@ fn errors_of_repository(errors: &[String]) -> Vec<String> {
     lines
 }
 
-fn of_line(line: &str) -> Failure {
+fn of_line(line: &str) -> ResticFailure {
     let mut parts = line.rsplit(": ");
     let (reason, step) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let by_beginning = BEGINNINGS.iter().filter(|(words, _)| line.starts_with(words));
@@ -117,46 +117,46 @@ fn of_line(line: &str) -> Failure {
     let is_http = step.starts_with("unexpected http response") || step == "server response unexpected";
     let by_step = match reason.split(' ').next().and_then(|code| code.parse::<u16>().ok()).filter(|_| is_http)
     {
-        Some(401) => Failure::LoginRejected,
-        Some(404) => Failure::Other,
-        Some(502..=504) => Failure::Unreachable,
-        Some(507) => Failure::Full,
-        Some(_) => Failure::Refused,
-        None if step == "ssh command exited" => Failure::Unreachable,
-        None if line.split(": ").skip(1).any(|part| part == "x509") => Failure::Refused,
+        Some(401) => ResticFailure::LoginRejected,
+        Some(404) => ResticFailure::Other,
+        Some(502..=504) => ResticFailure::Unreachable,
+        Some(507) => ResticFailure::Full,
+        Some(_) => ResticFailure::Refused,
+        None if step == "ssh command exited" => ResticFailure::Unreachable,
+        None if line.split(": ").skip(1).any(|part| part == "x509") => ResticFailure::Refused,
         None if line.split(": ").any(|part| part.starts_with("unable to start the sftp session")) => {
-            Failure::NoSftpSession
+            ResticFailure::NoSftpSession
         }
-        None => Failure::Other,
+        None => ResticFailure::Other,
     };
-    by_beginning.chain(by_reason).map(|(_, failure)| *failure).fold(by_step, Failure::min)
+    by_beginning.chain(by_reason).map(|(_, failure)| *failure).fold(by_step, ResticFailure::min)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(status: i32, errors: &str) -> Failure {
-        Failure::of(Some(status), &errors.lines().map(str::to_owned).collect::<Vec<_>>())
+    fn of(status: i32, errors: &str) -> ResticFailure {
+        ResticFailure::classify(Some(status), &errors.lines().map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
     fn a_repository_counts_as_not_opened_only_without_another_reason() {
         for (reason, expected) in [
-            ("<config/> does not exist", Failure::NotOpened),
-            ("Stat: The specified key does not exist.", Failure::NotOpened),
-            ("stat /srv/timeout/no space left/config: no such file or directory", Failure::NotOpened),
-            ("unexpected HTTP response (401): 401 Unauthorized", Failure::LoginRejected),
-            ("unexpected HTTP response (403): 403 Forbidden", Failure::Refused),
-            ("unexpected HTTP response (503): 503 Service Unavailable", Failure::Unreachable),
-            ("Stat: Access Denied.", Failure::Refused),
+            ("<config/> does not exist", ResticFailure::CannotOpen),
+            ("Stat: The specified key does not exist.", ResticFailure::CannotOpen),
+            ("stat /srv/timeout/no space left/config: no such file or directory", ResticFailure::CannotOpen),
+            ("unexpected HTTP response (401): 401 Unauthorized", ResticFailure::LoginRejected),
+            ("unexpected HTTP response (403): 403 Forbidden", ResticFailure::Refused),
+            ("unexpected HTTP response (503): 503 Service Unavailable", ResticFailure::Unreachable),
+            ("Stat: Access Denied.", ResticFailure::Refused),
             (
                 "client.Head: Head \"https://b/config\": x509: certificate has expired or is not yet valid: now",
-                Failure::Refused,
+                ResticFailure::Refused,
             ),
             (
                 "client.Head: Head \"http://b/config\": dial tcp 10.0.0.2:80: connect: connection refused",
-                Failure::Unreachable,
+                ResticFailure::Unreachable,
             ),
         ] {
             let errors = format!(
@@ -172,51 +172,55 @@ mod tests {
             (
                 12,
                 "Load(<key/1>) returned error, retrying after 1s: read tcp: i/o timeout",
-                Failure::WrongPassword,
+                ResticFailure::WrongPassword,
             ),
-            (11, "", Failure::Locked),
-            (1, "Fatal: wrong password or no key found", Failure::WrongPassword),
+            (11, "", ResticFailure::Locked),
+            (1, "Fatal: wrong password or no key found", ResticFailure::WrongPassword),
             (
                 1,
                 "unable to create lock in backend: repository is already locked by PID 7 on b",
-                Failure::Locked,
+                ResticFailure::Locked,
             ),
-            (1, "Fatal: unable to save snapshot: write /r/data/1: no space left on device", Failure::Full),
+            (
+                1,
+                "Fatal: unable to save snapshot: write /r/data/1: no space left on device",
+                ResticFailure::Full,
+            ),
             (
                 1,
                 "Fatal: unable to save snapshot: server response unexpected: 507 Insufficient Storage (507)",
-                Failure::Full,
+                ResticFailure::Full,
             ),
             (
                 1,
                 r#"{"message_type":"exit_error","code":1,"message":"Fatal: sync /r/1: disk quota exceeded"}"#,
-                Failure::Full,
+                ResticFailure::Full,
             ),
-            (1, "Fatal: repository contains errors", Failure::Damaged),
+            (1, "Fatal: repository contains errors", ResticFailure::Damaged),
             (
                 1,
                 "pack 1f failed to download: StreamPack: connection lost\nFatal: repository contains errors",
-                Failure::Unreachable,
+                ResticFailure::Unreachable,
             ),
             (
                 1,
                 "Load(<data/1f>) failed: ssh command exited: exit status 255\nFatal: repository contains errors",
-                Failure::Unreachable,
+                ResticFailure::Unreachable,
             ),
             (
                 1,
                 "Fatal: unable to open repository at sftp:b:/r: unable to start the sftp session, error: EOF",
-                Failure::NoSftpSession,
+                ResticFailure::NoSftpSession,
             ),
             (
                 1,
                 "/srv/wrong password/already locked: connection refused does not exist, skipping",
-                Failure::Other,
+                ResticFailure::Other,
             ),
             (
                 3,
                 r#"{"message_type":"error","error":{"message":"read: connection timed out"},"item":"/srv/a"}"#,
-                Failure::Other,
+                ResticFailure::Other,
             ),
         ] {
             assert_eq!(of(status, errors), expected, "{errors}");

@@ -5,17 +5,17 @@ use std::time::{Duration, SystemTime};
 
 use palisade_core::config::{Retention, Schedule};
 
-use super::{CLUSTER, MACHINE, Restic, Snapshot};
-use crate::backup::BackupHere;
-use crate::backup::hold::{BY_HAND_DAYS, BY_HAND_TIME};
-use crate::backup::keep::Outdated;
-use crate::backup::marks::PINNED;
-use crate::job::Stopped;
-use crate::run::Run;
+use super::{BackupSnapshot, CLUSTER_TAG_PREFIX, MACHINE_TAG_PREFIX, Restic};
+use crate::backup::LocalBackup;
+use crate::backup::retention::OutdatedSnapshots;
+use crate::backup::retention_hold::{MANUAL_HOLD_DAYS, MANUAL_HOLD_DURATION};
+use crate::backup::snapshot_marks::PINNED_MARK;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::time;
 
 /// An append-only server applies `keep` only to the backups with this tag. Those after a shrink or an incomplete one lack it, so they push out no good one.
-pub(super) const EXPIRES: &str = "palisade-expires";
+pub(super) const EXPIRES_TAG: &str = "palisade-expires";
 const DAY_S: u64 = 24 * 3600;
 /// Hosts that share a repository often begin at the same time, and need it for seconds.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -23,24 +23,24 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const IDS_MAX: usize = 2000;
 
 impl Restic<'_> {
-    pub(super) fn forget(&self, outdated: &Outdated, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(super) fn forget(&self, outdated: &OutdatedSnapshots, run: &JobRun<'_>) -> Result<(), JobError> {
         let settings = &self.backup.settings;
         let for_server =
-            settings.retention.map(|keep| command_for_server(self.backup, &keep)).unwrap_or_default();
+            settings.retention.map(|keep| server_prune_command(self.backup, &keep)).unwrap_or_default();
         // Unused data is removed once a day, since that reads the whole index.
         let (today, place) = (time::unix_seconds(SystemTime::now()) / DAY_S, &self.repository.location);
-        let prunes = run.memory.borrow().pruned_day.get(place) != Some(&today);
+        let prunes = run.history.borrow().pruned_day.get(place) != Some(&today);
         if self.repository.append_only {
             // The lock of a host that has died in a backup would keep the server's command from running for ever.
             if prunes && self.remove_stale_locks(run)? {
-                run.memory.borrow_mut().pruned_day.insert(place.clone(), today);
+                run.history.borrow_mut().pruned_day.insert(place.clone(), today);
             }
             // The server's own job runs once a day, and may be a day late.
             let late = 2 * DAY_S * 1000 / interval_ms(&settings.schedule) + 2;
             return match outdated
                 .iter()
-                .filter(|one| one.tags.iter().flatten().any(|tag| tag == EXPIRES))
-                .filter(|one| one.age() > Some(BY_HAND_TIME))
+                .filter(|one| one.tags.iter().flatten().any(|tag| tag == EXPIRES_TAG))
+                .filter(|one| one.age() > Some(MANUAL_HOLD_DURATION))
                 .count()
             {
                 count if count as u64 <= late => Ok(()),
@@ -53,22 +53,28 @@ impl Restic<'_> {
         for some in outdated.chunks(IDS_MAX) {
             let mut forget = self.command(&["forget"])?;
             forget.args(prunes.then_some("--prune")).args(some.iter().map(|one| &one.id));
-            let ended = self.when_unlocked(run, PATIENCE, &mut forget, &mut |_| {})?;
+            let ended = self.run_when_unlocked(run, PATIENCE, &mut forget, &mut |_| {})?;
             // restic 0.18 ends with status 0 if the server has refused.
-            if ended.errors.iter().any(|line| line.contains("(403)") || line.contains("403 Forbidden")) {
+            if ended.stderr_lines.iter().any(|line| line.contains("(403)") || line.contains("403 Forbidden"))
+            {
                 return Err(format!(
                     "the server lets no host delete a backup. Add `append_only = true` to the repository, and let the server run this command every day: {for_server}"
                 ).into());
             }
-            self.succeeded(&ended)?;
-            run.memory.borrow_mut().pruned_day.insert(place.clone(), today);
+            self.check_exit(&ended)?;
+            run.history.borrow_mut().pruned_day.insert(place.clone(), today);
         }
         Ok(())
     }
 
-    pub(super) fn retag(&self, snapshots: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
-        let own = self.tags();
-        let is_origin = |tag: &&String| tag.starts_with(CLUSTER) || tag.starts_with(MACHINE);
+    pub(super) fn retag_with_own_origin(
+        &self,
+        snapshots: &[BackupSnapshot],
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
+        let own = self.origin_tags();
+        let is_origin =
+            |tag: &&String| tag.starts_with(CLUSTER_TAG_PREFIX) || tag.starts_with(MACHINE_TAG_PREFIX);
         let former: BTreeSet<&String> =
             snapshots.iter().flat_map(|one| one.tags.iter().flatten()).filter(is_origin).collect();
         let former = former.into_iter().filter(|tag| !own.split(',').any(|own| own == *tag));
@@ -76,7 +82,7 @@ impl Restic<'_> {
             [format!("--add={own}")].into_iter().chain(former.map(|tag| format!("--remove={tag}"))).collect();
         if self.repository.append_only && !snapshots.is_empty() {
             words.extend(
-                [format!("--add={EXPIRES}")]
+                [format!("--add={EXPIRES_TAG}")]
                     .into_iter()
                     .chain(snapshots.iter().map(|one| one.short_id().to_owned())),
             );
@@ -91,20 +97,20 @@ impl Restic<'_> {
     pub(super) fn tag(
         &self,
         options: &[String],
-        snapshots: &[Snapshot],
-        run: &Run<'_>,
-    ) -> Result<(), Stopped> {
+        snapshots: &[BackupSnapshot],
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
         for some in snapshots.chunks(IDS_MAX) {
             let mut tag = self.command(&["tag"])?;
             tag.args(options).args(some.iter().map(|one| &one.id));
-            self.succeeded(&self.when_unlocked(run, PATIENCE, &mut tag, &mut |_| {})?)?;
+            self.check_exit(&self.run_when_unlocked(run, PATIENCE, &mut tag, &mut |_| {})?)?;
         }
         Ok(())
     }
 }
 
 /// How an append-only server applies `keep` to its own directory.
-pub(crate) fn command_for_server(backup: &BackupHere, keep: &Retention) -> String {
+pub(crate) fn server_prune_command(backup: &LocalBackup, keep: &Retention) -> String {
     let counts = keep
         .counts
         .iter()
@@ -112,17 +118,17 @@ pub(crate) fn command_for_server(backup: &BackupHere, keep: &Retention) -> Strin
         .map(|(name, count)| format!(" --keep-{name} {count}"));
     // Without the group, each list of paths would be one of its own, and the last backup of an old list would never expire.
     format!(
-        "restic --repo DIRECTORY --password-file FILE forget --tag {CLUSTER}{},{EXPIRES} --host {} --group-by host{} --keep-within {BY_HAND_DAYS}d --keep-tag {PINNED} --prune",
-        backup.maker.cluster,
-        backup.owner,
+        "restic --repo DIRECTORY --password-file FILE forget --tag {CLUSTER_TAG_PREFIX}{},{EXPIRES_TAG} --host {} --group-by host{} --keep-within {MANUAL_HOLD_DAYS}d --keep-tag {PINNED_MARK} --prune",
+        backup.origin.cluster,
+        backup.name_in_repository,
         counts.collect::<String>()
     )
 }
 
 /// Why a host cannot change a pin on an append-only server, and how the server does it.
-pub(crate) fn pin_on_server(snapshot: &Snapshot, pins: bool) -> String {
+pub(crate) fn server_pin_hint(snapshot: &BackupSnapshot, pins: bool) -> String {
     format!(
-        "the server of {} lets no host change a backup. Run this command there: restic --repo DIRECTORY --password-file FILE tag --{} {PINNED} {}",
+        "the server of {} lets no host change a backup. Run this command there: restic --repo DIRECTORY --password-file FILE tag --{} {PINNED_MARK} {}",
         snapshot.repository,
         if pins { "add" } else { "remove" },
         snapshot.short_id()

@@ -11,25 +11,27 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use archive::{FILE, Head, SavedDisk};
-use mounted::Mounted;
+use archive::{ARCHIVE_FILE, ArchiveHeader, SavedDisk};
+use mounted::MountedSnapshot;
 use palisade_client::jobs::JobFailureCause;
 use palisade_core::config::Repository;
 use palisade_libvirt::backup_xml;
 
 use super::{ReadLock, Restic};
-use crate::backup::fuse::{self, ReadFailure, ShownFile};
-use crate::backup::guest::export::{self, Export};
-use crate::backup::guest::image::Image;
+use crate::backup::fuse::{self, ReadErrorSlot, VirtualFile};
+use crate::backup::guest::export::{self, DiskExport};
+use crate::backup::guest::image::ImageWriter;
 use crate::backup::guest::stopped::StoppedGuest;
 use crate::backup::guest::{self, restore, scratch};
-use crate::backup::keep::Outdated;
-use crate::backup::marks::Marks;
-use crate::backup::prove::Check;
-use crate::backup::tool::{Fetch, Fetched, Identity, Saved, Snapshot, Tool, below};
-use crate::job::Stopped;
-use crate::run::Run;
-use crate::trouble::Trouble;
+use crate::backup::restore_test::RestoreCheckProgram;
+use crate::backup::retention::OutdatedSnapshots;
+use crate::backup::snapshot_marks::SnapshotMarks;
+use crate::backup::tool::{
+    BackupSnapshot, FetchRequest, FetchResult, RepositoryIdentity, RepositoryTool, SavedBackup, path_below,
+};
+use crate::failure::JobFailure;
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// Begins a tag with the path of a disk or of the state. So a list of the backups needs none of their data.
 const PATH: &str = "palisade-path=";
@@ -45,13 +47,13 @@ pub(in crate::backup::tool) struct ResticGuest<'a> {
     pub(in crate::backup::tool) domain: &'a str,
 }
 
-fn tag_of(path: &Path) -> String {
+fn path_tag(path: &Path) -> String {
     let path = path.display().to_string();
     format!("{PATH}{}", ESCAPES.iter().fold(path, |path, (plain, escaped)| path.replace(plain, escaped)))
 }
 
 /// Empty if the backup is one of files. The same backup may have had `paths` before.
-fn paths_of(snapshot: &Snapshot) -> Vec<PathBuf> {
+fn paths_of(snapshot: &BackupSnapshot) -> Vec<PathBuf> {
     let tags = snapshot.tags.iter().flatten().filter_map(|tag| tag.strip_prefix(PATH));
     let plain =
         |tag: &str| ESCAPES.iter().rfold(tag.to_owned(), |tag, (plain, escaped)| tag.replace(escaped, plain));
@@ -59,187 +61,196 @@ fn paths_of(snapshot: &Snapshot) -> Vec<PathBuf> {
 }
 
 impl ResticGuest<'_> {
-    fn dump(&self, snapshot: &Snapshot, path: &str) -> Result<Command, String> {
+    fn dump(&self, snapshot: &BackupSnapshot, path: &str) -> Result<Command, String> {
         self.restic.command(&["dump", "--no-lock", &snapshot.id, path])
     }
 
     /// `None`: the backup is one of files.
-    fn head(&self, snapshot: &Snapshot, run: &Run<'_>) -> Result<Option<Head>, Stopped> {
-        let read = || self.restic.begin_of_output(self.dump(snapshot, FILE)?, run, Head::read);
+    fn head(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<ArchiveHeader>, JobError> {
+        let read =
+            || self.restic.with_output_prefix(self.dump(snapshot, ARCHIVE_FILE)?, run, ArchiveHeader::read);
         (!paths_of(snapshot).is_empty()).then(read).transpose().or_else(|stopped| {
             let (why, archive) = self.past_damage(stopped, snapshot, run)?;
             // The last disk of an older archive could pose as such a copy.
             let has_copy = snapshot.tags.iter().flatten().any(|tag| tag == HAS_LAST_HEAD);
-            Ok(Some(archive.copy_of_head(has_copy).ok_or(why)?))
+            Ok(Some(archive.read_header_copy(has_copy).ok_or(why)?))
         })
     }
 
     /// Opens the archive in another way, if a restore has `stopped` at damage. A proof has to fail.
     fn past_damage(
         &self,
-        stopped: Stopped,
-        snapshot: &Snapshot,
-        run: &Run<'_>,
-    ) -> Result<(Trouble, Mounted), Stopped> {
+        stopped: JobError,
+        snapshot: &BackupSnapshot,
+        run: &JobRun<'_>,
+    ) -> Result<(JobFailure, MountedSnapshot), JobError> {
         match stopped {
-            Stopped::Failed(why)
+            JobError::Failed(why)
                 if why.cause == JobFailureCause::Corrupt && !self.restic.backup.is_in_job =>
             {
-                match Mounted::open(&self.restic, snapshot, run) {
+                match MountedSnapshot::open(&self.restic, snapshot, run) {
                     Ok(archive) => Ok((why, archive)),
-                    Err(unmounted) => Err(why.and(unmounted.into_trouble()).into()),
+                    Err(unmounted) => Err(why.combine(unmounted.into_failure()).into()),
                 }
             }
-            Stopped::Failed(_) | Stopped::NotHere(_) => Err(stopped),
+            JobError::Failed(_) | JobError::NoLongerAssigned(_) => Err(stopped),
         }
     }
 
     /// Returns which parts of the disk are missing, if the restore may go on without them.
     fn write_disk(
         &self,
-        head: &Head,
+        head: &ArchiveHeader,
         disk: &SavedDisk,
-        image: &mut Image<'_>,
-        fetch: &Fetch<'_>,
-        run: &Run<'_>,
-    ) -> Result<Option<Trouble>, Stopped> {
+        image: &mut ImageWriter<'_>,
+        fetch: &FetchRequest<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<Option<JobFailure>, JobError> {
         let dumped =
-            self.restic.begin_of_output(self.dump(fetch.snapshot, &disk.dumped())?, run, |archive| {
-                archive::read_disk(archive, disk, |offset, data| image.write_to_new(offset, data))
+            self.restic.with_output_prefix(self.dump(fetch.snapshot, &disk.dump_path())?, run, |archive| {
+                archive::read_disk(archive, disk, |offset, data| image.write_sparse(offset, data))
             });
         let Err(stopped) = dumped else { return Ok(None) };
         let (why, archive) = self.past_damage(stopped, fetch.snapshot, run)?;
         let read = |buffer: &mut [u8], offset| archive.read_disk(head, disk, buffer, offset);
-        let missing = archive::read_disk_alone(&read, disk, fetch.salvages, |offset, data| {
-            image.write_to_new(offset, data)?;
+        let missing = archive::read_disk_by_offset(&read, disk, fetch.skips_damaged_data, |offset, data| {
+            image.write_sparse(offset, data)?;
             if offset % LOOK_BYTES == 0 { run.pause(Duration::ZERO) } else { Ok(()) }
         })?;
-        if fetch.salvages && !missing.is_empty() {
-            self.restic.note_damage(&why);
+        if fetch.skips_damaged_data && !missing.is_empty() {
+            self.restic.record_damage(&why);
         }
         let (path, parts) =
             (disk.path.display(), missing.iter().map(|part| format!("{} to {}", part.start, part.end - 1)));
         match parts.collect::<Vec<_>>().join(", ") {
             parts if parts.is_empty() => Ok(None),
-            parts if fetch.salvages => Ok(Some(why.reworded(|_| {
+            parts if fetch.skips_damaged_data => Ok(Some(why.map_message(|_| {
                 format!("the restored disk {path} has zeros in place of the damaged bytes {parts}")
             }))),
             _ => Err(why
-                .reworded(|why| format!("{path}: {why}. With --only, another disk is restored alone"))
+                .map_message(|why| format!("{path}: {why}. With --only, another disk is restored alone"))
                 .into()),
         }
     }
 }
 
-impl Tool for ResticGuest<'_> {
+impl RepositoryTool for ResticGuest<'_> {
     fn repository(&self) -> &Repository {
         self.restic.repository
     }
 
-    fn sources(&self, run: &Run<'_>) -> Result<Vec<PathBuf>, Stopped> {
-        Ok(export::paths(if self.is_stopped() {
+    fn source_paths(&self, run: &JobRun<'_>) -> Result<Vec<PathBuf>, JobError> {
+        Ok(export::disk_paths(if self.is_stopped() {
             StoppedGuest::read(self.domain)?.disks
         } else {
-            Export::read(self.domain, run)?.disks
+            DiskExport::read(self.domain, run)?.disks
         }))
     }
 
-    fn identity(&self, run: &Run<'_>) -> Result<Identity, Stopped> {
+    fn identity(&self, run: &JobRun<'_>) -> Result<RepositoryIdentity, JobError> {
         self.restic.identity(run)
     }
 
-    fn check_host(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    fn check_host(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         guest::check_programs(self.restic.backup, ("nbdinfo", "libnbd-bin"))?;
         fuse::open_device()?;
         self.restic.check_host(run)
     }
 
-    fn for_threads(&self) -> Option<&(dyn Tool + Sync)> {
+    fn as_sync(&self) -> Option<&(dyn RepositoryTool + Sync)> {
         Some(self)
     }
 
-    fn create(&self, run: &Run<'_>) -> Result<(), Stopped> {
-        self.restic.create(run)
+    fn create_repository(&self, run: &JobRun<'_>) -> Result<(), JobError> {
+        self.restic.create_repository(run)
     }
 
-    fn snapshots(&self, run: &Run<'_>) -> Result<Vec<Snapshot>, Stopped> {
-        let with_disks = |snapshot: Snapshot| match paths_of(&snapshot) {
+    fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
+        let with_disks = |snapshot: BackupSnapshot| match paths_of(&snapshot) {
             paths if paths.is_empty() => snapshot,
-            paths => Snapshot { paths, ..snapshot },
+            paths => BackupSnapshot { paths, ..snapshot },
         };
         Ok(self.restic.snapshots(run)?.into_iter().map(with_disks).collect())
     }
 
-    fn bytes(&self, snapshot: &Snapshot, run: &Run<'_>) -> Option<u64> {
-        self.restic.bytes(snapshot, run)
+    fn data_bytes(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Option<u64> {
+        self.restic.data_bytes(snapshot, run)
     }
 
     /// The size of a backup includes the zeros, which take no room in a restored image.
-    fn room(&self, _: &Snapshot, _: &Run<'_>) -> Option<u64> {
+    fn restore_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Option<u64> {
         None
     }
 
-    fn save(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+    fn save(&self, earlier: &[BackupSnapshot], run: &JobRun<'_>) -> Result<SavedBackup, JobError> {
         self.back_up(earlier, run)
     }
 
-    fn adopt(&self, snapshots: &[Snapshot], run: &Run<'_>) -> Result<(), Stopped> {
+    fn adopt(&self, snapshots: &[BackupSnapshot], run: &JobRun<'_>) -> Result<(), JobError> {
         self.restic.adopt(snapshots, run)
     }
 
-    fn mark(&self, snapshots: &[Snapshot], marks: Marks, run: &Run<'_>) -> Result<(), Stopped> {
-        self.restic.mark(snapshots, marks, run)
+    fn set_marks(
+        &self,
+        snapshots: &[BackupSnapshot],
+        marks: SnapshotMarks,
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
+        self.restic.set_marks(snapshots, marks, run)
     }
 
     fn lock_for_reading(&self) -> Option<ReadLock> {
         self.restic.lock_for_reading()
     }
 
-    fn delete(&self, outdated: &Outdated, run: &Run<'_>) -> Result<(), Stopped> {
+    fn delete(&self, outdated: &OutdatedSnapshots, run: &JobRun<'_>) -> Result<(), JobError> {
         self.restic.delete(outdated, run)
     }
 
-    fn guest_state(&self, snapshot: &Snapshot, run: &Run<'_>) -> Result<Option<Vec<u8>>, Stopped> {
-        Ok(self.head(snapshot, run)?.map(|head| head.state))
+    fn guest_state(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<Vec<u8>>, JobError> {
+        Ok(self.head(snapshot, run)?.map(|head| head.guest_state))
     }
 
-    fn fetch(&self, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Fetched, Stopped> {
-        let Some(head @ Head { contents, state, .. }) = &self.head(fetch.snapshot, run)? else {
+    fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
+        let Some(head @ ArchiveHeader { manifest: contents, guest_state: state, .. }) =
+            &self.head(fetch.snapshot, run)?
+        else {
             return self.restic.fetch(fetch, run);
         };
-        if contents.state == fetch.path {
-            return Ok(restore::state(self.domain, state, &contents.disks()?, fetch).map(|()| fetch.done())?);
+        if contents.state_folder == fetch.path {
+            return Ok(restore::restore_guest_state(self.domain, state, &contents.disks()?, fetch)
+                .map(|()| fetch.default_result())?);
         }
         let saved = contents.disks.iter().find(|disk| disk.path == fetch.path);
         let disk = contents.disks()?.into_iter().find(|disk| disk.file == fetch.path);
         let (saved, disk) =
             saved.zip(disk).ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
-        if fetch.is_live() {
-            restore::check_is_used(self.domain, &disk, fetch.is_whole)?;
+        if fetch.replaces_live_data() {
+            restore::check_guest_uses_disk(self.domain, &disk, fetch.is_whole_backup)?;
         }
         let mut gap = None;
-        restore::disk(&disk, saved.ownership, fetch, run, |file, socket| {
-            let mut image = Image::create(file, &disk, saved.bytes, &[], socket, run)?;
+        restore::restore_disk(&disk, saved.ownership, fetch, run, |file, socket| {
+            let mut image = ImageWriter::create(file, &disk, saved.bytes, &[], socket, run)?;
             gap = self.write_disk(head, saved, &mut image, fetch, run)?;
             image.finish(run)
         })?;
-        Ok(Fetched { gap, ..fetch.done() })
+        Ok(FetchResult { gap_reason: gap, ..fetch.default_result() })
     }
 
-    fn show_disks(
+    fn attach_disks(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &BackupSnapshot,
         guestfish: &mut Command,
-        run: &Run<'_>,
-    ) -> Result<Option<ReadFailure>, Stopped> {
+        run: &JobRun<'_>,
+    ) -> Result<Option<ReadErrorSlot>, JobError> {
         let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
-        let mounted = Mounted::open(&self.restic, snapshot, run)?;
-        let files = head.contents.disks.clone().into_iter().enumerate();
+        let mounted = MountedSnapshot::open(&self.restic, snapshot, run)?;
+        let files = head.manifest.disks.clone().into_iter().enumerate();
         let files: Vec<_> = files
-            .map(|(number, key)| ShownFile {
+            .map(|(number, key)| VirtualFile {
                 path: format!("disk-{number}"),
                 bytes: key.bytes,
-                time_s: 0,
+                modified_s: 0,
                 key,
             })
             .collect();
@@ -248,39 +259,55 @@ impl Tool for ResticGuest<'_> {
             let read = mounted.read_disk(&head, disk, buffer, offset);
             read.map_err(|error| format!("restic cannot read disk {} at byte {offset}: {error}", disk.target))
         };
-        Ok(Some(fuse::show(guestfish, files.into_iter(), read)?))
+        Ok(Some(fuse::mount_for_command(guestfish, files.into_iter(), read)?))
     }
 
-    fn try_out(
+    fn test_restored(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &BackupSnapshot,
         scratch: &Path,
-        check: &Check<'_>,
-        run: &Run<'_>,
-    ) -> Result<(), Stopped> {
-        let Some(Head { contents, .. }) = self.head(snapshot, run)? else {
-            return self.restic.try_out(snapshot, scratch, check, run);
+        check: &RestoreCheckProgram<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
+        let Some(ArchiveHeader { manifest: contents, .. }) = self.head(snapshot, run)? else {
+            return self.restic.test_restored(snapshot, scratch, check, run);
         };
-        let (disks, state) = (restore::moved(contents.disks()?, scratch), below(scratch, &contents.state));
-        scratch::try_out(&contents.description, &disks, Some(&state), scratch, check, run)
+        let (disks, state) = (
+            restore::relocate_disks(contents.disks()?, scratch),
+            path_below(scratch, &contents.state_folder),
+        );
+        scratch::test_guest(&contents.domain_xml, &disks, Some(&state), scratch, check, run)
     }
 
-    fn use_copy(&self, snapshot: &Snapshot, folder: &Path, run: &Run<'_>) -> Result<Option<String>, Stopped> {
-        let Some(Head { contents, state, .. }) = self.head(snapshot, run)? else { return Ok(None) };
+    fn prepare_side_restore(
+        &self,
+        snapshot: &BackupSnapshot,
+        folder: &Path,
+        run: &JobRun<'_>,
+    ) -> Result<Option<String>, JobError> {
+        let Some(ArchiveHeader { manifest: contents, guest_state: state, .. }) = self.head(snapshot, run)?
+        else {
+            return Ok(None);
+        };
         let name = format!("{}-restored-{}", self.domain, snapshot.short_id());
         let xml = backup_xml::xml_for_second_guest(
-            &contents.description,
+            &contents.domain_xml,
             &name,
-            &restore::moved(contents.disks()?, folder),
+            &restore::relocate_disks(contents.disks()?, folder),
         )?;
-        palisade_guests::backup::define_clone(&name, &xml, &state, &below(folder, &contents.state))
-            .map_err(|why| format!("the second guest {name} cannot be defined: {why}"))?;
+        palisade_guests::backup::define_clone(
+            &name,
+            &xml,
+            &state,
+            &path_below(folder, &contents.state_folder),
+        )
+        .map_err(|why| format!("the second guest {name} cannot be defined: {why}"))?;
         Ok(Some(format!(
             "The guest {name} has these disks, and no network. To start it, run `virsh start {name}`"
         )))
     }
 
-    fn verify(&self, part: Option<u64>, run: &Run<'_>) -> Result<bool, Stopped> {
+    fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError> {
         self.restic.verify(part, run)
     }
 }

@@ -15,10 +15,10 @@ use palisade_client::jobs::JobFailureCause;
 use palisade_os::destroy::OwnershipCheck;
 use serde::Deserialize;
 
-use super::{Failure, Restic, failure_of};
-use crate::job::Stopped;
-use crate::program::Ended;
-use crate::run::Run;
+use super::{Restic, ResticFailure, classify_failure};
+use crate::job::JobError;
+use crate::program::JobProgramExit;
+use crate::run::JobRun;
 use crate::with_path;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -122,7 +122,7 @@ fn own_processes() -> Vec<u32> {
 }
 
 /// Lets the command note its process on the disk before restic runs. If that fails, a lock that it leaves behind stays for [`STALE_AGE`].
-pub(super) fn note_process(command: &mut Command) {
+pub(super) fn record_process(command: &mut Command) {
     let Ok(file) = OpenOptions::new().create(true).append(true).open(OWN_PROCESSES) else { return };
     let own = own_processes();
     if own.len() > OWN_PROCESSES_MAX {
@@ -142,7 +142,7 @@ pub(super) fn note_process(command: &mut Command) {
 
 impl Restic<'_> {
     /// SAFE-14: removes the locks of this host's dead commands, and all that are older than [`STALE_AGE`]. False: that has to wait.
-    pub(super) fn remove_stale_locks(&self, run: &Run<'_>) -> Result<bool, Stopped> {
+    pub(super) fn remove_stale_locks(&self, run: &JobRun<'_>) -> Result<bool, JobError> {
         let (ids, fates) = self.delete_own_files(run)?;
         if ![Fate::Own, Fate::OwnWithReusedId, Fate::Expired].iter().any(|fate| fates.contains(fate)) {
             return Ok(true);
@@ -151,7 +151,7 @@ impl Restic<'_> {
     }
 
     /// SAFE-14: removes the locks of this host's dead commands, and no other one.
-    pub(super) fn remove_own_locks(&self, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(super) fn remove_own_locks(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         for _ in 0..ATTEMPTS_MAX {
             let (ids, fates) = self.delete_own_files(run)?;
             if !fates.contains(&Fate::Own) && !fates.contains(&Fate::OwnWithReusedId) {
@@ -162,11 +162,11 @@ impl Restic<'_> {
             }
         }
         let why = "`restic unlock` would also affect another program. A later backup removes the lock";
-        Err(Stopped::failed(JobFailureCause::Locked, why.to_owned()))
+        Err(JobError::failed(JobFailureCause::Locked, why.to_owned()))
     }
 
     /// Reads all locks, and deletes this host's dead ones if the repository is a directory. Returns all ids, and the fates of the other locks.
-    fn delete_own_files(&self, run: &Run<'_>) -> Result<(Vec<String>, Vec<Fate>), Stopped> {
+    fn delete_own_files(&self, run: &JobRun<'_>) -> Result<(Vec<String>, Vec<Fate>), JobError> {
         let name = "/proc/sys/kernel/hostname";
         let host = fs::read_to_string(name).map_err(|error| format!("{name}: {error}"))?;
         let (ids, own, mut fates) = (self.lock_ids(run)?, own_processes(), Vec::new());
@@ -181,35 +181,35 @@ impl Restic<'_> {
     }
 
     /// Runs `restic unlock`, unless it could harm another program. Returns whether it has run.
-    fn unlock(&self, ids: &[String], fates: &[Fate], run: &Run<'_>) -> Result<bool, Stopped> {
+    fn unlock(&self, ids: &[String], fates: &[Fate], run: &JobRun<'_>) -> Result<bool, JobError> {
         let does_harm = fates.contains(&Fate::InDanger) || fates.contains(&Fate::OwnWithReusedId);
         // A program renews its lock under a new id.
         if does_harm || self.lock_ids(run)?.iter().any(|id| !ids.contains(id)) {
             return Ok(false);
         }
-        self.ask(&["unlock"], run).map(|_| true)
+        self.query(&["unlock"], run).map(|_| true)
     }
 
     /// Runs a command of restic that needs a lock, and waits so long for it. `line` also gets the lines of its standard error.
-    pub(super) fn when_unlocked(
+    pub(super) fn run_when_unlocked(
         &self,
-        run: &Run<'_>,
+        run: &JobRun<'_>,
         patience: Duration,
         command: &mut Command,
         line: &mut dyn FnMut(&str),
-    ) -> Result<Ended, Stopped> {
+    ) -> Result<JobProgramExit, JobError> {
         let begun = Instant::now();
         let mut last_attempt = false;
         loop {
-            let ended = self.locking(|| run.with_errors(command, line))?;
-            if ended.status.success() || failure_of(&ended) != Failure::Locked {
+            let ended = self.with_lock_recorded(|| run.run_with_stderr(command, line))?;
+            if ended.status.success() || classify_failure(&ended) != ResticFailure::Locked {
                 return Ok(ended);
             }
             self.remove_stale_locks(run)?;
             match self.locks(&self.lock_ids(run)?, run).next() {
                 Some((_, Lock { time, hostname, pid })) if last_attempt => {
                     let time = crate::time::parse(&time).map_or(time, crate::time::format_utc);
-                    return Err(Stopped::failed(
+                    return Err(JobError::failed(
                         JobFailureCause::Locked,
                         format!(
                             "the repository is locked by process {pid} on {hostname} (last seen at {time}). Let that program end. If it no longer runs, the lock ends after 30 min"
@@ -224,20 +224,20 @@ impl Restic<'_> {
         }
     }
 
-    fn lock_ids(&self, run: &Run<'_>) -> Result<Vec<String>, Stopped> {
-        let ids = self.ask(&["list", "locks", "--quiet"], run)?;
+    fn lock_ids(&self, run: &JobRun<'_>) -> Result<Vec<String>, JobError> {
+        let ids = self.query(&["list", "locks", "--quiet"], run)?;
         if ids.lines().count() > LOCKS_MAX {
             let why = format!(
                 "the repository has more than {LOCKS_MAX} locks. Run `restic unlock` while no host makes a backup"
             );
-            return Err(Stopped::failed(JobFailureCause::Locked, why));
+            return Err(JobError::failed(JobFailureCause::Locked, why));
         }
         Ok(ids.lines().map(str::to_owned).collect())
     }
 
     /// Leaves out a lock that has ended since it was listed, and the empty file of an interrupted upload. restic ignores these too.
-    fn locks(&self, ids: &[String], run: &Run<'_>) -> impl Iterator<Item = (String, Lock)> {
-        let read = move |id: &String| self.ask_json(&["cat", "lock", id], run);
+    fn locks(&self, ids: &[String], run: &JobRun<'_>) -> impl Iterator<Item = (String, Lock)> {
+        let read = move |id: &String| self.query_json(&["cat", "lock", id], run);
         ids.iter().filter_map(move |id| Some((id.clone(), read(id).or_else(|_| read(id)).ok()?)))
     }
 }

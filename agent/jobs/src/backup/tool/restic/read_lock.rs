@@ -14,7 +14,7 @@ use std::time::Duration;
 use nix::fcntl::{FcntlArg, fcntl};
 use palisade_os::program::{ProgramError, TimeLimit};
 
-use super::{Failure, LeftLock};
+use super::{LeftoverLock, ResticFailure};
 use crate::program;
 
 /// How often the command is looked at, and started again after another program's exclusive lock or an outage.
@@ -30,14 +30,14 @@ pub(in crate::backup) struct ReadLock {
 
 impl ReadLock {
     /// `command` takes a shared lock, and then prints something.
-    pub(super) fn take(mut command: Command, left: LeftLock) -> Self {
+    pub(super) fn acquire(mut command: Command, left: LeftoverLock) -> Self {
         let ((wanted, released), was_refused) = (channel(), Arc::<AtomicBool>::default());
         let of_thread = Arc::clone(&was_refused);
         let thread = std::thread::spawn(move || {
-            while let Some(failure @ (Failure::Locked | Failure::Unreachable)) =
+            while let Some(failure @ (ResticFailure::Locked | ResticFailure::Unreachable)) =
                 hold(&mut command, &left, &released)
             {
-                of_thread.fetch_or(failure == Failure::Locked, Relaxed);
+                of_thread.fetch_or(failure == ResticFailure::Locked, Relaxed);
                 if released.recv_timeout(POLL_INTERVAL * 4) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
@@ -62,11 +62,11 @@ impl Drop for ReadLock {
 }
 
 /// Runs the command until the lock is `released`. Returns why it has failed.
-fn hold(command: &mut Command, left: &LeftLock, released: &Receiver<()>) -> Option<Failure> {
+fn hold(command: &mut Command, left: &LeftoverLock, released: &Receiver<()>) -> Option<ResticFailure> {
     let (mut reader, mut writer) = io::pipe().ok()?;
     let mut filling = vec![0; fcntl(&writer, FcntlArg::F_GETPIPE_SZ).ok()?.try_into().ok()?];
     writer.write_all(&filling).ok()?;
-    let note = left.note();
+    let note = left.record();
     // The intent is on the disk.
     let mut restic = program::start(command.stdout(writer).stderr(Stdio::piped())).ok()?;
     while released.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) && restic.is_running() {}
@@ -76,6 +76,6 @@ fn hold(command: &mut Command, left: &LeftLock, released: &Receiver<()>) -> Opti
         .wait::<ProgramError>(limit, &mut || Ok(()), &mut |_, bytes| errors.extend_from_slice(bytes))
         .ok()?;
     let errors: Vec<String> = String::from_utf8_lossy(&errors).lines().map(str::to_owned).collect();
-    note.end(status.code(), &errors);
-    (!status.success()).then(|| Failure::of(status.code(), &errors))
+    note.clear_if_unlocked(status.code(), &errors);
+    (!status.success()).then(|| ResticFailure::classify(status.code(), &errors))
 }

@@ -8,16 +8,16 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::forget::EXPIRES;
-use super::{Restic, Saved, Snapshot, plain};
-use crate::backup::ledger::Ledger;
-use crate::backup::marks::{BY_HAND, INCOMPLETE, SHRUNK};
-use crate::backup::restore::STAGE;
-use crate::backup::save::SAVING;
+use super::forget::EXPIRES_TAG;
+use super::{BackupSnapshot, Restic, SavedBackup, plain_error_text};
+use crate::backup::ledger::BackupLedger;
+use crate::backup::restore::STAGE_PREFIX;
+use crate::backup::save::SAVING_STEP;
+use crate::backup::snapshot_marks::{INCOMPLETE_MARK, MANUAL_MARK, SHRUNK_MARK};
 use crate::backup::sources;
-use crate::backup::swap::SET_ASIDE;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::backup::swap::SET_ASIDE_PATTERNS;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::time;
 
 /// The inputs of the agent's decisions, a part of the journal: large, and replaced while they are read.
@@ -25,21 +25,21 @@ const RECORDING: &str = "/var/lib/palisade/journal/recording";
 /// By this exit status, restic says that it has saved only a part.
 const SOME_UNREAD: i32 = 3;
 /// Another backup may be removing unused data from the same repository.
-pub(super) const PATIENCE: Duration = Duration::from_secs(600);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 /// So many of the files that could not be read are named.
 const UNREAD_MAX: usize = 4;
 
 /// A line of `restic backup --json`.
 #[derive(Deserialize)]
 #[serde(tag = "message_type", rename_all = "snake_case")]
-pub(super) enum Line {
+pub(super) enum BackupOutputLine {
     Status {
         #[serde(default)]
         bytes_done: u64,
         #[serde(default)]
         total_bytes: u64,
     },
-    Summary(Summary),
+    Summary(BackupSummary),
     Error {
         #[serde(default)]
         error: Value,
@@ -63,41 +63,43 @@ pub(super) enum Phase {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Summary {
+pub(super) struct BackupSummary {
     pub(super) snapshot_id: String,
     total_bytes_processed: u64,
     pub(super) data_added: u64,
 }
 
-impl Summary {
-    pub(super) fn given(said: Option<Self>) -> Result<Self, String> {
+impl BackupSummary {
+    pub(super) fn require(said: Option<Self>) -> Result<Self, String> {
         said.ok_or_else(|| "restic has not said which snapshot it has made".to_owned())
     }
 }
 
 impl Restic<'_> {
     /// `restic backup` with all that names the origin of the backup.
-    pub(super) fn backup_command(&self, earlier: &[Snapshot]) -> Result<Command, String> {
-        let (host, tags, stages) = (&self.backup.owner, self.tags(), format!("--exclude={STAGE}*"));
+    pub(super) fn backup_command(&self, earlier: &[BackupSnapshot]) -> Result<Command, String> {
+        let (host, tags, stages) =
+            (&self.backup.name_in_repository, self.origin_tags(), format!("--exclude={STAGE_PREFIX}*"));
         let mut command =
             self.command(&["backup", "--json", "--cleanup-cache", "--host", host, "--tag", &tags, &stages])?;
-        let sizes = Ledger::read(self.backup).series(self.backup).sizes;
-        let is_emptied = !sources::emptied(&self.backup.paths, &sizes).is_empty();
+        let sizes = BackupLedger::read(self.backup).series(self.backup).sizes;
+        let is_emptied = !sources::emptied_folders(&self.backup.paths, &sizes).is_empty();
         // A later tag needs the repository for itself.
-        command.args(is_emptied.then_some(["--tag", SHRUNK]).into_iter().flatten());
-        command.args(self.backup.is_by_hand.then_some(["--tag", BY_HAND]).into_iter().flatten());
-        let is_sound =
-            sizes.hold().is_none() && !is_emptied && earlier.last().is_none_or(|last| last.complete);
+        command.args(is_emptied.then_some(["--tag", SHRUNK_MARK]).into_iter().flatten());
+        command.args(self.backup.is_manual.then_some(["--tag", MANUAL_MARK]).into_iter().flatten());
+        let is_sound = sizes.deletion_hold_reason().is_none()
+            && !is_emptied
+            && earlier.last().is_none_or(|last| last.complete);
         command.args(
-            (self.repository.append_only && is_sound).then_some(["--tag", EXPIRES]).into_iter().flatten(),
+            (self.repository.append_only && is_sound).then_some(["--tag", EXPIRES_TAG]).into_iter().flatten(),
         );
         Ok(command)
     }
 
     /// Marks a snapshot. The cluster also notes it by itself, since an append-only server or a lock may refuse the mark.
-    pub(super) fn incomplete(&self, id: &str, why: &str) -> Stopped {
-        if let Ok(mut tag) = self.command(&["tag", "--add", INCOMPLETE, "--remove", EXPIRES, id]) {
-            drop(self.locking(|| Ok(Run::for_quick_questions().ask_repository(&mut tag)?.0)));
+    pub(super) fn mark_incomplete(&self, id: &str, why: &str) -> JobError {
+        if let Ok(mut tag) = self.command(&["tag", "--add", INCOMPLETE_MARK, "--remove", EXPIRES_TAG, id]) {
+            drop(self.with_lock_recorded(|| Ok(JobRun::for_quick_queries().query_repository(&mut tag)?.0)));
         }
         format!("the backup is incomplete: {why}").into()
     }
@@ -107,21 +109,25 @@ impl Restic<'_> {
     fn note_unread(&self, begun_ms: u64) {
         let run_ms = begun_ms..=time::now_ms();
         // It is noted again after the run.
-        drop(Ledger::change(self.backup, None, |ledger| {
-            let stored = ledger.stored_mut(self.backup, &self.repository.location);
-            stored.note_failed_run(run_ms.clone());
-            stored.has_new_marks = true;
+        drop(BackupLedger::update(self.backup, None, |ledger| {
+            let stored = ledger.repository_entry_mut(self.backup, &self.repository.location);
+            stored.record_failed_run(run_ms.clone());
+            stored.has_unstored_marks = true;
         }));
     }
 
-    pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+    pub(super) fn back_up(
+        &self,
+        earlier: &[BackupSnapshot],
+        run: &JobRun<'_>,
+    ) -> Result<SavedBackup, JobError> {
         let (paths, mut command) = (&self.backup.paths, self.backup_command(earlier)?);
         // By itself, restic would compare the files with the last backup of any cluster.
         let parent =
             earlier.iter().rfind(|one| one.age().is_some()).map(|last| format!("--parent={}", last.id));
-        let damage = Ledger::read(self.backup).damage(self.backup, self);
+        let damage = BackupLedger::read(self.backup).damage(self.backup, self);
         command.args(damage.map(|_| "--force".to_owned()).or(parent));
-        let own = [RECORDING].into_iter().chain(SET_ASIDE);
+        let own = [RECORDING].into_iter().chain(SET_ASIDE_PATTERNS);
         command.args(
             self.backup
                 .settings
@@ -136,51 +142,57 @@ impl Restic<'_> {
         let (mut saved, mut unread, mut has_vanished) = (None, Vec::new(), false);
         let begun_ms = time::now_ms();
         let ended =
-            self.when_unlocked(run, PATIENCE, &mut command, &mut |line| match serde_json::from_str(line) {
-                Ok(Line::Status { bytes_done, total_bytes }) => run.count(SAVING, bytes_done, total_bytes),
-                Ok(Line::Summary(summary)) => saved = Some(summary),
+            self.run_when_unlocked(run, LOCK_TIMEOUT, &mut command, &mut |line| match serde_json::from_str(
+                line,
+            ) {
+                Ok(BackupOutputLine::Status { bytes_done, total_bytes }) => {
+                    run.report_progress(SAVING_STEP, bytes_done, total_bytes)
+                }
+                Ok(BackupOutputLine::Summary(summary)) => saved = Some(summary),
                 // The scan only counts the bytes.
-                Ok(Line::Error { during: Phase::Scan, .. }) => {}
-                Ok(Line::Error { error, item, .. }) if is_gone(&error, &item) => has_vanished = true,
-                Ok(Line::Error { error, item, .. }) => {
+                Ok(BackupOutputLine::Error { during: Phase::Scan, .. }) => {}
+                Ok(BackupOutputLine::Error { error, item, .. }) if is_gone(&error, &item) => {
+                    has_vanished = true
+                }
+                Ok(BackupOutputLine::Error { error, item, .. }) => {
                     if unread.is_empty() {
                         self.note_unread(begun_ms);
                     }
                     unread.extend((unread.len() < UNREAD_MAX).then(|| why_unread(&error, &item, line)));
                 }
-                Ok(Line::Other) | Err(_) => {}
+                Ok(BackupOutputLine::Other) | Err(_) => {}
             })?;
         let is_partial = ended.status.code() == Some(SOME_UNREAD);
         if !is_partial || saved.is_none() {
-            self.succeeded(&ended)?;
+            self.check_exit(&ended)?;
         }
-        let saved = Summary::given(saved)?;
+        let saved = BackupSummary::require(saved)?;
         if is_partial && !has_vanished && unread.is_empty() {
             unread.extend(
                 ended
-                    .errors
+                    .stderr_lines
                     .iter()
-                    .map(|line| plain(line))
+                    .map(|line| plain_error_text(line))
                     .chain(["restic could not read all files".to_owned()]),
             );
         }
         // restic ends with status 0 if a source has vanished meanwhile.
-        unread.extend(sources::are_there(paths).err());
+        unread.extend(sources::check_exist(paths).err());
         if !unread.is_empty() {
-            return Err(self.incomplete(&saved.snapshot_id, &unread.join(". ")));
+            return Err(self.mark_incomplete(&saved.snapshot_id, &unread.join(". ")));
         }
-        Ok(Saved {
+        Ok(SavedBackup {
             id: saved.snapshot_id,
             bytes: saved.total_bytes_processed,
-            new_bytes: Some(saved.data_added),
-            ..Saved::default()
+            added_bytes: Some(saved.data_added),
+            ..SavedBackup::default()
         })
     }
 }
 
 /// Whether Palisade excludes this from every backup.
-pub(super) fn is_own_pattern(pattern: &str) -> bool {
-    pattern.starts_with(STAGE) || pattern == RECORDING || SET_ASIDE.contains(&pattern)
+pub(super) fn is_builtin_exclude(pattern: &str) -> bool {
+    pattern.starts_with(STAGE_PREFIX) || pattern == RECORDING || SET_ASIDE_PATTERNS.contains(&pattern)
 }
 
 /// Whether a file was deleted between the reading of its directory and its own turn. A backup a moment later would lack it too.
@@ -200,7 +212,7 @@ fn is_gone(error: &Value, item: &str) -> bool {
 fn why_unread(error: &Value, item: &str, line: &str) -> String {
     match error.get("Err").and_then(Value::as_i64).and_then(|number| number.try_into().ok()) {
         Some(number) => format!("{item}: {}", std::io::Error::from_raw_os_error(number)),
-        None if error.get("message").is_some() => plain(line),
+        None if error.get("message").is_some() => plain_error_text(line),
         None => format!("{item} cannot be read"),
     }
 }

@@ -14,13 +14,13 @@ use crate::with_path;
 const BLOCK: usize = 64 << 10;
 static ZEROS: [u8; BLOCK] = [0; BLOCK];
 /// In a chain: the blocks of its newest backup.
-pub(super) const FILE: &str = "palisade-blocks";
+pub(super) const BLOCK_MAP_FILE: &str = "palisade-blocks";
 
 /// A bit for each block, by the target of the disk.
-pub(super) struct Blocks(BTreeMap<String, Vec<u8>>);
+pub(super) struct BlockMap(BTreeMap<String, Vec<u8>>);
 
 /// Divides data at the borders of the blocks. Each part has its offset, and whether it has only zeros.
-pub(super) fn parts(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, &[u8], bool)> {
+pub(super) fn split_at_blocks(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, &[u8], bool)> {
     let (first, rest) = data.split_at((BLOCK - (offset % BLOCK as u64) as usize).min(data.len()));
     [first].into_iter().chain(rest.chunks(BLOCK)).scan(offset, |next, part| {
         let offset = std::mem::replace(next, *next + part.len() as u64);
@@ -28,7 +28,7 @@ pub(super) fn parts(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, &[u8
     })
 }
 
-impl Blocks {
+impl BlockMap {
     /// Empty disks of these sizes.
     pub(super) fn new(sizes: &BTreeMap<String, u64>) -> Self {
         let empty = |size: &u64| vec![0; size.div_ceil(8 * BLOCK as u64) as usize];
@@ -37,7 +37,7 @@ impl Blocks {
 
     pub(super) fn load(folder: &Path) -> Option<Self> {
         let texts: BTreeMap<String, String> =
-            serde_json::from_slice(&fs::read(folder.join(FILE)).ok()?).ok()?;
+            serde_json::from_slice(&fs::read(folder.join(BLOCK_MAP_FILE)).ok()?).ok()?;
         let decoded = |(target, text)| Some((target, BASE64_STANDARD.decode(text).ok()?));
         texts.into_iter().map(decoded).collect::<Option<_>>().map(Self)
     }
@@ -45,13 +45,13 @@ impl Blocks {
     pub(super) fn store(&self, folder: &Path) -> Result<(), String> {
         let texts: BTreeMap<_, _> =
             self.0.iter().map(|(target, bits)| (target, BASE64_STANDARD.encode(bits))).collect();
-        let path = folder.join(FILE);
+        let path = folder.join(BLOCK_MAP_FILE);
         fs::write(&path, serde_json::json!(texts).to_string()).map_err(with_path(&path))
     }
 
-    pub(super) fn write(&mut self, target: &str, offset: u64, data: &[u8]) {
+    pub(super) fn record_write(&mut self, target: &str, offset: u64, data: &[u8]) {
         let Some(bits) = self.0.get_mut(target) else { return };
-        for (offset, part, is_zero) in parts(offset, data) {
+        for (offset, part, is_zero) in split_at_blocks(offset, data) {
             let block = (offset / BLOCK as u64) as usize;
             match bits.get_mut(block / 8) {
                 Some(byte) if !is_zero => *byte |= 1 << (block % 8),
@@ -61,7 +61,7 @@ impl Blocks {
         }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn used_bytes(&self) -> u64 {
         self.0.values().flatten().map(|byte| u64::from(byte.count_ones())).sum::<u64>() * BLOCK as u64
     }
 }
@@ -72,12 +72,12 @@ mod tests {
 
     #[test]
     fn a_block_counts_once_and_until_all_of_it_is_zero() {
-        let mut blocks = Blocks::new(&[("vda".to_owned(), 1 << 20)].into());
+        let mut blocks = BlockMap::new(&[("vda".to_owned(), 1 << 20)].into());
         for (offset, length, byte, expected) in
             [(0, 3 * BLOCK, 1, 3), (BLOCK, BLOCK, 2, 3), (512, 2 * BLOCK, 0, 2), (5 * BLOCK - 1, 2, 1, 4)]
         {
-            blocks.write("vda", offset as u64, &vec![byte; length]);
-            assert_eq!(blocks.bytes(), expected * BLOCK as u64);
+            blocks.record_write("vda", offset as u64, &vec![byte; length]);
+            assert_eq!(blocks.used_bytes(), expected * BLOCK as u64);
         }
     }
 }

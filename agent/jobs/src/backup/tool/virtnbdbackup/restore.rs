@@ -8,45 +8,45 @@ use std::time::Duration;
 use palisade_libvirt::backup_xml::WritableDisk;
 use serde_json::Value;
 
-use super::point::Point;
-use super::stream::{Piece, Reader};
+use super::manifest::BackupManifest;
+use super::stream::{DiskExtent, LayerReader};
 use super::{blocks, names};
-use crate::backup::guest::image::Image;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::backup::guest::image::ImageWriter;
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// Makes the image `target` of a disk. If a file of the backup is damaged, the image is not usable.
-pub(super) fn disk(
+pub(super) fn restore_disk(
     folder: &Path,
-    point: &Point,
+    point: &BackupManifest,
     disk: &WritableDisk,
     target: &Path,
     socket: PathBuf,
-    run: &Run<'_>,
-) -> Result<(), Stopped> {
+    run: &JobRun<'_>,
+) -> Result<(), JobError> {
     let layers = point.layers(disk);
     let mut sizes = Vec::new();
     for layer in &layers {
-        point.check_size(folder, &layer.name)?;
-        sizes.push(Reader::open(&folder.join(&layer.name), layer)?.disk_bytes);
+        point.check_size(folder, &layer.file_name)?;
+        sizes.push(LayerReader::open(&folder.join(&layer.file_name), layer)?.disk_bytes);
     }
     let bytes =
         point.images.get(&disk.target).map(|image| image.bytes).or(sizes.last().copied()).unwrap_or(0);
-    let mut image = Image::create(target, disk, bytes, &options(folder, point, disk), socket, run)?;
+    let mut image = ImageWriter::create(target, disk, bytes, &options(folder, point, disk), socket, run)?;
     for (place, layer) in layers.iter().enumerate() {
         // Release 0.3.0 has continued a chain after a disk was resized.
         let end = sizes.iter().skip(place).copied().fold(bytes, u64::min);
-        let sum = Reader::open(&folder.join(&layer.name), layer)?.read(&mut |piece| {
+        let sum = LayerReader::open(&folder.join(&layer.file_name), layer)?.read(&mut |piece| {
             write(&mut image, &piece, end, place == 0)?;
             run.pause(Duration::ZERO)
         })?;
-        point.compare(folder, &layer.name, &sum)?;
+        point.check_checksum(folder, &layer.file_name, &sum)?;
     }
     image.finish(run)
 }
 
 /// Writes a piece as far as it lies before `end`. An image that `is_new` has zeros already.
-fn write(image: &mut Image<'_>, piece: &Piece<'_>, end: u64, is_new: bool) -> Result<(), String> {
+fn write(image: &mut ImageWriter<'_>, piece: &DiskExtent<'_>, end: u64, is_new: bool) -> Result<(), String> {
     let mut put = |offset: u64, length: u64, data: Option<&[u8]>| match (
         length.min(end.saturating_sub(offset)),
         data,
@@ -57,19 +57,23 @@ fn write(image: &mut Image<'_>, piece: &Piece<'_>, end: u64, is_new: bool) -> Re
         (length, None) => image.write_zeros(offset, length),
     };
     match *piece {
-        Piece::Zeros(offset, length) => put(offset, length, None),
-        Piece::Data(offset, data) if blocks::parts(offset, data).all(|(.., is_zero)| !is_zero) => {
+        DiskExtent::Zeros(offset, length) => put(offset, length, None),
+        DiskExtent::Data(offset, data)
+            if blocks::split_at_blocks(offset, data).all(|(.., is_zero)| !is_zero) =>
+        {
             put(offset, data.len() as u64, Some(data))
         }
-        Piece::Data(offset, data) => blocks::parts(offset, data).try_for_each(|(offset, part, is_zero)| {
-            put(offset, part.len() as u64, (!is_zero).then_some(part))
-        }),
+        DiskExtent::Data(offset, data) => {
+            blocks::split_at_blocks(offset, data).try_for_each(|(offset, part, is_zero)| {
+                put(offset, part.len() as u64, (!is_zero).then_some(part))
+            })
+        }
     }
 }
 
 /// The settings of the saved qcow2 image, as far as they are known. The new image has neither a backing file nor a separate data file.
-fn options(folder: &Path, point: &Point, disk: &WritableDisk) -> Vec<String> {
-    let name = names::image_settings(&disk.target, names::number_of_description(&point.description));
+fn options(folder: &Path, point: &BackupManifest, disk: &WritableDisk) -> Vec<String> {
+    let name = names::image_info_file(&disk.target, names::parse_domain_xml_number(&point.domain_xml_file));
     let info: Value =
         serde_json::from_slice(&fs::read(folder.join(name)).unwrap_or_default()).unwrap_or_default();
     let setting = |name: &str| info.pointer("/format-specific/data").and_then(|settings| settings.get(name));

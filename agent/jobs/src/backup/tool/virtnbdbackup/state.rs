@@ -5,25 +5,25 @@ use std::path::{Path, PathBuf};
 
 use palisade_os::file::{self, Durability, FileAccess};
 
-use super::next::Next;
-use super::point::{Point, sum_of};
-use super::stream::damaged;
+use super::manifest::{BackupManifest, checksum_file};
+use super::pending_backup::PendingBackup;
+use super::stream::damage_failure;
 use super::{VirtNbdBackup, names};
 use crate::backup::guest::restore;
-use crate::backup::tool::Fetch;
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::backup::tool::FetchRequest;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::with_path;
 
-impl Next {
+impl PendingBackup {
     /// Adds the state, and the folder in which the guest has it.
     pub(super) fn add_state(
         &mut self,
         (place, bytes): (PathBuf, Vec<u8>),
         folder: &Path,
     ) -> Result<(), String> {
-        let path = folder.join(names::state(self.number));
-        self.point.state = Some(place);
+        let path = folder.join(names::state_file(self.checkpoint_number));
+        self.manifest.state_folder = Some(place);
         file::replace(&path, &bytes, FileAccess::Private, Durability::ProcessCrash).map_err(with_path(&path))
     }
 }
@@ -32,25 +32,25 @@ impl VirtNbdBackup<'_> {
     pub(super) fn fetch_state(
         &self,
         folder: &Path,
-        point: &Point,
-        fetch: &Fetch<'_>,
-        run: &Run<'_>,
-    ) -> Result<(), Stopped> {
+        point: &BackupManifest,
+        fetch: &FetchRequest<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
         let bytes = match fetch.guest_state {
             // The repository may have changed since the restore was planned.
             Some(checked) => checked.to_vec(),
-            None if fetch.is_live() => {
+            None if fetch.replaces_live_data() => {
                 return Err("the backup has changed. Run the command again".to_owned().into());
             }
             None => read(folder, point, run)?,
         };
-        Ok(restore::state(self.domain, &bytes, &[], fetch)?)
+        Ok(restore::restore_guest_state(self.domain, &bytes, &[], fetch)?)
     }
 }
 
-pub(super) fn read(folder: &Path, point: &Point, run: &Run<'_>) -> Result<Vec<u8>, Stopped> {
-    let name = names::state(names::number_of_description(&point.description));
+pub(super) fn read(folder: &Path, point: &BackupManifest, run: &JobRun<'_>) -> Result<Vec<u8>, JobError> {
+    let name = names::state_file(names::parse_domain_xml_number(&point.domain_xml_file));
     let path = folder.join(&name);
-    point.compare(folder, &name, &sum_of(&path, run)?)?;
-    Ok(fs::read(&path).map_err(|error| damaged(&path, &error.to_string()))?)
+    point.check_checksum(folder, &name, &checksum_file(&path, run)?)?;
+    Ok(fs::read(&path).map_err(|error| damage_failure(&path, &error.to_string()))?)
 }

@@ -2,27 +2,33 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::sync::LazyLock;
 
-use super::point::{Point, sum_of};
+use super::manifest::{BackupManifest, checksum_file};
 use super::stream::tests::stream;
 use super::*;
-use crate::backup::Maker;
+use crate::backup::BackupOrigin;
 
 const MIB: u64 = 1 << 20;
 const XML: &str = "<domain><os><nvram>/live/vars.fd</nvram></os><devices>\
     <disk><driver type='qcow2'/><source file='/live/disk'/><target dev='vda'/></disk></devices></domain>";
 static MACHINES: LazyLock<BTreeSet<String>> = LazyLock::new(|| ["1".to_owned()].into());
 
-fn maker(cluster: &str) -> Maker {
-    Maker { cluster: cluster.to_owned(), machine: "1".to_owned() }
+fn maker(cluster: &str) -> BackupOrigin {
+    BackupOrigin { cluster: cluster.to_owned(), machine_id: "1".to_owned() }
 }
 
-fn chains<'a>(root: &Path, own: &'a Maker) -> Chains<'a> {
-    Chains { root: root.join("vm"), backup: "vm", domain: "vm", own, machines: &MACHINES }
+fn chains<'a>(root: &Path, own: &'a BackupOrigin) -> ChainRepository<'a> {
+    ChainRepository {
+        root: root.join("vm"),
+        backup_name: "vm",
+        domain: "vm",
+        local_origin: own,
+        machine_ids: &MACHINES,
+    }
 }
 
 /// A chain as release 0.3.0 has stored it. The disk shrinks and grows, and its first MiB is zeroed.
-fn old_chain(chains: &Chains<'_>, chain: &str) -> Point {
-    let (folder, mut point) = (chains.folder(chain), Point::default());
+fn old_chain(chains: &ChainRepository<'_>, chain: &str) -> BackupManifest {
+    let (folder, mut point) = (chains.folder(chain), BackupManifest::default());
     fs::create_dir_all(&folder).unwrap();
     let disk = backup_xml::file_disks_to_save(XML).unwrap().0.remove(0);
     for (number, bytes, runs) in [
@@ -30,7 +36,8 @@ fn old_chain(chains: &Chains<'_>, chain: &str) -> Point {
         (1, 3 * MIB, vec![(0, 1 << 20, 0), (MIB, 512, 2)]),
         (2, 8 * MIB, vec![(MIB, 512, 3), (7 * MIB, 512, 4)]),
     ] {
-        let (layer, description) = (names::layer(&disk, Some(number)).name, names::description(Some(number)));
+        let (layer, description) =
+            (names::disk_layer(&disk, Some(number)).file_name, names::domain_xml_file(Some(number)));
         fs::write(folder.join(&layer), stream(number, bytes, &runs)).unwrap();
         fs::write(folder.join(&description), XML).unwrap();
         point.files.extend([layer, description.clone()]);
@@ -39,7 +46,7 @@ fn old_chain(chains: &Chains<'_>, chain: &str) -> Point {
         });
         fs::write(folder.join(format!("palisade-{number}.json")), note.to_string()).unwrap();
     }
-    chains.point(chain, 2).unwrap()
+    chains.read_manifest(chain, 2).unwrap()
 }
 
 fn files_in(folder: &Path) -> Vec<String> {
@@ -53,18 +60,20 @@ fn files_in(folder: &Path) -> Vec<String> {
 #[ignore = "needs qemu-utils"]
 fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
     use std::os::unix::fs::MetadataExt;
-    let (root, own, run) = (tempfile::tempdir().unwrap(), maker("one"), Run::for_questions());
+    let (root, own, run) = (tempfile::tempdir().unwrap(), maker("one"), JobRun::for_queries());
     let chains = chains(root.path(), &own);
     let (mut point, folder) = (old_chain(&chains, "old"), chains.folder("old"));
     let [image, raw] = ["image", "raw"].map(|name| root.path().join(name));
-    let restore = |point: &Point| {
-        let disk = point.disk(&folder, "vda", &run).unwrap();
-        restore::disk(&folder, point, &disk, &image, root.path().join("socket"), &run)
+    let restore = |point: &BackupManifest| {
+        let disk = point.read_disk(&folder, "vda", &run).unwrap();
+        restore::restore_disk(&folder, point, &disk, &image, root.path().join("socket"), &run)
             .map_err(|why| why.to_string())
     };
     restore(&point).unwrap();
-    run.does(std::process::Command::new("qemu-img").args(["convert", "-O", "raw"]).arg(&image).arg(&raw))
-        .unwrap();
+    run.run_checked(
+        std::process::Command::new("qemu-img").args(["convert", "-O", "raw"]).arg(&image).arg(&raw),
+    )
+    .unwrap();
     let mut expected = vec![0; 8 << 20];
     expected[1 << 20..3 << 20].fill(1);
     expected[1 << 20..][..512].fill(3);
@@ -73,9 +82,9 @@ fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
     let made = fs::metadata(&image).unwrap();
     assert!(made.blocks() * 512 < 3 * MIB, "{made:?}");
 
-    let sum = |name: &String| (name.clone(), sum_of(&folder.join(name), &run).unwrap());
+    let sum = |name: &String| (name.clone(), checksum_file(&folder.join(name), &run).unwrap());
     let (old, middle) = (point.clone(), folder.join("vda.inc.virtnbdbackup.1.data"));
-    point.sums = point.files.iter().map(sum).collect::<BTreeMap<_, _>>();
+    point.checksums = point.files.iter().map(sum).collect::<BTreeMap<_, _>>();
     let mut bytes = fs::read(&middle).unwrap();
     bytes[4096] = 9;
     fs::write(&middle, &bytes).unwrap();
@@ -84,7 +93,7 @@ fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
     assert!(restore(&old).unwrap_err().ends_with("is damaged: its end is missing"));
     // Release 0.3.0 has left a missing file out of the later notes.
     palisade_testing::remove_file(&middle).unwrap();
-    let lacking = Point { files: BTreeSet::new(), ..old };
+    let lacking = BackupManifest { files: BTreeSet::new(), ..old };
     assert!(restore(&lacking).unwrap_err().contains("virtnbdbackup.1.data is damaged"));
 }
 
@@ -93,18 +102,18 @@ fn only_the_files_of_this_cluster_are_deleted() {
     let (root, own, other) = (tempfile::tempdir().unwrap(), maker("one"), maker("two"));
     let (chains, others) = (chains(root.path(), &own), chains(root.path(), &other));
     fs::create_dir(&chains.root).unwrap();
-    assert_eq!(chains.identity(), Ok(Identity::Missing));
+    assert_eq!(chains.identity(), Ok(RepositoryIdentity::Missing));
     old_chain(&chains, "old");
-    assert_eq!(chains.identity(), Ok(Identity::Unnamed));
+    assert_eq!(chains.identity(), Ok(RepositoryIdentity::WithoutId));
     chains.create().unwrap();
     let id = chains.identity();
     others.create().unwrap();
-    assert!(matches!(id, Ok(Identity::Id(_))) && chains.identity() == id);
+    assert!(matches!(id, Ok(RepositoryIdentity::Id(_))) && chains.identity() == id);
 
-    chains.begin("failed").unwrap();
-    others.begin("running").unwrap();
-    let namesake = Maker { machine: "2".to_owned(), ..own.clone() };
-    Chains { own: &namesake, ..others }.begin("namesake").unwrap();
+    chains.create_chain("failed").unwrap();
+    others.create_chain("running").unwrap();
+    let namesake = BackupOrigin { machine_id: "2".to_owned(), ..own.clone() };
+    ChainRepository { local_origin: &namesake, ..others }.create_chain("namesake").unwrap();
     for chain in ["2026-01-01T000000Z-1", "copied"] {
         fs::create_dir(chains.folder(chain)).unwrap();
     }
@@ -114,7 +123,7 @@ fn only_the_files_of_this_cluster_are_deleted() {
     assert!(
         chains.remove("old").is_err()
             && chains.remove("running").is_err()
-            && chains.begin("running").is_err()
+            && chains.create_chain("running").is_err()
     );
     assert_eq!(
         files_in(&chains.root),
@@ -125,7 +134,7 @@ fn only_the_files_of_this_cluster_are_deleted() {
     let of_tool =
         ["backup.inc.01012026000000.log", "vars.fd.virtnbdbackup.1", "vda.full.data.chksum", "vm.cpt"];
     by_hand.iter().chain(&of_tool).for_each(|name| fs::write(chains.folder("old").join(name), "").unwrap());
-    chains.stamp("old").unwrap();
+    chains.write_origin("old").unwrap();
     chains.remove("old").unwrap();
     assert_eq!(files_in(&chains.folder("old")), by_hand);
 }

@@ -2,13 +2,13 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::super::timelines::{Point, SegmentSize, Timelines};
+use super::super::timelines::{SegmentSize, Timelines, WalPoint};
 use super::*;
-use crate::backup::hold::Hold;
-use crate::backup::ledger::Ledger;
+use crate::backup::ledger::BackupLedger;
+use crate::backup::retention_hold::RetentionHold;
 use crate::backup::testing::{backup, snapshot};
-use crate::backup::tool::Snapshot;
-use crate::backup::{BackupHere, keep};
+use crate::backup::tool::BackupSnapshot;
+use crate::backup::{LocalBackup, retention};
 
 const HOUR_S: u64 = 3600;
 const WEEK_HOURS: u64 = 7 * 24;
@@ -18,10 +18,10 @@ const SEGMENT: u64 = 16 << 20;
 #[test]
 fn only_the_log_before_a_deleted_backup_goes_and_never_that_of_a_foreign_one() {
     let fulls = ["b", "d", "f", "h"];
-    assert_eq!(fulls_with_log(&fulls, "a", &["h"]), 4);
-    assert_eq!(fulls_with_log(&fulls, "c", &["h"]), 3);
-    assert_eq!(fulls_with_log(&fulls, "g", &["h"]), 2);
-    assert_eq!(fulls_with_log(&fulls, "g", &["b", "h"]), 4);
+    assert_eq!(full_backups_keeping_wal(&fulls, "a", &["h"]), 4);
+    assert_eq!(full_backups_keeping_wal(&fulls, "c", &["h"]), 3);
+    assert_eq!(full_backups_keeping_wal(&fulls, "g", &["h"]), 2);
+    assert_eq!(full_backups_keeping_wal(&fulls, "g", &["b", "h"]), 4);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -35,13 +35,13 @@ enum Event {
 
 /// A fake database with its repository.
 struct Year {
-    backup: BackupHere,
-    ledger: Ledger,
+    backup: LocalBackup,
+    ledger: BackupLedger,
     timelines: Timelines,
     /// For each hour: the end of the log, and the hour from whose data it has gone on.
-    hours: Vec<(Point, u64)>,
+    hours: Vec<(WalPoint, u64)>,
     /// Each with its hour.
-    stored: Vec<(u64, Snapshot)>,
+    stored: Vec<(u64, BackupSnapshot)>,
     /// The log before this hour is deleted.
     log_from: u64,
     needs_full: bool,
@@ -58,33 +58,36 @@ impl Year {
         self.hours.len() as u64 - 1
     }
 
-    fn end(&self, hour: u64) -> Point {
+    fn end(&self, hour: u64) -> WalPoint {
         self.hours[hour as usize].0
     }
 
     fn go_on(&mut self, from: u64, timeline: u32) {
-        self.hours.push((Point { timeline, position: self.end(from).position + SEGMENT }, from));
+        self.hours.push((WalPoint { timeline, position: self.end(from).position + SEGMENT }, from));
     }
 
     fn restore(&mut self, hour: u64) {
-        let Point { timeline, position } = self.end(hour);
+        let WalPoint { timeline, position } = self.end(hour);
         let new = self.end(self.now()).timeline + 1;
         self.go_on(hour, new);
         let reason = format!("before; restored by Palisade at {}", time::format_utc(moment(self.now())));
-        self.timelines
-            .read(new, &format!("{timeline}\t{:X}/{:X}\t{reason}", position >> 32, position as u32));
+        self.timelines.add_history_file(
+            new,
+            &format!("{timeline}\t{:X}/{:X}\t{reason}", position >> 32, position as u32),
+        );
         self.needs_full = true;
     }
 
-    fn save(&mut self, hold: Option<(Hold, u64)>) {
+    fn save(&mut self, hold: Option<(RetentionHold, u64)>) {
         let now = self.now();
         let id = format!("{now:05}");
         let last = self.stored.last().and_then(|(_, last)| last.chain.clone());
         let goes_on = |full: &String| !self.needs_full && full.parse::<u64>().unwrap() + WEEK_HOURS > now;
-        let new = Snapshot { chain: last.filter(goes_on).or(Some(id.clone())), ..snapshot(&id, moment(now)) };
+        let new =
+            BackupSnapshot { chain: last.filter(goes_on).or(Some(id.clone())), ..snapshot(&id, moment(now)) };
         self.needs_full = false;
         if let Some((hold, hours)) = hold {
-            self.ledger.stored_mut(&self.backup, &new.repository).holds.set(&new, hold);
+            self.ledger.repository_entry_mut(&self.backup, &new.repository).holds.set(&new, hold);
             self.counted_on.push((now, now + hours));
         }
         self.stored.push((now, new));
@@ -93,23 +96,33 @@ impl Year {
 
     fn expire(&mut self) {
         let ends: Vec<_> = self.stored.iter().map(|(hour, _)| (self.end(*hour), hour * HOUR_S)).collect();
-        self.timelines.backups.clone_from(&ends);
+        self.timelines.backup_ends.clone_from(&ends);
         let since = self.now().saturating_sub(WEEK_HOURS) * HOUR_S;
-        let bases = self.timelines.bases_since(since, &ends, SegmentSize::of_bytes(SEGMENT).unwrap());
+        let bases =
+            self.timelines.base_backups_since(since, &ends, SegmentSize::from_bytes(SEGMENT).unwrap());
         let promised = self.stored.iter().filter(|(hour, _)| bases.contains(&self.end(*hour)));
         let (ids, chains): (Vec<_>, Vec<_>) =
             promised.map(|(_, one)| (one.id.clone(), one.chain.clone().unwrap())).unzip();
-        let all = self.ledger.marked(&self.backup, self.stored.iter().map(|(_, one)| one.clone()).collect());
+        let all = self
+            .ledger
+            .annotate_snapshots(&self.backup, self.stored.iter().map(|(_, one)| one.clone()).collect());
         let series = self.ledger.series(&self.backup);
-        let mut outdated =
-            keep::outdated(&all, &self.backup.settings.retention.unwrap(), &series, moment(self.now()));
-        outdated.spare(&ids);
+        let mut outdated = retention::find_outdated(
+            &all,
+            &self.backup.settings.retention.unwrap(),
+            &series,
+            moment(self.now()),
+        );
+        outdated.exclude(&ids);
         let Some(newest) = outdated.last() else { return };
         self.stored.retain(|(_, one)| outdated.iter().all(|gone| gone.id != one.id));
         let mut fulls: Vec<&str> = self.stored.iter().filter_map(|(_, one)| one.chain.as_deref()).collect();
         fulls.dedup();
-        let with_log =
-            fulls_with_log(&fulls, &newest.id, &chains.iter().map(String::as_str).collect::<Vec<_>>());
+        let with_log = full_backups_keeping_wal(
+            &fulls,
+            &newest.id,
+            &chains.iter().map(String::as_str).collect::<Vec<_>>(),
+        );
         self.log_from = self.log_from.max(fulls[fulls.len().saturating_sub(with_log)].parse().unwrap());
     }
 
@@ -147,7 +160,7 @@ proptest! {
         steps in prop::collection::vec((events(), 1u64..48), 380),
     ) {
         let backup = backup(&format!("keep = {{ daily = {daily}, monthly = {monthly} }}"));
-        let hours = vec![(Point { timeline: 1, position: SEGMENT }, 0)];
+        let hours = vec![(WalPoint { timeline: 1, position: SEGMENT }, 0)];
         let (ledger, timelines, stored, counted_on) = Default::default();
         let mut year = Year { backup, ledger, timelines, hours, stored, log_from: 0, needs_full: true, counted_on };
         year.save(None);
@@ -155,8 +168,8 @@ proptest! {
             (0..hours).for_each(|_| year.go_on(year.now(), year.end(year.now()).timeline));
             match event {
                 Event::Scheduled => year.save(None),
-                Event::ByHand => year.save(Some((Hold::ByHand, WEEK_HOURS))),
-                Event::Pinned => year.save(Some((Hold::Pinned(String::new()), 1000 * WEEK_HOURS))),
+                Event::ByHand => year.save(Some((RetentionHold::Manual, WEEK_HOURS))),
+                Event::Pinned => year.save(Some((RetentionHold::Pinned(String::new()), 1000 * WEEK_HOURS))),
                 Event::Restore(hours, is_saved) => {
                     year.restore(year.now().saturating_sub(hours));
                     if is_saved {

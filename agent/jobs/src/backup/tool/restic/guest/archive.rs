@@ -11,11 +11,11 @@ use palisade_libvirt::backup_xml::{self, WritableDisk};
 use serde::{Deserialize, Serialize};
 
 use super::pieces;
-use crate::backup::guest::restore::Ownership;
+use crate::backup::guest::restore::FileOwnership;
 
-pub(super) const FILE: &str = "/guest.tar";
+pub(super) const ARCHIVE_FILE: &str = "/guest.tar";
 /// restic saves this name after the disks, and so into another pack.
-pub(super) const COPY_OF_HEAD: &str = "/zz-copy-of-guest.tar";
+pub(super) const HEADER_COPY_FILE: &str = "/zz-copy-of-guest.tar";
 const CONTENTS: &str = "guest.json";
 const STATE: &str = "state.json";
 /// The most bytes of each of these two (SAFE-12).
@@ -32,11 +32,13 @@ pub(super) type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
 
 /// What `guest.json` says.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Contents {
+pub(super) struct GuestManifest {
     /// libvirt's XML of the running guest.
-    pub(super) description: String,
+    #[serde(rename = "description")]
+    pub(super) domain_xml: String,
     /// The folder in which the guest has its state.
-    pub(super) state: PathBuf,
+    #[serde(rename = "state")]
+    pub(super) state_folder: PathBuf,
     pub(super) disks: Vec<SavedDisk>,
     /// The size of the entry `gap` between two disks. Zero: there is none.
     #[serde(default)]
@@ -48,7 +50,7 @@ pub(super) struct SavedDisk {
     pub(super) target: String,
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
-    pub(super) ownership: Option<Ownership>,
+    pub(super) ownership: Option<FileOwnership>,
     /// The numbers of the pieces that the snapshot has. All others are zeros. `None`: the disk is in the archive.
     #[serde(default)]
     pub(super) pieces: Option<Vec<Range<u64>>>,
@@ -56,31 +58,32 @@ pub(super) struct SavedDisk {
 
 /// All that comes before the disks.
 #[derive(Debug)]
-pub(super) struct Head {
-    pub(super) contents: Contents,
-    pub(super) state: Vec<u8>,
+pub(super) struct ArchiveHeader {
+    pub(super) manifest: GuestManifest,
+    pub(super) guest_state: Vec<u8>,
     /// What both take in an archive that was read.
-    pub(super) bytes: u64,
+    pub(super) encoded_bytes: u64,
 }
 
 impl SavedDisk {
     /// The path in the snapshot whose dump has the disk.
-    pub(super) fn dumped(&self) -> String {
-        if self.pieces.is_some() { format!("/{}", self.target) } else { FILE.to_owned() }
+    pub(super) fn dump_path(&self) -> String {
+        if self.pieces.is_some() { format!("/{}", self.target) } else { ARCHIVE_FILE.to_owned() }
     }
 
     /// The entries of that dump, each with its bytes of the disk.
     fn entries(&self) -> Vec<(String, Range<u64>)> {
         let Some(ranges) = &self.pieces else { return vec![(format!("{}.raw", self.target), 0..self.bytes)] };
-        let entry = |number| (pieces::path(&self.target, number), pieces::span(number, self.bytes));
+        let entry =
+            |number| (pieces::piece_path(&self.target, number), pieces::piece_range(number, self.bytes));
         ranges.iter().cloned().flatten().map(entry).take_while(|(_, span)| !span.is_empty()).collect()
     }
 }
 
-impl Contents {
+impl GuestManifest {
     /// The disks at the paths that they had.
     pub(super) fn disks(&self) -> Result<Vec<WritableDisk>, String> {
-        let disks = backup_xml::disks_to_save(&self.description, |target, _| {
+        let disks = backup_xml::disks_to_save(&self.domain_xml, |target, _| {
             let saved = self.disks.iter().find(|disk| disk.target == target);
             saved.map(|disk| disk.path.clone()).ok_or_else(|| format!("the backup lacks disk {target}"))
         });
@@ -88,10 +91,10 @@ impl Contents {
     }
 }
 
-impl Head {
+impl ArchiveHeader {
     /// An archive with only the head.
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        archive_of(&[(CONTENTS, &GUEST_ARCHIVE.encode(&self.contents)?), (STATE, &self.state)])
+        archive_of(&[(CONTENTS, &GUEST_ARCHIVE.encode(&self.manifest)?), (STATE, &self.guest_state)])
     }
 
     /// Reads only the begin of an archive.
@@ -106,11 +109,15 @@ impl Head {
         let contents =
             GUEST_ARCHIVE.decode(&text).map_err(|why| format!("{CONTENTS} in the backup: {why}"))?;
         let state = next(STATE)?;
-        Ok(Self { contents, bytes: entry_bytes(text.len() as u64) + entry_bytes(state.len() as u64), state })
+        Ok(Self {
+            manifest: contents,
+            encoded_bytes: entry_bytes(text.len() as u64) + entry_bytes(state.len() as u64),
+            guest_state: state,
+        })
     }
 
     /// Reads the copy at the end of an archive of so many bytes. `None`: it is missing, or damaged too.
-    pub(super) fn read_last(read: ReadAt<'_>, bytes: u64) -> Option<Self> {
+    pub(super) fn read_trailing_copy(read: ReadAt<'_>, bytes: u64) -> Option<Self> {
         let mut block = [0; BLOCK as usize];
         for offset in (0..bytes / BLOCK).rev().take((HEAD_MAX / BLOCK) as usize).map(|number| number * BLOCK)
         {
@@ -126,9 +133,9 @@ impl Head {
 
     /// Where a disk begins in an archive of format 1.
     pub(super) fn offset_of(&self, disk: &SavedDisk) -> u64 {
-        let gap = if self.contents.gap_bytes == 0 { 0 } else { entry_bytes(self.contents.gap_bytes) };
-        let before = self.contents.disks.iter().take_while(|other| other.target != disk.target);
-        before.fold(self.bytes + BLOCK, |begin, other| begin + entry_bytes(other.bytes) + gap)
+        let gap = if self.manifest.gap_bytes == 0 { 0 } else { entry_bytes(self.manifest.gap_bytes) };
+        let before = self.manifest.disks.iter().take_while(|other| other.target != disk.target);
+        before.fold(self.encoded_bytes + BLOCK, |begin, other| begin + entry_bytes(other.bytes) + gap)
     }
 }
 
@@ -144,7 +151,7 @@ fn archive_of(entries: &[(&str, &[u8])]) -> io::Result<Vec<u8>> {
 }
 
 /// As [`read_disk`], by offsets in the disk. Returns its parts that cannot be read. Unless it `goes_on`, it ends at the first one.
-pub(super) fn read_disk_alone<E>(
+pub(super) fn read_disk_by_offset<E>(
     read: ReadAt<'_>,
     disk: &SavedDisk,
     goes_on: bool,
@@ -232,7 +239,7 @@ mod tests {
         let second = |archive: &[u8]| {
             let mut disk = Vec::new();
             let append = |_, piece: &[u8]| disk.write_all(piece).map_err(damaged);
-            read_disk(archive, &Head::read(archive)?.contents.disks[1], append).map(|()| disk)
+            read_disk(archive, &ArchiveHeader::read(archive)?.manifest.disks[1], append).map(|()| disk)
         };
         assert_eq!(second(&archive), Ok(vec![2; BYTES]));
         for end in [0, 600, 3000, BYTES + 5000] {
@@ -247,12 +254,15 @@ mod tests {
                 ..5000 => Err(io::Error::other("damaged")),
                 _ => (&archive[offset as usize..]).read_exact(buffer),
             };
-            let head = Head::read_last(&read, archive.len() as u64).unwrap();
+            let head = ArchiveHeader::read_trailing_copy(&read, archive.len() as u64).unwrap();
             let disk = |number: usize| {
-                let disk = &head.contents.disks[number];
+                let disk = &head.manifest.disks[number];
                 let mut data = Vec::new();
                 let read = |buffer: &mut [u8], offset| read(buffer, head.offset_of(disk) + offset);
-                (read_disk_alone(&read, disk, true, |_, piece| data.write_all(piece)).unwrap().pop(), data)
+                (
+                    read_disk_by_offset(&read, disk, true, |_, piece| data.write_all(piece)).unwrap().pop(),
+                    data,
+                )
             };
             assert_eq!([disk(0), disk(1)], [(Some(0..BYTES as u64), vec![]), (None, vec![2; BYTES])]);
         }
@@ -262,7 +272,7 @@ mod tests {
     fn the_contents_keep_their_format_and_a_missing_piece_is_not_taken_for_zeros() {
         let golden = r#"{"format":2,"description":"","state":"/s","disks":[{"target":"vda","path":"/d","bytes":8388612,"ownership":null,"pieces":[{"start":2,"end":3}]}],"gap_bytes":0}"#;
         let archive = archive_of(&[(CONTENTS, golden.as_bytes()), (STATE, b"{}")]).unwrap();
-        let head = Head::read(archive.as_slice()).unwrap();
+        let head = ArchiveHeader::read(archive.as_slice()).unwrap();
         assert_eq!(head.encode().unwrap(), archive);
         let restored = |name, data: &[u8]| {
             let mut parts = Vec::new();
@@ -270,7 +280,7 @@ mod tests {
                 parts.push((offset, data.to_vec()));
                 Ok(())
             };
-            read_disk(archive_of(&[(name, data)]).unwrap().as_slice(), &head.contents.disks[0], take)
+            read_disk(archive_of(&[(name, data)]).unwrap().as_slice(), &head.manifest.disks[0], take)
                 .map(|()| parts)
         };
         assert_eq!(restored("vda/00000/00000002", b"data"), Ok(vec![(8 << 20, b"data".to_vec())]));

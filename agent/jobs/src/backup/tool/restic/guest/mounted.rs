@@ -11,19 +11,19 @@ use std::time::Duration;
 
 use palisade_os::program::RunningProgram;
 
-use super::archive::{COPY_OF_HEAD, FILE, Head, SavedDisk};
+use super::archive::{ARCHIVE_FILE, ArchiveHeader, HEADER_COPY_FILE, SavedDisk};
 use super::pieces::{self, PIECE_BYTES};
-use crate::backup::guest::restore::RUNS;
-use crate::backup::restore::make_stage;
+use crate::backup::guest::restore::RUNTIME_FOLDER;
+use crate::backup::restore::create_stage;
 use crate::backup::tool::restic::Restic;
-use crate::backup::{Snapshot, fuse};
-use crate::job::Stopped;
+use crate::backup::{BackupSnapshot, fuse};
+use crate::job::JobError;
 use crate::program;
-use crate::run::Run;
+use crate::run::JobRun;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) struct Mounted {
+pub(super) struct MountedSnapshot {
     /// The directory of the snapshot.
     root: String,
     /// The file that was read last, with its name. restic looks up all blobs of a file when it is opened.
@@ -39,16 +39,20 @@ impl Drop for Server {
     }
 }
 
-impl Mounted {
+impl MountedSnapshot {
     /// The mount is in a namespace of its own, so it ends with restic, also after a kill.
-    pub(super) fn open(restic: &Restic<'_>, snapshot: &Snapshot, run: &Run<'_>) -> Result<Self, Stopped> {
-        let point = Path::new(RUNS).join(format!("{}.mount", run.files.0));
-        make_stage(&point, run)?;
+    pub(super) fn open(
+        restic: &Restic<'_>,
+        snapshot: &BackupSnapshot,
+        run: &JobRun<'_>,
+    ) -> Result<Self, JobError> {
+        let point = Path::new(RUNTIME_FOLDER).join(format!("{}.mount", run.files.0));
+        create_stage(&point, run)?;
         let mut command = restic.command(&["mount", "--no-lock"])?;
         command.arg(&point).stdout(Stdio::null()).stderr(Stdio::null());
         // SAFETY: between fork and exec, this makes only two system calls.
         unsafe { command.pre_exec(fuse::enter_own_namespace) };
-        let mut server = Server(program::start(run.marked(&mut command))?);
+        let mut server = Server(program::start(run.tag_with_run_marker(&mut command))?);
         let ids = format!("/proc/{}/root{}/ids", server.0.id(), point.display());
         while !Path::new(&ids).exists() {
             if !server.0.is_running() {
@@ -61,23 +65,23 @@ impl Mounted {
     }
 
     /// The second copy of the head. `is_repeated`: the archive has it at its end.
-    pub(super) fn copy_of_head(&self, is_repeated: bool) -> Option<Head> {
+    pub(super) fn read_header_copy(&self, is_repeated: bool) -> Option<ArchiveHeader> {
         if !is_repeated {
-            return Head::read(File::open(format!("{}{COPY_OF_HEAD}", self.root)).ok()?).ok();
+            return ArchiveHeader::read(File::open(format!("{}{HEADER_COPY_FILE}", self.root)).ok()?).ok();
         }
-        let bytes = Path::new(&format!("{}{FILE}", self.root)).metadata().ok()?.len();
-        Head::read_last(&|buffer, offset| self.read(FILE, buffer, offset), bytes)
+        let bytes = Path::new(&format!("{}{ARCHIVE_FILE}", self.root)).metadata().ok()?.len();
+        ArchiveHeader::read_trailing_copy(&|buffer, offset| self.read(ARCHIVE_FILE, buffer, offset), bytes)
     }
 
     pub(super) fn read_disk(
         &self,
-        head: &Head,
+        head: &ArchiveHeader,
         disk: &SavedDisk,
         mut buffer: &mut [u8],
         mut offset: u64,
     ) -> io::Result<()> {
         let Some(stored) = &disk.pieces else {
-            return self.read(FILE, buffer, head.offset_of(disk) + offset);
+            return self.read(ARCHIVE_FILE, buffer, head.offset_of(disk) + offset);
         };
         while !buffer.is_empty() {
             let number = offset / PIECE_BYTES;
@@ -85,7 +89,7 @@ impl Mounted {
             let (part, rest) = buffer.split_at_mut(buffer.len().min((PIECE_BYTES - inside) as usize));
             match stored.get(stored.partition_point(|range| range.end <= number)) {
                 Some(range) if range.contains(&number) => {
-                    self.read(&pieces::path(&disk.target, number), part, inside)?
+                    self.read(&pieces::piece_path(&disk.target, number), part, inside)?
                 }
                 Some(_) | None => part.fill(0),
             }

@@ -7,47 +7,52 @@ use std::time::SystemTime;
 
 use palisade_libvirt::backup_xml::WritableDisk;
 
-use super::archive::{Contents, Head, SavedDisk};
-use super::baseline::{self, Baseline};
-use super::pieces::{self, Earlier, Pieces};
-use super::tree::Tree;
-use super::{ResticGuest, tag_of};
-use crate::backup::guest::changes::Changes;
-use crate::backup::guest::export::Export;
-use crate::backup::guest::guard::Guard;
-use crate::backup::guest::nbd::{Address, Connection};
+use super::archive::{ArchiveHeader, GuestManifest, SavedDisk};
+use super::baseline::{self, BackupBaseline};
+use super::pieces::{self, DiskPieces, PreviousPieces};
+use super::tree::VirtualGuestTree;
+use super::{ResticGuest, path_tag};
+use crate::backup::guest::changes::ChangeBitmaps;
+use crate::backup::guest::export::DiskExport;
+use crate::backup::guest::guard::GuestBackupGuard;
+use crate::backup::guest::nbd::{NbdAddress, NbdConnection};
 use crate::backup::guest::stopped::{self, StoppedGuest};
 use crate::backup::guest::{self, restore};
-use crate::backup::ledger::Ledger;
-use crate::backup::save::SAVING;
+use crate::backup::ledger::BackupLedger;
+use crate::backup::save::SAVING_STEP;
 use crate::backup::tool::restic::Restic;
-use crate::backup::tool::restic::save::{Line, PATIENCE, Summary};
-use crate::backup::tool::{Saved, Snapshot, Tool};
-use crate::job::Stopped;
-use crate::run::Run;
+use crate::backup::tool::restic::save::{BackupOutputLine, BackupSummary, LOCK_TIMEOUT};
+use crate::backup::tool::{BackupSnapshot, RepositoryTool, SavedBackup};
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// One backup. Its maps are by the targets of the disks.
 struct Saving<'a> {
     restic: &'a Restic<'a>,
-    run: &'a Run<'a>,
+    run: &'a JobRun<'a>,
     /// The id of the last snapshot.
     parent: &'a str,
-    new: Baseline,
+    new: BackupBaseline,
     /// Only for the disks that have a bitmap.
-    earlier: BTreeMap<String, Earlier>,
-    connections: BTreeMap<String, Connection>,
+    earlier: BTreeMap<String, PreviousPieces>,
+    connections: BTreeMap<String, NbdConnection>,
     disks: Vec<SavedDisk>,
 }
 
 impl ResticGuest<'_> {
-    pub(super) fn back_up(&self, earlier: &[Snapshot], run: &Run<'_>) -> Result<Saved, Stopped> {
+    pub(super) fn back_up(
+        &self,
+        earlier: &[BackupSnapshot],
+        run: &JobRun<'_>,
+    ) -> Result<SavedBackup, JobError> {
         let restic = &self.restic;
-        let parent =
-            earlier.last().filter(|_| Ledger::read(restic.backup).damage(restic.backup, self).is_none());
-        let last = Baseline::take(restic, parent)?;
+        let parent = earlier
+            .last()
+            .filter(|_| BackupLedger::read(restic.backup).damage(restic.backup, self).is_none());
+        let last = BackupBaseline::take(restic, parent)?;
         // This takes a lock as a backup does. So the guest is not held while another backup removes unused data.
         let mut lock = restic.command(&["cat", "config"])?;
-        restic.succeeded(&restic.when_unlocked(run, PATIENCE, &mut lock, &mut |_| {})?)?;
+        restic.check_exit(&restic.run_when_unlocked(run, LOCK_TIMEOUT, &mut lock, &mut |_| {})?)?;
         let parent = parent.map_or("", |parent| &parent.id);
         let mut saving = Saving {
             restic,
@@ -70,37 +75,44 @@ impl ResticGuest<'_> {
         crate::agent::status().is_ok_and(|status| self.restic.backup.has_stopped_guest(&status))
     }
 
-    fn save_running(&self, mut last: Baseline, saving: &mut Saving<'_>) -> Result<(Summary, Tree), Stopped> {
+    fn save_running(
+        &self,
+        mut last: BackupBaseline,
+        saving: &mut Saving<'_>,
+    ) -> Result<(BackupSummary, VirtualGuestTree), JobError> {
         let run = saving.run;
-        guest::check_is_free(self.domain)?;
-        let export = Export::read(self.domain, run)?;
+        guest::check_no_backup_job(self.domain)?;
+        let export = DiskExport::read(self.domain, run)?;
         let state = palisade_guests::backup::capture_state(self.domain)?;
-        let series = baseline::series(&self.restic);
-        let changes = or_full_read(Changes::track(&export, &series, &last.token, &saving.new.token, run))?;
-        Guard::during(self.domain, &export.sizes, run, |guard| {
+        let series = baseline::series_name(&self.restic);
+        let changes =
+            or_full_read(ChangeBitmaps::track(&export, &series, &last.token, &saving.new.token, run))?;
+        GuestBackupGuard::run_guarded(self.domain, &export.disk_sizes, run, |guard| {
             export.begin(run)?;
             for disk in &export.disks {
-                let bytes = export.sizes.get(&disk.target).copied().unwrap_or_default();
+                let bytes = export.disk_sizes.get(&disk.target).copied().unwrap_or_default();
                 if let Some(pieces) = last.disks.remove(&disk.target).filter(|pieces| pieces.bytes == bytes)
-                    && let Some(changed) = or_full_read(changes.of(disk, &export, run))?
+                    && let Some(changed) = or_full_read(changes.changed_ranges(disk, &export, run))?
                 {
-                    let changed = changed.into_iter().flat_map(pieces::touched).collect();
-                    saving.earlier.insert(disk.target.clone(), Earlier { pieces, changed });
+                    let changed = changed.into_iter().flat_map(pieces::overlapping_pieces).collect();
+                    saving
+                        .earlier
+                        .insert(disk.target.clone(), PreviousPieces { pieces, changed_numbers: changed });
                 }
                 saving.add_disk(disk, bytes, &export.address(disk)?)?;
-                guard.look(run)?;
+                guard.note_repository_answer(run)?;
             }
             saving.store(&export.xml, state, &|has_advanced| {
-                if has_advanced { guard.look(run) } else { guard.check(run) }
+                if has_advanced { guard.note_repository_answer(run) } else { guard.check_may_continue(run) }
             })
         })
     }
 
-    fn save_stopped(&self, saving: &mut Saving<'_>) -> Result<(Summary, Tree), Stopped> {
+    fn save_stopped(&self, saving: &mut Saving<'_>) -> Result<(BackupSummary, VirtualGuestTree), JobError> {
         let StoppedGuest { xml, disks, state } = StoppedGuest::read(self.domain)?;
         let mut servers = Vec::new();
         for disk in &disks {
-            let (server, bytes) = stopped::serve(disk, saving.run)?;
+            let (server, bytes) = stopped::serve_disk(disk, saving.run)?;
             saving.add_disk(disk, bytes, &server.address)?;
             servers.push(server);
         }
@@ -111,42 +123,44 @@ impl ResticGuest<'_> {
         if self.is_stopped() {
             Ok(stored)
         } else {
-            Err(self.restic.incomplete(&stored.0.snapshot_id, &started))
+            Err(self.restic.mark_incomplete(&stored.0.snapshot_id, &started))
         }
     }
 }
 
 /// Trouble with a bitmap costs time, and not the backup.
-fn or_full_read<T: Default>(result: Result<T, Stopped>) -> Result<T, Stopped> {
-    let Err(Stopped::Failed(why)) = &result else { return result };
+fn or_full_read<T: Default>(result: Result<T, JobError>) -> Result<T, JobError> {
+    let Err(JobError::Failed(why)) = &result else { return result };
     eprintln!("the disk is read in full, because its bitmap cannot be used: {why}");
     Ok(T::default())
 }
 
 impl Saving<'_> {
-    fn add_disk(&mut self, disk: &WritableDisk, bytes: u64, address: &Address) -> Result<(), Stopped> {
+    fn add_disk(&mut self, disk: &WritableDisk, bytes: u64, address: &NbdAddress) -> Result<(), JobError> {
         const ONLY_ZEROS: u64 = 2;
         let target = &disk.target;
         let mut with_data = BTreeSet::new();
-        address.map("base:allocation", bytes, self.run, |part, flags| {
+        address.for_each_extent("base:allocation", bytes, self.run, |part, flags| {
             if flags & ONLY_ZEROS == 0 {
-                with_data.extend(pieces::touched(part));
+                with_data.extend(pieces::overlapping_pieces(part));
             }
         })?;
         let connection =
             address.connect().map_err(|error| format!("QEMU does not serve disk {target}: {error}"))?;
-        if connection.bytes != bytes {
-            return Err(
-                format!("QEMU serves {} of the {bytes} bytes of disk {target}", connection.bytes).into()
-            );
+        if connection.disk_bytes != bytes {
+            return Err(format!(
+                "QEMU serves {} of the {bytes} bytes of disk {target}",
+                connection.disk_bytes
+            )
+            .into());
         }
-        let pieces = Pieces::plan(bytes, with_data, self.earlier.get(target), self.new.time_s);
+        let pieces = DiskPieces::plan(bytes, with_data, self.earlier.get(target), self.new.time_s);
         self.disks.push(SavedDisk {
             target: target.clone(),
             path: disk.file.clone(),
             bytes,
-            ownership: restore::ownership(&disk.file),
-            pieces: Some(pieces.ranges()),
+            ownership: restore::read_ownership(&disk.file),
+            pieces: Some(pieces.number_ranges()),
         });
         self.connections.insert(target.clone(), connection);
         self.new.disks.insert(target.clone(), pieces);
@@ -158,27 +172,31 @@ impl Saving<'_> {
         &mut self,
         xml: &str,
         (folder, state): (PathBuf, Vec<u8>),
-        look: &dyn Fn(bool) -> Result<(), Stopped>,
-    ) -> Result<(Summary, Tree), Stopped> {
+        look: &dyn Fn(bool) -> Result<(), JobError>,
+    ) -> Result<(BackupSummary, VirtualGuestTree), JobError> {
         if self.earlier.is_empty() {
-            self.new.full_read_s = self.new.time_s;
+            self.new.last_full_read_s = self.new.time_s;
         }
         let mut command = self.restic.backup_command(&[])?;
         let paths = self.disks.iter().map(|disk| &disk.path).chain([&folder]);
         command
-            .args(paths.map(|path| tag_of(path)).chain([self.new.tag()]).map(|tag| format!("--tag={tag}")));
+            .args(paths.map(|path| path_tag(path)).chain([self.new.tag()]).map(|tag| format!("--tag={tag}")));
         command
-            .arg(if self.new.reads_all() {
+            .arg(if self.new.needs_full_read() {
                 "--force".to_owned()
             } else {
                 format!("--parent={}", self.parent)
             })
             .arg(".");
-        let contents =
-            Contents { description: xml.to_owned(), state: folder, disks: self.disks.clone(), gap_bytes: 0 };
-        let tree = Tree::show(
+        let contents = GuestManifest {
+            domain_xml: xml.to_owned(),
+            state_folder: folder,
+            disks: self.disks.clone(),
+            gap_bytes: 0,
+        };
+        let tree = VirtualGuestTree::mount(
             &mut command,
-            &Head { contents, state, bytes: 0 },
+            &ArchiveHeader { manifest: contents, guest_state: state, encoded_bytes: 0 },
             &self.new,
             std::mem::take(&mut self.connections),
         )?;
@@ -187,37 +205,39 @@ impl Saving<'_> {
         let mut seen = 0;
         let mut summary = None;
         let mut line = |line: &str| match serde_json::from_str(line) {
-            Ok(Line::Status { bytes_done, .. }) => done.set(bytes_done),
-            Ok(Line::Summary(last)) => summary = Some(last),
-            Ok(Line::Error { .. } | Line::Other) | Err(_) => {}
+            Ok(BackupOutputLine::Status { bytes_done, .. }) => done.set(bytes_done),
+            Ok(BackupOutputLine::Summary(last)) => summary = Some(last),
+            Ok(BackupOutputLine::Error { .. } | BackupOutputLine::Other) | Err(_) => {}
         };
-        let note = self.restic.left_lock().note();
+        let note = self.restic.leftover_lock().record();
         // The intent is on the disk.
-        let ended = self.run.watched(&mut command, &mut line, &mut || {
-            self.run.count(SAVING, done.get(), tree.bytes);
+        let ended = self.run.run_polling(&mut command, &mut line, &mut || {
+            self.run.report_progress(SAVING_STEP, done.get(), tree.bytes);
             look(std::mem::replace(&mut seen, done.get()) != done.get())
         })?;
-        note.end(ended.status.code(), &ended.errors);
-        tree.failure.check().map_err(|why| format!("nothing was saved, because {why}"))?;
-        self.restic.succeeded(&ended)?;
-        Ok((Summary::given(summary)?, tree))
+        note.clear_if_unlocked(ended.status.code(), &ended.stderr_lines);
+        tree.read_error.check().map_err(|why| format!("nothing was saved, because {why}"))?;
+        self.restic.check_exit(&ended)?;
+        Ok((BackupSummary::require(summary)?, tree))
     }
 
-    fn check(mut self, summary: Summary, tree: &Tree) -> Result<Saved, Stopped> {
+    fn check(mut self, summary: BackupSummary, tree: &VirtualGuestTree) -> Result<SavedBackup, JobError> {
         let restic = self.restic;
         let id = summary.snapshot_id;
-        let read_bytes = tree.note_read(&mut self.new);
+        let read_bytes = tree.record_read_pieces(&mut self.new);
         let filled =
-            |disk: &SavedDisk| Some((disk.path.clone(), self.new.disks.get(&disk.target)?.filled()?));
+            |disk: &SavedDisk| Some((disk.path.clone(), self.new.disks.get(&disk.target)?.non_zero_bytes()?));
         let Some(disks) = self.disks.iter().map(filled).collect() else {
-            return Err(restic.incomplete(&id, "restic has not read all changed data"));
+            return Err(restic.mark_incomplete(&id, "restic has not read all changed data"));
         };
-        let stored = restic
-            .bytes(&Snapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository), self.run);
+        let stored = restic.data_bytes(
+            &BackupSnapshot::new(id.clone(), SystemTime::now(), Vec::new(), restic.repository),
+            self.run,
+        );
         if stored != Some(tree.bytes) {
             let stored = stored.map_or_else(|| "an unknown number".to_owned(), |bytes| bytes.to_string());
             return Err(
-                restic.incomplete(&id, &format!("the repository has {stored} of {} bytes", tree.bytes))
+                restic.mark_incomplete(&id, &format!("the repository has {stored} of {} bytes", tree.bytes))
             );
         }
         let warning = match self.with_unmarked_changes(&id) {
@@ -227,35 +247,35 @@ impl Saving<'_> {
                     "disk {target} has changes that QEMU has not noted, so the backups of {} since the last full read may lack them. Check that no other program writes to this disk",
                     restic.backup.settings.name
                 );
-                if !self.new.reads_all() {
-                    return Err(restic.incomplete(&id, &why));
+                if !self.new.needs_full_read() {
+                    return Err(restic.mark_incomplete(&id, &why));
                 }
                 // The warning says the same.
-                drop(restic.backup.record(&why));
+                drop(restic.backup.write_to_journal(&why));
                 Some(why)
             }
             Err(why) => Some(format!("the backup could not be compared with the last one: {why}")),
         };
         if warning.is_some() {
-            self.new.full_read_s = 0;
+            self.new.last_full_read_s = 0;
         }
-        self.new.keep(restic).unwrap_or_else(|why| eprintln!("the next backup reads all data: {why}"));
+        self.new.store(restic).unwrap_or_else(|why| eprintln!("the next backup reads all data: {why}"));
         let bytes = self.disks.iter().map(|disk| disk.bytes).sum();
-        Ok(Saved {
+        Ok(SavedBackup {
             id,
             bytes,
-            new_bytes: Some(summary.data_added),
+            added_bytes: Some(summary.data_added),
             read_bytes: Some(read_bytes),
-            disks,
+            disk_bytes: disks,
             warning,
         })
     }
 
     /// The target of a disk whose bitmap was wrong. Only after a full read does restic know each piece that has changed.
-    fn with_unmarked_changes(&self, id: &str) -> Result<Option<String>, Stopped> {
+    fn with_unmarked_changes(&self, id: &str) -> Result<Option<String>, JobError> {
         let mut modified = BTreeSet::new();
-        if self.new.reads_all() && !self.earlier.is_empty() {
-            let ended = self.run.program(
+        if self.new.needs_full_read() && !self.earlier.is_empty() {
+            let ended = self.run.run_program(
                 &mut self.restic.command(&["diff", "--no-lock", self.parent, id])?,
                 &mut |line| {
                     modified.extend(
@@ -263,11 +283,11 @@ impl Saving<'_> {
                     );
                 },
             )?;
-            self.restic.succeeded(&ended)?;
+            self.restic.check_exit(&ended)?;
         }
-        let is_wrong = |(target, earlier): &(&String, &Earlier)| {
-            let differs = |number| modified.contains(&pieces::path(target, number));
-            self.new.disks.get(*target).is_some_and(|pieces| pieces.contradict(earlier, differs))
+        let is_wrong = |(target, earlier): &(&String, &PreviousPieces)| {
+            let differs = |number| modified.contains(&pieces::piece_path(target, number));
+            self.new.disks.get(*target).is_some_and(|pieces| pieces.has_untracked_change(earlier, differs))
         };
         Ok(self.earlier.iter().find(is_wrong).map(|(target, _)| target.clone()))
     }

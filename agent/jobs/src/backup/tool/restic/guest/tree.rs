@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
 
-use super::archive::{COPY_OF_HEAD, FILE, Head};
-use super::baseline::Baseline;
+use super::archive::{ARCHIVE_FILE, ArchiveHeader, HEADER_COPY_FILE};
+use super::baseline::BackupBaseline;
 use super::pieces;
-use crate::backup::fuse::{self, ReadFailure, ShownFile};
-use crate::backup::guest::nbd::Connection;
+use crate::backup::fuse::{self, ReadErrorSlot, VirtualFile};
+use crate::backup::guest::nbd::NbdConnection;
 
 static ZEROS: [u8; 4096] = [0; 4096];
 
@@ -18,38 +18,38 @@ enum Content {
     Piece(String, u64),
 }
 
-pub(super) struct Tree {
+pub(super) struct VirtualGuestTree {
     /// Of all files.
     pub(super) bytes: u64,
-    pub(super) failure: ReadFailure,
+    pub(super) read_error: ReadErrorSlot,
     /// Each piece that was read to its end, with its bytes that are not zeros.
     finished: Receiver<(String, u64, u64)>,
 }
 
-impl Tree {
+impl VirtualGuestTree {
     /// `disks` are by their targets.
-    pub(super) fn show(
+    pub(super) fn mount(
         restic: &mut Command,
-        head: &Head,
-        new: &Baseline,
-        mut disks: BTreeMap<String, Connection>,
+        head: &ArchiveHeader,
+        new: &BackupBaseline,
+        mut disks: BTreeMap<String, NbdConnection>,
     ) -> Result<Self, String> {
-        let head = head.encode().map_err(|error| format!("{FILE}: {error}"))?;
+        let head = head.encode().map_err(|error| format!("{ARCHIVE_FILE}: {error}"))?;
         // With the same bytes, restic would store it only once.
         let copy = [head.as_slice(), &ZEROS].concat();
-        let heads = [(FILE, head), (COPY_OF_HEAD, copy)].map(|(path, bytes)| ShownFile {
+        let heads = [(ARCHIVE_FILE, head), (HEADER_COPY_FILE, copy)].map(|(path, bytes)| VirtualFile {
             path: path.trim_start_matches('/').to_owned(),
             bytes: bytes.len() as u64,
-            time_s: new.time_s,
+            modified_s: new.time_s,
             key: Content::Head(bytes),
         });
         let of_disks = new.disks.iter().flat_map(|(target, disk)| {
-            disk.each.iter().map(|(number, piece)| {
-                let span = pieces::span(*number, disk.bytes);
-                ShownFile {
-                    path: pieces::path(target, *number),
+            disk.by_number.iter().map(|(number, piece)| {
+                let span = pieces::piece_range(*number, disk.bytes);
+                VirtualFile {
+                    path: pieces::piece_path(target, *number),
                     bytes: span.end - span.start,
-                    time_s: piece.time_s,
+                    modified_s: piece.time_s,
                     key: Content::Piece(target.clone(), *number),
                 }
             })
@@ -67,7 +67,7 @@ impl Tree {
             }
             Content::Piece(target, number) => {
                 let disk = disks.get_mut(target).ok_or_else(|| format!("disk {target} is not open"))?;
-                let span = pieces::span(*number, disk.bytes);
+                let span = pieces::piece_range(*number, disk.disk_bytes);
                 disk.read(buffer, span.start + offset)
                     .map_err(|error| format!("QEMU has stopped serving disk {target}: {error}"))?;
                 // restic reads a file once, from its beginning.
@@ -81,17 +81,20 @@ impl Tree {
             }
         };
         let mut bytes = 0;
-        let failure =
-            fuse::show(restic, heads.into_iter().chain(of_disks).inspect(|file| bytes += file.bytes), read)?;
-        Ok(Self { bytes, failure, finished })
+        let failure = fuse::mount_for_command(
+            restic,
+            heads.into_iter().chain(of_disks).inspect(|file| bytes += file.bytes),
+            read,
+        )?;
+        Ok(Self { bytes, read_error: failure, finished })
     }
 
     /// Notes the pieces that restic has read, and returns their bytes.
-    pub(super) fn note_read(&self, new: &mut Baseline) -> u64 {
+    pub(super) fn record_read_pieces(&self, new: &mut BackupBaseline) -> u64 {
         let note = |(target, number, filled): (String, u64, u64)| {
             let disk = new.disks.get_mut(&target)?;
-            disk.each.get_mut(&number)?.filled = Some(filled);
-            let span = pieces::span(number, disk.bytes);
+            disk.by_number.get_mut(&number)?.non_zero_bytes = Some(filled);
+            let span = pieces::piece_range(number, disk.bytes);
             Some(span.end - span.start)
         };
         self.finished.try_iter().filter_map(note).sum()

@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use palisade_os::file;
 use serde::Deserialize;
 
-use super::{Fetch, Restic, nanoseconds, permissions, sparse};
-use crate::job::Stopped;
-use crate::run::Run;
+use super::{FetchRequest, Restic, go_mode_to_permissions, parse_time_ns, sparse};
+use crate::job::JobError;
+use crate::run::JobRun;
 
 /// A longer list is not kept in memory, but read twice. An entry takes about 300 bytes.
 const NODES_MAX: usize = 100_000;
@@ -66,33 +66,39 @@ enum Kind {
     Other,
 }
 
-pub(super) struct Listing {
+pub(super) struct SnapshotListing {
     /// `None`: there are too many.
     nodes: Option<Vec<Node>>,
     /// The room that the files take without holes.
     pub(super) bytes: u64,
     /// The part of it in files that are large enough for holes.
-    pub(super) large_bytes: u64,
+    pub(super) large_file_bytes: u64,
     /// The further names of large files.
-    pub(super) links: HashSet<String>,
+    pub(super) hard_links: HashSet<String>,
 }
 
-impl Listing {
-    pub(super) fn read(restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<Self, Stopped> {
-        let mut listing = Self { nodes: Some(Vec::new()), bytes: 0, large_bytes: 0, links: HashSet::new() };
+impl SnapshotListing {
+    pub(super) fn read(
+        restic: &Restic<'_>,
+        fetch: &FetchRequest<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<Self, JobError> {
+        let mut listing =
+            Self { nodes: Some(Vec::new()), bytes: 0, large_file_bytes: 0, hard_links: HashSet::new() };
         let (mut identities, hasher) = (HashSet::new(), RandomState::new());
-        let mut missing: Vec<String> = fetch.paths().map(|path| as_listed(path.as_os_str())).collect();
+        let mut missing: Vec<String> = fetch.paths().map(|path| name_as_listed(path.as_os_str())).collect();
         each(restic, fetch, run, &mut |node| {
             // Without an inode, files that were changed in the same ns count as one. The room is also watched during the restore.
             let identity = hasher.hash_one((node.inode, node.size, &node.mtime, &node.ctime));
-            let (is_new, is_large) = (!identities.contains(&identity), node.size >= sparse::LARGE);
+            let (is_new, is_large) = (!identities.contains(&identity), node.size >= sparse::MIN_SPARSE_BYTES);
             identities.extend((identities.len() < IDENTITIES_MAX).then_some(identity));
             if is_new {
                 let bytes = node.size.div_ceil(BLOCK).saturating_mul(BLOCK);
                 listing.bytes = listing.bytes.saturating_add(bytes);
-                listing.large_bytes = listing.large_bytes.saturating_add(if is_large { bytes } else { 0 });
-            } else if is_large && listing.links.len() < NODES_MAX {
-                listing.links.insert(node.path.clone());
+                listing.large_file_bytes =
+                    listing.large_file_bytes.saturating_add(if is_large { bytes } else { 0 });
+            } else if is_large && listing.hard_links.len() < NODES_MAX {
+                listing.hard_links.insert(node.path.clone());
             }
             missing.retain(|path| !Path::new(&node.path).starts_with(path));
             listing.nodes.take_if(|nodes| nodes.len() == NODES_MAX);
@@ -109,16 +115,16 @@ impl Listing {
     ///
     /// # Errors
     /// A file is missing, or has another kind or size.
-    pub(super) fn compare(
+    pub(super) fn compare_restored(
         &self,
         restic: &Restic<'_>,
-        fetch: &Fetch<'_>,
-        run: &Run<'_>,
+        fetch: &FetchRequest<'_>,
+        run: &JobRun<'_>,
         then: &mut (dyn FnMut(&Path, u64) -> Result<(), String> + Send),
-    ) -> Result<Option<String>, Stopped> {
+    ) -> Result<Option<String>, JobError> {
         let (mut names, mut first, mut count) = (Names::default(), None, 0_u64);
         let mut compare = |node: &Node| {
-            let found = names.find(fetch.stage, &node.path).into_iter();
+            let found = names.find(fetch.staging_folder, &node.path).into_iter();
             let found = found.filter_map(|path| Some((path.symlink_metadata().ok()?, path)));
             let found: Vec<_> = found.filter(|(found, _)| node.has_content_of(found)).collect();
             let Some(difference) = found.iter().map(|(found, _)| node.difference(found)).min() else {
@@ -161,10 +167,10 @@ impl Node {
     }
 
     fn difference(&self, found: &Metadata) -> Option<String> {
-        let (mode, saved_mode) = (found.mode() & 0o7777, permissions(self.mode));
+        let (mode, saved_mode) = (found.mode() & 0o7777, go_mode_to_permissions(self.mode));
         // Some file systems cannot store other times.
         let saved_s =
-            nanoseconds(&self.mtime).map(|ns| ns / 1_000_000_000).filter(|s| (1..1 << 31).contains(s));
+            parse_time_ns(&self.mtime).map(|ns| ns / 1_000_000_000).filter(|s| (1..1 << 31).contains(s));
         if (found.uid(), found.gid()) != (self.uid, self.gid) {
             Some(format!("the owner {}:{} instead of {}:{}", found.uid(), found.gid(), self.uid, self.gid))
         } else if !found.is_symlink() && mode != saved_mode {
@@ -180,15 +186,15 @@ impl Node {
 /// Hands on each file that the restore has to bring back. restic restores no socket.
 fn each(
     restic: &Restic<'_>,
-    fetch: &Fetch<'_>,
-    run: &Run<'_>,
+    fetch: &FetchRequest<'_>,
+    run: &JobRun<'_>,
     take: &mut (dyn FnMut(Node) -> Result<(), String> + Send),
-) -> Result<(), Stopped> {
+) -> Result<(), JobError> {
     let mut list = restic.command(&["ls", "--no-lock", "--json", "--recursive", &fetch.snapshot.id])?;
     list.args(fetch.paths());
     let without: Vec<String> =
-        fetch.without.iter().map(|folder| as_listed(folder.as_os_str()) + "/").collect();
-    restic.output(list, run, |mut lines| {
+        fetch.excluded_folders.iter().map(|folder| name_as_listed(folder.as_os_str()) + "/").collect();
+    restic.with_output(list, run, |mut lines| {
         let unreadable =
             |error: &dyn std::fmt::Display| format!("the answer of `restic ls` cannot be read: {error}");
         let mut line = Vec::new();
@@ -214,7 +220,7 @@ fn each(
 }
 
 /// A name as Go writes it in JSON.
-pub(super) fn as_listed(name: &OsStr) -> String {
+pub(super) fn name_as_listed(name: &OsStr) -> String {
     let pieces = name.as_bytes().utf8_chunks();
     pieces.map(|piece| piece.valid().to_owned() + &"\u{fffd}".repeat(piece.invalid().len())).collect()
 }
@@ -243,7 +249,7 @@ impl Names {
             let mut entries: HashMap<String, Vec<PathBuf>> = HashMap::new();
             // A file that cannot be listed counts as not restored.
             for entry in file::entries(folder).flatten() {
-                entries.entry(as_listed(&entry.file_name())).or_default().push(entry.path());
+                entries.entry(name_as_listed(&entry.file_name())).or_default().push(entry.path());
             }
             entries.retain(|name, _| name.contains('\u{fffd}'));
             entries

@@ -12,20 +12,20 @@ use std::process::Command;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Deserialize;
 
-use super::listing::{Listing, as_listed};
-use super::zeros::{punch, write};
-use super::{Fetch, Restic, nanoseconds, permissions};
-use crate::backup::attributes::Attributes;
-use crate::backup::tool::below;
-use crate::job::Stopped;
-use crate::run::Run;
+use super::listing::{SnapshotListing, name_as_listed};
+use super::zeros::{punch_holes, write_sparse};
+use super::{FetchRequest, Restic, go_mode_to_permissions, parse_time_ns};
+use crate::backup::attributes::FileAttributes;
+use crate::backup::tool::path_below;
+use crate::job::JobError;
+use crate::run::JobRun;
 use crate::with_path;
 
 /// restic cuts zeros into pieces of this size (`chunker.MinSize`), and names a piece by its SHA-256.
 const PIECE: u64 = 512 << 10;
 const ZEROS: &str = "07854d2fef297a06ba81685e660c332de36d5d18d546927d30daad6d7fda1541";
 /// A smaller file gets no holes.
-pub(super) const LARGE: u64 = 2 * PIECE;
+pub(super) const MIN_SPARSE_BYTES: u64 = 2 * PIECE;
 /// Up to so many bytes, it is quicker to read the restored files than to ask restic for their holes.
 const READ_MAX: u64 = 256 << 20;
 /// Smaller holes are written more quickly than restic starts, if the disk has the room.
@@ -38,10 +38,10 @@ const FILES_MAX: usize = 100_000;
 const PATH_MAX: u64 = 64 << 10;
 const TREE_MAX: u64 = 1 << 30;
 /// How the files of one restore get their holes.
-pub(super) struct Sparse {
+pub(super) struct SparsePlan {
     /// The room that the restore takes.
-    pub(super) needed: u64,
-    pub(super) is_by_restic: bool,
+    pub(super) needed_bytes: u64,
+    pub(super) uses_restic_sparse: bool,
     /// By the id of their directory.
     dumped: BTreeMap<String, Vec<PathBuf>>,
     /// The restored files that get their holes afterwards. `None`: any large one may have some.
@@ -84,21 +84,27 @@ struct Extended {
     value: Option<String>,
 }
 
-impl Sparse {
+impl SparsePlan {
     pub(super) fn plan(
         restic: &Restic<'_>,
-        fetch: &Fetch<'_>,
-        run: &Run<'_>,
-    ) -> Result<(Listing, Self), Stopped> {
+        fetch: &FetchRequest<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<(SnapshotListing, Self), JobError> {
         // This needs no repository.
-        let has_option = run.ask(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
+        let has_option = run.query(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
         // The search reads the whole snapshot, so for a part of it, it waits until it is known to be needed.
-        let early = |run: &Run<'_>| Ok((fetch.is_whole && !has_option).then(|| find(restic, fetch, run)));
-        let (listing, holes) = run.both(|| Listing::read(restic, fetch, run), early)?;
-        let is_by_restic = listing.large_bytes > 0 && has_option;
-        let mut plan = Self { needed: listing.bytes, is_by_restic, dumped: BTreeMap::new(), later: None };
-        let fits = run.room.borrow().iter().all(|room| room.takes(listing.bytes));
-        if listing.large_bytes == 0 || fits && (is_by_restic || listing.large_bytes <= READ_MAX) {
+        let early =
+            |run: &JobRun<'_>| Ok((fetch.is_whole_backup && !has_option).then(|| find(restic, fetch, run)));
+        let (listing, holes) = run.in_parallel(|| SnapshotListing::read(restic, fetch, run), early)?;
+        let is_by_restic = listing.large_file_bytes > 0 && has_option;
+        let mut plan = Self {
+            needed_bytes: listing.bytes,
+            uses_restic_sparse: is_by_restic,
+            dumped: BTreeMap::new(),
+            later: None,
+        };
+        let fits = run.space_budget.borrow().iter().all(|room| room.has_room_for(listing.bytes));
+        if listing.large_file_bytes == 0 || fits && (is_by_restic || listing.large_file_bytes <= READ_MAX) {
             return Ok((listing, plan));
         }
         let holes = holes.unwrap_or_else(|| find(restic, fetch, run))?;
@@ -109,11 +115,11 @@ impl Sparse {
         let mut later = HashSet::new();
         for (file, Holes { bytes, tree }) in holes {
             if !is_by_restic && bytes < least {
-                later.insert(below(fetch.stage, &file));
+                later.insert(path_below(fetch.staging_folder, &file));
                 continue;
             }
-            if !listing.links.contains(&as_listed(file.as_os_str())) {
-                plan.needed = plan.needed.saturating_sub(bytes);
+            if !listing.hard_links.contains(&name_as_listed(file.as_os_str())) {
+                plan.needed_bytes = plan.needed_bytes.saturating_sub(bytes);
             }
             if !is_by_restic {
                 plan.dumped.entry(tree).or_default().push(file);
@@ -123,16 +129,21 @@ impl Sparse {
     }
 
     /// The files that `restic restore` has to leave out.
-    pub(super) fn dumped(&self) -> impl Iterator<Item = &PathBuf> {
+    pub(super) fn dumped_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.dumped.values().flatten()
     }
 
     /// Restores those files into their directories, which `restic restore` has made.
-    pub(super) fn dump(&self, restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<(), Stopped> {
+    pub(super) fn dump(
+        &self,
+        restic: &Restic<'_>,
+        fetch: &FetchRequest<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<(), JobError> {
         let mut first_names: HashMap<(u64, u64), PathBuf> = HashMap::new();
         for (id, files) in &self.dumped {
             let tree: Tree =
-                restic.output(restic.command(&["cat", "--no-lock", "blob", id])?, run, |text| {
+                restic.with_output(restic.command(&["cat", "--no-lock", "blob", id])?, run, |text| {
                     serde_json::from_reader(text.take(TREE_MAX)).map_err(|error| {
                         format!("the answer of `restic cat blob {id}` cannot be read: {error}")
                     })
@@ -143,20 +154,22 @@ impl Sparse {
                 let unknown = || format!("restic does not describe {} in a known way", saved.display());
                 let (node, attributes) =
                     node.and_then(|node| Some((node, node.attributes()?))).ok_or_else(unknown)?;
-                let file = below(fetch.stage, saved);
-                let folder = file.parent().unwrap_or(fetch.stage);
-                let of_folder = Attributes::of(folder)?;
+                let file = path_below(fetch.staging_folder, saved);
+                let folder = file.parent().unwrap_or(fetch.staging_folder);
+                let of_folder = FileAttributes::from_path(folder)?;
                 if let Some(first) = first_names.get(&(node.device_id, node.inode)).filter(|_| node.links > 1)
                 {
                     fs::hard_link(first, &file).map_err(with_path(&file))?;
                 } else {
                     let mut dump = restic.command(&["dump", "--no-lock", &fetch.snapshot.id])?;
                     dump.arg(saved);
-                    restic.output(dump, run, |content| write(content, &file).map_err(with_path(&file)))?;
-                    attributes.give_to(&file)?;
+                    restic.with_output(dump, run, |content| {
+                        write_sparse(content, &file).map_err(with_path(&file))
+                    })?;
+                    attributes.apply_to(&file)?;
                     first_names.insert((node.device_id, node.inode), file.clone());
                 }
-                of_folder.give_to(folder)?;
+                of_folder.apply_to(folder)?;
             }
         }
         Ok(())
@@ -164,39 +177,43 @@ impl Sparse {
 
     /// Turns the zeros of a restored file into holes, unless it has got them in another way.
     pub(super) fn make_holes(&self, file: &Path, bytes: u64) -> Result<(), String> {
-        if self.is_by_restic
-            || bytes < LARGE
+        if self.uses_restic_sparse
+            || bytes < MIN_SPARSE_BYTES
             || self.later.as_ref().is_some_and(|later| !later.contains(file))
         {
             return Ok(());
         }
         // A new hole changes the time, and clears the capabilities.
-        let before = Attributes::of(file)?;
-        punch(file).map_err(with_path(file))?;
-        before.give_to(file)
+        let before = FileAttributes::from_path(file)?;
+        punch_holes(file).map_err(with_path(file))?;
+        before.apply_to(file)
     }
 }
 
 impl Node {
-    fn attributes(&self) -> Option<Attributes> {
+    fn attributes(&self) -> Option<FileAttributes> {
         let extended = self.extended_attributes.iter().flatten().map(|Extended { name, value }| {
             Some((name.clone(), BASE64_STANDARD.decode(value.as_deref().unwrap_or_default()).ok()?))
         });
-        Some(Attributes {
+        Some(FileAttributes {
             uid: self.uid,
             gid: self.gid,
-            mode: permissions(self.mode),
-            accessed_ns: nanoseconds(&self.atime).unwrap_or(0),
-            modified_ns: nanoseconds(&self.mtime).unwrap_or(0),
-            extended: extended.collect::<Option<_>>()?,
+            mode: go_mode_to_permissions(self.mode),
+            accessed_ns: parse_time_ns(&self.atime).unwrap_or(0),
+            modified_ns: parse_time_ns(&self.mtime).unwrap_or(0),
+            xattrs: extended.collect::<Option<_>>()?,
         })
     }
 }
 
 /// The wanted files that have holes. restic prints an entry for each piece. Its JSON would lose the bytes of a name that are not UTF-8.
-fn find(restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<HashMap<PathBuf, Holes>, Stopped> {
+fn find(
+    restic: &Restic<'_>,
+    fetch: &FetchRequest<'_>,
+    run: &JobRun<'_>,
+) -> Result<HashMap<PathBuf, Holes>, JobError> {
     let find = restic.command(&["find", "--no-lock", "--snapshot", &fetch.snapshot.id, "--blob", ZEROS])?;
-    restic.output(find, run, |mut lines| {
+    restic.with_output(find, run, |mut lines| {
         let (mut all, mut line, mut path) = (HashMap::new(), Vec::new(), None::<Vec<u8>>);
         let unreadable = |error| format!("the answer of `restic find` cannot be read: {error}");
         while lines.by_ref().take(PATH_MAX).read_until(b'\n', &mut line).map_err(unreadable)? > 0 {
@@ -214,7 +231,7 @@ fn find(restic: &Restic<'_>, fetch: &Fetch<'_>, run: &Run<'_>) -> Result<HashMap
                     path.pop();
                     let file = PathBuf::from(OsString::from_vec(path));
                     let is_wanted = fetch.paths().any(|path| file.starts_with(path))
-                        && !fetch.without.iter().any(|folder| file.starts_with(folder));
+                        && !fetch.excluded_folders.iter().any(|folder| file.starts_with(folder));
                     if is_wanted
                         && !file.iter().any(|name| name == "..")
                         && (all.len() < FILES_MAX || all.contains_key(&file))

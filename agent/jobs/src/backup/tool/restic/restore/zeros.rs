@@ -32,7 +32,7 @@ fn runs(mut content: impl Read, mut take: impl FnMut(u64, &[u8], bool) -> io::Re
 }
 
 /// Writes a new file without its zeros. restic has checked each piece against its id.
-pub(super) fn write(content: impl Read, path: &Path) -> io::Result<()> {
+pub(super) fn write_sparse(content: impl Read, path: &Path) -> io::Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     let length = runs(
         content,
@@ -44,7 +44,7 @@ pub(super) fn write(content: impl Read, path: &Path) -> io::Result<()> {
 }
 
 /// Frees the zeros of a file that has no holes yet.
-pub(super) fn punch(path: &Path) -> io::Result<()> {
+pub(super) fn punch_holes(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).custom_flags(nix::libc::O_NOFOLLOW).open(path)?;
     // Another name of the file has had its turn.
     if file.metadata().map(|found| found.blocks().saturating_mul(512) < found.len())? {
