@@ -9,39 +9,39 @@ use palisade_client::tokens::{TokenError, TokenRole, TokenStore};
 use palisade_core::config::OrderKind;
 use zeroize::Zeroizing;
 
-use crate::refusal::{Reason, Refusal};
-use crate::server::Client;
+use crate::request_error::{RequestError, RequestErrorKind};
+use crate::server::ClientAddress;
 use crate::sessions::Sessions;
 
 /// The length of a session that can only read: a shift.
 const SESSION_TO_READ: Duration = Duration::from_secs(8 * 3600);
 /// The length of a session that can act.
 const SESSION_TO_ACT: Duration = Duration::from_secs(3600);
-/// A client that has shown so many wrong tokens is told to wait for the end of [`FAILURE_PERIOD`]. A valid token still counts, because
+/// A client that has shown so many wrong tokens is told to wait for the end of [`AUTH_FAILURE_PERIOD`]. A valid token still counts, because
 /// all clients behind a proxy have one address.
-pub(crate) const FAILURES_MAX: u32 = 10;
-pub(crate) const FAILURE_PERIOD: Duration = Duration::from_secs(60);
+pub(crate) const MAX_AUTH_FAILURES: u32 = 10;
+pub(crate) const AUTH_FAILURE_PERIOD: Duration = Duration::from_secs(60);
 /// Clients whose failures are remembered. A token cannot be guessed anyway.
 const CLIENTS_MAX: usize = 4096;
 
 /// The holder of a valid token.
 #[derive(Clone)]
-pub(crate) struct Visitor {
+pub(crate) struct AuthenticatedUser {
     pub(crate) name: String,
     pub(crate) role: TokenRole,
     /// The agent checks it again before it carries out an order.
     pub(crate) token: Zeroizing<String>,
     /// The value of the cookie. It is empty for a program.
-    pub(crate) session: String,
+    pub(crate) session_cookie: String,
 }
 
-impl Visitor {
+impl AuthenticatedUser {
     /// Whether the visitor may give any order at all.
-    pub(crate) fn may_order(&self) -> Result<(), Refusal> {
-        if self.role == TokenRole::View { self.may_give(OrderKind::Fence) } else { Ok(()) }
+    pub(crate) fn check_may_order(&self) -> Result<(), RequestError> {
+        if self.role == TokenRole::View { self.check_may_give(OrderKind::Fence) } else { Ok(()) }
     }
 
-    pub(crate) fn may_give(&self, verb: OrderKind) -> Result<(), Refusal> {
+    pub(crate) fn check_may_give(&self, verb: OrderKind) -> Result<(), RequestError> {
         let Self { name, role, .. } = self;
         if role.can_give(verb) {
             return Ok(());
@@ -53,21 +53,22 @@ impl Visitor {
         } else {
             "actions need the role operate"
         };
-        Err(Reason::WrongRole.because(format!("the token of {name} has the role {role}, and {needed}")))
+        Err(RequestErrorKind::WrongRole
+            .with_detail(format!("the token of {name} has the role {role}, and {needed}")))
     }
 }
 
-pub(crate) struct Access {
+pub(crate) struct Authenticator {
     file: PathBuf,
     /// The inode, the size and the time of the last change of the file when it was read.
     version: Option<(u64, u64, i64, i64)>,
     tokens: TokenStore,
     pub(crate) sessions: Sessions,
     /// When the first failure of a client was, and how many there were.
-    failures: BTreeMap<Client, (Instant, u32)>,
+    failures: BTreeMap<ClientAddress, (Instant, u32)>,
 }
 
-impl Access {
+impl Authenticator {
     pub(crate) fn new(file: PathBuf, kept: &Path) -> Self {
         Self {
             file,
@@ -78,19 +79,24 @@ impl Access {
         }
     }
 
-    pub(crate) fn by_token(&mut self, token: &str, client: Client, now: Instant) -> Result<Visitor, Refusal> {
+    pub(crate) fn authenticate_token(
+        &mut self,
+        token: &str,
+        client: ClientAddress,
+        now: Instant,
+    ) -> Result<AuthenticatedUser, RequestError> {
         self.holder(token).map_err(|wrong| {
-            self.failures.retain(|_, (first, _)| now.duration_since(*first) < FAILURE_PERIOD);
+            self.failures.retain(|_, (first, _)| now.duration_since(*first) < AUTH_FAILURE_PERIOD);
             if self.failures.len() >= CLIENTS_MAX && !self.failures.contains_key(&client) {
                 return wrong;
             }
             let (_, count) = self.failures.entry(client).or_insert((now, 0));
             *count = count.saturating_add(1);
-            if *count <= FAILURES_MAX {
+            if *count <= MAX_AUTH_FAILURES {
                 wrong
             } else {
-                Reason::TooManyLogins
-                    .because(format!("{}. This address has sent many wrong tokens", wrong.detail))
+                RequestErrorKind::TooManyLogins
+                    .with_detail(format!("{}. This address has sent many wrong tokens", wrong.detail))
             }
         })
     }
@@ -98,23 +104,27 @@ impl Access {
     /// Begins a session. Returns the value of its cookie, and its length.
     pub(crate) fn log_in(
         &mut self,
-        visitor: &Visitor,
+        visitor: &AuthenticatedUser,
         now: SystemTime,
-    ) -> Result<(String, Duration), Refusal> {
+    ) -> Result<(String, Duration), RequestError> {
         let length = if visitor.role == TokenRole::View { SESSION_TO_READ } else { SESSION_TO_ACT };
         Ok((self.sessions.begin(&visitor.token, length, now)?, length))
     }
 
     /// A session ends at once when its token is revoked.
-    pub(crate) fn by_session(&mut self, cookie: &str, now: SystemTime) -> Result<Visitor, Refusal> {
+    pub(crate) fn authenticate_session(
+        &mut self,
+        cookie: &str,
+        now: SystemTime,
+    ) -> Result<AuthenticatedUser, RequestError> {
         let token = self
             .sessions
             .token(cookie, now)
-            .ok_or_else(|| Reason::Expired.because("the session has ended"))?;
-        Ok(Visitor { session: cookie.to_owned(), ..self.holder(&token)? })
+            .ok_or_else(|| RequestErrorKind::Expired.with_detail("the session has ended"))?;
+        Ok(AuthenticatedUser { session_cookie: cookie.to_owned(), ..self.holder(&token)? })
     }
 
-    fn holder(&mut self, token: &str) -> Result<Visitor, Refusal> {
+    fn holder(&mut self, token: &str) -> Result<AuthenticatedUser, RequestError> {
         let file = std::fs::metadata(&self.file).ok();
         let version = file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()));
         if version != self.version {
@@ -126,10 +136,15 @@ impl Access {
         }
         let found =
             self.tokens.authenticate(token, SystemTime::now()).map_err(|rejected| match rejected {
-                TokenError::Unknown => Reason::WrongToken.because(rejected.to_string()),
-                TokenError::Expired { .. } => Reason::Expired.because(rejected.to_string()),
+                TokenError::Unknown => RequestErrorKind::WrongToken.with_detail(rejected.to_string()),
+                TokenError::Expired { .. } => RequestErrorKind::Expired.with_detail(rejected.to_string()),
             })?;
         let token = Zeroizing::new(token.to_owned());
-        Ok(Visitor { name: found.name.clone(), role: found.role, token, session: String::new() })
+        Ok(AuthenticatedUser {
+            name: found.name.clone(),
+            role: found.role,
+            token,
+            session_cookie: String::new(),
+        })
     }
 }

@@ -16,12 +16,12 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
-use fields::Fields;
+use fields::CertificateFields;
 
 /// The server's certificate, followed by those that lead to its CA.
-pub const CERTIFICATE: &str = "/etc/palisade/web/certificate.pem";
+pub const CERTIFICATE_PATH: &str = "/etc/palisade/web/certificate.pem";
 /// Its private key.
-pub const KEY: &str = "/etc/palisade/web/key.pem";
+pub const KEY_PATH: &str = "/etc/palisade/web/key.pem";
 /// The longest time that Apple's systems accept for a certificate that a user has installed.
 const VALID: Duration = Duration::from_secs(825 * 86_400);
 /// The subject of a self-signed certificate begins with this.
@@ -33,14 +33,14 @@ const NO_CERTIFICATE: &str = "the certificate is not in PEM format";
 const NO_KEY: &str = "the key is not in PEM format, or has a passphrase";
 
 /// A certificate and its key, in PEM format.
-pub struct Identity {
+pub struct TlsIdentity {
     /// The certificate, followed by those that lead to its CA.
     pub certificate: Vec<u8>,
     /// The private key.
     pub key: Zeroizing<Vec<u8>>,
 }
 
-impl Identity {
+impl TlsIdentity {
     /// A self-signed certificate for these names and addresses.
     ///
     /// # Errors
@@ -65,13 +65,16 @@ impl Identity {
     /// DER. The result has the key apart, and the server's certificate first.
     ///
     /// # Errors
-    /// As [`Self::server`], or the certificate has expired.
-    pub fn given(certificate: &[u8], key: &[u8]) -> Result<Self, String> {
+    /// As [`Self::server_config`], or the certificate has expired.
+    pub fn import(certificate: &[u8], key: &[u8]) -> Result<Self, String> {
         let mut chain: Vec<Vec<u8>> = CertificateDer::pem_slice_iter(without_bom(certificate))
             .flatten()
             .map(|der| der.to_vec())
             .collect();
-        chain.extend((chain.is_empty() && Fields::of(certificate).is_some()).then(|| certificate.to_vec()));
+        chain.extend(
+            (chain.is_empty() && CertificateFields::parse(certificate).is_some())
+                .then(|| certificate.to_vec()),
+        );
         let key = PrivateKeyDer::from_pem_slice(without_bom(key)).map_err(|_| NO_KEY)?;
         let label = match key {
             PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
@@ -85,7 +88,10 @@ impl Identity {
         for first in 0..chain.len() {
             let chain = from(chain.clone(), first);
             identity.certificate = chain.iter().flat_map(|der| as_pem("CERTIFICATE", der)).collect();
-            match (identity.server(), chain.first().and_then(|der| Fields::of(der)?.expires)) {
+            match (
+                identity.server_config(),
+                chain.first().and_then(|der| CertificateFields::parse(der)?.expires_at),
+            ) {
                 (Ok(_), Some(expires)) if expires < SystemTime::now() => {
                     return Err(format!(
                         "the certificate has expired at {}",
@@ -103,7 +109,7 @@ impl Identity {
     ///
     /// # Errors
     /// The certificate or the key is not valid, or they do not belong together.
-    pub fn server(&self) -> Result<Arc<ServerConfig>, String> {
+    pub fn server_config(&self) -> Result<Arc<ServerConfig>, String> {
         let chain = CertificateDer::pem_slice_iter(without_bom(&self.certificate));
         let chain: Vec<_> = chain.collect::<Result<_, _>>().unwrap_or_default();
         if chain.is_empty() {
@@ -126,8 +132,9 @@ fn from(mut rest: Vec<Vec<u8>>, first: usize) -> Vec<Vec<u8>> {
     let (mut chain, mut next) = (Vec::new(), Some(first));
     while let Some(at) = next {
         let one = rest.remove(at);
-        let issuer = Fields::of(&one).map(|fields| fields.issuer);
-        next = rest.iter().position(|der| Fields::of(der).map(|fields| fields.subject) == issuer);
+        let issuer = CertificateFields::parse(&one).map(|fields| fields.issuer);
+        next =
+            rest.iter().position(|der| CertificateFields::parse(der).map(|fields| fields.subject) == issuer);
         chain.push(one);
     }
     [chain, rest].concat()
@@ -138,11 +145,11 @@ fn without_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
 
-/// The names and addresses of a certificate that [`Identity::self_signed`] has made. `None`: it is an administrator's own.
+/// The names and addresses of a certificate that [`TlsIdentity::self_signed`] has made. `None`: it is an administrator's own.
 #[must_use]
-pub fn own_names(pem: &[u8]) -> Option<Vec<String>> {
-    let Fields { issuer, subject, names, .. } =
-        Fields::of(&CertificateDer::from_pem_slice(without_bom(pem)).ok()?)?;
+pub fn self_signed_names(pem: &[u8]) -> Option<Vec<String>> {
+    let CertificateFields { issuer, subject, names, .. } =
+        CertificateFields::parse(&CertificateDer::from_pem_slice(without_bom(pem)).ok()?)?;
     (issuer == subject && subject.windows(OURS.len()).any(|word| word == OURS.as_bytes())).then_some(names)
 }
 
@@ -155,9 +162,9 @@ pub fn fingerprint(pem: &[u8]) -> Option<String> {
 
 pub(crate) fn load() -> Result<Arc<ServerConfig>, String> {
     let way_out = "To make another certificate, run `palisade web --new-certificate`";
-    let certificate = std::fs::read(Path::new(CERTIFICATE))
-        .map_err(|error| format!("{CERTIFICATE}: {error}. {way_out}"))?;
-    let key = secret::load(&SecretRef::File(PathBuf::from(KEY))).map_err(|error| error.to_string())?;
-    let identity = Identity { certificate, key: Zeroizing::new(key.into_bytes()) };
-    identity.server().map_err(|why| format!("{CERTIFICATE} and {KEY}: {why}. {way_out}"))
+    let certificate = std::fs::read(Path::new(CERTIFICATE_PATH))
+        .map_err(|error| format!("{CERTIFICATE_PATH}: {error}. {way_out}"))?;
+    let key = secret::load(&SecretRef::File(PathBuf::from(KEY_PATH))).map_err(|error| error.to_string())?;
+    let identity = TlsIdentity { certificate, key: Zeroizing::new(key.into_bytes()) };
+    identity.server_config().map_err(|why| format!("{CERTIFICATE_PATH} and {KEY_PATH}: {why}. {way_out}"))
 }

@@ -9,8 +9,8 @@ use palisade_core::record::Operator;
 use palisade_journal::incident::outages::{self, OutageHistory};
 use palisade_journal::{JournalLine, history, incident};
 
-use crate::incidents::{self, Incident};
-use crate::records::{Records, Texts};
+use crate::incidents::{self, IncidentTimeline};
+use crate::records::{RawRecords, RecordBuffer};
 pub(crate) use availability::{Availability, DAY_MS, PERIODS_DAYS};
 
 /// The records that are kept: about 40,000, which twelve rounds of updates of 256 workloads make.
@@ -19,27 +19,27 @@ const RECORD_BYTES: usize = 12 << 20;
 const LISTED_MAX: usize = 200;
 
 #[derive(Default)]
-pub(crate) struct History {
-    pub(crate) records: Records,
+pub(crate) struct JournalHistory {
+    pub(crate) records: RecordBuffer,
     /// The number of the next record of each host.
     next: BTreeMap<String, u64>,
     /// The hosts whose journal was once read to its end.
     read: BTreeSet<String>,
-    pub(crate) digest: Digest,
+    pub(crate) summary: HistorySummary,
 }
 
 /// What the records mean. It takes long to make, so it may be some seconds old.
 #[derive(Default)]
-pub(crate) struct Digest {
-    pub(crate) incidents: Vec<Incident>,
+pub(crate) struct HistorySummary {
+    pub(crate) incidents: Vec<IncidentTimeline>,
     /// The newest first, each with its time.
-    pub(crate) orders: Vec<(String, Operator)>,
-    pasts: BTreeMap<String, OutageHistory>,
+    pub(crate) operator_orders: Vec<(String, Operator)>,
+    workload_histories: BTreeMap<String, OutageHistory>,
 }
 
-impl History {
+impl JournalHistory {
     /// The number from which a host's journal has to be read, if its newest record has the number `newest`. `None`: nothing is missing.
-    pub(crate) fn lacks(&self, host: &str, newest: u64) -> Option<u64> {
+    pub(crate) fn first_missing_record(&self, host: &str, newest: u64) -> Option<u64> {
         let next = self.next.get(host).copied().unwrap_or(0);
         (next <= newest || !self.read.contains(host)).then_some(next)
     }
@@ -57,26 +57,31 @@ impl History {
     }
 
     /// The host was installed anew. What its previous journal told stays true.
-    pub(crate) fn begin_anew(&mut self, host: &str) {
+    pub(crate) fn restart_journal(&mut self, host: &str) {
         self.next.remove(host);
     }
 
     /// The hosts whose past is missing.
-    pub(crate) fn unread<'a>(&self, status: &'a Status) -> Vec<&'a str> {
+    pub(crate) fn unread_hosts<'a>(&self, status: &'a Status) -> Vec<&'a str> {
         status.hosts.iter().map(|host| host.name.as_str()).filter(|name| !self.read.contains(*name)).collect()
     }
 }
 
-impl Digest {
-    pub(crate) fn of(records: &Texts, status: Option<&Status>) -> Self {
-        let moments = records.moments();
+impl HistorySummary {
+    pub(crate) fn from_records(records: &RawRecords, status: Option<&Status>) -> Self {
+        let moments = records.parse();
         let orders = moments.iter().rev().filter_map(|moment| {
             Some((moment.line.time.clone(), moment.event()?.as_kind::<Operator>()?.clone()))
         });
         Self {
-            incidents: incidents::of(incident::newest_unplanned_reports, &moments, status, LISTED_MAX),
-            orders: orders.take(LISTED_MAX).collect(),
-            pasts: outages::by_workload(&moments),
+            incidents: incidents::from_records(
+                incident::newest_unplanned_reports,
+                &moments,
+                status,
+                LISTED_MAX,
+            ),
+            operator_orders: orders.take(LISTED_MAX).collect(),
+            workload_histories: outages::by_workload(&moments),
         }
     }
 }

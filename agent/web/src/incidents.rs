@@ -12,8 +12,8 @@ use palisade_journal::incident::{
 use palisade_os::time::checked_unix_ms;
 use serde::Serialize;
 
-use crate::refusal::{Reason, Refusal};
-use crate::view::View;
+use crate::request_error::{RequestError, RequestErrorKind};
+use crate::view::ClusterView;
 
 /// The most incidents that the newest records tell, and as many without planned work.
 const INCIDENTS_MAX: usize = 20;
@@ -21,28 +21,29 @@ const INCIDENTS_MAX: usize = 20;
 const MOVES: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Incident {
+pub(crate) struct IncidentTimeline {
     /// The host or the workload, and the time of the first record.
     pub(crate) id: String,
     /// Whether operators did this on purpose.
     pub(crate) planned: bool,
     #[serde(flatten)]
-    pub(crate) account: IncidentReport,
+    pub(crate) report: IncidentReport,
     pub(crate) milestones: Vec<Milestone>,
     /// The last contact with the host, or the first failure of the workload. The first record may be older.
-    pub(crate) began: Option<String>,
+    #[serde(rename = "began")]
+    pub(crate) began_at: Option<String>,
     /// When a host with a quorum decided to fence, since the last contact.
     #[serde(skip)]
-    pub(crate) decided_ms: Option<i64>,
+    pub(crate) fence_decided_after_ms: Option<i64>,
     /// When the host was a member again, since the last contact.
     #[serde(skip)]
-    pub(crate) rejoined_ms: Option<i64>,
+    pub(crate) rejoined_after_ms: Option<i64>,
     /// The time of the last record, by the clock of its host.
     #[serde(skip)]
-    pub(crate) last: Option<SystemTime>,
+    pub(crate) last_record_at: Option<SystemTime>,
     /// The order that has caused or ended it.
     #[serde(skip)]
-    pub(crate) order: Option<Operator>,
+    pub(crate) operator_order: Option<Operator>,
     /// What the fence devices have answered in the last attempt that failed.
     #[serde(skip)]
     pub(crate) fence_answers: Option<String>,
@@ -54,18 +55,22 @@ pub(crate) struct Incident {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Milestone {
     /// Since the last contact with the lost host.
-    pub(crate) at_ms: i64,
-    pub(crate) what: Phase,
+    #[serde(rename = "at_ms")]
+    pub(crate) since_last_contact_ms: i64,
+    #[serde(rename = "what")]
+    pub(crate) phase: RecoveryPhase,
     pub(crate) detail: String,
 }
 
 /// The parts of a recovery, with their names in the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(crate) enum Phase {
-    Lost,
-    Noticed,
+pub(crate) enum RecoveryPhase {
+    #[serde(rename = "Lost")]
+    HostLost,
+    #[serde(rename = "Noticed")]
+    LossNoticed,
     #[serde(rename = "Confirmed off")]
-    Off,
+    HostOff,
     Isolated,
     #[serde(rename = "Workloads back")]
     WorkloadsBack,
@@ -73,66 +78,70 @@ pub(crate) enum Phase {
     ClientsBack,
 }
 
-impl Incident {
+impl IncidentTimeline {
     /// The name of the workload, or else of the host.
     pub(crate) fn subject(&self) -> &str {
-        self.account.workload.as_ref().unwrap_or(&self.account.host)
+        self.report.workload.as_ref().unwrap_or(&self.report.host)
     }
 
     fn first_record(&self) -> Option<SystemTime> {
-        humantime::parse_rfc3339(self.account.started_at.as_ref()?).ok()
+        humantime::parse_rfc3339(self.report.started_at.as_ref()?).ok()
     }
 
-    pub(crate) fn reached(&self, phase: Phase) -> Option<&Milestone> {
-        self.milestones.iter().find(|one| one.what == phase)
+    pub(crate) fn milestone(&self, phase: RecoveryPhase) -> Option<&Milestone> {
+        self.milestones.iter().find(|one| one.phase == phase)
     }
 
     /// From the last contact with the host until all of its workloads were back.
     pub(crate) fn failover_ms(&self) -> Option<i64> {
-        if self.account.new_host_by_workload.values().any(Option::is_none) {
+        if self.report.new_host_by_workload.values().any(Option::is_none) {
             return None;
         }
-        let ends = [Phase::WorkloadsBack, Phase::ClientsBack].into_iter();
-        ends.filter_map(|phase| Some(self.reached(phase)?.at_ms)).max()
+        let ends = [RecoveryPhase::WorkloadsBack, RecoveryPhase::ClientsBack].into_iter();
+        ends.filter_map(|phase| Some(self.milestone(phase)?.since_last_contact_ms)).max()
     }
 
     /// Whether it tells of this workload, also as one of several on a host.
-    pub(crate) fn concerns(&self, workload: &str) -> bool {
+    pub(crate) fn concerns_workload(&self, workload: &str) -> bool {
         self.workloads.contains(workload)
     }
 
     /// Whether both tell the same, perhaps by other records.
     fn is(&self, other: &Self) -> bool {
         let has = |step: &TimelineStep| {
-            other.account.timeline.iter().any(|its| {
+            other.report.timeline.iter().any(|its| {
                 step.record_number.is_some()
                     && (its.record_number, &its.recorded_by) == (step.record_number, &step.recorded_by)
             })
         };
         self.id == other.id
             || (self.subject() == other.subject()
-                && self.account.cause == other.account.cause
-                && self.account.timeline.iter().any(has))
+                && self.report.cause == other.report.cause
+                && self.report.timeline.iter().any(has))
     }
 }
 
-impl<'a> View<'a> {
+impl<'a> ClusterView<'a> {
     /// The newest first. Those of the newest records are told at once, and the history adds older ones.
-    pub(crate) fn incidents(&self) -> Vec<&'a Incident> {
+    pub(crate) fn incidents(&self) -> Vec<&'a IncidentTimeline> {
         let records = &self.cluster.records;
         let newest = records.incidents.get_or_init(|| {
-            let (moments, status) = (records.after(0).moments(), self.report.map(|report| report.status()));
-            let planned = of(incident::newest_reports, &moments, status, INCIDENTS_MAX)
+            let (moments, status) =
+                (records.arrived_after(0).parse(), self.deciding_report.map(|report| report.status()));
+            let planned = from_records(incident::newest_reports, &moments, status, INCIDENTS_MAX)
                 .into_iter()
                 .filter(|one| one.planned);
-            planned.chain(of(incident::newest_unplanned_reports, &moments, status, INCIDENTS_MAX)).collect()
+            planned
+                .chain(from_records(incident::newest_unplanned_reports, &moments, status, INCIDENTS_MAX))
+                .collect()
         });
-        let mut all: Vec<&Incident> = newest.iter().collect();
-        for old in &self.cluster.history.digest.incidents {
+        let mut all: Vec<&IncidentTimeline> = newest.iter().collect();
+        for old in &self.cluster.journal_history.summary.incidents {
             match all.iter_mut().take(newest.len()).find(|known| known.is(old)) {
                 // The newest records may begin in the middle of an incident.
                 Some(known)
-                    if known.last <= old.last && known.account.started_at > old.account.started_at =>
+                    if known.last_record_at <= old.last_record_at
+                        && known.report.started_at > old.report.started_at =>
                 {
                     *known = old
                 }
@@ -140,33 +149,34 @@ impl<'a> View<'a> {
                 None => all.push(old),
             }
         }
-        all.sort_by(|one, other| other.account.started_at.cmp(&one.account.started_at));
+        all.sort_by(|one, other| other.report.started_at.cmp(&one.report.started_at));
         all
     }
 
     /// A link that was sent during an incident leads to it afterwards too.
-    pub(crate) fn incident(&self, id: &str) -> Result<&'a Incident, Refusal> {
+    pub(crate) fn incident(&self, id: &str) -> Result<&'a IncidentTimeline, RequestError> {
         let (subject, digits) = id.rsplit_once('-').unwrap_or_default();
-        let apart = |incident: &Incident| {
-            let meant = crate::time_of_digits(digits)?;
+        let apart = |incident: &IncidentTimeline| {
+            let meant = crate::parse_compact_time(digits)?;
             Some(incident.first_record()?.duration_since(meant).unwrap_or_else(|earlier| earlier.duration()))
         };
         let near = self.incidents().into_iter().filter(|one| {
             one.id == id || (one.subject() == subject && apart(one).is_some_and(|apart| apart < MOVES))
         });
         near.min_by_key(|one| (one.id != id, apart(one))).ok_or_else(|| {
-            Reason::NotFound.because("this server does not know this incident. Run `palisade why` on a host")
+            RequestErrorKind::NotFound
+                .with_detail("this server does not know this incident. Run `palisade why` on a host")
         })
     }
 }
 
 /// The incidents that `find` finds.
-pub(crate) fn of(
+pub(crate) fn from_records(
     find: fn(&[TimedRecord], &ClusterNames, usize) -> Vec<IncidentReport>,
     moments: &[TimedRecord],
     status: Option<&Status>,
     most: usize,
-) -> Vec<Incident> {
+) -> Vec<IncidentTimeline> {
     let accounts = find(moments, &status.map(names).unwrap_or_default(), most);
     accounts.into_iter().map(|account| told(account, moments, status)).collect()
 }
@@ -197,7 +207,7 @@ fn names(status: &Status) -> ClusterNames {
     }
 }
 
-fn told(account: IncidentReport, moments: &[TimedRecord], status: Option<&Status>) -> Incident {
+fn told(account: IncidentReport, moments: &[TimedRecord], status: Option<&Status>) -> IncidentTimeline {
     let own: Vec<&TimedRecord> = account.record_indices.iter().filter_map(|at| moments.get(*at)).collect();
     let time: String = account
         .started_at
@@ -239,14 +249,14 @@ fn told(account: IncidentReport, moments: &[TimedRecord], status: Option<&Status
     });
     let failure =
         events().filter_map(Event::as_kind::<FenceFailed>).rfind(|one| !one.device_answers.is_empty());
-    Incident {
-        order: order.cloned(),
+    IncidentTimeline {
+        operator_order: order.cloned(),
         fence_answers: failure.map(|failure| failure.device_answers.clone()),
-        began: began
+        began_at: began
             .and_then(|time| crate::page::rfc3339(checked_unix_ms(time)?))
             .or(account.started_at.clone()),
-        decided_ms: decision.map(|(at_ms, _)| at_ms),
-        rejoined_ms: rejoin.map(|(at_ms, _)| at_ms),
+        fence_decided_after_ms: decision.map(|(at_ms, _)| at_ms),
+        rejoined_after_ms: rejoin.map(|(at_ms, _)| at_ms),
         id: format!("{}-{time}", account.workload.as_ref().unwrap_or(&account.host)),
         planned: account.cause.is_planned(),
         workloads: own
@@ -255,8 +265,8 @@ fn told(account: IncidentReport, moments: &[TimedRecord], status: Option<&Status
             .chain(account.workload.clone())
             .collect(),
         milestones: milestones(&account, &own, status),
-        last: own.last().and_then(|moment| humantime::parse_rfc3339(&moment.line.time).ok()),
-        account,
+        last_record_at: own.last().and_then(|moment| humantime::parse_rfc3339(&moment.line.time).ok()),
+        report: account,
     }
 }
 
@@ -275,16 +285,19 @@ fn milestones(account: &IncidentReport, moments: &[&TimedRecord], status: Option
     let loses = |event: &Event| matches!(event, Event::View(view) if view.lost.iter().any(|lost| lost.incarnation.host == *host));
     let Some((noticed, _)) = steps.find(|(_, event)| loses(event)) else { return Vec::new() };
     let by = |step: &TimelineStep, what| Milestone {
-        at_ms: step.since_start_ms,
-        what,
+        since_last_contact_ms: step.since_start_ms,
+        phase: what,
         detail: format!("by {}", step.recorded_by),
     };
-    let mut all =
-        vec![Milestone { at_ms: 0, what: Phase::Lost, detail: String::new() }, by(noticed, Phase::Noticed)];
+    let mut all = vec![
+        Milestone { since_last_contact_ms: 0, phase: RecoveryPhase::HostLost, detail: String::new() },
+        by(noticed, RecoveryPhase::LossNoticed),
+    ];
     all.extend(steps.find_map(|(step, event)| {
         let is_dead = matches!(&event, Event::Dead(dead) if dead.victim.host == *host);
         let is_isolated = matches!(&event, Event::Isolated(isolated) if isolated.victim.host == *host);
-        (is_dead || is_isolated).then(|| by(step, if is_dead { Phase::Off } else { Phase::Isolated }))
+        (is_dead || is_isolated)
+            .then(|| by(step, if is_dead { RecoveryPhase::HostOff } else { RecoveryPhase::Isolated }))
     }));
     let runs =
         |(step, event)| if let Event::Workload(workload) = event { Some((step, workload)) } else { None };
@@ -301,8 +314,8 @@ fn milestones(account: &IncidentReport, moments: &[&TimedRecord], status: Option
     let hosts: BTreeSet<&str> = starts().map(|step| step.recorded_by.as_str()).collect();
     let detail = format!("on {}", join_with_and(&Vec::from_iter(hosts)));
     all.extend(starts().next_back().map(|last| Milestone {
-        at_ms: last.since_start_ms,
-        what: Phase::WorkloadsBack,
+        since_last_contact_ms: last.since_start_ms,
+        phase: RecoveryPhase::WorkloadsBack,
         detail,
     }));
     all.extend(clients_back(&runs, status));
@@ -332,8 +345,8 @@ fn clients_back(runs: &[(&TimelineStep, Workload)], status: Option<&Status>) -> 
         places.extend(place);
     }
     Some(Milestone {
-        at_ms: at_ms?,
-        what: Phase::ClientsBack,
+        since_last_contact_ms: at_ms?,
+        phase: RecoveryPhase::ClientsBack,
         detail: format!("at {}", join_with_and(&places)),
     })
 }

@@ -7,26 +7,26 @@
 //! passes `server` and `gate` first.
 
 mod access;
-mod actions;
 mod api;
 pub mod certificate;
 mod clusters;
-mod gate;
 mod history;
+mod host_load;
+mod host_report;
 mod incidents;
-mod kept;
-mod load;
+mod middleware;
+mod offered_orders;
 mod orders;
 mod page;
 pub mod printable;
 mod protection;
 mod records;
-mod refusal;
-mod report;
+mod report_source;
+mod request_error;
 mod restore;
 mod server;
 mod sessions;
-mod source;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -43,57 +43,57 @@ use palisade_os::config_file;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::TcpListener;
 
-use access::Access;
-use clusters::Clusters;
-use orders::Orders;
-use refusal::{Reason, Refusal, Refusals};
-use source::pace::Pace;
-use source::{Reader, Source};
+use access::Authenticator;
+use clusters::ClusterStore;
+use orders::OrderStore;
+use report_source::pacer::PollPacer;
+use report_source::{ReportReader, ReportSource};
+use request_error::{RequestError, RequestErrorCounts, RequestErrorKind};
 
 /// The settings.
-pub const SETTINGS: &str = "/etc/palisade/web/web.toml";
+pub const SETTINGS_PATH: &str = "/etc/palisade/web/web.toml";
 /// The user that the program runs as.
 pub const USER: &str = "palisade-web";
 /// The option with which the program only finds out whether it could serve.
-pub const CHECK: &str = "--check";
+pub const CHECK_OPTION: &str = "--check";
 /// Its exit status if only the login to the broker has failed.
-pub const NO_BROKER: u8 = 3;
+pub const EXIT_NO_BROKER: u8 = 3;
 const NOT_SET_UP: &str = "the web UI is not set up. Run `palisade web`";
 
 /// The data that all requests share. No lock is held while another one is taken, or while a task waits.
 struct App {
-    source: Source,
-    pace: Pace,
-    clusters: Mutex<Clusters>,
-    orders: Mutex<Orders>,
-    access: Mutex<Access>,
-    refusals: Mutex<Refusals>,
+    source: ReportSource,
+    pacer: PollPacer,
+    clusters: Mutex<ClusterStore>,
+    orders: Mutex<OrderStore>,
+    authenticator: Mutex<Authenticator>,
+    error_counts: Mutex<RequestErrorCounts>,
 }
 
 impl App {
-    fn new(source: Source, tokens: PathBuf, kept: &Path) -> Arc<Self> {
-        let access = Mutex::new(Access::new(tokens, kept));
+    fn new(source: ReportSource, tokens: PathBuf, kept: &Path) -> Arc<Self> {
+        let access = Mutex::new(Authenticator::new(tokens, kept));
         Arc::new(Self {
             source,
-            pace: Pace::default(),
+            pacer: PollPacer::default(),
             clusters: Mutex::default(),
-            orders: Mutex::new(Orders::load(kept)),
-            access,
-            refusals: Mutex::default(),
+            orders: Mutex::new(OrderStore::load(kept)),
+            authenticator: access,
+            error_counts: Mutex::default(),
         })
     }
 }
 
 /// 128 random bits, as hexadecimal digits.
-fn random_id() -> Result<String, Refusal> {
+fn random_id() -> Result<String, RequestError> {
     let mut bytes = [0; 16];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Reason::Unavailable.because("the kernel gives no random numbers"))?;
+    filled.map_err(|_| RequestErrorKind::Unavailable.with_detail("the kernel gives no random numbers"))?;
     Ok(hex::encode(bytes))
 }
 
 /// The time in UTC that begins with the digits `YYYYMMDDhhmmss`.
-fn time_of_digits(digits: &str) -> Option<std::time::SystemTime> {
+fn parse_compact_time(digits: &str) -> Option<std::time::SystemTime> {
     let [year, month, day, hour, minute, second] =
         [0..4, 4..6, 6..8, 8..10, 10..12, 12..14].map(|part| digits.get(part).unwrap_or_default());
     humantime::parse_rfc3339(&format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z")).ok()
@@ -103,8 +103,10 @@ fn time_of_digits(digits: &str) -> Option<std::time::SystemTime> {
 #[must_use]
 pub fn main() -> ExitCode {
     let options: Vec<_> = std::env::args_os().skip(1).collect();
-    if !options.is_empty() && options != [CHECK] {
-        eprintln!("palisade-web: the only option is {CHECK}. To set the web UI up, run `palisade web`");
+    if !options.is_empty() && options != [CHECK_OPTION] {
+        eprintln!(
+            "palisade-web: the only option is {CHECK_OPTION}. To set the web UI up, run `palisade web`"
+        );
         return ExitCode::from(2);
     }
     tracing_subscriber::fmt().without_time().with_target(false).with_writer(std::io::stderr).init();
@@ -120,7 +122,7 @@ pub fn main() -> ExitCode {
 }
 
 async fn serve() -> Result<ExitCode, String> {
-    let WebSettings { listen, telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
+    let WebSettings { listen, telemetry, .. } = load_settings()?.ok_or(NOT_SET_UP)?;
     let listener = TcpListener::bind(listen).await.map_err(|error| {
         format!(
             "cannot listen on {listen}: {error}. To choose another address, run `palisade web` with --listen"
@@ -128,14 +130,14 @@ async fn serve() -> Result<ExitCode, String> {
     })?;
     give_up_root()?;
     let tls = certificate::load()?;
-    let (source, reader) = Source::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?;
+    let (source, reader) = ReportSource::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?;
     // The program also runs without systemd, so a failure does not matter.
     drop(sd_notify::notify(&[sd_notify::NotifyState::Ready]));
     tracing::info!("listening on {listen}");
-    let app = App::new(source, PathBuf::from(tokens::TOKENS_FILE), Path::new(kept::FOLDER));
+    let app = App::new(source, PathBuf::from(tokens::TOKENS_FILE), Path::new(storage::RUNTIME_DIR));
     tokio::select! {
         () = reader.run(Arc::clone(&app)) => {}
-        () = orders::follow(&app) => {}
+        () = orders::track_orders(&app) => {}
         () = server::serve(listener, tls, Arc::clone(&app)) => {}
     }
     Err("the server has ended unexpectedly".to_owned())
@@ -144,36 +146,36 @@ async fn serve() -> Result<ExitCode, String> {
 /// Reads all that a start reads, as the same user, and logs in to the broker.
 async fn check() -> Result<ExitCode, String> {
     give_up_root()?;
-    let WebSettings { telemetry, .. } = settings()?.ok_or(NOT_SET_UP)?;
+    let WebSettings { telemetry, .. } = load_settings()?.ok_or(NOT_SET_UP)?;
     certificate::load()?;
-    let (_, Reader::Broker(broker, _)) =
-        Source::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?
+    let (_, ReportReader::Broker(broker, _)) =
+        ReportSource::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?
     else {
         return Ok(ExitCode::SUCCESS);
     };
     // The connection has a time limit of its own.
     let Err(why) = broker.test_login().await else { return Ok(ExitCode::SUCCESS) };
     eprintln!("palisade-web: cannot log in to the broker {}: {why}", broker.broker);
-    Ok(ExitCode::from(NO_BROKER))
+    Ok(ExitCode::from(EXIT_NO_BROKER))
 }
 
 /// The settings. `None`: the page is not set up.
 ///
 /// # Errors
 /// The file cannot be read, or is not valid.
-pub fn settings() -> Result<Option<WebSettings>, String> {
-    if Path::new(SETTINGS).try_exists().is_ok_and(|exists| !exists) {
+pub fn load_settings() -> Result<Option<WebSettings>, String> {
+    if Path::new(SETTINGS_PATH).try_exists().is_ok_and(|exists| !exists) {
         return Ok(None);
     }
-    let text = config_file::read_text(Path::new(SETTINGS))?;
-    WebSettings::parse(&text, SETTINGS).map(Some).map_err(|error| error.to_string())
+    let text = config_file::read_text(Path::new(SETTINGS_PATH))?;
+    WebSettings::parse(&text, SETTINGS_PATH).map(Some).map_err(|error| error.to_string())
 }
 
 /// The user that the program runs as.
 ///
 /// # Errors
 /// This machine has no such user.
-pub fn user() -> Result<User, String> {
+pub fn service_user() -> Result<User, String> {
     User::from_name(USER).ok().flatten().ok_or_else(|| {
         format!(
             "the user {USER} does not exist. The packages of Palisade create it. Without a package, run `useradd --system --user-group --groups palisade {USER}`"
@@ -184,9 +186,9 @@ pub fn user() -> Result<User, String> {
 /// The unit starts the program as its user. Another service manager may start it as root.
 fn give_up_root() -> Result<(), String> {
     if unistd::geteuid().is_root() {
-        let user = user()?;
+        let user = service_user()?;
         let name = CString::new(USER).map_err(|error| error.to_string())?;
-        kept::make_folders(&user);
+        storage::create_folders(&user);
         unistd::initgroups(&name, user.gid)
             .and_then(|()| unistd::setgid(user.gid))
             .and_then(|()| unistd::setuid(user.uid))

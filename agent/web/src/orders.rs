@@ -3,10 +3,10 @@
 //! `give` sends an order, `preview` says what it would do, `result` whether it has done that, and `follow` asks until each order has ended.
 //! The agent checks the tokens or the signatures, and how many operators an order needs. Its journal is the record.
 
-mod follow;
-mod give;
 mod preview;
 mod result;
+mod submission;
+mod tracking;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ use palisade_client::order::waiting::{HeldOrder, HeldOrderState};
 use palisade_core::config::OrderKind;
 use serde::{Deserialize, Serialize};
 
-use crate::kept;
-use crate::refusal::{Reason, Refusal};
-pub(crate) use follow::{follow, steps};
-pub(crate) use give::{NewOrder, approve, give, verb, wanted, withdraw};
-pub(crate) use preview::{Preview, preview};
-use result::Before;
-pub(crate) use result::{Ending, Share};
+use crate::request_error::{RequestError, RequestErrorKind};
+use crate::storage;
+pub(crate) use preview::{OrderPreview, preview};
+use result::OrderBaseline;
+pub(crate) use result::{ByteProgress, OrderOutcome};
+pub(crate) use submission::{NewOrder, approve, parse_order, parse_order_kind, submit, withdraw};
+pub(crate) use tracking::{follow_up_records, track_orders};
 
 /// The most orders that are kept. One that is younger than [`VALIDITY_MAX`] is never dropped.
 const ORDERS_MAX: usize = 200;
@@ -33,9 +33,10 @@ const ANSWER_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Stage {
+pub(crate) enum OrderStage {
     /// A second operator has to approve it.
-    Waiting,
+    #[serde(rename = "waiting")]
+    AwaitingApproval,
     Sent,
     Accepted,
     Rejected,
@@ -48,65 +49,79 @@ pub(crate) enum Stage {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Order {
+pub(crate) struct TrackedOrder {
     pub(crate) id: String,
     pub(crate) cluster: String,
-    pub(crate) wanted: UnresolvedOrder,
+    #[serde(rename = "wanted")]
+    pub(crate) order: UnresolvedOrder,
     /// The names of the tokens.
-    pub(crate) by: Vec<String>,
-    pub(crate) time: SystemTime,
-    pub(crate) stage: Stage,
+    #[serde(rename = "by")]
+    pub(crate) ordered_by: Vec<String>,
+    #[serde(rename = "time")]
+    pub(crate) created_at: SystemTime,
+    pub(crate) stage: OrderStage,
     /// The answer of the agent.
-    pub(crate) message: String,
-    pub(crate) ending: Ending,
+    #[serde(rename = "message")]
+    pub(crate) agent_answer: String,
+    #[serde(rename = "ending")]
+    pub(crate) outcome: OrderOutcome,
     /// The last reading of its effect, in words.
-    pub(crate) reading: String,
+    #[serde(rename = "reading")]
+    pub(crate) effect_description: String,
     /// How far a migration or a backup is.
     #[serde(skip)]
-    pub(crate) share: Option<Share>,
+    pub(crate) byte_progress: Option<ByteProgress>,
     /// No agent has carried it out before this time.
-    sent: SystemTime,
-    ended: Option<SystemTime>,
-    before: Before,
+    #[serde(rename = "sent")]
+    sent_at: SystemTime,
+    #[serde(rename = "ended")]
+    ended_at: Option<SystemTime>,
+    #[serde(rename = "before")]
+    baseline: OrderBaseline,
     /// The host whose agent keeps it for a second operator.
-    kept_by: Option<String>,
+    #[serde(rename = "kept_by")]
+    held_by_host: Option<String>,
     /// The records that have followed it, once it has ended.
-    steps: Option<Vec<OrderStep>>,
+    #[serde(rename = "steps")]
+    follow_up_records: Option<Vec<OrderFollowUpRecord>>,
     /// The nonce of a signed order, or the `Idempotency-Key` of a request.
-    key: Option<String>,
+    #[serde(rename = "key")]
+    idempotency_key: Option<String>,
 }
 
 /// A journal record that has followed an order.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct OrderStep {
+pub(crate) struct OrderFollowUpRecord {
     pub(crate) time: String,
     pub(crate) host: String,
     pub(crate) text: String,
 }
 
-pub(crate) struct Orders {
+pub(crate) struct OrderStore {
     /// The newest first.
-    all: VecDeque<Order>,
+    all: VecDeque<TrackedOrder>,
     file: PathBuf,
 }
 
-impl Orders {
+impl OrderStore {
     pub(crate) fn load(folder: &Path) -> Self {
         let file = folder.join("orders.json");
-        Self { all: kept::read(&file).unwrap_or_default(), file }
+        Self { all: storage::read(&file).unwrap_or_default(), file }
     }
 
-    fn keep(&self) {
-        kept::write(&self.file, &self.all);
+    fn save(&self) {
+        storage::write(&self.file, &self.all);
     }
 
-    pub(crate) fn all(&mut self) -> impl Iterator<Item = &mut Order> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut TrackedOrder> {
         for order in &mut self.all {
-            if order.stage == Stage::Waiting && order.time.elapsed().is_ok_and(|age| age > VALIDITY_MAX) {
-                order.answer(Stage::Expired, "no second operator has approved the action in time");
-            } else if order.stage == Stage::Sent && order.age() > ANSWER_TIME {
-                order.answer(
-                    Stage::Unknown,
+            if order.stage == OrderStage::AwaitingApproval
+                && order.created_at.elapsed().is_ok_and(|age| age > VALIDITY_MAX)
+            {
+                order.set_stage(OrderStage::Expired, "no second operator has approved the action in time");
+            } else if order.stage == OrderStage::Sent && order.age() > ANSWER_TIME {
+                order.set_stage(
+                    OrderStage::Unknown,
                     "the host has not answered. It may be down, or its cluster.toml may have no [orders]",
                 );
             }
@@ -114,132 +129,155 @@ impl Orders {
         self.all.iter_mut()
     }
 
-    pub(crate) fn find(&mut self, id: &str) -> Result<&mut Order, Refusal> {
-        self.all().find(|order| order.id == id).ok_or_else(|| {
-            Reason::NotFound
-                .because("this server does not know this action. `palisade why` on a host shows all actions")
+    pub(crate) fn find(&mut self, id: &str) -> Result<&mut TrackedOrder, RequestError> {
+        self.iter_mut().find(|order| order.id == id).ok_or_else(|| {
+            RequestErrorKind::NotFound.with_detail(
+                "this server does not know this action. `palisade why` on a host shows all actions",
+            )
         })
     }
 
     /// Only the first answer counts, because a host rejects an order that arrives twice.
-    pub(crate) fn take_answer(&mut self, cluster: &str, answer: OrderAnswer) {
-        let is_asked =
-            |order: &&mut Order| order.cluster == cluster && order.key.as_ref() == Some(&answer.nonce);
-        let is_open = |order: &&mut Order| [Stage::Sent, Stage::Unknown].contains(&order.stage);
-        if let Some(order) = self.all().filter(is_open).find(is_asked) {
-            order.answer(if answer.accepted { Stage::Accepted } else { Stage::Rejected }, answer.message);
+    pub(crate) fn record_answer(&mut self, cluster: &str, answer: OrderAnswer) {
+        let is_asked = |order: &&mut TrackedOrder| {
+            order.cluster == cluster && order.idempotency_key.as_ref() == Some(&answer.nonce)
+        };
+        let is_open =
+            |order: &&mut TrackedOrder| [OrderStage::Sent, OrderStage::Unknown].contains(&order.stage);
+        if let Some(order) = self.iter_mut().filter(is_open).find(is_asked) {
+            order.set_stage(
+                if answer.accepted { OrderStage::Accepted } else { OrderStage::Rejected },
+                answer.message,
+            );
         }
     }
 
     /// Takes the orders that the agent of `host` has kept at the time `asked`.
-    pub(crate) fn take_held(&mut self, cluster: &str, host: &str, held: Vec<HeldOrder>, asked: SystemTime) {
-        let is_there =
-            |order: &&mut Order| order.stage == Stage::Waiting && order.kept_by.as_deref() == Some(host);
-        for order in self.all().filter(is_there).filter(|order| order.sent < asked) {
+    pub(crate) fn merge_held_orders(
+        &mut self,
+        cluster: &str,
+        host: &str,
+        held: Vec<HeldOrder>,
+        asked: SystemTime,
+    ) {
+        let is_there = |order: &&mut TrackedOrder| {
+            order.stage == OrderStage::AwaitingApproval && order.held_by_host.as_deref() == Some(host)
+        };
+        for order in self.iter_mut().filter(is_there).filter(|order| order.sent_at < asked) {
             if held.iter().all(|held| held.id != order.id) {
-                order.answer(Stage::Expired, format!("the action has expired, or {host} has rebooted"));
+                order.set_stage(
+                    OrderStage::Expired,
+                    format!("the action has expired, or {host} has rebooted"),
+                );
             }
         }
         for held in held {
             if held.state == HeldOrderState::Waiting && self.find(&held.id).is_err() {
                 let time = asked.checked_sub(Duration::from_millis(held.age_ms)).unwrap_or(asked);
-                let new = Order::new(held.id.clone(), cluster, held.order.clone(), Vec::new());
-                drop(self.add(Order { time, stage: Stage::Waiting, ..new }));
+                let new = TrackedOrder::new(held.id.clone(), cluster, held.order.clone(), Vec::new());
+                drop(self.add(TrackedOrder { created_at: time, stage: OrderStage::AwaitingApproval, ..new }));
             }
             if let Ok(order) = self.find(&held.id) {
-                order.take(host, held, asked);
+                order.update_from_held(host, held, asked);
             }
         }
     }
 
-    fn add(&mut self, order: Order) -> Result<(), Refusal> {
+    fn add(&mut self, order: TrackedOrder) -> Result<(), RequestError> {
         // An operator may sign a rejected order too, and send it again.
-        let is_same = |known: &&mut Order| known.key == order.key && known.stage != Stage::Rejected;
-        if let Some(first) = self.all().filter(|known| known.key.is_some()).find(is_same) {
-            return Err(
-                Reason::Replayed.because(format!("this action was sent before, and has the id {}", first.id))
-            );
+        let is_same = |known: &&mut TrackedOrder| {
+            known.idempotency_key == order.idempotency_key && known.stage != OrderStage::Rejected
+        };
+        if let Some(first) = self.iter_mut().filter(|known| known.idempotency_key.is_some()).find(is_same) {
+            return Err(RequestErrorKind::Replayed
+                .with_detail(format!("this action was sent before, and has the id {}", first.id)));
         }
         if self.all.len() >= ORDERS_MAX
             && self.all.pop_back_if(|oldest| oldest.age() > VALIDITY_MAX).is_none()
         {
-            return Err(
-                Reason::TooManyOrders.because("too many actions. Wait, or use the command line of a host")
-            );
+            return Err(RequestErrorKind::TooManyOrders
+                .with_detail("too many actions. Wait, or use the command line of a host"));
         }
         self.all.push_front(order);
-        self.keep();
+        self.save();
         Ok(())
     }
 }
 
-impl Order {
+impl TrackedOrder {
     fn new(id: String, cluster: &str, wanted: UnresolvedOrder, by: Vec<String>) -> Self {
         let (message, reading, share, ended, before, kept_by, steps, key) = Default::default();
         let (cluster, time, stage, ending) =
-            (cluster.to_owned(), SystemTime::now(), Stage::Sent, Ending::Open);
+            (cluster.to_owned(), SystemTime::now(), OrderStage::Sent, OrderOutcome::Pending);
         Self {
             id,
             cluster,
-            wanted,
-            by,
-            time,
+            order: wanted,
+            ordered_by: by,
+            created_at: time,
             stage,
-            message,
-            ending,
-            reading,
-            share,
-            sent: time,
-            ended,
-            before,
-            kept_by,
-            steps,
-            key,
+            agent_answer: message,
+            outcome: ending,
+            effect_description: reading,
+            byte_progress: share,
+            sent_at: time,
+            ended_at: ended,
+            baseline: before,
+            held_by_host: kept_by,
+            follow_up_records: steps,
+            idempotency_key: key,
         }
     }
 
     fn age(&self) -> Duration {
-        self.sent.elapsed().unwrap_or_default()
+        self.sent_at.elapsed().unwrap_or_default()
     }
 
-    fn answer(&mut self, stage: Stage, message: impl Into<String>) {
-        (self.stage, self.message) = (stage, message.into());
-        if [Stage::Rejected, Stage::Expired, Stage::Withdrawn].contains(&stage) {
-            (self.ending, self.reading) = (Ending::Failed, "nothing was done".to_owned());
-            (self.ended, self.steps) = (Some(SystemTime::now()), Some(Vec::new()));
+    fn set_stage(&mut self, stage: OrderStage, message: impl Into<String>) {
+        (self.stage, self.agent_answer) = (stage, message.into());
+        if [OrderStage::Rejected, OrderStage::Expired, OrderStage::Withdrawn].contains(&stage) {
+            (self.outcome, self.effect_description) = (OrderOutcome::Failed, "nothing was done".to_owned());
+            (self.ended_at, self.follow_up_records) = (Some(SystemTime::now()), Some(Vec::new()));
         }
     }
 
     /// Takes the word of the agent that keeps it, unless this server knows more already.
-    fn take(&mut self, host: &str, HeldOrder { given_by: by, state, .. }: HeldOrder, asked: SystemTime) {
-        let is_unanswered = [Stage::Sent, Stage::Unknown].contains(&self.stage);
+    fn update_from_held(
+        &mut self,
+        host: &str,
+        HeldOrder { given_by: by, state, .. }: HeldOrder,
+        asked: SystemTime,
+    ) {
+        let is_unanswered = [OrderStage::Sent, OrderStage::Unknown].contains(&self.stage);
         match state {
-            HeldOrderState::Waiting if self.stage == Stage::Waiting => {
-                self.sent = self.sent.max(asked);
-                self.message = format!("`{}` needs two operators", self.wanted.kind.name);
+            HeldOrderState::Waiting if self.stage == OrderStage::AwaitingApproval => {
+                self.sent_at = self.sent_at.max(asked);
+                self.agent_answer = format!("`{}` needs two operators", self.order.kind.name);
             }
-            HeldOrderState::Approved if self.stage == Stage::Waiting => self.answer(Stage::Sent, ""),
-            _ if !is_unanswered && self.stage != Stage::Waiting => return,
+            HeldOrderState::Approved if self.stage == OrderStage::AwaitingApproval => {
+                self.set_stage(OrderStage::Sent, "")
+            }
+            _ if !is_unanswered && self.stage != OrderStage::AwaitingApproval => return,
             HeldOrderState::Waiting | HeldOrderState::Approved => return,
-            HeldOrderState::Accepted(words) => self.answer(Stage::Accepted, words),
-            HeldOrderState::Rejected(words) => self.answer(Stage::Rejected, words),
+            HeldOrderState::Accepted(words) => self.set_stage(OrderStage::Accepted, words),
+            HeldOrderState::Rejected(words) => self.set_stage(OrderStage::Rejected, words),
             HeldOrderState::Withdrawn(by) => {
-                self.answer(Stage::Withdrawn, format!("{by} has withdrawn the action"))
+                self.set_stage(OrderStage::Withdrawn, format!("{by} has withdrawn the action"))
             }
         }
-        (self.by, self.kept_by) = (by, Some(host.to_owned()));
+        (self.ordered_by, self.held_by_host) = (by, Some(host.to_owned()));
     }
 
     /// The order in words, such as `fence b`.
-    pub(crate) fn words(&self) -> String {
-        words(&self.wanted)
+    pub(crate) fn describe(&self) -> String {
+        describe_order(&self.order)
     }
 }
 
 /// An order in words, such as `fence b`.
-pub(crate) fn words(wanted: &UnresolvedOrder) -> String {
+pub(crate) fn describe_order(wanted: &UnresolvedOrder) -> String {
     if let (OrderKind::PlanRun, Some(backup), Some(point)) =
-        (wanted.kind, crate::restore::backup_of(&wanted.subject), &wanted.restore_point)
+        (wanted.kind, crate::restore::backup_name(&wanted.subject), &wanted.restore_point)
     {
         return format!("restore {backup} with {}", point.describe());
     }

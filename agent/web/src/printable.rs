@@ -8,9 +8,9 @@ use crate::page::{drill, plan};
 
 /// The reports of these drills, the newest first. `made` is the present time.
 #[must_use]
-pub fn drills(cluster: &str, drills: &[&Drill], made: &str) -> String {
+pub fn render_drills(cluster: &str, drills: &[&Drill], made: &str) -> String {
     let main = html! {
-        @if drills.len() != 1 { section.verdict { h1 { "Drills of " (cluster) } } (drill::all(drills, |_| None)) }
+        @if drills.len() != 1 { section.verdict { h1 { "Drills of " (cluster) } } (drill::drill_table(drills, |_| None)) }
         @for one in drills { article.sheet { (drill::report(one, cluster, None)) } }
         div.sign { p { "Checked by" } p { "Date" } }
     };
@@ -19,7 +19,7 @@ pub fn drills(cluster: &str, drills: &[&Drill], made: &str) -> String {
 
 /// A plan with its commands.
 #[must_use]
-pub fn plan(cluster: &str, text: &PrintablePlan, made: &str) -> String {
+pub fn render_plan(cluster: &str, text: &PrintablePlan, made: &str) -> String {
     let now = html! { p { "While the cluster works, this command does all steps: " code { "palisade plan run " (text.name) } } };
     document(&format!("Plan {} of {cluster}", text.name), made, &plan::steps(text, cluster, None, &now))
 }

@@ -9,13 +9,13 @@ use palisade_client::status::{
 use palisade_client::{format_duration, join_with_and};
 use palisade_core::record::AlarmCode;
 
-use crate::actions::SILENT_MS;
-use crate::view::{State, View};
+use crate::offered_orders::MIN_SILENCE_TO_CONFIRM_MS;
+use crate::view::{ClusterView, HealthState};
 
 /// A few words, and how heavy they look.
-pub(crate) type Rated = (State, String);
+pub(crate) type Rating = (HealthState, String);
 
-pub(crate) fn rated(state: State, words: impl Into<String>) -> Rated {
+pub(crate) fn rating(state: HealthState, words: impl Into<String>) -> Rating {
     (state, words.into())
 }
 
@@ -24,43 +24,45 @@ pub(crate) fn is_unreachable(host: &HostStatus) -> bool {
     matches!(host.state, HostState::Suspect | HostState::Fencing | HostState::Isolated | HostState::Unheard)
 }
 
-pub(crate) fn of_host(host: &HostStatus) -> Rated {
+pub(crate) fn rate_host(host: &HostStatus) -> Rating {
     match &host.state {
-        HostState::Member if host.drained => rated(State::Planned, "drained"),
-        HostState::Member => rated(State::Well, "online"),
-        HostState::Maintenance => rated(State::Planned, "in maintenance"),
-        HostState::Joining => rated(State::Alarm, "rejoining"),
-        HostState::Left => rated(State::Planned, "stopped"),
-        HostState::Dead if host.has_left => rated(State::Planned, "stopped"),
-        HostState::Dead if host.is_rebooting => rated(State::Alarm, "rebooting"),
-        HostState::Dead => rated(State::Alarm, "confirmed off"),
-        HostState::Away => rated(State::Alarm, "away"),
-        HostState::Isolated => rated(State::Down, "isolated"),
-        HostState::Suspect if host.is_heard() => rated(State::Down, "running, but not connected"),
+        HostState::Member if host.drained => rating(HealthState::Planned, "drained"),
+        HostState::Member => rating(HealthState::Healthy, "online"),
+        HostState::Maintenance => rating(HealthState::Planned, "in maintenance"),
+        HostState::Joining => rating(HealthState::Alarm, "rejoining"),
+        HostState::Left => rating(HealthState::Planned, "stopped"),
+        HostState::Dead if host.has_left => rating(HealthState::Planned, "stopped"),
+        HostState::Dead if host.is_rebooting => rating(HealthState::Alarm, "rebooting"),
+        HostState::Dead => rating(HealthState::Alarm, "confirmed off"),
+        HostState::Away => rating(HealthState::Alarm, "away"),
+        HostState::Isolated => rating(HealthState::Down, "isolated"),
+        HostState::Suspect if host.is_heard() => rating(HealthState::Down, "running, but not connected"),
         HostState::Suspect | HostState::Fencing if host.fence_delay_remaining_ms.is_some() => {
-            rated(State::Alarm, "unreachable")
+            rating(HealthState::Alarm, "unreachable")
         }
-        HostState::Suspect | HostState::Fencing | HostState::Unheard => rated(State::Down, "unreachable"),
-        HostState::Other(_) => rated(State::Unknown, host.describe_state()),
+        HostState::Suspect | HostState::Fencing | HostState::Unheard => {
+            rating(HealthState::Down, "unreachable")
+        }
+        HostState::Other(_) => rating(HealthState::Unknown, host.describe_state()),
     }
 }
 
-pub(crate) fn of_replica(copy: &ReplicaStatus) -> Rated {
+pub(crate) fn rate_replica(copy: &ReplicaStatus) -> Rating {
     match copy.takeover_readiness() {
-        _ if copy.state == ReplicaRole::Unknown => rated(State::Unknown, "unknown"),
-        TakeoverReadiness::Ready => rated(State::Well, "in sync"),
+        _ if copy.state == ReplicaRole::Unknown => rating(HealthState::Unknown, "unknown"),
+        TakeoverReadiness::Ready => rating(HealthState::Healthy, "in sync"),
         TakeoverReadiness::Slow(ms) => {
-            rated(State::Well, format!("in sync, {} to fail over", format_duration(ms)))
+            rating(HealthState::Healthy, format!("in sync, {} to fail over", format_duration(ms)))
         }
-        TakeoverReadiness::Unknown => rated(State::Unknown, "unknown"),
-        TakeoverReadiness::WouldFail(_) => rated(State::Alarm, "cannot fail over"),
-        TakeoverReadiness::OutOfSync => rated(State::Alarm, "not in sync"),
+        TakeoverReadiness::Unknown => rating(HealthState::Unknown, "unknown"),
+        TakeoverReadiness::WouldFail(_) => rating(HealthState::Alarm, "cannot fail over"),
+        TakeoverReadiness::OutOfSync => rating(HealthState::Alarm, "not in sync"),
     }
 }
 
-impl View<'_> {
+impl ClusterView<'_> {
     /// The words of this alarm about `host`, if a host that reports has it.
-    pub(crate) fn alarm(&self, code: AlarmCode, host: &str) -> Option<&str> {
+    pub(crate) fn alarm_message(&self, code: AlarmCode, host: &str) -> Option<&str> {
         let mut alarms = self.fresh_statuses().flat_map(Status::active_alarms);
         alarms
             .find(|alarm| alarm.code == code && alarm.subject.host.as_deref() == Some(host))
@@ -75,7 +77,8 @@ impl View<'_> {
             });
             has_failed
                 && status.host_named(name).is_some_and(|host| {
-                    host.watchdog_proof_in_ms.is_none() && host.heard_ago_ms.is_none_or(|ms| ms > SILENT_MS)
+                    host.watchdog_proof_in_ms.is_none()
+                        && host.heard_ago_ms.is_none_or(|ms| ms > MIN_SILENCE_TO_CONFIRM_MS)
                 })
         })
     }
@@ -85,19 +88,20 @@ impl View<'_> {
     }
 
     /// Each fence device of a host, by the worst test of the other hosts. A test from before the loss of the host says nothing about now.
-    pub(crate) fn fence_devices(&self, host: &HostStatus) -> Vec<(Rated, &FencePathStatus)> {
-        let has_failed = is_unreachable(host) && self.alarm(AlarmCode::FenceFailed, &host.name).is_some();
+    pub(crate) fn fence_devices(&self, host: &HostStatus) -> Vec<(Rating, &FencePathStatus)> {
+        let has_failed =
+            is_unreachable(host) && self.alarm_message(AlarmCode::FenceFailed, &host.name).is_some();
         let rate = |path: &FencePathStatus| match (&path.error, path.verified_ago_ms) {
-            (Some(_), _) if host.state == HostState::Maintenance => rated(State::Planned, "fails"),
-            (Some(_), _) => rated(State::Alarm, "fails"),
-            (None, _) if has_failed => rated(State::Alarm, "has not confirmed"),
+            (Some(_), _) if host.state == HostState::Maintenance => rating(HealthState::Planned, "fails"),
+            (Some(_), _) => rating(HealthState::Alarm, "fails"),
+            (None, _) if has_failed => rating(HealthState::Alarm, "has not confirmed"),
             (None, Some(ms))
                 if is_unreachable(host) || (host.is_out_of_cluster() && Some(ms) >= host.heard_ago_ms) =>
             {
-                rated(State::Unknown, "unknown")
+                rating(HealthState::Unknown, "unknown")
             }
-            (None, Some(_)) => rated(State::Well, "answers"),
-            (None, None) => rated(State::Unknown, "not tested"),
+            (None, Some(_)) => rating(HealthState::Healthy, "answers"),
+            (None, None) => rating(HealthState::Unknown, "not tested"),
         };
         let paths = self
             .fresh_statuses()
@@ -118,11 +122,11 @@ impl View<'_> {
 
     /// What the fence devices of a host have answered, if its fence has failed. Their states stand in until the records have arrived.
     pub(crate) fn fence_answers(&self, host: &HostStatus) -> Option<String> {
-        self.alarm(AlarmCode::FenceFailed, &host.name)?;
+        self.alarm_message(AlarmCode::FenceFailed, &host.name)?;
         let incident = self
             .incidents()
             .into_iter()
-            .find(|one| one.account.host == host.name && one.account.incarnation == host.incarnation);
+            .find(|one| one.report.host == host.name && one.report.incarnation == host.incarnation);
         if let Some(answers) = incident.and_then(|one| one.fence_answers.clone()) {
             return Some(answers);
         }
@@ -134,7 +138,7 @@ impl View<'_> {
     }
 
     /// What a workload is, such as `VM`.
-    pub(crate) fn kind(&self, workload: &WorkloadStatus) -> &'static str {
+    pub(crate) fn workload_kind(&self, workload: &WorkloadStatus) -> &'static str {
         let parts = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.parts);
         let has = |kind: &str| parts.into_iter().flatten().any(|(own, _)| own == kind);
         match () {
@@ -147,94 +151,97 @@ impl View<'_> {
     }
 
     /// The state of a workload that does not serve. `None`: it does.
-    pub(crate) fn outage(&self, workload: &WorkloadStatus) -> Option<Rated> {
-        let is_down = self.down.contains(&workload.name.as_str());
+    pub(crate) fn outage_rating(&self, workload: &WorkloadStatus) -> Option<Rating> {
+        let is_down = self.down_names.contains(&workload.name.as_str());
         let hangs = |host| {
-            let there = self.fresh(host).and_then(|report| report.status().workload_named(&workload.name));
+            let there =
+                self.fresh_report(host).and_then(|report| report.status().workload_named(&workload.name));
             there.and_then(|there| there.check.as_ref()).is_some_and(|check| check.state == CheckState::Hangs)
         };
         Some(match workload.running_host() {
             Some(_) if !is_down => return None,
-            Some(host) => rated(State::Down, if hangs(host) { "does not answer" } else { "paused" }),
-            None if !workload.possibly_running_on.is_empty() => rated(
-                State::Unknown,
+            Some(host) => rating(HealthState::Down, if hangs(host) { "does not answer" } else { "paused" }),
+            None if !workload.possibly_running_on.is_empty() => rating(
+                HealthState::Unknown,
                 format!("may still be running on {}", join_with_or(&workload.possibly_running_on)),
             ),
-            None if !workload.should_run() => rated(State::Planned, "stopped"),
-            None if workload.unmanaged_remaining_ms.is_some() => rated(State::Planned, "unmanaged"),
-            None if is_down => rated(State::Down, "down"),
+            None if !workload.should_run() => rating(HealthState::Planned, "stopped"),
+            None if workload.unmanaged_remaining_ms.is_some() => rating(HealthState::Planned, "unmanaged"),
+            None if is_down => rating(HealthState::Down, "down"),
             // A host without a quorum may be the one that is cut off.
-            None => rated(State::Unknown, "unknown"),
+            None => rating(HealthState::Unknown, "unknown"),
         })
     }
 
     /// What happens to a running workload if its host crashes now, by the forecast.
-    pub(crate) fn failover(&self, workload: &WorkloadStatus) -> Rated {
+    pub(crate) fn failover_rating(&self, workload: &WorkloadStatus) -> Rating {
         let of_host = self
             .cluster
-            .predictions
+            .forecasts
             .iter()
             .find(|one| one.departing_hosts.first().map(String::as_str) == workload.running_host());
         let found =
             of_host.and_then(|all| Some((all, all.workloads.iter().find(|one| one.name == workload.name)?)));
         let Some((prediction, own)) = found else {
             return match workload.takeover_candidates.as_deref() {
-                Some([]) => rated(State::Alarm, "no other host can run it"),
-                Some(_) | None => rated(State::Unknown, "not known yet"),
+                Some([]) => rating(HealthState::Alarm, "no other host can run it"),
+                Some(_) | None => rating(HealthState::Unknown, "not known yet"),
             };
         };
         let is_doubt = |concern: &ClusterConcern| {
             let is_of_other = matches!(concern, ClusterConcern::WorkloadDown(name) | ClusterConcern::WritesWouldBlock(name) if *name != workload.name);
             concern.is_blocking(prediction.departure) && !is_of_other
         };
-        let Some(to) = &own.starts_on else { return rated(State::Alarm, "no other host can run it") };
+        let Some(to) = &own.starts_on else { return rating(HealthState::Alarm, "no other host can run it") };
         match &own.fate {
             _ if !prediction.quorum.is_quorate() || !prediction.would_get_proof() => {
-                rated(State::Alarm, "waits for an operator")
+                rating(HealthState::Alarm, "waits for an operator")
             }
             WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_)
                 if prediction.concerns.iter().any(is_doubt) =>
             {
-                rated(State::Alarm, "failover is not certain")
+                rating(HealthState::Alarm, "failover is not certain")
             }
             WorkloadFate::Starts if self.host(to).is_ok_and(|(_, to)| to.drained) => {
-                rated(State::Planned, format!("fails over late, to the drained {to}"))
+                rating(HealthState::Planned, format!("fails over late, to the drained {to}"))
             }
-            WorkloadFate::Starts => rated(State::Well, format!("fails over to {to}")),
+            WorkloadFate::Starts => rating(HealthState::Healthy, format!("fails over to {to}")),
             WorkloadFate::StartsWithLoss(ms) => {
-                rated(State::Planned, format!("fails over to {to}, may lose {}", format_duration(*ms)))
+                rating(HealthState::Planned, format!("fails over to {to}, may lose {}", format_duration(*ms)))
             }
-            WorkloadFate::LacksMemory => rated(State::Alarm, format!("{to} lacks the memory")),
-            WorkloadFate::StartMayFail(_) => rated(State::Alarm, format!("may not start on {to}")),
-            WorkloadFate::WaitsForDependency(other) => rated(State::Alarm, format!("waits for {other}")),
+            WorkloadFate::LacksMemory => rating(HealthState::Alarm, format!("{to} lacks the memory")),
+            WorkloadFate::StartMayFail(_) => rating(HealthState::Alarm, format!("may not start on {to}")),
+            WorkloadFate::WaitsForDependency(other) => {
+                rating(HealthState::Alarm, format!("waits for {other}"))
+            }
             WorkloadFate::AntiAffinityConflict(_) | WorkloadFate::Stranded(_) => {
-                rated(State::Alarm, "no other host may run it")
+                rating(HealthState::Alarm, "no other host may run it")
             }
         }
     }
 
     /// Where the data of a workload is. `None`: the configuration names none.
-    pub(crate) fn data(&self, workload: &WorkloadStatus) -> Option<Rated> {
+    pub(crate) fn data_rating(&self, workload: &WorkloadStatus) -> Option<Rating> {
         let Some(copies) = &workload.replication else {
             let storage = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.storage);
             return match storage.filter(|storage| !storage.is_empty()) {
                 Some(storage) => {
-                    Some(rated(State::Well, format!("shared storage {}", join_with_and(storage))))
+                    Some(rating(HealthState::Healthy, format!("shared storage {}", join_with_and(storage))))
                 }
-                None => workload.guest.as_ref().map(|_| rated(State::Well, "its disks")),
+                None => workload.guest.as_ref().map(|_| rating(HealthState::Healthy, "its disks")),
             };
         };
         let replicas = || copies.replicas.iter().filter(|copy| copy.state != ReplicaRole::Primary);
-        Some(match replicas().map(|copy| (of_replica(copy), &copy.host)).max() {
-            None => rated(State::Alarm, "no replica"),
-            Some(((State::Well, _), _)) => rated(
-                State::Well,
+        Some(match replicas().map(|copy| (rate_replica(copy), &copy.host)).max() {
+            None => rating(HealthState::Alarm, "no replica"),
+            Some(((HealthState::Healthy, _), _)) => rating(
+                HealthState::Healthy,
                 format!(
                     "replica on {}",
                     join_with_and(&replicas().map(|copy| &copy.host).collect::<Vec<_>>())
                 ),
             ),
-            Some(((state, words), host)) => rated(state, format!("replica on {host}: {words}")),
+            Some(((state, words), host)) => rating(state, format!("replica on {host}: {words}")),
         })
     }
 }

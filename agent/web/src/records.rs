@@ -7,16 +7,16 @@ use std::sync::Arc;
 use palisade_journal::JournalLine;
 use palisade_journal::incident::{self, TimedRecord};
 
-use crate::incidents::Incident;
+use crate::incidents::IncidentTimeline;
 
 #[derive(Default)]
-pub(crate) struct Records {
+pub(crate) struct RecordBuffer {
     /// By the name of the host.
     journals: BTreeMap<String, Journal>,
     /// How many records have arrived.
     arrived: u64,
     /// The incidents that these records tell, once a visitor has asked for them.
-    pub(crate) incidents: OnceCell<Vec<Incident>>,
+    pub(crate) incidents: OnceCell<Vec<IncidentTimeline>>,
 }
 
 /// Records are kept as JSON text, which takes a tenth of the memory of a parsed record.
@@ -27,8 +27,8 @@ struct Journal {
     bytes: usize,
 }
 
-impl Records {
-    /// Keeps at most `bytes_max`. The host with the most records loses its oldest ones.
+impl RecordBuffer {
+    /// Keeps at most `max_bytes`. The host with the most records loses its oldest ones.
     pub(crate) fn add(&mut self, line: &JournalLine, bytes_max: usize) {
         let Ok(text) = serde_json::to_string(line) else { return };
         self.arrived += 1;
@@ -45,7 +45,7 @@ impl Records {
     }
 
     /// The journal of this host has begun anew.
-    pub(crate) fn forget(&mut self, host: &str) {
+    pub(crate) fn forget_host(&mut self, host: &str) {
         self.journals.remove(host);
         self.incidents.take();
     }
@@ -54,12 +54,12 @@ impl Records {
         *self = Self { arrived: self.arrived, ..Self::default() };
     }
 
-    pub(crate) fn arrived(&self) -> u64 {
+    pub(crate) fn arrival_count(&self) -> u64 {
         self.arrived
     }
 
     /// The records of each host that came after the first `arrived` ones.
-    pub(crate) fn after(&self, arrived: u64) -> Texts {
+    pub(crate) fn arrived_after(&self, arrived: u64) -> RawRecords {
         let of = |journal: &Journal| {
             journal
                 .lines
@@ -68,16 +68,16 @@ impl Records {
                 .map(|(_, text)| Arc::clone(text))
                 .collect()
         };
-        Texts(self.journals.values().map(of).collect())
+        RawRecords(self.journals.values().map(of).collect())
     }
 }
 
 /// Records that can be parsed without a lock.
 #[derive(Default)]
-pub(crate) struct Texts(Vec<Vec<Arc<str>>>);
+pub(crate) struct RawRecords(Vec<Vec<Arc<str>>>);
 
-impl Texts {
-    pub(crate) fn moments(&self) -> Vec<TimedRecord> {
+impl RawRecords {
+    pub(crate) fn parse(&self) -> Vec<TimedRecord> {
         let parsed = |journal: &Vec<Arc<str>>| {
             journal.iter().filter_map(|text| serde_json::from_str(text).ok()).collect()
         };

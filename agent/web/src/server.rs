@@ -19,15 +19,15 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tower_service::Service as _;
 
-use crate::refusal::Reason;
-use crate::{App, gate};
+use crate::request_error::RequestErrorKind;
+use crate::{App, middleware};
 
 /// Connections at once. Each takes up to 100 KiB.
 const CONNECTIONS: usize = 128;
 /// Connections of one client that have shown no token yet. All people behind a proxy share an address.
-pub(crate) const CONNECTIONS_OF_CLIENT: usize = 24;
+pub(crate) const MAX_ANONYMOUS_PER_CLIENT: usize = 24;
 /// For the TLS handshake, for the head of a request, and for its body.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The end of a connection, also if its client reads nothing. A live page connects again.
 const LIFETIME: Duration = Duration::from_secs(600);
 /// The head of a request, which also has the cookies of all other programs of the domain.
@@ -39,9 +39,9 @@ const HANDSHAKE: u8 = 22;
 
 /// Where a connection comes from. An IPv6 network counts as one client, because one machine can use all of its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Client(pub(crate) IpAddr);
+pub(crate) struct ClientAddress(pub(crate) IpAddr);
 
-impl Client {
+impl ClientAddress {
     fn at(address: IpAddr) -> Self {
         Self(match address.to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -52,28 +52,28 @@ impl Client {
 
 /// Marks the answer to a request with a valid token or login.
 #[derive(Clone, Copy)]
-pub(crate) struct Known;
+pub(crate) struct AuthenticatedMarker;
 
 /// The open connections of each stranger, and without a client those of all known visitors.
-type Open = Arc<Mutex<BTreeMap<Option<Client>, usize>>>;
+type Open = Arc<Mutex<BTreeMap<Option<ClientAddress>, usize>>>;
 
 /// An open connection, which is counted until it is dropped.
 struct Place {
-    stranger: Option<Client>,
+    stranger: Option<ClientAddress>,
     open: Open,
 }
 
 impl Place {
-    fn take(client: Client, open: &Open) -> Option<Self> {
+    fn take(client: ClientAddress, open: &Open) -> Option<Self> {
         let is_full = {
             let counts = lock(open);
-            counts.get(&Some(client)) >= Some(&CONNECTIONS_OF_CLIENT)
+            counts.get(&Some(client)) >= Some(&MAX_ANONYMOUS_PER_CLIENT)
                 || counts.values().sum::<usize>() >= CONNECTIONS
         };
         (!is_full).then(|| Self::of(Some(client), open))
     }
 
-    fn of(stranger: Option<Client>, open: &Open) -> Self {
+    fn of(stranger: Option<ClientAddress>, open: &Open) -> Self {
         *lock(open).entry(stranger).or_default() += 1;
         Self { stranger, open: Arc::clone(open) }
     }
@@ -89,7 +89,7 @@ impl Drop for Place {
 }
 
 pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, app: Arc<App>) {
-    let (tls, routes, open) = (TlsAcceptor::from(tls), gate::routes(&app), Arc::default());
+    let (tls, routes, open) = (TlsAcceptor::from(tls), middleware::routes(&app), Arc::default());
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -99,17 +99,18 @@ pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, app: Ar
                 continue;
             }
         };
-        let client = Client::at(from.ip());
+        let client = ClientAddress::at(from.ip());
         let Some(place) = Place::take(client, &open) else {
-            lock(&app.refusals).note(client, &Reason::TooManyConnections.because("too many connections"));
+            lock(&app.error_counts)
+                .record(client, &RequestErrorKind::TooManyConnections.with_detail("too many connections"));
             continue;
         };
         let (conversation, app) =
             (converse(stream, (client, place), tls.clone(), routes.clone()), Arc::clone(&app));
         tokio::spawn(async move {
             if let Ok(Err(reason)) = timeout(LIFETIME, conversation).await {
-                lock(&app.refusals)
-                    .note(client, &reason.because("the connection was closed without an answer"));
+                lock(&app.error_counts)
+                    .record(client, &reason.with_detail("the connection was closed without an answer"));
             }
         });
     }
@@ -118,10 +119,10 @@ pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, app: Ar
 /// Answers the requests of one connection. A client that goes away, or does not trust the certificate, is not an error.
 async fn converse(
     stream: TcpStream,
-    (client, place): (Client, Place),
+    (client, place): (ClientAddress, Place),
     tls: TlsAcceptor,
     routes: Router,
-) -> Result<(), Reason> {
+) -> Result<(), RequestErrorKind> {
     let handshake = async {
         let mut first = [0];
         stream.set_nodelay(true)?;
@@ -130,7 +131,8 @@ async fn converse(
         }
         tls.accept(stream).await.map(Some)
     };
-    let Ok(Some(stream)) = timeout(PATIENCE, handshake).await.map_err(|_| Reason::TooSlow)? else {
+    let Ok(Some(stream)) = timeout(READ_TIMEOUT, handshake).await.map_err(|_| RequestErrorKind::TooSlow)?
+    else {
         return Ok(());
     };
     let (has_asked, place) = (AtomicBool::new(false), &Mutex::new(place));
@@ -138,18 +140,20 @@ async fn converse(
         has_asked.store(true, Ordering::Relaxed);
         request.extensions_mut().insert(client);
         routes.clone().call(request).inspect_ok(move |answer| {
-            if answer.extensions().get::<Known>().is_some() {
+            if answer.extensions().get::<AuthenticatedMarker>().is_some() {
                 let mut place = lock(place);
                 *place = Place::of(None, &place.open);
             }
         })
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(PATIENCE).max_buf_size(HEAD_MAX);
+    http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(HEAD_MAX);
     match http.serve_connection(TokioIo::new(stream), service).await {
         // An idle connection ends by the same time-out.
-        Err(error) if error.is_timeout() && !has_asked.load(Ordering::Relaxed) => Err(Reason::TooSlow),
-        Err(error) if error.is_parse_too_large() => Err(Reason::TooLarge),
+        Err(error) if error.is_timeout() && !has_asked.load(Ordering::Relaxed) => {
+            Err(RequestErrorKind::TooSlow)
+        }
+        Err(error) if error.is_parse_too_large() => Err(RequestErrorKind::TooLarge),
         Ok(()) | Err(_) => Ok(()),
     }
 }

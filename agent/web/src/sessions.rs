@@ -10,8 +10,8 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::refusal::{Reason, Refusal};
-use crate::{kept, random_id};
+use crate::request_error::{RequestError, RequestErrorKind};
+use crate::{random_id, storage};
 
 /// Sessions of one token. Another login ends the oldest one.
 const SESSIONS_OF_TOKEN: usize = 16;
@@ -45,7 +45,7 @@ impl Sessions {
         let file = folder.join("sessions.json");
         let cookie_name = format!("__Host-palisade-{:.8}", random_id().unwrap_or_default());
         let sessions =
-            kept::read(&file).unwrap_or(Self { cookie_name, all: BTreeMap::new(), file: PathBuf::new() });
+            storage::read(&file).unwrap_or(Self { cookie_name, all: BTreeMap::new(), file: PathBuf::new() });
         Self { file, ..sessions }
     }
 
@@ -55,7 +55,7 @@ impl Sessions {
         token: &str,
         length: Duration,
         now: SystemTime,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, RequestError> {
         let (owner, cookie) = (hash_secret(token), random_id()?);
         self.all.retain(|_, session| session.ends > now);
         let own = || self.all.iter().filter(|(_, session)| session.owner == owner);
@@ -69,18 +69,18 @@ impl Sessions {
             .and_then(|(key, nonce)| {
                 key.seal_in_place_append_tag(nonce, Aad::empty(), &mut sealed_token).ok()
             })
-            .ok_or_else(|| Reason::Unavailable.because("the token cannot be sealed"))?;
+            .ok_or_else(|| RequestErrorKind::Unavailable.with_detail("the token cannot be sealed"))?;
         self.all.insert(
             hash_secret(&cookie),
             Session { owner, sealed_token, ends: now + length, forms: VecDeque::new() },
         );
-        kept::write(&self.file, self);
+        storage::write(&self.file, self);
         Ok(cookie)
     }
 
     pub(crate) fn end(&mut self, cookie: &str) {
         self.all.remove(&hash_secret(cookie));
-        kept::write(&self.file, self);
+        storage::write(&self.file, self);
     }
 
     /// `None`: the session has ended.
@@ -92,7 +92,7 @@ impl Sessions {
     }
 
     /// The id of a form that can be sent once.
-    pub(crate) fn open_form(&mut self, cookie: &str) -> Result<String, Refusal> {
+    pub(crate) fn issue_form_id(&mut self, cookie: &str) -> Result<String, RequestError> {
         let id = random_id()?;
         if let Some(Session { forms, .. }) = self.all.get_mut(&hash_secret(cookie)) {
             forms.truncate(FORMS - 1);
@@ -101,11 +101,11 @@ impl Sessions {
         Ok(id)
     }
 
-    pub(crate) fn close_form(&mut self, cookie: &str, id: &str) -> Result<(), Refusal> {
+    pub(crate) fn consume_form_id(&mut self, cookie: &str, id: &str) -> Result<(), RequestError> {
         let forms = self.all.get_mut(&hash_secret(cookie)).map(|session| &mut session.forms);
         forms.and_then(|forms| forms.remove(forms.iter().position(|open| open == id)?)).map(drop).ok_or_else(
             || {
-                Reason::Replayed.because(
+                RequestErrorKind::Replayed.with_detail(
                     "this form was sent before, or is too old. Look at the actions before you repeat it",
                 )
             },

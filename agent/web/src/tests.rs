@@ -19,9 +19,9 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use crate::App;
-use crate::certificate::Identity;
-use crate::report::Report;
-use crate::source::Source;
+use crate::certificate::TlsIdentity;
+use crate::host_report::HostReport;
+use crate::report_source::ReportSource;
 
 /// The report of one of the hosts a, b and c, while all is well.
 pub(crate) fn well(cluster: &str, host: &str) -> Status {
@@ -87,24 +87,24 @@ struct Answer {
 
 impl Server {
     /// No reports arrive by themselves.
-    async fn start(source: Source) -> Self {
+    async fn start(source: ReportSource) -> Self {
         let dir = TempDir::new();
         write_tokens(&dir, &["viewer", "anna", "old"]);
-        let identity = Identity::self_signed(&["127.0.0.1".to_owned()]).unwrap();
+        let identity = TlsIdentity::self_signed(&["127.0.0.1".to_owned()]).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, app) =
             (listener.local_addr().unwrap(), App::new(source, dir.path().join("tokens.json"), dir.path()));
-        tokio::spawn(crate::server::serve(listener, identity.server().unwrap(), Arc::clone(&app)));
+        tokio::spawn(crate::server::serve(listener, identity.server_config().unwrap(), Arc::clone(&app)));
         let tls = TlsConnector::from(palisade_broker::tls::from_ca_pem(&identity.certificate).unwrap());
         Self { dir, app, address, tls }
     }
 
     /// A server whose agent has reported once, and is gone.
     async fn with(status: Status) -> Self {
-        let server = Self::start(Source::Agent("/nonexistent".into())).await;
+        let server = Self::start(ReportSource::Agent("/nonexistent".into())).await;
         let (cluster, host) = (status.cluster.clone(), status.host.clone());
-        let report = Report::new(status, Duration::from_secs(600), Instant::now());
-        lock(&server.app.clusters).all.entry(cluster).or_default().reports.insert(host, report);
+        let report = HostReport::new(status, Duration::from_secs(600), Instant::now());
+        lock(&server.app.clusters).by_name.entry(cluster).or_default().reports.insert(host, report);
         server
     }
 

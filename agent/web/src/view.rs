@@ -14,17 +14,18 @@ use palisade_core::config::BackupTask;
 use palisade_core::config::job::JobStatus;
 use serde::Serialize;
 
-use crate::clusters::Cluster;
-use crate::incidents::Incident;
-use crate::load::Load;
-use crate::refusal::{Reason, Refusal};
-use crate::report::{Problems, Report};
+use crate::clusters::ClusterData;
+use crate::host_load::HostLoad;
+use crate::host_report::{HostReport, ReportedProblems};
+use crate::incidents::IncidentTimeline;
+use crate::request_error::{RequestError, RequestErrorKind};
 
 /// The worst comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum State {
-    Well,
+pub(crate) enum HealthState {
+    #[serde(rename = "well")]
+    Healthy,
     /// An operator wanted it.
     Planned,
     /// It works, but needs a person.
@@ -33,7 +34,7 @@ pub(crate) enum State {
     Down,
 }
 
-impl State {
+impl HealthState {
     fn of(problem: &Problem) -> Self {
         match problem.condition {
             ClusterCondition::Down => Self::Down,
@@ -45,39 +46,39 @@ impl State {
 
 /// One thing that is not well.
 #[derive(Debug, Serialize)]
-pub(crate) struct Finding<'a> {
-    pub(crate) state: State,
+pub(crate) struct ClusterFinding<'a> {
+    pub(crate) state: HealthState,
     #[serde(flatten)]
     pub(crate) problem: Problem,
     pub(crate) reported_by: Vec<&'a str>,
 }
 
-pub(crate) struct View<'a> {
+pub(crate) struct ClusterView<'a> {
     pub(crate) name: &'a str,
-    pub(crate) cluster: &'a Cluster,
+    pub(crate) cluster: &'a ClusterData,
     pub(crate) now: Instant,
-    pub(crate) state: State,
+    pub(crate) state: HealthState,
     /// The verdict in a few words.
-    pub(crate) title: String,
+    pub(crate) verdict_title: String,
     /// The report that counts. If the state is unknown, it is the last one.
-    pub(crate) report: Option<&'a Report>,
+    pub(crate) deciding_report: Option<&'a HostReport>,
     /// The worst first.
-    pub(crate) findings: Vec<Finding<'a>>,
+    pub(crate) findings: Vec<ClusterFinding<'a>>,
     /// The workloads that are down, or `quorum`.
-    pub(crate) down: Vec<&'a str>,
+    pub(crate) down_names: Vec<&'a str>,
 }
 
 /// The part of a cluster that a page or an answer is about.
 #[derive(Clone, Copy)]
-pub(crate) enum Part<'a> {
+pub(crate) enum ViewScope<'a> {
     All,
     Host(&'a str),
     Workload(&'a str),
 }
 
-impl Part<'_> {
+impl ViewScope<'_> {
     /// Whether it has something that belongs to these hosts, and to this workload.
-    pub(crate) fn has<'n>(
+    pub(crate) fn contains<'n>(
         self,
         hosts: impl IntoIterator<Item = &'n String>,
         workload: Option<&String>,
@@ -89,18 +90,21 @@ impl Part<'_> {
         }
     }
 
-    pub(crate) fn has_finding(self, Finding { problem, reported_by, .. }: &Finding<'_>) -> bool {
+    pub(crate) fn contains_finding(
+        self,
+        ClusterFinding { problem, reported_by, .. }: &ClusterFinding<'_>,
+    ) -> bool {
         let has_topic = |problem: &Problem| match &problem.topic {
-            ProblemTopic::Down(names) => names.iter().any(|name| self.has(None, Some(name))),
-            ProblemTopic::HostMissing(host) => self.has([host], None),
-            ProblemTopic::CoverageGap(_, names) => names.iter().any(|name| self.has(None, Some(name))),
+            ProblemTopic::Down(names) => names.iter().any(|name| self.contains(None, Some(name))),
+            ProblemTopic::HostMissing(host) => self.contains([host], None),
+            ProblemTopic::CoverageGap(_, names) => names.iter().any(|name| self.contains(None, Some(name))),
             ProblemTopic::Alarm(_, about) if let Some(host) = &about.host => {
                 // Hosts that say the same, each about itself, share one finding.
                 let is_shared = !problem.planned && reported_by.contains(&host.as_str());
-                self.has([host], about.workload.as_ref())
+                self.contains([host], about.workload.as_ref())
                     || matches!(self, Self::Host(name) if is_shared && reported_by.contains(&name))
             }
-            ProblemTopic::Alarm(_, about) if self.has(None, about.workload.as_ref()) => true,
+            ProblemTopic::Alarm(_, about) if self.contains(None, about.workload.as_ref()) => true,
             ProblemTopic::Alarm(..)
             | ProblemTopic::FailingProbe(_)
             | ProblemTopic::NamedState(_)
@@ -113,41 +117,51 @@ impl Part<'_> {
             || (matches!(self, Self::Workload(_)) && problem.consequences.iter().any(has_topic))
     }
 
-    pub(crate) fn has_incident(self, incident: &Incident) -> bool {
+    pub(crate) fn contains_incident(self, incident: &IncidentTimeline) -> bool {
         match self {
             Self::All => true,
-            Self::Host(name) => incident.account.host == name,
-            Self::Workload(name) => incident.concerns(name),
+            Self::Host(name) => incident.report.host == name,
+            Self::Workload(name) => incident.concerns_workload(name),
         }
     }
 
-    pub(crate) fn has_backup(self, backup: &Backup<'_>) -> bool {
-        self.has([&backup.report.host], backup.save.workload.as_ref())
+    pub(crate) fn contains_backup(self, backup: &ReportedBackup<'_>) -> bool {
+        self.contains([&backup.report.host], backup.backup_job.workload.as_ref())
     }
 }
 
 /// A backup, as the host that makes it reports it.
-pub(crate) struct Backup<'a> {
+pub(crate) struct ReportedBackup<'a> {
     pub(crate) name: &'a str,
-    pub(crate) report: &'a Report,
-    pub(crate) save: &'a JobStatus,
-    pub(crate) prove: Option<&'a JobStatus>,
+    pub(crate) report: &'a HostReport,
+    pub(crate) backup_job: &'a JobStatus,
+    pub(crate) restore_test_job: Option<&'a JobStatus>,
     /// Whether this host makes it now. The state of a job is up to a minute older than the report.
-    pub(crate) is_here: bool,
+    pub(crate) is_assigned: bool,
 }
 
-impl<'a> View<'a> {
-    pub(crate) fn of(name: &'a str, cluster: &'a Cluster, now: Instant) -> Self {
+impl<'a> ClusterView<'a> {
+    pub(crate) fn new(name: &'a str, cluster: &'a ClusterData, now: Instant) -> Self {
         let last = cluster.reports.values().map(Box::as_ref).min_by_key(|report| report.age(now));
         let (title, (findings, down)) = ("Unknown".to_owned(), Default::default());
-        let mut view =
-            Self { name, cluster, now, state: State::Unknown, title, report: last, findings, down };
+        let mut view = Self {
+            name,
+            cluster,
+            now,
+            state: HealthState::Unknown,
+            verdict_title: title,
+            deciding_report: last,
+            findings,
+            down_names: down,
+        };
         let Some(report) = view.best_report() else { return view };
-        let mut reports = vec![(report, &report.of_cluster)];
+        let mut reports = vec![(report, &report.cluster_problems)];
         let mut silences = Vec::new();
-        for member in report.view.iter().filter(|member| report.is_quorate && **member != report.host) {
-            match view.fresh(member) {
-                Some(own) => reports.push((own, &own.of_host)),
+        for member in
+            report.connected_hosts.iter().filter(|member| report.is_quorate && **member != report.host)
+        {
+            match view.fresh_report(member) {
+                Some(own) => reports.push((own, &own.host_problems)),
                 None => silences.push((member.as_str(), vec![view.silence(member)])),
             }
         }
@@ -156,48 +170,51 @@ impl<'a> View<'a> {
             .map(|(report, problems)| (report.host.as_str(), aged(problems, report.age_ms(now))));
         let ClusterVerdict { title, problems, .. } =
             ClusterVerdict::from_problems(&report.host, parts.chain(silences));
-        for name in reports.iter().flat_map(|&(_, problems)| &problems.down) {
-            view.down.extend((!view.down.contains(&name.as_str())).then_some(name.as_str()));
+        for name in reports.iter().flat_map(|&(_, problems)| &problems.down_names) {
+            view.down_names.extend((!view.down_names.contains(&name.as_str())).then_some(name.as_str()));
         }
         let finding = |problem: Problem| {
             let hosts = reports.iter().map(|&(report, _)| report.host.as_str());
             let reported_by =
                 hosts.filter(|host| problem.reported_by.iter().any(|name| name == host)).collect();
-            Finding { state: State::of(&problem), problem, reported_by }
+            ClusterFinding { state: HealthState::of(&problem), problem, reported_by }
         };
         view.findings = problems.into_iter().map(finding).collect();
-        view.state = view.findings.first().map_or(State::Well, |worst| worst.state);
-        (view.title, view.report) = (title, Some(report));
+        view.state = view.findings.first().map_or(HealthState::Healthy, |worst| worst.state);
+        (view.verdict_title, view.deciding_report) = (title, Some(report));
         view
     }
 
     /// The report of this host, unless it is too old.
-    pub(crate) fn fresh(&self, host: &str) -> Option<&'a Report> {
+    pub(crate) fn fresh_report(&self, host: &str) -> Option<&'a HostReport> {
         self.cluster.reports.get(host).map(Box::as_ref).filter(|report| report.is_fresh(self.now))
     }
 
     /// The load of this host, unless it is too old.
-    pub(crate) fn load(&self, host: &str) -> Option<&'a Load> {
+    pub(crate) fn fresh_load(&self, host: &str) -> Option<&'a HostLoad> {
         self.cluster.loads.get(host).filter(|load| load.is_fresh(self.now))
     }
 
     /// The newest report of a host with a quorum, because an older one may be the last word of a dead host. The coordinator knows more about
     /// a fence, so its report counts if it agrees.
-    fn best_report(&self) -> Option<&'a Report> {
+    fn best_report(&self) -> Option<&'a HostReport> {
         let now = self.now;
         let fresh =
             || self.cluster.reports.values().map(Box::as_ref).filter(move |report| report.is_fresh(now));
         let lost_quorum_ms =
-            |report: &Report| Some(report.lost_quorum_ms?.saturating_add(report.age_ms(now)));
+            |report: &HostReport| Some(report.without_quorum_for_ms?.saturating_add(report.age_ms(now)));
         // If a member has lost its quorum, earlier reports of a quorum say nothing about the present.
         let last_loss_ms = fresh().filter_map(lost_quorum_ms).min().unwrap_or(u64::MAX);
-        let has_quorum = |report: &&Report| report.is_quorate && report.age_ms(now) < last_loss_ms;
+        let has_quorum = |report: &&HostReport| report.is_quorate && report.age_ms(now) < last_loss_ms;
         let Some(newest) = fresh().filter(has_quorum).min_by_key(|report| report.age(now)) else {
             return fresh().find(|report| !report.is_quorate);
         };
-        let coordinator = newest.coordinator.as_ref().and_then(|host| self.fresh(host)).filter(has_quorum);
-        let agrees =
-            |other: &&Report| other.of_cluster.down == newest.of_cluster.down && other.view == newest.view;
+        let coordinator =
+            newest.coordinator.as_ref().and_then(|host| self.fresh_report(host)).filter(has_quorum);
+        let agrees = |other: &&HostReport| {
+            other.cluster_problems.down_names == newest.cluster_problems.down_names
+                && other.connected_hosts == newest.connected_hosts
+        };
         coordinator.filter(agrees).or(Some(newest))
     }
 
@@ -211,55 +228,60 @@ impl<'a> View<'a> {
     }
 
     /// For how long the cluster has been in this state, as far as this is known.
-    pub(crate) fn for_ms(&self) -> Option<u64> {
-        if self.state == State::Unknown {
-            return self.report.map(|last| last.age_ms(self.now));
+    pub(crate) fn state_duration_ms(&self) -> Option<u64> {
+        if self.state == HealthState::Unknown {
+            return self.deciding_report.map(|last| last.age_ms(self.now));
         }
         let worst = self.findings.iter().filter(|finding| finding.state == self.state);
         worst.filter_map(|finding| finding.problem.duration_ms).max()
     }
 
     /// What the last report of a cluster said, whose state is unknown now.
-    pub(crate) fn last_word(&self) -> String {
-        let Some(last) = self.report else { return "No report is known".to_owned() };
-        let said = last.of_cluster.all.first().map_or("all was well", |problem| &problem.description);
+    pub(crate) fn describe_last_report(&self) -> String {
+        let Some(last) = self.deciding_report else { return "No report is known".to_owned() };
+        let said = last.cluster_problems.all.first().map_or("all was well", |problem| &problem.description);
         format!("The last report is {} old: {said}", format_duration(last.age_ms(self.now)))
     }
 
     /// The heads of the notes in the report that counts.
-    pub(crate) fn heads(&self) -> &'a [NoteHead] {
-        self.report.map_or(&[], |report| &report.status().notes)
+    pub(crate) fn note_heads(&self) -> &'a [NoteHead] {
+        self.deciding_report.map_or(&[], |report| &report.status().notes)
     }
 
-    pub(crate) fn host(&self, name: &str) -> Result<(&'a Report, &'a HostStatus), Refusal> {
-        let found = self.report.and_then(|report| Some((report, report.status().host_named(name)?)));
-        found.ok_or_else(|| Reason::NotFound.because(format!("{} has no host `{name}`", self.name)))
-    }
-
-    pub(crate) fn workload(&self, name: &str) -> Result<(&'a Report, &'a WorkloadStatus), Refusal> {
-        let found = self.report.and_then(|report| Some((report, report.status().workload_named(name)?)));
-        found.ok_or_else(|| Reason::NotFound.because(format!("{} has no workload `{name}`", self.name)))
-    }
-
-    pub(crate) fn drill(&self, number: &str) -> Result<&'a Drill, Refusal> {
-        let drill = number.parse().ok().and_then(|number| self.cluster.notes.drills.get(&number));
-        drill.ok_or_else(|| {
-            Reason::NotFound
-                .because("this server does not know this drill. Run `palisade drill report` on a host")
+    pub(crate) fn host(&self, name: &str) -> Result<(&'a HostReport, &'a HostStatus), RequestError> {
+        let found = self.deciding_report.and_then(|report| Some((report, report.status().host_named(name)?)));
+        found.ok_or_else(|| {
+            RequestErrorKind::NotFound.with_detail(format!("{} has no host `{name}`", self.name))
         })
     }
 
-    pub(crate) fn plan(&self, name: &str) -> Result<&'a PrintablePlan, Refusal> {
+    pub(crate) fn workload(&self, name: &str) -> Result<(&'a HostReport, &'a WorkloadStatus), RequestError> {
+        let found =
+            self.deciding_report.and_then(|report| Some((report, report.status().workload_named(name)?)));
+        found.ok_or_else(|| {
+            RequestErrorKind::NotFound.with_detail(format!("{} has no workload `{name}`", self.name))
+        })
+    }
+
+    pub(crate) fn drill(&self, number: &str) -> Result<&'a Drill, RequestError> {
+        let drill = number.parse().ok().and_then(|number| self.cluster.notes.drills.get(&number));
+        drill.ok_or_else(|| {
+            RequestErrorKind::NotFound
+                .with_detail("this server does not know this drill. Run `palisade drill report` on a host")
+        })
+    }
+
+    pub(crate) fn plan(&self, name: &str) -> Result<&'a PrintablePlan, RequestError> {
         let plan = self.cluster.notes.plans.iter().find(|plan| plan.name == name);
         plan.ok_or_else(|| {
-            Reason::NotFound
-                .because("this server does not know this plan. Run `palisade plan list` on a host")
+            RequestErrorKind::NotFound
+                .with_detail("this server does not know this plan. Run `palisade plan list` on a host")
         })
     }
 
     /// This status with what only the other hosts know about the copies of workloads' data, and about their guests.
-    pub(crate) fn with_copies(&self, status: &Status) -> Status {
-        let mut all = self.with_unprotected(status);
+    pub(crate) fn with_replicas(&self, status: &Status) -> Status {
+        let mut all = self.with_unprotected_guests(status);
         for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
             all.merge_replicas_from(report.status());
             all.merge_guests_from(report.status());
@@ -268,7 +290,7 @@ impl<'a> View<'a> {
     }
 
     /// This status with the unprotected guests of the other hosts.
-    pub(crate) fn with_unprotected(&self, status: &Status) -> Status {
+    pub(crate) fn with_unprotected_guests(&self, status: &Status) -> Status {
         let mut all = status.clone();
         for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
             all.merge_unprotected_from(report.status());
@@ -294,7 +316,7 @@ impl<'a> View<'a> {
     }
 
     /// The backups by their names. One that no host makes at present is listed with the reason.
-    pub(crate) fn backups(&self) -> Vec<Backup<'a>> {
+    pub(crate) fn backups(&self) -> Vec<ReportedBackup<'a>> {
         let prefix = BackupTask::Save.job_name("");
         let mut all = Vec::new();
         for report in self.cluster.reports.values() {
@@ -309,19 +331,25 @@ impl<'a> View<'a> {
                 let is_here = workload.map_or(save.not_run_here_reason.is_none(), |one| {
                     one.running_host() == Some(&report.host)
                 });
-                all.push(Backup { name, report, save, prove, is_here });
+                all.push(ReportedBackup {
+                    name,
+                    report,
+                    backup_job: save,
+                    restore_test_job: prove,
+                    is_assigned: is_here,
+                });
             }
         }
-        let is_made = |backup: &Backup<'_>| backup.is_here && backup.report.is_fresh(self.now);
+        let is_made = |backup: &ReportedBackup<'_>| backup.is_assigned && backup.report.is_fresh(self.now);
         // After a failover, the report of the dead host still says that it makes the backup.
-        all.sort_by_key(|backup| (backup.name, !is_made(backup), !backup.is_here));
+        all.sort_by_key(|backup| (backup.name, !is_made(backup), !backup.is_assigned));
         all.dedup_by(|later, first| later.name == first.name && !is_made(later));
         all
     }
 }
 
 /// The problems of a report that is so old.
-fn aged(problems: &Problems, age_ms: u64) -> Vec<Problem> {
+fn aged(problems: &ReportedProblems, age_ms: u64) -> Vec<Problem> {
     let aged = |problem: &Problem| Problem {
         duration_ms: problem.duration_ms.map(|ms| ms.saturating_add(age_ms)),
         ..problem.clone()

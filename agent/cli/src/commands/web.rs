@@ -13,8 +13,8 @@ use files::Folder;
 use palisade_client::tokens::TokenRole;
 use palisade_core::config::WebSettings;
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
-use palisade_web::SETTINGS;
-use palisade_web::certificate::{self, CERTIFICATE, Identity, KEY};
+use palisade_web::SETTINGS_PATH;
+use palisade_web::certificate::{self, CERTIFICATE_PATH, KEY_PATH, TlsIdentity};
 use zeroize::Zeroizing;
 
 use crate::command::{Ended, Failure, failed, print};
@@ -81,10 +81,11 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// If the page does not work with the new files, the previous ones come back.
 fn set_up(options: &Options) -> Ended {
     let folder = Folder::open()?;
-    let before =
-        Path::new(SETTINGS).exists().then(|| palisade_os::config_file::read_text(Path::new(SETTINGS)));
+    let before = Path::new(SETTINGS_PATH)
+        .exists()
+        .then(|| palisade_os::config_file::read_text(Path::new(SETTINGS_PATH)));
     let text = settings::changed(before.transpose().map_err(Failure::usage)?.as_deref(), options);
-    let web = WebSettings::parse(&text, SETTINGS).map_err(|error| Failure::usage(error.to_string()))?;
+    let web = WebSettings::parse(&text, SETTINGS_PATH).map_err(|error| Failure::usage(error.to_string()))?;
     is_free(web.listen)?;
     let mut names = vec![this_host::host_name()?];
     names.extend(this_host::addresses()?.iter().map(|(address, _)| address.to_string()));
@@ -96,12 +97,10 @@ fn set_up(options: &Options) -> Ended {
     let password = options.broker_password_file.as_deref().map(read).transpose()?;
     let tokens = folder.tokens()?;
 
-    let mut new: Vec<(&str, &[u8])> = vec![(SETTINGS, text.as_bytes())];
-    new.extend(
-        identity
-            .iter()
-            .flat_map(|Identity { certificate, key }| [(KEY, &***key), (CERTIFICATE, &**certificate)]),
-    );
+    let mut new: Vec<(&str, &[u8])> = vec![(SETTINGS_PATH, text.as_bytes())];
+    new.extend(identity.iter().flat_map(|TlsIdentity { certificate, key }| {
+        [(KEY_PATH, &***key), (CERTIFICATE_PATH, &**certificate)]
+    }));
     new.extend(broker_ca.as_ref().map(|ca| (BROKER_CA, ca.as_slice())));
     new.extend(password.as_ref().map(|password| (BROKER_PASSWORD, password.as_slice())));
     let is_started = start_with(&folder, &new, options.broker.is_some())?;
@@ -114,7 +113,7 @@ fn set_up(options: &Options) -> Ended {
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         print(&format!("address: https://{host}:{}/\n", web.listen.port()));
     }
-    let fingerprint = certificate::fingerprint(&read(Path::new(CERTIFICATE))?).unwrap_or_default();
+    let fingerprint = certificate::fingerprint(&read(Path::new(CERTIFICATE_PATH))?).unwrap_or_default();
     print(&format!(
         "If the browser does not trust the certificate, compare its SHA-256 fingerprint with this one:\n{fingerprint}\n"
     ));
@@ -127,7 +126,8 @@ fn set_up(options: &Options) -> Ended {
 /// The page itself may be using the port that it has had so far.
 fn is_free(listen: SocketAddr) -> Result<(), Failure> {
     let is_its_own = || {
-        palisade_web::settings().is_ok_and(|web| web.is_some_and(|web| web.listen.port() == listen.port()))
+        palisade_web::load_settings()
+            .is_ok_and(|web| web.is_some_and(|web| web.listen.port() == listen.port()))
     };
     match TcpListener::bind(listen) {
         Err(error) if error.kind() != ErrorKind::AddrInUse || !is_its_own() => Err(Failure::usage(format!(
@@ -139,7 +139,7 @@ fn is_free(listen: SocketAddr) -> Result<(), Failure> {
 
 /// Writes these files, and starts the page. False: this machine has no systemd.
 fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Result<bool, Failure> {
-    let write = |path: &str, content: &[u8]| match [KEY, BROKER_PASSWORD].contains(&path) {
+    let write = |path: &str, content: &[u8]| match [KEY_PATH, BROKER_PASSWORD].contains(&path) {
         true => folder.write_secret(path, content),
         false => folder.write(path, content),
     };
@@ -163,7 +163,7 @@ fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Res
     }
     if is_restarted {
         // The first failure is the one to report.
-        drop(files::systemctl(&[if Path::new(SETTINGS).exists() { "restart" } else { "stop" }]));
+        drop(files::systemctl(&[if Path::new(SETTINGS_PATH).exists() { "restart" } else { "stop" }]));
     }
     Err(Failure { message: format!("{}. The previous settings stay", failure.message), ..failure })
 }
@@ -173,7 +173,7 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
 }
 
 /// The new certificate. `None`: the present one stays.
-fn identity(options: &Options, own_names: &[String]) -> Result<Option<Identity>, Failure> {
+fn identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentity>, Failure> {
     if let Some(certificate) = &options.certificate {
         let key = options.key.as_ref().unwrap_or(certificate);
         let files = if key == certificate {
@@ -181,11 +181,12 @@ fn identity(options: &Options, own_names: &[String]) -> Result<Option<Identity>,
         } else {
             format!("{} and {}", certificate.display(), key.display())
         };
-        return Identity::given(&read(certificate)?, &read(key)?)
+        return TlsIdentity::import(&read(certificate)?, &read(key)?)
             .map(Some)
             .map_err(|why| Failure::usage(format!("{files}: {why}")));
     }
-    let present = Path::new(CERTIFICATE).exists().then(|| read(Path::new(CERTIFICATE))).transpose()?;
+    let present =
+        Path::new(CERTIFICATE_PATH).exists().then(|| read(Path::new(CERTIFICATE_PATH))).transpose()?;
     if present.is_some()
         && !options.new_certificate
         && options.name.is_empty()
@@ -193,7 +194,7 @@ fn identity(options: &Options, own_names: &[String]) -> Result<Option<Identity>,
     {
         return Ok(None);
     }
-    let earlier = match present.map(|pem| certificate::own_names(&pem)) {
+    let earlier = match present.map(|pem| certificate::self_signed_names(&pem)) {
         Some(None) if !options.new_certificate => {
             return Err(Failure::usage(
                 "the web UI has your own certificate. To replace it by a self-signed one, add --new-certificate",
@@ -207,5 +208,5 @@ fn identity(options: &Options, own_names: &[String]) -> Result<Option<Identity>,
             names.push(name);
         }
     }
-    Identity::self_signed(&names).map(Some).map_err(Failure::usage)
+    TlsIdentity::self_signed(&names).map(Some).map_err(Failure::usage)
 }

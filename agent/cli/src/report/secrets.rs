@@ -15,7 +15,7 @@ use crate::parcel;
 
 const FOLDER: &str = "/etc/palisade";
 /// The files with settings.
-pub(super) const SETTINGS: [&str; 2] = [CONFIG_PATH, palisade_web::SETTINGS];
+pub(super) const SETTINGS: [&str; 2] = [CONFIG_PATH, palisade_web::SETTINGS_PATH];
 /// Where a credential may be.
 const CREDENTIALS: [&str; 2] = ["/run/credentials/palisade.service", "/etc/credstore"];
 /// A larger file is not a secret of ours.

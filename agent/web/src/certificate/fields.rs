@@ -9,16 +9,16 @@ use yasna::{Tag, tags};
 /// The id of the extension with the names: 2.5.29.17.
 const ALTERNATIVE_NAMES: [u8; 3] = [0x55, 0x1d, 0x11];
 
-pub(super) struct Fields {
+pub(super) struct CertificateFields {
     pub(super) issuer: Vec<u8>,
     pub(super) subject: Vec<u8>,
-    pub(super) expires: Option<SystemTime>,
+    pub(super) expires_at: Option<SystemTime>,
     /// Its DNS names and addresses.
     pub(super) names: Vec<String>,
 }
 
-impl Fields {
-    pub(super) fn of(der: &[u8]) -> Option<Self> {
+impl CertificateFields {
+    pub(super) fn parse(der: &[u8]) -> Option<Self> {
         let mut fields = parts(parts(parts(der)?.first()?.value())?.first()?.value())?;
         fields.retain(|field| field.tag() != Tag::context(0));
         let [_serial, _algorithm, issuer, validity, subject, rest @ ..] = fields.as_slice() else {
@@ -28,7 +28,7 @@ impl Fields {
         Some(Self {
             issuer: issuer.value().to_vec(),
             subject: subject.value().to_vec(),
-            expires: parts(validity.value())?.last().and_then(time),
+            expires_at: parts(validity.value())?.last().and_then(time),
             names: extensions.and_then(names).unwrap_or_default(),
         })
     }
@@ -50,7 +50,7 @@ fn time(value: &TaggedDerValue) -> Option<SystemTime> {
     } else {
         "19"
     };
-    crate::time_of_digits(&format!("{century}{digits}"))
+    crate::parse_compact_time(&format!("{century}{digits}"))
 }
 
 fn names(extensions: &TaggedDerValue) -> Option<Vec<String>> {

@@ -4,7 +4,7 @@ use palisade_client::status::WorkloadStatus;
 use palisade_journal::incident::outages::{OutageHistory, WorkloadOutage};
 use serde::Serialize;
 
-use crate::view::View;
+use crate::view::ClusterView;
 
 pub(crate) const DAY_MS: i64 = 86_400_000;
 /// The periods that the page and the API report.
@@ -13,17 +13,20 @@ pub(crate) const PERIODS_DAYS: [i64; 2] = [30, 365];
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Availability {
     /// The part of the time since the workload is first known to have run.
-    pub(crate) known_ms: i64,
+    #[serde(rename = "known_ms")]
+    pub(crate) observed_ms: i64,
     pub(crate) down_ms: i64,
-    pub(crate) planned_ms: i64,
+    #[serde(rename = "planned_ms")]
+    pub(crate) planned_down_ms: i64,
     /// The number of outages that were not planned.
-    pub(crate) outages: usize,
+    #[serde(rename = "outages")]
+    pub(crate) unplanned_outages: usize,
     /// Rounded down to three decimals, so that no outage gives 100. Absent if the workload never had to run.
     pub(crate) percent: Option<f64>,
 }
 
 impl Availability {
-    pub(crate) fn of(past: &OutageHistory, from_ms: i64, until_ms: i64) -> Self {
+    pub(crate) fn for_period(past: &OutageHistory, from_ms: i64, until_ms: i64) -> Self {
         let within = |from: i64, until: Option<i64>| {
             (until.unwrap_or(until_ms).min(until_ms) - from.max(from_ms)).max(0)
         };
@@ -36,16 +39,29 @@ impl Availability {
         let share = ((known_ms - planned_ms - down_ms) * 100_000).checked_div(known_ms - planned_ms);
         let percent =
             share.and_then(|share| u32::try_from(share).ok()).map(|share| f64::from(share) / 1000.0);
-        Self { known_ms, down_ms, planned_ms, outages: lengths(false).count(), percent }
+        Self {
+            observed_ms: known_ms,
+            down_ms,
+            planned_down_ms: planned_ms,
+            unplanned_outages: lengths(false).count(),
+            percent,
+        }
     }
 }
 
-impl View<'_> {
+impl ClusterView<'_> {
     /// The past of a workload up to now. The report knows the present better than the journals, of which one may be missing.
-    pub(crate) fn past(&self, workload: &WorkloadStatus, now_ms: i64) -> OutageHistory {
-        let mut past = self.cluster.history.digest.pasts.get(&workload.name).cloned().unwrap_or_default();
+    pub(crate) fn workload_history(&self, workload: &WorkloadStatus, now_ms: i64) -> OutageHistory {
+        let mut past = self
+            .cluster
+            .journal_history
+            .summary
+            .workload_histories
+            .get(&workload.name)
+            .cloned()
+            .unwrap_or_default();
         let ago = |ms: Option<u64>| now_ms.saturating_sub_unsigned(ms.unwrap_or(0));
-        let is_down = self.down.contains(&workload.name.as_str());
+        let is_down = self.down_names.contains(&workload.name.as_str());
         if is_down && !workload.awaits_fencing_of.is_empty() {
             let why = format!("host {} was lost", workload.awaits_fencing_of.join(", "));
             down_since(&mut past.outages, ago(workload.down_for_ms), why);
@@ -97,8 +113,13 @@ mod tests {
             vec![outage(150, Some(250), false), outage(300, Some(500), true), outage(990, None, false)];
         let past = OutageHistory { first_run_ms: Some(100), outages };
         let found = |from_ms, until_ms| {
-            let Availability { known_ms, down_ms, planned_ms, outages, percent } =
-                Availability::of(&past, from_ms, until_ms);
+            let Availability {
+                observed_ms: known_ms,
+                down_ms,
+                planned_down_ms: planned_ms,
+                unplanned_outages: outages,
+                percent,
+            } = Availability::for_period(&past, from_ms, until_ms);
             (known_ms, down_ms, planned_ms, outages, percent)
         };
         assert_eq!(found(0, 1000), (900, 110, 200, 2, Some(84.285)));

@@ -18,36 +18,38 @@ use palisade_os::sync::lock;
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;
 
-use super::give::request;
-use crate::access::Visitor;
-use crate::refusal::Refusal;
-use crate::source::{Source, agent};
-use crate::view::{Part, View};
+use super::submission::build_request;
+use crate::access::AuthenticatedUser;
+use crate::report_source::{ReportSource, agent};
+use crate::request_error::RequestError;
+use crate::view::{ClusterView, ViewScope};
 use crate::{App, restore};
 
 const UNITS: [&str; 9] = ["ms", "s", "min", "h", "days", "KiB", "MiB", "GiB", "TiB"];
 
 /// Each entry is a sentence. Commands stand in backticks.
 #[derive(Default, Serialize)]
-pub(crate) struct Preview {
+pub(crate) struct OrderPreview {
     /// What the order stops or destroys.
     pub(crate) warnings: Vec<String>,
     /// The protection that it takes away.
-    pub(crate) losses: Vec<String>,
+    #[serde(rename = "losses")]
+    pub(crate) protection_losses: Vec<String>,
     /// What happens.
     pub(crate) consequences: Vec<String>,
     /// Why it cannot work.
     pub(crate) obstacle: Option<String>,
     /// What the fence devices of a host that is to be confirmed off have answered. Its words change with each attempt.
-    pub(crate) evidence: Option<String>,
+    #[serde(rename = "evidence")]
+    pub(crate) fence_answers: Option<String>,
     /// The life of the host that is to be powered off, or confirmed off. After a reboot, the operator has to look again.
     #[serde(skip)]
     life: Option<String>,
 }
 
-impl Preview {
+impl OrderPreview {
     pub(crate) fn is_dangerous(&self) -> bool {
-        !self.warnings.is_empty() || !self.losses.is_empty()
+        !self.warnings.is_empty() || !self.protection_losses.is_empty()
     }
 
     /// Changes with the consequences, but not with a time or a size in them that keeps its unit, because these change by themselves.
@@ -55,7 +57,7 @@ impl Preview {
         let all = self
             .warnings
             .iter()
-            .chain(&self.losses)
+            .chain(&self.protection_losses)
             .chain(&self.consequences)
             .chain(&self.obstacle)
             .chain(&self.life);
@@ -76,17 +78,19 @@ impl Preview {
 
 pub(crate) async fn preview(
     app: &App,
-    visitor: &Visitor,
+    visitor: &AuthenticatedUser,
     cluster: Option<&str>,
     wanted: &UnresolvedOrder,
-) -> Result<Preview, Refusal> {
-    let (mut preview, mut prediction) = (Preview::default(), None);
+) -> Result<OrderPreview, RequestError> {
+    let (mut preview, mut prediction) = (OrderPreview::default(), None);
     let mut present = None;
-    if let Source::Agent(socket) = &app.source {
-        match agent::send(socket, request(routes::protection_losses, wanted, None, visitor)).await {
+    if let ReportSource::Agent(socket) = &app.source {
+        match agent::send(socket, build_request(routes::protection_losses, wanted, None, visitor)).await {
             Ok(answer) if wanted.kind.is_for_jobs() => preview.consequences = answer.losses,
-            Ok(answer) => preview.losses = answer.losses,
-            Err(why) => preview.losses.push(format!("what this action takes away is unknown: {why}")),
+            Ok(answer) => preview.protection_losses = answer.losses,
+            Err(why) => {
+                preview.protection_losses.push(format!("what this action takes away is unknown: {why}"))
+            }
         }
         if let Some((going, how)) = departure(wanted) {
             prediction = agent::send(socket, routes::forecast(going, how)).await.ok();
@@ -97,7 +101,7 @@ pub(crate) async fn preview(
     preview.warnings.extend(wanted.kind.warning.map(|warning| warning.replace("{}", &wanted.subject)));
     let clusters = lock(&app.clusters);
     let view = clusters.view(cluster, Instant::now())?;
-    if let Some(report) = view.report {
+    if let Some(report) = view.deciding_report {
         let status = present.as_ref().unwrap_or(report.status());
         preview.add_own(wanted, &view, status);
         preview.add_departure(wanted, prediction.as_ref(), status);
@@ -118,12 +122,12 @@ fn departure(
     all.into_iter().find_map(|(known, going, how)| (known == *verb).then_some((going, how)))
 }
 
-impl Preview {
+impl OrderPreview {
     fn add_departure(&mut self, wanted: &UnresolvedOrder, prediction: Option<&Forecast>, status: &Status) {
         if let Some(prediction) = prediction {
             for workload in &prediction.workloads {
                 let to = workload.starts_on.as_ref().and_then(|to| status.host_named(to));
-                self.losses.extend(to.filter(|to| to.drained).map(|HostStatus { name: to, .. }| {
+                self.protection_losses.extend(to.filter(|to| to.drained).map(|HostStatus { name: to, .. }| {
                     format!("{} is down for a while, because {to} is drained and takes it only as a last resort. Undrain {to} first", workload.name)
                 }));
             }
@@ -144,7 +148,7 @@ impl Preview {
         }
     }
 
-    fn add_own(&mut self, wanted: &UnresolvedOrder, view: &View<'_>, status: &Status) {
+    fn add_own(&mut self, wanted: &UnresolvedOrder, view: &ClusterView<'_>, status: &Status) {
         let UnresolvedOrder { kind: verb, subject: name, .. } = wanted;
         if [OrderKind::Fence, OrderKind::Confirm].contains(verb) {
             self.life = status.host_named(name).and_then(|host| host.incarnation.clone());
@@ -178,7 +182,7 @@ impl Preview {
         }
     }
 
-    fn add_confirm(&mut self, name: &String, view: &View<'_>, status: &Status) {
+    fn add_confirm(&mut self, name: &String, view: &ClusterView<'_>, status: &Status) {
         self.warnings = vec![
             format!("Go on only if {name} has no power and cannot get any, as when its power cords are out."),
             format!(
@@ -195,7 +199,7 @@ impl Preview {
                 "{host} may get a quorum by this, and then starts every workload that it can run"
             ));
         }
-        self.evidence = status.host_named(name).and_then(|host| view.fence_answers(host));
+        self.fence_answers = status.host_named(name).and_then(|host| view.fence_answers(host));
         for workload in status
             .workloads
             .iter()
@@ -215,7 +219,11 @@ impl Preview {
             self.obstacle = Some(format!(
                 "This cluster needs a signature for that. On a host, run `palisade confirm {name} --checked TEXT --key FILE`"
             ));
-        } else if status.host_named(name).and_then(|host| crate::actions::confirm(view, host)).is_none() {
+        } else if status
+            .host_named(name)
+            .and_then(|host| crate::offered_orders::confirm_off_order(view, host))
+            .is_none()
+        {
             self.obstacle = Some(format!("{name} is reachable, or is known to be off already"));
         }
     }
@@ -224,7 +232,7 @@ impl Preview {
         &mut self,
         UnresolvedOrder { kind: verb, subject: name, target_host: to, .. }: &UnresolvedOrder,
         workload: &WorkloadStatus,
-        view: &View<'_>,
+        view: &ClusterView<'_>,
     ) {
         let from = workload.running_host().unwrap_or("no host");
         let mut others = candidate_hosts(workload).unwrap_or_default();
@@ -255,17 +263,16 @@ impl Preview {
         if workload.replication.is_some() {
             self.say(format!("the replica on {to} is in sync before the switchover"));
         }
-        let running = view
-            .backups()
-            .into_iter()
-            .filter(|backup| Part::Workload(name).has_backup(backup) && backup.save.progress.is_some());
-        self.losses.extend(
+        let running = view.backups().into_iter().filter(|backup| {
+            ViewScope::Workload(name).contains_backup(backup) && backup.backup_job.progress.is_some()
+        });
+        self.protection_losses.extend(
             running.map(|backup| format!("the backup {} is running, and the move ends it", backup.name)),
         );
     }
 
-    fn add_restore(&mut self, view: &View<'_>, name: &str, point: &RestorePoint) {
-        let Some(plan) = restore::plan(view, name, point) else {
+    fn add_restore(&mut self, view: &ClusterView<'_>, name: &str, point: &RestorePoint) {
+        let Some(plan) = restore::restore_plan(view, name, point) else {
             if point.time().is_some() {
                 self.warnings.push("No backup of that time is listed here. Without a WAL, you get the last backup before it.".to_owned());
             }
@@ -277,13 +284,14 @@ impl Preview {
         self.say("The workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back.");
     }
 
-    fn add_plan(&mut self, wanted: &UnresolvedOrder, view: &View<'_>) {
-        let run = view.cluster.notes.runs.get(&wanted.subject).filter(|_| wanted.kind != OrderKind::PlanRun);
+    fn add_plan(&mut self, wanted: &UnresolvedOrder, view: &ClusterView<'_>) {
+        let run =
+            view.cluster.notes.plan_runs.get(&wanted.subject).filter(|_| wanted.kind != OrderKind::PlanRun);
         self.consequences.extend(run.and_then(|run| answered(run, wanted)));
         if let Some(point) = &wanted.restore_point {
             self.add_restore(view, &wanted.subject, point);
         }
-        let listing = restore::listing(view, &wanted.subject);
+        let listing = restore::backup_listing(view, &wanted.subject);
         if let (Some(time), Some(oldest_ms)) = (
             wanted.restore_point.as_ref().and_then(RestorePoint::time),
             listing.and_then(BackupListing::oldest_ms),
@@ -335,12 +343,12 @@ fn answered(run: &PlanRun, wanted: &UnresolvedOrder) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::Preview;
+    use super::OrderPreview;
 
     #[test]
     fn a_forecast_changes_with_its_hosts_and_counts_and_not_with_its_times() {
         let digest = |sentence: &str| {
-            Preview { consequences: vec![sentence.to_owned()], ..Preview::default() }.digest()
+            OrderPreview { consequences: vec![sentence.to_owned()], ..OrderPreview::default() }.digest()
         };
         let read = digest("db starts on node1 after 59.5 s, with 2 votes");
         assert_eq!(read, digest("db starts on node1 after 41 s, with 2 votes"));

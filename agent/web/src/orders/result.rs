@@ -14,29 +14,30 @@ use palisade_core::config::order::SubjectKind;
 use palisade_os::time::duration_ms;
 use serde::{Deserialize, Serialize};
 
-use crate::view::View;
+use crate::view::ClusterView;
 
 /// A run that an order has started has begun by then.
 const BEGIN_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Ending {
-    Open,
+pub(crate) enum OrderOutcome {
+    #[serde(rename = "open")]
+    Pending,
     Done,
     Failed,
 }
 
 /// How far a migration or a backup is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Share {
+pub(crate) struct ByteProgress {
     pub(crate) done_bytes: u64,
     pub(crate) total_bytes: u64,
 }
 
 /// What the readings are compared with.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Before {
+pub(super) struct OrderBaseline {
     /// The host that ran the workload, or the life of the host.
     place: Option<String>,
     /// The number of the newest drill, or the version of the note that the order changes.
@@ -45,50 +46,50 @@ pub(super) struct Before {
     has_left: bool,
     /// How many records of the cluster had arrived.
     #[serde(skip)]
-    pub(super) records: u64,
+    pub(super) record_count: u64,
 }
 
 /// One look at an order.
-pub(super) struct Reading {
+pub(super) struct OrderEffectReading {
     pub(super) progress: EffectProgress,
-    pub(super) share: Option<Share>,
+    pub(super) byte_progress: Option<ByteProgress>,
     /// For how long after the order it may stay without its effect. `None`: the work goes on, and has limits of its own.
-    pub(super) limit: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
 }
 
-impl Reading {
-    pub(super) fn of(progress: EffectProgress) -> Self {
-        Self { progress, share: None, limit: Some(EFFECT_TIMEOUT) }
+impl OrderEffectReading {
+    pub(super) fn new(progress: EffectProgress) -> Self {
+        Self { progress, byte_progress: None, timeout: Some(EFFECT_TIMEOUT) }
     }
 
-    pub(super) fn working(words: String, share: Option<Share>) -> Self {
+    pub(super) fn in_progress(words: String, share: Option<ByteProgress>) -> Self {
         Self {
             progress: EffectProgress::Pending(words),
-            share: share.filter(|share| share.total_bytes > 0),
-            limit: None,
+            byte_progress: share.filter(|share| share.total_bytes > 0),
+            timeout: None,
         }
     }
 
     /// Of an order that is so old, and has started a job.
-    pub(super) fn of_run(
+    pub(super) fn from_job_run(
         LastRun { started_ago_ms: begun_ms, progress, outcome: end }: LastRun,
         age: Duration,
     ) -> Self {
         match (end, progress) {
             _ if begun_ms.is_none_or(|begun_ms| begun_ms > duration_ms(age)) => Self {
-                limit: Some(BEGIN_TIME),
-                ..Self::of(EffectProgress::Pending("the run has not begun".to_owned()))
+                timeout: Some(BEGIN_TIME),
+                ..Self::new(EffectProgress::Pending("the run has not begun".to_owned()))
             },
-            (Some(end), _) => Self::of(match (end.failure, end.warning) {
+            (Some(end), _) => Self::new(match (end.failure, end.warning) {
                 (Some(why), _) => EffectProgress::Failed(why),
                 (None, Some(warning)) => EffectProgress::Done(format!("{}. Warning: {warning}", end.result)),
                 (None, None) => EffectProgress::Done(end.result),
             }),
             (None, progress) => {
                 let progress = progress.unwrap_or_default();
-                Self::working(
+                Self::in_progress(
                     progress.step,
-                    Some(Share { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes }),
+                    Some(ByteProgress { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes }),
                 )
             }
         }
@@ -107,9 +108,9 @@ fn note<'a>(wanted: &UnresolvedOrder, status: &'a Status) -> Option<(&'a NoteHea
     status.notes.iter().find(is_meant).map(|head| (head, head.version))
 }
 
-impl Before {
-    pub(super) fn of(wanted: &UnresolvedOrder, view: &View<'_>) -> Self {
-        let Some(status) = view.report.map(|report| report.status()) else { return Self::default() };
+impl OrderBaseline {
+    pub(super) fn capture(wanted: &UnresolvedOrder, view: &ClusterView<'_>) -> Self {
+        let Some(status) = view.deciding_report.map(|report| report.status()) else { return Self::default() };
         let place = match wanted.kind.subject_kind() == SubjectKind::Host {
             true => AcceptedFenceOrder::incarnation_of(status, &wanted.subject),
             false => {
@@ -120,19 +121,20 @@ impl Before {
             place,
             number: note(wanted, status).map_or(0, |(_, number)| number),
             has_left: false,
-            records: view.cluster.records.arrived(),
+            record_count: view.cluster.records.arrival_count(),
         }
     }
 
     /// `None`: no report is newer than the order, which is so old.
-    pub(super) fn read(
+    pub(super) fn read_effect(
         &mut self,
         wanted: &UnresolvedOrder,
         age: Duration,
-        view: &View<'_>,
-    ) -> Option<Reading> {
-        let newer = |host: &str| Some(view.fresh(host).filter(|report| report.age(view.now) < age)?.status());
-        let status = newer(&view.report?.host)?;
+        view: &ClusterView<'_>,
+    ) -> Option<OrderEffectReading> {
+        let newer =
+            |host: &str| Some(view.fresh_report(host).filter(|report| report.age(view.now) < age)?.status());
+        let status = newer(&view.deciding_report?.host)?;
         let Some(mut effect) = OrderEffect::from_order(wanted, self.place.clone()) else {
             return Some(self.of_note(wanted, status, view));
         };
@@ -143,11 +145,11 @@ impl Before {
         let status =
             effect.fence_order().and_then(|order| all.find(|one| order.is_handled_by(one))).unwrap_or(status);
         if let Some((name, migration)) = effect.migrations(status).first() {
-            let share = Share {
+            let share = ByteProgress {
                 done_bytes: migration.total_bytes.saturating_sub(migration.remaining_bytes),
                 total_bytes: migration.total_bytes,
             };
-            return Some(Reading::working(
+            return Some(OrderEffectReading::in_progress(
                 format!("{name} migrates to {}", migration.target_host),
                 Some(share),
             ));
@@ -178,22 +180,30 @@ impl Before {
         }
         // A server boots for minutes.
         let times = if matches!(effect, OrderEffect::Member(_) | OrderEffect::Returned(_)) { 3 } else { 1 };
-        Some(Reading { limit: Some(EFFECT_TIMEOUT * times), ..Reading::of(progress) })
+        Some(OrderEffectReading {
+            timeout: Some(EFFECT_TIMEOUT * times),
+            ..OrderEffectReading::new(progress)
+        })
     }
 
-    fn of_note(&self, wanted: &UnresolvedOrder, status: &Status, view: &View<'_>) -> Reading {
+    fn of_note(
+        &self,
+        wanted: &UnresolvedOrder,
+        status: &Status,
+        view: &ClusterView<'_>,
+    ) -> OrderEffectReading {
         let verb = wanted.kind;
         let Some((head, _)) =
             note(wanted, status).filter(|(_, number)| *number > self.number || verb == OrderKind::DrillStop)
         else {
-            return Reading::of(EffectProgress::Pending(
+            return OrderEffectReading::new(EffectProgress::Pending(
                 "the cluster has not recorded the action yet".to_owned(),
             ));
         };
         let words = head.summary.clone();
         if verb.is_drill() || verb.subject_kind() == SubjectKind::Plan {
             let run =
-                view.cluster.notes.runs.get(&wanted.subject).filter(|run| run.summary() == head.summary);
+                view.cluster.notes.plan_runs.get(&wanted.subject).filter(|run| run.summary() == head.summary);
             let words = run.map_or(words, |run| run.describe_state());
             let is_stop = matches!(verb, OrderKind::DrillStop | OrderKind::PlanStop);
             let is_done = match (&head.state, run.map(|run| &run.state)) {
@@ -208,15 +218,19 @@ impl Before {
                 _ => Some(false),
             };
             return match is_done {
-                None => Reading::working(words, None),
-                Some(true) => Reading::of(EffectProgress::Done(words)),
-                Some(false) => Reading::of(EffectProgress::Failed(words)),
+                None => OrderEffectReading::in_progress(words, None),
+                Some(true) => OrderEffectReading::new(EffectProgress::Done(words)),
+                Some(false) => OrderEffectReading::new(EffectProgress::Failed(words)),
             };
         }
         let is_there = match verb == OrderKind::Acknowledge {
             true => head.state != NoteState::Waiting,
             false => (head.state == NoteState::Muted) == (verb == OrderKind::Mute),
         };
-        Reading::of(if is_there { EffectProgress::Done(words) } else { EffectProgress::Pending(words) })
+        OrderEffectReading::new(if is_there {
+            EffectProgress::Done(words)
+        } else {
+            EffectProgress::Pending(words)
+        })
     }
 }

@@ -4,15 +4,15 @@ use axum::http::{Method, Uri};
 
 /// The address that a browser has asked for.
 #[derive(Clone)]
-pub(crate) struct Address {
+pub(crate) struct PageAddress {
     /// The way from there to the first page.
     root: String,
     /// The page to which a login leads. It begins with a slash.
-    pub(super) after_login: String,
+    pub(super) path_after_login: String,
 }
 
-impl Address {
-    pub(crate) fn of(method: &Method, uri: &Uri) -> Self {
+impl PageAddress {
+    pub(crate) fn from_request(method: &Method, uri: &Uri) -> Self {
         let depth = uri.path().matches('/').count().saturating_sub(1);
         let wanted = match uri.path() {
             "/login" => {
@@ -29,17 +29,17 @@ impl Address {
         };
         Self {
             root: if depth == 0 { "./".to_owned() } else { "../".repeat(depth) },
-            after_login: wanted.filter(is_own).unwrap_or_else(|| "/".to_owned()),
+            path_after_login: wanted.filter(is_own).unwrap_or_else(|| "/".to_owned()),
         }
     }
 
     /// A link to `path`, which begins with a slash. It never names another server.
-    pub(super) fn to(&self, path: &str) -> String {
+    pub(super) fn link_to(&self, path: &str) -> String {
         format!("{}{}", self.root, path.trim_start_matches('/'))
     }
 }
 
 /// A name as a part of a path or a query.
-pub(super) fn escaped(name: &str) -> String {
+pub(super) fn url_encode(name: &str) -> String {
     form_urlencoded::byte_serialize(name.as_bytes()).collect()
 }

@@ -5,29 +5,32 @@ use maud::{Markup, html};
 use palisade_client::format_duration;
 use palisade_core::config::job::JobStatus;
 
-use super::parts::{ago, label, prose, rating, some_of, table, text, value};
-use super::{Tab, Visit, live};
-use crate::actions;
-use crate::protection::{Rated, rated};
-use crate::refusal::Refusal;
-use crate::view::{Backup, Part, State, View};
+use super::widgets::{
+    abbreviate_names, format_ago, prose_with_commands, rating_label, state_label, table, text_markup,
+    value_with_freshness,
+};
+use super::{PageRequest, Tab, live_updates};
+use crate::offered_orders;
+use crate::protection::{Rating, rating};
+use crate::request_error::RequestError;
+use crate::view::{ClusterView, HealthState, ReportedBackup, ViewScope};
 
-pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
-    live::respond(visit, live::SLOW, |visit| {
+pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
+    live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, |visit| {
         visit.page(Tab::Backups, |view, _| {
             let (all, workloads) =
-                (view.backups(), view.report.iter().flat_map(|report| &report.status().workloads));
+                (view.backups(), view.deciding_report.iter().flat_map(|report| &report.status().workloads));
             let without = workloads
                 .map(|one| &one.name)
-                .filter(|name| !all.iter().any(|one| Part::Workload(name).has_backup(one)));
+                .filter(|name| !all.iter().any(|one| ViewScope::Workload(name).contains_backup(one)));
             let without: Vec<&String> = without.collect();
             let main = html! {
                 section.verdict {
                     h1 { "Backups" }
                     p { "To make, test or restore a backup, open its workload or its host." }
-                    @if !without.is_empty() { p { "Without a backup: " (some_of(&without)) "." } }
+                    @if !without.is_empty() { p { "Without a backup: " (abbreviate_names(&without)) "." } }
                 }
-                div.grid { (section(visit, view, Part::All)) }
+                div.grid { (section(visit, view, ViewScope::All)) }
             };
             Ok(("Backups".to_owned(), main))
         })
@@ -35,59 +38,71 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
 }
 
 /// The last backup, and its age.
-pub(super) fn made(view: &View<'_>, backup: &Backup<'_>) -> (Rated, Option<u64>) {
-    last_run(view, backup, backup.save)
+pub(super) fn last_backup(view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> (Rating, Option<u64>) {
+    last_run(view, backup, backup.backup_job)
 }
 
 /// The last restore test, and its age.
-pub(super) fn tested(view: &View<'_>, backup: &Backup<'_>) -> (Rated, Option<u64>) {
-    backup.prove.map_or((rated(State::Planned, "not set up"), None), |job| last_run(view, backup, job))
+pub(super) fn last_restore_test(
+    view: &ClusterView<'_>,
+    backup: &ReportedBackup<'_>,
+) -> (Rating, Option<u64>) {
+    backup
+        .restore_test_job
+        .map_or((rating(HealthState::Planned, "not set up"), None), |job| last_run(view, backup, job))
 }
 
-fn last_run(view: &View<'_>, backup: &Backup<'_>, job: &JobStatus) -> (Rated, Option<u64>) {
+fn last_run(view: &ClusterView<'_>, backup: &ReportedBackup<'_>, job: &JobStatus) -> (Rating, Option<u64>) {
     let age_ms = job.last_success_ago_ms.map(|ms| ms.saturating_add(backup.report.age_ms(view.now)));
     let is_late = backup.report.status().unhealthy_probes.iter().any(|probe| probe.probe == job.name);
     let rated = match age_ms {
-        _ if job.failure.is_some() => rated(State::Alarm, "failed"),
+        _ if job.failure.is_some() => rating(HealthState::Alarm, "failed"),
         // Another host may have made it.
-        None if !backup.is_here => rated(State::Unknown, "unknown"),
-        None => rated(State::Alarm, "never"),
-        Some(_) => rated(if is_late { State::Alarm } else { State::Well }, ago(age_ms)),
+        None if !backup.is_assigned => rating(HealthState::Unknown, "unknown"),
+        None => rating(HealthState::Alarm, "never"),
+        Some(_) => {
+            rating(if is_late { HealthState::Alarm } else { HealthState::Healthy }, format_ago(age_ms))
+        }
     };
     (rated, age_ms)
 }
 
-fn row(visit: &Visit, view: &View<'_>, backup: &Backup<'_>) -> Vec<Markup> {
-    let Backup { name, report, save, prove, is_here } = backup;
+fn row(visit: &PageRequest, view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> Vec<Markup> {
+    let ReportedBackup { name, report, backup_job: save, restore_test_job: prove, is_assigned: is_here } =
+        backup;
     let is_fresh = report.is_fresh(view.now);
     let trouble = [Some(save), prove.as_ref()]
         .into_iter()
         .flatten()
         .find_map(|job| job.failure.as_ref().or(job.warning.as_ref()));
     let state = html! {
-        @if !is_here { (label(State::Planned, "not made")) " " (save.not_run_here_reason.as_deref().unwrap_or_default()) }
-        @else if let Some(trouble) = trouble { (label(State::Alarm, "alarm")) " " (prose(trouble)) }
+        @if !is_here { (state_label(HealthState::Planned, "not made")) " " (save.not_run_here_reason.as_deref().unwrap_or_default()) }
+        @else if let Some(trouble) = trouble { (state_label(HealthState::Alarm, "alarm")) " " (prose_with_commands(trouble)) }
         @else if let Some(progress) = &save.progress { (progress.step) " on " (report.host) }
         @else { "runs on " (report.host) }
     };
     let took =
         prove.and_then(|job| job.last_restore_test.as_ref()).map(|proof| format_duration(proof.recovery_ms));
     vec![
-        text(name),
+        text_markup(name),
         save.workload
             .as_ref()
             .map_or_else(|| visit.host_link(&report.host), |name| visit.workload_link(name)),
-        value(is_fresh, &rating(&made(view, backup).0)),
-        value(is_fresh, &rating(&tested(view, backup).0)),
-        text(took.unwrap_or_default()),
-        value(is_fresh, &state),
+        value_with_freshness(is_fresh, &rating_label(&last_backup(view, backup).0)),
+        value_with_freshness(is_fresh, &rating_label(&last_restore_test(view, backup).0)),
+        text_markup(took.unwrap_or_default()),
+        value_with_freshness(is_fresh, &state),
     ]
 }
 
 /// The page of a host or a workload also offers their orders.
-pub(super) fn section(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
-    let rows: Vec<_> =
-        view.backups().iter().filter(|one| part.has_backup(one)).map(|one| row(visit, view, one)).collect();
+pub(super) fn section(visit: &PageRequest, view: &ClusterView<'_>, part: ViewScope<'_>) -> Markup {
+    let rows: Vec<_> = view
+        .backups()
+        .iter()
+        .filter(|one| part.contains_backup(one))
+        .map(|one| row(visit, view, one))
+        .collect();
     let columns = [
         ("Backup", ""),
         ("Of", ""),
@@ -97,12 +112,12 @@ pub(super) fn section(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup 
         ("State", ""),
     ];
     html! {
-        @if !rows.is_empty() || !matches!(part, Part::Host(_)) {
+        @if !rows.is_empty() || !matches!(part, ViewScope::Host(_)) {
             section {
                 h2 { "Backups" }
-                @if rows.is_empty() { p { (prose("No host reports a backup. To set one up, add a `[[backup]]` to `cluster.toml`.")) } }
+                @if rows.is_empty() { p { (prose_with_commands("No host reports a backup. To set one up, add a `[[backup]]` to `cluster.toml`.")) } }
                 @else { (table("Backups", "fold", &columns, &rows)) }
-                @if !matches!(part, Part::All) { (visit.actions(&actions::of_backups(view, part))) }
+                @if !matches!(part, ViewScope::All) { (visit.action_links(&offered_orders::for_backups(view, part))) }
             }
         }
     }

@@ -9,10 +9,10 @@ use palisade_client::status::{
 use palisade_client::verdict::{ProblemTopic, candidate_hosts};
 use palisade_core::record::AlarmCode;
 
-use super::Visit;
-use super::parts::{ago, class, label, rating, value};
+use super::PageRequest;
+use super::widgets::{css_class, format_ago, rating_label, state_label, value_with_freshness};
 use crate::protection::{self, is_unreachable};
-use crate::view::{State, View};
+use crate::view::{ClusterView, HealthState};
 
 /// With more hosts, those that are well are folded up.
 const OPEN_MAX: usize = 6;
@@ -21,19 +21,19 @@ const LISTED_MAX: usize = 6;
 /// A witness whose last answer is older says its age.
 const WITNESS_FRESH_MS: u64 = 10_000;
 
-pub(super) struct Cards<'a> {
-    pub(super) visit: &'a Visit,
-    pub(super) view: &'a View<'a>,
+pub(super) struct ClusterCards<'a> {
+    pub(super) request: &'a PageRequest,
+    pub(super) view: &'a ClusterView<'a>,
     /// With what all hosts know about replicas.
     pub(super) status: &'a Status,
 }
 
-impl Cards<'_> {
+impl ClusterCards<'_> {
     fn value(&self, last: &Markup) -> Markup {
-        value(self.view.state != State::Unknown, last)
+        value_with_freshness(self.view.state != HealthState::Unknown, last)
     }
 
-    pub(super) fn all(&self) -> Markup {
+    pub(super) fn render(&self) -> Markup {
         let Status { hosts, sites, .. } = self.status;
         let group = |site: Option<&String>, last: Markup| {
             let is_folded = |host: &&HostStatus| hosts.len() > OPEN_MAX && self.is_well(host);
@@ -67,10 +67,11 @@ impl Cards<'_> {
             | ProblemTopic::Other => false,
         });
         let is_troubled = |one: &WorkloadStatus| {
-            comes_to(one, name) || (one.running_host() == Some(name) && self.view.outage(one).is_some())
+            comes_to(one, name)
+                || (one.running_host() == Some(name) && self.view.outage_rating(one).is_some())
         };
-        protection::of_host(host).0 == State::Well
-            && self.view.fresh(name).is_some()
+        protection::rate_host(host).0 == HealthState::Healthy
+            && self.view.fresh_report(name).is_some()
             && !has_alarm
             && !self.status.workloads.iter().any(is_troubled)
     }
@@ -83,7 +84,7 @@ impl Cards<'_> {
                 || (!status.quorate && host.is_heard() && !host.is_out_of_cluster())
         };
         html! {
-            @if !status.quorate { (label(State::Down, "no quorum")) " " }
+            @if !status.quorate { (state_label(HealthState::Down, "no quorum")) " " }
             (status.hosts.iter().filter(is_online).count()) " of " (status.hosts.len()) " online"
             @match status.quorum_margin() {
                 ..0 => {}
@@ -95,24 +96,24 @@ impl Cards<'_> {
 
     fn site(&self, site: &SiteStatus) -> Markup {
         let weight = match site.state {
-            SiteState::Up => State::Well,
-            SiteState::Drained => State::Planned,
-            SiteState::NoMembers => State::Alarm,
-            SiteState::Unreachable => State::Down,
+            SiteState::Up => HealthState::Healthy,
+            SiteState::Drained => HealthState::Planned,
+            SiteState::NoMembers => HealthState::Alarm,
+            SiteState::Unreachable => HealthState::Down,
         };
-        html! { strong { "Site " (site.name) } " " (self.value(&label(weight, site.state.name()))) @if site.preferred { ", preferred" } }
+        html! { strong { "Site " (site.name) } " " (self.value(&state_label(weight, site.state.name()))) @if site.preferred { ", preferred" } }
     }
 
     fn witness(&self) -> Markup {
         let witness = &self.status.witness;
         let state = match witness.answered_ago_ms {
-            _ if witness.rejects_cluster => label(State::Alarm, "rejects this cluster"),
-            _ if witness.is_silent() => label(State::Alarm, "does not answer"),
+            _ if witness.rejects_cluster => state_label(HealthState::Alarm, "rejects this cluster"),
+            _ if witness.is_silent() => state_label(HealthState::Alarm, "does not answer"),
             Some(ms) if ms > WITNESS_FRESH_MS => {
-                label(State::Unknown, &format!("answered {}", ago(Some(ms))))
+                state_label(HealthState::Unknown, &format!("answered {}", format_ago(Some(ms))))
             }
-            Some(_) => label(State::Well, "online"),
-            None => label(State::Unknown, "no answer yet"),
+            Some(_) => state_label(HealthState::Healthy, "online"),
+            None => state_label(HealthState::Unknown, "no answer yet"),
         };
         html! {
             @if witness.configured {
@@ -125,7 +126,7 @@ impl Cards<'_> {
     }
 
     fn host(&self, host: &HostStatus) -> Markup {
-        let (state, mut words) = protection::of_host(host);
+        let (state, mut words) = protection::rate_host(host);
         if let Some(ms) = host.heard_ago_ms.filter(|_| is_unreachable(host) && !host.is_heard()) {
             words += &format!(" for {}", format_whole_duration(ms));
         } else if let Some(left) = host.maintenance_remaining_ms {
@@ -136,22 +137,22 @@ impl Cards<'_> {
             };
         }
         let heading = html! {
-            (label(state, &words))
+            (state_label(state, &words))
             @if self.status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
-            @if host.state == HostState::Member && host.health == Some(HostHealth::Failed) { " " (label(State::Alarm, "a probe fails")) }
+            @if host.state == HostState::Member && host.health == Some(HostHealth::Failed) { " " (state_label(HealthState::Alarm, "a probe fails")) }
         };
         html! {
-            article class={ "card host " (class(state)) } {
-                h3 { (self.visit.host_link(&host.name)) " " small { (self.value(&heading)) } }
-                (self.meters(host))
+            article class={ "card host " (css_class(state)) } {
+                h3 { (self.request.host_link(&host.name)) " " small { (self.value(&heading)) } }
+                (self.usage_meters(host))
                 (self.workloads(host, LISTED_MAX))
-                footer { (self.value(&self.safeguards(host))) }
+                footer { (self.value(&self.fencing_summary(host))) }
             }
         }
     }
 
-    pub(super) fn meters(&self, host: &HostStatus) -> Markup {
-        let load = self.view.load(&host.name).filter(|_| !is_unreachable(host));
+    pub(super) fn usage_meters(&self, host: &HostStatus) -> Markup {
+        let load = self.view.fresh_load(&host.name).filter(|_| !is_unreachable(host));
         let needs = |one: &WorkloadStatus| {
             one.guest
                 .as_ref()
@@ -171,9 +172,9 @@ impl Cards<'_> {
             ))
         });
         let processor = load
-            .and_then(|load| load.processor?.percent())
+            .and_then(|load| load.cpu_utilization?.percent())
             .map(|percent| (percent, percent, format!("{percent} %")));
-        html! { @if !self.visit.app.source.is_fleet() { div.meters { (meter("CPU", processor)) (meter("Memory", memory)) } } }
+        html! { @if !self.request.app.source.is_fleet() { div.meters { (meter("CPU", processor)) (meter("Memory", memory)) } } }
     }
 
     /// What runs on a host, what is about to, and its replicas. Trouble is never among what is left out.
@@ -189,9 +190,9 @@ impl Cards<'_> {
             ul.loads {
                 @for (workload, (style, state)) in all.iter().take(most) {
                     li class=(style) {
-                        (self.visit.workload_link(&workload.name)) " "
-                        small { (if *style == "replica" { "replica" } else { self.view.kind(workload) }) } " "
-                        small { (self.value(&rating(state))) }
+                        (self.request.workload_link(&workload.name)) " "
+                        small { (if *style == "replica" { "replica" } else { self.view.workload_kind(workload) }) } " "
+                        small { (self.value(&rating_label(state))) }
                     }
                 }
                 @if all.is_empty() { li.none { @if is_unreachable(host) && !self.status.quorate { "Its workloads are unknown" } @else { "No workloads" } } }
@@ -205,10 +206,10 @@ impl Cards<'_> {
         &self,
         workload: &WorkloadStatus,
         host: &HostStatus,
-    ) -> Option<(&'static str, protection::Rated)> {
+    ) -> Option<(&'static str, protection::Rating)> {
         let name = &host.name;
         if workload.busy_hosts.contains(name) && workload.unmanaged_remaining_ms.is_some() {
-            return Some(("runs", protection::rated(State::Planned, "unmanaged")));
+            return Some(("runs", protection::rating(HealthState::Planned, "unmanaged")));
         }
         if workload.busy_hosts.contains(name) && !workload.transitioning_hosts.contains(name) {
             let address =
@@ -222,22 +223,27 @@ impl Cards<'_> {
                     (None, None) => "running".to_owned(),
                 };
             return Some(
-                self.view.outage(workload).map_or(("runs", (State::Well, words)), |state| ("down", state)),
+                self.view
+                    .outage_rating(workload)
+                    .map_or(("runs", (HealthState::Healthy, words)), |state| ("down", state)),
             );
         }
         if workload.possibly_running_on.contains(name) {
-            return Some((class(State::Unknown), protection::rated(State::Unknown, "may still be running")));
+            return Some((
+                css_class(HealthState::Unknown),
+                protection::rating(HealthState::Unknown, "may still be running"),
+            ));
         }
         if is_unreachable(host)
             && workload.running_host().is_none()
             && host.last_workloads.contains(&workload.name)
         {
-            let (state, words) = self.view.outage(workload)?;
-            return Some((class(state), (state, format!("{words}, perhaps still here"))));
+            let (state, words) = self.view.outage_rating(workload)?;
+            return Some((css_class(state), (state, format!("{words}, perhaps still here"))));
         }
         if comes_to(workload, name) {
             let words = if workload.awaits_fencing_of.is_empty() { "starting" } else { "can start here" };
-            return Some(("comes", protection::rated(State::Well, words)));
+            return Some(("comes", protection::rating(HealthState::Healthy, words)));
         }
         let copy = workload
             .replication
@@ -245,24 +251,24 @@ impl Cards<'_> {
             .replicas
             .iter()
             .find(|copy| copy.host == *name && copy.state != ReplicaRole::Primary)?;
-        Some(("replica", protection::of_replica(copy)))
+        Some(("replica", protection::rate_replica(copy)))
     }
 
-    pub(super) fn safeguards(&self, host: &HostStatus) -> Markup {
+    pub(super) fn fencing_summary(&self, host: &HostStatus) -> Markup {
         let devices = self.view.fence_devices(host);
         // A host does not know the devices that only another site reaches.
         let may_have_device =
             host.site.is_some() || self.status.fence_paths.iter().any(|path| path.fenced_host == host.name);
         let has_watchdog = host.watchdog_bound_ms.or(host.watchdog_proof_in_ms).is_some();
         html! {
-            @for (at, (state, path)) in devices.iter().enumerate() { @if at > 0 { " · " } (path.device) " " (rating(state)) }
-            @if devices.is_empty() { "fence device " @if may_have_device { (label(State::Unknown, "unknown")) } @else { (label(State::Alarm, "none")) } }
+            @for (at, (state, path)) in devices.iter().enumerate() { @if at > 0 { " · " } (path.device) " " (rating_label(state)) }
+            @if devices.is_empty() { "fence device " @if may_have_device { (state_label(HealthState::Unknown, "unknown")) } @else { (state_label(HealthState::Alarm, "none")) } }
             @if !host.is_out_of_cluster() {
                 " · watchdog " @if has_watchdog { "armed" } @else { span.warn { "none" } }
                 @if let Some(links) = self.view.cluster.inventory.link_counts.get(&host.name) {
                     " · "
                     @if is_unreachable(host) { span.bad { "0 of " (links) " links" } }
-                    @else if self.view.alarm(AlarmCode::LinkSilent, &host.name).is_some() { span.warn { "a link is down" } }
+                    @else if self.view.alarm_message(AlarmCode::LinkSilent, &host.name).is_some() { span.warn { "a link is down" } }
                     @else { span { (links) " of " (links) " links" } }
                 }
             }

@@ -16,8 +16,8 @@ const DAYS_MAX: i64 = 60;
 const WIDTH: i64 = 10;
 const HEIGHT: f64 = 100.0;
 
-pub(super) fn of(past: &OutageHistory, days: i64, now_ms: i64) -> Markup {
-    let whole = Availability::of(past, now_ms - days * DAY_MS, now_ms);
+pub(super) fn outage_chart(past: &OutageHistory, days: i64, now_ms: i64) -> Markup {
+    let whole = Availability::for_period(past, now_ms - days * DAY_MS, now_ms);
     let step_ms = if days > DAYS_MAX { 7 * DAY_MS } else { DAY_MS };
     // The last bar ends with this day, in UTC.
     let (count, end_ms) = ((days * DAY_MS + step_ms - 1) / step_ms, (now_ms / DAY_MS + 1) * DAY_MS);
@@ -28,8 +28,8 @@ pub(super) fn of(past: &OutageHistory, days: i64, now_ms: i64) -> Markup {
             "Last " (days) " days "
             small {
                 @match whole.percent {
-                    Some(percent) if whole.known_ms == days * DAY_MS => { (percent) " % available" }
-                    Some(percent) if whole.known_ms >= DAY_MS => { (percent) " % available in the " (format_whole_duration(whole.known_ms.unsigned_abs())) " on record" }
+                    Some(percent) if whole.observed_ms == days * DAY_MS => { (percent) " % available" }
+                    Some(percent) if whole.observed_ms >= DAY_MS => { (percent) " % available in the " (format_whole_duration(whole.observed_ms.unsigned_abs())) " on record" }
                     Some(_) | None => { "less than a day on record" }
                 }
             }
@@ -38,10 +38,10 @@ pub(super) fn of(past: &OutageHistory, days: i64, now_ms: i64) -> Markup {
             div aria-hidden="true" { @for line in ["1 h", "1 min", "1 s"] { span { (line) } } }
             svg role="img" aria-label=(words) viewBox={ "0 0 " (count * WIDTH) " " (HEIGHT) } preserveAspectRatio="none" {
                 @for at in 0..count {
-                    @let one = Availability::of(past, begin_ms(at), begin_ms(at + 1).min(now_ms));
-                    @if one.known_ms > 0 { rect.known x=(at * WIDTH) width=(WIDTH) height=(HEIGHT) {} }
+                    @let one = Availability::for_period(past, begin_ms(at), begin_ms(at + 1).min(now_ms));
+                    @if one.observed_ms > 0 { rect.known x=(at * WIDTH) width=(WIDTH) height=(HEIGHT) {} }
                     (bar("down", at * WIDTH + 1, 5, one.down_ms, &format!("{}: down for", day(begin_ms(at)))))
-                    (bar("plan", at * WIDTH + 6, 3, one.planned_ms, &format!("{}: stopped as planned for", day(begin_ms(at)))))
+                    (bar("plan", at * WIDTH + 6, 3, one.planned_down_ms, &format!("{}: stopped as planned for", day(begin_ms(at)))))
                 }
                 @for y in [25, 50, 75, 100] { line x2=(count * WIDTH) y1=(y) y2=(y) {} }
             }
@@ -52,12 +52,12 @@ pub(super) fn of(past: &OutageHistory, days: i64, now_ms: i64) -> Markup {
 }
 
 /// The last days in a line: grey where nothing is on record, and red for each day with an outage.
-pub(super) fn strip(past: &OutageHistory, now_ms: i64) -> Markup {
+pub(super) fn outage_strip(past: &OutageHistory, now_ms: i64) -> Markup {
     let [days, _] = PERIODS_DAYS;
     let since = |day: i64, until: i64| {
-        Availability::of(past, now_ms - (days - day) * DAY_MS, now_ms - (days - until) * DAY_MS)
+        Availability::for_period(past, now_ms - (days - day) * DAY_MS, now_ms - (days - until) * DAY_MS)
     };
-    let Availability { known_ms, down_ms, .. } = since(0, days);
+    let Availability { observed_ms: known_ms, down_ms, .. } = since(0, days);
     let known_days = (known_ms + DAY_MS - 1) / DAY_MS;
     html! {
         svg.strip viewBox={ "0 0 " (days) " 1" } preserveAspectRatio="none" aria-hidden="true" {
@@ -81,7 +81,16 @@ fn day(time_ms: i64) -> String {
     rfc3339(time_ms.unsigned_abs()).unwrap_or_default().chars().take(10).collect()
 }
 
-fn words(Availability { known_ms, down_ms, planned_ms, outages, .. }: &Availability, days: i64) -> String {
+fn words(
+    Availability {
+        observed_ms: known_ms,
+        down_ms,
+        planned_down_ms: planned_ms,
+        unplanned_outages: outages,
+        ..
+    }: &Availability,
+    days: i64,
+) -> String {
     let length = |ms: &i64| format_duration(ms.unsigned_abs());
     let mut words = match outages {
         _ if *known_ms == 0 => return "The audit logs do not show that the workload has run.".to_owned(),

@@ -6,15 +6,15 @@ use palisade_client::format_duration;
 use palisade_client::status::{HostState, HostStatus, Status};
 use palisade_client::verdict::fence_delay_left_ms;
 
-use super::parts::some_of;
-use crate::incidents::{Incident, Phase};
+use super::widgets::abbreviate_names;
+use crate::incidents::{IncidentTimeline, RecoveryPhase};
 use crate::protection;
 
 /// The words of a step, whether it is done, and its time or what it waits for.
 type Step = (String, bool, String);
 
 /// The status says which steps are done. The records of the `incident` may arrive later, and add the times.
-pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> Markup {
+pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&IncidentTimeline>) -> Markup {
     let all = five(status, host, incident);
     let now = all.iter().position(|(_, is_done, _)| !is_done);
     html! {
@@ -26,14 +26,14 @@ pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&Incide
     }
 }
 
-fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Step; 5] {
+fn five(status: &Status, host: &HostStatus, incident: Option<&IncidentTimeline>) -> [Step; 5] {
     let (name, is_back) = (&host.name, host.state == HostState::Member);
     let after = |ms: Option<i64>| {
         ms.map_or_else(|| "done".to_owned(), |ms| format!("after {}", format_duration(ms.unsigned_abs())))
     };
-    let time_of = |phase| Some(incident?.reached(phase)?.at_ms);
+    let time_of = |phase| Some(incident?.milestone(phase)?.since_last_contact_ms);
     let is_off = !protection::is_unreachable(host);
-    let quorum = match incident.and_then(|one| one.decided_ms) {
+    let quorum = match incident.and_then(|one| one.fence_decided_after_ms) {
         Some(ms) if is_off => ("Fence decided".to_owned(), true, after(Some(ms))),
         None if is_off => ("Quorum".to_owned(), true, after(None)),
         Some(_) | None => {
@@ -48,12 +48,12 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
     };
     let fence = match (host.watchdog_proof_in_ms, host.next_fence_in_ms) {
         _ if host.state == HostState::Isolated => {
-            (format!("{name} is isolated"), true, after(time_of(Phase::Isolated)))
+            (format!("{name} is isolated"), true, after(time_of(RecoveryPhase::Isolated)))
         }
-        _ if is_off && time_of(Phase::Isolated).is_some() => {
-            (format!("{name} was isolated"), true, after(time_of(Phase::Isolated)))
+        _ if is_off && time_of(RecoveryPhase::Isolated).is_some() => {
+            (format!("{name} was isolated"), true, after(time_of(RecoveryPhase::Isolated)))
         }
-        _ if is_off => (format!("{name} confirmed off"), true, after(time_of(Phase::Off))),
+        _ if is_off => (format!("{name} confirmed off"), true, after(time_of(RecoveryPhase::HostOff))),
         _ if let Some(ms) = fence_delay_left_ms(status, host) => (
             format!("Power off {name}"),
             false,
@@ -74,9 +74,9 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
         one.should_run()
             && (was_there
                 || incident
-                    .is_some_and(|incident| incident.account.new_host_by_workload.contains_key(&one.name)))
+                    .is_some_and(|incident| incident.report.new_host_by_workload.contains_key(&one.name)))
     });
-    let failover_ms = incident.and_then(Incident::failover_ms);
+    let failover_ms = incident.and_then(IncidentTimeline::failover_ms);
     // After the host has rejoined, a workload that does not run may be failing back.
     let has_ended = is_back && failover_ms.is_some();
     let is_back_too = has_ended || own.clone().all(|one| one.running_host().is_some());
@@ -84,15 +84,18 @@ fn five(status: &Status, host: &HostStatus, incident: Option<&Incident>) -> [Ste
         _ if !status.quorate => ("Start workloads".to_owned(), false, "unknown".to_owned()),
         [] => ("Start workloads".to_owned(), fence.1, "none ran there".to_owned()),
         all => (
-            format!("Start {}", some_of(all)),
+            format!("Start {}", abbreviate_names(all)),
             is_back_too,
             if is_back_too { after(failover_ms) } else { "waits".to_owned() },
         ),
     };
-    let rejoin =
-        if is_back { after(incident.and_then(|one| one.rejoined_ms)) } else { protection::of_host(host).1 };
+    let rejoin = if is_back {
+        after(incident.and_then(|one| one.rejoined_after_ms))
+    } else {
+        protection::rate_host(host).1
+    };
     [
-        ("Detected".to_owned(), true, after(time_of(Phase::Noticed))),
+        ("Detected".to_owned(), true, after(time_of(RecoveryPhase::LossNoticed))),
         quorum,
         fence,
         start,

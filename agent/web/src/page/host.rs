@@ -8,33 +8,36 @@ use palisade_client::status::HostStatus;
 use palisade_core::config::FailurePolicy;
 use palisade_core::health::{ProbeReport, ProbeVerdict};
 
-use super::cards::{Cards, meter};
-use super::parts::{ago, capital, label, prose, rating, text, titled, value};
-use super::{Tab, Visit, backups, cluster, incident, live, order, unprotected};
-use crate::refusal::Refusal;
-use crate::view::{Part, State, View};
-use crate::{actions, protection};
+use super::cards::{ClusterCards, meter};
+use super::widgets::{
+    capitalize, format_ago, prose_with_commands, rating_label, state_label, text_markup, titled_table,
+    value_with_freshness,
+};
+use super::{PageRequest, Tab, backups, cluster, incident, live_updates, order, unprotected_guests};
+use crate::request_error::RequestError;
+use crate::view::{ClusterView, HealthState, ViewScope};
+use crate::{offered_orders, protection};
 
-pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Response, Refusal> {
-    live::respond(visit, live::QUICK, move |visit| {
-        visit.page(Tab::Part, |view, _| {
-            let ((report, host), part) = (view.host(&name)?, Part::Host(&name));
-            let (state, words) = protection::of_host(host);
-            let (title, verdict) = cluster::of_part(visit, view, part, (state, format!("Host {name} is {words}")), &actions::of_host(view, host));
-            let cards = Cards { visit, view, status: &view.with_copies(report.status()) };
+pub(super) async fn show(visit: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {
+    live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, move |visit| {
+        visit.page(Tab::HostOrWorkload, |view, _| {
+            let ((report, host), part) = (view.host(&name)?, ViewScope::Host(&name));
+            let (state, words) = protection::rate_host(host);
+            let (title, verdict) = cluster::scope_header(visit, view, part, (state, format!("Host {name} is {words}")), &offered_orders::for_host(view, host));
+            let cards = ClusterCards { request: visit, view, status: &view.with_replicas(report.status()) };
             let main = html! {
                 (verdict)
                 div.grid {
-                    (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.has_finding(finding))))
+                    (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.contains_finding(finding))))
                     (facts(&cards, host))
                     section.half { h2 { "Workloads and replicas" } (cards.workloads(host, usize::MAX)) }
-                    (unprotected::section(visit, view, &[cards.status.unprotected_on(&name)]))
+                    (unprotected_guests::section(visit, view, &[cards.status.unprotected_on(&name)]))
                     (parts(view, &name))
                     (devices(view, host))
                     (probes(view, &name))
                     (backups::section(visit, view, part))
-                    (incident::section(visit, view, part, cluster::LISTED_OF_PART))
-                    (order::earlier(view, part, cluster::LISTED_OF_PART))
+                    (incident::section(visit, view, part, cluster::MAX_LISTED_ENTRIES))
+                    (order::past_orders(view, part, cluster::MAX_LISTED_ENTRIES))
                 }
             };
             Ok((title, main))
@@ -42,36 +45,39 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
     })
 }
 
-fn facts(cards: &Cards<'_>, host: &HostStatus) -> Markup {
+fn facts(cards: &ClusterCards<'_>, host: &HostStatus) -> Markup {
     let view = cards.view;
-    let values = || view.load(&host.name).into_iter().flat_map(|load| &load.usage.probe_values);
+    let values = || view.fresh_load(&host.name).into_iter().flat_map(|load| &load.usage.probe_values);
     // The cast saturates.
     let disks =
         values().filter_map(|(name, percent)| Some((name.strip_prefix("disk ")?, percent.round() as u64)));
     let version = view.cluster.reports.get(&host.name).map(|own| {
-        value(own.is_fresh(view.now), &text(own.status().version.as_deref().unwrap_or("0.3 or older")))
+        value_with_freshness(
+            own.is_fresh(view.now),
+            &text_markup(own.status().version.as_deref().unwrap_or("0.3 or older")),
+        )
     });
     html! {
         section.half {
             h2 { "This host" }
-            (cards.meters(host))
+            (cards.usage_meters(host))
             div.meters { @for (path, percent) in disks { (meter(&format!("Disk {path}"), Some((percent, percent, format!("{percent} % full"))))) } }
             dl.facts {
-                @for (_, percent) in values().filter(|(name, _)| *name == "load") { dt { "Load average" } dd { (value(true, &text(format!("{:.2} per core", percent / 100.0)))) } }
-                dt { "Version" } dd { (version.unwrap_or_else(|| label(State::Unknown, "unknown"))) }
+                @for (_, percent) in values().filter(|(name, _)| *name == "load") { dt { "Load average" } dd { (value_with_freshness(true, &text_markup(format!("{:.2} per core", percent / 100.0)))) } }
+                dt { "Version" } dd { (version.unwrap_or_else(|| state_label(HealthState::Unknown, "unknown"))) }
                 @if let Some(site) = &host.site { dt { "Site" } dd { (site) } }
-                dt { "Safeguards" } dd { (value(view.state != State::Unknown, &cards.safeguards(host))) }
+                dt { "Safeguards" } dd { (value_with_freshness(view.state != HealthState::Unknown, &cards.fencing_summary(host))) }
             }
         }
     }
 }
 
-fn devices(view: &View<'_>, host: &HostStatus) -> Markup {
+fn devices(view: &ClusterView<'_>, host: &HostStatus) -> Markup {
     let rows = view.fence_devices(host).into_iter().map(|(state, path)| {
-        let state = html! { (rating(&state)) " " (prose(path.error.as_deref().unwrap_or_default())) };
-        vec![text(&path.device), value(true, &state), text(ago(path.verified_ago_ms))]
+        let state = html! { (rating_label(&state)) " " (prose_with_commands(path.error.as_deref().unwrap_or_default())) };
+        vec![text_markup(&path.device), value_with_freshness(true, &state), text_markup(format_ago(path.verified_ago_ms))]
     });
-    titled(
+    titled_table(
         "Fence devices",
         &[("Device", ""), ("State", ""), ("Last passed test", "")],
         &rows.collect::<Vec<_>>(),
@@ -81,43 +87,45 @@ fn devices(view: &View<'_>, host: &HostStatus) -> Markup {
 /// So many values of a group are shown at once.
 const VALUES_SHOWN: usize = 6;
 
-fn parts(view: &View<'_>, host: &str) -> Markup {
-    let Some(load) = view.load(host).filter(|load| !load.usage.parts.is_empty()) else { return html! {} };
+fn parts(view: &ClusterView<'_>, host: &str) -> Markup {
+    let Some(load) = view.fresh_load(host).filter(|load| !load.usage.parts.is_empty()) else {
+        return html! {};
+    };
     let row = |group: summary::GroupSummary| {
         let state = match group.state {
-            health::PartHealth::Ok => State::Well,
-            health::PartHealth::NotChecked => State::Unknown,
+            health::PartHealth::Ok => HealthState::Healthy,
+            health::PartHealth::NotChecked => HealthState::Unknown,
             health::PartHealth::Warning | health::PartHealth::Fault | health::PartHealth::HostFailing => {
-                State::Alarm
+                HealthState::Alarm
             }
         };
         let (first, rest) =
             group.healthy_part_values.split_at(group.healthy_part_values.len().min(VALUES_SHOWN));
         let details = html! {
-            @for note in &group.notes { div { (prose(note)) } }
+            @for note in &group.notes { div { (prose_with_commands(note)) } }
             @if !first.is_empty() { div { (first.join(" · ")) } }
             @if !rest.is_empty() {
                 details id={ "parts-" (group.group.name()) } { summary { (rest.len()) " more" } (rest.join(" · ")) }
             }
         };
         vec![
-            text(capital(group.group.name())),
-            value(load.is_fresh(view.now), &label(state, group.state_label)),
+            text_markup(capitalize(group.group.name())),
+            value_with_freshness(load.is_fresh(view.now), &state_label(state, group.state_label)),
             details,
         ]
     };
     let rows: Vec<_> = summary::summarize(&load.usage.parts).into_iter().map(row).collect();
-    titled("Health", &[("Part", ""), ("State", ""), ("Readings", "")], &rows)
+    titled_table("Health", &[("Part", ""), ("State", ""), ("Readings", "")], &rows)
 }
 
-fn probes(view: &View<'_>, host: &str) -> Markup {
+fn probes(view: &ClusterView<'_>, host: &str) -> Markup {
     let row =
         |ProbeReport { name, verdict, reason: why, policy, sample_age_ms: sampled_ms, .. }: &ProbeReport| {
             let state = match verdict {
-                ProbeVerdict::Healthy => label(State::Well, "passes"),
-                ProbeVerdict::Degraded => label(State::Alarm, "warns"),
-                ProbeVerdict::Failed => label(State::Alarm, "fails"),
-                ProbeVerdict::Unknown => label(State::Unknown, "no result"),
+                ProbeVerdict::Healthy => state_label(HealthState::Healthy, "passes"),
+                ProbeVerdict::Degraded => state_label(HealthState::Alarm, "warns"),
+                ProbeVerdict::Failed => state_label(HealthState::Alarm, "fails"),
+                ProbeVerdict::Unknown => state_label(HealthState::Unknown, "no result"),
             };
             let consequence = match policy {
                 FailurePolicy::Report => "alarm",
@@ -125,13 +133,13 @@ fn probes(view: &View<'_>, host: &str) -> Markup {
                 FailurePolicy::SelfFence => "the host reboots",
             };
             vec![
-                text(name),
-                value(true, &html! { (state) " " (prose(why)) }),
-                text(consequence),
-                text(ago(*sampled_ms)),
+                text_markup(name),
+                value_with_freshness(true, &html! { (state) " " (prose_with_commands(why)) }),
+                text_markup(consequence),
+                text_markup(format_ago(*sampled_ms)),
             ]
         };
-    let probes = view.load(host).into_iter().flat_map(|load| &load.usage.probes);
+    let probes = view.fresh_load(host).into_iter().flat_map(|load| &load.usage.probes);
     let rows: Vec<_> = probes.filter(|probe| summary::should_show_probe(probe)).map(row).collect();
-    titled("Probes", &[("Probe", ""), ("State", ""), ("If it fails", ""), ("Checked", "")], &rows)
+    titled_table("Probes", &[("Probe", ""), ("State", ""), ("If it fails", ""), ("Checked", "")], &rows)
 }

@@ -9,18 +9,18 @@ use palisade_client::duration::decimal_seconds;
 use palisade_client::{format_duration, join_with_and};
 use palisade_journal::incident::{IncidentCause, IncidentReport, TimelineStep};
 
-use super::parts::{capital, nothing, prose, some_of, table, text};
-use super::time::{date, story};
-use super::{Tab, Visit, live};
-use crate::incidents::{Incident, Milestone, Phase};
-use crate::refusal::Refusal;
-use crate::view::{Part, View};
+use super::time::{date_time, mark_up_times_of_day};
+use super::widgets::{abbreviate_names, capitalize, empty_cell, prose_with_commands, table, text_markup};
+use super::{PageRequest, Tab, live_updates};
+use crate::incidents::{IncidentTimeline, Milestone, RecoveryPhase};
+use crate::request_error::RequestError;
+use crate::view::{ClusterView, ViewScope};
 
 /// The steps of this weight or more tell the story. The others are folded up.
 const KEY_WEIGHT: u8 = 8;
 
-pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
-    live::respond(visit, live::SLOW, |visit| {
+pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
+    live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, |visit| {
         visit.page(Tab::Incidents, |view, _| {
             let known = match visit.app.source.is_fleet() {
                 true => "This server knows the newest incidents that have happened while it was connected to the broker.",
@@ -28,7 +28,7 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
             };
             let (planned, others): (Vec<_>, Vec<_>) = view.incidents().into_iter().partition(|one| one.planned);
             let main = html! {
-                section.verdict { h1 { "Incidents" } p { (known) " " (prose("For older ones, run `palisade why` on a host.")) } }
+                section.verdict { h1 { "Incidents" } p { (known) " " (prose_with_commands("For older ones, run `palisade why` on a host.")) } }
                 div.grid {
                     section { h2 { "Failures" } (listed(visit, "Incidents", &others)) }
                     section { h2 { "Planned work " small { "the newest" } } (listed(visit, "Planned work", &planned)) }
@@ -39,8 +39,8 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
     })
 }
 
-pub(super) async fn one(visit: Visit, Path(id): Path<String>) -> Result<Response, Refusal> {
-    live::respond(visit, live::QUICK, move |visit| {
+pub(super) async fn show(visit: PageRequest, Path(id): Path<String>) -> Result<Response, RequestError> {
+    live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, move |visit| {
         visit.page(Tab::Incidents, |view, _| {
             let incident = view.incident(&id)?;
             let title = title(incident);
@@ -51,8 +51,8 @@ pub(super) async fn one(visit: Visit, Path(id): Path<String>) -> Result<Response
 }
 
 /// What happened, in a few words.
-fn title(incident: &Incident) -> String {
-    let what = match incident.account.cause {
+fn title(incident: &IncidentTimeline) -> String {
+    let what = match incident.report.cause {
         IncidentCause::Fenced => "was fenced",
         IncidentCause::FoundOff => "lost its power",
         IncidentCause::Isolated => "was isolated",
@@ -77,10 +77,10 @@ fn title(incident: &Incident) -> String {
         IncidentCause::UnexplainedStart => "was started",
         IncidentCause::Nothing => "has no incident",
     };
-    match (&incident.account.workload, &incident.order) {
+    match (&incident.report.workload, &incident.operator_order) {
         (_, Some(order)) if incident.planned => {
             // Its reason follows in parentheses.
-            capital(
+            capitalize(
                 order
                     .order_description
                     .split_once(" (")
@@ -88,30 +88,30 @@ fn title(incident: &Incident) -> String {
             )
         }
         (Some(workload), _) => format!("{workload} {what}"),
-        (None, _) => format!("Host {} {what}", incident.account.host),
+        (None, _) => format!("Host {} {what}", incident.report.host),
     }
 }
 
 /// What the list and the page of an incident say about it. `None`: it does not apply.
-fn facts(incident: &Incident) -> [(&'static str, Option<Markup>); 4] {
+fn facts(incident: &IncidentTimeline) -> [(&'static str, Option<Markup>); 4] {
     let mut by_host: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (workload, host) in &incident.account.new_host_by_workload {
+    for (workload, host) in &incident.report.new_host_by_workload {
         if let Some(host) = host {
             by_host.entry(host).or_default().push(workload);
         }
     }
     let moves: Vec<String> =
-        by_host.iter().map(|(host, all)| format!("{} to {host}", some_of(all))).collect();
+        by_host.iter().map(|(host, all)| format!("{} to {host}", abbreviate_names(all))).collect();
     [
-        ("Began", incident.began.as_deref().map(date)),
-        ("Moved", (!moves.is_empty()).then(|| text(moves.join("; ")))),
-        ("Failover took", incident.failover_ms().map(|ms| text(format_duration(ms.unsigned_abs())))),
-        ("Operator", incident.order.as_ref().map(|order| prose(&order.ordered_by))),
+        ("Began", incident.began_at.as_deref().map(date_time)),
+        ("Moved", (!moves.is_empty()).then(|| text_markup(moves.join("; ")))),
+        ("Failover took", incident.failover_ms().map(|ms| text_markup(format_duration(ms.unsigned_abs())))),
+        ("Operator", incident.operator_order.as_ref().map(|order| prose_with_commands(&order.ordered_by))),
     ]
 }
 
-fn content(visit: &Visit, incident: &Incident) -> Markup {
-    let account = &incident.account;
+fn content(visit: &PageRequest, incident: &IncidentTimeline) -> Markup {
+    let account = &incident.report;
     html! {
         section.verdict {
             h1 { (title(incident)) }
@@ -121,23 +121,23 @@ fn content(visit: &Visit, incident: &Incident) -> Markup {
         div.grid {
             section {
                 h2 { "What happened" }
-                ul.list { @for clause in account.headline.split("; ") { li { (story(clause, incident.began.as_deref())) } } }
+                ul.list { @for clause in account.headline.split("; ") { li { (mark_up_times_of_day(clause, incident.began_at.as_deref())) } } }
             }
             @if !account.actions_not_taken.is_empty() {
-                section { h2 { "Not done, and why" } ul.list { @for line in &account.actions_not_taken { li { (prose(line)) } } } }
+                section { h2 { "Not done, and why" } ul.list { @for line in &account.actions_not_taken { li { (prose_with_commands(line)) } } } }
             }
             (timeline(visit, account))
             @if account.workload.is_none() {
                 section {
                     h2 { "Fence certificate" }
-                    p { (prose(&format!("To save the records with their hashes, run `palisade audit export {} --out FILE` on the host that decided.", account.host))) }
+                    p { (prose_with_commands(&format!("To save the records with their hashes, run `palisade audit export {} --out FILE` on the host that decided.", account.host))) }
                 }
             }
         }
     }
 }
 
-fn timeline(visit: &Visit, account: &IncidentReport) -> Markup {
+fn timeline(visit: &PageRequest, account: &IncidentReport) -> Markup {
     let row = |step: &TimelineStep| {
         let record = match step.record_number {
             // Telemetry does not tell the numbers of records.
@@ -145,9 +145,9 @@ fn timeline(visit: &Visit, account: &IncidentReport) -> Markup {
             Some(_) | None => step.recorded_by.clone(),
         };
         vec![
-            text(decimal_seconds(step.since_start_ms)),
-            text(decimal_seconds(step.since_previous_ms)),
-            text(record),
+            text_markup(decimal_seconds(step.since_start_ms)),
+            text_markup(decimal_seconds(step.since_previous_ms)),
+            text_markup(record),
             sentence(step),
         ]
     };
@@ -168,17 +168,17 @@ fn timeline(visit: &Visit, account: &IncidentReport) -> Markup {
 
 /// What took how long. Each bar begins where the one above it ends.
 fn bars(milestones: &[Milestone]) -> Markup {
-    let whole = milestones.iter().map(|one| one.at_ms).max().unwrap_or(0).max(1);
-    let begins = [0].into_iter().chain(milestones.iter().map(|one| one.at_ms));
+    let whole = milestones.iter().map(|one| one.since_last_contact_ms).max().unwrap_or(0).max(1);
+    let begins = [0].into_iter().chain(milestones.iter().map(|one| one.since_last_contact_ms));
     html! {
         @if !milestones.is_empty() {
             ol.fall.card aria-label="What took how long" {
                 @for (one, begin) in milestones.iter().zip(begins) {
                     li {
-                        b { (decimal_seconds(one.at_ms)) " s" }
-                        span { strong { (phase_in_words(one.what)) } " " (one.detail) }
+                        b { (decimal_seconds(one.since_last_contact_ms)) " s" }
+                        span { strong { (phase_in_words(one.phase)) } " " (one.detail) }
                         svg viewBox={ "0 0 " (whole) " 1" } preserveAspectRatio="none" aria-hidden="true" {
-                            rect x=(begin) width=((one.at_ms - begin).max(0)) height="1" {}
+                            rect x=(begin) width=((one.since_last_contact_ms - begin).max(0)) height="1" {}
                         }
                     }
                 }
@@ -187,31 +187,31 @@ fn bars(milestones: &[Milestone]) -> Markup {
     }
 }
 
-fn phase_in_words(phase: Phase) -> &'static str {
+fn phase_in_words(phase: RecoveryPhase) -> &'static str {
     match phase {
-        Phase::Lost => "Last contact",
-        Phase::Noticed => "Detected",
-        Phase::Off => "Confirmed off",
-        Phase::Isolated => "Isolated",
-        Phase::WorkloadsBack => "Workloads back",
-        Phase::ClientsBack => "Clients back",
+        RecoveryPhase::HostLost => "Last contact",
+        RecoveryPhase::LossNoticed => "Detected",
+        RecoveryPhase::HostOff => "Confirmed off",
+        RecoveryPhase::Isolated => "Isolated",
+        RecoveryPhase::WorkloadsBack => "Workloads back",
+        RecoveryPhase::ClientsBack => "Clients back",
     }
 }
 
 fn sentence(step: &TimelineStep) -> Markup {
-    html! { (prose(&step.text)) @if step.repeat_count > 1 { span.quiet { " (" (step.repeat_count) " times)" } } }
+    html! { (prose_with_commands(&step.text)) @if step.repeat_count > 1 { span.quiet { " (" (step.repeat_count) " times)" } } }
 }
 
-pub(super) fn address(visit: &Visit, incident: &Incident) -> String {
-    visit.link(&format!("/incidents/{}", super::escaped(&incident.id)))
+pub(super) fn url(visit: &PageRequest, incident: &IncidentTimeline) -> String {
+    visit.link(&format!("/incidents/{}", super::url_encode(&incident.id)))
 }
 
-pub(super) fn link(visit: &Visit, incident: &Incident) -> Markup {
-    html! { a href=(address(visit, incident)) { (title(incident)) } }
+pub(super) fn link(visit: &PageRequest, incident: &IncidentTimeline) -> Markup {
+    html! { a href=(url(visit, incident)) { (title(incident)) } }
 }
 
 /// A table without the columns that none of these incidents fills.
-fn listed(visit: &Visit, name: &str, incidents: &[&Incident]) -> Markup {
+fn listed(visit: &PageRequest, name: &str, incidents: &[&IncidentTimeline]) -> Markup {
     let all: Vec<_> = incidents.iter().map(|incident| facts(incident)).collect();
     let Some(first) = all.first() else { return html! { p.quiet { "None is known" } } };
     let filled: BTreeSet<&str> =
@@ -223,14 +223,19 @@ fn listed(visit: &Visit, name: &str, incidents: &[&Incident]) -> Markup {
     for (incident, facts) in incidents.iter().zip(all) {
         let mut row = vec![link(visit, incident)];
         let shown = facts.into_iter().filter(|(column, _)| filled.contains(column));
-        row.extend(shown.map(|(_, fact)| fact.unwrap_or_else(nothing)));
+        row.extend(shown.map(|(_, fact)| fact.unwrap_or_else(empty_cell)));
         rows.push(row);
     }
     table(name, "fold", &columns, &rows)
 }
 
 /// The newest incidents of a part of the cluster, without planned work.
-pub(super) fn section(visit: &Visit, view: &View<'_>, part: Part<'_>, most: usize) -> Markup {
-    let own = view.incidents().into_iter().filter(|one| !one.planned && part.has_incident(one));
+pub(super) fn section(
+    visit: &PageRequest,
+    view: &ClusterView<'_>,
+    part: ViewScope<'_>,
+    most: usize,
+) -> Markup {
+    let own = view.incidents().into_iter().filter(|one| !one.planned && part.contains_incident(one));
     html! { section { h2 { "Incidents" } (listed(visit, "Incidents", &own.take(most).collect::<Vec<_>>())) } }
 }

@@ -10,57 +10,62 @@ use maud::html;
 use palisade_os::sync::lock;
 use serde::Deserialize;
 
-use super::parts::prose;
-use super::{Address, Visit, document, escaped};
+use super::widgets::prose_with_commands;
+use super::{PageAddress, PageRequest, document, url_encode};
 use crate::App;
-use crate::refusal::Refusal;
-use crate::server::Client;
+use crate::request_error::RequestError;
+use crate::server::ClientAddress;
 
 #[derive(Deserialize)]
 pub(super) struct Login {
     token: String,
 }
 
-pub(super) async fn ask(uri: Uri) -> Response {
-    form(&Address::of(&Method::GET, &uri), None)
+pub(super) async fn show(uri: Uri) -> Response {
+    form(&PageAddress::from_request(&Method::GET, &uri), None)
 }
 
 /// It tells a stranger nothing, not even the name of the cluster.
-pub(super) fn form(address: &Address, trouble: Option<&str>) -> Response {
+pub(super) fn form(address: &PageAddress, trouble: Option<&str>) -> Response {
     let body = html! {
         header.top { strong { "Palisade" } span {} }
         main {
-            section.verdict { h1 { "Log in" } @if let Some(trouble) = trouble { p role="alert" { (prose(trouble)) } } }
-            form.card method="post" action=(address.to(&format!("/login?next={}", escaped(&address.after_login)))) {
+            section.verdict { h1 { "Log in" } @if let Some(trouble) = trouble { p role="alert" { (prose_with_commands(trouble)) } } }
+            form.card method="post" action=(address.link_to(&format!("/login?next={}", url_encode(&address.path_after_login)))) {
                 label for="token" { "Token" }
-                p.hint #hint { (prose("Root makes a token with `palisade web token NAME`")) }
+                p.hint #hint { (prose_with_commands("Root makes a token with `palisade web token NAME`")) }
                 input #token name="token" type="password" required autofocus autocomplete="current-password" aria-describedby="hint";
                 div.act { button { "Log in" } }
             }
         }
-        script src=(address.to("/login.js")) defer {}
+        script src=(address.link_to("/login.js")) defer {}
     };
     document(address, "Log in", &body, false)
 }
 
 pub(super) async fn log_in(
     State(app): State<Arc<App>>,
-    Extension(client): Extension<Client>,
+    Extension(client): Extension<ClientAddress>,
     uri: Uri,
     Form(login): Form<Login>,
-) -> Result<Response, Refusal> {
-    let mut access = lock(&app.access);
-    let visitor = access.by_token(&login.token, client, Instant::now())?;
+) -> Result<Response, RequestError> {
+    let mut access = lock(&app.authenticator);
+    let visitor = access.authenticate_token(&login.token, client, Instant::now())?;
     tracing::info!("{} has logged in from {}", visitor.name, client.0);
     let (cookie, length) = access.log_in(&visitor, SystemTime::now())?;
-    let address = Address::of(&Method::POST, &uri);
-    Ok(with_cookie(&access.sessions.cookie_name, &cookie, length, &address.to(&address.after_login)))
+    let address = PageAddress::from_request(&Method::POST, &uri);
+    Ok(with_cookie(
+        &access.sessions.cookie_name,
+        &cookie,
+        length,
+        &address.link_to(&address.path_after_login),
+    ))
 }
 
-pub(super) async fn log_out(visit: Visit) -> Response {
-    let sessions = &mut lock(&visit.app.access).sessions;
-    sessions.end(&visit.visitor.session);
-    with_cookie(&sessions.cookie_name, "", Duration::ZERO, &visit.address.to("/"))
+pub(super) async fn log_out(visit: PageRequest) -> Response {
+    let sessions = &mut lock(&visit.app.authenticator).sessions;
+    sessions.end(&visit.user.session_cookie);
+    with_cookie(&sessions.cookie_name, "", Duration::ZERO, &visit.address.link_to("/"))
 }
 
 /// With `Lax`, a link in a chat opens the page. No GET changes anything.

@@ -6,23 +6,23 @@ use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, PlanRunState, PrintablePlan, StepState};
 use palisade_core::config::OrderKind;
 
-use super::parts::{label, prose, table, text, value};
-use super::time::moment;
-use super::{Tab, Visit, live};
-use crate::refusal::Refusal;
-use crate::view::State;
+use super::time::date_time_from_ms;
+use super::widgets::{prose_with_commands, state_label, table, text_markup, value_with_freshness};
+use super::{PageRequest, Tab, live_updates};
+use crate::request_error::RequestError;
+use crate::view::HealthState;
 
-pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
-    live::respond(visit, live::SLOW, |visit| {
+pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
+    live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, |visit| {
         visit.page(Tab::Plans, |view, _| {
             let notes = &view.cluster.notes;
             let row = |plan: &PrintablePlan| {
-                let last = notes.runs.get(&plan.name);
+                let last = notes.plan_runs.get(&plan.name);
                 vec![
                     html! { a href=(visit.link(&format!("/plans/{}", plan.name))) { (plan.name) } },
-                    last.map_or_else(|| text("never run"), |run| value(view.state != State::Unknown, &state(run))),
-                    text(&plan.purpose),
-                    last.map(|run| moment(run.began_ms)).unwrap_or_default(),
+                    last.map_or_else(|| text_markup("never run"), |run| value_with_freshness(view.state != HealthState::Unknown, &state(run))),
+                    text_markup(&plan.purpose),
+                    last.map(|run| date_time_from_ms(run.began_ms)).unwrap_or_default(),
                 ]
             };
             let rows: Vec<_> = notes.plans.iter().map(row).collect();
@@ -30,8 +30,8 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
                 section.verdict {
                     h1 { "Plans" }
                     @if visit.app.source.is_fleet() {
-                        @for head in view.heads().iter().filter(|head| head.plan_name().is_some()) { p { (prose(&head.summary)) } }
-                        p { (prose("For all plans, run `palisade plan list` on a host.")) }
+                        @for head in view.note_heads().iter().filter(|head| head.plan_name().is_some()) { p { (prose_with_commands(&head.summary)) } }
+                        p { (prose_with_commands("For all plans, run `palisade plan list` on a host.")) }
                     }
                 }
                 @if !rows.is_empty() { section.card { (table("Plans", "fold", &[("Plan", ""), ("State", ""), ("For", ""), ("Last run", "")], &rows)) } }
@@ -41,16 +41,16 @@ pub(super) async fn list(visit: Visit) -> Result<Response, Refusal> {
     })
 }
 
-pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Response, Refusal> {
-    live::respond(visit, live::QUICK, move |visit| {
+pub(super) async fn show(visit: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {
+    live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, move |visit| {
         visit.page(Tab::Plans, |view, _| {
-            let (plan, run) = (view.plan(&name)?, view.cluster.notes.runs.get(&name));
+            let (plan, run) = (view.plan(&name)?, view.cluster.notes.plan_runs.get(&name));
             let now = html! {
                 @if let Some(run) = run {
                     dl.facts {
-                        dt { "State" } dd { span role="status" { (value(view.state != State::Unknown, &state(run))) } p { (prose(&run.describe_state())) } }
-                        dt { "Run " (run.number) } dd { "by " (prose(&run.ordered_by)) " at " (moment(run.began_ms)) ", with the reason “" (run.reason) "”" }
-                        @if let Some(point) = &run.restore_point { dt { "Restores" } dd { (prose(&point.describe())) } }
+                        dt { "State" } dd { span role="status" { (value_with_freshness(view.state != HealthState::Unknown, &state(run))) } p { (prose_with_commands(&run.describe_state())) } }
+                        dt { "Run " (run.number) } dd { "by " (prose_with_commands(&run.ordered_by)) " at " (date_time_from_ms(run.began_ms)) ", with the reason “" (run.reason) "”" }
+                        @if let Some(point) = &run.restore_point { dt { "Restores" } dd { (prose_with_commands(&point.describe())) } }
                     }
                 }
                 (buttons(visit, &name, run))
@@ -61,7 +61,7 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
 }
 
 /// The orders that a plan takes now.
-pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Markup {
+pub(super) fn buttons(visit: &PageRequest, name: &str, run: Option<&PlanRun>) -> Markup {
     let orders: &[(OrderKind, &str)] = match run.map(|run| &run.state) {
         Some(PlanRunState::Running) => &[(OrderKind::PlanStop, "End the plan")],
         Some(PlanRunState::AwaitsAnswer(_)) if run.is_some_and(PlanRun::asks_restore_time) => {
@@ -95,11 +95,11 @@ pub(super) fn buttons(visit: &Visit, name: &str, run: Option<&PlanRun>) -> Marku
 
 fn state(run: &PlanRun) -> Markup {
     let state = match () {
-        () if run.awaits_operator() => State::Alarm,
-        () if run.is_over() => State::Well,
-        () => State::Planned,
+        () if run.awaits_operator() => HealthState::Alarm,
+        () if run.is_over() => HealthState::Healthy,
+        () => HealthState::Planned,
     };
-    label(state, run.note_state().name())
+    state_label(state, run.note_state().name())
 }
 
 /// The steps, each with the commands that do it by hand. `now` stands below the title.
@@ -117,7 +117,7 @@ pub(crate) fn steps(plan: &PrintablePlan, cluster: &str, run: Option<&PlanRun>, 
                         span {
                             strong { (step.description) }
                             @if let Some(done) = done {
-                                " " (label(if done.state == StepState::Failed { State::Down } else { State::Planned }, &done.state.to_string())) " " (prose(&done.result))
+                                " " (state_label(if done.state == StepState::Failed { HealthState::Down } else { HealthState::Planned }, &done.state.to_string())) " " (prose_with_commands(&done.result))
                             }
                             @for (what, command) in [("", &step.command), ("It is done if this succeeds: ", &step.done_check_command), ("To undo it: ", &step.undo_command)] {
                                 @if let Some(command) = command { br; (what) code { (command) } }

@@ -9,24 +9,24 @@ use palisade_client::plans::{PlanRun, QuestionId};
 use palisade_client::time::restore_point;
 use palisade_core::config::OrderKind;
 
-use super::Visit;
-use super::parts::{prose, table, text};
-use super::time::moment;
+use super::PageRequest;
+use super::time::date_time_from_ms;
+use super::widgets::{prose_with_commands, table, text_markup};
 use crate::restore;
-use crate::view::View;
+use crate::view::ClusterView;
 
 /// So many of the newest backups are shown at once.
 const SHOWN_MAX: usize = 8;
 
 /// Whether this order about a plan should say which data to restore.
-pub(super) fn is_asked(view: &View<'_>, verb: OrderKind, plan: &str) -> bool {
+pub(super) fn is_required(view: &ClusterView<'_>, verb: OrderKind, plan: &str) -> bool {
     (verb == OrderKind::PlanRun && view.plan(plan).is_ok_and(|plan| plan.asks_restore_time))
         || (verb == OrderKind::PlanNext
-            && view.cluster.notes.runs.get(plan).is_some_and(PlanRun::asks_restore_time))
+            && view.cluster.notes.plan_runs.get(plan).is_some_and(PlanRun::asks_restore_time))
 }
 
 /// The operator's answer. The error is empty if there is no answer yet.
-pub(super) fn read(typed: &str) -> Result<RestorePoint, String> {
+pub(super) fn parse(typed: &str) -> Result<RestorePoint, String> {
     if typed.is_empty() {
         Err(String::new())
     } else {
@@ -36,9 +36,9 @@ pub(super) fn read(typed: &str) -> Result<RestorePoint, String> {
 
 /// Without a WAL, a time means the last backup before it. The order names that backup's own time, also for `newest`, so that it
 /// restores the backup that the page has shown.
-pub(super) fn exact(view: &View<'_>, plan: &str, typed: &str) -> Option<String> {
-    let point = read(typed).ok().filter(|point| point.snapshot().is_none())?;
-    let plan = restore::plan(view, plan, &point).filter(|plan| plan.wal_replay.is_none())?;
+pub(super) fn exact_backup_time(view: &ClusterView<'_>, plan: &str, typed: &str) -> Option<String> {
+    let point = parse(typed).ok().filter(|point| point.snapshot().is_none())?;
+    let plan = restore::restore_plan(view, plan, &point).filter(|plan| plan.wal_replay.is_none())?;
     Some(palisade_client::time::format_utc(plan.backup_time))
 }
 
@@ -46,8 +46,8 @@ fn choices(title: &str, backups: &[&ListedBackup]) -> Markup {
     let row =
         |ListedBackup { id, time_ms, is_restore_tested: proven, has_shrunk: shrunk }: &&ListedBackup| {
             vec![
-                html! { (moment(*time_ms)) @if *shrunk { ", much smaller than before" } },
-                text(if *proven { "yes" } else { "no" }),
+                html! { (date_time_from_ms(*time_ms)) @if *shrunk { ", much smaller than before" } },
+                text_markup(if *proven { "yes" } else { "no" }),
                 html! { button name="at" value={ (RestorePoint::SNAPSHOT_PREFIX) " " (id) } { "Choose " (id) } },
             ]
         };
@@ -60,16 +60,16 @@ fn choices(title: &str, backups: &[&ListedBackup]) -> Markup {
 }
 
 /// The title and the form. `order` is the order with its plan, and `fault` says why `typed` is not valid.
-pub(super) fn question(
-    visit: &Visit,
-    view: &View<'_>,
+pub(super) fn form(
+    visit: &PageRequest,
+    view: &ClusterView<'_>,
     order: &str,
     plan: &str,
     question: Option<QuestionId>,
     typed: &str,
     fault: &str,
 ) -> (String, Markup) {
-    let title = match restore::backup_of(plan) {
+    let title = match restore::backup_name(plan) {
         Some(backup) => format!("To which time should {backup} be restored?"),
         None => format!("To which time should plan {plan} restore the data?"),
     };
@@ -78,7 +78,7 @@ pub(super) fn question(
         input type="hidden" name="order" value=(order);
         @if let Some(question) = question { input type="hidden" name="question" value=(question); }
     };
-    let backups = restore::listing(view, plan).map(BackupListing::newest_first).unwrap_or_default();
+    let backups = restore::backup_listing(view, plan).map(BackupListing::newest_first).unwrap_or_default();
     let (newest, older) = backups.split_at(backups.len().min(SHOWN_MAX));
     let main = html! {
         section.verdict {
@@ -86,21 +86,21 @@ pub(super) fn question(
             p { "Choose a time before the damage. The newest data also has the last mistake, such as a DELETE. Nothing changes before you confirm it on the next page." }
         }
         div.grid {
-            form method="get" action=(visit.address.to("/orders/new")) {
+            form method="get" action=(visit.address.link_to("/orders/new")) {
                 (hidden)
                 label for="at" { "Time" }
                 p.hint #hint {
-                    (prose("Such as `2026-12-24 14:30 UTC` or `10 min ago`. "))
+                    (prose_with_commands("Such as `2026-12-24 14:30 UTC` or `10 min ago`. "))
                     span #zone { "A time without a zone is in the zone of this server. " }
-                    (prose("You can also write `newest`, or `snapshot ID`."))
+                    (prose_with_commands("You can also write `newest`, or `snapshot ID`."))
                 }
-                @if !fault.is_empty() { (super::ask::rejected(fault)) }
+                @if !fault.is_empty() { (super::order_form::rejection_notice(fault)) }
                 input #at name="at" value=(typed) required autofocus maxlength=(restore_point::INPUT_BYTES_MAX) autocomplete="off"
                     aria-invalid=[(!fault.is_empty()).then_some("true")] aria-describedby={ "hint" @if !fault.is_empty() { " fault" } };
                 div.act { button { "Continue" } " " a href=(visit.link("/")) { "Do nothing" } }
             }
             @if !backups.is_empty() {
-                form method="get" action=(visit.address.to("/orders/new")) {
+                form method="get" action=(visit.address.link_to("/orders/new")) {
                     (hidden)
                     h2 { "Or choose a backup" }
                     (choices("Backups", newest))

@@ -11,50 +11,53 @@ use palisade_client::{RestorePoint, format_duration, join_with_and, replica_word
 use palisade_core::config::OrderKind;
 use palisade_journal::incident::outages::WorkloadOutage;
 
-use super::cluster::{self, LISTED_OF_PART};
-use super::parts::{label, names, prose, rating, share, table, text, titled, value};
-use super::time::moment;
-use super::{Tab, Visit, backups, chart, escaped, incident, live, order, protection};
-use crate::actions;
+use super::cluster::{self, MAX_LISTED_ENTRIES};
+use super::time::date_time_from_ms;
+use super::widgets::{
+    join_names, progress_bar, prose_with_commands, rating_label, state_label, table, text_markup,
+    titled_table, value_with_freshness,
+};
+use super::{PageRequest, Tab, backups, chart, incident, live_updates, order, protection, url_encode};
 use crate::history::{PERIODS_DAYS, now_ms};
-use crate::orders::Share;
-use crate::protection::of_replica;
-use crate::refusal::Refusal;
-use crate::view::{Part, State, View};
+use crate::offered_orders;
+use crate::orders::ByteProgress;
+use crate::protection::rate_replica;
+use crate::request_error::RequestError;
+use crate::view::{ClusterView, HealthState, ViewScope};
 
 /// The backups that are offered at once. The others are folded up.
 const SNAPSHOTS_SHOWN: usize = 5;
 
-pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Response, Refusal> {
-    live::respond(visit, live::QUICK, move |visit| {
-        visit.page(Tab::Part, |view, _| {
-            let ((report, workload), part) = (view.workload(&name)?, Part::Workload(&name));
+pub(super) async fn show(visit: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {
+    live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, move |visit| {
+        visit.page(Tab::HostOrWorkload, |view, _| {
+            let ((report, workload), part) = (view.workload(&name)?, ViewScope::Workload(&name));
             let state = match workload.running_host() {
                 None if !workload.possibly_running_on.is_empty() => {
-                    (State::Unknown, format!("{name} may still be running on {}", palisade_client::status::join_with_or(&workload.possibly_running_on)))
+                    (HealthState::Unknown, format!("{name} may still be running on {}", palisade_client::status::join_with_or(&workload.possibly_running_on)))
                 }
-                _ if !report.status().quorate => (State::Unknown, format!("The state of {name} is unknown")),
-                _ if view.down.contains(&name.as_str()) => (State::Down, format!("{name} is down")),
-                _ if workload.unmanaged_remaining_ms.is_some() => (State::Planned, format!("{name} is unmanaged")),
+                _ if !report.status().quorate => (HealthState::Unknown, format!("The state of {name} is unknown")),
+                _ if view.down_names.contains(&name.as_str()) => (HealthState::Down, format!("{name} is down")),
+                _ if workload.unmanaged_remaining_ms.is_some() => (HealthState::Planned, format!("{name} is unmanaged")),
                 None if let Some(host) = host_in_fence_delay(report.status(), workload) => {
-                    (State::Alarm, format!("{name} may still be running on {}, which is unreachable", host.name))
+                    (HealthState::Alarm, format!("{name} may still be running on {}, which is unreachable", host.name))
                 }
-                Some(host) => (State::Well, format!("{name} runs on {host}")),
-                None => (State::Planned, format!("{name} is stopped")),
+                Some(host) => (HealthState::Healthy, format!("{name} runs on {host}")),
+                None => (HealthState::Planned, format!("{name} is stopped")),
             };
-            let (title, verdict) = cluster::of_part(visit, view, part, state, &actions::of_workload(view, workload));
-            let status = view.with_copies(report.status());
+            let (title, verdict) = cluster::scope_header(visit, view, part, state, &offered_orders::for_workload(view, workload));
+            let status = view.with_replicas(report.status());
             let workload = status.workload_named(&name).unwrap_or(workload);
             let main = html! {
                 (verdict)
                 div.grid {
-                    (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.has_finding(finding))))
+                    (cluster::alarms(visit, view, view.findings.iter().filter(|finding| part.contains_finding(finding))))
                     (facts(visit, view, workload)) (replicas(visit, view, workload)) (backups::section(visit, view, part))
                     (snapshots(visit, view, part))
                     @if visit.app.source.is_fleet() { p { "The web UI of each host has the outages of " (name) ", and can move it and back it up." } }
-                    @else { (history(view, workload, &view.cluster.history.unread(report.status()))) }
-                    (incident::section(visit, view, part, LISTED_OF_PART))
-                    (order::earlier(view, part, LISTED_OF_PART))
+                    @else { (history(view, workload, &view.cluster.journal_history.unread_hosts(report.status()))) }
+                    (incident::section(visit, view, part, MAX_LISTED_ENTRIES))
+                    (order::past_orders(view, part, MAX_LISTED_ENTRIES))
                 }
             };
             Ok((title, main))
@@ -63,27 +66,27 @@ pub(super) async fn one(visit: Visit, Path(name): Path<String>) -> Result<Respon
 }
 
 /// What the workload is, and how it is protected.
-fn facts(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
+fn facts(visit: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Markup {
     let (inventory, is_fresh) =
-        (view.cluster.inventory.workloads.get(&workload.name), view.state != State::Unknown);
+        (view.cluster.inventory.workloads.get(&workload.name), view.state != HealthState::Unknown);
     let parts = inventory.into_iter().flat_map(|one| &one.parts).filter(|(kind, _)| kind != "address");
     // Only the host that a guest leaves knows of its migration.
     let migration = workload.busy_hosts.iter().find_map(|host| {
-        view.fresh(host)?.status().workload_named(&workload.name)?.guest.as_ref()?.migration.as_ref()
+        view.fresh_report(host)?.status().workload_named(&workload.name)?.guest.as_ref()?.migration.as_ref()
     });
     html! {
         section.half {
-            h2 { "This " (view.kind(workload)) }
+            h2 { "This " (view.workload_kind(workload)) }
             dl.facts {
                 @for (kind, name) in parts { dt { "Part" } dd { code { (kind) } " " (name) } }
                 @for address in &workload.addresses { dt { "Virtual IP" } dd { (address.ip) @if let Some(site) = &address.site { " at " (site) } } }
-                @if let Some(inventory) = inventory { dt { "Its hosts" } dd { (names(&inventory.hosts, "none")) } }
+                @if let Some(inventory) = inventory { dt { "Its hosts" } dd { (join_names(&inventory.hosts, "none")) } }
                 @if let Some(host) = workload.running_host() {
                     dt { "Runs on" }
-                    dd { (value(is_fresh, &html! { (visit.host_link(host)) @if let Some(ms) = workload.running_for_ms { ", for " (format_whole_duration(ms)) } })) }
+                    dd { (value_with_freshness(is_fresh, &html! { (visit.host_link(host)) @if let Some(ms) = workload.running_for_ms { ", for " (format_whole_duration(ms)) } })) }
                 }
                 @if let Some(one) = migration {
-                    dt { "Migrates to" } dd { (one.target_host) " " (share(Share { done_bytes: one.total_bytes.saturating_sub(one.remaining_bytes), total_bytes: one.total_bytes })) }
+                    dt { "Migrates to" } dd { (one.target_host) " " (progress_bar(ByteProgress { done_bytes: one.total_bytes.saturating_sub(one.remaining_bytes), total_bytes: one.total_bytes })) }
                 }
             }
         }
@@ -94,36 +97,41 @@ fn facts(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
     }
 }
 
-fn replicas(visit: &Visit, view: &View<'_>, workload: &WorkloadStatus) -> Markup {
-    let is_fresh = view.state != State::Unknown;
+fn replicas(visit: &PageRequest, view: &ClusterView<'_>, workload: &WorkloadStatus) -> Markup {
+    let is_fresh = view.state != HealthState::Unknown;
     let row = |copy: &ReplicaStatus| {
         vec![
             visit.host_link(&copy.host),
-            value(
+            value_with_freshness(
                 is_fresh,
-                &if copy.state == ReplicaRole::Primary { text("primary") } else { rating(&of_replica(copy)) },
+                &if copy.state == ReplicaRole::Primary {
+                    text_markup("primary")
+                } else {
+                    rating_label(&rate_replica(copy))
+                },
             ),
             replica_wording::describe_lag(copy)
-                .map(|behind| value(is_fresh, &text(behind)))
+                .map(|behind| value_with_freshness(is_fresh, &text_markup(behind)))
                 .unwrap_or_default(),
-            prose(&replica_wording::remarks(&workload.name, copy).join(". ")),
+            prose_with_commands(&replica_wording::remarks(&workload.name, copy).join(". ")),
         ]
     };
     let rows: Vec<_> = workload.replication.iter().flat_map(|all| &all.replicas).map(row).collect();
-    titled("Replication", &[("Host", ""), ("State", ""), ("Lag", ""), ("Remarks", "")], &rows)
+    titled_table("Replication", &[("Host", ""), ("State", ""), ("Lag", ""), ("Remarks", "")], &rows)
 }
 
 /// The backups that can be restored.
-fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
+fn snapshots(visit: &PageRequest, view: &ClusterView<'_>, part: ViewScope<'_>) -> Markup {
     let of = |name: &str, all: &[&ListedBackup]| {
         let plan = format!("restore-{name}");
         let row = |ListedBackup { id, time_ms, is_restore_tested: proven, .. }: &&ListedBackup| {
-            let about = format!("{}&at={}+{}", escaped(&plan), RestorePoint::SNAPSHOT_PREFIX, escaped(id));
+            let about =
+                format!("{}&at={}+{}", url_encode(&plan), RestorePoint::SNAPSHOT_PREFIX, url_encode(id));
             let is_offered = view.plan(&plan).is_ok_and(|plan| plan.asks_restore_time);
             let restore = html! { @if is_offered { (visit.order_link(OrderKind::PlanRun, &about, &format!("Restore {id}"))) } };
             vec![
-                moment(*time_ms),
-                text(if *proven { "yes" } else { "no" }),
+                date_time_from_ms(*time_ms),
+                text_markup(if *proven { "yes" } else { "no" }),
                 html! { @if restore.0.is_empty() { (id) } @else { (restore) } },
             ]
         };
@@ -135,8 +143,8 @@ fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
         )
     };
     html! {
-        @for backup in view.backups().iter().filter(|backup| part.has_backup(backup)) {
-            @if let Some(listing) = view.cluster.notes.listings.get(backup.name).filter(|listing| !listing.by_repository.is_empty()) {
+        @for backup in view.backups().iter().filter(|backup| part.contains_backup(backup)) {
+            @if let Some(listing) = view.cluster.notes.backup_listings.get(backup.name).filter(|listing| !listing.by_repository.is_empty()) {
                 @let all = listing.newest_first();
                 @let (newest, older) = all.split_at(all.len().min(SNAPSHOTS_SHOWN));
                 section {
@@ -149,27 +157,31 @@ fn snapshots(visit: &Visit, view: &View<'_>, part: Part<'_>) -> Markup {
     }
 }
 
-fn history(view: &View<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Markup {
+fn history(view: &ClusterView<'_>, workload: &WorkloadStatus, unread: &[&str]) -> Markup {
     let now_ms = now_ms();
-    let past = view.past(workload, now_ms);
+    let past = view.workload_history(workload, now_ms);
     let row = |WorkloadOutage { from_ms, until_ms, planned, reason: why }: &WorkloadOutage| {
         let lasted = format_duration(until_ms.unwrap_or(now_ms).abs_diff(*from_ms));
         vec![
-            moment(from_ms.unsigned_abs()),
+            date_time_from_ms(from_ms.unsigned_abs()),
             html! { (lasted) @if until_ms.is_none() { " so far" } },
-            if *planned { label(State::Planned, "planned") } else { label(State::Down, "outage") },
-            prose(why),
+            if *planned {
+                state_label(HealthState::Planned, "planned")
+            } else {
+                state_label(HealthState::Down, "outage")
+            },
+            prose_with_commands(why),
         ]
     };
     // Planned restarts must not push an outage out of the list.
     let newest =
         |planned: bool, most| past.outages.iter().rev().filter(move |one| one.planned == planned).take(most);
     let mut listed: Vec<&WorkloadOutage> =
-        newest(false, LISTED_OF_PART).chain(newest(true, SNAPSHOTS_SHOWN)).collect();
+        newest(false, MAX_LISTED_ENTRIES).chain(newest(true, SNAPSHOTS_SHOWN)).collect();
     listed.sort_by_key(|outage| std::cmp::Reverse(outage.from_ms));
     html! {
-        @for days in PERIODS_DAYS { section.half { (chart::of(&past, days, now_ms)) } }
-        @if !unread.is_empty() { p { (label(State::Unknown, "incomplete")) " The audit log of " (join_with_and(unread)) " has not been read, so outages may be missing." } }
+        @for days in PERIODS_DAYS { section.half { (chart::outage_chart(&past, days, now_ms)) } }
+        @if !unread.is_empty() { p { (state_label(HealthState::Unknown, "incomplete")) " The audit log of " (join_with_and(unread)) " has not been read, so outages may be missing." } }
         @if !listed.is_empty() {
             section {
                 h2 { "Outages " small { "and the last planned interruptions" } }

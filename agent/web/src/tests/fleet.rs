@@ -9,8 +9,8 @@ use rumqttc::{Publish, QoS};
 use serde_json::json;
 
 use super::*;
-use crate::source::broker::Listener;
-use crate::view::State;
+use crate::report_source::broker::BrokerListener;
+use crate::view::HealthState;
 
 fn state_message(status: &Status, age_s: i64) -> String {
     let now_ms = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
@@ -20,30 +20,35 @@ fn state_message(status: &Status, age_s: i64) -> String {
     message.to_string()
 }
 
-fn publish(listener: &mut Listener<'_>, cluster: &str, host: &str, payload: &str, retain: bool) {
+fn publish(listener: &mut BrokerListener<'_>, cluster: &str, host: &str, payload: &str, retain: bool) {
     let topic = format!("palisade/{cluster}/host/{host}/state");
     listener.on_message(Publish { retain, ..Publish::new(topic, QoS::AtMostOnce, payload) });
 }
 
 #[test]
 fn only_a_recent_report_on_its_own_topic_counts() {
-    let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into(), "/nonexistent".as_ref());
-    let mut listener = Listener::new(&app, "/nonexistent".as_ref());
+    let app =
+        App::new(ReportSource::Agent("/nonexistent".into()), "/nonexistent".into(), "/nonexistent".as_ref());
+    let mut listener = BrokerListener::new(&app, "/nonexistent".as_ref());
     let alone = |cluster: &str| Status { view: vec!["a".to_owned()], ..well(cluster, "a") };
     let report = |cluster: &str, age_s| state_message(&alone(cluster), age_s);
     let gone = r#"{"schema":1,"agent":"gone"}"#.to_owned();
     for (cluster, messages, expected) in [
-        ("retained", vec![(report("retained", 20), true)], Some(State::Well)),
-        ("retained-for-long", vec![(report("retained-for-long", 31), true)], Some(State::Unknown)),
-        ("clock-ahead", vec![(report("clock-ahead", -60), true)], Some(State::Unknown)),
+        ("retained", vec![(report("retained", 20), true)], Some(HealthState::Healthy)),
+        ("retained-for-long", vec![(report("retained-for-long", 31), true)], Some(HealthState::Unknown)),
+        ("clock-ahead", vec![(report("clock-ahead", -60), true)], Some(HealthState::Unknown)),
         (
             "live-with-a-wrong-clock",
             vec![(report("live-with-a-wrong-clock", 3600), false)],
-            Some(State::Well),
+            Some(HealthState::Healthy),
         ),
-        ("last-will", vec![(report("last-will", 0), false), (gone.clone(), false)], Some(State::Unknown)),
-        ("only-a-last-will", vec![(gone.clone(), true)], Some(State::Unknown)),
-        ("back", vec![(gone, true), (report("back", 0), false)], Some(State::Well)),
+        (
+            "last-will",
+            vec![(report("last-will", 0), false), (gone.clone(), false)],
+            Some(HealthState::Unknown),
+        ),
+        ("only-a-last-will", vec![(gone.clone(), true)], Some(HealthState::Unknown)),
+        ("back", vec![(gone, true), (report("back", 0), false)], Some(HealthState::Healthy)),
         ("removed", vec![(report("removed", 0), true), (String::new(), false)], None),
         ("in-the-name-of-another", vec![(report("retained", 0), false)], None),
         ("garbage", vec![("{".to_owned(), false), (r#"{"agent":"running"}"#.to_owned(), false)], None),
@@ -62,23 +67,23 @@ fn only_a_recent_report_on_its_own_topic_counts() {
 fn a_cluster_that_reports_no_more_is_unknown_after_a_restart_until_it_is_removed() {
     let dir = palisade_testing::TempDir::new();
     let after_restart = |payload: Option<&str>| {
-        let app = App::new(Source::Agent("/nonexistent".into()), "/nonexistent".into(), dir.path());
-        let mut listener = Listener::new(&app, dir.path());
+        let app = App::new(ReportSource::Agent("/nonexistent".into()), "/nonexistent".into(), dir.path());
+        let mut listener = BrokerListener::new(&app, dir.path());
         let state = lock(&app.clusters).view(Some("edge"), Instant::now()).ok().map(|view| view.state);
         payload.into_iter().for_each(|payload| publish(&mut listener, "edge", "a", payload, false));
         state
     };
     assert_eq!(after_restart(Some(&state_message(&well("edge", "a"), 0))), None);
-    assert_eq!(after_restart(Some("")), Some(State::Unknown));
+    assert_eq!(after_restart(Some("")), Some(HealthState::Unknown));
     assert_eq!(after_restart(None), None);
 }
 
 #[test]
 fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
     run(async {
-        let server = Server::start(Source::Broker(tokio::sync::mpsc::channel(1).0)).await;
+        let server = Server::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
         let viewer = server.log_in("viewer").await;
-        let mut listener = Listener::new(&server.app, "/nonexistent".as_ref());
+        let mut listener = BrokerListener::new(&server.app, "/nonexistent".as_ref());
         for alarms in [0, 300, 1000] {
             for at in 0..1000 {
                 let name = format!("customer-site-{at:04}");
@@ -100,10 +105,10 @@ fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
 #[test]
 fn a_fleet_beyond_the_limit_says_so_and_a_known_cluster_can_still_go_down() {
     run(async {
-        let server = Server::start(Source::Broker(tokio::sync::mpsc::channel(1).0)).await;
+        let server = Server::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
         let (viewer, mut listener) =
-            (server.log_in("viewer").await, Listener::new(&server.app, "/nonexistent".as_ref()));
-        listener.bytes_max = 16 << 10;
+            (server.log_in("viewer").await, BrokerListener::new(&server.app, "/nonexistent".as_ref()));
+        listener.max_bytes = 16 << 10;
         let alone = |name: &str| Status { view: vec!["a".to_owned()], ..well(name, "a") };
         for name in (0..30).map(|at| format!("site-{at}")) {
             publish(&mut listener, &name, "a", &state_message(&alone(&name), 0), false);
@@ -116,6 +121,6 @@ fn a_fleet_beyond_the_limit_says_so_and_a_known_cluster_can_still_go_down() {
         publish(&mut listener, "site-0", "a", &state_message(&down, 0), false);
         let page = server.ask("GET /", &[&viewer], "").await.text;
         assert!(page.contains("<title>DOWN: 1 of") && page.contains("not shown"), "{page}");
-        assert_eq!(json!(lock(&server.app.clusters).all["site-0"].reports["a"].status()), json!(down));
+        assert_eq!(json!(lock(&server.app.clusters).by_name["site-0"].reports["a"].status()), json!(down));
     });
 }

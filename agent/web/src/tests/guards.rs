@@ -6,10 +6,10 @@ use palisade_os::sync::lock;
 use palisade_testing::run;
 
 use super::*;
-use crate::access::{Access, FAILURE_PERIOD, FAILURES_MAX};
-use crate::certificate::{fingerprint, own_names};
-use crate::gate::BODY_MAX;
-use crate::server::{CONNECTIONS_OF_CLIENT, Client};
+use crate::access::{AUTH_FAILURE_PERIOD, Authenticator, MAX_AUTH_FAILURES};
+use crate::certificate::{fingerprint, self_signed_names};
+use crate::middleware::MAX_BODY_BYTES;
+use crate::server::{ClientAddress, MAX_ANONYMOUS_PER_CLIENT};
 
 const FENCE: &str = r#"{"order":"fence","about":"b","reason":"x"}"#;
 
@@ -22,8 +22,8 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
         let [form, forecast] =
             ["form", "forecast"].map(|name| between(&page, &format!("name=\"{name}\" value=\""), "\""));
         let order = format!("order=fence&about=b&reason=x&form={form}&forecast={forecast}");
-        let guess = format!("cookie: {}=guess", lock(&server.app.access).sessions.cookie_name);
-        let large = "x".repeat(BODY_MAX + 1);
+        let guess = format!("cookie: {}=guess", lock(&server.app.authenticator).sessions.cookie_name);
+        let large = "x".repeat(MAX_BODY_BYTES + 1);
         let cases: [(&str, &[&str], &str, u16, &str); 22] = [
             ("GET /", &[], "", 401, "no_token"),
             ("GET /nothing", &[], "", 401, "no_token"),
@@ -81,7 +81,7 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
             );
             assert_eq!(text.contains("application/problem+json"), line.contains("/v1/"), "{text}");
         }
-        assert_eq!(lock(&server.app.orders).all().count(), 0);
+        assert_eq!(lock(&server.app.orders).iter_mut().count(), 0);
 
         // A form counts once, also from a browser that tells only its origin.
         let own = [FORM, &anna, "origin: https://here"];
@@ -102,23 +102,24 @@ fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
 fn logins_are_limited_and_sessions_end() {
     let dir = TempDir::new();
     write_tokens(&dir, &["anna"]);
-    let open = || Access::new(dir.path().join("tokens.json"), dir.path());
+    let open = || Authenticator::new(dir.path().join("tokens.json"), dir.path());
     let (mut access, now) = (open(), Instant::now());
-    let proxy = Client([10, 0, 0, 1].into());
-    let mut code = |token, now| access.by_token(token, proxy, now).err().map(|refusal| refusal.reason.code());
-    for _ in 0..FAILURES_MAX {
+    let proxy = ClientAddress([10, 0, 0, 1].into());
+    let mut code =
+        |token, now| access.authenticate_token(token, proxy, now).err().map(|refusal| refusal.kind.code());
+    for _ in 0..MAX_AUTH_FAILURES {
         assert_eq!(code("guess", now), Some("wrong_token"));
     }
     assert_eq!((code("guess", now), code("anna", now)), (Some("too_many_logins"), None));
-    assert_eq!(code("guess", now + FAILURE_PERIOD), Some("wrong_token"));
+    assert_eq!(code("guess", now + AUTH_FAILURE_PERIOD), Some("wrong_token"));
 
-    let (anna, now) = (access.by_token("anna", proxy, now).unwrap(), SystemTime::now());
+    let (anna, now) = (access.authenticate_token("anna", proxy, now).unwrap(), SystemTime::now());
     let (cookie, length) = access.log_in(&anna, now).unwrap();
     assert_eq!(length, Duration::from_secs(3600));
     // After a restart.
     let mut access = open();
-    assert_eq!(access.by_session(&cookie, now + length / 2).unwrap().token, anna.token);
-    assert!(access.by_session(&cookie, now + length).is_err());
+    assert_eq!(access.authenticate_session(&cookie, now + length / 2).unwrap().token, anna.token);
+    assert!(access.authenticate_session(&cookie, now + length).is_err());
     let file = std::fs::read_to_string(dir.path().join("sessions.json")).unwrap();
     assert!(
         !file.contains(&cookie) && !file.contains("anna") && !file.contains("97,110,110,97"),
@@ -127,7 +128,10 @@ fn logins_are_limited_and_sessions_end() {
     for _ in 0..16 {
         access.log_in(&anna, now + length / 2).unwrap();
     }
-    assert!(access.by_session(&cookie, now + length / 2).is_err(), "the oldest of too many sessions");
+    assert!(
+        access.authenticate_session(&cookie, now + length / 2).is_err(),
+        "the oldest of too many sessions"
+    );
 }
 
 #[test]
@@ -164,12 +168,12 @@ fn a_hundred_slow_clients_keep_no_other_client_out() {
             silent.push(server.connect([127, 0, 0, 2]).await);
         }
         assert_eq!(server.ask("GET /v1/status", &[VIEWER], "").await.status, 200);
-        assert_eq!(server.refused("too_many_connections").await, 100 - CONNECTIONS_OF_CLIENT);
+        assert_eq!(server.refused("too_many_connections").await, 100 - MAX_ANONYMOUS_PER_CLIENT);
         for mut stream in silent {
             assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0);
         }
         drop(tls.read_to_end(&mut Vec::new()).await);
-        assert_eq!(server.refused("too_slow").await, CONNECTIONS_OF_CLIENT);
+        assert_eq!(server.refused("too_slow").await, MAX_ANONYMOUS_PER_CLIENT);
         assert_eq!(server.ask_from([127, 0, 0, 2], "GET /v1/status", &[VIEWER], "").await.status, 200);
 
         let (mut plain, mut answer) = (server.connect([127, 0, 0, 1]).await, String::new());
@@ -200,7 +204,7 @@ fn names_and_the_texts_of_devices_stay_text() {
 
 #[test]
 fn a_certificate_and_its_key_must_belong_together() {
-    let [one, other] = [0; 2].map(|_| Identity::self_signed(&["a".to_owned()]).unwrap());
+    let [one, other] = [0; 2].map(|_| TlsIdentity::self_signed(&["a".to_owned()]).unwrap());
     let saved =
         |text: &[u8]| format!("\u{feff}{}", String::from_utf8_lossy(text).replace('\n', "\r\n")).into_bytes();
     for (certificate, key, expected) in [
@@ -209,16 +213,16 @@ fn a_certificate_and_its_key_must_belong_together() {
         (one.key.to_vec(), one.key.to_vec(), "the certificate is not in PEM format"),
         (one.certificate.clone(), Vec::new(), "the key is not in PEM format, or has a passphrase"),
     ] {
-        assert_eq!(Identity::given(&certificate, &key).err().unwrap_or_default(), expected);
+        assert_eq!(TlsIdentity::import(&certificate, &key).err().unwrap_or_default(), expected);
     }
     // As `openssl pkcs12 -nodes` writes it, but with the CA first.
     let all = [b"Bag Attributes\n", &*other.certificate, &*one.key, &*one.certificate].concat();
-    let given = Identity::given(&all, &all).unwrap();
+    let given = TlsIdentity::import(&all, &all).unwrap();
     assert_eq!(fingerprint(&given.certificate), fingerprint(&one.certificate));
     assert!(
         !String::from_utf8_lossy(&given.certificate).contains("PRIVATE KEY")
             && !String::from_utf8_lossy(&given.key).contains("BEGIN CERT")
     );
     let names = ["a", "ha.example.org", "10.0.0.1", "fd00::1"].map(str::to_owned);
-    assert_eq!(own_names(&Identity::self_signed(&names).unwrap().certificate).unwrap(), names);
+    assert_eq!(self_signed_names(&TlsIdentity::self_signed(&names).unwrap().certificate).unwrap(), names);
 }

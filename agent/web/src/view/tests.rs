@@ -111,20 +111,25 @@ fn the_worst_part_decides_and_an_old_report_is_never_well() {
     ];
     let now = Instant::now();
     for (case, reports, title, seen_by) in cases {
-        let mut cluster = Cluster::default();
+        let mut cluster = ClusterData::default();
         for (status, age) in reports {
-            let (host, mut report) = (status.host.clone(), Report::new(status, Duration::from_secs(10), now));
-            report.age_then = Duration::from_secs(age);
+            let (host, mut report) =
+                (status.host.clone(), HostReport::new(status, Duration::from_secs(10), now));
+            report.age_on_arrival = Duration::from_secs(age);
             cluster.reports.insert(host, report);
         }
-        let view = View::of("edge", &cluster, now);
+        let view = ClusterView::new("edge", &cluster, now);
         assert_eq!(
-            (&*view.title, &*view.report.unwrap().status().host),
+            (&*view.verdict_title, &*view.deciding_report.unwrap().status().host),
             (title, seen_by),
             "{case}: {:?}",
             view.findings
         );
-        assert_eq!(View::of("edge", &cluster, now + Duration::from_secs(30)).state, State::Unknown, "{case}");
+        assert_eq!(
+            ClusterView::new("edge", &cluster, now + Duration::from_secs(30)).state,
+            HealthState::Unknown,
+            "{case}"
+        );
     }
 }
 
@@ -144,9 +149,9 @@ fn an_operator_is_asked_to_confirm_only_a_silent_host_that_nothing_else_proves_o
             AlarmSubject { host: Some("a".to_owned()), ..AlarmSubject::default() },
             String::new(),
         );
-        let mut cluster = Cluster::default();
-        cluster.reports.insert("b".to_owned(), Report::new(status, Duration::from_secs(10), now));
-        let view = View::of("edge", &cluster, now);
+        let mut cluster = ClusterData::default();
+        cluster.reports.insert("b".to_owned(), HostReport::new(status, Duration::from_secs(10), now));
+        let view = ClusterView::new("edge", &cluster, now);
         assert_eq!(view.needs_confirmation("a"), expected, "{code:?} {heard_ms} {watchdog_ms:?}");
         assert!(!view.needs_confirmation("c"));
     }

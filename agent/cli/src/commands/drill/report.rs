@@ -58,7 +58,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         certificates::export_drill(&drill::note_name(number), path)?;
     }
     if let Some(path) = html {
-        let page = palisade_web::printable::drills(
+        let page = palisade_web::printable::render_drills(
             &status.cluster,
             &all.iter().rev().collect::<Vec<_>>(),
             &format_utc_ms(now_ms()),

@@ -30,7 +30,7 @@ pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
     if let Some(path) = html {
         write_new(
             path,
-            palisade_web::printable::plan(&cluster.name, &text, &format_utc_ms(now_ms())).as_bytes(),
+            palisade_web::printable::render_plan(&cluster.name, &text, &format_utc_ms(now_ms())).as_bytes(),
         )?;
         print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
         return Ok(ExitCode::SUCCESS);

@@ -27,7 +27,7 @@ impl Folder {
         if !geteuid().is_root() {
             return Err(Failure::failed("only root may set up the web UI and its tokens. Use sudo"));
         }
-        let user = palisade_web::user()?;
+        let user = palisade_web::service_user()?;
         let open = || -> io::Result<File> {
             fs::create_dir_all(FOLDER)?;
             let folder = File::open(FOLDER)?;
@@ -82,13 +82,13 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, Failure> {
 /// Has the page's own program try its files. A broker that is down only fails a command that names it.
 pub(super) fn check(needs_broker: bool) -> Result<(), Failure> {
     let program = std::env::current_exe().map(|own| own.with_file_name("palisade-web"));
-    let output = program.and_then(|program| Command::new(program).arg(palisade_web::CHECK).output());
+    let output = program.and_then(|program| Command::new(program).arg(palisade_web::CHECK_OPTION).output());
     let output = output.map_err(|error| failed("palisade-web", &error))?;
     let said = String::from_utf8_lossy(&output.stderr);
     let said = said.trim().trim_start_matches("palisade-web: ");
     match output.status.code() {
         Some(0) => {}
-        Some(code) if code == i32::from(palisade_web::NO_BROKER) && !needs_broker => {
+        Some(code) if code == i32::from(palisade_web::EXIT_NO_BROKER) && !needs_broker => {
             eprintln!("warning: {said}")
         }
         Some(_) | None => return Err(Failure::failed(format!("the web UI would not work: {said}"))),

@@ -10,13 +10,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The `RuntimeDirectory` of the unit.
-pub(crate) const FOLDER: &str = "/run/palisade-web";
+pub(crate) const RUNTIME_DIR: &str = "/run/palisade-web";
 /// The `StateDirectory` of the unit, which also outlasts a reboot.
-pub(crate) const LASTING: &str = "/var/lib/palisade-web";
+pub(crate) const STATE_DIR: &str = "/var/lib/palisade-web";
 
 /// For a start without systemd. [`write()`] reports what follows from a failure.
-pub(crate) fn make_folders(user: &User) {
-    for folder in [FOLDER, LASTING] {
+pub(crate) fn create_folders(user: &User) {
+    for folder in [RUNTIME_DIR, STATE_DIR] {
         if DirBuilder::new().mode(0o700).create(folder).is_ok() {
             drop(lchown(folder, Some(user.uid.as_raw()), Some(user.gid.as_raw())));
         }

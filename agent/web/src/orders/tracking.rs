@@ -13,10 +13,10 @@ use palisade_journal::incident::TimedRecord;
 use palisade_os::sync::lock;
 use palisade_os::time::duration_ms;
 
-use super::result::Reading;
-use super::{Before, Ending, Order, OrderStep, Share, Stage};
+use super::result::OrderEffectReading;
+use super::{ByteProgress, OrderBaseline, OrderFollowUpRecord, OrderOutcome, OrderStage, TrackedOrder};
 use crate::App;
-use crate::source::{Source, agent};
+use crate::report_source::{ReportSource, agent};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An order has failed when nothing is under way for so long.
@@ -27,103 +27,121 @@ const SLACK: Duration = Duration::from_secs(3);
 const STEPS_MAX: usize = 40;
 
 /// Never ends.
-pub(crate) async fn follow(app: &App) {
+pub(crate) async fn track_orders(app: &App) {
     let mut stuck = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let open: Vec<Order> = lock(&app.orders)
-            .all()
-            .filter(|order| order.steps.is_none())
+        let open: Vec<TrackedOrder> = lock(&app.orders)
+            .iter_mut()
+            .filter(|order| order.follow_up_records.is_none())
             .map(|order| order.clone())
             .collect();
         if open.is_empty() {
-            app.pace.next_need().await;
+            app.pacer.await_demand().await;
             continue;
         }
-        app.pace.keep_up();
+        app.pacer.request_fast_polling();
         let was_stuck = std::mem::take(&mut stuck);
         for mut order in open {
-            if let Some(ended) = order.ended {
-                order.steps = ended.elapsed().is_ok_and(|since| since > SLACK).then(|| steps(app, &order));
-            } else if let Some(Reading { progress, share, limit }) = read(app, &mut order).await {
+            if let Some(ended) = order.ended_at {
+                order.follow_up_records =
+                    ended.elapsed().is_ok_and(|since| since > SLACK).then(|| follow_up_records(app, &order));
+            } else if let Some(OrderEffectReading { progress, byte_progress: share, timeout: limit }) =
+                read(app, &mut order).await
+            {
                 let is_late = limit.is_some_and(|limit| order.age() > limit);
-                (order.ending, order.reading) = match progress {
-                    EffectProgress::Done(words) => (Ending::Done, words),
-                    EffectProgress::Failed(words) => (Ending::Failed, words),
+                (order.outcome, order.effect_description) = match progress {
+                    EffectProgress::Done(words) => (OrderOutcome::Done, words),
+                    EffectProgress::Failed(words) => (OrderOutcome::Failed, words),
                     EffectProgress::Pending(words) | EffectProgress::Stuck(words) if is_late => {
                         let limit = format_duration(duration_ms(limit.unwrap_or_default()));
-                        (Ending::Failed, format!("after {limit}, {words}. The action is not taken back"))
+                        (
+                            OrderOutcome::Failed,
+                            format!("after {limit}, {words}. The action is not taken back"),
+                        )
                     }
-                    EffectProgress::Pending(words) => (Ending::Open, words),
+                    EffectProgress::Pending(words) => (OrderOutcome::Pending, words),
                     EffectProgress::Stuck(words) => {
                         let since: Instant = was_stuck.get(&order.id).copied().unwrap_or_else(Instant::now);
                         stuck.insert(order.id.clone(), since);
-                        (if since.elapsed() > STUCK { Ending::Failed } else { Ending::Open }, words)
+                        (
+                            if since.elapsed() > STUCK {
+                                OrderOutcome::Failed
+                            } else {
+                                OrderOutcome::Pending
+                            },
+                            words,
+                        )
                     }
                 };
-                (order.share, order.ended) = (share, (order.ending != Ending::Open).then(SystemTime::now));
+                (order.byte_progress, order.ended_at) =
+                    (share, (order.outcome != OrderOutcome::Pending).then(SystemTime::now));
             }
             let mut orders = lock(&app.orders);
             // An answer may have arrived meanwhile.
             if let Some(known) = orders.find(&order.id).ok().filter(|known| known.stage == order.stage) {
-                let is_news = known.ending != order.ending || order.steps.is_some();
-                *known = Order { sent: known.sent, ..order };
+                let is_news = known.outcome != order.outcome || order.follow_up_records.is_some();
+                *known = TrackedOrder { sent_at: known.sent_at, ..order };
                 if is_news {
-                    orders.keep();
+                    orders.save();
                 }
             }
         }
     }
 }
 
-async fn read(app: &App, order: &mut Order) -> Option<Reading> {
-    let (is_given, age) = ([Stage::Accepted, Stage::Unknown].contains(&order.stage), order.age());
-    let unread = |why: String| Reading::of(EffectProgress::Pending(why));
-    if let (Some(task), Source::Agent(socket), true) =
-        (order.wanted.kind.backup_task(), &app.source, is_given)
+async fn read(app: &App, order: &mut TrackedOrder) -> Option<OrderEffectReading> {
+    let (is_given, age) = ([OrderStage::Accepted, OrderStage::Unknown].contains(&order.stage), order.age());
+    let unread = |why: String| OrderEffectReading::new(EffectProgress::Pending(why));
+    if let (Some(task), ReportSource::Agent(socket), true) =
+        (order.order.kind.backup_task(), &app.source, is_given)
     {
         let (request, host) =
-            (routes::last_run(&task.job_name(&order.wanted.subject)), &order.wanted.target_host);
+            (routes::last_run(&task.job_name(&order.order.subject)), &order.order.target_host);
         let run = agent::send(socket, if host.is_empty() { request } else { request.for_host(host) }).await;
-        return Some(
-            run.map_or_else(|error| unread(error.to_string()), |run| Reading::of_run(run, order.age())),
-        );
+        return Some(run.map_or_else(
+            |error| unread(error.to_string()),
+            |run| OrderEffectReading::from_job_run(run, order.age()),
+        ));
     }
     if is_given && let Some(reading) = read_restore(app, order).await {
         return Some(reading);
     }
     let clusters = lock(&app.clusters);
     let view = clusters.view(Some(&order.cluster), Instant::now()).ok();
-    if let Some(view) = view.as_ref().filter(|_| order.stage == Stage::Waiting) {
-        order.before = Before::of(&order.wanted, view);
+    if let Some(view) = view.as_ref().filter(|_| order.stage == OrderStage::AwaitingApproval) {
+        order.baseline = OrderBaseline::capture(&order.order, view);
     }
     is_given.then(|| {
-        let reading = view.and_then(|view| order.before.read(&order.wanted, age, &view));
+        let reading = view.and_then(|view| order.baseline.read_effect(&order.order, age, &view));
         reading.unwrap_or_else(|| unread("no host has reported since the action".to_owned()))
     })
 }
 
 /// How far the restore of a plan is, while it runs.
-async fn read_restore(app: &App, order: &Order) -> Option<Reading> {
-    let Source::Agent(socket) = &app.source else { return None };
-    let run = lock(&app.clusters).all.get(&order.cluster)?.notes.runs.get(&order.wanted.subject)?.clone();
-    if order.wanted.restore_point.is_none() || run.state != PlanRunState::Running {
+async fn read_restore(app: &App, order: &TrackedOrder) -> Option<OrderEffectReading> {
+    let ReportSource::Agent(socket) = &app.source else { return None };
+    let run =
+        lock(&app.clusters).by_name.get(&order.cluster)?.notes.plan_runs.get(&order.order.subject)?.clone();
+    if order.order.restore_point.is_none() || run.state != PlanRunState::Running {
         return None;
     }
     let progress =
         agent::send(socket, routes::last_run(RESTORE_JOB).for_host(&run.host)).await.ok()?.progress?;
-    let share = Share { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes };
-    Some(Reading::working(format!("{}: {}", run.describe_state(), progress.step), Some(share)))
+    let share = ByteProgress { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes };
+    Some(OrderEffectReading::in_progress(format!("{}: {}", run.describe_state(), progress.step), Some(share)))
 }
 
 /// The records of all hosts about the subject of an order, since it was given.
-pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
-    if order.steps.is_some() || order.stage == Stage::Waiting {
-        return order.steps.clone().unwrap_or_default();
+pub(crate) fn follow_up_records(app: &App, order: &TrackedOrder) -> Vec<OrderFollowUpRecord> {
+    if order.follow_up_records.is_some() || order.stage == OrderStage::AwaitingApproval {
+        return order.follow_up_records.clone().unwrap_or_default();
     }
-    let texts =
-        lock(&app.clusters).all.get(&order.cluster).map(|one| one.records.after(order.before.records));
-    let (verb, name) = (order.wanted.kind, order.wanted.subject.as_str());
+    let texts = lock(&app.clusters)
+        .by_name
+        .get(&order.cluster)
+        .map(|one| one.records.arrived_after(order.baseline.record_count));
+    let (verb, name) = (order.order.kind, order.order.subject.as_str());
     let is_its_note = |note: &str| match verb.is_drill() {
         true => note.starts_with(NoteHead::DRILL_PREFIX),
         false => note.strip_prefix(NoteHead::PLAN_PREFIX) == Some(name),
@@ -135,8 +153,8 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
             || event.workload().is_some_and(|workload| workload.name == name)
     };
     // After a restart, this server does not know which records had arrived before the order.
-    let since = order.sent.checked_sub(SLACK).filter(|_| order.before.records == 0);
-    let mut moments = texts.unwrap_or_default().moments();
+    let since = order.sent_at.checked_sub(SLACK).filter(|_| order.baseline.record_count == 0);
+    let mut moments = texts.unwrap_or_default().parse();
     moments.retain(|moment| {
         moment.event().is_some_and(is_about) && humantime::parse_rfc3339(&moment.line.time).ok() >= since
     });
@@ -144,7 +162,7 @@ pub(crate) fn steps(app: &App, order: &Order) -> Vec<OrderStep> {
     moments.dedup_by(|next, first| {
         next.line.event == first.line.event && matches!(next.event(), Some(Event::Job(_)))
     });
-    let step = |moment: TimedRecord| OrderStep {
+    let step = |moment: TimedRecord| OrderFollowUpRecord {
         text: sentence(&moment),
         time: moment.line.time,
         host: moment.line.host,

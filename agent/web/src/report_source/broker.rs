@@ -22,8 +22,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::report::Report;
-use crate::{App, kept, random_id};
+use crate::host_report::HostReport;
+use crate::{App, random_id, storage};
 
 /// How often a host reports its state (manual/reference/metrics.md).
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -46,12 +46,12 @@ const RECORD_BYTES: usize = 64 * 1024;
 const HOSTS: &str = "hosts.json";
 
 /// A signed order for the hosts of a cluster.
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingOrder {
     pub(crate) cluster: String,
     pub(crate) message: String,
 }
 
-pub(super) fn settings(telemetry: &Telemetry) -> Result<SessionSettings, String> {
+pub(super) fn session_settings(telemetry: &Telemetry) -> Result<SessionSettings, String> {
     Ok(SessionSettings {
         broker: telemetry.broker.clone(),
         client_id: format!("palisade-web-{}", random_id().map_err(|refusal| refusal.detail)?),
@@ -62,38 +62,42 @@ pub(super) fn settings(telemetry: &Telemetry) -> Result<SessionSettings, String>
     })
 }
 
-pub(super) async fn read(settings: SessionSettings, outbox: mpsc::Receiver<Outgoing>, app: &App) {
+pub(super) async fn listen_to_broker(
+    settings: SessionSettings,
+    outbox: mpsc::Receiver<OutgoingOrder>,
+    app: &App,
+) {
     let session = SessionStatus::default();
     let broker = settings.broker.to_string();
     let watch = async {
         loop {
             let trouble = session.failure().map(|why| format!("the broker {broker} is unreachable: {why}"));
-            lock(&app.clusters).trouble = trouble;
+            lock(&app.clusters).source_error = trouble;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let tidy = async {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let all = &mut lock(&app.clusters).all;
+            let all = &mut lock(&app.clusters).by_name;
             all.values_mut()
                 .flat_map(|one| one.reports.values_mut())
-                .for_each(|report| report.forget_unpacked());
+                .for_each(|report| report.drop_unpacked());
         }
     };
     tokio::select! {
         () = tidy => {}
-        () = palisade_broker::run_session(settings, &session, outbox, Listener::new(app, Path::new(kept::LASTING))) => {}
+        () = palisade_broker::run_session(settings, &session, outbox, BrokerListener::new(app, Path::new(storage::STATE_DIR))) => {}
         () = watch => {}
     }
 }
 
-pub(crate) struct Listener<'a> {
+pub(crate) struct BrokerListener<'a> {
     app: &'a App,
     /// By cluster and host.
     hosts: BTreeMap<(String, String), Known>,
     bytes: usize,
-    pub(crate) bytes_max: usize,
+    pub(crate) max_bytes: usize,
     /// It has large tables, so it is used again.
     compressor: Box<CompressorOxide>,
     /// The clusters that have records. The one with the newest record comes last.
@@ -137,13 +141,13 @@ struct EventMessage {
     event: Value,
 }
 
-impl<'a> Listener<'a> {
+impl<'a> BrokerListener<'a> {
     /// The hosts that `folder` remembers are unknown until they report.
     pub(crate) fn new(app: &'a App, folder: &Path) -> Self {
         let file = folder.join(HOSTS);
-        let hosts: Vec<(String, String)> = kept::read(&file).unwrap_or_default();
+        let hosts: Vec<(String, String)> = storage::read(&file).unwrap_or_default();
         for (cluster, _) in &hosts {
-            lock(&app.clusters).all.entry(cluster.clone()).or_default();
+            lock(&app.clusters).by_name.entry(cluster.clone()).or_default();
         }
         let mut compressor = Box::<CompressorOxide>::default();
         compressor.set_format_and_level(DataFormat::Raw, 2);
@@ -151,7 +155,7 @@ impl<'a> Listener<'a> {
             app,
             bytes: hosts.len() * HOST_BYTES,
             hosts: hosts.into_iter().map(|key| (key, Known { bytes: HOST_BYTES, time_ms: 0 })).collect(),
-            bytes_max: STATE_BYTES,
+            max_bytes: STATE_BYTES,
             compressor,
             recorded: VecDeque::new(),
             file,
@@ -162,7 +166,7 @@ impl<'a> Listener<'a> {
     /// Thousands of hosts arrive at the first start, so the file is not written for each.
     fn remember_hosts(&mut self) {
         if matches!(self.written, (at, true) if at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL)) {
-            kept::write(&self.file, &self.hosts.keys().collect::<Vec<_>>());
+            storage::write(&self.file, &self.hosts.keys().collect::<Vec<_>>());
             self.written = (Some(Instant::now()), false);
         }
     }
@@ -184,7 +188,7 @@ impl<'a> Listener<'a> {
             // An operator has removed the retained report of a host that no longer exists.
             self.bytes -= self.hosts.remove(&key)?.bytes;
             self.written = (None, true);
-            let all = &mut lock(&self.app.clusters).all;
+            let all = &mut lock(&self.app.clusters).by_name;
             all.get_mut(cluster)?.reports.remove(host);
             all.retain(|name, _| name != cluster || self.hosts.keys().any(|(known, _)| known == cluster));
             return Some(());
@@ -192,13 +196,13 @@ impl<'a> Listener<'a> {
         let head: Head = serde_json::from_slice(&publish.payload).ok()?;
         let is_gone = head.agent == AgentState::Gone;
         let mut report = if is_gone { None } else { Some(report(cluster, host, head.time_ms, publish)?) };
-        report.iter_mut().for_each(|report| report.pack(self.packed(&publish.payload)));
+        report.iter_mut().for_each(|report| report.store_packed_status(self.packed(&publish.payload)));
         // The last will leaves the last report in its place.
         let bytes =
-            report.as_ref().map_or(before.bytes.max(HOST_BYTES), |report| HOST_BYTES + report.bytes());
-        let most = if before.bytes == 0 { self.bytes_max / 4 * 3 } else { self.bytes_max };
+            report.as_ref().map_or(before.bytes.max(HOST_BYTES), |report| HOST_BYTES + report.packed_size());
+        let most = if before.bytes == 0 { self.max_bytes / 4 * 3 } else { self.max_bytes };
         if self.bytes - before.bytes + bytes > most {
-            lock(&self.app.clusters).left_out.get_or_insert_with(|| {
+            lock(&self.app.clusters).omission_reason.get_or_insert_with(|| {
                 let why = format!(
                     "Some clusters are not shown, such as {cluster}, because their reports need more than {} MiB. Divide the clusters between several brokers, and restart palisade-web",
                     most >> 20
@@ -211,12 +215,12 @@ impl<'a> Listener<'a> {
         self.bytes = self.bytes - before.bytes + bytes;
         self.written.1 |= self.hosts.insert(key, Known { bytes, time_ms: head.time_ms }).is_none();
         let mut clusters = lock(&self.app.clusters);
-        let reports = &mut clusters.all.entry(cluster.to_owned()).or_default().reports;
+        let reports = &mut clusters.by_name.entry(cluster.to_owned()).or_default().reports;
         match report {
             // The broker repeats its last report after each connect, which makes the report no newer.
             Some(_) if publish.retain && head.time_ms == before.time_ms => {}
             Some(report) => drop(reports.insert(host.to_owned(), report)),
-            None => reports.get_mut(host)?.is_withdrawn = true,
+            None => reports.get_mut(host)?.is_disconnected = true,
         }
         Some(())
     }
@@ -233,7 +237,7 @@ impl<'a> Listener<'a> {
             incarnation: life,
             event,
         };
-        let all = &mut lock(&self.app.clusters).all;
+        let all = &mut lock(&self.app.clusters).by_name;
         all.get_mut(cluster)?.records.add(&line, RECORD_BYTES);
         self.recorded.retain(|name| name != cluster);
         self.recorded.push_back(cluster.to_owned());
@@ -244,23 +248,23 @@ impl<'a> Listener<'a> {
     }
 }
 
-fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<Box<Report>> {
+fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<Box<HostReport>> {
     let status: Status = serde_json::from_slice(&publish.payload).ok()?;
     // The broker's access list lets each host write only to its own topic.
     if status.cluster != cluster || status.host != host {
         return None;
     }
-    let mut report = Report::new(status, INTERVAL, Instant::now());
+    let mut report = HostReport::new(status, INTERVAL, Instant::now());
     if publish.retain {
         let (now, written) = (checked_since_epoch(SystemTime::now())?, Duration::from_millis(time_ms));
-        report.age_then = now.saturating_sub(written);
-        report.is_withdrawn = written > now + AHEAD_MAX;
+        report.age_on_arrival = now.saturating_sub(written);
+        report.is_disconnected = written > now + AHEAD_MAX;
     }
     Some(report)
 }
 
-impl SessionHandler for Listener<'_> {
-    type Outgoing = Outgoing;
+impl SessionHandler for BrokerListener<'_> {
+    type Outgoing = OutgoingOrder;
 
     /// The longest message that an agent sends.
     const MAX_RECEIVED_BYTES: usize = palisade_broker::MAX_SENT_BYTES;
@@ -276,7 +280,7 @@ impl SessionHandler for Listener<'_> {
         }
     }
 
-    fn publish(&mut self, order: Outgoing, client: &AsyncClient) {
+    fn publish(&mut self, order: OutgoingOrder, client: &AsyncClient) {
         let topic = format!("palisade/{}/command", order.cluster);
         // If it is lost, the order gets no answer, and says so.
         drop(client.try_publish(topic, QoS::AtLeastOnce, false, order.message));
@@ -293,7 +297,7 @@ impl SessionHandler for Listener<'_> {
             [_, cluster, "event"] => drop(self.take_event(cluster, &publish.payload)),
             [_, cluster, "host", _, "order"] => {
                 if let Ok(answer) = serde_json::from_slice::<OrderAnswer>(&publish.payload) {
-                    lock(&self.app.orders).take_answer(cluster, answer);
+                    lock(&self.app.orders).record_answer(cluster, answer);
                 }
             }
             _ => {}

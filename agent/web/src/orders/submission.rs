@@ -17,10 +17,10 @@ use palisade_os::sync::lock;
 use serde::Deserialize;
 use zeroize::Zeroize as _;
 
-use super::{Before, Order, Stage};
-use crate::access::Visitor;
-use crate::refusal::{Reason, Refusal};
-use crate::source::{Source, agent, broker};
+use super::{OrderBaseline, OrderStage, TrackedOrder};
+use crate::access::AuthenticatedUser;
+use crate::report_source::{ReportSource, agent, broker};
+use crate::request_error::{RequestError, RequestErrorKind};
 use crate::{App, random_id};
 
 /// An order as a visitor writes it: by its parts, or as the text that `palisade order make` has signed.
@@ -28,27 +28,32 @@ use crate::{App, random_id};
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct NewOrder {
     pub(crate) order: String,
-    pub(crate) about: String,
+    #[serde(rename = "about")]
+    pub(crate) subject: String,
     /// The host to which a workload moves, or which makes a backup.
-    pub(crate) to: String,
+    #[serde(rename = "to")]
+    pub(crate) target_host: String,
     pub(crate) length_ms: u64,
     /// The data that a plan restores, as people type it.
-    pub(crate) at: Option<String>,
+    #[serde(rename = "at")]
+    pub(crate) restore_point: Option<String>,
     pub(crate) question: Option<QuestionId>,
     pub(crate) reason: String,
-    pub(crate) signed: String,
+    #[serde(rename = "signed")]
+    pub(crate) signed_text: String,
     /// What the operator has checked before confirming that a host is off.
-    pub(crate) checked: String,
+    #[serde(rename = "checked")]
+    pub(crate) operator_checks: String,
     /// Whether a confirmation counts even if a power device of the host reports `on`.
     pub(crate) even_if_on: bool,
 }
 
-fn not_valid(why: impl Into<String>) -> Refusal {
-    Reason::NotValid.because(why)
+fn not_valid(why: impl Into<String>) -> RequestError {
+    RequestErrorKind::NotValid.with_detail(why)
 }
 
 /// The order of this name, if this server can give it.
-pub(crate) fn verb(app: &App, name: &str) -> Result<OrderKind, Refusal> {
+pub(crate) fn parse_order_kind(app: &App, name: &str) -> Result<OrderKind, RequestError> {
     let known = || OrderKind::ALL.iter().copied().filter(|verb| app.source.can_give(*verb));
     known().find(|verb| verb.name == name).ok_or_else(|| {
         let known: Vec<&str> = known().map(|verb| verb.name).collect();
@@ -57,10 +62,23 @@ pub(crate) fn verb(app: &App, name: &str) -> Result<OrderKind, Refusal> {
 }
 
 /// An order by its parts.
-pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<UnresolvedOrder, Refusal> {
-    let NewOrder { order, about: name, mut to, length_ms, at, question, reason, .. } = new;
-    let verb = verb(app, &order)?;
-    visitor.may_give(verb)?;
+pub(crate) fn parse_order(
+    app: &App,
+    visitor: &AuthenticatedUser,
+    new: NewOrder,
+) -> Result<UnresolvedOrder, RequestError> {
+    let NewOrder {
+        order,
+        subject: name,
+        target_host: mut to,
+        length_ms,
+        restore_point: at,
+        question,
+        reason,
+        ..
+    } = new;
+    let verb = parse_order_kind(app, &order)?;
+    visitor.check_may_give(verb)?;
     // Now, so that a second operator approves the same moment.
     let at = at
         .map(|at| restore_point::parse_user_input(&at, SystemTime::now()))
@@ -94,20 +112,20 @@ pub(crate) fn wanted(app: &App, visitor: &Visitor, new: NewOrder) -> Result<Unre
 }
 
 /// Gives an order, and returns its id.
-pub(crate) async fn give(
+pub(crate) async fn submit(
     app: &Arc<App>,
-    visitor: &Visitor,
+    visitor: &AuthenticatedUser,
     new: NewOrder,
     key: Option<String>,
-) -> Result<String, Refusal> {
-    visitor.may_order()?;
+) -> Result<String, RequestError> {
+    visitor.check_may_order()?;
     match &app.source {
-        Source::Agent(_) if !new.signed.is_empty() => Err(not_valid(
+        ReportSource::Agent(_) if !new.signed_text.is_empty() => Err(not_valid(
             "this server has no connection to a broker. Send a signed command with `palisade order send FILE`",
         )),
-        Source::Agent(socket) => {
+        ReportSource::Agent(socket) => {
             let options = ConfirmOptions { even_if_powered_on: new.even_if_on, ..ConfirmOptions::default() };
-            let (checked, wanted) = (new.checked.clone(), wanted(app, visitor, new)?);
+            let (checked, wanted) = (new.operator_checks.clone(), parse_order(app, visitor, new)?);
             let statement =
                 (wanted.kind == OrderKind::Confirm).then(|| statement(app, &wanted, &checked)).transpose()?;
             let order = begin(app, visitor, None, wanted, key)?;
@@ -126,18 +144,18 @@ pub(crate) async fn give(
             );
             Ok(id)
         }
-        Source::Broker(_) if new.signed.is_empty() => Err(not_valid(
+        ReportSource::Broker(_) if new.signed_text.is_empty() => Err(not_valid(
             "hosts accept only signed commands from the broker. Put the output of `palisade order make` into `signed`",
         )),
-        Source::Broker(_) if new.at.is_some() => Err(not_valid(
+        ReportSource::Broker(_) if new.restore_point.is_some() => Err(not_valid(
             "the time must be signed too. Leave out `at`, and add --at to `palisade order make`",
         )),
-        Source::Broker(_) if new.question.is_some() => Err(not_valid(
+        ReportSource::Broker(_) if new.question.is_some() => Err(not_valid(
             "the question must be signed too. Leave out `question`, and add --question to `palisade order make`",
         )),
-        Source::Broker(outbox) => {
+        ReportSource::Broker(outbox) => {
             // Browsers send the lines of a form with CRLF.
-            let message = new.signed.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
+            let message = new.signed_text.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
             let SignableOrder {
                 cluster,
                 kind: verb,
@@ -153,15 +171,14 @@ pub(crate) async fn give(
                     "line {line} of the signed command is not valid. Make it with `palisade order make`"
                 ))
             })?;
-            if let Some(trouble) = &lock(&app.clusters).trouble {
-                return Err(
-                    Reason::Unavailable.because(format!("the command was not sent, because {trouble}"))
-                );
+            if let Some(trouble) = &lock(&app.clusters).source_error {
+                return Err(RequestErrorKind::Unavailable
+                    .with_detail(format!("the command was not sent, because {trouble}")));
             }
             let place = outbox
                 .try_reserve()
-                .map_err(|_| Reason::Unavailable.because("the broker is busy. Try again"))?;
-            visitor.may_give(verb)?;
+                .map_err(|_| RequestErrorKind::Unavailable.with_detail("the broker is busy. Try again"))?;
+            visitor.check_may_give(verb)?;
             let wanted = UnresolvedOrder {
                 kind: verb,
                 subject: about,
@@ -173,7 +190,7 @@ pub(crate) async fn give(
             };
             let order =
                 begin(app, visitor, Some(&cluster), wanted.validate().map_err(not_valid)?, Some(nonce))?;
-            place.send(broker::Outgoing { cluster, message });
+            place.send(broker::OutgoingOrder { cluster, message });
             Ok(order.id)
         }
     }
@@ -184,7 +201,7 @@ fn statement(
     app: &App,
     UnresolvedOrder { subject: name, reason, .. }: &UnresolvedOrder,
     checked: &str,
-) -> Result<String, Refusal> {
+) -> Result<String, RequestError> {
     let checked = check_reason(checked)
         .map_err(|_| not_valid("`checked` must say in one line what you have checked"))?;
     let clusters = lock(&app.clusters);
@@ -203,33 +220,40 @@ fn statement(
 }
 
 /// A second operator agrees to an order that waits.
-pub(crate) async fn approve(app: &App, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
+pub(crate) async fn approve(app: &App, visitor: &AuthenticatedUser, id: &str) -> Result<(), RequestError> {
     change(app, visitor, id, HeldOrderAction::Approve).await
 }
 
 /// An operator takes back an order that waits.
-pub(crate) async fn withdraw(app: &App, visitor: &Visitor, id: &str) -> Result<(), Refusal> {
+pub(crate) async fn withdraw(app: &App, visitor: &AuthenticatedUser, id: &str) -> Result<(), RequestError> {
     change(app, visitor, id, HeldOrderAction::Withdraw).await
 }
 
-async fn change(app: &App, visitor: &Visitor, id: &str, act: HeldOrderAction) -> Result<(), Refusal> {
-    visitor.may_order()?;
+async fn change(
+    app: &App,
+    visitor: &AuthenticatedUser,
+    id: &str,
+    act: HeldOrderAction,
+) -> Result<(), RequestError> {
+    visitor.check_may_order()?;
     let order = lock(&app.orders).find(id)?.clone();
-    visitor.may_give(order.wanted.kind)?;
-    let (Source::Agent(socket), Stage::Waiting, Some(host)) = (&app.source, order.stage, &order.kept_by)
+    visitor.check_may_give(order.order.kind)?;
+    let (ReportSource::Agent(socket), OrderStage::AwaitingApproval, Some(host)) =
+        (&app.source, order.stage, &order.held_by_host)
     else {
-        return Err(Reason::Replayed.because("this action does not wait for an approval"));
+        return Err(RequestErrorKind::Replayed.with_detail("this action does not wait for an approval"));
     };
     let asked = SystemTime::now();
     let held = change_held_order(socket, Some(host), id, act, visitor).await.map_err(|error| match error
         .may_have_taken_effect()
     {
-        true => Reason::Unavailable.because(format!("{error}. Look at the action before you try again")),
-        false => Reason::Rejected.because(error.to_string()),
+        true => RequestErrorKind::Unavailable
+            .with_detail(format!("{error}. Look at the action before you try again")),
+        false => RequestErrorKind::Rejected.with_detail(error.to_string()),
     })?;
     let mut orders = lock(&app.orders);
-    orders.find(id)?.take(host, held, asked);
-    orders.keep();
+    orders.find(id)?.update_from_held(host, held, asked);
+    orders.save();
     Ok(())
 }
 
@@ -238,7 +262,7 @@ async fn change_held_order(
     host: Option<&str>,
     id: &str,
     act: HeldOrderAction,
-    visitor: &Visitor,
+    visitor: &AuthenticatedUser,
 ) -> Result<HeldOrder, AgentError> {
     let mut body =
         HeldOrderRequest { id: id.to_owned(), token: visitor.token.as_str().to_owned(), action: act };
@@ -249,27 +273,30 @@ async fn change_held_order(
 
 fn begin(
     app: &App,
-    visitor: &Visitor,
+    visitor: &AuthenticatedUser,
     cluster: Option<&str>,
     wanted: UnresolvedOrder,
     key: Option<String>,
-) -> Result<Order, Refusal> {
+) -> Result<TrackedOrder, RequestError> {
     let known = lock(&app.clusters)
         .view(cluster, Instant::now())
-        .map(|view| (view.name.to_owned(), Before::of(&wanted, &view)));
+        .map(|view| (view.name.to_owned(), OrderBaseline::capture(&wanted, &view)));
     let (cluster, before) = known?;
-    let order =
-        Order { before, key, ..Order::new(random_id()?, &cluster, wanted, vec![visitor.name.clone()]) };
-    tracing::info!("{} gives the command {} to {cluster}: {}", visitor.name, order.id, order.words());
+    let order = TrackedOrder {
+        baseline: before,
+        idempotency_key: key,
+        ..TrackedOrder::new(random_id()?, &cluster, wanted, vec![visitor.name.clone()])
+    };
+    tracing::info!("{} gives the command {} to {cluster}: {}", visitor.name, order.id, order.describe());
     lock(&app.orders).add(order.clone())?;
     Ok(order)
 }
 
-pub(super) fn request<T>(
+pub(super) fn build_request<T>(
     route: impl FnOnce(OrderKind, &OrderBody) -> AgentRequest<T>,
     wanted: &UnresolvedOrder,
     statement: Option<String>,
-    visitor: &Visitor,
+    visitor: &AuthenticatedUser,
 ) -> AgentRequest<T> {
     let mut body = OrderBody { statement, ..wanted.to_body() };
     body.tokens.push(visitor.token.as_str().to_owned());
@@ -281,10 +308,10 @@ pub(super) fn request<T>(
 async fn send(
     app: Arc<App>,
     socket: PathBuf,
-    Order { id, wanted, .. }: Order,
+    TrackedOrder { id, order: wanted, .. }: TrackedOrder,
     statement: Option<String>,
     options: ConfirmOptions,
-    visitor: Visitor,
+    visitor: AuthenticatedUser,
 ) {
     let route = |verb, body: &OrderBody| {
         if verb == OrderKind::Confirm {
@@ -293,25 +320,28 @@ async fn send(
             routes::order(verb, body)
         }
     };
-    let (stage, message) = match agent::send(&socket, request(route, &wanted, statement, &visitor)).await {
-        Ok(OrderResponse::Accepted { message }) => (Stage::Accepted, message),
-        Ok(refused) => (Stage::Rejected, refused.message()),
-        Err(error) if error.needs_second_operator() => {
-            match change_held_order(&socket, None, &id, HeldOrderAction::Hold(wanted), &visitor).await {
-                Ok(_) => (Stage::Waiting, error.to_string()),
-                Err(unkept) => (Stage::Rejected, format!("{error}, and the agent cannot keep it: {unkept}")),
+    let (stage, message) =
+        match agent::send(&socket, build_request(route, &wanted, statement, &visitor)).await {
+            Ok(OrderResponse::Accepted { message }) => (OrderStage::Accepted, message),
+            Ok(refused) => (OrderStage::Rejected, refused.message()),
+            Err(error) if error.needs_second_operator() => {
+                match change_held_order(&socket, None, &id, HeldOrderAction::Hold(wanted), &visitor).await {
+                    Ok(_) => (OrderStage::AwaitingApproval, error.to_string()),
+                    Err(unkept) => {
+                        (OrderStage::Rejected, format!("{error}, and the agent cannot keep it: {unkept}"))
+                    }
+                }
             }
-        }
-        Err(error) if error.may_have_taken_effect() => (Stage::Unknown, error.to_string()),
-        Err(error) => (Stage::Rejected, error.to_string()),
-    };
-    let here = lock(&app.clusters).here.clone();
+            Err(error) if error.may_have_taken_effect() => (OrderStage::Unknown, error.to_string()),
+            Err(error) => (OrderStage::Rejected, error.to_string()),
+        };
+    let here = lock(&app.clusters).local_host.clone();
     let mut orders = lock(&app.orders);
     if let Ok(order) = orders.find(&id) {
-        order.answer(stage, message);
-        if stage == Stage::Waiting {
-            (order.kept_by, order.sent) = (here, SystemTime::now());
+        order.set_stage(stage, message);
+        if stage == OrderStage::AwaitingApproval {
+            (order.held_by_host, order.sent_at) = (here, SystemTime::now());
         }
     }
-    orders.keep();
+    orders.save();
 }

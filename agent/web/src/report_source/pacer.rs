@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The pause between two rounds of questions for a visitor.
-pub(super) const POLL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause without one. The rounds go on, because the records of a host cannot be read after its loss.
 const REST: Duration = Duration::from_secs(30);
 /// For so long after a visit, the next one is expected.
@@ -19,7 +19,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_POLL: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
-pub(crate) struct Pace {
+pub(crate) struct PollPacer {
     needed: Mutex<Option<Instant>>,
     /// From the beginning of a rest until a visitor has got new answers.
     is_outdated: AtomicBool,
@@ -37,16 +37,16 @@ impl Drop for Question<'_> {
     }
 }
 
-impl Pace {
+impl PollPacer {
     /// Has the agent asked often for a while.
-    pub(crate) fn keep_up(&self) {
+    pub(crate) fn request_fast_polling(&self) {
         *lock(&self.needed) = Some(Instant::now());
         self.wake.notify_waiters();
     }
 
     /// Returns when the answers are as new as if the visitor had been there all the time.
-    pub(crate) async fn catch_up(&self) {
-        self.keep_up();
+    pub(crate) async fn await_fresh_data(&self) {
+        self.request_fast_polling();
         let answered = async {
             // One answer wakes the tasks with the next questions, so a single look could come between the two.
             let mut quiet_looks = 0;
@@ -61,7 +61,7 @@ impl Pace {
     }
 
     /// Returns at once while a visitor is expected.
-    pub(crate) async fn next_need(&self) {
+    pub(crate) async fn await_demand(&self) {
         if !self.is_needed() {
             drop(timeout(REST, self.wake.notified()).await);
         }
@@ -71,22 +71,22 @@ impl Pace {
         lock(&self.needed).is_some_and(|at| at.elapsed() < VISIT_TIMEOUT)
     }
 
-    pub(super) fn question(&self) -> Question<'_> {
+    pub(super) fn begin_query(&self) -> Question<'_> {
         self.questions.fetch_add(1, Relaxed);
         Question(&self.questions)
     }
 
     /// Lets all other tasks ask their questions, and waits until the next round is due.
-    pub(super) async fn lead(&self) {
+    pub(super) async fn lead_round(&self) {
         self.round.notify_waiters();
         if self.is_needed() {
-            return sleep(POLL).await;
+            return sleep(POLL_INTERVAL).await;
         }
         self.is_outdated.store(true, Relaxed);
-        self.next_need().await;
+        self.await_demand().await;
     }
 
-    pub(super) async fn next_round(&self) {
+    pub(super) async fn await_next_round(&self) {
         self.round.notified().await;
     }
 }
@@ -97,11 +97,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_visitor_ends_the_rest_and_gets_the_answers_of_a_new_round() {
-        let (pace, answers) = (Pace::default(), AtomicUsize::new(0));
+        let (pace, answers) = (PollPacer::default(), AtomicUsize::new(0));
         let asking = async {
             loop {
-                pace.lead().await;
-                let _question = pace.question();
+                pace.lead_round().await;
+                let _question = pace.begin_query();
                 sleep(ROUND_POLL * 10).await;
                 answers.fetch_add(1, Relaxed);
             }
@@ -109,7 +109,7 @@ mod tests {
         tokio::select! {
             biased;
             () = asking => {}
-            () = pace.catch_up() => assert_ne!(answers.load(Relaxed), 0),
+            () = pace.await_fresh_data() => assert_ne!(answers.load(Relaxed), 0),
         }
     }
 }

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use palisade_client::sanitize_line;
 
-use crate::server::Client;
+use crate::server::ClientAddress;
 
 /// Refusals of one kind that are logged in one [`LOG_PERIOD`]. A stranger must not fill the disk. All are counted.
 const LOGGED_MAX: u64 = 10;
@@ -20,11 +20,11 @@ macro_rules! reasons {
     ($( $reason:ident $code:literal $status:ident, )+) => {
         /// The kind of a refusal.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub(crate) enum Reason {
+        pub(crate) enum RequestErrorKind {
             $( $reason, )+
         }
 
-        impl Reason {
+        impl RequestErrorKind {
             const ALL: &[Self] = &[$( Self::$reason, )+];
 
             /// Its name in problem details and in metrics.
@@ -58,24 +58,24 @@ reasons! {
     Unavailable "unavailable" SERVICE_UNAVAILABLE,
 }
 
-impl Reason {
-    pub(crate) fn because(self, detail: impl Into<String>) -> Refusal {
-        Refusal { reason: self, detail: detail.into() }
+impl RequestErrorKind {
+    pub(crate) fn with_detail(self, detail: impl Into<String>) -> RequestError {
+        RequestError { kind: self, detail: detail.into() }
     }
 }
 
 /// A request that is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
-    pub(crate) reason: Reason,
+pub(crate) struct RequestError {
+    pub(crate) kind: RequestErrorKind,
     /// What is wrong, and the way out.
     pub(crate) detail: String,
 }
 
 /// The gate gives the response its body, as a page or as problem details.
-impl IntoResponse for Refusal {
+impl IntoResponse for RequestError {
     fn into_response(self) -> Response {
-        let mut response = self.reason.status().into_response();
+        let mut response = self.kind.status().into_response();
         response.extensions_mut().insert(self);
         response
     }
@@ -83,7 +83,7 @@ impl IntoResponse for Refusal {
 
 /// All refusals since the start.
 #[derive(Default)]
-pub(crate) struct Refusals(BTreeMap<Reason, Count>);
+pub(crate) struct RequestErrorCounts(BTreeMap<RequestErrorKind, Count>);
 
 struct Count {
     total: u64,
@@ -91,11 +91,10 @@ struct Count {
     in_period: u64,
 }
 
-impl Refusals {
-    pub(crate) fn note(&mut self, client: Client, refusal: &Refusal) {
+impl RequestErrorCounts {
+    pub(crate) fn record(&mut self, client: ClientAddress, refusal: &RequestError) {
         let now = Instant::now();
-        let count =
-            self.0.entry(refusal.reason).or_insert(Count { total: 0, period_began: now, in_period: 0 });
+        let count = self.0.entry(refusal.kind).or_insert(Count { total: 0, period_began: now, in_period: 0 });
         if now.duration_since(count.period_began) >= LOG_PERIOD {
             (count.period_began, count.in_period) = (now, 0);
         }
@@ -103,16 +102,16 @@ impl Refusals {
         count.in_period += 1;
         if count.in_period <= LOGGED_MAX {
             let detail: String = sanitize_line(&refusal.detail).chars().take(LOGGED_CHARS).collect();
-            let (code, total) = (refusal.reason.code(), count.total);
+            let (code, total) = (refusal.kind.code(), count.total);
             tracing::warn!("refused {} ({code}, {total} since the start): {detail}", client.0);
         }
     }
 
-    pub(crate) fn prometheus(&self) -> String {
+    pub(crate) fn to_prometheus(&self) -> String {
         const NAME: &str = "palisade_web_refused_total";
         let mut text =
             format!("# HELP {NAME} Requests and connections that were refused.\n# TYPE {NAME} counter\n");
-        for reason in Reason::ALL {
+        for reason in RequestErrorKind::ALL {
             let total = self.0.get(reason).map_or(0, |count| count.total);
             let _ = writeln!(text, "{NAME}{{reason=\"{}\"}} {total}", reason.code());
         }

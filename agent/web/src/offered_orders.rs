@@ -7,12 +7,12 @@ use palisade_client::verdict::Problem;
 use palisade_core::config::OrderKind;
 use palisade_core::config::order::SubjectKind;
 
-use crate::view::{Backup, Part, View};
+use crate::view::{ClusterView, ReportedBackup, ViewScope};
 
 /// A host that was heard more recently may only be joining.
-pub(crate) const SILENT_MS: u64 = 1000;
+pub(crate) const MIN_SILENCE_TO_CONFIRM_MS: u64 = 1000;
 /// The failbacks that a page offers at once. The next ones follow when these are done.
-pub(crate) const FAILBACKS_MAX: usize = 4;
+pub(crate) const MAX_FAILBACKS: usize = 4;
 /// The commands that have an order of the same effect, with the words of its button.
 const COMMANDS: [(&str, OrderKind, &str); 19] = [
     ("fence", OrderKind::Fence, "Fence {}"),
@@ -38,31 +38,31 @@ const COMMANDS: [(&str, OrderKind, &str); 19] = [
 
 /// An order that is offered.
 #[derive(PartialEq, Eq)]
-pub(crate) struct Action {
-    pub(crate) verb: OrderKind,
-    pub(crate) about: String,
+pub(crate) struct OfferedOrder {
+    pub(crate) kind: OrderKind,
+    pub(crate) subject: String,
     /// The host to which a workload moves, or which makes a backup.
-    pub(crate) to: String,
+    pub(crate) target_host: String,
     /// For a link.
-    pub(crate) words: String,
+    pub(crate) label: String,
 }
 
-impl Action {
+impl OfferedOrder {
     pub(crate) fn new(verb: OrderKind, about: &str, words: impl Into<String>) -> Self {
-        Self { verb, about: about.to_owned(), to: String::new(), words: words.into() }
+        Self { kind: verb, subject: about.to_owned(), target_host: String::new(), label: words.into() }
     }
 }
 
 /// Those of the offers whose condition holds.
-fn offered(about: &str, offers: &[(bool, OrderKind, &str)]) -> Vec<Action> {
+fn offered(about: &str, offers: &[(bool, OrderKind, &str)]) -> Vec<OfferedOrder> {
     offers
         .iter()
         .filter(|(holds, ..)| *holds)
-        .map(|(_, verb, words)| Action::new(*verb, about, *words))
+        .map(|(_, verb, words)| OfferedOrder::new(*verb, about, *words))
         .collect()
 }
 
-pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
+pub(crate) fn for_host(view: &ClusterView<'_>, host: &HostStatus) -> Vec<OfferedOrder> {
     let (is_member, is_in) = (host.state == HostState::Member, host.maintenance_remaining_ms.is_none());
     // The loss of its only link would have the host fenced.
     let has_one_link = view.cluster.inventory.link_counts.get(&host.name) == Some(&1);
@@ -80,34 +80,37 @@ pub(crate) fn of_host(view: &View<'_>, host: &HostStatus) -> Vec<Action> {
             (is_member && !has_one_link, OrderKind::DrillLink, "Drill its links"),
         ],
     );
-    let coming_home = failbacks(view).into_iter().filter(|failback| failback.to == host.name);
-    confirm(view, host).into_iter().chain(coming_home.take(FAILBACKS_MAX)).chain(others).collect()
+    let coming_home = failback_orders(view).into_iter().filter(|failback| failback.target_host == host.name);
+    confirm_off_order(view, host).into_iter().chain(coming_home.take(MAX_FAILBACKS)).chain(others).collect()
 }
 
 /// Offered for a silent host of which it is not known whether it is off. A signature can be made only where the key is.
-pub(crate) fn confirm(view: &View<'_>, host: &HostStatus) -> Option<Action> {
-    let is_silent = view.report?.host != host.name && host.heard_ago_ms.is_none_or(|ms| ms > SILENT_MS);
+pub(crate) fn confirm_off_order(view: &ClusterView<'_>, host: &HostStatus) -> Option<OfferedOrder> {
+    let is_silent = view.deciding_report?.host != host.name
+        && host.heard_ago_ms.is_none_or(|ms| ms > MIN_SILENCE_TO_CONFIRM_MS);
     (is_silent
         && host.state != HostState::Member
         && !host.is_out_of_cluster()
         && !view.cluster.inventory.confirm_needs_key)
-        .then(|| Action::new(OrderKind::Confirm, &host.name, format!("Confirm that {} is off…", host.name)))
+        .then(|| {
+            OfferedOrder::new(OrderKind::Confirm, &host.name, format!("Confirm that {} is off…", host.name))
+        })
 }
 
 /// The orders for the commands that a problem suggests.
-pub(crate) fn of_problem(view: &View<'_>, problem: &Problem) -> Vec<Action> {
+pub(crate) fn for_problem(view: &ClusterView<'_>, problem: &Problem) -> Vec<OfferedOrder> {
     let texts = [&problem.reason, &problem.cluster_response, &problem.remedy]
         .into_iter()
         .flatten()
         .chain([&problem.description]);
-    let mut all: Vec<Action> = Vec::new();
+    let mut all: Vec<OfferedOrder> = Vec::new();
     for command in texts.flat_map(|text| text.split('`').skip(1).step_by(2)) {
         let hosts = view
-            .report
+            .deciding_report
             .iter()
             .filter(|_| command.starts_with("palisade confirm"))
             .flat_map(|report| &report.status().hosts);
-        for action in hosts.filter_map(|host| confirm(view, host)).chain(of_command(command)) {
+        for action in hosts.filter_map(|host| confirm_off_order(view, host)).chain(of_command(command)) {
             if !all.contains(&action) {
                 all.push(action);
             }
@@ -117,7 +120,7 @@ pub(crate) fn of_problem(view: &View<'_>, problem: &Problem) -> Vec<Action> {
 }
 
 /// `None` also for a command with an option that changes its meaning, or with a placeholder for its name.
-fn of_command(command: &str) -> Option<Action> {
+fn of_command(command: &str) -> Option<OfferedOrder> {
     let mut options = command.strip_prefix("palisade ")?.split(" --");
     let words =
         options.next().filter(|_| options.all(|one| one.starts_with("reason") || one.starts_with("for ")))?;
@@ -128,41 +131,42 @@ fn of_command(command: &str) -> Option<Action> {
                 .strip_prefix(' ')
                 .filter(|name| is_valid_name(name) && !["HOST", "NAME", "SITE"].contains(name))?,
         };
-        Some(Action::new(*verb, name, button.replace("{}", name)))
+        Some(OfferedOrder::new(*verb, name, button.replace("{}", name)))
     })
 }
 
 /// The moves of all workloads that can return to their homes now.
-pub(crate) fn failbacks(view: &View<'_>) -> Vec<Action> {
-    let workloads = view.report.iter().flat_map(|report| &report.status().workloads);
+pub(crate) fn failback_orders(view: &ClusterView<'_>) -> Vec<OfferedOrder> {
+    let workloads = view.deciding_report.iter().flat_map(|report| &report.status().workloads);
     workloads.filter_map(|workload| failback(view, workload)).collect()
 }
 
-fn failback(view: &View<'_>, workload: &WorkloadStatus) -> Option<Action> {
+fn failback(view: &ClusterView<'_>, workload: &WorkloadStatus) -> Option<OfferedOrder> {
     let name = &workload.name;
     let home = view.cluster.inventory.workloads.get(name)?.home.as_ref()?;
     let is_away = workload.should_run() && workload.running_host()? != home;
-    if !is_away || home_host::failback_obstacle(view.report?.status(), workload, home).is_some() {
+    if !is_away || home_host::failback_obstacle(view.deciding_report?.status(), workload, home).is_some() {
         return None;
     }
-    Some(Action {
-        to: home.clone(),
-        ..Action::new(OrderKind::Move, name, format!("Fail back {name} to {home}"))
+    Some(OfferedOrder {
+        target_host: home.clone(),
+        ..OfferedOrder::new(OrderKind::Move, name, format!("Fail back {name} to {home}"))
     })
 }
 
-pub(crate) fn of_workload(view: &View<'_>, workload: &WorkloadStatus) -> Vec<Action> {
+pub(crate) fn for_workload(view: &ClusterView<'_>, workload: &WorkloadStatus) -> Vec<OfferedOrder> {
     let (name, runs) = (&workload.name, workload.running_host().is_some());
     if workload.unmanaged_remaining_ms.is_some() {
-        return vec![Action::new(OrderKind::Manage, name, "Manage again")];
+        return vec![OfferedOrder::new(OrderKind::Manage, name, "Manage again")];
     }
     let retries = view.hosts_to_retry(workload);
     let others = workload.takeover_candidates.iter().flatten().chain(&retries).filter(|_| runs);
     let moves = others.map(|to| match failback(view, workload) {
-        Some(failback) if failback.to == *to => failback,
-        Some(_) | None => {
-            Action { to: to.clone(), ..Action::new(OrderKind::Move, name, format!("Move to {to}")) }
-        }
+        Some(failback) if failback.target_host == *to => failback,
+        Some(_) | None => OfferedOrder {
+            target_host: to.clone(),
+            ..OfferedOrder::new(OrderKind::Move, name, format!("Move to {to}"))
+        },
     });
     // The agent never hands over a server that replicates its own data.
     let inventory = view.cluster.inventory.workloads.get(name);
@@ -178,22 +182,22 @@ pub(crate) fn of_workload(view: &View<'_>, workload: &WorkloadStatus) -> Vec<Act
 }
 
 /// The orders of the backups of a host or a workload.
-pub(crate) fn of_backups(view: &View<'_>, part: Part<'_>) -> Vec<Action> {
-    let of = |Backup { name, report, prove, is_here, .. }: &Backup<'_>| {
+pub(crate) fn for_backups(view: &ClusterView<'_>, part: ViewScope<'_>) -> Vec<OfferedOrder> {
+    let of = |ReportedBackup { name, report, restore_test_job: prove, is_assigned: is_here, .. }: &ReportedBackup<'_>| {
         let (is_made, plan) = (*is_here, format!("restore-{name}"));
         let offers = [
             (is_made, OrderKind::BackUp, &*format!("Back up {name} now")),
             (is_made && prove.is_some(), OrderKind::Prove, &*format!("Test the restore of {name}")),
         ];
-        let jobs = offered(name, &offers).into_iter().map(|job| Action { to: report.host.clone(), ..job });
-        let is_restored = matches!(part, Part::Workload(_)) && view.plan(&plan).is_ok();
+        let jobs = offered(name, &offers).into_iter().map(|job| OfferedOrder { target_host: report.host.clone(), ..job });
+        let is_restored = matches!(part, ViewScope::Workload(_)) && view.plan(&plan).is_ok();
         jobs.chain(offered(&plan, &[(is_restored, OrderKind::PlanRun, &format!("Restore {name} to a time"))]))
             .collect::<Vec<_>>()
     };
-    view.backups().iter().filter(|backup| part.has_backup(backup)).flat_map(of).collect()
+    view.backups().iter().filter(|backup| part.contains_backup(backup)).flat_map(of).collect()
 }
 
-pub(crate) fn of_cluster(status: &Status) -> Vec<Action> {
+pub(crate) fn for_cluster(status: &Status) -> Vec<OfferedOrder> {
     let is_muted = status.notes.iter().any(|head| head.state == NoteState::Muted);
     let mut all = offered(
         "",
@@ -240,7 +244,7 @@ mod tests {
             ("fence a", None),
         ] {
             assert_eq!(
-                super::of_command(command).map(|action| action.words).as_deref(),
+                super::of_command(command).map(|action| action.label).as_deref(),
                 expected,
                 "{command}"
             );

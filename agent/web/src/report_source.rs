@@ -2,7 +2,7 @@
 
 pub(crate) mod agent;
 pub(crate) mod broker;
-pub(crate) mod pace;
+pub(crate) mod pacer;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,26 +18,29 @@ use crate::App;
 /// Signed orders that may wait for the connection to the broker.
 const OUTBOX: usize = 8;
 
-pub(crate) enum Source {
+pub(crate) enum ReportSource {
     /// The socket of this host's agent.
     Agent(PathBuf),
     /// The telemetry broker.
-    Broker(mpsc::Sender<broker::Outgoing>),
+    Broker(mpsc::Sender<broker::OutgoingOrder>),
 }
 
 /// Reads the reports of a source.
-pub(crate) enum Reader {
+pub(crate) enum ReportReader {
     Agent(PathBuf),
-    Broker(Box<SessionSettings>, mpsc::Receiver<broker::Outgoing>),
+    Broker(Box<SessionSettings>, mpsc::Receiver<broker::OutgoingOrder>),
 }
 
-impl Source {
-    pub(crate) fn new(telemetry: Option<&Telemetry>, socket: &Path) -> Result<(Self, Reader), String> {
+impl ReportSource {
+    pub(crate) fn new(telemetry: Option<&Telemetry>, socket: &Path) -> Result<(Self, ReportReader), String> {
         let Some(telemetry) = telemetry else {
-            return Ok((Self::Agent(socket.to_owned()), Reader::Agent(socket.to_owned())));
+            return Ok((Self::Agent(socket.to_owned()), ReportReader::Agent(socket.to_owned())));
         };
         let (orders, outbox) = mpsc::channel(OUTBOX);
-        Ok((Self::Broker(orders), Reader::Broker(Box::new(broker::settings(telemetry)?), outbox)))
+        Ok((
+            Self::Broker(orders),
+            ReportReader::Broker(Box::new(broker::session_settings(telemetry)?), outbox),
+        ))
     }
 
     /// Whether this order can be given from here, by any role.
@@ -54,11 +57,11 @@ impl Source {
     }
 }
 
-impl Reader {
+impl ReportReader {
     pub(crate) async fn run(self, app: Arc<App>) {
         match self {
-            Self::Agent(socket) => agent::read(socket, app).await,
-            Self::Broker(settings, outbox) => broker::read(*settings, outbox, &app).await,
+            Self::Agent(socket) => agent::poll_agents(socket, app).await,
+            Self::Broker(settings, outbox) => broker::listen_to_broker(*settings, outbox, &app).await,
         }
     }
 }

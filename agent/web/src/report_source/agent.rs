@@ -20,11 +20,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::pace::POLL;
+use super::pacer::POLL_INTERVAL;
 use crate::App;
-use crate::clusters::Notes;
-use crate::load::Load;
-use crate::report::Report;
+use crate::clusters::ClusterNotes;
+use crate::host_load::HostLoad;
+use crate::host_report::HostReport;
 
 /// The longest time between two answers of this host that is normal.
 const OWN_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,11 +46,11 @@ const TIMEOUT: Duration = Duration::from_secs(12);
 const ANSWER_MAX: u64 = 8 << 20;
 
 /// The data that the tasks of all hosts share.
-struct Asker {
+struct AgentPoller {
     socket: PathBuf,
     app: Arc<App>,
     forwarded: Semaphore,
-    own: Mutex<Own>,
+    local_state: Mutex<Own>,
 }
 
 /// The last news of this host.
@@ -59,7 +59,7 @@ struct Own {
     cluster: Option<String>,
     /// The other hosts that it hears.
     heard: Vec<String>,
-    last_record: Option<Instant>,
+    last_record_at: Option<Instant>,
     /// The heads of the notes in its status.
     notes: Vec<NoteHead>,
 }
@@ -73,16 +73,21 @@ impl Drop for Tasks {
     }
 }
 
-pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
-    let asker = Arc::new(Asker { socket, app, forwarded: Semaphore::new(FORWARDED), own: Mutex::default() });
+pub(super) async fn poll_agents(socket: PathBuf, app: Arc<App>) {
+    let asker = Arc::new(AgentPoller {
+        socket,
+        app,
+        forwarded: Semaphore::new(FORWARDED),
+        local_state: Mutex::default(),
+    });
     tokio::spawn(Arc::clone(&asker).follow_journal(None));
     tokio::spawn(Arc::clone(&asker).follow_load_and_orders(None));
-    tokio::spawn(Arc::clone(&asker).digest_history());
+    tokio::spawn(Arc::clone(&asker).summarize_history());
     tokio::spawn(Arc::clone(&asker).follow_notes());
     tokio::spawn(Arc::clone(&asker).follow_forecast());
     let mut others: BTreeMap<String, Tasks> = BTreeMap::new();
     loop {
-        let (asked, question) = (Instant::now(), asker.app.pace.question());
+        let (asked, question) = (Instant::now(), asker.app.pacer.begin_query());
         match send(&asker.socket, routes::status()).await {
             Ok(status) => {
                 let names =
@@ -90,7 +95,7 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
                 others.retain(|known, _| names().any(|name| name == known));
                 for name in names() {
                     others.entry(name.clone()).or_insert_with(|| {
-                        asker.app.pace.keep_up();
+                        asker.app.pacer.request_fast_polling();
                         let state = tokio::spawn(Arc::clone(&asker).follow_state(name.clone()));
                         let waiting =
                             tokio::spawn(Arc::clone(&asker).follow_load_and_orders(Some(name.clone())));
@@ -103,41 +108,42 @@ pub(super) async fn read(socket: PathBuf, app: Arc<App>) {
                 }
                 asker.take_own(status, asked);
             }
-            Err(why) => lock(&asker.app.clusters).trouble = Some(why.to_string()),
+            Err(why) => lock(&asker.app.clusters).source_error = Some(why.to_string()),
         }
         drop(question);
-        asker.app.pace.lead().await;
+        asker.app.pacer.lead_round().await;
     }
 }
 
-impl Asker {
+impl AgentPoller {
     fn take_own(&self, status: Status, asked: Instant) {
         let heard = status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
         {
-            let mut own = lock(&self.own);
+            let mut own = lock(&self.local_state);
             own.heard = heard.map(|host| host.name.clone()).collect();
             own.cluster = Some(status.cluster.clone());
             own.notes.clone_from(&status.notes);
         }
         let mut clusters = lock(&self.app.clusters);
-        (clusters.trouble, clusters.here) = (None, Some(status.host.clone()));
-        clusters.all.retain(|name, _| *name == status.cluster);
-        let cluster = clusters.all.entry(status.cluster.clone()).or_default();
-        if cluster.reports.get(&status.host).is_some_and(|before| before.view != status.view) {
-            cluster.predictions.clear();
+        (clusters.source_error, clusters.local_host) = (None, Some(status.host.clone()));
+        clusters.by_name.retain(|name, _| *name == status.cluster);
+        let cluster = clusters.by_name.entry(status.cluster.clone()).or_default();
+        if cluster.reports.get(&status.host).is_some_and(|before| before.connected_hosts != status.view) {
+            cluster.forecasts.clear();
         }
         let reports = &mut cluster.reports;
         reports.retain(|name, _| status.hosts.iter().any(|host| host.name == *name));
-        reports.insert(status.host.clone(), Report::new(status, OWN_INTERVAL, asked));
+        reports.insert(status.host.clone(), HostReport::new(status, OWN_INTERVAL, asked));
     }
 
     /// Waits until it is time to ask a host again. `None` is this host.
-    async fn pause(&self, host: Option<&str>, asked: Option<Instant>) {
+    async fn wait_for_next_poll(&self, host: Option<&str>, asked: Option<Instant>) {
         loop {
-            self.app.pace.next_round().await;
-            let own = lock(&self.own);
-            let is_busy = own.last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
-            let is_due = is_busy || asked.is_none_or(|asked| asked.elapsed() + POLL > OTHER_INTERVAL);
+            self.app.pacer.await_next_round().await;
+            let own = lock(&self.local_state);
+            let is_busy = own.last_record_at.is_some_and(|record| record.elapsed() < AFTER_RECORD);
+            let is_due =
+                is_busy || asked.is_none_or(|asked| asked.elapsed() + POLL_INTERVAL > OTHER_INTERVAL);
             if own.cluster.is_some()
                 && host.is_none_or(|host| is_due && own.heard.iter().any(|one| one == host))
             {
@@ -146,8 +152,8 @@ impl Asker {
         }
     }
 
-    async fn get_at<T>(&self, host: Option<&str>, request: AgentRequest<T>) -> Option<T> {
-        let _question = self.app.pace.question();
+    async fn query<T>(&self, host: Option<&str>, request: AgentRequest<T>) -> Option<T> {
+        let _question = self.app.pacer.begin_query();
         let Some(host) = host else { return send(&self.socket, request).await.ok() };
         let _place = self.forwarded.acquire().await;
         send(&self.socket, request.for_host(host)).await.ok()
@@ -156,42 +162,42 @@ impl Asker {
     async fn follow_state(self: Arc<Self>, host: String) {
         let mut last = None;
         loop {
-            self.pause(Some(&host), last).await;
+            self.wait_for_next_poll(Some(&host), last).await;
             let asked = *last.insert(Instant::now());
-            if let Some(status) = self.get_at(Some(&host), routes::status()).await
-                && let Some(cluster) = lock(&self.app.clusters).all.get_mut(&status.cluster)
+            if let Some(status) = self.query(Some(&host), routes::status()).await
+                && let Some(cluster) = lock(&self.app.clusters).by_name.get_mut(&status.cluster)
             {
-                cluster.reports.insert(host.clone(), Report::new(status, OTHER_INTERVAL, asked));
+                cluster.reports.insert(host.clone(), HostReport::new(status, OTHER_INTERVAL, asked));
             }
         }
     }
 
     /// The names of the cluster, and of this host or the other one.
-    fn names(&self, host: Option<&str>) -> Option<(String, String)> {
-        let cluster = lock(&self.own).cluster.clone()?;
-        Some((cluster, host.map(str::to_owned).or_else(|| lock(&self.app.clusters).here.clone())?))
+    fn cluster_and_host_names(&self, host: Option<&str>) -> Option<(String, String)> {
+        let cluster = lock(&self.local_state).cluster.clone()?;
+        Some((cluster, host.map(str::to_owned).or_else(|| lock(&self.app.clusters).local_host.clone())?))
     }
 
     /// Asks how busy a host is, and for the orders that wait for a second operator.
     async fn follow_load_and_orders(self: Arc<Self>, host: Option<String>) {
         let mut last = None::<Instant>;
         loop {
-            self.pause(host.as_deref(), None).await;
-            if last.is_some_and(|last| last.elapsed() + POLL < OTHER_INTERVAL) {
+            self.wait_for_next_poll(host.as_deref(), None).await;
+            if last.is_some_and(|last| last.elapsed() + POLL_INTERVAL < OTHER_INTERVAL) {
                 continue;
             }
             last = Some(Instant::now());
             let asked = SystemTime::now();
-            if let Some(held) = self.get_at(host.as_deref(), routes::held_orders()).await
-                && let Some((cluster, host)) = self.names(host.as_deref())
+            if let Some(held) = self.query(host.as_deref(), routes::held_orders()).await
+                && let Some((cluster, host)) = self.cluster_and_host_names(host.as_deref())
             {
-                lock(&self.app.orders).take_held(&cluster, &host, held, asked);
+                lock(&self.app.orders).merge_held_orders(&cluster, &host, held, asked);
             }
-            if let Some(usage) = self.get_at(host.as_deref(), routes::host_usage()).await
-                && let Some((name, host)) = self.names(host.as_deref())
-                && let Some(cluster) = lock(&self.app.clusters).all.get_mut(&name)
+            if let Some(usage) = self.query(host.as_deref(), routes::host_usage()).await
+                && let Some((name, host)) = self.cluster_and_host_names(host.as_deref())
+                && let Some(cluster) = lock(&self.app.clusters).by_name.get_mut(&name)
             {
-                let load = Load::new(usage, cluster.loads.get(&host), Instant::now());
+                let load = HostLoad::new(usage, cluster.loads.get(&host), Instant::now());
                 cluster.loads.insert(host, load);
             }
         }
@@ -201,16 +207,17 @@ impl Asker {
     async fn follow_forecast(self: Arc<Self>) {
         let mut last = None::<Instant>;
         loop {
-            self.pause(None, None).await;
-            let is_busy = lock(&self.own).last_record.is_some_and(|record| record.elapsed() < AFTER_RECORD);
+            self.wait_for_next_poll(None, None).await;
+            let is_busy =
+                lock(&self.local_state).last_record_at.is_some_and(|record| record.elapsed() < AFTER_RECORD);
             let interval = if is_busy { OTHER_INTERVAL } else { FORECAST_INTERVAL };
             if last.is_some_and(|last| last.elapsed() < interval) {
                 continue;
             }
             last = Some(Instant::now());
-            let predictions = self.get_at(None, routes::crash_forecasts()).await.unwrap_or_default();
-            if let Some(cluster) = lock(&self.app.clusters).all.values_mut().next() {
-                cluster.predictions = predictions;
+            let predictions = self.query(None, routes::crash_forecasts()).await.unwrap_or_default();
+            if let Some(cluster) = lock(&self.app.clusters).by_name.values_mut().next() {
+                cluster.forecasts = predictions;
             }
         }
     }
@@ -219,14 +226,14 @@ impl Asker {
     async fn follow_notes(self: Arc<Self>) {
         let (mut shown, mut known, mut asked) = (Vec::new(), Vec::new(), None::<Instant>);
         loop {
-            self.pause(None, None).await;
-            let now = lock(&self.own).notes.clone();
+            self.wait_for_next_poll(None, None).await;
+            let now = lock(&self.local_state).notes.clone();
             if now == shown && asked.is_some_and(|asked| asked.elapsed() < PLANS_INTERVAL) {
                 continue;
             }
             asked = Some(Instant::now());
-            if let Some(inventory) = self.get_at(None, routes::inventory()).await
-                && let Some(cluster) = lock(&self.app.clusters).all.values_mut().next()
+            if let Some(inventory) = self.query(None, routes::inventory()).await
+                && let Some(cluster) = lock(&self.app.clusters).by_name.values_mut().next()
             {
                 cluster.inventory = inventory;
             }
@@ -238,7 +245,7 @@ impl Asker {
 
     async fn read_notes(&self, known: &mut Vec<NoteHead>) -> Option<()> {
         let (heads, plans) =
-            (self.get_at(None, routes::note_heads()).await?, self.get_at(None, routes::plans()).await?);
+            (self.query(None, routes::note_heads()).await?, self.query(None, routes::plans()).await?);
         known.retain(|head| heads.contains(head));
         self.change_notes(|notes| {
             notes.plans = plans;
@@ -248,21 +255,21 @@ impl Asker {
             if known.contains(&head) {
                 continue;
             }
-            let Note { content, .. } = self.get_at(None, routes::note::<Value>(&head.name)).await??;
+            let Note { content, .. } = self.query(None, routes::note::<Value>(&head.name)).await??;
             // A note of a later version of Palisade may not be readable.
             self.change_notes(|notes| match (head.drill_number(), head.plan_name()) {
                 (Some(number), _) => {
                     notes.drills.extend(from_value(content).ok().map(|drill| (number, drill)))
                 }
                 (_, Some(plan)) => {
-                    notes.runs.extend(from_value(content).ok().map(|run| (plan.to_owned(), run)))
+                    notes.plan_runs.extend(from_value(content).ok().map(|run| (plan.to_owned(), run)))
                 }
                 (None, None) if head.name == NOTICES_NOTE => {
                     notes.notices = from_value(content).unwrap_or_default()
                 }
                 (None, None) => {
                     let backup = head.name.strip_prefix(LEDGER_NOTE_PREFIX).map(str::to_owned);
-                    notes.listings.extend(backup.zip(from_value(content).ok()));
+                    notes.backup_listings.extend(backup.zip(from_value(content).ok()));
                 }
             });
             known.push(head);
@@ -270,8 +277,8 @@ impl Asker {
         Some(())
     }
 
-    fn change_notes(&self, change: impl FnOnce(&mut Notes)) {
-        if let Some(cluster) = lock(&self.app.clusters).all.values_mut().next() {
+    fn change_notes(&self, change: impl FnOnce(&mut ClusterNotes)) {
+        if let Some(cluster) = lock(&self.app.clusters).by_name.values_mut().next() {
             change(&mut cluster.notes);
         }
     }

@@ -12,12 +12,12 @@ use palisade_core::config::{OrderKind, parse_duration};
 use palisade_os::sync::lock;
 use serde::Deserialize;
 
-use super::parts::{capital, label, prose};
-use super::time::dated;
-use super::{Tab, Visit, order, restore_point};
-use crate::orders::{self, NewOrder, Preview};
-use crate::refusal::Refusal;
-use crate::view::{State, View};
+use super::time::mark_up_timestamps;
+use super::widgets::{capitalize, prose_with_commands, state_label};
+use super::{PageRequest, Tab, order, restore_point};
+use crate::orders::{self, NewOrder, OrderPreview};
+use crate::request_error::RequestError;
+use crate::view::{ClusterView, HealthState};
 
 /// The length that is offered for an order that lasts.
 const LENGTH: &str = "1h";
@@ -25,7 +25,7 @@ const LENGTH: &str = "1h";
 const SENTENCES_MAX: usize = 8;
 
 /// Why a form is shown again.
-pub(super) const HAS_CHANGED: &str =
+pub(super) const PREVIEW_CHANGED_MESSAGE: &str =
     "Nothing was done, because the consequences have changed since you read them. Read them again.";
 
 /// The query of the page, and its form.
@@ -59,32 +59,35 @@ impl Filled {
             (order.clone(), about.clone(), to.clone(), at.clone(), signed.clone());
         NewOrder {
             order,
-            about,
-            to,
+            subject: about,
+            target_host: to,
             length_ms,
-            at,
+            restore_point: at,
             question: *question,
             reason: reason.to_owned(),
-            signed,
-            checked: self.checked.clone(),
+            signed_text: signed,
+            operator_checks: self.checked.clone(),
             even_if_on: self.even_if_on,
         }
     }
 }
 
-pub(super) async fn ask(visit: Visit, Query(mut chosen): Query<Filled>) -> Result<Response, Refusal> {
-    visit.visitor.may_order()?;
+pub(super) async fn show(
+    visit: PageRequest,
+    Query(mut chosen): Query<Filled>,
+) -> Result<Response, RequestError> {
+    visit.user.check_may_order()?;
     let link = std::mem::take(&mut chosen.order);
     let (verb, about) = link.split_once(' ').unwrap_or((&link, ""));
-    let verb = orders::verb(&visit.app, verb)?;
-    visit.visitor.may_give(verb)?;
+    let verb = orders::parse_order_kind(&visit.app, verb)?;
+    visit.user.check_may_give(verb)?;
     let (is_asked, waits_at, exact) = lock(&visit.app.clusters)
         .view(visit.cluster.as_deref(), Instant::now())
         .map(|view| {
             (
-                restore_point::is_asked(&view, verb, about),
-                view.cluster.notes.runs.get(about).and_then(PlanRun::question),
-                chosen.at.as_ref().and_then(|typed| restore_point::exact(&view, about, typed)),
+                restore_point::is_required(&view, verb, about),
+                view.cluster.notes.plan_runs.get(about).and_then(PlanRun::question),
+                chosen.at.as_ref().and_then(|typed| restore_point::exact_backup_time(&view, about, typed)),
             )
         })
         .unwrap_or_default();
@@ -93,19 +96,19 @@ pub(super) async fn ask(visit: Visit, Query(mut chosen): Query<Filled>) -> Resul
         chosen.question.or(waits_at
             .filter(|_| [OrderKind::PlanNext, OrderKind::PlanAgain, OrderKind::PlanUndo].contains(&verb)));
     let at = exact.or(chosen.at).or_else(|| is_asked.then(String::new));
-    if let Some((typed, Err(fault))) = at.as_ref().map(|typed| (typed, restore_point::read(typed))) {
+    if let Some((typed, Err(fault))) = at.as_ref().map(|typed| (typed, restore_point::parse(typed))) {
         let form = visit.page(Tab::Orders, |view, _| {
-            Ok(restore_point::question(&visit, view, &link, about, question, typed, &fault))
+            Ok(restore_point::form(&visit, view, &link, about, question, typed, &fault))
         })?;
-        return Ok(visit.still(&form));
+        return Ok(visit.static_response(&form));
     }
     let (order, about, length) = (verb.name.to_owned(), about.to_owned(), LENGTH.to_owned());
     page(&visit, &Filled { order, about, to: chosen.to, length, at, question, ..Filled::default() }, None)
         .await
 }
 
-pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Response, Refusal> {
-    visit.visitor.may_order()?;
+pub(super) async fn submit(visit: PageRequest, Form(filled): Form<Filled>) -> Result<Response, RequestError> {
+    visit.user.check_may_order()?;
     let reason = if filled.reason.trim().is_empty() { "no reason given" } else { &filled.reason };
     let length_ms = match filled.length.trim() {
         "" => Ok(0),
@@ -126,40 +129,43 @@ pub(super) async fn give(visit: Visit, Form(filled): Form<Filled>) -> Result<Res
     }
     // An answer to a question counts once by itself, and only for that question.
     if filled.question.is_none() {
-        lock(&visit.app.access).sessions.close_form(&visit.visitor.session, &filled.form)?;
+        lock(&visit.app.authenticator).sessions.consume_form_id(&visit.user.session_cookie, &filled.form)?;
         if preview(&visit, &filled).await?.1.digest() != filled.forecast {
-            return page(&visit, &filled, Some(HAS_CHANGED)).await;
+            return page(&visit, &filled, Some(PREVIEW_CHANGED_MESSAGE)).await;
         }
     }
     let new = match visit.app.source.is_fleet() {
-        true => NewOrder { signed: filled.signed, ..NewOrder::default() },
+        true => NewOrder { signed_text: filled.signed, ..NewOrder::default() },
         false => filled.order(length_ms, reason),
     };
-    let id = orders::give(&visit.app, &visit.visitor, new, None).await?;
-    order::show(visit, &id)
+    let id = orders::submit(&visit.app, &visit.user, new, None).await?;
+    order::redirect_to(visit, &id)
 }
 
-async fn preview(visit: &Visit, filled: &Filled) -> Result<(UnresolvedOrder, Preview), Refusal> {
+async fn preview(
+    visit: &PageRequest,
+    filled: &Filled,
+) -> Result<(UnresolvedOrder, OrderPreview), RequestError> {
     // The agent tells the losses only of a complete order.
-    let lasts = orders::verb(&visit.app, &filled.order)?.has_duration;
+    let lasts = orders::parse_order_kind(&visit.app, &filled.order)?.has_duration;
     let length_ms = parse_duration(LENGTH).filter(|_| lasts).map_or(0, |length| length.0);
-    let wanted = orders::wanted(&visit.app, &visit.visitor, filled.order(length_ms, "a question"))?;
-    let preview = orders::preview(&visit.app, &visit.visitor, visit.cluster.as_deref(), &wanted).await?;
+    let wanted = orders::parse_order(&visit.app, &visit.user, filled.order(length_ms, "a question"))?;
+    let preview = orders::preview(&visit.app, &visit.user, visit.cluster.as_deref(), &wanted).await?;
     Ok((wanted, preview))
 }
 
 /// `fault` says why the form was not taken.
-async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Response, Refusal> {
+async fn page(visit: &PageRequest, filled: &Filled, fault: Option<&str>) -> Result<Response, RequestError> {
     let (wanted, preview) = preview(visit, filled).await?;
-    let form = lock(&visit.app.access).sessions.open_form(&visit.visitor.session)?;
+    let form = lock(&visit.app.authenticator).sessions.issue_form_id(&visit.user.session_cookie)?;
     let page = visit.page(Tab::Orders, |view, _| {
-        let words = capital(&orders::words(&wanted));
+        let words = capitalize(&orders::describe_order(&wanted));
         let main = html! {
             section.verdict.alarm[preview.is_dangerous()] {
-                h1 { (dated(&words)) " in " (view.name) "?" }
-                @if let Some(fault) = fault { (rejected(fault)) }
+                h1 { (mark_up_timestamps(&words)) " in " (view.name) "?" }
+                @if let Some(fault) = fault { (rejection_notice(fault)) }
                 (warnings(&preview))
-                @if view.state == State::Unknown { p { (label(State::Unknown, "unknown")) " " (prose(&view.last_word())) } }
+                @if view.state == HealthState::Unknown { p { (state_label(HealthState::Unknown, "unknown")) " " (prose_with_commands(&view.describe_last_report())) } }
             }
             @if preview.obstacle.is_none() {
                 div.grid {
@@ -167,37 +173,37 @@ async fn page(visit: &Visit, filled: &Filled, fault: Option<&str>) -> Result<Res
                     form method="post" action=(visit.link("/orders")) {
                         (hidden_fields(&wanted, &form, &preview))
                         @if visit.app.source.is_fleet() { (signed_fields(view, &wanted, filled)) } @else { (own_fields(&wanted, filled, &preview, fault.is_none())) }
-                        div.act { button.down[preview.is_dangerous()] { (dated(&words)) } " " a href=(visit.link("/")) { "Do nothing" } }
+                        div.act { button.down[preview.is_dangerous()] { (mark_up_timestamps(&words)) } " " a href=(visit.link("/")) { "Do nothing" } }
                     }
                 }
             }
         };
         Ok((format!("{words}?"), main))
     })?;
-    Ok(visit.still(&page))
+    Ok(visit.static_response(&page))
 }
 
-pub(super) fn rejected(why: &str) -> Markup {
-    html! { p #fault role="alert" { (label(State::Down, "rejected")) " " (prose(why)) } }
+pub(super) fn rejection_notice(why: &str) -> Markup {
+    html! { p #fault role="alert" { (state_label(HealthState::Down, "rejected")) " " (prose_with_commands(why)) } }
 }
 
-pub(super) fn warnings(preview: &Preview) -> Markup {
+pub(super) fn warnings(preview: &OrderPreview) -> Markup {
     html! {
-        @if let Some(why) = &preview.obstacle { p { (label(State::Down, "not possible")) " " (prose(why)) } }
-        @else { @for (at, warning) in preview.warnings.iter().enumerate() { p { @if at == 0 { strong { (prose(warning)) } } @else { (prose(warning)) } } } }
-        @if let Some(words) = &preview.evidence { p { (label(State::Alarm, "fencing has failed")) " " (prose(words)) } }
+        @if let Some(why) = &preview.obstacle { p { (state_label(HealthState::Down, "not possible")) " " (prose_with_commands(why)) } }
+        @else { @for (at, warning) in preview.warnings.iter().enumerate() { p { @if at == 0 { strong { (prose_with_commands(warning)) } } @else { (prose_with_commands(warning)) } } } }
+        @if let Some(words) = &preview.fence_answers { p { (state_label(HealthState::Alarm, "fencing has failed")) " " (prose_with_commands(words)) } }
     }
 }
 
-pub(super) fn consequences(preview: &Preview) -> Markup {
+pub(super) fn consequences(preview: &OrderPreview) -> Markup {
     html! {
-        @for (title, sentences) in [("What is lost", &preview.losses), ("What happens", &preview.consequences)] {
-            @if !sentences.is_empty() { section { h2 { (title) } ul.list { @for sentence in sentences { li { (prose(sentence)) } } } } }
+        @for (title, sentences) in [("What is lost", &preview.protection_losses), ("What happens", &preview.consequences)] {
+            @if !sentences.is_empty() { section { h2 { (title) } ul.list { @for sentence in sentences { li { (prose_with_commands(sentence)) } } } } }
         }
     }
 }
 
-fn hidden_fields(wanted: &UnresolvedOrder, form: &str, preview: &Preview) -> Markup {
+fn hidden_fields(wanted: &UnresolvedOrder, form: &str, preview: &OrderPreview) -> Markup {
     html! {
         input type="hidden" name="form" value=(form);
         input type="hidden" name="forecast" value=(preview.digest());
@@ -210,8 +216,8 @@ fn hidden_fields(wanted: &UnresolvedOrder, form: &str, preview: &Preview) -> Mar
 }
 
 /// `is_first`: a form that is shown again gets no focus, so that a second Enter does not send it unread.
-fn own_fields(wanted: &UnresolvedOrder, filled: &Filled, preview: &Preview, is_first: bool) -> Markup {
-    let is_short = preview.losses.len() + preview.consequences.len() <= SENTENCES_MAX;
+fn own_fields(wanted: &UnresolvedOrder, filled: &Filled, preview: &OrderPreview, is_first: bool) -> Markup {
+    let is_short = preview.protection_losses.len() + preview.consequences.len() <= SENTENCES_MAX;
     html! {
         @if wanted.kind == OrderKind::Confirm {
             label for="checked" { "What have you checked?" }
@@ -234,8 +240,8 @@ fn own_fields(wanted: &UnresolvedOrder, filled: &Filled, preview: &Preview, is_f
     }
 }
 
-fn signed_fields(view: &View<'_>, wanted: &UnresolvedOrder, filled: &Filled) -> Markup {
-    let hosts = view.report.iter().flat_map(|report| &report.status().view);
+fn signed_fields(view: &ClusterView<'_>, wanted: &UnresolvedOrder, filled: &Filled) -> Markup {
+    let hosts = view.deciding_report.iter().flat_map(|report| &report.status().view);
     // A host does not fence itself.
     let to = hosts.into_iter().find(|host| **host != wanted.subject).map_or("HOST", String::as_str);
     let lasts = if wanted.kind.has_duration { " --for 1h" } else { "" };

@@ -9,21 +9,21 @@ use axum::response::{IntoResponse, Response};
 use palisade_os::sync::lock;
 use serde_json::json;
 
-use super::{Page, Visit, document};
-use crate::refusal::Refusal;
+use super::{Page, PageRequest, document};
+use crate::request_error::RequestError;
 
 /// How often a page about one cluster is made anew.
-pub(super) const QUICK: Duration = Duration::from_millis(200);
+pub(super) const CLUSTER_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the list of all clusters is made anew.
-pub(super) const SLOW: Duration = Duration::from_secs(1);
+pub(super) const FLEET_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time, an event is sent although nothing has changed. The script counts three of these as a lost connection.
 const BEAT: Duration = Duration::from_millis(800);
 /// How soon a browser connects again.
 const RETRY: Duration = Duration::from_millis(500);
 
-pub(super) fn respond<F>(visit: Visit, every: Duration, make: F) -> Result<Response, Refusal>
+pub(super) fn respond<F>(visit: PageRequest, every: Duration, make: F) -> Result<Response, RequestError>
 where
-    F: Fn(&Visit) -> Result<Page, Refusal> + Send + 'static,
+    F: Fn(&PageRequest) -> Result<Page, RequestError> + Send + 'static,
 {
     let page = make(&visit)?;
     if !visit.wants_updates {
@@ -39,7 +39,7 @@ where
 }
 
 struct Updates<F> {
-    visit: Visit,
+    visit: PageRequest,
     every: Duration,
     make: F,
     first: Option<Page>,
@@ -48,7 +48,7 @@ struct Updates<F> {
     sent_at: Instant,
 }
 
-impl<F: Fn(&Visit) -> Result<Page, Refusal>> Updates<F> {
+impl<F: Fn(&PageRequest) -> Result<Page, RequestError>> Updates<F> {
     /// `None`: the session has ended, or the page no longer exists.
     async fn next(&mut self) -> Option<Event> {
         loop {
@@ -56,10 +56,10 @@ impl<F: Fn(&Visit) -> Result<Page, Refusal>> Updates<F> {
                 Some(page) => page,
                 None => {
                     tokio::time::sleep(self.every).await;
-                    lock(&self.visit.app.access)
-                        .by_session(&self.visit.visitor.session, SystemTime::now())
+                    lock(&self.visit.app.authenticator)
+                        .authenticate_session(&self.visit.user.session_cookie, SystemTime::now())
                         .ok()?;
-                    self.visit.app.pace.catch_up().await;
+                    self.visit.app.pacer.await_fresh_data().await;
                     (self.make)(&self.visit).ok()?
                 }
             };
