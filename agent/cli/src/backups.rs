@@ -36,9 +36,8 @@ impl Backups {
         let status = socket::status(Path::new(AGENT_SOCKET)).ok();
         let host = match &status {
             Some(status) => status.host.clone(),
-            None => {
-                palisade_agent::identity::host_in(&cluster).map_or_else(String::new, |host| host.name.clone())
-            }
+            None => palisade_agent::identity::find_local_host(&cluster)
+                .map_or_else(String::new, |host| host.name.clone()),
         };
         Ok(Self { cluster, status, host })
     }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_agent::health::bmc::{self, Lan};
+use palisade_agent::health::bmc::{self, BmcLanConfig};
 use palisade_core::config::{Cluster, SecretRef};
 use palisade_devices::{DeviceAccess, DriverContext, Secret};
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity, DeviceResponse};
@@ -419,7 +419,7 @@ fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
 pub(crate) fn try_login(
     name: &str,
     machine: &str,
-    lan: &Lan,
+    lan: &BmcLanConfig,
     guid: Option<DeviceIdentity>,
     password: &[u8],
 ) -> Result<(DeviceIdentity, u8), Refusal> {
@@ -428,7 +428,7 @@ pub(crate) fn try_login(
         address: SocketAddr::new(lan.address.into(), BMC_PORT),
         user: bmc::USER.to_owned(),
         guid: guid.map_or_else(|| draft::NO_GUID.to_owned(), |guid| guid.0),
-        suite: suite(&lan.suites),
+        suite: suite(&lan.cipher_suites),
     };
     let links = vec![(lan.address, PORT).into()];
     let host = DraftHost { name: name.to_owned(), site: None, machine: machine.to_owned(), links, bmc: None };

@@ -8,7 +8,7 @@
 pub(crate) mod outdated;
 mod push;
 
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_core::config::{ConfigEditor, ConfigError, ConfigWithText};
 
 pub(crate) use self::push::{
@@ -36,7 +36,8 @@ pub(crate) enum EditError {
 /// The command's own question covers these warnings too, and comes after it has checked its arguments.
 pub(crate) fn file_to_push() -> Result<ConfigWithText, Failure> {
     let file = written()?;
-    let losses = in_force().map(|used| used.cluster().protection_losses(file.cluster())).unwrap_or_default();
+    let losses =
+        active_config().map(|used| used.cluster().protection_losses(file.cluster())).unwrap_or_default();
     for loss in losses {
         eprintln!("warning: this also pushes an earlier edit of cluster.toml, by which {loss}");
     }
@@ -102,7 +103,7 @@ pub(crate) fn agree(
     if !lines.is_empty() {
         told += &format!("{CONFIG_PATH} changes on every host:\n{lines}");
     }
-    if in_force().is_some_and(|used| used.text() != before.text()) {
+    if active_config().is_some_and(|used| used.text() != before.text()) {
         told += &format!(
             "{CONFIG_PATH} on this host has other changes that are not in use yet. They are copied to every host too\n"
         );

@@ -7,8 +7,8 @@ mod survey;
 mod unit_settings;
 
 use palisade_agent::run::RUN_DIR;
-use palisade_agent::workload::Options;
-use palisade_agent::workload::container::{self, OriginalSettings, compose_words};
+use palisade_agent::workload::WorkloadOptions;
+use palisade_agent::workload::container::{self, OriginalSettings, base_arguments};
 use palisade_core::config::part::ContainerSet;
 use palisade_os::systemd::unit_property;
 
@@ -44,7 +44,7 @@ pub(crate) fn enable_wrapping_units(set: &ContainerSet) -> Result<(), String> {
 pub(crate) fn take_over(set: ContainerSet) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot stop {set}: {error}"))?;
-    runtime.block_on(container::take_over(set, Options::for_command(RUN_DIR.into())))
+    runtime.block_on(container::take_over(set, WorkloadOptions::for_command(RUN_DIR.into())))
 }
 
 /// The shell command that starts these containers on this host, and restores their restart policies and their units. It must run on one
@@ -64,7 +64,7 @@ fn restoring_command(set: &ContainerSet, original: &OriginalSettings) -> String 
     let mut commands = match set {
         ContainerSet::Single(_, name) => vec![format!("{} start {name}", engine.command())],
         ContainerSet::Project(compose) => {
-            let words = compose_words(engine, &compose.file, Some(&compose.project));
+            let words = base_arguments(engine, &compose.file, Some(&compose.project));
             let words: Vec<String> = words.iter().map(|text| word(text)).collect();
             vec![
                 format!("cd {}", word(&compose.folder().to_string_lossy())),

@@ -15,7 +15,7 @@ pub(crate) type Verdict = Result<VerifiedFencePath, String>;
 /// Why this host could not fence another one by one of these devices, a line for each cause. Its own BMC does not count: many boards share a port with their BMC,
 /// and do not reach it.
 pub(crate) fn gaps_of(cluster: &Cluster, devices: &[Device]) -> Result<Vec<String>, Failure> {
-    let me = identity::host_in(cluster).map(|host| host.id);
+    let me = identity::find_local_host(cluster).map(|host| host.id);
     let others: Vec<Device> =
         reached(cluster, devices).filter(|device| Some(device.target_host) != me).cloned().collect();
     let tried = others.iter().zip(verdicts(cluster, &others)?);
@@ -26,7 +26,7 @@ pub(crate) fn gaps_of(cluster: &Cluster, devices: &[Device]) -> Result<Vec<Strin
 
 /// The devices that this host is meant to reach. With `power_from = "site"`, the other site checks its own.
 pub(crate) fn reached<'a>(cluster: &'a Cluster, devices: &'a [Device]) -> impl Iterator<Item = &'a Device> {
-    let me = identity::host_in(cluster).map(|host| host.id);
+    let me = identity::find_local_host(cluster).map(|host| host.id);
     devices.iter().filter(move |device| me.is_none_or(|me| cluster.can_reach_device(me, device)))
 }
 
@@ -50,10 +50,10 @@ pub(crate) fn unprovable(cluster: &Cluster) -> Vec<&str> {
 
 /// All devices at once: a slow BMC does not delay the others.
 async fn prove_all(cluster: &Cluster, devices: &[Device]) -> Vec<Verdict> {
-    let me = identity::host_in(cluster).map(|host| host.id);
+    let me = identity::find_local_host(cluster).map(|host| host.id);
     let tasks: Vec<_> = devices
         .iter()
-        .map(|device| tokio::spawn(prove(device.clone(), fences::access(device, cluster, me))))
+        .map(|device| tokio::spawn(prove(device.clone(), fences::device_access(device, cluster, me))))
         .collect();
     let mut verdicts = Vec::with_capacity(tasks.len());
     for task in tasks {

@@ -4,7 +4,7 @@ pub(crate) mod trial;
 
 use std::path::{Path, PathBuf};
 
-use palisade_agent::watchdog::{self, Tested};
+use palisade_agent::watchdog::{self, TrialVerdict};
 use palisade_core::config::{Cluster, WatchdogSettings};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};
@@ -47,11 +47,11 @@ impl WatchdogFacts {
 }
 
 pub(crate) fn find(never_paused: bool) -> Result<PathBuf, String> {
-    watchdog::found(never_paused).ok_or_else(|| {
-        if watchdog::found(true).is_some() {
+    watchdog::find_usable(never_paused).ok_or_else(|| {
+        if watchdog::find_usable(true).is_some() {
             return "this host is a virtual machine, whose watchdog stops while it is paused or migrated. If that never happens, add --never-paused".to_owned();
         }
-        let obstacle = watchdog::described(never_paused).into_iter().find_map(|device| device.obstacle);
+        let obstacle = watchdog::list_watchdogs(never_paused).into_iter().find_map(|device| device.unusable_reason);
         obstacle.map_or_else(|| trial::NONE.to_owned(), |why| why.to_string())
     })
 }
@@ -59,15 +59,17 @@ pub(crate) fn find(never_paused: bool) -> Result<PathBuf, String> {
 pub(crate) fn facts(configuration: &str) -> Result<WatchdogFacts, String> {
     let settings = settings(configuration)?;
     let (boot, last) = trial::last_test().map_err(|failure| failure.message)?;
-    let test = last.map_or(Test::Missing, |last| match last.says(&settings) {
-        Tested::Not => Test::Missing,
-        Tested::Failed => Test::Failed,
-        Tested::Late(margin_s) => Test::Reset { after_ms: last.ran_ms, needs_margin_s: Some(margin_s) },
-        Tested::Passed(_) | Tested::PassedOnlyShort(_) => {
-            Test::Reset { after_ms: last.ran_ms, needs_margin_s: None }
+    let test = last.map_or(Test::Missing, |last| match last.verdict(&settings) {
+        TrialVerdict::NotTested => Test::Missing,
+        TrialVerdict::Failed => Test::Failed,
+        TrialVerdict::NeedsMarginSecs(margin_s) => {
+            Test::Reset { after_ms: last.ran_after_start_ms, needs_margin_s: Some(margin_s) }
+        }
+        TrialVerdict::Passed(_) | TrialVerdict::PassedOnlyShortTimeout(_) => {
+            Test::Reset { after_ms: last.ran_after_start_ms, needs_margin_s: None }
         }
     });
-    let obstacle = watchdog::runs_while_frozen(&settings.device, settings.hosts_never_paused)
+    let obstacle = watchdog::check_runs_while_frozen(&settings.device, settings.hosts_never_paused)
         .err()
         .map(|why| why.to_string());
     let is_setting_up = unit_property(UNIT, "ActiveState")?.as_deref() == Some("active");

@@ -19,7 +19,7 @@ use std::sync::Mutex;
 
 use login::{Account, Login, Sudo};
 use palisade_agent::identity;
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::HostStatus;
 use palisade_core::config::Cluster;
@@ -88,7 +88,7 @@ enum Installed {
 impl Purpose {
     /// For a command that only pushes this configuration. The hosts go by the one that they use.
     pub(crate) fn push(new: &Cluster) -> Self {
-        if new.allows_agent_push || in_force().is_some_and(|used| used.cluster().allows_agent_push) {
+        if new.allows_agent_push || active_config().is_some_and(|used| used.cluster().allows_agent_push) {
             Self::Push
         } else {
             Self::Any
@@ -429,7 +429,7 @@ pub(crate) fn together(faults: &[String]) -> Failure {
 /// The hosts of a configuration as this one reaches them.
 pub(crate) fn of_cluster(cluster: &Cluster) -> Result<Vec<Host>, Failure> {
     let machine = identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?;
-    let me = identity::host_in(cluster).ok_or_else(|| {
+    let me = identity::find_local_host(cluster).ok_or_else(|| {
         Failure::failed(format!(
             "no [[host]] of the configuration has this machine's UUID, {machine}. Run this command on a host of the cluster"
         ))

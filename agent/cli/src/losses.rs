@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::Status;
 use palisade_core::config::{Cluster, Device};
 use palisade_os::wait;
@@ -52,7 +52,7 @@ pub(crate) fn of_file(config: &Path) -> Vec<String> {
 /// does not run has nothing to lose, and a text that is not valid is rejected anyway.
 pub(crate) fn of(text: &str, arrived: impl Fn(&Path) -> Option<String>) -> Losses {
     let Ok(new) = Cluster::parse(text, "the new configuration") else { return Losses::default() };
-    let (Ok(status), Some(before)) = (status(), in_force()) else {
+    let (Ok(status), Some(before)) = (status(), active_config()) else {
         return Losses::default();
     };
     let mut here = Vec::new();
@@ -61,7 +61,7 @@ pub(crate) fn of(text: &str, arrived: impl Fn(&Path) -> Option<String>) -> Losse
         Vec::new()
     });
     for reading in readings {
-        here.extend(reading.unfit.iter().map(|why| {
+        here.extend(reading.must_not_start_reason.iter().map(|why| {
             format!("this host will not be armed for one workload, and will not start it: {why}")
         }));
         let known = status
@@ -107,7 +107,8 @@ pub(crate) fn not_armed(cluster: &Cluster) -> Option<Vec<String>> {
     if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         return None;
     }
-    let expected = starts::read(cluster).is_ok_and(|readings| readings.iter().any(|one| one.unfit.is_some()));
+    let expected = starts::read(cluster)
+        .is_ok_and(|readings| readings.iter().any(|one| one.must_not_start_reason.is_some()));
     let end = Instant::now() + JUDGED;
     loop {
         // The agent has taken the configuration, so this is no reason to put the previous one back.

@@ -48,7 +48,7 @@ pub(crate) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Optio
 
 /// Why this host cannot log in to the BMC of the host `name`, which stands at `site`.
 pub(crate) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Option<String> {
-    let me = palisade_agent::identity::host_in(cluster)?;
+    let me = palisade_agent::identity::find_local_host(cluster)?;
     let site = cluster
         .site_named(site?)
         .filter(|site| cluster.fencing.power_devices_site_local && !site.contains(me.id))?;

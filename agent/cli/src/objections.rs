@@ -9,7 +9,7 @@ use std::process::Command;
 
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::address;
-use palisade_agent::workload::ocf::{self, Objection};
+use palisade_agent::workload::ocf::{self, OcfCheckError};
 use palisade_agent::{fences, identity, watchdog};
 use palisade_broker::tls;
 use palisade_core::config::part::Drbd;
@@ -45,7 +45,9 @@ pub(crate) fn judge(cluster: &Cluster, files: SecretFiles) -> Judged {
     faults.extend(unsafe_here(cluster));
     let (mut doubts, wrong) = parts(cluster);
     faults.extend(wrong);
-    doubts.extend(identity::host_in(cluster).into_iter().flat_map(|me| jobs::missing_programs(cluster, me)));
+    doubts.extend(
+        identity::find_local_host(cluster).into_iter().flat_map(|me| jobs::missing_programs(cluster, me)),
+    );
     Judged { notes, doubts, faults }
 }
 
@@ -53,18 +55,18 @@ pub(crate) fn judge(cluster: &Cluster, files: SecretFiles) -> Judged {
 /// option that the resource agent does not have.
 pub(crate) fn parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let (mut doubts, mut wrong) = (Vec::new(), Vec::new());
-    let Some(me) = identity::host_in(cluster) else { return (doubts, wrong) };
+    let Some(me) = identity::find_local_host(cluster) else { return (doubts, wrong) };
     for workload in parts_here(cluster).workloads.iter().filter(|workload| workload.hosts.contains(&me.id)) {
         let told = |why: String| format!("workload `{}`: {why}", workload.name);
         for part in &workload.parts {
             match &part.kind {
                 PartKind::Ocf(ocf) => match ocf::check(ocf, &workload.name) {
                     Ok(()) => {}
-                    Err(Objection::Wrong(why)) => wrong.push(told(why)),
-                    Err(Objection::Doubted(why)) => doubts.push(told(why)),
+                    Err(OcfCheckError::Invalid(why)) => wrong.push(told(why)),
+                    Err(OcfCheckError::AgentValidationFailed(why)) => doubts.push(told(why)),
                 },
                 PartKind::Address(address) => {
-                    let Some(why) = address::foreign(address, Path::new(RUN_DIR)).unwrap_or_else(Some) else { continue };
+                    let Some(why) = address::foreign_address_reason(address, Path::new(RUN_DIR)).unwrap_or_else(Some) else { continue };
                     match crate::pacemaker::manages(address.ip) {
                         Ok(true) => doubts.push(told(format!("Pacemaker still holds the virtual IP {}", address.ip))),
                         Ok(false) => wrong.push(told(why)),
@@ -210,7 +212,7 @@ fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
         return None;
     }
     let name = &device.name;
-    if let Err(error) = fences::access(device, cluster, None) {
+    if let Err(error) = fences::device_access(device, cluster, None) {
         return Some(format!("device `{name}`: {error}"));
     }
     let ssh = device.kind.ssh()?;
@@ -240,11 +242,11 @@ fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
 
 /// Settings that the agent on this host would not use: its own BMC for another host, and a watchdog that proves nothing.
 fn unsafe_here(cluster: &Cluster) -> Vec<String> {
-    let Some(me) = identity::host_in(cluster) else { return Vec::new() };
+    let Some(me) = identity::find_local_host(cluster) else { return Vec::new() };
     let watchdog = cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen);
     let proves_nothing =
-        watchdog.and_then(|dog| watchdog::runs_while_frozen(&dog.device, dog.hosts_never_paused).err());
-    fences::others_with_our_bmc(cluster, me.id)
+        watchdog.and_then(|dog| watchdog::check_runs_while_frozen(&dog.device, dog.hosts_never_paused).err());
+    fences::devices_using_local_bmc(cluster, me.id)
         .into_iter()
         .chain(proves_nothing.map(|why| format!("[watchdog] {why}")))
         .collect()
@@ -253,7 +255,7 @@ fn unsafe_here(cluster: &Cluster) -> Vec<String> {
 /// An agent here would not start.
 pub(crate) fn elsewhere(cluster: &Cluster) -> Option<String> {
     let machine = identity::machine_uuid().ok()?;
-    identity::host_in(cluster)
+    identity::find_local_host(cluster)
         .is_none()
         .then(|| {
             format!(

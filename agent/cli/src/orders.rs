@@ -298,11 +298,11 @@ pub(crate) fn typed(what: &str, name: &str) -> Result<(), Failure> {
 mod tests {
     use super::*;
     use palisade_agent::testing::TempDir;
-    use palisade_agent::testing::agent::agent;
+    use palisade_agent::testing::agent::spawn_fake_agent;
 
     fn order(verb: OrderKind, host: &str) -> Ended {
         let options = TypedOrder { host: host.to_owned(), reason: "disk on fire".to_owned(), yes: true };
-        typed_on(&agent(&TempDir::new()), verb, &options).map(|_| ExitCode::SUCCESS)
+        typed_on(&spawn_fake_agent(&TempDir::new()), verb, &options).map(|_| ExitCode::SUCCESS)
     }
 
     #[test]
@@ -323,7 +323,7 @@ mod tests {
     #[ignore = "needs root"]
     fn an_order_without_danger_is_given_at_once() {
         let dir = TempDir::new();
-        let socket = agent(&dir);
+        let socket = spawn_fake_agent(&dir);
         let run = |verb, name: &str| send_accepted(&socket, verb, &OrderBody::new(name, "a new disk"), false);
         for (verb, name) in [
             (OrderKind::Drain, "b"),

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
-use palisade_agent::recording::without_withheld;
+use palisade_agent::recording::redact_segment;
 use palisade_core::config::RedactedConfig;
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
@@ -72,12 +72,12 @@ pub(crate) fn collect() -> Vec<File> {
             let content = content.and_then(|_| fs::read(&path).map_err(|error| error.to_string()));
             let is_recording = path.extension().is_some_and(|end| end == "seg");
             let content = content.and_then(|bytes| match is_recording {
-                true => without_withheld(bytes).filter(|bytes| redaction.apply(bytes).is_none()).ok_or_else(
-                    || {
+                true => {
+                    redact_segment(bytes).filter(|bytes| redaction.apply(bytes).is_none()).ok_or_else(|| {
                         "it contains a secret, or cannot be replayed without the settings that are withheld"
                             .to_owned()
-                    },
-                ),
+                    })
+                }
                 false => Ok(bytes),
             });
             match (content, path.strip_prefix(STATE)) {

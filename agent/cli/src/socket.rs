@@ -94,7 +94,7 @@ mod tests {
     #[ignore = "needs root"]
     fn a_reload_that_is_refused_fails_with_the_reason() {
         let dir = palisade_agent::testing::TempDir::new();
-        let failure = reload(&palisade_agent::testing::agent::agent(&dir), None).unwrap_err();
+        let failure = reload(&palisade_agent::testing::agent::spawn_fake_agent(&dir), None).unwrap_err();
         assert_eq!(
             (failure.status, failure.message.as_str()),
             (1, "rejected: still using the previous configuration: lease")

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
-use palisade_agent::run::in_force;
-use palisade_agent::workload::{CanStart, Reading};
+use palisade_agent::run::active_config;
+use palisade_agent::workload::{CanStart, WorkloadReadiness};
 use palisade_client::guests::is_drbd_volume;
 use palisade_core::config::part::{HandOverInstructions, Systemd};
 use palisade_core::config::{Cluster, Part, PartKind, Workload};
@@ -39,7 +39,7 @@ pub(crate) struct Staged {
 /// replaced, and what may keep a workload from starting here.
 pub(crate) fn stage(files: &[Packed<'_>], config: &Path) -> Result<Vec<String>, Failure> {
     let (mut notes, mut lent) = (Vec::new(), Vec::new());
-    let named = in_force().map(|used| parcel::required_files(used.cluster()));
+    let named = active_config().map(|used| parcel::required_files(used.cluster()));
     let is_unnamed =
         |path: &Path| named.as_ref().is_some_and(|named| named.iter().all(|(one, _)| one != path));
     for file in files {
@@ -134,7 +134,7 @@ fn judged(config: &Packed<'_>) -> (Vec<String>, Vec<String>) {
 
 /// SAFE-1: the parts that are added to a workload, and already run on this host. The host of the workload starts them right after its reload.
 fn running_additions(new: &Cluster) -> Vec<String> {
-    let Some(before) = in_force() else { return Vec::new() };
+    let Some(before) = active_config() else { return Vec::new() };
     let (old, new) = (before.cluster(), this_host::parts_here(new));
     let is_known = |part: &Part| {
         old.workloads
@@ -167,7 +167,7 @@ fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> b
     let PartKind::Libvirt(guest) = &part.kind else { return false };
     let runs_here = || {
         let status = status_of(&workload.name).ok()??;
-        Some(status.running_host()? == identity::host_in(cluster)?.name.as_str())
+        Some(status.running_host()? == identity::find_local_host(cluster)?.name.as_str())
     };
     guest.state_path.as_deref().is_some_and(is_drbd_volume) && runs_here() == Some(true)
 }
@@ -179,15 +179,15 @@ pub(crate) fn is_missing_unit(unit: &str) -> Result<bool, String> {
 
 /// The workloads of this host that cannot run here, each with a reason: a part of them is missing, or rejects its settings.
 pub(crate) fn unable(cluster: &Cluster) -> Result<Vec<(String, String)>, Failure> {
-    let reason = |Reading { workload, can_start, is_absent, .. }| {
+    let reason = |WorkloadReadiness { workload, can_start, is_not_installed: is_absent, .. }| {
         let mut alone = cluster.clone();
         alone.workloads.retain(|other| other.name == workload);
         let mut reasons = missing_units(&alone, is_missing_unit);
         reasons.extend(objections::parts(&alone).1);
         reasons.extend(match can_start {
             CanStart::No(why) => Some(why),
-            CanStart::Unknown(why) if is_absent => Some(why),
-            CanStart::Unknown(_) | CanStart::Yes => None,
+            CanStart::Doubtful(why) if is_absent => Some(why),
+            CanStart::Doubtful(_) | CanStart::Yes => None,
         });
         Some((workload, reasons.into_iter().next()?))
     };
@@ -196,7 +196,7 @@ pub(crate) fn unable(cluster: &Cluster) -> Result<Vec<(String, String)>, Failure
 
 /// The units that this host is to run and does not have.
 fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> Result<bool, String>) -> Vec<String> {
-    let Some(me) = identity::host_in(cluster) else { return Vec::new() };
+    let Some(me) = identity::find_local_host(cluster) else { return Vec::new() };
     let cluster = crate::this_host::parts_here(cluster);
     let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
     let units = ours.flat_map(|workload| {

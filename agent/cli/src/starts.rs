@@ -2,24 +2,28 @@
 
 use palisade_agent::identity;
 use palisade_agent::run::RUN_DIR;
-use palisade_agent::workload::{self, CanStart, Options, Reading};
+use palisade_agent::workload::{self, CanStart, WorkloadOptions, WorkloadReadiness};
 use palisade_core::config::Cluster;
 
 use crate::command::Failure;
 
 /// One reading for each workload. There is none if this machine is not a host of the cluster.
-pub(crate) fn read(cluster: &Cluster) -> Result<Vec<Reading>, Failure> {
-    let Some(me) = identity::host_in(cluster) else { return Ok(Vec::new()) };
+pub(crate) fn read(cluster: &Cluster) -> Result<Vec<WorkloadReadiness>, Failure> {
+    let Some(me) = identity::find_local_host(cluster) else { return Ok(Vec::new()) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::failed(format!("cannot check the workloads: {error}")))?;
-    Ok(runtime.block_on(workload::read(cluster, me.id, Options::for_command(RUN_DIR.into()))))
+    Ok(runtime.block_on(workload::read_readiness(
+        cluster,
+        me.id,
+        WorkloadOptions::for_command(RUN_DIR.into()),
+    )))
 }
 
 /// Why this host cannot start the workload, or may be unable to.
-pub(crate) fn in_words(Reading { workload, can_start, .. }: &Reading) -> Option<String> {
+pub(crate) fn in_words(WorkloadReadiness { workload, can_start, .. }: &WorkloadReadiness) -> Option<String> {
     match can_start {
         CanStart::Yes => None,
-        CanStart::Unknown(why) => {
+        CanStart::Doubtful(why) => {
             Some(format!("workload `{workload}` may be unable to start on this host, because {why}"))
         }
         CanStart::No(why) => Some(format!("workload `{workload}` cannot start on this host, because {why}")),
@@ -31,9 +35,12 @@ pub(crate) fn check_armed(configuration: &str) -> Result<(), String> {
     let cluster =
         Cluster::parse(configuration, crate::files::CONFIG_PATH).map_err(|error| error.to_string())?;
     let readings = read(&cluster).map_err(|failure| failure.message)?;
-    let obstacle =
-        |reading: &Reading| in_words(reading).filter(|_| matches!(reading.can_start, CanStart::No(_)));
-    let reasons: Vec<String> =
-        readings.iter().filter_map(|reading| reading.unfit.clone().or_else(|| obstacle(reading))).collect();
+    let obstacle = |reading: &WorkloadReadiness| {
+        in_words(reading).filter(|_| matches!(reading.can_start, CanStart::No(_)))
+    };
+    let reasons: Vec<String> = readings
+        .iter()
+        .filter_map(|reading| reading.must_not_start_reason.clone().or_else(|| obstacle(reading)))
+        .collect();
     if reasons.is_empty() { Ok(()) } else { Err(reasons.join("; ")) }
 }

@@ -79,7 +79,7 @@ fn ask(program: &str, arguments: &[&str]) -> Result<Option<ProgramOutput>, Strin
 /// The configuration without the parts of workloads that exist only at the other site.
 pub(crate) fn parts_here(cluster: &Cluster) -> Arc<Cluster> {
     let whole = Arc::new(cluster.clone());
-    palisade_agent::identity::host_in(cluster)
+    palisade_agent::identity::find_local_host(cluster)
         .map_or_else(|| Arc::clone(&whole), |me| whole.with_parts_at_site_of(me.id))
 }
 

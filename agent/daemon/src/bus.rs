@@ -14,8 +14,8 @@ use zbus::export::futures_core::Stream;
 use zbus::wire::{OwnedObjectPath, OwnedVariant, Variant};
 use zbus::{Connection, MatchRule, Message, MessageStream};
 
-pub(crate) use states::{ActiveState, JobResult, JobType, UnitFileState};
-pub(crate) use transient::Transient;
+pub(crate) use states::{ActiveState, SystemdJobResult, SystemdJobType, UnitFileState};
+pub(crate) use transient::TransientUnit;
 
 const SYSTEMD: &str = "org.freedesktop.systemd1";
 const MANAGER: &str = "/org/freedesktop/systemd1";
@@ -40,12 +40,12 @@ pub(crate) struct BusError {
 
 impl BusError {
     /// Whether systemd knows no such unit.
-    pub(crate) fn is_no_such_unit(&self) -> bool {
+    pub(crate) fn is_no_such_unit_error(&self) -> bool {
         self.is_named("NoSuchUnit")
     }
 
     /// Whether a unit of this name is there already.
-    pub(crate) fn is_unit_exists(&self) -> bool {
+    pub(crate) fn is_unit_exists_error(&self) -> bool {
         self.is_named("UnitExists")
     }
 
@@ -79,9 +79,9 @@ fn error(what: &'static str, of: &str) -> impl Fn(zbus::Error) -> BusError {
 
 /// A connection to the manager.
 #[derive(Clone, Debug)]
-pub(crate) struct Systemd(Connection);
+pub(crate) struct SystemdManager(Connection);
 
-impl Systemd {
+impl SystemdManager {
     /// Connects to the system bus.
     pub(crate) async fn connect() -> Result<Self, BusError> {
         let fail = error("cannot connect to", "the system bus");
@@ -99,7 +99,7 @@ impl Systemd {
         call.await.map_err(error(method, of))
     }
 
-    async fn manager_path<B>(
+    async fn call_for_path<B>(
         &self,
         method: &'static str,
         of: &str,
@@ -147,11 +147,14 @@ impl Systemd {
 
     /// The unit that this process belongs to.
     pub(crate) async fn unit_of_process(&self, pid: u32) -> Result<OwnedObjectPath, BusError> {
-        self.manager_path("GetUnitByPID", &pid.to_string(), &pid).await
+        self.call_for_path("GetUnitByPID", &pid.to_string(), &pid).await
     }
 
     /// The type of the job queued for a unit (`start`, `stop`, `restart`...), if there is one.
-    pub(crate) async fn queued_job(&self, unit: &OwnedObjectPath) -> Result<Option<JobType>, BusError> {
+    pub(crate) async fn queued_job(
+        &self,
+        unit: &OwnedObjectPath,
+    ) -> Result<Option<SystemdJobType>, BusError> {
         let named = unit.as_str();
         let job: OwnedVariant = self.property(named, unit, UNIT_INTERFACE, "Job").await?;
         let (id, path) = <(u32, OwnedObjectPath)>::try_from(job).map_err(error("Job", named))?;
@@ -164,8 +167,8 @@ impl Systemd {
 
     /// The services that are parts of a unit that only starts them (`PartOf=`, as Debian's `postgresql.service` has them); `None`: the
     /// unit does its own work.
-    pub(crate) async fn parts(&self, unit: &str) -> Result<Option<Vec<String>>, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+    pub(crate) async fn member_services(&self, unit: &str) -> Result<Option<Vec<String>>, BusError> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let kind: String = self.property(unit, &path, SERVICE_INTERFACE, "Type").await?;
         if kind != "oneshot" {
             return Ok(None);
@@ -179,8 +182,8 @@ impl Systemd {
     }
 
     /// The mounts that are there for a unit alone: it requires them (`RequiresMountsFor=`), and nothing else pulls them in.
-    pub(crate) async fn own_mounts(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+    pub(crate) async fn exclusive_mounts(&self, unit: &str) -> Result<Vec<String>, BusError> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let mut mounts = Vec::new();
         for property in ["Requires", "BindsTo"] {
             mounts.extend(self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, property).await?);
@@ -188,7 +191,7 @@ impl Systemd {
         mounts.retain(|mount| mount.ends_with(".mount") && mount != "-.mount");
         let mut own = Vec::new();
         for mount in &mounts {
-            let path = self.manager_path("LoadUnit", mount, mount).await?;
+            let path = self.call_for_path("LoadUnit", mount, mount).await?;
             let mut by = Vec::new();
             for property in ["RequiredBy", "WantedBy", "BoundBy", "TriggeredBy"] {
                 by.extend(self.property::<Vec<String>>(mount, &path, UNIT_INTERFACE, property).await?);
@@ -202,21 +205,21 @@ impl Systemd {
     }
 
     /// Whether a service has a stop of its own (`ExecStop=`): it may end more than its processes.
-    pub(crate) async fn has_own_stop(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+    pub(crate) async fn has_stop_command(&self, unit: &str) -> Result<bool, BusError> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let stop: OwnedVariant = self.property(unit, &path, SERVICE_INTERFACE, "ExecStop").await?;
         Ok(matches!(&*stop, Variant::Array(commands) if !commands.is_empty()))
     }
 
     /// `TimeoutStopSec=` of a service.
     pub(crate) async fn stop_timeout(&self, unit: &str) -> Result<Duration, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         self.property(unit, &path, SERVICE_INTERFACE, "TimeoutStopUSec").await.map(Duration::from_micros)
     }
 
     /// The program of a service, with its arguments; of several commands (of a oneshot) the first one.
-    pub(crate) async fn command(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+    pub(crate) async fn start_command(&self, unit: &str) -> Result<Vec<String>, BusError> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let start: OwnedVariant = self.property(unit, &path, SERVICE_INTERFACE, "ExecStart").await?;
         let Variant::Array(commands) = &*start else { return Ok(Vec::new()) };
         let Some(Variant::Structure(command)) = commands.iter().next() else { return Ok(Vec::new()) };
@@ -228,33 +231,33 @@ impl Systemd {
 
     /// Whether a service has ended, and systemd waits to start it again (`Restart=`).
     pub(crate) async fn is_between_restarts(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let state: String = self.property(unit, &path, UNIT_INTERFACE, "SubState").await?;
         Ok(state.starts_with("auto-restart"))
     }
 
     /// Whether systemd has already queued a stop of this unit. In a shutdown it has queued one for every unit, in their order: waiting
     /// there for a unit that stops after the agent would never end. Nothing starts any more then.
-    pub(crate) async fn is_to_stop(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
-        Ok(self.queued_job(&path).await? == Some(JobType::Stop))
+    pub(crate) async fn has_queued_stop(&self, unit: &str) -> Result<bool, BusError> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        Ok(self.queued_job(&path).await? == Some(SystemdJobType::Stop))
     }
 
     /// Where a mount unit mounts.
-    pub(crate) async fn mounted_at(&self, mount: &str) -> Result<String, BusError> {
-        let path = self.manager_path("LoadUnit", mount, &mount).await?;
+    pub(crate) async fn mount_point(&self, mount: &str) -> Result<String, BusError> {
+        let path = self.call_for_path("LoadUnit", mount, &mount).await?;
         self.property(mount, &path, "org.freedesktop.systemd1.Mount", "Where").await
     }
 
     /// The device or the share that a mount unit mounts.
     pub(crate) async fn mount_source(&self, mount: &str) -> Result<String, BusError> {
-        let path = self.manager_path("LoadUnit", mount, &mount).await?;
+        let path = self.call_for_path("LoadUnit", mount, &mount).await?;
         self.property(mount, &path, "org.freedesktop.systemd1.Mount", "What").await
     }
 
     /// Whether a unit of any kind is active.
     pub(crate) async fn is_active(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let state = self.active_state(unit, &path).await?;
         Ok(matches!(
             state,
@@ -267,11 +270,11 @@ impl Systemd {
 
     /// The active units that may start a unit during this boot: its sockets, timers and paths.
     pub(crate) async fn active_triggers(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let triggers: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "TriggeredBy").await?;
         let mut active = Vec::new();
         for trigger in triggers {
-            let path = self.manager_path("LoadUnit", &trigger, &trigger).await?;
+            let path = self.call_for_path("LoadUnit", &trigger, &trigger).await?;
             if self.active_state(&trigger, &path).await? == ActiveState::Active {
                 active.push(trigger);
             }
@@ -286,7 +289,7 @@ impl Systemd {
 
     /// The state of a service, and where its processes are in the cgroup tree (empty: nowhere).
     pub(crate) async fn state(&self, unit: &str) -> Result<(ActiveState, String), BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let state = self.active_state(unit, &path).await?;
         let cgroup = self.property(unit, &path, SERVICE_INTERFACE, "ControlGroup").await?;
         Ok((state, cgroup))
@@ -298,9 +301,11 @@ impl Systemd {
         if !matches!(state, ActiveState::Inactive | ActiveState::Failed) {
             return Ok((state, cgroup));
         }
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         match self.queued_job(&path).await {
-            Ok(Some(JobType::Start | JobType::Restart)) => Ok((ActiveState::Activating, cgroup)),
+            Ok(Some(SystemdJobType::Start | SystemdJobType::Restart)) => {
+                Ok((ActiveState::Activating, cgroup))
+            }
             Err(error) if !error.is_named("UnknownObject") => Err(error),
             // The job may just have ended.
             Ok(_) | Err(_) => self.state(unit).await,
@@ -308,12 +313,12 @@ impl Systemd {
     }
 
     /// Calls `ended` whenever systemd's signal is followed by a reading that this service has ended. Returns only with an error.
-    pub(crate) async fn watch(&self, unit: &str, ended: &(dyn Fn() + Sync)) -> Result<(), BusError> {
+    pub(crate) async fn watch_for_exit(&self, unit: &str, ended: &(dyn Fn() + Sync)) -> Result<(), BusError> {
         let fail = error("watch", unit);
         // The signals of an alias come from the unit's own name.
-        let alias = self.manager_path("LoadUnit", unit, &unit).await?;
+        let alias = self.call_for_path("LoadUnit", unit, &unit).await?;
         let own: String = self.property(unit, &alias, UNIT_INTERFACE, "Id").await?;
-        let path = self.manager_path("LoadUnit", &own, &own).await?;
+        let path = self.call_for_path("LoadUnit", &own, &own).await?;
         let rule = MatchRule::builder().msg_type(zbus::message::Type::Signal).member("PropertiesChanged");
         let mut signals = self.signals(rule.path(path.as_str()).build().map_err(&fail)?, unit).await?;
         loop {
@@ -351,7 +356,7 @@ impl Systemd {
     /// How a oneshot unit's main process ended: its exit status, or `None` if it was killed.
     pub(crate) async fn exit_status(&self, unit: &str) -> Result<Option<i32>, BusError> {
         const CLD_EXITED: i32 = 1;
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let code: i32 = self.property(unit, &path, SERVICE_INTERFACE, "ExecMainCode").await?;
         let status: i32 = self.property(unit, &path, SERVICE_INTERFACE, "ExecMainStatus").await?;
         Ok((code == CLD_EXITED).then_some(status))
@@ -364,22 +369,22 @@ impl Systemd {
                 let state: String = reply.body().deserialize().map_err(error("GetUnitFileState", unit))?;
                 Ok(Some(state.as_str().into()))
             }
-            Err(error) if error.is_no_such_unit() || error.is_named("FileNotFound") => Ok(None),
+            Err(error) if error.is_no_such_unit_error() || error.is_named("FileNotFound") => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Whether a unit stands for a script in `/etc/init.d`, which `systemctl disable` knows how to disable.
     pub(crate) async fn is_sysv(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let source: String = self.property(unit, &path, UNIT_INTERFACE, "SourcePath").await?;
         Ok(source.starts_with("/etc/init.d/"))
     }
 
     /// The units that pull a unit in when they start or end themselves, or trigger it. A trigger counts that is enabled, or active while
     /// the unit is not: what runs has its socket.
-    pub(crate) async fn started_by(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+    pub(crate) async fn activating_units(&self, unit: &str) -> Result<Vec<String>, BusError> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let mut by = Vec::new();
         for property in ["WantedBy", "RequiredBy", "UpheldBy", "BoundBy", "OnFailureOf", "OnSuccessOf"] {
             match self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, property).await {
@@ -409,13 +414,13 @@ impl Systemd {
     }
 
     /// Starts a unit and waits for the job; its result: `done`, `failed`, `timeout`, `dependency`...
-    pub(crate) async fn start(&self, unit: &str) -> Result<JobResult, BusError> {
-        self.job("StartUnit", unit, &(unit, "replace")).await
+    pub(crate) async fn start(&self, unit: &str) -> Result<SystemdJobResult, BusError> {
+        self.run_job("StartUnit", unit, &(unit, "replace")).await
     }
 
     /// Stops a unit and waits for the job.
-    pub(crate) async fn stop(&self, unit: &str) -> Result<JobResult, BusError> {
-        self.job("StopUnit", unit, &(unit, "replace")).await
+    pub(crate) async fn stop(&self, unit: &str) -> Result<SystemdJobResult, BusError> {
+        self.run_job("StopUnit", unit, &(unit, "replace")).await
     }
 
     /// SIGKILL to every process of a unit.
@@ -426,13 +431,18 @@ impl Systemd {
     /// Forgets that a unit failed, and how often it was started. The name of a transient unit is then free again.
     pub(crate) async fn reset_failed(&self, unit: &str) -> Result<(), BusError> {
         match self.manager("ResetFailedUnit", unit, &unit).await {
-            Err(error) if !error.is_no_such_unit() => Err(error),
+            Err(error) if !error.is_no_such_unit_error() => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
     /// Asks for a job and waits until systemd says how it ended. Without a limit of its own: the caller sets one.
-    async fn job<B>(&self, method: &'static str, unit: &str, body: &B) -> Result<JobResult, BusError>
+    async fn run_job<B>(
+        &self,
+        method: &'static str,
+        unit: &str,
+        body: &B,
+    ) -> Result<SystemdJobResult, BusError>
     where
         B: serde::Serialize + zbus::wire::DynamicType + Sync,
     {
@@ -445,13 +455,13 @@ impl Systemd {
             .map_err(&fail)?;
         // Listening first: a short job ends before its reply is read.
         let mut signals = self.signals(rule, unit).await?;
-        let job = self.manager_path(method, unit, body).await?;
+        let job = self.call_for_path(method, unit, body).await?;
         loop {
             let Ok(signal) = tokio::time::timeout(JOB_LOOK, next(&mut signals)).await else {
                 match self.property::<String>(unit, &job, JOB_INTERFACE, "State").await {
                     // The caller reads what has become of the unit.
                     Err(error) if error.is_named("UnknownObject") => {
-                        return Ok(self.why(unit).await.unwrap_or(JobResult::Done));
+                        return Ok(self.why(unit).await.unwrap_or(SystemdJobResult::Done));
                     }
                     Ok(_) | Err(_) => continue,
                 }
@@ -461,8 +471,8 @@ impl Systemd {
             let (_, ended, _, result): (u32, OwnedObjectPath, String, String) =
                 body.deserialize().map_err(&fail)?;
             if ended == job {
-                let result = JobResult::from(result.as_str());
-                return Ok(if result == JobResult::Failed {
+                let result = SystemdJobResult::from(result.as_str());
+                return Ok(if result == SystemdJobResult::Failed {
                     self.why(unit).await.unwrap_or(result)
                 } else {
                     result
@@ -472,8 +482,8 @@ impl Systemd {
     }
 
     /// The reason for the failure of a service, such as `exit-code` or `timeout`.
-    async fn why(&self, unit: &str) -> Option<JobResult> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await.ok()?;
+    async fn why(&self, unit: &str) -> Option<SystemdJobResult> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await.ok()?;
         let why: String = self.property(unit, &path, SERVICE_INTERFACE, "Result").await.ok()?;
         (why != SUCCESS).then(|| why.as_str().into())
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Why a remote order was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OrderRefused {
+pub(crate) enum OrderRefusalKind {
     /// No order, or not a complete one, or another cluster's.
     Malformed,
     /// Nobody signed.
@@ -17,20 +17,20 @@ pub(crate) enum OrderRefused {
     /// Its time is over.
     Expired,
     /// It was made in the future, as this host's clock has it.
-    Early,
+    DatedInFuture,
     /// It was taken before.
     Replayed,
     /// That it was taken could not be written down.
-    NotNoted,
+    NotRecorded,
     /// The broker had kept it: nobody knows since when.
-    Retained,
+    RetainedByBroker,
     /// Too many at once.
     Busy,
     /// The engine refuses the order, as it would refuse it on the host itself.
-    Engine,
+    RefusedByEngine,
 }
 
-impl OrderRefused {
+impl OrderRefusalKind {
     /// All reasons, in the order of the counters, with their names in metrics.
     const ALL: [(Self, &str); 11] = [
         (Self::Malformed, "malformed"),
@@ -38,22 +38,22 @@ impl OrderRefused {
         (Self::Forged, "forged"),
         (Self::TooFewOperators, "too_few_operators"),
         (Self::Expired, "expired"),
-        (Self::Early, "early"),
+        (Self::DatedInFuture, "early"),
         (Self::Replayed, "replayed"),
-        (Self::NotNoted, "not_noted"),
-        (Self::Retained, "retained"),
+        (Self::NotRecorded, "not_noted"),
+        (Self::RetainedByBroker, "retained"),
         (Self::Busy, "busy"),
-        (Self::Engine, "impossible"),
+        (Self::RefusedByEngine, "impossible"),
     ];
 }
 
 /// Why a datagram went no further (SAFE-7: it changes nothing and is counted).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Dropped {
+pub(crate) enum PacketDropReason {
     /// Shorter than any sealed packet, or longer than the largest one.
-    Size,
+    InvalidSize,
     /// Of a wire version that this agent does not read.
-    Version,
+    UnsupportedVersion,
     /// Sealed under a key id that is not configured.
     UnknownKey,
     /// The seal does not match: forged, damaged, or of another cluster.
@@ -65,24 +65,24 @@ pub(crate) enum Dropped {
     /// This host's own packet, come back.
     OwnEcho,
     /// An earlier life of this very machine, replayed.
-    OldLife,
+    OldIncarnation,
     /// An older packet than the last one of the same life.
     Replayed,
     /// A packet that has come before, on another link: tells that the link works.
     Duplicate,
 }
 
-impl Dropped {
+impl PacketDropReason {
     /// All reasons, in the order of the counters.
     pub(crate) const ALL: [Self; 10] = [
-        Self::Size,
-        Self::Version,
+        Self::InvalidSize,
+        Self::UnsupportedVersion,
         Self::UnknownKey,
         Self::Forged,
         Self::Undecodable,
         Self::UnknownHost,
         Self::OwnEcho,
-        Self::OldLife,
+        Self::OldIncarnation,
         Self::Replayed,
         Self::Duplicate,
     ];
@@ -90,14 +90,14 @@ impl Dropped {
     /// Its name in metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Size => "size",
-            Self::Version => "version",
+            Self::InvalidSize => "size",
+            Self::UnsupportedVersion => "version",
             Self::UnknownKey => "unknown_key",
             Self::Forged => "forged",
             Self::Undecodable => "undecodable",
             Self::UnknownHost => "unknown_host",
             Self::OwnEcho => "own_echo",
-            Self::OldLife => "old_life",
+            Self::OldIncarnation => "old_life",
             Self::Replayed => "replayed",
             Self::Duplicate => "duplicate",
         }
@@ -107,23 +107,23 @@ impl Dropped {
 /// Everything that is counted. Shared by the threads of the process; each counter only rises.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    dropped: [AtomicU64; Dropped::ALL.len()],
+    dropped: [AtomicU64; PacketDropReason::ALL.len()],
     /// Heartbeats handed to the engine.
-    pub(crate) received: Counter,
+    pub(crate) heartbeats_received: Counter,
     /// Datagrams that left.
-    pub(crate) sent: Counter,
+    pub(crate) datagrams_sent: Counter,
     /// Datagrams that the kernel did not take.
-    pub(crate) send_failed: Counter,
+    pub(crate) send_failures: Counter,
     /// Asks handed to the witness session.
-    pub(crate) witness_asked: Counter,
+    pub(crate) witness_requests: Counter,
     /// Asks dropped because the broker was away or slow.
-    pub(crate) witness_unsent: Counter,
+    pub(crate) witness_requests_unsent: Counter,
     /// Authentic answers of the witness.
-    pub(crate) witness_answered: Counter,
+    pub(crate) witness_answers: Counter,
     /// Messages on the answer topic that were not authentic answers.
-    pub(crate) witness_dropped: Counter,
+    pub(crate) witness_answers_dropped: Counter,
     /// Telemetry shed because its queue was full (SAFE-12: telemetry first).
-    pub(crate) telemetry_shed: Counter,
+    pub(crate) telemetry_dropped: Counter,
     /// Events that the telemetry broker acknowledged.
     pub(crate) telemetry_acknowledged: Counter,
     /// Whether the telemetry broker has accepted the session.
@@ -135,32 +135,32 @@ pub(crate) struct Counters {
     /// Bytes of events in memory because the disk does not take them.
     pub(crate) spool_memory_bytes: Gauge,
     /// Events that the spool shed: a gap was told for each.
-    pub(crate) spool_lost: Gauge,
+    pub(crate) spool_lost_events: Gauge,
     /// Whether the disk refuses the spool.
     pub(crate) spool_failing: Gauge,
     /// Work for a device or workload that found its queue full; answered as a failure.
-    pub(crate) work_refused: Counter,
+    pub(crate) work_refused_queue_full: Counter,
     /// Inputs that are not in the recording: the disk did not keep up, or did not take them.
-    pub(crate) recording_lost: Counter,
+    pub(crate) recording_lost_inputs: Counter,
     /// Bytes that were recorded.
     pub(crate) recording_bytes: Counter,
     /// Turns of the run loop: it lives as long as these rise.
-    pub(crate) turns: Counter,
+    pub(crate) loop_turns: Counter,
     /// Remote orders that were taken.
-    pub(crate) orders_taken: Counter,
+    pub(crate) remote_orders_accepted: Counter,
     /// Requests of other hosts that were answered.
     pub(crate) peer_requests: Counter,
     /// Connections to the port for requests of other hosts that brought none.
     pub(crate) peer_requests_refused: Counter,
-    orders_refused: [Counter; OrderRefused::ALL.len()],
+    orders_refused: [Counter; OrderRefusalKind::ALL.len()],
     /// The longest the run loop took for one input, in us.
     pub(crate) longest_turn_us: Highest,
     /// The latest that a timer was served, in us.
-    pub(crate) latest_tick_us: Highest,
+    pub(crate) max_tick_delay_us: Highest,
     /// For how long each lost host had not been heard when it fell out of the view.
-    pub(crate) detection: Histogram,
+    pub(crate) detection_time: Histogram,
     /// From a lost host's last sign of life until a workload of its runs here.
-    pub(crate) recovery: Histogram,
+    pub(crate) recovery_time: Histogram,
 }
 
 /// How often something took how long.
@@ -176,7 +176,7 @@ const BOUNDS_MS: [u64; 10] = [250, 500, 1000, 2000, 5000, 10_000, 30_000, 60_000
 
 impl Histogram {
     /// Takes one in.
-    pub(crate) fn see(&self, us: u64) {
+    pub(crate) fn observe(&self, us: u64) {
         let at = BOUNDS_MS.iter().position(|bound| us <= bound * 1000).unwrap_or(BOUNDS_MS.len());
         if let Some(bucket) = self.buckets.get(at) {
             bucket.fetch_add(1, Relaxed);
@@ -216,7 +216,7 @@ pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
     /// One more.
-    pub(crate) fn count(&self) {
+    pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Relaxed);
     }
 
@@ -253,7 +253,7 @@ pub(crate) struct Highest(AtomicU64);
 
 impl Highest {
     /// Takes a value in.
-    pub(crate) fn see(&self, value: u64) {
+    pub(crate) fn observe(&self, value: u64) {
         self.0.fetch_max(value, Relaxed);
     }
 
@@ -265,7 +265,7 @@ impl Highest {
 
 impl Counters {
     /// Counts a datagram that goes no further.
-    pub(crate) fn drop_packet(&self, why: Dropped) {
+    pub(crate) fn count_dropped_packet(&self, why: PacketDropReason) {
         // The enum numbers its variants in the order of the counters.
         if let Some(counter) = self.dropped.get(why as usize) {
             counter.fetch_add(1, Relaxed);
@@ -273,24 +273,24 @@ impl Counters {
     }
 
     /// How many datagrams went no further for this reason.
-    pub(crate) fn dropped(&self, why: Dropped) -> u64 {
+    pub(crate) fn dropped_packets(&self, why: PacketDropReason) -> u64 {
         self.dropped.get(why as usize).map_or(0, |counter| counter.load(Relaxed))
     }
 
     /// Counts one remote order that was not taken.
-    pub(crate) fn order_refused(&self, why: OrderRefused) {
+    pub(crate) fn count_refused_order(&self, why: OrderRefusalKind) {
         if let Some(counter) = self.orders_refused.get(why as usize) {
-            counter.count();
+            counter.increment();
         }
     }
 
     /// How many remote orders were not taken for this.
-    pub(crate) fn refused_orders(&self, why: OrderRefused) -> u64 {
+    pub(crate) fn refused_orders(&self, why: OrderRefusalKind) -> u64 {
         self.orders_refused.get(why as usize).map_or(0, Counter::value)
     }
 
     /// All counters in the Prometheus text format, each with its help line.
-    pub(crate) fn prometheus(&self) -> String {
+    pub(crate) fn format_prometheus(&self) -> String {
         let mut text = String::with_capacity(2048);
         head(
             &mut text,
@@ -298,10 +298,13 @@ impl Counters {
             "counter",
             "Received packets that were ignored, by reason",
         );
-        for why in Dropped::ALL {
+        for why in PacketDropReason::ALL {
             let name = why.name();
-            let _ =
-                writeln!(text, "palisade_packets_dropped_total{{reason=\"{name}\"}} {}", self.dropped(why));
+            let _ = writeln!(
+                text,
+                "palisade_packets_dropped_total{{reason=\"{name}\"}} {}",
+                self.dropped_packets(why)
+            );
         }
         head(
             &mut text,
@@ -309,12 +312,16 @@ impl Counters {
             "counter",
             "Signed commands that were rejected, by reason",
         );
-        for (why, name) in OrderRefused::ALL {
+        for (why, name) in OrderRefusalKind::ALL {
             let count = self.refused_orders(why);
             let _ = writeln!(text, "palisade_orders_refused_total{{reason=\"{name}\"}} {count}");
         }
         let rising: [(&str, &str, &Counter); 16] = [
-            ("palisade_orders_taken_total", "Signed commands that were accepted", &self.orders_taken),
+            (
+                "palisade_orders_taken_total",
+                "Signed commands that were accepted",
+                &self.remote_orders_accepted,
+            ),
             (
                 "palisade_host_requests_total",
                 "Requests of other hosts over TCP that were answered",
@@ -325,26 +332,30 @@ impl Counters {
                 "Connections over TCP that were closed without an answer, because no valid request of a host arrived in time",
                 &self.peer_requests_refused,
             ),
-            ("palisade_packets_received_total", "Valid heartbeats received", &self.received),
-            ("palisade_packets_sent_total", "Packets sent", &self.sent),
-            ("palisade_packets_unsent_total", "Packets that the kernel did not send", &self.send_failed),
+            ("palisade_packets_received_total", "Valid heartbeats received", &self.heartbeats_received),
+            ("palisade_packets_sent_total", "Packets sent", &self.datagrams_sent),
+            ("palisade_packets_unsent_total", "Packets that the kernel did not send", &self.send_failures),
             (
                 "palisade_witness_asks_total",
                 "Requests to the witness that were sent to the broker",
-                &self.witness_asked,
+                &self.witness_requests,
             ),
             (
                 "palisade_witness_asks_unsent_total",
                 "Requests to the witness that were dropped because the broker was unreachable or slow",
-                &self.witness_unsent,
+                &self.witness_requests_unsent,
             ),
-            ("palisade_witness_answers_total", "Valid answers of the witness", &self.witness_answered),
+            ("palisade_witness_answers_total", "Valid answers of the witness", &self.witness_answers),
             (
                 "palisade_witness_dropped_total",
                 "Messages that were not a valid answer of the witness",
-                &self.witness_dropped,
+                &self.witness_answers_dropped,
             ),
-            ("palisade_telemetry_shed_total", "Telemetry messages dropped under load", &self.telemetry_shed),
+            (
+                "palisade_telemetry_shed_total",
+                "Telemetry messages dropped under load",
+                &self.telemetry_dropped,
+            ),
             (
                 "palisade_telemetry_acknowledged_total",
                 "Events that the telemetry broker acknowledged",
@@ -353,15 +364,15 @@ impl Counters {
             (
                 "palisade_work_refused_total",
                 "Fence commands and workload operations that the agent did not begin, because too many were waiting",
-                &self.work_refused,
+                &self.work_refused_queue_full,
             ),
             (
                 "palisade_recording_lost_total",
                 "Inputs missing from the recording for `palisade replay`, because the disk was full or slow",
-                &self.recording_lost,
+                &self.recording_lost_inputs,
             ),
             ("palisade_recording_bytes_total", "Bytes recorded for `palisade replay`", &self.recording_bytes),
-            ("palisade_loop_turns_total", "Inputs processed by the agent's main loop", &self.turns),
+            ("palisade_loop_turns_total", "Inputs processed by the agent's main loop", &self.loop_turns),
         ];
         for (name, help, counter) in rising {
             head(&mut text, name, "counter", help);
@@ -376,19 +387,19 @@ impl Counters {
             (
                 "palisade_loop_latest_tick_seconds",
                 "Longest delay of a timer in the agent's main loop",
-                &self.latest_tick_us,
+                &self.max_tick_delay_us,
             ),
         ];
         for (name, help, gauge) in highest {
             head(&mut text, name, "gauge", help);
             let _ = writeln!(text, "{name} {}", seconds(gauge.value(), 6));
         }
-        self.detection.prometheus(
+        self.detection_time.prometheus(
             &mut text,
             "palisade_detection_seconds",
             "How long a lost host was silent before it was considered unreachable",
         );
-        self.recovery.prometheus(
+        self.recovery_time.prometheus(
             &mut text,
             "palisade_recovery_seconds",
             "Time from the last packet of a lost host until this host runs its workload",
@@ -430,7 +441,7 @@ impl Counters {
             "counter",
             "Events that were lost before they reached the telemetry broker. A gap event reports the loss",
         );
-        let _ = writeln!(text, "palisade_spool_lost_total {}", self.spool_lost.value());
+        let _ = writeln!(text, "palisade_spool_lost_total {}", self.spool_lost_events.value());
         text
     }
 }
@@ -446,15 +457,15 @@ mod tests {
     #[test]
     fn each_reason_has_a_counter_of_its_own() {
         let counters = Counters::default();
-        for (times, why) in Dropped::ALL.into_iter().enumerate() {
-            (0..=times).for_each(|_| counters.drop_packet(why));
+        for (times, why) in PacketDropReason::ALL.into_iter().enumerate() {
+            (0..=times).for_each(|_| counters.count_dropped_packet(why));
         }
-        for (times, why) in Dropped::ALL.into_iter().enumerate() {
-            assert_eq!(counters.dropped(why), times as u64 + 1, "{}", why.name());
+        for (times, why) in PacketDropReason::ALL.into_iter().enumerate() {
+            assert_eq!(counters.dropped_packets(why), times as u64 + 1, "{}", why.name());
         }
-        counters.recovery.see(1_500_000);
-        counters.recovery.see(900_000_000);
-        let text = counters.prometheus();
+        counters.recovery_time.observe(1_500_000);
+        counters.recovery_time.observe(900_000_000);
+        let text = counters.format_prometheus();
         for line in [
             "palisade_recovery_seconds_bucket{le=\"1.00\"} 0",
             "palisade_recovery_seconds_bucket{le=\"2.00\"} 1",

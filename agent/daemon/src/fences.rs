@@ -1,7 +1,7 @@
 //! The fence devices of the other hosts, each with a task of its own that keeps its session warm. Carries out single
 //! commands and tells what came back; which command, and whether it proves anything, is decided elsewhere (SAFE-4).
 
-pub(crate) mod neighbour;
+pub(crate) mod remote_reading;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,21 +20,21 @@ use palisade_proto::HostId;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-use crate::api::peers::Peers;
+use crate::api::peers::PeerClient;
 use crate::health::bmc;
 
 /// Orders and cancellations that may wait for their device. A fence has one order a device under way.
-pub(crate) const WORK_MAX: usize = 128;
+pub(crate) const MAX_QUEUED_WORK: usize = 128;
 /// Answers that may wait for the run loop.
-pub(crate) const REPLIES_MAX: usize = 128;
+pub(crate) const MAX_QUEUED_REPLIES: usize = 128;
 /// How often a host that may have to fence proves each path: the session stays warm.
-const WARM: Duration = Duration::from_secs(30);
+const WARM_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the others do: often enough that a changed password is found before the incident (FIELD, what hurts, 3).
-const COLD: Duration = Duration::from_secs(5 * 60);
+const COLD_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// A task of the run loop for the fence devices.
 #[derive(Debug)]
-pub(crate) enum Work {
+pub(crate) enum FenceWork {
     /// Carry out one command now.
     Order {
         /// Quoted in the answer.
@@ -49,7 +49,7 @@ pub(crate) enum Work {
         warrant: Warrant,
     },
     /// Have the agent of another host read a device.
-    ReadThrough { id: DeviceOrderId, neighbour: String, path: String, within: Duration },
+    ReadViaPeer { id: DeviceOrderId, via_host: String, path: String, timeout: Duration },
     /// Read a device for the agent of another host.
     ReadForPeer {
         device: DeviceId,
@@ -60,36 +60,36 @@ pub(crate) enum Work {
     /// The answer no longer matters.
     Cancel(DeviceOrderId),
     /// Whether this host may have to fence: the coordinator and its deputy keep every session warm.
-    Interest(bool),
+    KeepSessionsWarm(bool),
     /// Another configuration.
-    Reload(Vec<Known>),
+    Reload(Vec<LoadedDevice>),
 }
 
 /// A report of the fence devices to the run loop.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub(crate) enum FenceReply {
     /// An order ended; exactly one for each order that was not cancelled.
-    Answer(DeviceOrderId, Result<DeviceResponse, DeviceError>),
+    OrderResult(DeviceOrderId, Result<DeviceResponse, DeviceError>),
     /// A fence path was proven, or was not.
-    Path(DeviceId, Result<VerifiedFencePath, DeviceError>),
+    PathChecked(DeviceId, Result<VerifiedFencePath, DeviceError>),
 }
 
 /// One configured device with its secrets, ready to be spoken to.
 #[derive(Debug)]
-pub(crate) struct Known {
+pub(crate) struct LoadedDevice {
     device: Device,
     access: DeviceAccess,
     /// Of this host itself: proven now and then, never kept warm, since nobody fences itself.
-    own: bool,
+    fences_this_host: bool,
     /// Only the hosts of the other site can reach it, so its path is not tested.
     is_far: bool,
     /// Never spoken to: why.
     refused: Option<DeviceError>,
 }
 
-impl Known {
+impl LoadedDevice {
     /// Why the device is not used, if it is not.
-    pub(crate) fn refused(&self) -> Option<String> {
+    pub(crate) fn refusal_reason(&self) -> Option<String> {
         self.refused.as_ref().map(|failure| format!("device `{}`: {failure}", self.device.name))
     }
 }
@@ -108,12 +108,12 @@ impl palisade_devices::FenceDriver for Refused {
 }
 
 /// How `me`, if it is a host of the cluster, reaches a device. Fails with what is wrong, and where.
-pub fn access(device: &Device, cluster: &Cluster, me: Option<HostId>) -> Result<DeviceAccess, String> {
-    with_surroundings(device, cluster, me, DeviceAccess::new)
+pub fn device_access(device: &Device, cluster: &Cluster, me: Option<HostId>) -> Result<DeviceAccess, String> {
+    with_driver_context(device, cluster, me, DeviceAccess::new)
 }
 
 /// Calls `open` with what a driver of this device needs from this host.
-pub fn with_surroundings<T>(
+pub fn with_driver_context<T>(
     device: &Device,
     cluster: &Cluster,
     me: Option<HostId>,
@@ -140,25 +140,25 @@ pub fn with_surroundings<T>(
 /// The identity of this host's own BMC, if a device of another host could be it.
 fn own_bmc(cluster: &Cluster, me: HostId) -> Option<DeviceIdentity> {
     let could_be = |device: &Device| device.kind.bmc_guid().is_some() && device.target_host != me;
-    cluster.devices.iter().any(could_be).then(bmc::guid).flatten()
+    cluster.devices.iter().any(could_be).then(bmc::read_guid).flatten()
 }
 
 /// Which devices of other hosts are this host's own BMC.
-pub fn others_with_our_bmc(cluster: &Cluster, me: HostId) -> Vec<String> {
+pub fn devices_using_local_bmc(cluster: &Cluster, me: HostId) -> Vec<String> {
     let own = own_bmc(cluster, me);
     let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
     devices
         // Contradictions within the configuration are hazards, and reported as such.
         .filter(|(id, _)| cluster.device_hazard(*id).is_none())
         .filter_map(|(id, device)| {
-            let failure = refusal(cluster, (id, device), me, own.as_ref())?;
+            let failure = device_refusal_reason(cluster, (id, device), me, own.as_ref())?;
             Some(format!("device `{}`: {failure}", device.name))
         })
         .collect()
 }
 
 /// SAFE-4: why a device must not be used, as far as the configuration and this host's own BMC tell.
-fn refusal(
+fn device_refusal_reason(
     cluster: &Cluster,
     (id, device): (DeviceId, &Device),
     me: HostId,
@@ -182,14 +182,14 @@ fn refusal(
 /// The devices of `cluster` in its order, each with its secrets, as `me` uses them.
 ///
 /// Fails with the device's name and what is wrong with it.
-pub(crate) fn known(cluster: &Cluster, me: HostId) -> Result<Vec<Known>, String> {
+pub(crate) fn load_devices(cluster: &Cluster, me: HostId) -> Result<Vec<LoadedDevice>, String> {
     let own_bmc = own_bmc(cluster, me);
     let one = |(id, device): (DeviceId, &Device)| {
-        let access = access(device, cluster, Some(me))
+        let access = device_access(device, cluster, Some(me))
             .map_err(|error| format!("device `{}`: {error}", device.name))?;
-        let refused = refusal(cluster, (id, device), me, own_bmc.as_ref());
+        let refused = device_refusal_reason(cluster, (id, device), me, own_bmc.as_ref());
         let (own, is_far) = (device.target_host == me, !cluster.can_reach_device(me, device));
-        Ok(Known { device: device.clone(), access, own, is_far, refused })
+        Ok(LoadedDevice { device: device.clone(), access, fences_this_host: own, is_far, refused })
     };
     (0u16..).map(DeviceId).zip(&cluster.devices).map(one).collect()
 }
@@ -197,54 +197,60 @@ pub(crate) fn known(cluster: &Cluster, me: HostId) -> Result<Vec<Known>, String>
 /// Serves the devices, by the orders of `me`, until `work` closes.
 pub(crate) async fn run(
     me: FenceSender,
-    known: Vec<Known>,
-    mut work: mpsc::Receiver<Work>,
-    replies: mpsc::Sender<Reply>,
-    peers: Peers,
+    known: Vec<LoadedDevice>,
+    mut work: mpsc::Receiver<FenceWork>,
+    replies: mpsc::Sender<FenceReply>,
+    peers: PeerClient,
 ) {
-    let mut fences = Fences { me, devices: Vec::new(), open: BTreeMap::new(), warm: false, replies };
+    let mut fences = FenceDeviceRunner {
+        sender: me,
+        devices: Vec::new(),
+        running_orders: BTreeMap::new(),
+        keeps_sessions_warm: false,
+        replies,
+    };
     fences.arrange(known);
     let mut done = Vec::new();
     while let Some(work) = work.recv().await {
         match work {
-            Work::Order { id, device, host, command, warrant } => {
+            FenceWork::Order { id, device, host, command, warrant } => {
                 fences.order(id, device, host, command, warrant);
             }
-            Work::ReadThrough { id, neighbour, path, within } => {
+            FenceWork::ReadViaPeer { id, via_host: neighbour, path, timeout: within } => {
                 let (peers, replies) = (peers.clone(), fences.replies.clone());
                 tokio::spawn(async move {
-                    let result = neighbour::ask(&peers, &neighbour, path, within).await;
-                    drop(replies.send(Reply::Answer(id, result)).await);
+                    let result = remote_reading::request_reading(&peers, &neighbour, path, within).await;
+                    drop(replies.send(FenceReply::OrderResult(id, result)).await);
                 });
             }
-            Work::ReadForPeer { device, host, warrant, reply } => {
+            FenceWork::ReadForPeer { device, host, warrant, reply } => {
                 if let Some(handle) = fences.handle(device, host) {
                     tokio::spawn(
                         async move { drop(reply.send(handle.run(DeviceCommand::Read, warrant).await)) },
                     );
                 }
             }
-            Work::Cancel(id) => {
-                if let Some(task) = fences.open.remove(&id) {
+            FenceWork::Cancel(id) => {
+                if let Some(task) = fences.running_orders.remove(&id) {
                     task.abort();
                 }
             }
-            Work::Interest(warm) => fences.interest(warm),
-            Work::Reload(known) => fences.arrange(known),
+            FenceWork::KeepSessionsWarm(warm) => fences.interest(warm),
+            FenceWork::Reload(known) => fences.arrange(known),
         }
-        done.extend(fences.open.iter().filter(|(_, task)| task.is_finished()).map(|(id, _)| *id));
+        done.extend(fences.running_orders.iter().filter(|(_, task)| task.is_finished()).map(|(id, _)| *id));
         done.drain(..).for_each(|id| {
-            fences.open.remove(&id);
+            fences.running_orders.remove(&id);
         });
     }
 }
 
-struct Fences {
-    me: FenceSender,
+struct FenceDeviceRunner {
+    sender: FenceSender,
     devices: Vec<Held>,
-    open: BTreeMap<DeviceOrderId, AbortHandle>,
-    warm: bool,
-    replies: mpsc::Sender<Reply>,
+    running_orders: BTreeMap<DeviceOrderId, AbortHandle>,
+    keeps_sessions_warm: bool,
+    replies: mpsc::Sender<FenceReply>,
 }
 
 struct Held {
@@ -263,9 +269,9 @@ impl Drop for Held {
     }
 }
 
-impl Fences {
+impl FenceDeviceRunner {
     /// Takes the devices of a configuration; one that has not changed keeps its session.
-    fn arrange(&mut self, known: Vec<Known>) {
+    fn arrange(&mut self, known: Vec<LoadedDevice>) {
         let mut old = std::mem::take(&mut self.devices);
         for (index, known) in known.into_iter().enumerate() {
             let id = DeviceId(u16::try_from(index).unwrap_or(u16::MAX));
@@ -275,10 +281,11 @@ impl Fences {
             let same = old.iter().position(is_same);
             let handle = same.map(|at| old.swap_remove(at).handle.clone());
             let handle = handle.unwrap_or_else(|| {
-                let reprove = (!known.is_far).then(|| self.reprove(&known.device, known.own));
+                let reprove =
+                    (!known.is_far).then(|| self.path_check_schedule(&known.device, known.fences_this_host));
                 match known.refused {
                     Some(failure) => palisade_devices::spawn(Refused(failure), reprove),
-                    None => known.access.spawn(self.me, reprove),
+                    None => known.access.spawn(self.sender, reprove),
                 }
             });
             let watch = tokio::spawn(pass_on(id, handle.clone(), self.replies.clone())).abort_handle();
@@ -286,7 +293,7 @@ impl Fences {
                 device: known.device,
                 access: known.access,
                 handle,
-                own: known.own,
+                own: known.fences_this_host,
                 is_far: known.is_far,
                 watch,
             });
@@ -294,18 +301,22 @@ impl Fences {
     }
 
     fn interest(&mut self, warm: bool) {
-        if std::mem::replace(&mut self.warm, warm) != warm {
+        if std::mem::replace(&mut self.keeps_sessions_warm, warm) != warm {
             for held in self.devices.iter().filter(|held| !held.is_far) {
-                held.handle.set_schedule(Some(self.reprove(&held.device, held.own)));
+                held.handle.set_schedule(Some(self.path_check_schedule(&held.device, held.own)));
             }
         }
     }
 
-    fn reprove(&self, device: &Device, own: bool) -> PathCheckSchedule {
-        let warm = self.warm && !own;
+    fn path_check_schedule(&self, device: &Device, own: bool) -> PathCheckSchedule {
+        let warm = self.keeps_sessions_warm && !own;
         // This test is how a host notices that a disk has lost its reservation.
         let is_own_disk = own && device.kind.is_unfenced_by_own_host();
-        let every = if is_own_disk || (warm && device.kind.keeps_session()) { WARM } else { COLD };
+        let every = if is_own_disk || (warm && device.kind.keeps_session()) {
+            WARM_PATH_CHECK_INTERVAL
+        } else {
+            COLD_PATH_CHECK_INTERVAL
+        };
         PathCheckSchedule {
             interval: every,
             timeout: Duration::from_millis(device.answer_timeout.0),
@@ -316,7 +327,7 @@ impl Fences {
     /// The paths that work only once this host has opened its own.
     fn proven_by_own_key(&self) -> Vec<(DeviceHandle, PathCheckSchedule)> {
         let ours = self.devices.iter().filter(|held| held.device.kind.is_unfenced_by_own_host());
-        ours.map(|held| (held.handle.clone(), self.reprove(&held.device, held.own))).collect()
+        ours.map(|held| (held.handle.clone(), self.path_check_schedule(&held.device, held.own))).collect()
     }
 
     fn handle(&self, device: DeviceId, host: HostId) -> Option<DeviceHandle> {
@@ -357,26 +368,26 @@ impl Fences {
                 proven_anew.into_iter().for_each(|(handle, reprove)| handle.set_schedule(Some(reprove)));
             }
             // The run loop is gone only when the agent ends.
-            drop(replies.send(Reply::Answer(id, result)).await);
+            drop(replies.send(FenceReply::OrderResult(id, result)).await);
         });
-        self.open.insert(id, task.abort_handle());
+        self.running_orders.insert(id, task.abort_handle());
     }
 }
 
 /// Tells each proof of one device.
-async fn pass_on(id: DeviceId, device: DeviceHandle, replies: mpsc::Sender<Reply>) {
+async fn pass_on(id: DeviceId, device: DeviceHandle, replies: mpsc::Sender<FenceReply>) {
     let mut health = device.health();
     // Without its handle the device would not be held by this task alone.
     drop(device);
     // A path that was proven before a reload also counts for the new configuration.
     let known = health.borrow_and_update().last_result.clone();
     if let Some(last) = known {
-        drop(replies.send(Reply::Path(id, last)).await);
+        drop(replies.send(FenceReply::PathChecked(id, last)).await);
     }
     while health.changed().await.is_ok() {
         let last = health.borrow_and_update().last_result.clone();
         if let Some(last) = last
-            && replies.send(Reply::Path(id, last)).await.is_err()
+            && replies.send(FenceReply::PathChecked(id, last)).await.is_err()
         {
             return;
         }

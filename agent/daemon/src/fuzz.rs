@@ -15,7 +15,7 @@ use palisade_core::config::Cluster;
 
 /// Three hosts with a power device each, the witness, a storage and a workload.
 #[expect(clippy::panic, reason = "this configuration is a constant, so it is always valid")]
-pub(crate) fn cluster() -> &'static Cluster {
+pub(crate) fn example_cluster() -> &'static Cluster {
     static CLUSTER: OnceLock<Cluster> = OnceLock::new();
     CLUSTER.get_or_init(|| {
         let mut text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\

@@ -106,7 +106,7 @@ pub fn machine_uuid() -> Result<String, IdentityError> {
 }
 
 /// The host of the cluster that this machine is, if any.
-pub fn host_in(cluster: &Cluster) -> Option<&Host> {
+pub fn find_local_host(cluster: &Cluster) -> Option<&Host> {
     cluster.host_of_machine(MachineId::parse(&machine_uuid().ok()?)?)
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn monotonic_us() -> u64 {
 }
 
 /// CLOCK_MONOTONIC_RAW in microseconds: the clock of the leases, which nothing slews.
-pub(crate) fn raw_us() -> u64 {
+pub(crate) fn monotonic_raw_us() -> u64 {
     read_us(ClockId::CLOCK_MONOTONIC_RAW)
 }
 
@@ -224,9 +224,9 @@ mod tests {
 
     #[test]
     fn clocks_never_run_backwards() {
-        let (boot, raw, mono) = (boottime_us(), raw_us(), monotonic_us());
+        let (boot, raw, mono) = (boottime_us(), monotonic_raw_us(), monotonic_us());
         assert!(boot > 0 && raw > 0 && mono > 0);
-        assert!(boottime_us() >= boot && raw_us() >= raw && monotonic_us() >= mono);
+        assert!(boottime_us() >= boot && monotonic_raw_us() >= raw && monotonic_us() >= mono);
         assert!(boottime_ms() >= boot / 1000);
     }
 }

@@ -55,7 +55,7 @@ pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     match (arguments.next(), arguments.next()) {
         (Some(config), None) if config.as_encoded_bytes().starts_with(b"/") => run::main(Path::new(&config)),
-        (Some(word), None) if word == watchdog::feeder::ARGUMENT => watchdog::feeder::main(),
+        (Some(word), None) if word == watchdog::feeder::FEEDER_ARGUMENT => watchdog::feeder::main(),
         (Some(_) | None, _) => {
             eprintln!("palisade-agent: this program is started by `palisade agent`");
             ExitCode::from(2)

@@ -78,7 +78,7 @@ impl Log {
     }
 
     /// Says it as it is, in one line or several.
-    pub(crate) fn say(&self, level: Level, text: &[u8]) {
+    pub(crate) fn write(&self, level: Level, text: &[u8]) {
         let mut kept =
             text.get(..LINE_BYTES).map_or_else(|| text.to_vec(), |start| [start, b"...\n"].concat());
         if self.priorities {
@@ -95,7 +95,7 @@ impl Log {
     }
 
     /// Waits until everything said is written, but no longer than `limit`.
-    pub(crate) fn finish(&self, limit: Duration) {
+    pub(crate) fn flush(&self, limit: Duration) {
         let (end, ended) = mpsc::sync_channel(1);
         if self.to.try_send(LogMessage::End(end)).is_ok() {
             // In time or not: nothing more can be done for it.
@@ -140,7 +140,7 @@ pub(crate) struct Event<'log> {
 /// The subscriber writes each event in one piece.
 impl Write for Event<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.log.say(self.level, line);
+        self.log.write(self.level, line);
         Ok(line.len())
     }
 
@@ -179,11 +179,11 @@ mod tests {
         let (arrived, arrives) = mpsc::sync_channel(64);
         let (let_go, go_on) = mpsc::channel();
         let log = Log::to(Hanging { arrived, go_on }, 2, false).unwrap();
-        log.say(Level::INFO, b"hangs\n");
+        log.write(Level::INFO, b"hangs\n");
         assert_eq!(arrives.recv_timeout(LIMIT).unwrap(), b"hangs\n");
         // Two wait, three find no room; that this returns is the promise.
-        (0..5).for_each(|_| log.say(Level::INFO, b"more\n"));
-        log.finish(Duration::from_millis(1));
+        (0..5).for_each(|_| log.write(Level::INFO, b"more\n"));
+        log.flush(Duration::from_millis(1));
         drop(let_go);
         let mut rest = Vec::new();
         while !rest.ends_with(b"too slow\nmore\nmore\n") {
@@ -194,8 +194,8 @@ mod tests {
             rest,
             "palisade: 3 log lines were lost, because the system's log was too slow\nmore\nmore\n"
         );
-        log.say(Level::INFO, &[b'x'; LINE_BYTES + 1]);
-        log.finish(LIMIT);
+        log.write(Level::INFO, &[b'x'; LINE_BYTES + 1]);
+        log.flush(LIMIT);
         let cut = arrives.try_recv().unwrap();
         assert_eq!((cut.len(), cut.ends_with(b"x...\n")), (LINE_BYTES + 4, true));
     }
@@ -213,7 +213,7 @@ mod tests {
             .without_time();
         tracing::subscriber::with_default(subscriber.finish(), || tracing::warn!("ALARM: it is late"));
         assert_eq!(arrives.recv_timeout(LIMIT).unwrap(), b"<4> WARN ALARM: it is late\n");
-        log.say(Level::ERROR, b"palisade: line 3\n  | here\n");
+        log.write(Level::ERROR, b"palisade: line 3\n  | here\n");
         assert_eq!(arrives.recv_timeout(LIMIT).unwrap(), b"<3>palisade: line 3\n<3>  | here\n");
         // An inherited variable, and a stderr of one's own.
         assert!(!is_journal(Some("0:0".to_owned())) && !is_journal(None));

@@ -15,21 +15,21 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::files::at;
+use crate::files::with_path;
 
 /// The most drills that are kept, the newest: those of eight years with one a week.
 const DRILLS_MAX: usize = 416;
 /// The most other notes (SAFE-12). There is one for each plan that has run, and one for each backup, also of each of 256 guests.
 const OTHERS_MAX: usize = 1024;
 
-pub(crate) struct Notes {
+pub(crate) struct NoteStore {
     dir: PathBuf,
     /// The head of each note, once the folder has been read.
     heads: watch::Sender<Vec<NoteHead>>,
     is_read: bool,
 }
 
-impl Notes {
+impl NoteStore {
     pub(crate) fn new(dir: &Path, heads: watch::Sender<Vec<NoteHead>>) -> Self {
         Self { dir: dir.to_owned(), heads, is_read: false }
     }
@@ -41,7 +41,7 @@ impl Notes {
             let files = file::list(&self.dir)?;
             let mut heads = Vec::new();
             for path in files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "json")) {
-                match NOTE.decode::<Note<IgnoredAny>>(&fs::read(&path).map_err(at(&path))?) {
+                match NOTE.decode::<Note<IgnoredAny>>(&fs::read(&path).map_err(with_path(&path))?) {
                     Ok(note) if self.file(&note.head.name) == path => heads.push(note.head),
                     Err(DocumentError::Newer(newer)) => tracing::warn!("{}: {newer}", path.display()),
                     Ok(_) | Err(DocumentError::Damaged(_)) => {
@@ -61,7 +61,7 @@ impl Notes {
         if self.heads()?.iter().all(|head| head.name != name) {
             return NOTE.check_file_version(&path).map(|()| None);
         }
-        fs::read(&path).map(Some).map_err(at(&path))
+        fs::read(&path).map(Some).map_err(with_path(&path))
     }
 
     /// Stores a newer version, and syncs it. `is_exclusive`: another host's version with the same number stays.
@@ -80,10 +80,10 @@ impl Notes {
                 let what = format!(
                     "there are more than {OTHERS_MAX} notes. Delete those of removed plans and backups on every host"
                 );
-                return Err(at(&self.dir)(io::Error::other(what)));
+                return Err(with_path(&self.dir)(io::Error::other(what)));
             }
         }
-        self.write(&path, &NOTE.encode(note)?).map_err(at(&path))?;
+        self.write(&path, &NOTE.encode(note)?).map_err(with_path(&path))?;
         heads.retain(|old| old.name != new.name);
         heads.push(new.clone());
         let oldest = heads.iter().filter_map(NoteHead::drill_number).min();
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn only_a_newer_version_is_taken_and_it_outlasts_the_process() {
         let dir = TempDir::new();
-        let open = || Notes::new(&dir.path().join("notes"), watch::Sender::default());
+        let open = || NoteStore::new(&dir.path().join("notes"), watch::Sender::default());
         let mut notes = open();
         for (version, by, is_exclusive, expected) in [
             (2, "b", true, NoteWriteOutcome::Stored),

@@ -10,7 +10,7 @@ pub(crate) const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from
 ///
 /// # Errors
 /// It has waited for too long.
-pub(crate) fn in_time(given: Time, now: Time) -> Result<(), String> {
+pub(crate) fn check_deadline(given: Time, now: Time) -> Result<(), String> {
     let waited = now.since(given);
     if u128::from(waited.0) < ANSWER_TIMEOUT.as_millis() {
         return Ok(());
@@ -26,8 +26,8 @@ mod tests {
 
     #[test]
     fn an_order_that_nobody_waits_for_any_more_is_too_late() {
-        assert_eq!(in_time(Time(1_000), Time(5_999)), Ok(()));
-        let late = in_time(Time(1_000), Time(6_000)).unwrap_err();
+        assert_eq!(check_deadline(Time(1_000), Time(5_999)), Ok(()));
+        let late = check_deadline(Time(1_000), Time(6_000)).unwrap_err();
         assert!(late.starts_with("the command waited for 5 s, and its sender"), "{late}");
     }
 }

@@ -8,7 +8,7 @@ use nix::libc;
 use nix::unistd::Pid;
 
 /// Takes the lock, unless another process has it.
-pub(crate) fn take(file: &File) -> io::Result<()> {
+pub(crate) fn try_lock(file: &File) -> io::Result<()> {
     Ok(fcntl(file, FcntlArg::F_SETLK(&whole_file())).map(drop)?)
 }
 

@@ -6,8 +6,8 @@
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-mod judge;
-mod used;
+mod used_orders;
+mod verification;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -18,58 +18,63 @@ use palisade_os::time::now_ms;
 use palisade_proto::Time;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::api::{ApiRequest, OrderResponse, RemoteOrder};
-use crate::counters::{Counters, OrderRefused};
+use crate::api::{ApiRequest, OrderResponse, ReceivedRemoteOrder};
+use crate::counters::{Counters, OrderRefusalKind};
 use crate::identity::boottime_ms;
 use crate::order_deadline::ANSWER_TIMEOUT;
-use crate::telemetry::{SCHEMA, Tell};
-use judge::{Judged, Refusal, judge, still_counts};
+use crate::telemetry::{SCHEMA_VERSION, TelemetryMessage};
+use verification::{OrderVerdict, RemoteOrderError, check_not_expired, verify_order};
 
-pub(crate) use used::Used;
+pub(crate) use used_orders::UsedOrders;
 
 /// Orders that may wait for the one before them.
-pub(crate) const WAITING_MAX: usize = 8;
+pub(crate) const MAX_QUEUED_ORDERS: usize = 8;
 /// So many refusals in a row are answered and on the record, and one more each [`REFUSAL_EVERY`]: whoever may write to the broker
 /// must not fill a journal (SAFE-12). All are counted.
 const REFUSALS: u32 = 16;
 const REFUSAL_EVERY: Duration = Duration::from_secs(10);
 
 /// Receives signed orders for one host.
-pub(crate) struct Orders {
+pub(crate) struct RemoteOrderReceiver {
     pub(crate) cluster: Arc<Cluster>,
     /// This host's name.
     pub(crate) host: String,
     /// Which orders were taken: one for the process, as a reload has two of these for a while.
-    pub(crate) used: Arc<Mutex<Used>>,
+    pub(crate) used_orders: Arc<Mutex<UsedOrders>>,
     /// To the run loop.
     pub(crate) requests: mpsc::Sender<ApiRequest>,
     /// To the broker.
-    pub(crate) out: mpsc::WeakSender<Tell>,
+    pub(crate) outbox: mpsc::WeakSender<TelemetryMessage>,
     pub(crate) counters: Arc<Counters>,
 }
 
-impl Orders {
+impl RemoteOrderReceiver {
     /// Takes orders until nobody hands any over any more.
     pub(crate) async fn run(self, mut heard: mpsc::Receiver<Vec<u8>>) {
-        let mut refusals = Refusals::new();
+        let mut refusals = RefusalReportLimiter::new();
         while let Some(message) = heard.recv().await {
             let given = Time(boottime_ms());
-            let judged = judge(&message, &self.cluster, &self.host, SystemTime::now());
+            let judged = verify_order(&message, &self.cluster, &self.host, SystemTime::now());
             let (mut order, nonce, refusal) = match judged {
-                Judged::NotOurs => continue,
-                Judged::Sound(sound) => {
-                    let noted = note(self.used.clone(), sound.written.clone()).await;
+                OrderVerdict::ForOtherHost => continue,
+                OrderVerdict::Verified(sound) => {
+                    let noted = note(self.used_orders.clone(), sound.order.clone()).await;
                     // SAFE-7: the disk may have taken longer than the order counts.
-                    let noted = noted.and_then(|()| still_counts(&sound.written, SystemTime::now()));
-                    let nonce = sound.written.nonce.clone();
-                    let (wanted, order) = (sound.wanted, sound.written.describe());
+                    let noted = noted.and_then(|()| check_not_expired(&sound.order, SystemTime::now()));
+                    let nonce = sound.order.nonce.clone();
+                    let (wanted, order) = (sound.action, sound.order.describe());
                     (
-                        OrderReport { wanted: Ok(wanted), by: sound.by, order, text: Some(sound.text) },
+                        OrderReport {
+                            wanted: Ok(wanted),
+                            by: sound.signer,
+                            order,
+                            text: Some(sound.signed_text),
+                        },
                         Some(nonce),
                         noted.err(),
                     )
                 }
-                Judged::Refused { refusal, by, written, text } => {
+                OrderVerdict::Refused { error: refusal, signer: by, order: written, signed_text: text } => {
                     let nonce = written.as_ref().map(|written| written.nonce.clone());
                     // SAFE-7: nothing goes on the record that nobody signed, not even as what was asked.
                     let words = written.filter(|_| by.is_some()).map(|written| written.describe());
@@ -80,8 +85,8 @@ impl Orders {
                 }
             };
             if let Some(refusal) = refusal {
-                self.counters.order_refused(refusal.kind());
-                let Some(untold) = refusals.next(Instant::now()) else { continue };
+                self.counters.count_refused_order(refusal.kind());
+                let Some(untold) = refusals.try_report(Instant::now()) else { continue };
                 let more = if untold > 0 {
                     format!(" ({untold} earlier commands were rejected too)")
                 } else {
@@ -101,13 +106,22 @@ impl Orders {
         let OrderReport { wanted, by, order, text } = said;
         let sound = wanted.is_ok();
         if let Some(wanted) = wanted.as_ref().ok().filter(|wanted| wanted.kind.is_for_jobs()) {
-            return self
-                .counted(crate::api::jobs::order(wanted.clone(), by, text, &self.requests).await, sound);
+            return self.counted(
+                crate::api::jobs::execute_order(wanted.clone(), by, text, &self.requests).await,
+                sound,
+            );
         }
-        let request = ApiRequest::RemoteOrder(RemoteOrder { wanted, by, order, text, given, reply });
+        let request = ApiRequest::RemoteOrder(ReceivedRemoteOrder {
+            action: wanted,
+            signer: by,
+            description: order,
+            signed_text: text,
+            received_at: given,
+            reply,
+        });
         if self.requests.try_send(request).is_err() {
             if sound {
-                self.counters.order_refused(OrderRefused::Busy);
+                self.counters.count_refused_order(OrderRefusalKind::Busy);
             }
             return Err("the agent is busy or stopping. Make a new command and send it".to_owned());
         }
@@ -126,8 +140,8 @@ impl Orders {
     fn counted(&self, outcome: OrderResponse, sound: bool) -> Result<String, String> {
         let accepted = matches!(outcome, OrderResponse::Accepted { .. });
         match accepted {
-            true => self.counters.orders_taken.count(),
-            false if sound => self.counters.order_refused(OrderRefused::Engine),
+            true => self.counters.remote_orders_accepted.increment(),
+            false if sound => self.counters.count_refused_order(OrderRefusalKind::RefusedByEngine),
             // Counted before.
             false => {}
         }
@@ -137,10 +151,10 @@ impl Orders {
     fn answer(&self, nonce: String, outcome: Result<String, String>) {
         let accepted = outcome.is_ok();
         let message = outcome.unwrap_or_else(|why| why);
-        let answer = OrderAnswer { schema: SCHEMA, nonce, time_ms: now_ms(), accepted, message };
-        if let (Some(out), Ok(payload)) = (self.out.upgrade(), serde_json::to_vec(&answer)) {
+        let answer = OrderAnswer { schema: SCHEMA_VERSION, nonce, time_ms: now_ms(), accepted, message };
+        if let (Some(out), Ok(payload)) = (self.outbox.upgrade(), serde_json::to_vec(&answer)) {
             // Full or closed: the journal has it.
-            drop(out.try_send(Tell::Order(payload)));
+            drop(out.try_send(TelemetryMessage::OrderAnswer(payload)));
         }
     }
 }
@@ -154,39 +168,42 @@ struct OrderReport {
 }
 
 /// SAFE-7: it is on the disk that this order was taken before anything is done for it.
-async fn note(used: Arc<Mutex<Used>>, written: SignableOrder) -> Result<(), Refusal> {
+async fn note(used: Arc<Mutex<UsedOrders>>, written: SignableOrder) -> Result<(), RemoteOrderError> {
     let noted = tokio::task::spawn_blocking(move || {
-        let mut used = used.lock().map_err(|poisoned| Refusal::NotNoted(poisoned.to_string()))?;
-        used.note(&written, SystemTime::now())
+        let mut used = used.lock().map_err(|poisoned| RemoteOrderError::NotRecorded(poisoned.to_string()))?;
+        used.mark_used(&written, SystemTime::now())
     });
-    noted.await.unwrap_or_else(|error| Err(Refusal::NotNoted(error.to_string())))
+    noted.await.unwrap_or_else(|error| Err(RemoteOrderError::NotRecorded(error.to_string())))
 }
 
 /// How many refusals more may be told of.
-struct Refusals {
-    left: u32,
-    since: Instant,
-    untold: u64,
+struct RefusalReportLimiter {
+    remaining_reports: u32,
+    refilled_at: Instant,
+    suppressed_count: u64,
 }
 
-impl Refusals {
+impl RefusalReportLimiter {
     fn new() -> Self {
-        Self { left: REFUSALS, since: Instant::now(), untold: 0 }
+        Self { remaining_reports: REFUSALS, refilled_at: Instant::now(), suppressed_count: 0 }
     }
 
     /// How many before this one were not told of; `None`: nor is this one.
-    fn next(&mut self, now: Instant) -> Option<u64> {
-        let earned = now.saturating_duration_since(self.since).as_secs() / REFUSAL_EVERY.as_secs();
+    fn try_report(&mut self, now: Instant) -> Option<u64> {
+        let earned = now.saturating_duration_since(self.refilled_at).as_secs() / REFUSAL_EVERY.as_secs();
         if earned > 0 {
-            self.left = self.left.saturating_add(u32::try_from(earned).unwrap_or(u32::MAX)).min(REFUSALS);
-            self.since = now;
+            self.remaining_reports = self
+                .remaining_reports
+                .saturating_add(u32::try_from(earned).unwrap_or(u32::MAX))
+                .min(REFUSALS);
+            self.refilled_at = now;
         }
-        if self.left == 0 {
-            self.untold += 1;
+        if self.remaining_reports == 0 {
+            self.suppressed_count += 1;
             return None;
         }
-        self.left -= 1;
-        Some(std::mem::take(&mut self.untold))
+        self.remaining_reports -= 1;
+        Some(std::mem::take(&mut self.suppressed_count))
     }
 }
 

@@ -12,14 +12,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::health::{Guard, Health, ProbeContext};
+use crate::health::{HangGuard, ProbeContext, SharedHealth};
 
 /// Results that may wait: each check runs once at a time.
 const RESULTS_MAX: usize = MAX_WORKLOADS;
 
 /// The result of one check.
-pub(crate) struct Checked {
-    pub(crate) id: WorkloadId,
+pub(crate) struct ServiceCheckResult {
+    pub(crate) workload: WorkloadId,
     /// Tells this run of the workload from earlier ones.
     run: u64,
     result: CheckSample,
@@ -29,9 +29,9 @@ pub(crate) struct Checked {
 pub(crate) struct ServiceChecks {
     running: BTreeMap<WorkloadId, RunningChecks>,
     /// A check that hangs keeps its guard, also over a restart of the workload. So the same check does not hang twice.
-    guards: BTreeMap<(WorkloadId, usize), Guard>,
-    results: mpsc::Sender<Checked>,
-    checked: mpsc::Receiver<Checked>,
+    guards: BTreeMap<(WorkloadId, usize), HangGuard>,
+    results: mpsc::Sender<ServiceCheckResult>,
+    checked: mpsc::Receiver<ServiceCheckResult>,
     runs: u64,
     suspended: WorkloadSet,
 }
@@ -67,8 +67,8 @@ impl ServiceChecks {
         self.suspended.contains(id)
     }
 
-    /// The next result, for [`Self::take`].
-    pub(crate) async fn next(&mut self) -> Option<Checked> {
+    /// The next result, for [`Self::handle_result`].
+    pub(crate) async fn next_result(&mut self) -> Option<ServiceCheckResult> {
         self.checked.recv().await
     }
 
@@ -83,13 +83,13 @@ impl ServiceChecks {
         }
         self.runs += 1;
         let run = self.runs;
-        let checks = WorkloadChecks::new(workload, started, Health::now());
+        let checks = WorkloadChecks::new(workload, started, SharedHealth::now());
         let mut tasks = JoinSet::new();
         for (check, WorkloadCheck { probe, first_part_to_restart: from, .. }) in workload.checks().enumerate()
         {
             let guard = self.guards.entry((id, check)).or_default().clone();
             let guest = workload.guest_for_check(from).map(|guest| guest.domain.clone());
-            let context = ProbeContext::of_workload(guard, workload.addresses().collect(), guest);
+            let context = ProbeContext::for_workload(guard, workload.addresses().collect(), guest);
             tasks.spawn_local(repeat((id, run, check), probe.clone(), context, self.results.clone()));
         }
         self.running.insert(id, RunningChecks { run, checks, _tasks: tasks });
@@ -110,18 +110,20 @@ impl ServiceChecks {
     }
 
     /// Whether the checks of the workload run.
-    pub(crate) fn runs(&self, id: WorkloadId) -> bool {
+    pub(crate) fn is_running(&self, id: WorkloadId) -> bool {
         self.running.contains_key(&id)
     }
 
     /// Until when a workload that runs here is known to have been well: by its checks, or now if it has none.
-    pub(crate) fn last_well(&self, id: WorkloadId) -> Option<Time> {
-        self.running.get(&id).map_or_else(|| Some(Health::now()), |running| running.checks.last_healthy_at())
+    pub(crate) fn last_healthy_at(&self, id: WorkloadId) -> Option<Time> {
+        self.running
+            .get(&id)
+            .map_or_else(|| Some(SharedHealth::now()), |running| running.checks.last_healthy_at())
     }
 
     /// Takes a result, and returns what all checks of the workload come to if that has changed.
-    pub(crate) fn take(&mut self, checked: &Checked) -> Option<ServiceHealth> {
-        let running = self.running.get_mut(&checked.id).filter(|running| running.run == checked.run)?;
+    pub(crate) fn handle_result(&mut self, checked: &ServiceCheckResult) -> Option<ServiceHealth> {
+        let running = self.running.get_mut(&checked.workload).filter(|running| running.run == checked.run)?;
         running.checks.add_sample(&checked.result)
     }
 }
@@ -130,19 +132,20 @@ async fn repeat(
     (id, run, check): (WorkloadId, u64, usize),
     probe: Probe,
     mut context: ProbeContext,
-    results: mpsc::Sender<Checked>,
+    results: mpsc::Sender<ServiceCheckResult>,
 ) {
     let mut next = Instant::now();
     let (mut answered, mut failures) = (false, 0_u32);
     loop {
         sleep_until(next).await;
-        let (begin, begun) = (Instant::now(), Health::now());
-        let sample = context.look(&probe).await;
+        let (begin, begun) = (Instant::now(), SharedHealth::now());
+        let sample = context.sample(&probe).await;
         let grade = probe.grade_as_check(&sample).verdict;
         answered |= matches!(grade, ProbeVerdict::Healthy | ProbeVerdict::Degraded);
         failures = if grade == ProbeVerdict::Failed { failures.saturating_add(1) } else { 0 };
-        let result = CheckSample { check_index: check, started_at: begun, ended_at: Health::now(), sample };
-        if results.send(Checked { id, run, result }).await.is_err() {
+        let result =
+            CheckSample { check_index: check, started_at: begun, ended_at: SharedHealth::now(), sample };
+        if results.send(ServiceCheckResult { workload: id, run, result }).await.is_err() {
             return;
         }
         next = begin + Duration::from_millis(WorkloadChecks::interval(&probe, answered, failures).0);

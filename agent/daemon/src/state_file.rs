@@ -17,7 +17,7 @@ use crate::identity::BootId;
 const MAGIC: &[u8] = b"palisade standing 1\n";
 /// No state of 32 hosts and 256 workloads comes near this.
 const MAX_BYTES: usize = 256 * 1024;
-const BOOT_BYTES: usize = 36;
+const BOOT_ID_BYTES: usize = 36;
 const DIGEST_BYTES: usize = 32;
 
 /// The file that holds this boot's state.
@@ -78,7 +78,7 @@ impl StateFile {
                 format!("the agent's state is too large: {} bytes", content.len()),
             ));
         }
-        file::replace(&self.path, &self.whole(content), FileAccess::Private, Durability::ProcessCrash)
+        file::replace(&self.path, &self.encode(content), FileAccess::Private, Durability::ProcessCrash)
     }
 
     /// Nothing was ever saved.
@@ -87,8 +87,8 @@ impl StateFile {
     }
 
     /// The file's bytes for this content.
-    fn whole(&self, content: &[u8]) -> Vec<u8> {
-        let mut whole = Vec::with_capacity(MAGIC.len() + BOOT_BYTES + DIGEST_BYTES + content.len());
+    fn encode(&self, content: &[u8]) -> Vec<u8> {
+        let mut whole = Vec::with_capacity(MAGIC.len() + BOOT_ID_BYTES + DIGEST_BYTES + content.len());
         whole.extend_from_slice(MAGIC);
         whole.extend_from_slice(self.boot.as_str().as_bytes());
         whole.extend_from_slice(checksum(self.boot.as_str().as_bytes(), content).as_ref());
@@ -105,20 +105,20 @@ impl StateFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(read(error)),
         };
-        let header_bytes = MAGIC.len() + BOOT_BYTES + DIGEST_BYTES;
+        let header_bytes = MAGIC.len() + BOOT_ID_BYTES + DIGEST_BYTES;
         let mut whole = Vec::new();
         file.take((header_bytes + MAX_BYTES + 1) as u64).read_to_end(&mut whole).map_err(read)?;
-        self.content(&whole)
+        self.decode(&whole)
     }
 
     /// The content in the file's bytes.
-    fn content(&self, whole: &[u8]) -> Result<Option<Vec<u8>>, LoadError> {
+    fn decode(&self, whole: &[u8]) -> Result<Option<Vec<u8>>, LoadError> {
         let corrupt = |what| LoadError::Corrupt { path: self.path.clone(), what };
         let rest = whole
             .strip_prefix(MAGIC)
             .ok_or_else(|| corrupt("this version of the agent cannot read the format of this file"))?;
         let (boot, rest) =
-            rest.split_at_checked(BOOT_BYTES).ok_or_else(|| corrupt("the file is incomplete"))?;
+            rest.split_at_checked(BOOT_ID_BYTES).ok_or_else(|| corrupt("the file is incomplete"))?;
         let (sum, content) =
             rest.split_at_checked(DIGEST_BYTES).ok_or_else(|| corrupt("the file is incomplete"))?;
         if checksum(boot, content).as_ref() != sum {
@@ -172,7 +172,7 @@ mod tests {
         let file = state_file(&dir);
         file.save(b"life 3, admitted").unwrap();
         let whole = std::fs::read(&file.path).unwrap();
-        let boot = MAGIC.len()..MAGIC.len() + BOOT_BYTES;
+        let boot = MAGIC.len()..MAGIC.len() + BOOT_ID_BYTES;
         for at in 0..whole.len() {
             std::fs::write(&file.path, &whole[..at]).unwrap();
             assert!(matches!(file.load(), Err(LoadError::Corrupt { .. })), "cut at {at}");

@@ -13,7 +13,7 @@ use std::time::Duration;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use sd_notify::NotifyState;
 
-use crate::bus::{BusError, JobType, Systemd};
+use crate::bus::{BusError, SystemdJobType, SystemdManager};
 
 /// systemd did not take our "ready" for now; it waits for that word, so it is said again with the next sign of life.
 static READY_OWED: AtomicBool = AtomicBool::new(false);
@@ -30,18 +30,18 @@ pub(crate) enum StopKind {
 }
 
 /// Says that the agent serves. Also ends a reload.
-pub(crate) fn ready(status: &str) {
+pub(crate) fn notify_ready(status: &str) {
     let said = notify(&[NotifyState::Ready, NotifyState::Status(status)]);
     READY_OWED.store(!said, Relaxed);
 }
 
 /// The line that `systemctl status` shows.
-pub(crate) fn status(status: &str) {
+pub(crate) fn notify_status(status: &str) {
     notify(&[NotifyState::Status(status)]);
 }
 
-/// Says that the configuration is being read again; [`ready`] ends it.
-pub(crate) fn reloading() {
+/// Says that the configuration is being read again; [`notify_ready`] ends it.
+pub(crate) fn notify_reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => drop(notify(&[NotifyState::Reloading, now])),
         Err(error) => tracing::warn!(%error, "cannot tell systemd about the reload"),
@@ -49,17 +49,17 @@ pub(crate) fn reloading() {
 }
 
 /// Says that the agent ends, and why.
-pub(crate) fn stopping(status: &str) {
+pub(crate) fn notify_stopping(status: &str) {
     notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
 /// Has systemd wait for the end of the agent for at least this long from now on.
-pub(crate) fn extend_stop(by: Duration) {
+pub(crate) fn extend_stop_timeout(by: Duration) {
     notify(&[NotifyState::ExtendTimeoutUsec(u32::try_from(by.as_micros()).unwrap_or(u32::MAX))]);
 }
 
 /// Feeds the service watchdog (`WatchdogSec=`); call it every [`watchdog_interval`].
-pub(crate) fn alive() {
+pub(crate) fn feed_watchdog() {
     if READY_OWED.load(Relaxed) {
         let said = notify(&[NotifyState::Ready, NotifyState::Watchdog]);
         READY_OWED.store(!said, Relaxed);
@@ -68,7 +68,7 @@ pub(crate) fn alive() {
     }
 }
 
-/// How often systemd wants to hear [`alive`]: a fifth of what it allows, so that a stall may last nearly all of it. `None`: it does not.
+/// How often systemd wants to hear [`feed_watchdog`]: a fifth of what it allows, so that a stall may last nearly all of it. `None`: it does not.
 pub(crate) fn watchdog_interval() -> Option<Duration> {
     sd_notify::watchdog_enabled().map(|allowed| allowed / 5)
 }
@@ -83,12 +83,12 @@ fn notify(states: &[NotifyState<'_>]) -> bool {
 }
 
 /// Has systemd keep `fd` under `name` for our next process. `FDPOLL=0`: a device that polls as hung up is kept all the same.
-pub(crate) fn store(fd: BorrowedFd<'_>, name: &str) -> io::Result<()> {
+pub(crate) fn store_fd(fd: BorrowedFd<'_>, name: &str) -> io::Result<()> {
     send(&[NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")], &[fd])
 }
 
 /// Has systemd close what it keeps under `name`.
-pub(crate) fn forget(name: &str) -> io::Result<()> {
+pub(crate) fn remove_stored_fd(name: &str) -> io::Result<()> {
     send(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)], &[])
 }
 
@@ -115,9 +115,9 @@ fn send_to(socket: &Path, states: &[NotifyState<'_>], fds: &[BorrowedFd<'_>]) ->
 
 /// The descriptors that systemd passed to this process, by name. Taken once, at the start of `main`.
 #[derive(Debug, Default)]
-pub(crate) struct Passed(Vec<(String, OwnedFd)>);
+pub(crate) struct PassedFds(Vec<(String, OwnedFd)>);
 
-impl Passed {
+impl PassedFds {
     /// Takes what was passed.
     ///
     /// # Safety
@@ -132,7 +132,7 @@ impl Passed {
 
     /// The first descriptor with this name. Further ones with it are closed: systemd can hold two after a crash between
     /// storing and removing, and they are of one open device.
-    pub(crate) fn by_name(&mut self, name: &str) -> Option<OwnedFd> {
+    pub(crate) fn take_by_name(&mut self, name: &str) -> Option<OwnedFd> {
         let (mut named, rest) =
             std::mem::take(&mut self.0).into_iter().partition::<Vec<_>, _>(|(of, _)| of == name);
         self.0 = rest;
@@ -147,12 +147,12 @@ pub(crate) fn runs_us() -> bool {
 
 /// Why this process was told to end: asks systemd which job is queued for our unit. Answers within half a second; without an
 /// answer it is a stop, which is always right and merely slower for the workloads.
-pub(crate) async fn stop_or_restart() -> StopKind {
+pub(crate) async fn query_stop_kind() -> StopKind {
     if !runs_us() {
         return StopKind::Stop;
     }
     match tokio::time::timeout(STOP_QUESTION, own_job()).await {
-        Ok(Ok(Some(JobType::Restart))) => StopKind::Restart,
+        Ok(Ok(Some(SystemdJobType::Restart))) => StopKind::Restart,
         Ok(Ok(job)) => {
             tracing::debug!(?job, "systemd has not queued a restart of the agent's unit, so the agent stops");
             StopKind::Stop
@@ -170,8 +170,8 @@ pub(crate) async fn stop_or_restart() -> StopKind {
     }
 }
 
-async fn own_job() -> Result<Option<JobType>, BusError> {
-    let systemd = Systemd::connect().await?;
+async fn own_job() -> Result<Option<SystemdJobType>, BusError> {
+    let systemd = SystemdManager::connect().await?;
     let unit = systemd.unit_of_process(std::process::id()).await?;
     systemd.queued_job(&unit).await
 }
@@ -197,11 +197,11 @@ mod tests {
 
     #[test]
     fn without_systemd_nothing_is_said_and_an_end_is_a_stop() {
-        ready("serving");
-        status("serving");
-        stopping("leaving");
+        notify_ready("serving");
+        notify_status("serving");
+        notify_stopping("leaving");
         assert_eq!(watchdog_interval(), None);
-        assert_eq!(run(stop_or_restart()), StopKind::Stop);
+        assert_eq!(run(query_stop_kind()), StopKind::Stop);
     }
 
     #[test]
@@ -260,8 +260,8 @@ mod tests {
         }
         let mut said = fs::OpenOptions::new().create(true).append(true).open(SAID).unwrap();
         // SAFETY: systemd's descriptors are from 3 on, and the test harness has taken none of those.
-        let mut passed = unsafe { Passed::take() }.unwrap();
-        match passed.by_name("pipe") {
+        let mut passed = unsafe { PassedFds::take() }.unwrap();
+        match passed.take_by_name("pipe") {
             Some(fd) => {
                 let mut text = [0; 5];
                 fs::File::from(fd).read_exact(&mut text).unwrap();
@@ -272,16 +272,16 @@ mod tests {
         writeln!(said, "watchdog: {:?}", watchdog_interval().unwrap()).unwrap();
         let (reader, mut writer) = std::io::pipe().unwrap();
         writer.write_all(b"hello").unwrap();
-        store(reader.as_fd(), "pipe").unwrap();
+        store_fd(reader.as_fd(), "pipe").unwrap();
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().build().unwrap().block_on(async {
             let terminate = tokio::signal::unix::SignalKind::terminate();
             let mut terminated = tokio::signal::unix::signal(terminate).unwrap();
-            ready("serving");
-            alive();
+            notify_ready("serving");
+            feed_watchdog();
             terminated.recv().await;
-            stopping("ending");
-            writeln!(said, "end: {}", stop_or_restart().await).unwrap();
+            notify_stopping("ending");
+            writeln!(said, "end: {}", query_stop_kind().await).unwrap();
         });
     }
 }

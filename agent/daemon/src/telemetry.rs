@@ -24,27 +24,27 @@ use palisade_core::status::Status;
 use rumqttc::{AsyncClient, LastWill, Publish, QoS};
 use tokio::sync::mpsc;
 
-use crate::api::Members;
-use crate::counters::{Counters, OrderRefused};
-use crate::health::Health;
+use crate::api::MemberStatuses;
+use crate::counters::{Counters, OrderRefusalKind};
+use crate::health::SharedHealth;
 use crate::run::RUN_DIR;
 use crate::workload::address;
-pub(crate) use messages::{SCHEMA, Teller};
-use spool::Item;
-pub(crate) use spool_thread::{Keeper, Outlet, Seat, outlet};
+pub(crate) use messages::{EventEncoder, SCHEMA_VERSION};
+use spool::OutgoingMessage;
+pub(crate) use spool_thread::{SpoolReceiver, SpoolSender, SpoolSessionHandle, spool_channel};
 
 /// The most messages that may wait for the session: events and states.
-pub(crate) const QUEUE: usize = 64;
+pub(crate) const MAX_QUEUED_MESSAGES: usize = 64;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// One thing to tell.
-pub(crate) enum Tell {
+pub(crate) enum TelemetryMessage {
     /// This host's state changed, or its time has come.
     State(Box<Status>),
     /// An event of the spool, for this session.
-    Spooled(Item, u64),
+    SpooledEvent(OutgoingMessage, u64),
     /// The answer to a remote order.
-    Order(Vec<u8>),
+    OrderAnswer(Vec<u8>),
 }
 
 /// Keeps the session up until `outbox` closes. A configuration without telemetry ends it at once. `out` is the other end of
@@ -54,23 +54,27 @@ pub(crate) async fn run(
     host: &str,
     access: BrokerCredentials,
     session: &SessionStatus,
-    (out, outbox, orders): (mpsc::WeakSender<Tell>, mpsc::Receiver<Tell>, Option<mpsc::Sender<Vec<u8>>>),
-    keeper: Keeper,
+    (out, outbox, orders): (
+        mpsc::WeakSender<TelemetryMessage>,
+        mpsc::Receiver<TelemetryMessage>,
+        Option<mpsc::Sender<Vec<u8>>>,
+    ),
+    keeper: SpoolSessionHandle,
     counters: Arc<Counters>,
-    (health, members): (Health, Members),
+    (health, members): (SharedHealth, MemberStatuses),
 ) {
     let Some(telemetry) = &cluster.telemetry else {
         return;
     };
     let state_topic = format!("palisade/{}/host/{host}/state", cluster.name);
-    let gone = messages::gone(&cluster.name, host);
+    let gone = messages::encode_last_will(&cluster.name, host);
     let settings = SessionSettings {
         broker: telemetry.broker.clone(),
         client_id: format!("palisade-{}-{host}-telemetry", cluster.name),
         credentials: access,
         keep_alive: KEEP_ALIVE,
         last_will: Some(LastWill::new(state_topic.as_str(), gone, QoS::AtLeastOnce, true)),
-        queue_capacity: QUEUE,
+        queue_capacity: MAX_QUEUED_MESSAGES,
     };
     let talk = Telling {
         event_topic: format!("palisade/{}/event", cluster.name),
@@ -102,14 +106,14 @@ struct Telling {
     orders: Option<mpsc::Sender<Vec<u8>>>,
     /// Of all four levels; each has one below it.
     health_topic: String,
-    health: Health,
-    members: Members,
+    health: SharedHealth,
+    members: MemberStatuses,
     /// The levels as the broker retains them.
     told_health: Vec<HealthLevelReport>,
     /// The retained state, which is published again after the last will has replaced it.
     state: Option<Vec<u8>>,
-    keeper: Keeper,
-    out: mpsc::WeakSender<Tell>,
+    keeper: SpoolSessionHandle,
+    out: mpsc::WeakSender<TelemetryMessage>,
     /// By which number the spool knows this session.
     begun: Option<u64>,
     /// Messages that were published and have no packet identifier yet, in order: the number of an event, or `None` for other messages.
@@ -129,7 +133,7 @@ impl Telling {
         };
         let fits = payload.len() + topic.len() + 16 <= palisade_broker::MAX_SENT_BYTES;
         if !fits || client.try_publish(topic, QoS::AtLeastOnce, retain, payload).is_err() {
-            self.counters.telemetry_shed.count();
+            self.counters.telemetry_dropped.increment();
             return false;
         }
         self.unnamed.push_back(number);
@@ -140,10 +144,10 @@ impl Telling {
     fn tell_health(&mut self, client: &AsyncClient) {
         let levels = self.health.levels();
         for (at, level) in levels.into_iter().enumerate() {
-            if self.told_health.get(at).is_some_and(|told| messages::is_same(told, &level)) {
+            if self.told_health.get(at).is_some_and(|told| messages::is_same_report(told, &level)) {
                 continue;
             }
-            let payload = messages::level(&level, SystemTime::now());
+            let payload = messages::encode_level(&level, SystemTime::now());
             if !self.publish(Topic::Health(level.level), payload, None, client) {
                 return;
             }
@@ -155,7 +159,7 @@ impl Telling {
     }
 
     fn begin(&mut self) {
-        self.begun = self.keeper.begin(self.out.clone());
+        self.begun = self.keeper.begin_session(self.out.clone());
     }
 }
 
@@ -168,7 +172,7 @@ enum Topic {
 }
 
 impl SessionHandler for Telling {
-    type Outgoing = Tell;
+    type Outgoing = TelemetryMessage;
 
     fn topic(&self) -> Option<&str> {
         self.orders.as_ref().map(|_| self.command_topic.as_str())
@@ -192,20 +196,20 @@ impl SessionHandler for Telling {
         self.counters.telemetry_connected.set(0);
     }
 
-    fn publish(&mut self, tell: Tell, client: &AsyncClient) {
+    fn publish(&mut self, tell: TelemetryMessage, client: &AsyncClient) {
         match tell {
-            Tell::State(status) => {
+            TelemetryMessage::State(status) => {
                 let state = state(*status, &self.members);
                 self.state = Some(state.clone());
                 self.publish(Topic::State, state, None, client);
                 self.tell_health(client);
             }
-            Tell::Order(answer) => {
+            TelemetryMessage::OrderAnswer(answer) => {
                 self.publish(Topic::Order, answer, None, client);
             }
             // Handed over for the connection before this one: told again for this one, in order.
-            Tell::Spooled(_, session) if self.begun != Some(session) => {}
-            Tell::Spooled(Item { number, payload }, _) => {
+            TelemetryMessage::SpooledEvent(_, session) if self.begun != Some(session) => {}
+            TelemetryMessage::SpooledEvent(OutgoingMessage { number, payload }, _) => {
                 if !self.publish(Topic::Event, payload, Some(number), client) {
                     // It stays in the spool; what comes after it must not overtake it.
                     self.begin();
@@ -214,10 +218,10 @@ impl SessionHandler for Telling {
         }
     }
 
-    fn queue_offline(&mut self, tell: Tell) {
+    fn queue_offline(&mut self, tell: TelemetryMessage) {
         match tell {
-            Tell::State(status) => self.state = Some(state(*status, &self.members)),
-            Tell::Spooled(..) | Tell::Order(_) => {}
+            TelemetryMessage::State(status) => self.state = Some(state(*status, &self.members)),
+            TelemetryMessage::SpooledEvent(..) | TelemetryMessage::OrderAnswer(_) => {}
         }
     }
 
@@ -238,7 +242,7 @@ impl SessionHandler for Telling {
         let at = self.named.iter().position(|(named, _)| *named == packet);
         let number = at.and_then(|at| self.named.remove(at)).and_then(|(_, number)| number);
         if let Some(number) = number
-            && !self.keeper.acknowledged(number)
+            && !self.keeper.acknowledge(number)
         {
             // The spool does not know: it tells all again that it does not know of.
             self.begin();
@@ -246,25 +250,25 @@ impl SessionHandler for Telling {
     }
 
     fn on_oversized_message(&mut self) {
-        self.counters.order_refused(OrderRefused::Malformed);
+        self.counters.count_refused_order(OrderRefusalKind::Malformed);
     }
 
     /// SAFE-11: nothing here looks at what it says.
     fn on_message(&mut self, publish: Publish) {
         let Some(orders) = &self.orders else { return };
         if publish.retain {
-            return self.counters.order_refused(OrderRefused::Retained);
+            return self.counters.count_refused_order(OrderRefusalKind::RetainedByBroker);
         }
         if orders.try_send(publish.payload.to_vec()).is_err() {
-            self.counters.order_refused(OrderRefused::Busy);
+            self.counters.count_refused_order(OrderRefusalKind::Busy);
         }
     }
 }
 
 /// This host's state as it is told, with what this thread finds out of it.
-fn state(mut status: Status, members: &Members) -> Vec<u8> {
-    address::describe(&mut status, Path::new(RUN_DIR));
-    messages::state(&members.judge(status), SystemTime::now())
+fn state(mut status: Status, members: &MemberStatuses) -> Vec<u8> {
+    address::add_address_status(&mut status, Path::new(RUN_DIR));
+    messages::encode_state(&members.with_verdict(status), SystemTime::now())
 }
 
 #[cfg(test)]

@@ -14,22 +14,22 @@ use std::time::Duration;
 
 use nix::libc;
 
-use unopened::{check_unopened, sysfs_of};
+use inspection::{check_before_opening, sysfs_path};
 
-pub use proof::runs_while_frozen;
-pub use trial::{Reset, Tested, Trial};
-pub use unopened::{Described, described, found};
+pub use inspection::{WatchdogInfo, find_usable, list_watchdogs};
+pub use proof::check_runs_while_frozen;
+pub use reset_test::{ResetTiming, TrialVerdict, WatchdogTrial};
 
 /// WDIOF_MAGICCLOSE of linux/watchdog.h: the driver stops on a `V` before close.
 const MAGIC_CLOSE: u32 = 0x0100;
 /// The name under which systemd keeps the device's descriptor for our next process.
-pub(crate) const STORED_NAME: &str = "watchdog";
+pub(crate) const STORED_FD_NAME: &str = "watchdog";
 
 /// Why the watchdog is not armed, or does not answer.
 #[derive(Debug)]
 pub enum WatchdogError {
     /// Another process has it.
-    Owned {
+    InUse {
         /// The device.
         device: PathBuf,
     },
@@ -53,21 +53,21 @@ pub enum WatchdogError {
         found_s: u32,
     },
     /// The driver acts before the time-out is over (`hpwdt` takes 9 s off), and that cannot be switched off.
-    Early {
+    HasPretimeout {
         /// The device.
         device: PathBuf,
         /// So long before.
         pretimeout_s: u32,
     },
     /// It is to prove a death, and may leave its host alive.
-    ProvesNothing {
+    UnusableAsProof {
         /// The device.
         device: PathBuf,
         /// The reason, and the setting to write instead.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The device refuses a step.
-    Device {
+    OperationFailed {
         /// The device.
         device: PathBuf,
         /// Which step failed: "cannot ...".
@@ -80,7 +80,7 @@ pub enum WatchdogError {
 impl fmt::Display for WatchdogError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Owned { device } => write!(
+            Self::InUse { device } => write!(
                 f,
                 "{}: another process uses this watchdog. If it is systemd, set RuntimeWatchdogSec=0 in /etc/systemd/system.conf and \
                  reboot",
@@ -101,13 +101,13 @@ impl fmt::Display for WatchdogError {
                 "{}: the configured time-out is {wanted_s} s, but the driver uses {found_s} s. Configure a time-out that the driver supports",
                 device.display()
             ),
-            Self::Early { device, pretimeout_s } => write!(
+            Self::HasPretimeout { device, pretimeout_s } => write!(
                 f,
                 "{}: its driver may stop the host {pretimeout_s} s before the time-out. Load it with pretimeout=0",
                 device.display()
             ),
-            Self::ProvesNothing { device, why } => write!(f, "{}: {why}", device.display()),
-            Self::Device { device, step, source } => {
+            Self::UnusableAsProof { device, reason: why } => write!(f, "{}: {why}", device.display()),
+            Self::OperationFailed { device, step, source } => {
                 write!(f, "{}: {step}: {source}", device.display())
             }
         }
@@ -117,19 +117,19 @@ impl fmt::Display for WatchdogError {
 impl std::error::Error for WatchdogError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Self::Device { source, .. } => Some(source),
-            Self::Owned { .. }
+            Self::OperationFailed { source, .. } => Some(source),
+            Self::InUse { .. }
             | Self::NoMagicClose { .. }
             | Self::NoWayOut { .. }
             | Self::TimeoutDiffers { .. }
-            | Self::ProvesNothing { .. }
-            | Self::Early { .. } => None,
+            | Self::UnusableAsProof { .. }
+            | Self::HasPretimeout { .. } => None,
         }
     }
 }
 
 /// An open watchdog device.
-pub trait Device {
+pub trait WatchdogDevice {
     /// The driver's WDIOF options.
     fn options(&self) -> io::Result<u32>;
     /// The time-out in seconds.
@@ -151,45 +151,49 @@ pub trait Device {
 
 /// An open watchdog: it runs, and resets the host unless it is fed.
 #[derive(Debug)]
-pub struct Watchdog<D = Kernel> {
+pub struct OpenWatchdog<D = KernelWatchdog> {
     device: D,
     path: PathBuf,
 }
 
-impl Watchdog {
+impl OpenWatchdog {
     /// Opens `path`, which starts it, and sets its time-out to whole seconds. Only right after a check says quorate, or at
     /// admission. Store its descriptor at once (`as_fd`).
     pub fn open(path: &Path, timeout: Duration) -> Result<Self, WatchdogError> {
-        Watchdog::arm(Self::start(path)?.device, path, timeout)
+        OpenWatchdog::arm(Self::start(path)?.device, path, timeout)
     }
 
     /// Opens `path`, which starts it with the time-out that it had last.
     pub(crate) fn start(path: &Path) -> Result<Self, WatchdogError> {
-        check_unopened(path, &sysfs_of(path))?;
+        check_before_opening(path, &sysfs_path(path))?;
         let mut options = OpenOptions::new();
         let file = options.write(true).custom_flags(libc::O_CLOEXEC).open(path).map_err(|source| {
             if source.raw_os_error() == Some(libc::EBUSY) {
-                WatchdogError::Owned { device: path.to_owned() }
+                WatchdogError::InUse { device: path.to_owned() }
             } else {
-                WatchdogError::Device { device: path.to_owned(), step: "cannot open the watchdog", source }
+                WatchdogError::OperationFailed {
+                    device: path.to_owned(),
+                    step: "cannot open the watchdog",
+                    source,
+                }
             }
         })?;
-        Ok(Self { device: Kernel(file), path: path.to_owned() })
+        Ok(Self { device: KernelWatchdog(file), path: path.to_owned() })
     }
 
     /// Takes over the descriptor that the process before us opened, and says whether it is as configured. It runs on unfed
     /// until [`Self::feed`] or [`Self::rearm`].
     pub(crate) fn adopt(fd: OwnedFd, path: &Path, timeout: Duration) -> (Self, Result<(), WatchdogError>) {
-        Watchdog::take_over(Kernel(File::from(fd)), path, timeout)
+        OpenWatchdog::take_over(KernelWatchdog(File::from(fd)), path, timeout)
     }
 
-    /// The descriptor, to be stored with systemd under [`STORED_NAME`].
+    /// The descriptor, to be stored with systemd under [`STORED_FD_NAME`].
     pub(crate) fn as_fd(&self) -> BorrowedFd<'_> {
         self.device.0.as_fd()
     }
 }
 
-impl<D: Device> Watchdog<D> {
+impl<D: WatchdogDevice> OpenWatchdog<D> {
     fn arm(device: D, path: &Path, timeout: Duration) -> Result<Self, WatchdogError> {
         let watchdog = Self { device, path: path.to_owned() };
         match watchdog.set_up(timeout) {
@@ -268,7 +272,7 @@ impl<D: Device> Watchdog<D> {
     fn check_pretimeout(&self) -> Result<(), WatchdogError> {
         match self.device.pretimeout_s().map_err(self.at("cannot read the watchdog's pretimeout"))? {
             0 => Ok(()),
-            pretimeout_s => Err(WatchdogError::Early { device: self.path.clone(), pretimeout_s }),
+            pretimeout_s => Err(WatchdogError::HasPretimeout { device: self.path.clone(), pretimeout_s }),
         }
     }
 
@@ -290,7 +294,7 @@ impl<D: Device> Watchdog<D> {
 
     fn at(&self, step: &'static str) -> impl FnOnce(io::Error) -> WatchdogError {
         let device = self.path.clone();
-        move |source| WatchdogError::Device { device, step, source }
+        move |source| WatchdogError::OperationFailed { device, step, source }
     }
 }
 
@@ -308,7 +312,7 @@ const WDIOS_DISABLECARD: libc::c_int = 1;
 
 /// A device of the kernel's watchdog API.
 #[derive(Debug)]
-pub struct Kernel(File);
+pub struct KernelWatchdog(File);
 
 /// `struct watchdog_info` of linux/watchdog.h.
 #[repr(C)]
@@ -329,9 +333,9 @@ mod ioctls {
     nix::ioctl_read!(get_pretimeout, b'W', 9, c_int);
 }
 
-impl Kernel {
+impl KernelWatchdog {
     /// Runs one of the ioctls that pass one integer.
-    fn integer(
+    fn integer_ioctl(
         &self,
         value: u32,
         ioctl: unsafe fn(libc::c_int, *mut libc::c_int) -> nix::Result<libc::c_int>,
@@ -343,7 +347,7 @@ impl Kernel {
     }
 }
 
-impl Device for Kernel {
+impl WatchdogDevice for KernelWatchdog {
     fn options(&self) -> io::Result<u32> {
         let mut info = Info::default();
         // SAFETY: the descriptor is open, and the kernel fills one watchdog_info, whose layout `Info` has.
@@ -352,22 +356,22 @@ impl Device for Kernel {
     }
 
     fn timeout_s(&self) -> io::Result<u32> {
-        self.integer(0, ioctls::get_timeout)
+        self.integer_ioctl(0, ioctls::get_timeout)
     }
 
     fn set_timeout_s(&self, seconds: u32) -> io::Result<u32> {
-        self.integer(seconds, ioctls::set_timeout)
+        self.integer_ioctl(seconds, ioctls::set_timeout)
     }
 
     fn pretimeout_s(&self) -> io::Result<u32> {
-        match self.integer(0, ioctls::get_pretimeout) {
+        match self.integer_ioctl(0, ioctls::get_pretimeout) {
             Err(error) if is_unsupported(&error) => Ok(0),
             answer => answer,
         }
     }
 
     fn clear_pretimeout(&self) -> io::Result<()> {
-        self.integer(0, ioctls::set_pretimeout).map(drop)
+        self.integer_ioctl(0, ioctls::set_pretimeout).map(drop)
     }
 
     fn keep_alive(&self) -> io::Result<()> {
@@ -389,9 +393,9 @@ impl Device for Kernel {
 
 pub(crate) mod deadline;
 pub(crate) mod feeder;
-mod guest;
+mod inspection;
 mod proof;
+mod reset_test;
 #[cfg(test)]
 mod tests;
-mod trial;
-mod unopened;
+mod virtualization;

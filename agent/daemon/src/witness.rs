@@ -1,7 +1,7 @@
 //! The way to the witness: an MQTT session of its own, apart from telemetry. Seals asks, opens answers, measures the
 //! round trip. It never judges an answer, and silence here is never evidence of anything (SAFE-11).
 
-mod left;
+mod leave_relay;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,24 +19,24 @@ use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
 
 use crate::counters::Counters;
-use left::Relay;
+use leave_relay::LeaveRelay;
 
 /// Asks that may wait for the session: more than a round trip's worth is late anyway.
-pub(crate) const ASKS_MAX: usize = 4;
+pub(crate) const QUEUED_REQUESTS_MAX: usize = 4;
 /// Answers that may wait for the run loop, or the words of all hosts of a site that they have left.
-pub(crate) const ANSWERS_MAX: usize = 32;
+pub(crate) const QUEUED_ANSWERS_MAX: usize = 32;
 /// Asks whose answer is still awaited, for the round trip.
-const UNANSWERED_MAX: usize = 16;
+const UNANSWERED_REQUESTS_MAX: usize = 16;
 /// Messages that may wait for the socket.
 const QUEUE: usize = 8;
 /// A broker that hangs is given up after twice this.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Lives of the witness whose keys are kept: this one and the one before.
-const LIVES: usize = 2;
+const CACHED_INCARNATIONS: usize = 2;
 
 /// The state of the session for the rest of the agent.
 #[derive(Debug, Default)]
-pub(crate) struct Transport {
+pub(crate) struct WitnessConnectionState {
     session: SessionStatus,
     /// Mean of the last round trips in us, each new one weighing an eighth; 0: none yet.
     round_trip_us: AtomicU64,
@@ -44,7 +44,7 @@ pub(crate) struct Transport {
     drops_left: AtomicBool,
 }
 
-impl Transport {
+impl WitnessConnectionState {
     /// Whether the broker has accepted the session.
     pub(crate) fn is_connected(&self) -> bool {
         self.session.is_connected()
@@ -76,7 +76,7 @@ impl Transport {
         })
     }
 
-    fn measured(&self, trip: Duration) {
+    fn record_round_trip(&self, trip: Duration) {
         let trip = u64::try_from(trip.as_micros()).unwrap_or(u64::MAX).max(1);
         let old = self.round_trip_us.load(Relaxed);
         let mean = if old == 0 { trip } else { old - old / 8 + trip / 8 };
@@ -85,30 +85,30 @@ impl Transport {
 }
 
 /// How to reach the witness.
-pub(crate) struct Access {
+pub(crate) struct WitnessAccess {
     /// The keys shared with the witness, never the cluster's own.
-    pub(crate) keyring: Keyring,
+    pub(crate) witness_keyring: Keyring,
     /// At its broker.
-    pub(crate) broker: palisade_broker::BrokerCredentials,
+    pub(crate) broker_credentials: palisade_broker::BrokerCredentials,
     /// The cluster's own keys, if its hosts say through the broker that they have left.
-    pub(crate) of_cluster: Option<Keyring>,
+    pub(crate) cluster_keyring: Option<Keyring>,
 }
 
 /// What the engine sends to the witness's broker.
-pub(crate) enum Out {
+pub(crate) enum WitnessOutgoing {
     /// For the witness.
-    Ask(Box<WitnessRequest>),
+    Request(Box<WitnessRequest>),
     /// For the other hosts: this life has left.
-    Left(Seq),
+    LeaveAnnouncement(Seq),
 }
 
 /// Keeps the session up until `asks` closes.
 pub(crate) async fn run(
     cluster: &Cluster,
     me: Incarnation,
-    access: Access,
-    way: Arc<Transport>,
-    asks: mpsc::Receiver<Out>,
+    access: WitnessAccess,
+    way: Arc<WitnessConnectionState>,
+    asks: mpsc::Receiver<WitnessOutgoing>,
     answers: mpsc::Sender<EngineInput>,
     counters: Arc<Counters>,
 ) -> Result<(), KeyringError> {
@@ -119,24 +119,27 @@ pub(crate) async fn run(
     let settings = SessionSettings {
         broker: witness.broker.clone(),
         client_id: format!("palisade-{}-{host}-witness", cluster.name),
-        credentials: access.broker,
+        credentials: access.broker_credentials,
         keep_alive: KEEP_ALIVE,
         last_will: None,
         queue_capacity: QUEUE,
     };
-    let talk = Asking {
-        ask_topic: format!("palisade/{}/witness/ask/{}", cluster.name, me.host),
+    let talk = WitnessClient {
+        request_topic: format!("palisade/{}/witness/ask/{}", cluster.name, me.host),
         answer_topic: format!("palisade/{}/witness/answer/{}", cluster.name, me.host),
         sealer: Sealer::new(
-            &access.keyring,
+            &access.witness_keyring,
             MessageKind::WitnessRequest,
             MessageSender::Host(me.host),
             me.id,
         )?,
-        opener: Opener::new(access.keyring, MessageKind::WitnessAnswer),
-        unanswered: VecDeque::with_capacity(UNANSWERED_MAX),
-        relay: access.of_cluster.map(|keyring| Relay::new(&cluster.name, me, keyring)).transpose()?,
-        way: way.clone(),
+        opener: Opener::new(access.witness_keyring, MessageKind::WitnessAnswer),
+        pending_requests: VecDeque::with_capacity(UNANSWERED_REQUESTS_MAX),
+        leave_relay: access
+            .cluster_keyring
+            .map(|keyring| LeaveRelay::new(&cluster.name, me, keyring))
+            .transpose()?,
+        connection_state: way.clone(),
         answers,
         counters,
     };
@@ -144,19 +147,19 @@ pub(crate) async fn run(
     Ok(())
 }
 
-struct Asking {
-    ask_topic: String,
+struct WitnessClient {
+    request_topic: String,
     answer_topic: String,
     sealer: Sealer,
-    opener: Opener<LIVES>,
-    unanswered: VecDeque<(Seq, Instant)>,
-    relay: Option<Relay>,
-    way: Arc<Transport>,
+    opener: Opener<CACHED_INCARNATIONS>,
+    pending_requests: VecDeque<(Seq, Instant)>,
+    leave_relay: Option<LeaveRelay>,
+    connection_state: Arc<WitnessConnectionState>,
     answers: mpsc::Sender<EngineInput>,
     counters: Arc<Counters>,
 }
 
-impl Asking {
+impl WitnessClient {
     fn seal(&mut self, ask: &WitnessRequest) -> Result<Vec<u8>, String> {
         let mut message = [0; MAX_MESSAGE];
         let mut datagram = [0; MAX_DATAGRAM];
@@ -167,72 +170,81 @@ impl Asking {
     }
 
     /// SAFE-7: an answer acts only if the witness sealed it. Whether it answers an open ask is the engine's to judge.
-    fn open(&mut self, payload: &[u8]) -> Option<WitnessAnswer> {
+    fn unseal_answer(&mut self, payload: &[u8]) -> Option<WitnessAnswer> {
         let mut message = [0; MAX_DATAGRAM];
         let opened = self.opener.open(payload, &mut message).ok()?;
         wire::decode_answer(opened.incarnation.0, opened.seq, opened.message).ok()
     }
 }
 
-impl SessionHandler for Asking {
-    type Outgoing = Out;
+impl SessionHandler for WitnessClient {
+    type Outgoing = WitnessOutgoing;
 
     fn topic(&self) -> Option<&str> {
         Some(&self.answer_topic)
     }
 
     fn on_connected(&mut self, client: &AsyncClient) {
-        self.unanswered.clear();
-        self.relay.iter_mut().for_each(|relay| relay.connected(client));
+        self.pending_requests.clear();
+        self.leave_relay.iter_mut().for_each(|relay| relay.on_connected(client));
     }
 
-    fn publish(&mut self, out: Out, client: &AsyncClient) {
+    fn publish(&mut self, out: WitnessOutgoing, client: &AsyncClient) {
         let ask = match out {
-            Out::Ask(ask) => ask,
-            Out::Left(seq) if self.relay.as_mut().is_some_and(|relay| relay.say(seq, client)) => return,
-            Out::Left(_) => return self.counters.witness_unsent.count(),
+            WitnessOutgoing::Request(ask) => ask,
+            WitnessOutgoing::LeaveAnnouncement(seq)
+                if self.leave_relay.as_mut().is_some_and(|relay| relay.announce(seq, client)) =>
+            {
+                return;
+            }
+            WitnessOutgoing::LeaveAnnouncement(_) => {
+                return self.counters.witness_requests_unsent.increment();
+            }
         };
         let payload = match self.seal(&ask) {
             Ok(payload) => payload,
             Err(error) => return tracing::error!("cannot encrypt a request to the witness: {error}"),
         };
-        if client.try_publish(self.ask_topic.as_str(), QoS::AtMostOnce, false, payload).is_err() {
-            return self.counters.witness_unsent.count();
+        if client.try_publish(self.request_topic.as_str(), QoS::AtMostOnce, false, payload).is_err() {
+            return self.counters.witness_requests_unsent.increment();
         }
-        self.counters.witness_asked.count();
-        if self.unanswered.len() == UNANSWERED_MAX {
-            self.unanswered.pop_front();
+        self.counters.witness_requests.increment();
+        if self.pending_requests.len() == UNANSWERED_REQUESTS_MAX {
+            self.pending_requests.pop_front();
         }
-        self.unanswered.push_back((ask.seq, Instant::now()));
+        self.pending_requests.push_back((ask.seq, Instant::now()));
     }
 
     fn on_oversized_message(&mut self) {
-        self.counters.witness_dropped.count();
+        self.counters.witness_answers_dropped.increment();
     }
 
     fn on_message(&mut self, publish: Publish) {
-        if let Some(relay) = self.relay.as_mut().filter(|relay| relay.is_about(&publish)) {
+        if let Some(relay) = self.leave_relay.as_mut().filter(|relay| relay.matches_topic(&publish)) {
             let passed_on = |who| self.answers.try_send(EngineInput::RelayedLeft(who)).is_ok();
-            if !relay.hear(&publish).is_ok_and(|who| who.is_none_or(passed_on)) {
-                self.counters.witness_dropped.count();
+            if !relay.receive(&publish).is_ok_and(|who| who.is_none_or(passed_on)) {
+                self.counters.witness_answers_dropped.increment();
             }
             return;
         }
         // A retained answer is an old one: never published so, hence not the witness's.
-        let answer = if publish.retain { None } else { self.open(&publish.payload) };
+        let answer = if publish.retain { None } else { self.unseal_answer(&publish.payload) };
         let Some(answer) = answer else {
-            return self.counters.witness_dropped.count();
+            return self.counters.witness_answers_dropped.increment();
         };
-        self.counters.witness_answered.count();
-        if let Some(at) = self.unanswered.iter().position(|(seq, _)| *seq == answer.request_seq)
-            && let Some((_, asked)) = self.unanswered.drain(..=at).next_back()
+        self.counters.witness_answers.increment();
+        if let Some(at) = self.pending_requests.iter().position(|(seq, _)| *seq == answer.request_seq)
+            && let Some((_, asked)) = self.pending_requests.drain(..=at).next_back()
         {
-            self.way.measured(asked.elapsed());
+            self.connection_state.record_round_trip(asked.elapsed());
             // The ask was published after the test of the broker, so the echo would be here by now.
-            self.way.drops_left.store(self.relay.as_ref().is_some_and(|relay| !relay.has_echoed()), Relaxed);
+            self.connection_state.drops_left.store(
+                self.leave_relay.as_ref().is_some_and(|relay| !relay.has_received_test_echo()),
+                Relaxed,
+            );
         }
         if self.answers.try_send(EngineInput::WitnessAnswer(answer)).is_err() {
-            self.counters.witness_dropped.count();
+            self.counters.witness_answers_dropped.increment();
         }
     }
 }

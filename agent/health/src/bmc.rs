@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use ipmi_rs_core::connection::{Message, NetFn};
 use palisade_agent::fences;
-use palisade_agent::health::bmc::{self as local, Device};
+use palisade_agent::health::bmc::{self as local, LocalBmc};
 use palisade_client::{AGENT_SOCKET, routes};
 use palisade_devices::sensors::{self, IpmiSensors, RemoteBmc};
 use palisade_ladder::DeviceError;
@@ -82,7 +82,7 @@ pub(super) fn read(host: &Host) -> Reading {
     // Another version may have written it. Then everything is read anew.
     let before = file::read_if_exists(&path)?.unwrap_or_default();
     let mut memory: Memory = serde_json::from_slice(&before).unwrap_or_default();
-    let sensed = match (local::device(), &host.round.remote_bmc) {
+    let sensed = match (local::device_path(), &host.round.remote_bmc) {
         (Some(device), _) => read_local(&device, &mut memory),
         (None, Some((config, name))) => read_remote(config, name, &mut memory),
         (None, None) => Err(format!("{NO_DRIVER}, and `remote_bmc` is false").into()),
@@ -98,11 +98,11 @@ pub(super) fn read(host: &Host) -> Reading {
 }
 
 fn read_local(path: &Path, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
-    let mut device = Device::open(path, Instant::now() + LOCAL_TIMEOUT).map_err(file::with_path(path))?;
+    let mut device = LocalBmc::open(path, Instant::now() + LOCAL_TIMEOUT).map_err(file::with_path(path))?;
     let mut is_silent = false;
-    let mut ask = |question: &Message, lun| match device.ask_unit(question, lun) {
+    let mut ask = |question: &Message, lun| match device.query_lun(question, lun) {
         Ok(data) => Ok(Answer::Data(data)),
-        Err(local::Error::Completion(code)) => Ok(Answer::Refused(code)),
+        Err(local::LocalBmcError::CompletionCode(code)) => Ok(Answer::Refused(code)),
         Err(error) => {
             is_silent = true;
             Err(Unread::from(format!("{}: {error}", path.display())))
@@ -126,7 +126,7 @@ fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sen
     let me = cluster.host_named(name).map(|host| host.id);
     let mut devices = me.into_iter().flat_map(|me| cluster.devices_of(me));
     let opened = devices.find_map(|device| {
-        Some((&device.name, fences::with_surroundings(device, cluster, me, sensors::open)?))
+        Some((&device.name, fences::with_driver_context(device, cluster, me, sensors::open)?))
     });
     let Some((device, bmc)) = opened else {
         return Err(Unread {

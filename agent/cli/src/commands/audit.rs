@@ -327,7 +327,7 @@ fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, 
 
 #[cfg(test)]
 mod tests {
-    use palisade_agent::journal::{Journal, Options as JournalOptions};
+    use palisade_agent::journal::{Journal, JournalWriterOptions as JournalOptions};
     use palisade_agent::testing::TempDir;
     use palisade_core::record::{self, NamedIncarnation};
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::health::bmc::{self, Lan};
+use palisade_agent::health::bmc::{self, BmcLanConfig};
 use palisade_agent::identity;
 use palisade_client::order::is_valid_name;
 use palisade_core::config::quote_toml;
@@ -42,7 +42,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     };
     let machine = identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?;
     let links = links(&options.peers)?;
-    let (mut guid, mut lan) = (bmc::guid(), bmc::lan());
+    let (mut guid, mut lan) = (bmc::read_guid(), bmc::read_lan_config());
     let tested = match options.make_login {
         true => make_login(&name, &machine, &mut guid, lan.as_mut())?,
         false => String::new(),
@@ -58,7 +58,7 @@ fn make_login(
     name: &str,
     machine: &str,
     guid: &mut Option<DeviceIdentity>,
-    lan: Option<&mut Lan>,
+    lan: Option<&mut BmcLanConfig>,
 ) -> Result<String, Failure> {
     if !is_valid_name(name) {
         return Err(Failure::usage(format!(
@@ -70,7 +70,7 @@ fn make_login(
     replace(&file, password.as_bytes())?;
     let Some(lan) = lan else { return Ok(String::new()) };
     let login = bmc_login::try_login(name, machine, lan, guid.clone(), password.as_bytes());
-    let login = login.map(|(identity, suite)| (*guid, lan.suites) = (Some(identity), vec![suite]));
+    let login = login.map(|(identity, suite)| (*guid, lan.cipher_suites) = (Some(identity), vec![suite]));
     tested(&file, login)
 }
 
@@ -115,7 +115,7 @@ fn tables(
     machine: &str,
     links: &[IpAddr],
     guid: Option<&DeviceIdentity>,
-    lan: Option<&Lan>,
+    lan: Option<&BmcLanConfig>,
 ) -> String {
     // Several peers are reached by one address, in any order.
     let mut seen = BTreeSet::new();
@@ -151,7 +151,7 @@ fn tables(
             "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` names the right one\n",
         ),
     }
-    if bmc_login::suite(&lan.suites) == 3 {
+    if bmc_login::suite(&lan.cipher_suites) == 3 {
         text.push_str("cipher_suite = 3                     # the BMC offers no suite with SHA-256\n");
     }
     text
@@ -170,8 +170,11 @@ mod tests {
     fn a_hosts_tables_are_sound() {
         let links = ["10.0.0.1", "fd00::1", "10.0.0.1"].map(|link| link.parse().unwrap());
         let (guid, machine) = ("a123456789abcdefa123456789abcde1", "4c4c4544-0051-3510-8052-b4c04f4d3130");
-        let lan =
-            |suites: &[u8]| Lan { channel: 1, address: Ipv4Addr::new(10, 0, 0, 11), suites: suites.to_vec() };
+        let lan = |suites: &[u8]| BmcLanConfig {
+            channel: 1,
+            address: Ipv4Addr::new(10, 0, 0, 11),
+            cipher_suites: suites.to_vec(),
+        };
         for (guid, lan, suite, devices) in [
             (Some(DeviceIdentity(guid.to_owned())), Some(lan(&[3, 17])), 17, 1),
             (None, Some(lan(&[3])), 3, 1),

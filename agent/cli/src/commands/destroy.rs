@@ -117,7 +117,7 @@ fn reach(cluster: Option<&Cluster>) -> Result<Hosts, Failure> {
 
 /// Fails with each machine that is not in one cluster with this host. The file of a removed host still lists the hosts of a live cluster.
 fn refuse_strangers(cluster: &Cluster, hosts: &Hosts, facts: &[HostFacts]) -> Result<(), Failure> {
-    let own_machine = identity::host_in(cluster).map(|host| host.machine_id.to_string());
+    let own_machine = identity::find_local_host(cluster).map(|host| host.machine_id.to_string());
     let memberships = hosts.ask_all(&tasks::cluster_machines())?;
     let mut faults = Vec::new();
     for ((Host { name, .. }, facts), membership) in hosts.all().iter().zip(facts).zip(memberships) {

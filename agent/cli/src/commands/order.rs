@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Subcommand};
-use palisade_agent::run::telemetry_access;
+use palisade_agent::run::telemetry_credentials;
 use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
 use palisade_client::order::UnresolvedOrder;
 use palisade_client::order::signed::{
@@ -218,7 +218,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
             broker: telemetry.broker.clone(),
             // Not by the order: who sends it again must not be thrown out by a session that is still ending.
             client_id: format!("palisade-{}-order-{}", cluster.name, random()?),
-            credentials: telemetry_access(&cluster)?,
+            credentials: telemetry_credentials(&cluster)?,
             keep_alive: KEEP_ALIVE,
             last_will: None,
             queue_capacity: 4,

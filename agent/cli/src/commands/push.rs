@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::{AGENT_SOCKET, Status, is_agent_absent};
 use palisade_core::config::Workload;
 
@@ -43,7 +43,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         hosts = Hosts::reach_living(of_cluster(cluster)?)?;
     }
     let running = Running::on(hosts.all().iter().map(|host| host.name.as_str()));
-    let before = in_force().filter(|_| !is_agent_absent(Path::new(AGENT_SOCKET)));
+    let before = active_config().filter(|_| !is_agent_absent(Path::new(AGENT_SOCKET)));
     push(&hosts, cluster, written.text().as_bytes(), None, options.yes)?;
     running.await_parts();
     outdated::tell(&hosts);

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 
 use crate::changed_parts::Running;
@@ -30,7 +30,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let running = Running::here();
     let message = reload(Path::new(AGENT_SOCKET), None)?;
     print(&format!("{message}\n"));
-    if let Some(Err(why)) = in_force().as_ref().map(root_keys::local::follow) {
+    if let Some(Err(why)) = active_config().as_ref().map(root_keys::local::follow) {
         eprintln!("warning: {why}");
     }
     running.await_parts();

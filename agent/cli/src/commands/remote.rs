@@ -154,7 +154,7 @@ fn take_step(step: &Step) -> Ended {
         Step::Running => print(&json(&running(&configuration(Path::new(CONFIG_PATH))?)?)?),
         Step::Returned => {
             let cluster = configuration(Path::new(CONFIG_PATH))?;
-            let me = identity::host_in(&cluster);
+            let me = identity::find_local_host(&cluster);
             print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
             if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
                 palisade_copies::stop_keepers()?;
@@ -173,7 +173,7 @@ fn take_step(step: &Step) -> Ended {
                     .map_err(|error| Failure::failed(error.to_string()))?,
             );
         }
-        Step::InUse => print(&palisade_agent::run::in_force().map(String::from).unwrap_or_default()),
+        Step::InUse => print(&palisade_agent::run::active_config().map(String::from).unwrap_or_default()),
         Step::Release => {
             if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
                 release(&this_host::parts_here(&configuration(Path::new(CONFIG_PATH))?))?;
@@ -219,7 +219,7 @@ fn json<T: Serialize>(value: &T) -> Result<String, Failure> {
 }
 
 fn look(units: &[String]) -> Result<HostFacts, Failure> {
-    if bmc::lan().is_none() {
+    if bmc::read_lan_config().is_none() {
         // The agent's unit loads them as well. A machine without a BMC has no use for them.
         drop(
             Command::new("modprobe")
@@ -228,17 +228,17 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
                 .status(),
         );
     }
-    let lan = bmc::lan().map(|lan| BmcFacts {
+    let lan = bmc::read_lan_config().map(|lan| BmcFacts {
         address: lan.address,
-        guid: bmc::guid().map(|guid| guid.0),
-        suites: lan.suites,
+        guid: bmc::read_guid().map(|guid| guid.0),
+        suites: lan.cipher_suites,
     });
     let mut facts = HostFacts {
         name: this_host::host_name()?,
         machine: identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?,
         addresses: this_host::addresses()?,
         bmc: lan,
-        watchdog: watchdog::found(false),
+        watchdog: watchdog::find_usable(false),
         configuration: written(Path::new(CONFIG_PATH)),
         keys: configuration(Path::new(CONFIG_PATH))
             .map(|cluster| crate::parcel::key_files(&cluster))

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::recording::{Ending, Head, Segment};
+use palisade_agent::recording::{SegmentEnding, SegmentHead, SegmentReader};
 use palisade_core::config::TimingOverride;
 use palisade_core::replay::{self, TimedDecision};
 
@@ -64,7 +64,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         decisions += told.decisions();
         well &= told.is_acceptable();
         if told.differs_from_earlier_release() {
-            earlier_versions.insert(told.head.program);
+            earlier_versions.insert(told.head.program_version);
         }
     }
     if !options.json && set.is_empty() && well {
@@ -76,13 +76,13 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// The result of replaying one segment.
 struct SegmentResult {
     path: String,
-    head: Head,
+    head: SegmentHead,
     inputs: u64,
     came: Timeline,
     parting: Option<replay::ReplayDivergence>,
     /// A decision that the journal should hold after this record, and does not.
     not_in_journal: Option<(u64, TimedDecision)>,
-    ending: Ending,
+    ending: SegmentEnding,
 }
 
 enum Timeline {
@@ -111,8 +111,11 @@ impl SegmentResult {
     /// Whether this segment allows the exit status 0.
     fn is_acceptable(&self) -> bool {
         let readable = match self.ending {
-            Ending::Whole | Ending::Open | Ending::Gap { .. } | Ending::Torn { .. } => true,
-            Ending::Damaged { .. } => false,
+            SegmentEnding::Complete
+            | SegmentEnding::Unterminated
+            | SegmentEnding::Gap { .. }
+            | SegmentEnding::Torn { .. } => true,
+            SegmentEnding::Damaged { .. } => false,
         };
         let may_differ = self.head.is_from_earlier_release();
         (self.parting.is_none() || may_differ) && self.not_in_journal.is_none() && readable
@@ -121,9 +124,9 @@ impl SegmentResult {
 
 fn one(path: &Path, set: &[TimingOverride], records: &[Record]) -> Result<SegmentResult, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::failed(format!("{}: {error}", path.display()));
-    let mut segment = Segment::open(path).map_err(|error| failed(&error))?;
+    let mut segment = SegmentReader::open(path).map_err(|error| failed(&error))?;
     let head = segment.head().clone();
-    let was = segment.engine(segment.written()).map_err(|error| failed(&error))?;
+    let was = segment.restore_engine(segment.config()).map_err(|error| failed(&error))?;
     // The audit log of an earlier release is compared with the recorded decisions, because that release had other alarms and other words.
     let mut recorded = Vec::new();
     let (inputs, came, parting) = if set.is_empty() {
@@ -132,15 +135,17 @@ fn one(path: &Path, set: &[TimingOverride], records: &[Record]) -> Result<Segmen
         (replayed.input_count, Timeline::Decided(replayed.decisions), replayed.divergence)
     } else {
         let written =
-            segment.written().with_overrides(set).map_err(|error| Failure::usage(error.to_string()))?;
-        let would = segment.engine(&written).map_err(|error| failed(&error))?;
+            segment.config().with_overrides(set).map_err(|error| Failure::usage(error.to_string()))?;
+        let would = segment.restore_engine(&written).map_err(|error| failed(&error))?;
         let told = replay::replay_what_if(was, would, set, &mut segment)
             .map_err(|error| Failure::usage(error.to_string()))?;
         (told.input_count, Timeline::Otherwise(told.decisions), told.divergence)
     };
     let not_in_journal = match &came {
-        Timeline::Decided(_) if head.is_from_earlier_release() => missing(&recorded, &head.life, records),
-        Timeline::Decided(decisions) => missing(decisions, &head.life, records),
+        Timeline::Decided(_) if head.is_from_earlier_release() => {
+            missing(&recorded, &head.incarnation, records)
+        }
+        Timeline::Decided(decisions) => missing(decisions, &head.incarnation, records),
         Timeline::Otherwise(_) => None,
     };
     let ending = segment.ending();

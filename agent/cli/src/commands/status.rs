@@ -107,7 +107,7 @@ mod tests {
             options: Options,
         }
         let dir = palisade_agent::testing::TempDir::new();
-        let socket = palisade_agent::testing::agent::agent(&dir);
+        let socket = palisade_agent::testing::agent::spawn_fake_agent(&dir);
         // Host b is dead there, and db runs on a.
         for (line, expected) in [
             ("status", Ok(0)),

@@ -363,7 +363,7 @@ mod tests {
             .write(dir.path(), 5_000);
         let (here, _) = crate::incidents::account(dir.path(), Path::new("none.toml"), "b").unwrap();
         assert_eq!(here.cause, incident::IncidentCause::Fenced, "{}", here.headline);
-        let socket = palisade_agent::testing::agent::agent(&dir);
+        let socket = palisade_agent::testing::agent::spawn_fake_agent(&dir);
         let story = elsewhere::read(&socket, None, "b", &ClusterNames::default()).unwrap();
         let there = incident::report_for_host(
             &incident::merge_journals(vec![story.entries]),
@@ -379,11 +379,9 @@ mod tests {
         let who =
             |host: &str| NamedIncarnation { host: host.to_owned(), life: "0123456789abcdef".to_owned() };
         let dir = TempDir::new();
-        let opened = palisade_agent::journal::Journal::open(palisade_agent::journal::Options::new(
-            dir.path().to_owned(),
-            "a",
-            [1; 8],
-        ));
+        let opened = palisade_agent::journal::Journal::open(
+            palisade_agent::journal::JournalWriterOptions::new(dir.path().to_owned(), "a", [1; 8]),
+        );
         let (mut journal, _durable) = opened.unwrap();
         let lost = vec![LostHost { incarnation: who("b"), silent_ms: 1021 }];
         journal.try_append(&Event::View(record::View { view: vec![who("a")], lost }), None).unwrap();

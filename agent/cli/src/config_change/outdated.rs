@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::path::Path;
 
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 use palisade_core::config::{Cluster, ConfigEditor};
 
@@ -24,7 +24,7 @@ pub(crate) fn revised<'a>(
     cluster: &Cluster,
     text: &'a [u8],
 ) -> Result<Cow<'a, [u8]>, Failure> {
-    let own = cluster.revision.max(in_force().map_or(0, |used| used.cluster().revision));
+    let own = cluster.revision.max(active_config().map_or(0, |used| used.cluster().revision));
     let all = hosts
         .all()
         .iter()
@@ -68,7 +68,7 @@ pub(crate) fn tell(hosts: &Hosts) {
 /// Gives the configuration of this member to each host outside the cluster that answers and has a lower revision. Returns what was done.
 pub(crate) fn catch_up() -> Result<String, Failure> {
     let (now, status) = (written()?, socket::status(Path::new(AGENT_SOCKET))?);
-    if !status.quorate || in_force().is_none_or(|used| used.text() != now.text()) {
+    if !status.quorate || active_config().is_none_or(|used| used.text() != now.text()) {
         return Err(Failure::failed(format!(
             "nothing was sent, because this host has no quorum, or does not use its {CONFIG_PATH}. Run `palisade push`"
         )));

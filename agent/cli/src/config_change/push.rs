@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::join_with_and;
 use palisade_core::config::{Cluster, ConfigWithText, SecretRef};
 use zeroize::Zeroizing;
@@ -79,7 +79,7 @@ pub(crate) fn push_with(
         hosts,
         &packed(&files, &text),
         reason,
-        &edited(hosts.all(), &seen, in_force().as_ref().map(ConfigWithText::text)),
+        &edited(hosts.all(), &seen, active_config().as_ref().map(ConfigWithText::text)),
         agree,
     )?;
     let absent: Vec<String> = hosts.absent().iter().map(|(name, _)| name.clone()).collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use palisade_agent::workload::container::{self, DEFAULT_FILES, Wrapped, has_default_name};
+use palisade_agent::workload::container::{self, DEFAULT_FILES, WrappedContainers, has_default_name};
 use palisade_core::config::part::{Compose, ContainerEngine, ContainerSet};
 use palisade_os::file;
 use palisade_os::systemd::unit_text;
@@ -85,7 +85,7 @@ pub(crate) fn survey(subjects: &[Subject], units: &[String]) -> Result<Survey, S
     }
     for unit in units {
         let text = unit_text(unit)?;
-        let wrapped = container::wrapped_by(unit, &text);
+        let wrapped = container::parse_unit(unit, &text);
         if !wrapped.is_empty() {
             // Quadlet runs the container inside the unit's own cgroup, where the agent sees and kills it.
             let better_options =
@@ -146,17 +146,17 @@ fn env_file_remedy(folder: &Path) -> String {
     )
 }
 
-fn options_for(wrapped: &[Wrapped]) -> String {
-    let option = |wrapped: &Wrapped| match wrapped {
-        Wrapped::Project { folder, file, .. } => {
+fn options_for(wrapped: &[WrappedContainers]) -> String {
+    let option = |wrapped: &WrappedContainers| match wrapped {
+        WrappedContainers::ComposeProject { folder, file, .. } => {
             let file = file.clone().or_else(|| default_file(folder));
             format!(
                 "--compose {}",
                 file.map_or_else(|| "FILE".to_owned(), |file| word(&file.to_string_lossy()))
             )
         }
-        Wrapped::Existing(_, name) => format!("--container {name}"),
-        Wrapped::Created(..) => "--compose FILE".to_owned(),
+        WrappedContainers::StartsExisting(_, name) => format!("--container {name}"),
+        WrappedContainers::RunsNew(..) => "--compose FILE".to_owned(),
     };
     let mut options: Vec<String> = wrapped.iter().map(option).collect();
     options.dedup();

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use palisade_agent::identity;
-use palisade_agent::watchdog::{self, Trial, Watchdog};
+use palisade_agent::watchdog::{self, OpenWatchdog, WatchdogTrial};
 use palisade_client::format_versions::WATCHDOG_TEST;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::{time, wait};
@@ -12,7 +12,7 @@ use palisade_os::{time, wait};
 use crate::command::{Ended, Failure, failed, print};
 use crate::terminal;
 
-const NOTE: &str = Trial::FILE;
+const NOTE: &str = WatchdogTrial::FILE;
 /// As `[watchdog]` has `timeout`, `device_timeout` and `margin` by default.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ pub(crate) const NONE: &str = "this host has no watchdog that keeps running whil
     drivers, and says how to load them";
 
 /// The id of this boot, and the record of the last test.
-pub(crate) fn last_test() -> Result<(String, Option<Trial>), Failure> {
+pub(crate) fn last_test() -> Result<(String, Option<WatchdogTrial>), Failure> {
     let boot = identity::boot_id().map_err(|error| Failure::failed(error.to_string()))?.to_string();
     let last =
         WATCHDOG_TEST.read_if_intact(Path::new(NOTE)).map_err(|error| Failure::failed(error.to_string()))?;
@@ -40,7 +40,12 @@ pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>,
             let timeout = configured.short_timeout().unwrap_or(configured.timeout);
             (configured.device.clone(), ms(timeout), ms(configured.timeout), ms(configured.reset_margin))
         }
-        None => (watchdog::found(false).ok_or_else(|| Failure::failed(NONE))?, TIMEOUT, LONG_TIMEOUT, MARGIN),
+        None => (
+            watchdog::find_usable(false).ok_or_else(|| Failure::failed(NONE))?,
+            TIMEOUT,
+            LONG_TIMEOUT,
+            MARGIN,
+        ),
     };
     if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         return Err(Failure::failed(
@@ -57,35 +62,35 @@ pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>,
         return Err(Failure::failed("nothing was done"));
     }
     let (hardware, timeout_ms, margin_ms) =
-        (Trial::hardware_of(&device), time::duration_ms(timeout), time::duration_ms(margin));
+        (WatchdogTrial::hardware_id(&device), time::duration_ms(timeout), time::duration_ms(margin));
     let has_failed = last.as_ref().is_some_and(|last| last.has_failed_on(&hardware, margin_ms, &boot));
     let others_failed =
-        last.as_ref().map(|last| last.failed_beside(&hardware, margin_ms, &boot)).unwrap_or_default();
-    let mut test = Trial {
-        boot,
+        last.as_ref().map(|last| last.other_failed_hardware(&hardware, margin_ms, &boot)).unwrap_or_default();
+    let mut test = WatchdogTrial {
+        boot_id: boot,
         device,
         timeout_ms,
         margin_ms,
-        ran_ms: 0,
-        hardware,
-        was_shown: false,
+        ran_after_start_ms: 0,
+        hardware_id: hardware,
+        was_shown_to_operator: false,
         has_failed,
-        others_failed,
+        other_failed_hardware_ids: others_failed,
     };
     bite(&mut test, long, last.as_ref())
 }
 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.
 /// If the device cannot be started, the `last` test stands.
-fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
+fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) -> Ended {
     // A record that an interrupted command has left would pass for a reset in time.
     let ends = terminal::interrupts();
     ends.thread_block().map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
     note(test)?;
     nix::unistd::sync();
     let mut timeout = Duration::from_millis(test.timeout_ms);
-    let watchdog = Watchdog::open(&test.device, timeout).or_else(|error| {
-        let (refused, watchdog) = (timeout.as_secs(), Watchdog::open(&test.device, long)?);
+    let watchdog = OpenWatchdog::open(&test.device, timeout).or_else(|error| {
+        let (refused, watchdog) = (timeout.as_secs(), OpenWatchdog::open(&test.device, long)?);
         (timeout, test.timeout_ms) = (long, time::duration_ms(long));
         print(&format!(
             "{error}. So this test uses {} s. For a quicker recovery, raise `device_timeout` under [watchdog] above {refused} s, and test again\n",
@@ -95,7 +100,7 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
     });
     let watchdog = watchdog.map_err(|error: watchdog::WatchdogError| {
         // The record of this test proves nothing either, and has kept a failure.
-        drop(last.map_or_else(|| PrivateFiles.remove(NOTE.as_ref()), Trial::store));
+        drop(last.map_or_else(|| PrivateFiles.remove(NOTE.as_ref()), WatchdogTrial::store));
         Failure::failed(error.to_string())
     })?;
     let start = Instant::now();
@@ -104,12 +109,12 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
         "the watchdog was started. After the reset, run `palisade check watchdog` again to see the result\n",
     );
     while start.elapsed() < limit {
-        wait::pause(Duration::from_millis(Trial::INTERVAL_MS));
-        test.ran_ms = time::duration_ms(start.elapsed());
+        wait::pause(Duration::from_millis(WatchdogTrial::WRITE_INTERVAL_MS));
+        test.ran_after_start_ms = time::duration_ms(start.elapsed());
         note(test)?;
     }
     // SAFE-4: the agent reads this. If it cannot be written, the last record shows the failure too.
-    drop(Trial { has_failed: true, ..test.outlived() }.store());
+    drop(WatchdogTrial { has_failed: true, ..test.ended_without_reset() }.store());
     let stopped = match watchdog.disarm() {
         Ok(()) => String::new(),
         Err((_, error)) => {
@@ -124,6 +129,6 @@ fn bite(test: &mut Trial, long: Duration, last: Option<&Trial>) -> Ended {
 }
 
 /// Stores the record of a test, so that it survives the reset.
-pub(crate) fn note(test: &Trial) -> Result<(), Failure> {
+pub(crate) fn note(test: &WatchdogTrial) -> Result<(), Failure> {
     test.store().map_err(|error| failed(NOTE, &error))
 }

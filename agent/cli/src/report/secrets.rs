@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_core::config::{Cluster, RedactedConfig, SecretRef, WebSettings};
 use palisade_os::file;
 use palisade_os::staged::StagedFile;
@@ -37,7 +37,7 @@ pub(super) fn of_this_host() -> Redaction {
         .chain([palisade_os::config_file::accepted::ACCEPTED_CONFIG_PATH.into()])
         .chain(StagedFile::new(Path::new(CONFIG_PATH)).previous_version())
         .filter_map(|path| settings(&path));
-    for text in files.chain(in_force().map(String::from)) {
+    for text in files.chain(active_config().map(String::from)) {
         RedactedConfig::parse(&text)
             .iter()
             .flat_map(RedactedConfig::redacted_values)

@@ -166,7 +166,7 @@ tasks! {
 fn me(upgrade: &MajorUpgrade) -> Result<HostId, String> {
     let cluster = configuration(Path::new(CONFIG_PATH)).map_err(|failure| failure.message)?;
     cluster.workload_named(&upgrade.workload).ok_or("cluster.toml does not have the workload")?;
-    Ok(palisade_agent::identity::host_in(&cluster).ok_or("this host is not in the configuration")?.id)
+    Ok(palisade_agent::identity::find_local_host(&cluster).ok_or("this host is not in the configuration")?.id)
 }
 
 fn each<T>(guests: &[GuestSpec], step: impl Fn(&GuestSpec) -> Result<T, String>) -> Result<Vec<T>, String> {

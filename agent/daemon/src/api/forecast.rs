@@ -14,9 +14,11 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::peers::{PeerRequest, Peers};
-use super::routes::{NOBODY, Refusal, Reply, Shared, ask, described_status, json, status};
-use super::{ApiRequest, Caller, Question};
+use super::peers::{PeerClient, PeerRequest};
+use super::routes::{
+    ApiError, ApiResponse, ApiState, INVALID_UID, ask_run_loop, json_response, read_full_status, read_status,
+};
+use super::{ApiCaller, ApiRequest, ForecastQuery};
 
 /// A member that has not answered by then counts as unknown. Another host that has passed the question on waits for 7 s.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,19 +26,20 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const OUTSIDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// What happens if a host or a site goes. A client of version 0.3 names no departure.
-pub(super) async fn predict(
+pub(super) async fn forecast_departure(
     host: Option<String>,
     site: Option<String>,
     how: Option<DepartureKind>,
-    shared: &Shared,
-) -> Result<Reply, Refusal> {
+    shared: &ApiState,
+) -> Result<ApiResponse, ApiError> {
     let departure =
         how.unwrap_or(if site.is_some() { DepartureKind::PowerOutage } else { DepartureKind::Crash });
-    let (question, reports) = (Question::These { host, site, departure }, reports(shared).await?);
+    let (question, reports) =
+        (ForecastQuery::Departure { host, site, departure }, fetch_statuses(shared).await?);
     let (reply, answer) = oneshot::channel();
-    let request = ApiRequest::Prediction { question, reports: reports.clone(), reply };
-    let prediction = ask(shared, request, answer).await?.pop();
-    let refuse = |why: &str| Err(Refusal(StatusCode::CONFLICT, why.to_owned()));
+    let request = ApiRequest::Forecast { query: question, statuses: reports.clone(), reply };
+    let prediction = ask_run_loop(shared, request, answer).await?.pop();
+    let refuse = |why: &str| Err(ApiError(StatusCode::CONFLICT, why.to_owned()));
     match prediction {
         None => refuse("the agent's configuration has no such host or site"),
         // Such a client reads only the workloads, and would take an empty list for a yes.
@@ -46,18 +49,20 @@ pub(super) async fn predict(
         {
             refuse("only a host that has a quorum can tell what the loss of a host leads to")
         }
-        Some(prediction) => Ok(json(StatusCode::OK, &with_unprotected(prediction, reports, shared).await)),
+        Some(prediction) => {
+            Ok(json_response(StatusCode::OK, &with_unprotected(prediction, reports, shared).await))
+        }
     }
 }
 
 /// A host in maintenance is not a member, and may still run guests when an operator asks before its reboot.
-async fn with_unprotected(mut prediction: Forecast, mut reports: Vec<Status>, shared: &Shared) -> Forecast {
+async fn with_unprotected(mut prediction: Forecast, mut reports: Vec<Status>, shared: &ApiState) -> Forecast {
     if let ([ClusterConcern::AlreadyOut(host)], DepartureKind::Leave) =
         (prediction.concerns.as_slice(), prediction.departure)
-        && !shared.peers.is_me(host)
+        && !shared.peers.is_local_host(host)
     {
         reports.extend(
-            timeout(OUTSIDER_TIMEOUT, report_of(host.clone(), shared.peers.clone())).await.ok().flatten(),
+            timeout(OUTSIDER_TIMEOUT, fetch_status(host.clone(), shared.peers.clone())).await.ok().flatten(),
         );
     }
     let unprotected = |host: &String| {
@@ -72,7 +77,7 @@ async fn with_unprotected(mut prediction: Forecast, mut reports: Vec<Status>, sh
 }
 
 /// The warnings about the unprotected guests of the hosts that an order takes away.
-pub(super) fn unprotected_losses(verb: OrderKind, name: &str, reports: &[Status]) -> Vec<String> {
+pub(super) fn unprotected_guest_warnings(verb: OrderKind, name: &str, reports: &[Status]) -> Vec<String> {
     let departure = if [OrderKind::Drain, OrderKind::SiteAway].contains(&verb) {
         DepartureKind::Drain
     } else {
@@ -90,41 +95,49 @@ pub(super) fn unprotected_losses(verb: OrderKind, name: &str, reports: &[Status]
 }
 
 /// What the crash of each member would lead to.
-pub(super) async fn outlook(shared: &Shared) -> Result<Reply, Refusal> {
-    Ok(json(StatusCode::OK, &renew(reports(shared).await?, shared).await?))
+pub(super) async fn forecast_crashes(shared: &ApiState) -> Result<ApiResponse, ApiError> {
+    Ok(json_response(StatusCode::OK, &renew_forecast(fetch_statuses(shared).await?, shared).await?))
 }
 
 /// The status and the verdict, by what each member reports now.
-pub(super) async fn verdict(shared: &Shared) -> Result<Reply, Refusal> {
-    let reports = reports(shared).await?;
-    renew(reports.clone(), shared).await?;
-    let mut status = described_status(shared).await?;
+pub(super) async fn respond_with_verdict(shared: &ApiState) -> Result<ApiResponse, ApiError> {
+    let reports = fetch_statuses(shared).await?;
+    renew_forecast(reports.clone(), shared).await?;
+    let mut status = read_full_status(shared).await?;
     for there in &reports {
         status.merge_unprotected_from(there);
         status.merge_test_results_from(there);
     }
-    Ok(json(
+    Ok(json_response(
         StatusCode::OK,
         &StatusWithVerdict { verdict: ClusterVerdict::with_members(&status, &reports), status },
     ))
 }
 
 /// Has the run loop make the forecast of each crash, which its statuses carry from then on.
-pub(super) async fn renew(reports: Vec<Status>, shared: &Shared) -> Result<Vec<Forecast>, Refusal> {
-    shared.members.set(&reports);
+pub(super) async fn renew_forecast(
+    reports: Vec<Status>,
+    shared: &ApiState,
+) -> Result<Vec<Forecast>, ApiError> {
+    shared.member_statuses.set(&reports);
     let (reply, answer) = oneshot::channel();
-    ask(shared, ApiRequest::Prediction { question: Question::EachMember, reports, reply }, answer).await
+    ask_run_loop(
+        shared,
+        ApiRequest::Forecast { query: ForecastQuery::EachMemberCrash, statuses: reports, reply },
+        answer,
+    )
+    .await
 }
 
-/// As [`reports`], from one member after the other. All hosts ask after the same news, and must not crowd an operator's order out.
-pub(super) async fn reports_in_turn(shared: &Shared) -> Result<Vec<Status>, Refusal> {
-    let own = status(shared).await?;
+/// As [`fetch_statuses`], from one member after the other. All hosts ask after the same news, and must not crowd an operator's order out.
+pub(super) async fn fetch_statuses_sequentially(shared: &ApiState) -> Result<Vec<Status>, ApiError> {
+    let own = read_status(shared).await?;
     let mut others = others_of(&own);
     // Each host begins with another one.
     others.sort_by_key(|host| (*host < own.host, host.clone()));
     let mut reports = vec![own];
     for host in others {
-        reports.extend(report_of(host, shared.peers.clone()).await);
+        reports.extend(fetch_status(host, shared.peers.clone()).await);
     }
     Ok(reports)
 }
@@ -133,18 +146,21 @@ fn others_of(own: &Status) -> Vec<String> {
     own.view.iter().filter(|host| own.quorate && **host != own.host).cloned().collect()
 }
 
-pub(super) async fn report_of(host: String, peers: Peers) -> Option<Status> {
-    let request =
-        PeerRequest { path: STATUS_PATH.to_owned(), by: Caller::local(NOBODY, None), body: Vec::new() };
-    let (_, body) = timeout(REPORT_TIMEOUT, peers.ask(&host, &request)).await.ok()?.ok()?;
+pub(super) async fn fetch_status(host: String, peers: PeerClient) -> Option<Status> {
+    let request = PeerRequest {
+        path: STATUS_PATH.to_owned(),
+        caller: ApiCaller::local(INVALID_UID, None),
+        body: Vec::new(),
+    };
+    let (_, body) = timeout(REPORT_TIMEOUT, peers.send_request(&host, &request)).await.ok()?.ok()?;
     serde_json::from_slice(&body).ok()
 }
 
 /// The status of this host, and then of each other member that answers.
-pub(super) async fn reports(shared: &Shared) -> Result<Vec<Status>, Refusal> {
-    let own = described_status(shared).await?;
+pub(super) async fn fetch_statuses(shared: &ApiState) -> Result<Vec<Status>, ApiError> {
+    let own = read_full_status(shared).await?;
     let mut asked: JoinSet<_> =
-        others_of(&own).into_iter().map(|host| report_of(host, shared.peers.clone())).collect();
+        others_of(&own).into_iter().map(|host| fetch_status(host, shared.peers.clone())).collect();
     let mut reports = vec![own];
     while let Some(answer) = asked.join_next().await {
         reports.extend(answer.ok().flatten());
@@ -178,7 +194,7 @@ mod tests {
             (OrderKind::Drain, "x", "x"),
             (OrderKind::MaintenanceOn, "c", ""),
         ] {
-            let losses = unprotected_losses(verb, name, &reports);
+            let losses = unprotected_guest_warnings(verb, name, &reports);
             let hosts: String = losses.iter().filter_map(|loss| loss.split(' ').next()).collect();
             assert_eq!(hosts, expected, "{verb:?}");
         }

@@ -4,45 +4,50 @@ use hyper::StatusCode;
 use palisade_client::OrderResponse;
 use serde_json::Value;
 
-use super::Caller;
-use super::peers::{PeerRequest, Unanswered};
-use super::routes::{Refusal, Reply, Shared, json};
+use super::ApiCaller;
+use super::peers::{PeerRequest, PeerRequestError};
+use super::routes::{ApiError, ApiResponse, ApiState, json_response};
 
 /// Has `host` answer a request that may be repeated without harm.
-pub(super) async fn pass(
+pub(super) async fn forward_request(
     host: &str,
     path: String,
-    by: Caller,
+    by: ApiCaller,
     body: Vec<u8>,
-    shared: &Shared,
-) -> Result<Reply, Refusal> {
-    match shared.peers.ask(host, &PeerRequest { path, by, body }).await {
-        Ok((status, body)) => Ok(super::routes::reply(status, "application/json", body)),
-        Err(Unanswered::NotSent(why) | Unanswered::Unknown(why)) => {
-            Err(Refusal(StatusCode::BAD_GATEWAY, format!("{host} cannot be asked: {why}")))
+    shared: &ApiState,
+) -> Result<ApiResponse, ApiError> {
+    match shared.peers.send_request(host, &PeerRequest { path, caller: by, body }).await {
+        Ok((status, body)) => Ok(super::routes::build_response(status, "application/json", body)),
+        Err(PeerRequestError::NotSent(why) | PeerRequestError::MaybeReceived(why)) => {
+            Err(ApiError(StatusCode::BAD_GATEWAY, format!("{host} cannot be asked: {why}")))
         }
     }
 }
 
 /// Has `host` carry out an order.
-pub(super) async fn order(
+pub(super) async fn forward_order(
     host: &str,
     path: String,
-    by: Caller,
+    by: ApiCaller,
     body: &[u8],
-    shared: &Shared,
-) -> Result<Reply, Refusal> {
+    shared: &ApiState,
+) -> Result<ApiResponse, ApiError> {
     tracing::info!("{by} gives a command that {host} has to carry out: {path}");
-    match shared.peers.ask(host, &PeerRequest { path, by, body: body.to_vec() }).await {
+    match shared.peers.send_request(host, &PeerRequest { path, caller: by, body: body.to_vec() }).await {
         Ok((status, body)) => said_by(host, &body)
-            .map(|answer| json(status, &answer))
-            .ok_or_else(|| Refusal(StatusCode::BAD_GATEWAY, unclear(host, "its answer is not valid"))),
-        Err(Unanswered::NotSent(why)) => {
+            .map(|answer| json_response(status, &answer))
+            .ok_or_else(|| ApiError(StatusCode::BAD_GATEWAY, unclear(host, "its answer is not valid"))),
+        Err(PeerRequestError::NotSent(why)) => {
             let message =
                 format!("{host} has to carry out this command, and this host cannot pass it on ({why})");
-            Ok(json(StatusCode::CONFLICT, &OrderResponse::Refused { message, run_on: Some(host.to_owned()) }))
+            Ok(json_response(
+                StatusCode::CONFLICT,
+                &OrderResponse::Refused { message, run_on: Some(host.to_owned()) },
+            ))
         }
-        Err(Unanswered::Unknown(why)) => Err(Refusal(StatusCode::GATEWAY_TIMEOUT, unclear(host, &why))),
+        Err(PeerRequestError::MaybeReceived(why)) => {
+            Err(ApiError(StatusCode::GATEWAY_TIMEOUT, unclear(host, &why)))
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
-use super::routes::Shared;
+use super::routes::ApiState;
 use super::*;
 
 /// The longest answer to a request in these runs: a status of three hosts, or the counters.
@@ -60,11 +60,11 @@ pub fn local_api(bytes: &[u8]) {
         assert!(answer.body.len() + 12 <= bytes.rest().len());
     }
     drop(serde_json::from_slice::<Status>(bytes.rest()));
-    let caller = Caller::local(if mode & 1 == 0 { 0 } else { 1000 }, Some(7));
+    let caller = ApiCaller::local(if mode & 1 == 0 { 0 } else { 1000 }, Some(7));
     let request = if mode & 2 == 0 { bytes.rest().to_vec() } else { order(&mut bytes) };
     let (answer, orders) = runtime().block_on(converse(&request, mode & 4 == 0, caller));
     assert!(answer.len() <= ANSWER_MAX, "the API's answer is too long: {} bytes", answer.len());
-    orders.iter().for_each(check);
+    orders.iter().for_each(check_order);
     if answer.is_empty() {
         return assert!(orders.is_empty(), "the API accepted an order, but did not answer");
     }
@@ -81,14 +81,14 @@ pub fn local_api(bytes: &[u8]) {
 }
 
 /// SAFE-7: an order comes from root, and has a name and a reason of one line.
-pub(super) fn check(order: &Order) {
+pub(super) fn check_order(order: &OperatorOrder) {
     let name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    assert_eq!(order.by.uid, 0, "the API accepted an order from a user other than root (SAFE-7)");
-    let UnresolvedOrder { kind: verb, subject: about, reason, .. } = &order.wanted;
+    assert_eq!(order.caller.uid, 0, "the API accepted an order from a user other than root (SAFE-7)");
+    let UnresolvedOrder { kind: verb, subject: about, reason, .. } = &order.action;
     let all = matches!(verb, OrderKind::Disarm | OrderKind::Arm);
     assert!(about.len() <= 64 && about.bytes().all(name) && all == about.is_empty());
     assert!((1..=500).contains(&reason.chars().count()) && !reason.contains(char::is_control));
-    assert_printable(&order.by);
+    assert_printable(&order.caller);
 }
 
 /// A request for an order with any body.
@@ -126,20 +126,26 @@ fn order(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
 }
 
 /// The data of an agent whose requests reach the other end.
-pub(super) fn shared() -> (Arc<Shared>, mpsc::Receiver<ApiRequest>) {
-    let (requests, asked) = mpsc::channel(REQUESTS);
-    (Arc::new(Shared::new(Arc::default(), Default::default(), requests, journal_dir())), asked)
+pub(super) fn api_state() -> (Arc<ApiState>, mpsc::Receiver<ApiRequest>) {
+    let (requests, asked) = mpsc::channel(MAX_QUEUED_REQUESTS);
+    (Arc::new(ApiState::new(Arc::default(), Default::default(), requests, journal_dir())), asked)
 }
 
 /// Refuses every order and keeps it, until the agent's data is dropped.
-pub(super) async fn run_loop(mut asked: mpsc::Receiver<ApiRequest>, uid: u32, orders: &Mutex<Vec<Order>>) {
+pub(super) async fn fake_run_loop(
+    mut asked: mpsc::Receiver<ApiRequest>,
+    uid: u32,
+    orders: &Mutex<Vec<OperatorOrder>>,
+) {
     while let Some(request) = asked.recv().await {
         match request {
             ApiRequest::Status { reply } => drop(reply),
-            ApiRequest::Prediction { reply, .. } => drop(reply),
-            ApiRequest::Record(_) => assert_eq!(uid, 0, "the API took a record from a user other than root"),
-            ApiRequest::ExecutingHost { reply, .. } => drop(reply.send(None)),
-            ApiRequest::Losses { reply, .. } => {
+            ApiRequest::Forecast { reply, .. } => drop(reply),
+            ApiRequest::RecordEvent(_) => {
+                assert_eq!(uid, 0, "the API took a record from a user other than root")
+            }
+            ApiRequest::FindExecutingHost { reply, .. } => drop(reply.send(None)),
+            ApiRequest::PreviewLosses { reply, .. } => {
                 assert_eq!(uid, 0, "the API took an order from a user other than root");
                 drop(reply);
             }
@@ -150,10 +156,24 @@ pub(super) async fn run_loop(mut asked: mpsc::Receiver<ApiRequest>, uid: u32, or
                 assert_eq!(uid, 0, "the API accepted a reload from a user other than root");
                 drop(reply);
             }
-            ApiRequest::Order(Order { wanted, stated, power, by, given, reply }) => {
+            ApiRequest::Order(OperatorOrder {
+                action: wanted,
+                statement: stated,
+                power_check: power,
+                caller: by,
+                received_at: given,
+                reply,
+            }) => {
                 let (unheard, _) = tokio::sync::oneshot::channel();
                 drop(reply.send(OrderResponse::refused("no")));
-                orders.lock().unwrap().push(Order { wanted, stated, power, by, given, reply: unheard });
+                orders.lock().unwrap().push(OperatorOrder {
+                    action: wanted,
+                    statement: stated,
+                    power_check: power,
+                    caller: by,
+                    received_at: given,
+                    reply: unheard,
+                });
             }
         }
     }
@@ -161,11 +181,11 @@ pub(super) async fn run_loop(mut asked: mpsc::Receiver<ApiRequest>, uid: u32, or
 
 /// Writes the request and reads the whole answer; also the orders that reached the run loop. A caller that does not end writes
 /// on until the agent has had enough.
-async fn converse(request: &[u8], ends: bool, caller: Caller) -> (Vec<u8>, Vec<Order>) {
+async fn converse(request: &[u8], ends: bool, caller: ApiCaller) -> (Vec<u8>, Vec<OperatorOrder>) {
     let (ours, theirs) = UnixStream::pair().expect("no socket");
-    let (shared, asked) = shared();
+    let (shared, asked) = api_state();
     let orders = Mutex::new(Vec::new());
-    let run_loop = run_loop(asked, caller.uid, &orders);
+    let run_loop = fake_run_loop(asked, caller.uid, &orders);
     let talk = async {
         let (mut read, mut write) = ours.into_split();
         let write = async {
@@ -183,6 +203,6 @@ async fn converse(request: &[u8], ends: bool, caller: Caller) -> (Vec<u8>, Vec<O
         let (_write, _) = tokio::join!(write, read.read_to_end(&mut answer));
         answer
     };
-    let (answer, (), ()) = tokio::join!(talk, server::converse(theirs, caller, shared), run_loop);
+    let (answer, (), ()) = tokio::join!(talk, server::serve_connection(theirs, caller, shared), run_loop);
     (answer, orders.into_inner().unwrap())
 }

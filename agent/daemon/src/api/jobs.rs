@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{ApiRequest, Caller, OrderResponse};
+use super::{ApiCaller, ApiRequest, OrderResponse};
 
 /// Less than a connection of the local API lasts.
 const TIMEOUT: Duration = Duration::from_secs(9);
@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(9);
 const ANSWER_MAX: u64 = 1 << 20;
 
 /// Has the order carried out, and records it. `statement` is the text of a signed order.
-pub(crate) async fn order(
+pub(crate) async fn execute_order(
     wanted: UnresolvedOrder,
     by: String,
     statement: Option<String>,
@@ -60,33 +60,33 @@ pub(crate) async fn order(
         subject: about,
     };
     // The run loop has ended if this fails.
-    drop(requests.send(ApiRequest::Record(Box::new(record.into()))).await);
+    drop(requests.send(ApiRequest::RecordEvent(Box::new(record.into()))).await);
     outcome
 }
 
 /// What the order would do, or why it would be refused.
-pub(super) async fn preview(wanted: UnresolvedOrder) -> ProtectionLossesResponse {
+pub(super) async fn preview_order(wanted: UnresolvedOrder) -> ProtectionLossesResponse {
     ask(&JobsRequest::Preview(for_jobs(wanted, String::new())))
         .await
         .unwrap_or_else(|why| ProtectionLossesResponse { losses: vec![why] })
 }
 
 /// What this host lacks for a plan.
-pub(super) async fn lacks(plan: &str) -> MissingRequirements {
+pub(super) async fn missing_requirements(plan: &str) -> MissingRequirements {
     ask(&JobsRequest::MissingRequirements(plan.to_owned()))
         .await
         .unwrap_or_else(|why| MissingRequirements { missing: vec![why] })
 }
 
 /// The backups that this host is making. Their locks tell, because a backup goes on while `palisade-jobs` is stopped.
-pub(super) fn saving() -> Result<RunningBackups, String> {
+pub(super) fn running_backups() -> Result<RunningBackups, String> {
     let jobs = palisade_client::jobs::running_backup_jobs();
     jobs.map(|jobs| RunningBackups { jobs })
         .map_err(|error| format!("the locks of the jobs cannot be read: {error}"))
 }
 
 /// A step of `palisade push`. The agent's unit cannot change the configuration, and `palisade-jobs` decides whether another host may.
-pub(super) async fn push(body: &[u8], by: &Caller) -> PushAnswer {
+pub(super) async fn handle_push(body: &[u8], by: &ApiCaller) -> PushAnswer {
     // SAFE-6: the message of the error might quote a secret.
     let Ok(request) = serde_json::from_slice::<PushRequest>(body) else {
         return PushAnswer::Failed("the request is not a step of `palisade push`".to_owned());
@@ -98,7 +98,7 @@ pub(super) async fn push(body: &[u8], by: &Caller) -> PushAnswer {
 }
 
 /// Wakes `palisade-jobs`, which also looks by itself every few seconds.
-pub(super) async fn tell_news() {
+pub(super) async fn wake_jobs() {
     drop(timeout(TIMEOUT, send(&JobsRequest::NoteChanged)).await);
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::forecast;
-use super::routes::Shared;
+use super::routes::ApiState;
 
 /// The pause between two forecasts after a change, for each [`MEMBERS_PER_PAUSE`] members. It doubles while nothing happens.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
@@ -22,11 +22,11 @@ const ROUNDS_VALID: u32 = 6;
 
 /// The last reports of those other members that had something to add to the verdict.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Members(Arc<Mutex<Vec<Status>>>);
+pub(crate) struct MemberStatuses(Arc<Mutex<Vec<Status>>>);
 
-impl Members {
+impl MemberStatuses {
     /// The verdict on `status`, with the last reports that are still current.
-    pub(crate) fn judge(&self, status: Status) -> StatusWithVerdict {
+    pub(crate) fn with_verdict(&self, status: Status) -> StatusWithVerdict {
         let mut reports = lock(&self.0);
         reports.retain(|report| is_report_current(report, &status));
         StatusWithVerdict { verdict: ClusterVerdict::with_members(&status, &reports), status }
@@ -50,7 +50,7 @@ impl Members {
 }
 
 /// For how long the forecast for so many members counts.
-pub(crate) fn forecast_lasts(members: usize) -> Duration {
+pub(crate) fn forecast_lifetime(members: usize) -> Duration {
     shortest_pause(members) * PAUSES_MAX * ROUNDS_VALID
 }
 
@@ -59,14 +59,14 @@ fn shortest_pause(members: usize) -> Duration {
 }
 
 /// Renews the forecast soon after `news`, and regularly. Never ends.
-pub(crate) async fn keep_forecast(shared: Arc<Shared>, news: Arc<Notify>) {
+pub(crate) async fn run_forecast_loop(shared: Arc<ApiState>, news: Arc<Notify>) {
     let mut pauses = 1;
     loop {
         // A busy run loop is asked again in the next round.
-        let reports = forecast::reports_in_turn(&shared).await.unwrap_or_default();
+        let reports = forecast::fetch_statuses_sequentially(&shared).await.unwrap_or_default();
         let pause = shortest_pause(reports.len());
         if !reports.is_empty() {
-            drop(forecast::renew(reports, &shared).await);
+            drop(forecast::renew_forecast(reports, &shared).await);
         }
         sleep(pause).await;
         let has_news = timeout(pause * (pauses - 1), news.notified()).await.is_ok();

@@ -11,14 +11,14 @@ use palisade_core::status::{
 use serde::Serialize;
 
 use crate::counters::Counters;
-use crate::health::Health;
-use crate::telemetry::SCHEMA;
+use crate::health::SharedHealth;
+use crate::telemetry::SCHEMA_VERSION;
 use palisade_client::readiness::Readiness;
 use palisade_client::verdict::{ClusterCondition, ClusterVerdict, Problem, StatusWithVerdict};
 
 /// The body of `/metrics/global`: what concerns the whole cluster, as this host sees it.
 #[derive(Serialize)]
-pub(super) struct Global<'a> {
+pub(super) struct GlobalMetrics<'a> {
     schema: u32,
     cluster: &'a str,
     host: &'a str,
@@ -47,10 +47,10 @@ struct Telemetry {
     lost_events: u64,
 }
 
-impl<'a> Global<'a> {
-    pub(super) fn of(status: &'a Status, counters: &Counters) -> Self {
+impl<'a> GlobalMetrics<'a> {
+    pub(super) fn from_status(status: &'a Status, counters: &Counters) -> Self {
         Self {
-            schema: SCHEMA,
+            schema: SCHEMA_VERSION,
             cluster: &status.cluster,
             host: &status.host,
             admitted: status.admitted,
@@ -68,7 +68,7 @@ impl<'a> Global<'a> {
                 spool_events: counters.spool_events.value(),
                 spool_bytes: counters.spool_bytes.value(),
                 spool_failing: counters.spool_failing.value() == 1,
-                lost_events: counters.spool_lost.value(),
+                lost_events: counters.spool_lost_events.value(),
             },
             readiness: Readiness::from_status(status),
         }
@@ -77,7 +77,7 @@ impl<'a> Global<'a> {
 
 /// The body of `/metrics/capacity`: what this host measures of itself, what is not as usual, and what runs out.
 #[derive(Serialize)]
-pub(super) struct Capacity {
+pub(super) struct CapacityMetrics {
     schema: u32,
     /// Percent, degrees Celsius, or the unit that the name says.
     values: BTreeMap<String, f64>,
@@ -94,9 +94,9 @@ struct Unusual {
     deviation: f64,
 }
 
-impl Capacity {
-    pub(super) fn of(health: &Health) -> Self {
-        let board = health.board();
+impl CapacityMetrics {
+    pub(super) fn from_health(health: &SharedHealth) -> Self {
+        let board = health.lock_probes();
         let unusual = |(metric, anomaly): (&str, &Anomaly)| Unusual {
             metric: metric.to_owned(),
             value: anomaly.value,
@@ -104,7 +104,7 @@ impl Capacity {
             deviation: anomaly.std_deviation,
         };
         Self {
-            schema: SCHEMA,
+            schema: SCHEMA_VERSION,
             values: board.last_measurements().map(|(metric, value)| (metric.to_owned(), value)).collect(),
             anomalies: board.anomalies().map(unusual).collect(),
             warnings: board.trend_warnings().map(|(_, what)| what).collect(),
@@ -113,9 +113,9 @@ impl Capacity {
 }
 
 /// Every metric of one agent. Names begin with `palisade_`; ages are in seconds; a metric without a value is left out.
-pub(super) fn prometheus(
+pub(super) fn format_prometheus(
     StatusWithVerdict { verdict: whole, status }: &StatusWithVerdict,
-    health: &Health,
+    health: &SharedHealth,
 ) -> String {
     let mut text = Text(String::with_capacity(4096));
     text.gauge(
@@ -248,7 +248,7 @@ pub(super) fn prometheus(
         maintained().map(|(labels, left)| (labels, u8::from(left == Some(0)))),
     );
     let levels = health.levels();
-    let board = health.board();
+    let board = health.lock_probes();
     text.gauge(
         "probe_verdict",
         "The verdict of a probe on this host: the label `verdict` names it, and the value is always 1.",

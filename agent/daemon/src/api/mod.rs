@@ -8,21 +8,21 @@ mod forecast;
 mod forward;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
+pub(crate) mod host_story;
 pub(crate) mod jobs;
 mod members;
 mod metrics;
+mod move_retry;
 pub(crate) mod notes;
 mod operators;
 mod orders;
 mod peer_checks;
 pub(crate) mod peers;
 mod power;
-mod restored;
-mod retry;
+mod restores;
 mod routes;
 mod server;
-mod waiting;
-pub(crate) mod why;
+mod waiting_orders;
 mod workload_history;
 
 #[cfg(test)]
@@ -31,13 +31,14 @@ pub(crate) mod tests;
 /// The body of `/metrics/global`, for the example in the repository.
 #[cfg(test)]
 pub(crate) fn global_example(status: &Status) -> Vec<u8> {
-    serde_json::to_vec(&metrics::Global::of(status, &crate::counters::Counters::default())).unwrap()
+    serde_json::to_vec(&metrics::GlobalMetrics::from_status(status, &crate::counters::Counters::default()))
+        .unwrap()
 }
 
 /// The body of `/metrics/capacity`, for the example in the repository.
 #[cfg(test)]
-pub(crate) fn capacity_example(health: &crate::health::Health) -> Vec<u8> {
-    serde_json::to_vec(&metrics::Capacity::of(health)).unwrap()
+pub(crate) fn capacity_example(health: &crate::health::SharedHealth) -> Vec<u8> {
+    serde_json::to_vec(&metrics::CapacityMetrics::from_health(health)).unwrap()
 }
 
 use std::fmt;
@@ -49,24 +50,24 @@ use palisade_core::status::{DepartureKind, Forecast, Status};
 use palisade_proto::Time;
 use tokio::sync::oneshot;
 
-pub(crate) use members::{Members, forecast_lasts, keep_forecast};
+pub(crate) use members::{MemberStatuses, forecast_lifetime, run_forecast_loop};
 pub(crate) use palisade_client::{AGENT_SOCKET, OrderResponse};
-pub(crate) use peer_checks::keep_peer_checks;
+pub(crate) use peer_checks::run_peer_checks;
 pub(crate) use power::{PowerCheck, PowerReading};
-pub(crate) use restored::follow_restores;
-pub(crate) use routes::Shared;
-pub(crate) use server::{bind, serve, serve_monitoring};
+pub(crate) use restores::follow_restores;
+pub(crate) use routes::ApiState;
+pub(crate) use server::{bind, bind_and_serve_monitoring, serve};
 
 /// Requests that may wait for the run loop (SAFE-12); one more is answered "busy".
-pub(crate) const REQUESTS: usize = 16;
+pub(crate) const MAX_QUEUED_REQUESTS: usize = 16;
 
 /// A question for the forecast.
 #[derive(Debug)]
-pub(crate) enum Question {
+pub(crate) enum ForecastQuery {
     /// The host of this name goes, or all hosts of the site of this name.
-    These { host: Option<String>, site: Option<String>, departure: DepartureKind },
+    Departure { host: Option<String>, site: Option<String>, departure: DepartureKind },
     /// Each member in turn crashes.
-    EachMember,
+    EachMemberCrash,
 }
 
 /// A request to the run loop. If its answer is dropped, the caller is told that the agent stops.
@@ -78,36 +79,36 @@ pub(crate) enum ApiRequest {
         reply: oneshot::Sender<Status>,
     },
     /// An operator orders something.
-    Order(Order),
+    Order(OperatorOrder),
     /// An operator asks what an order would take away, and orders nothing.
-    Losses {
+    PreviewLosses {
         /// The order.
-        wanted: UnresolvedOrder,
+        order: UnresolvedOrder,
         /// The status of each member that has answered, if the order takes hosts away.
-        reports: Vec<Status>,
+        statuses: Vec<Status>,
         /// Where the answer goes, a sentence for each loss.
         reply: oneshot::Sender<Vec<String>>,
     },
     /// An operator gives an order, and another host may have to carry it out.
-    ExecutingHost {
+    FindExecutingHost {
         /// The order.
-        wanted: UnresolvedOrder,
+        order: UnresolvedOrder,
         /// Where the answer goes: the name of that host, or nothing if this host decides about the order.
         reply: oneshot::Sender<Option<String>>,
     },
     /// An order that has come through the broker, or something there that is not taken.
-    RemoteOrder(RemoteOrder),
+    RemoteOrder(ReceivedRemoteOrder),
     /// What happens if hosts go.
-    Prediction {
+    Forecast {
         /// Which hosts, and how.
-        question: Question,
+        query: ForecastQuery,
         /// The status of each member that has answered.
-        reports: Vec<Status>,
+        statuses: Vec<Status>,
         /// Where the answers go. There is none about a name that is not configured.
         reply: oneshot::Sender<Vec<Forecast>>,
     },
     /// A record of `palisade-jobs`, or of an order that it has taken, for the journal.
-    Record(Box<Event>),
+    RecordEvent(Box<Event>),
     /// The configuration is to be read again.
     Reload {
         /// Why, and who asks, if a reason was given: for the journal.
@@ -119,7 +120,7 @@ pub(crate) enum ApiRequest {
 
 /// A statement as it came.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Stated {
+pub(crate) struct UnverifiedStatement {
     /// Its text; not read yet.
     pub(crate) text: String,
     /// The signature from `ssh-keygen -Y sign`, not checked yet.
@@ -128,68 +129,68 @@ pub(crate) struct Stated {
 
 /// An operator's order.
 #[derive(Debug)]
-pub(crate) struct Order {
+pub(crate) struct OperatorOrder {
     /// The order.
-    pub(crate) wanted: UnresolvedOrder,
+    pub(crate) action: UnresolvedOrder,
     /// The exact statement with its signature. Only a confirmation has one.
-    pub(crate) stated: Option<Stated>,
+    pub(crate) statement: Option<UnverifiedStatement>,
     /// What the power devices have just reported. Only a confirmation has readings.
-    pub(crate) power: PowerCheck,
+    pub(crate) power_check: PowerCheck,
     /// Who orders; always root.
-    pub(crate) by: Caller,
+    pub(crate) caller: ApiCaller,
     /// When it came (CLOCK_BOOTTIME).
-    pub(crate) given: Time,
+    pub(crate) received_at: Time,
     /// Where the answer goes.
     pub(crate) reply: oneshot::Sender<OrderResponse>,
 }
 
 /// A remote order, as far as everything but the engine has judged it.
 #[derive(Debug)]
-pub(crate) struct RemoteOrder {
+pub(crate) struct ReceivedRemoteOrder {
     /// The order, or the reason why it is refused.
-    pub(crate) wanted: Result<UnresolvedOrder, String>,
+    pub(crate) action: Result<UnresolvedOrder, String>,
     /// Who signed it.
-    pub(crate) by: String,
+    pub(crate) signer: String,
     /// The order in words.
-    pub(crate) order: String,
+    pub(crate) description: String,
     /// Word by word, with its signatures; nothing of what no operator signed.
-    pub(crate) text: Option<String>,
+    pub(crate) signed_text: Option<String>,
     /// When it came (CLOCK_BOOTTIME).
-    pub(crate) given: Time,
+    pub(crate) received_at: Time,
     /// Where the answer goes.
     pub(crate) reply: oneshot::Sender<OrderResponse>,
 }
 
 /// Who is at the other end of the socket, by the kernel's word.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Caller {
+pub(crate) struct ApiCaller {
     /// The process's user.
     pub(crate) uid: u32,
     /// The process, if the kernel says.
     pub(crate) pid: Option<i32>,
     /// The host that passes the request on, if it is another one. That host's kernel then says the rest.
-    pub(crate) from: Option<Remote>,
+    pub(crate) forwarded_by: Option<ForwardingHost>,
     /// The operators whose tokens the process has shown. It then counts as root.
     pub(crate) operators: Option<Arc<str>>,
 }
 
-impl Caller {
+impl ApiCaller {
     /// A process of this host.
     pub(crate) const fn local(uid: u32, pid: Option<i32>) -> Self {
-        Self { uid, pid, from: None, operators: None }
+        Self { uid, pid, forwarded_by: None, operators: None }
     }
 }
 
 /// Another host that passes a request on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Remote {
+pub(crate) struct ForwardingHost {
     /// Its name.
     pub(crate) host: Arc<str>,
     /// When this host let it send the request (CLOCK_BOOTTIME).
-    pub(crate) since: Time,
+    pub(crate) accepted_at: Time,
 }
 
-impl fmt::Display for Caller {
+impl fmt::Display for ApiCaller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(operators) = &self.operators {
             write!(f, "{operators} (web)")?
@@ -201,6 +202,6 @@ impl fmt::Display for Caller {
         if let Some(pid) = self.pid {
             write!(f, " (process {pid})")?;
         }
-        self.from.as_ref().map_or(Ok(()), |from| write!(f, " on {}", from.host))
+        self.forwarded_by.as_ref().map_or(Ok(()), |from| write!(f, " on {}", from.host))
     }
 }

@@ -11,31 +11,31 @@ use palisade_client::notes::{NoteWrite, NoteWriteOutcome};
 use palisade_os::sync::lock;
 use serde_json::Value;
 
-use super::routes::{Disk, Refusal, Reply, Shared, json, reply};
+use super::routes::{ApiError, ApiResponse, ApiState, DiskArea, build_response, json_response};
 use super::{ApiRequest, OrderResponse, jobs};
-use crate::notes::Notes;
+use crate::notes::NoteStore;
 
 /// A note is synced, which takes long on a busy disk. Another host waits for longer than this.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest name: that of a plan with its prefix.
 const NAME_MAX: usize = 80;
 
-pub(super) async fn list(shared: &Shared) -> Result<Reply, Refusal> {
-    Ok(json(StatusCode::OK, &with_notes(shared, Notes::heads).await?))
+pub(super) async fn list(shared: &ApiState) -> Result<ApiResponse, ApiError> {
+    Ok(json_response(StatusCode::OK, &with_notes(shared, NoteStore::heads).await?))
 }
 
-pub(super) async fn read(name: &str, shared: &Shared) -> Result<Reply, Refusal> {
+pub(super) async fn read(name: &str, shared: &ApiState) -> Result<ApiResponse, ApiError> {
     if !is_valid(name) {
         return Err(missing());
     }
     let wanted = name.to_owned();
     let note = with_notes(shared, move |notes| notes.read(&wanted)).await?;
     let note = note.ok_or_else(missing)?;
-    Ok(reply(StatusCode::OK, "application/json", note))
+    Ok(build_response(StatusCode::OK, "application/json", note))
 }
 
-pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Reply, Refusal> {
-    let bad = |what: String| Refusal(StatusCode::BAD_REQUEST, format!("the note is not valid: {what}"));
+pub(super) async fn store(name: &str, body: Bytes, shared: &ApiState) -> Result<ApiResponse, ApiError> {
+    let bad = |what: String| ApiError(StatusCode::BAD_REQUEST, format!("the note is not valid: {what}"));
     let NoteWrite::<Value> { note, requires_higher_version: is_exclusive, journal_record: record } =
         NOTE.decode(&body).map_err(|error| bad(error.to_string()))?;
     if note.head.name != name || !is_valid(name) {
@@ -45,7 +45,7 @@ pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Re
     }
     match with_notes(shared, move |notes| notes.store(&note, is_exclusive)).await? {
         NoteWriteOutcome::Outdated => {
-            return Err(Refusal(
+            return Err(ApiError(
                 StatusCode::CONFLICT,
                 "this host has a newer version of the note".to_owned(),
             ));
@@ -54,17 +54,20 @@ pub(super) async fn store(name: &str, body: Bytes, shared: &Shared) -> Result<Re
         NoteWriteOutcome::Stored => {
             if let Some(record) = record {
                 // The run loop has ended if this fails.
-                drop(shared.requests.send(ApiRequest::Record(Box::new(record.into()))).await);
+                drop(shared.requests.send(ApiRequest::RecordEvent(Box::new(record.into()))).await);
             }
-            tokio::spawn(jobs::tell_news());
+            tokio::spawn(jobs::wake_jobs());
         }
     }
-    Ok(json(StatusCode::OK, &OrderResponse::Accepted { message: "the note is on the disk".to_owned() }))
+    Ok(json_response(
+        StatusCode::OK,
+        &OrderResponse::Accepted { message: "the note is on the disk".to_owned() },
+    ))
 }
 
 /// Reads the folder, so that the status has the alarms of the notes.
-pub(crate) async fn load(shared: Arc<Shared>) {
-    if let Err(Refusal(_, why)) = with_notes(&shared, Notes::heads).await {
+pub(crate) async fn load(shared: Arc<ApiState>) {
+    if let Err(ApiError(_, why)) = with_notes(&shared, NoteStore::heads).await {
         tracing::warn!("{why}");
     }
 }
@@ -75,16 +78,16 @@ fn is_valid(name: &str) -> bool {
     (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(allowed)
 }
 
-fn missing() -> Refusal {
-    Refusal(StatusCode::GONE, "this host has no note of this name".to_owned())
+fn missing() -> ApiError {
+    ApiError(StatusCode::GONE, "this host has no note of this name".to_owned())
 }
 
 async fn with_notes<T: Send + 'static>(
-    shared: &Shared,
-    work: impl FnOnce(&mut Notes) -> io::Result<T> + Send + 'static,
-) -> Result<T, Refusal> {
-    let unavailable = |what: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, what);
+    shared: &ApiState,
+    work: impl FnOnce(&mut NoteStore) -> io::Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    let unavailable = |what: String| ApiError(StatusCode::SERVICE_UNAVAILABLE, what);
     let notes = shared.notes.clone().ok_or_else(|| unavailable("this agent keeps no notes".to_owned()))?;
-    let done = shared.on_disk(Disk::State, TIMEOUT, move || work(&mut lock(&notes)));
+    let done = shared.run_disk_operation(DiskArea::State, TIMEOUT, move || work(&mut lock(&notes)));
     done.await?.map_err(|error| unavailable(format!("the notes of drills and plans cannot be used: {error}")))
 }

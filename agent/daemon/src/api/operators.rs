@@ -8,21 +8,20 @@ use palisade_client::tokens::{TokenRole, TokenStore};
 use palisade_client::{NEEDS_SECOND_OPERATOR_STATUS, RestorePoint, join_with_and};
 use palisade_core::config::OrderKind;
 
-use super::Caller;
-use super::routes::{Disk, READ_TIMEOUT, Refusal, Shared};
+use super::ApiCaller;
+use super::routes::{ApiError, ApiState, DiskArea, READ_TIMEOUT};
 
 /// The caller as which the order is carried out. `is_given`: the caller does not only ask what the order would take away.
-pub(super) async fn by_tokens(
+pub(super) async fn authorize_by_tokens(
     secrets: Vec<String>,
     verb: OrderKind,
     at: Option<&RestorePoint>,
     is_given: bool,
-    caller: Caller,
-    shared: &Shared,
-) -> Result<Caller, Refusal> {
-    let unavailable = |what: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, what);
-    let membership =
-        shared.peers.membership().ok_or_else(|| unavailable("the agent is starting".to_owned()))?;
+    caller: ApiCaller,
+    shared: &ApiState,
+) -> Result<ApiCaller, ApiError> {
+    let unavailable = |what: String| ApiError(StatusCode::SERVICE_UNAVAILABLE, what);
+    let membership = shared.peers.config().ok_or_else(|| unavailable("the agent is starting".to_owned()))?;
     let needed = membership
         .cluster
         .signed_orders
@@ -30,8 +29,8 @@ pub(super) async fn by_tokens(
         .filter(|_| is_given)
         .map_or(1, |orders| operators_needed(orders, verb, at));
     let tokens = read_tokens(shared).await?;
-    match operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
-        Ok(names) => Ok(Caller { uid: 0, operators: Some(names.into()), ..caller }),
+    match check_operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
+        Ok(names) => Ok(ApiCaller { uid: 0, operators: Some(names.into()), ..caller }),
         Err(refusal) => {
             tracing::warn!("a command of {caller} was not carried out: {}", refusal.1);
             Err(refusal)
@@ -39,21 +38,21 @@ pub(super) async fn by_tokens(
     }
 }
 
-pub(super) async fn read_tokens(shared: &Shared) -> Result<TokenStore, Refusal> {
+pub(super) async fn read_tokens(shared: &ApiState) -> Result<TokenStore, ApiError> {
     let read = || TokenStore::read(palisade_client::tokens::TOKENS_FILE.as_ref());
-    let tokens = shared.on_disk(Disk::Settings, READ_TIMEOUT, read).await?;
-    tokens.map_err(|why| Refusal(StatusCode::SERVICE_UNAVAILABLE, why))
+    let tokens = shared.run_disk_operation(DiskArea::Settings, READ_TIMEOUT, read).await?;
+    tokens.map_err(|why| ApiError(StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
 /// Which orders a token may give, and how many operators an order needs.
-pub(super) fn operators(
+pub(super) fn check_operators(
     tokens: &TokenStore,
     secrets: &[String],
     verb: OrderKind,
     needed: usize,
     now: SystemTime,
-) -> Result<String, Refusal> {
-    let forbidden = |what: String| Refusal(StatusCode::FORBIDDEN, what);
+) -> Result<String, ApiError> {
+    let forbidden = |what: String| ApiError(StatusCode::FORBIDDEN, what);
     if TokenRole::needed_for(verb).is_none() {
         return Err(forbidden(format!("only root on a host may give the command `{}`", verb.name)));
     }
@@ -72,7 +71,7 @@ pub(super) fn operators(
     }
     if names.len() < needed {
         let status = StatusCode::from_u16(NEEDS_SECOND_OPERATOR_STATUS).unwrap_or(StatusCode::FORBIDDEN);
-        return Err(Refusal(
+        return Err(ApiError(
             status,
             format!("`{}` needs two operators, and only {} has given it", verb.name, join_with_and(&names)),
         ));
@@ -126,7 +125,7 @@ mod tests {
             (&["anna", "bert"], OrderKind::AcceptLoss, 1, Err(403)),
         ] {
             let secrets: Vec<String> = secrets.iter().map(|secret| (*secret).to_owned()).collect();
-            let found = operators(&tokens, &secrets, verb, needed, now);
+            let found = check_operators(&tokens, &secrets, verb, needed, now);
             assert_eq!(found.as_deref().map_err(|refusal| refusal.0.as_u16()), expected, "{secrets:?}");
         }
     }

@@ -18,16 +18,16 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::Caller;
-use super::peers::{PeerRequest, Peers};
-use super::routes::{Refusal, Reply, Shared, json, status};
-use super::workload_history::{Earlier, HistoryFile, is_virtual_ip};
-use crate::workload::Report;
+use super::ApiCaller;
+use super::peers::{PeerClient, PeerRequest};
+use super::routes::{ApiError, ApiResponse, ApiState, json_response, read_status};
+use super::workload_history::{PastReachability, WorkloadHistoryFile, is_virtual_ip};
+use crate::workload::ExecutorReport;
 
 /// The route by which another host has this one connect to ports.
-pub(super) const CONNECT: &str = "/v1/connect";
+pub(super) const CONNECT_ROUTE: &str = "/v1/connect";
 /// The longest request. Each port takes at most 50 bytes.
-pub(super) const REQUEST_MAX: usize = 32 * 1024;
+pub(super) const MAX_REQUEST_BYTES: usize = 32 * 1024;
 /// The pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(15);
 /// The pause while a failure has not been confirmed yet.
@@ -41,18 +41,18 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Attempt {
     Connected,
-    Failed { error: String, earlier: Earlier },
+    Failed { error: String, earlier: PastReachability },
 }
 
 type Attempts = BTreeMap<SocketAddr, Attempt>;
 
 /// Runs a round regularly, and as soon as a workload has `started` to run or to answer. Also saves the workload history. Ends with the agent.
-pub(crate) async fn keep_peer_checks(
-    shared: Arc<Shared>,
+pub(crate) async fn run_peer_checks(
+    shared: Arc<ApiState>,
     started: Arc<Notify>,
-    reports: mpsc::Sender<Report>,
+    reports: mpsc::Sender<ExecutorReport>,
 ) {
-    let mut file = HistoryFile::default();
+    let mut file = WorkloadHistoryFile::default();
     file.sync(&shared).await;
     loop {
         let pause = match run_round(&shared, &reports).await {
@@ -71,9 +71,9 @@ enum Round {
 }
 
 /// `None`: the run loop is busy, or has not started yet.
-async fn run_round(shared: &Shared, reports: &mpsc::Sender<Report>) -> Option<Round> {
-    let cluster = shared.peers.membership()?.cluster.clone();
-    let mut status = status(shared).await.ok()?;
+async fn run_round(shared: &ApiState, reports: &mpsc::Sender<ExecutorReport>) -> Option<Round> {
+    let cluster = shared.peers.config()?.cluster.clone();
+    let mut status = read_status(shared).await.ok()?;
     shared.workload_history.observe(&mut status, &cluster);
 
     let mut checked = Vec::new();
@@ -96,7 +96,7 @@ async fn run_round(shared: &Shared, reports: &mpsc::Sender<Report>) -> Option<Ro
         if !has_alarm && results.iter().any(|(_, result)| matches!(result, PeerCheckResult::Lost { .. })) {
             round = Round::Unsettled;
         }
-        reports.send(Report::Workload(id, WorkloadReport::PeerChecks(results))).await.ok()?;
+        reports.send(ExecutorReport::Workload(id, WorkloadReport::PeerChecks(results))).await.ok()?;
     }
     Some(round)
 }
@@ -111,7 +111,7 @@ async fn ask_members(
     status: &Status,
     cluster: &Cluster,
     ports: &[SocketAddr],
-    peers: &Peers,
+    peers: &PeerClient,
 ) -> BTreeMap<HostId, Attempts> {
     let mut requests = JoinSet::new();
     for host in
@@ -120,8 +120,10 @@ async fn ask_members(
         let (id, name, peers) = (host.id, host.name.clone(), peers.clone());
         let body = serde_json::to_vec(ports).unwrap_or_default();
         requests.spawn(async move {
-            let request = PeerRequest { path: CONNECT.to_owned(), by: Caller::local(0, None), body };
-            let (code, body) = timeout(ANSWER_TIMEOUT, peers.ask(&name, &request)).await.ok()?.ok()?;
+            let request =
+                PeerRequest { path: CONNECT_ROUTE.to_owned(), caller: ApiCaller::local(0, None), body };
+            let (code, body) =
+                timeout(ANSWER_TIMEOUT, peers.send_request(&name, &request)).await.ok()?.ok()?;
             if !code.is_success() {
                 return None;
             }
@@ -132,7 +134,7 @@ async fn ask_members(
 }
 
 /// Remembers which ports of this host's workloads the peers reach, for the time after a move to another host.
-fn note_own_ports(ports: &[SocketAddr], answers: &BTreeMap<HostId, Attempts>, me: &str, shared: &Shared) {
+fn note_own_ports(ports: &[SocketAddr], answers: &BTreeMap<HostId, Attempts>, me: &str, shared: &ApiState) {
     let mut guard = shared.workload_history.lock();
     let Some(history) = guard.as_mut() else { return };
     for port in ports {
@@ -158,10 +160,10 @@ fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> Pe
             Some(Attempt::Failed { error, earlier }) => (format!("{port}: {error}"), earlier),
         };
         match earlier {
-            Earlier::NeverReached if result == PeerCheckResult::Reached => {}
-            Earlier::NeverReached => result = PeerCheckResult::NeverReached(why),
-            Earlier::Reached => return PeerCheckResult::Lost { error: why, last_reached_on: None },
-            Earlier::JustBeforeOn(host) => {
+            PastReachability::NeverReached if result == PeerCheckResult::Reached => {}
+            PastReachability::NeverReached => result = PeerCheckResult::NeverReached(why),
+            PastReachability::Reached => return PeerCheckResult::Lost { error: why, last_reached_on: None },
+            PastReachability::RecentlyReachedOn(host) => {
                 return PeerCheckResult::Lost {
                     error: why,
                     last_reached_on: cluster.host_named(host).map(|host| host.id),
@@ -172,13 +174,17 @@ fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> Pe
     result
 }
 
-/// Answers [`CONNECT`]. This host connects only to virtual IPs of its own configuration, and only for another host.
-pub(super) async fn connect(body: &[u8], caller: &Caller, shared: &Shared) -> Result<Reply, Refusal> {
-    let (Some(runner), Some(here)) = (&caller.from, shared.peers.membership()) else {
-        return Err(Refusal(StatusCode::FORBIDDEN, format!("only another host may use {CONNECT}")));
+/// Answers [`CONNECT_ROUTE`]. This host connects only to virtual IPs of its own configuration, and only for another host.
+pub(super) async fn handle_connect(
+    body: &[u8],
+    caller: &ApiCaller,
+    shared: &ApiState,
+) -> Result<ApiResponse, ApiError> {
+    let (Some(runner), Some(here)) = (&caller.forwarded_by, shared.peers.config()) else {
+        return Err(ApiError(StatusCode::FORBIDDEN, format!("only another host may use {CONNECT_ROUTE}")));
     };
     let mut ports: Vec<SocketAddr> = serde_json::from_slice(body)
-        .map_err(|error| Refusal(StatusCode::BAD_REQUEST, format!("the request is not valid: {error}")))?;
+        .map_err(|error| ApiError(StatusCode::BAD_REQUEST, format!("the request is not valid: {error}")))?;
     ports.retain(|port| is_virtual_ip(&here.cluster, *port));
     let connections: JoinSet<_> =
         ports.into_iter().map(|port| async move { (port, try_connect(port).await) }).collect();
@@ -186,7 +192,7 @@ pub(super) async fn connect(body: &[u8], caller: &Caller, shared: &Shared) -> Re
 
     let mut guard = shared.workload_history.lock();
     let Some(history) = guard.as_mut() else {
-        return Err(Refusal(
+        return Err(ApiError(
             StatusCode::SERVICE_UNAVAILABLE,
             "the workload history has not been read".to_owned(),
         ));
@@ -202,13 +208,13 @@ pub(super) async fn connect(body: &[u8], caller: &Caller, shared: &Shared) -> Re
                 history.note_failure(port, &runner.host);
                 Attempt::Failed {
                     error,
-                    earlier: history.earlier(port, is_on_link(port, &here.cluster), now_ms()),
+                    earlier: history.past_reachability(port, is_on_link(port, &here.cluster), now_ms()),
                 }
             }
         };
         attempts.insert(port, attempt);
     }
-    Ok(json(StatusCode::OK, &attempts))
+    Ok(json_response(StatusCode::OK, &attempts))
 }
 
 async fn try_connect(port: SocketAddr) -> Result<(), String> {

@@ -11,8 +11,8 @@ use palisade_ladder::{DeviceId, DeviceReading, DeviceResponse, FenceEffect};
 use palisade_proto::HostId;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::routes::{self, Refusal, Shared};
-use crate::fences::neighbour;
+use super::routes::{self, ApiError, ApiState};
+use crate::fences::remote_reading;
 use crate::order_deadline::ANSWER_TIMEOUT;
 
 /// How long the host that carries out a confirmation waits for the devices. This is the default `deadline` of a BMC.
@@ -65,7 +65,7 @@ impl PowerCheck {
     }
 
     /// The reading because of which the confirmation must be refused.
-    pub(crate) fn objection(&self) -> Option<&PowerReading> {
+    pub(crate) fn blocking_reading(&self) -> Option<&PowerReading> {
         if self.even_if_on { None } else { self.first_on() }
     }
 
@@ -89,17 +89,17 @@ impl PowerCheck {
 ///
 /// With `waits_for_outlets`, an outlet that reports `off` is read again after its `min_off_time`, because the operator may have switched it
 /// only a moment ago.
-pub(super) async fn read(
+pub(super) async fn read_devices(
     names: &[String],
     limit: Duration,
     waits_for_outlets: bool,
-    shared: &Shared,
-) -> Result<Vec<PowerReading>, Refusal> {
+    shared: &ApiState,
+) -> Result<Vec<PowerReading>, ApiError> {
     let deadline = Instant::now() + limit;
-    let (Some(here), Some(work)) = (shared.peers.membership(), &shared.devices) else {
+    let (Some(here), Some(work)) = (shared.peers.config(), &shared.fence_work) else {
         return Ok(Vec::new());
     };
-    let status = routes::status(shared).await?;
+    let status = routes::read_status(shared).await?;
     let mut pending = Vec::new();
     for (id, device) in (0u16..).map(DeviceId).zip(&here.cluster.devices) {
         let Some(host) = here.cluster.host(device.target_host) else { continue };
@@ -122,10 +122,17 @@ pub(super) async fn read(
         let peers = shared.peers.clone();
         pending.push(tokio::spawn(async move {
             let ask = async || match &reading.read_by {
-                Some(reader) => {
-                    neighbour::ask(&peers, reader, neighbour::path(&cluster, id)?, limit).await.ok()
-                }
-                None => neighbour::answer(&cluster, &work, &reading.host, &reading.device).await?.ok(),
+                Some(reader) => remote_reading::request_reading(
+                    &peers,
+                    reader,
+                    remote_reading::request_path(&cluster, id)?,
+                    limit,
+                )
+                .await
+                .ok(),
+                None => remote_reading::answer_request(&cluster, &work, &reading.host, &reading.device)
+                    .await?
+                    .ok(),
             };
             let read_until = async |deadline| match timeout_at(deadline, ask()).await {
                 Ok(Some(DeviceResponse::Reading(power))) => Some(power),

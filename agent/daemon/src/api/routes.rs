@@ -32,16 +32,17 @@ use palisade_journal::incident::selection::JournalExcerpt;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::peer_checks::{self, CONNECT};
-use super::peers::Peers;
-use super::workload_history::SharedHistory;
+use super::peer_checks::{self, CONNECT_ROUTE};
+use super::peers::PeerClient;
+use super::workload_history::SharedWorkloadHistory;
 use super::{
-    ApiRequest, Caller, Members, findings, forecast, forward, jobs, metrics, notes, orders, waiting, why,
+    ApiCaller, ApiRequest, MemberStatuses, findings, forecast, forward, host_story, jobs, metrics, notes,
+    orders, waiting_orders,
 };
 use crate::counters::Counters;
-use crate::fences::neighbour::{self, POWER};
-use crate::health::Health;
-use crate::notes::Notes;
+use crate::fences::remote_reading::{self, POWER_ROUTE};
+use crate::health::SharedHealth;
+use crate::notes::NoteStore;
 use crate::order_deadline::ANSWER_TIMEOUT;
 use crate::run::RUN_DIR;
 use crate::workload::address;
@@ -50,7 +51,7 @@ use crate::workload::address;
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stories read from the disk at once: one that hangs must not take the threads that reloads and the look-up of a broker need.
 const STORIES: usize = 1;
-/// So many short reads and writes of each [`Disk`] run at once, so that one that hangs takes no more threads.
+/// So many short reads and writes of each [`DiskArea`] run at once, so that one that hangs takes no more threads.
 const SHORT_USES: usize = 1;
 
 /// The routes that monitoring may read over TCP.
@@ -71,52 +72,52 @@ const BETWEEN_HOSTS: [&str; 16] = [
     RUNNING_BACKUPS_PATH,
     LAST_RUN_PATH,
     HELD_ORDERS_PATH,
-    POWER,
+    POWER_ROUTE,
     USAGE_PATH,
     ACCEPT_FINDING_PATH,
-    CONNECT,
+    CONNECT_ROUTE,
 ];
 /// No user's number.
-pub(super) const NOBODY: u32 = u32::MAX;
+pub(super) const INVALID_UID: u32 = u32::MAX;
 
 /// The data that every connection uses.
-pub(crate) struct Shared {
+pub(crate) struct ApiState {
     /// The counters of this process, for `/metrics`.
     pub(super) counters: Arc<Counters>,
     /// The results of this host's probes.
-    pub(super) health: Health,
+    pub(super) health: SharedHealth,
     pub(super) requests: mpsc::Sender<ApiRequest>,
     pub(super) journal: PathBuf,
     /// The other hosts, which answer what this host cannot.
-    pub(super) peers: Peers,
-    pub(crate) members: Members,
-    pub(super) workload_history: SharedHistory,
+    pub(super) peers: PeerClient,
+    pub(crate) member_statuses: MemberStatuses,
+    pub(super) workload_history: SharedWorkloadHistory,
     /// The orders that wait for a second operator.
-    pub(super) waiting: Mutex<HeldOrderStore>,
+    pub(super) waiting_orders: Mutex<HeldOrderStore>,
     stories: Arc<Semaphore>,
     /// A page that reads the whole history must not keep `palisade why` out.
     histories: Arc<Semaphore>,
     settings_disk: Arc<Semaphore>,
     state_disk: Arc<Semaphore>,
     /// Absent for monitoring.
-    pub(super) notes: Option<Arc<Mutex<Notes>>>,
+    pub(super) notes: Option<Arc<Mutex<NoteStore>>>,
     /// Absent for monitoring.
-    pub(super) devices: Option<mpsc::WeakSender<crate::fences::Work>>,
+    pub(super) fence_work: Option<mpsc::WeakSender<crate::fences::FenceWork>>,
 }
 
 /// A folder that may be on a disk of its own. If one hangs, the other one can still be used.
 #[derive(Clone, Copy)]
-pub(super) enum Disk {
+pub(super) enum DiskArea {
     /// /etc/palisade, with the tokens.
     Settings,
     /// /var/lib/palisade, with the journal and the notes.
     State,
 }
 
-impl Shared {
+impl ApiState {
     pub(crate) fn new(
         counters: Arc<Counters>,
-        health: Health,
+        health: SharedHealth,
         requests: mpsc::Sender<ApiRequest>,
         journal: PathBuf,
     ) -> Self {
@@ -127,16 +128,16 @@ impl Shared {
             health,
             requests,
             journal,
-            peers: Peers::default(),
-            members: Members::default(),
-            workload_history: SharedHistory::default(),
-            waiting: Mutex::default(),
+            peers: PeerClient::default(),
+            member_statuses: MemberStatuses::default(),
+            workload_history: SharedWorkloadHistory::default(),
+            waiting_orders: Mutex::default(),
             stories,
             histories,
             settings_disk,
             state_disk,
             notes: None,
-            devices: None,
+            fence_work: None,
         }
     }
 
@@ -144,34 +145,38 @@ impl Shared {
     pub(crate) fn for_monitoring(&self) -> Self {
         let new =
             Self::new(self.counters.clone(), self.health.clone(), self.requests.clone(), PathBuf::new());
-        Self { members: self.members.clone(), ..new }
+        Self { member_statuses: self.member_statuses.clone(), ..new }
     }
 
-    pub(crate) fn with_stored_orders(self) -> Self {
-        Self { waiting: Mutex::new(waiting::load().unwrap_or_default()), ..self }
+    pub(crate) fn with_stored_waiting_orders(self) -> Self {
+        Self { waiting_orders: Mutex::new(waiting_orders::load().unwrap_or_default()), ..self }
     }
 
-    pub(crate) fn with_notes(self, notes: Notes) -> Self {
+    pub(crate) fn with_notes(self, notes: NoteStore) -> Self {
         Self { notes: Some(Arc::new(Mutex::new(notes))), ..self }
     }
 
-    pub(crate) fn with_devices(self, devices: mpsc::WeakSender<crate::fences::Work>, peers: Peers) -> Self {
-        Self { devices: Some(devices), peers, ..self }
+    pub(crate) fn with_devices(
+        self,
+        devices: mpsc::WeakSender<crate::fences::FenceWork>,
+        peers: PeerClient,
+    ) -> Self {
+        Self { fence_work: Some(devices), peers, ..self }
     }
 
     /// A short use of a disk, in a thread that may hang.
-    pub(super) async fn on_disk<T: Send + 'static>(
+    pub(super) async fn run_disk_operation<T: Send + 'static>(
         &self,
-        disk: Disk,
+        disk: DiskArea,
         limit: Duration,
         read: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, ApiError> {
         let hangs =
-            || Refusal(StatusCode::SERVICE_UNAVAILABLE, "a disk of this host does not answer".to_owned());
+            || ApiError(StatusCode::SERVICE_UNAVAILABLE, "a disk of this host does not answer".to_owned());
         let done = async {
             let places = match disk {
-                Disk::Settings => &self.settings_disk,
-                Disk::State => &self.state_disk,
+                DiskArea::Settings => &self.settings_disk,
+                DiskArea::State => &self.state_disk,
             };
             let place = Arc::clone(places).acquire_owned().await.ok()?;
             tokio::task::spawn_blocking(move || (read(), place).0).await.ok()
@@ -182,10 +187,10 @@ impl Shared {
 
 /// A request that gets no answer of its own.
 #[derive(Debug)]
-pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
+pub(super) struct ApiError(pub(super) StatusCode, pub(super) String);
 
 pub(super) type AnyBody = UnsyncBoxBody<Bytes, io::Error>;
-pub(super) type Reply = Response<Full<Bytes>>;
+pub(super) type ApiResponse = Response<Full<Bytes>>;
 
 /// The body of every refusal.
 #[derive(Serialize, Deserialize)]
@@ -194,7 +199,7 @@ pub(super) struct ErrorBody {
 }
 
 /// Answers one request.
-pub(super) async fn respond<B>(request: Request<B>, caller: Caller, shared: &Shared) -> Reply
+pub(super) async fn respond<B>(request: Request<B>, caller: ApiCaller, shared: &ApiState) -> ApiResponse
 where
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
@@ -202,11 +207,15 @@ where
     let request = request.map(|body| body.map_err(io::Error::other).boxed_unsync());
     match answer(request, caller, shared).await {
         Ok(reply) => reply,
-        Err(Refusal(status, error)) => json(status, &ErrorBody { error }),
+        Err(ApiError(status, error)) => json_response(status, &ErrorBody { error }),
     }
 }
 
-async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> Result<Reply, Refusal> {
+async fn answer(
+    request: Request<AnyBody>,
+    caller: ApiCaller,
+    shared: &ApiState,
+) -> Result<ApiResponse, ApiError> {
     let path = request.uri().path().to_owned();
     let (ordered, asks_losses) =
         path.strip_suffix(PROTECTION_LOSSES_SUFFIX).map_or((path.as_str(), false), |ordered| (ordered, true));
@@ -215,7 +224,7 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
     let is_between_hosts = BETWEEN_HOSTS.contains(&path.as_str()) || note.is_some();
     let allowed = match path.as_str() {
         _ if (note.is_some() || path == HELD_ORDERS_PATH) && request.method() == Method::POST => Method::POST,
-        PUSH_PATH | ACCEPT_FINDING_PATH | CONNECT => Method::POST,
+        PUSH_PATH | ACCEPT_FINDING_PATH | CONNECT_ROUTE => Method::POST,
         path if is_between_hosts
             || [PLANS_PATH, CRASH_FORECASTS_PATH, VERDICT_PATH, INVENTORY_PATH].contains(&path)
             || is_for_monitoring(path) =>
@@ -224,20 +233,20 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         }
         RELOAD_PATH => Method::POST,
         _ if verb.is_some() => Method::POST,
-        _ => return Err(Refusal(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}"))),
+        _ => return Err(ApiError(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}"))),
     };
     if request.method() != allowed {
         let what = format!("{path} accepts only {allowed}");
-        return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, what));
+        return Err(ApiError(StatusCode::METHOD_NOT_ALLOWED, what));
     }
-    if caller.from.is_some() && verb.is_none() && !is_between_hosts {
+    if caller.forwarded_by.is_some() && verb.is_none() && !is_between_hosts {
         let what = format!("{path} is only on the host's own socket");
-        return Err(Refusal(StatusCode::FORBIDDEN, what));
+        return Err(ApiError(StatusCode::FORBIDDEN, what));
     }
     let query = Query::parse(request.uri().query());
     // One hop: a request of another host is answered here.
     let at = query.as_ref().ok().and_then(|query| query.at.clone());
-    let at = at.filter(|host| caller.from.is_none() && !shared.peers.is_me(host));
+    let at = at.filter(|host| caller.forwarded_by.is_none() && !shared.peers.is_local_host(host));
     if let Some(verb) = verb {
         let at = at.filter(|_| [OrderKind::Exempt, OrderKind::EndExempt].contains(&verb));
         let confirm = query
@@ -246,41 +255,47 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
                 hosts_confirmed_next: query.names,
             })
             .unwrap_or_default();
-        return orders::order(request, verb, asks_losses, caller, at, confirm, shared).await;
+        return orders::handle_order(request, verb, asks_losses, caller, at, confirm, shared).await;
     }
     if path == HELD_ORDERS_PATH && allowed == Method::POST {
-        return waiting::change(request, caller, at, shared).await;
+        return waiting_orders::handle_change(request, caller, at, shared).await;
     }
-    if path == CONNECT {
-        return peer_checks::connect(&body_of(request, peer_checks::REQUEST_MAX).await?, &caller, shared)
-            .await;
+    if path == CONNECT_ROUTE {
+        return peer_checks::handle_connect(
+            &read_body(request, peer_checks::MAX_REQUEST_BYTES).await?,
+            &caller,
+            shared,
+        )
+        .await;
     }
     if path == ACCEPT_FINDING_PATH {
-        is_root(&caller)?;
-        let (_, body) = (query?, body_of(request, findings::REQUEST_MAX).await?);
+        require_root(&caller)?;
+        let (_, body) = (query?, read_body(request, findings::MAX_REQUEST_BYTES).await?);
         return match at {
-            Some(host) => forward::pass(&host, path, caller, body.to_vec(), shared).await,
-            None => findings::accept(&body, &caller, shared).await,
+            Some(host) => forward::forward_request(&host, path, caller, body.to_vec(), shared).await,
+            None => findings::accept_finding(&body, &caller, shared).await,
         };
     }
     if path == PUSH_PATH || (note.is_some() && allowed == Method::POST) {
-        is_root(&caller)?;
+        require_root(&caller)?;
         let (_, body) =
-            (query?, body_of(request, note.map_or(push::REQUEST_BYTES_MAX, |_| NOTE_BYTES_MAX)).await?);
+            (query?, read_body(request, note.map_or(push::REQUEST_BYTES_MAX, |_| NOTE_BYTES_MAX)).await?);
         return match (at, note) {
-            (Some(host), _) => forward::pass(&host, path.clone(), caller, body.to_vec(), shared).await,
+            (Some(host), _) => {
+                forward::forward_request(&host, path.clone(), caller, body.to_vec(), shared).await
+            }
             (None, Some(name)) => notes::store(name, body, shared).await,
-            (None, None) => Ok(json(StatusCode::OK, &jobs::push(&body, &caller).await)),
+            (None, None) => Ok(json_response(StatusCode::OK, &jobs::handle_push(&body, &caller).await)),
         };
     }
     if let Some(host) = at.filter(|_| is_between_hosts) {
-        return forward::pass(&host, request.uri().to_string(), caller, Vec::new(), shared).await;
+        return forward::forward_request(&host, request.uri().to_string(), caller, Vec::new(), shared).await;
     }
     if let Some(name) = note {
         return notes::read(name, shared).await;
     }
     if let Some(name) = path.strip_prefix(WORKLOAD) {
-        return runs_here(name, &status(shared).await?);
+        return runs_here(name, &read_status(shared).await?);
     }
     match path.as_str() {
         RECENT_RECORDS_PATH => read_why(query?, shared).await,
@@ -289,58 +304,65 @@ async fn answer(request: Request<AnyBody>, caller: Caller, shared: &Shared) -> R
         HISTORY_PATH => {
             let from = query?.from;
             let read = move |journal: &Path| {
-                Ok(json(StatusCode::OK, &palisade_journal::history::read(journal, from)?))
+                Ok(json_response(StatusCode::OK, &palisade_journal::history::read(journal, from)?))
             };
             long_read(&shared.histories, shared, Box::new(read)).await
         }
         LAST_RUN_PATH => read_last_run(query?, shared).await,
-        HELD_ORDERS_PATH => Ok(waiting::list(shared)),
+        HELD_ORDERS_PATH => Ok(waiting_orders::list(shared)),
         NOTES_PATH => notes::list(shared).await,
-        PLANS_PATH => Ok(json(StatusCode::OK, &plans(shared))),
-        USAGE_PATH => Ok(json(StatusCode::OK, &shared.health.usage())),
-        INVENTORY_PATH => {
-            Ok(json(StatusCode::OK, &shared.peers.membership().map(|here| Inventory::from(&*here.cluster))))
+        PLANS_PATH => Ok(json_response(StatusCode::OK, &plans(shared))),
+        USAGE_PATH => Ok(json_response(StatusCode::OK, &shared.health.usage())),
+        INVENTORY_PATH => Ok(json_response(
+            StatusCode::OK,
+            &shared.peers.config().map(|here| Inventory::from(&*here.cluster)),
+        )),
+        MISSING_REQUIREMENTS_PATH => {
+            Ok(json_response(StatusCode::OK, &jobs::missing_requirements(&query?.plan).await))
         }
-        MISSING_REQUIREMENTS_PATH => Ok(json(StatusCode::OK, &jobs::lacks(&query?.plan).await)),
-        RUNNING_BACKUPS_PATH => match jobs::saving() {
-            Ok(backups) => Ok(json(StatusCode::OK, &backups)),
-            Err(why) => Err(Refusal(StatusCode::BAD_GATEWAY, why)),
+        RUNNING_BACKUPS_PATH => match jobs::running_backups() {
+            Ok(backups) => Ok(json_response(StatusCode::OK, &backups)),
+            Err(why) => Err(ApiError(StatusCode::BAD_GATEWAY, why)),
         },
-        POWER => read_power(query?, &caller, shared).await,
+        POWER_ROUTE => read_power(query?, &caller, shared).await,
         FORECAST_PATH => {
             let Query { host, site, how, .. } = query?;
-            forecast::predict(host, site, how, shared).await
+            forecast::forecast_departure(host, site, how, shared).await
         }
-        CRASH_FORECASTS_PATH => forecast::outlook(shared).await,
-        VERDICT_PATH => forecast::verdict(shared).await,
-        RELOAD_PATH => orders::reload(request, caller, shared).await,
-        "/healthz" => status(shared).await.map(|_| text("ok\n")),
-        "/ready" => status(shared).await.map(|status| ready(&status)),
-        "/metrics" => status(shared).await.map(|status| {
+        CRASH_FORECASTS_PATH => forecast::forecast_crashes(shared).await,
+        VERDICT_PATH => forecast::respond_with_verdict(shared).await,
+        RELOAD_PATH => orders::handle_reload(request, caller, shared).await,
+        "/healthz" => read_status(shared).await.map(|_| text("ok\n")),
+        "/ready" => read_status(shared).await.map(|status| ready(&status)),
+        "/metrics" => read_status(shared).await.map(|status| {
             text(
-                &(metrics::prometheus(&shared.members.judge(status), &shared.health)
-                    + &shared.counters.prometheus()),
+                &(metrics::format_prometheus(&shared.member_statuses.with_verdict(status), &shared.health)
+                    + &shared.counters.format_prometheus()),
             )
         }),
-        "/metrics/capacity" => Ok(json(StatusCode::OK, &metrics::Capacity::of(&shared.health))),
-        "/metrics/global" => status(shared)
+        "/metrics/capacity" => {
+            Ok(json_response(StatusCode::OK, &metrics::CapacityMetrics::from_health(&shared.health)))
+        }
+        "/metrics/global" => read_status(shared).await.map(|status| {
+            json_response(StatusCode::OK, &metrics::GlobalMetrics::from_status(&status, &shared.counters))
+        }),
+        _ => read_full_status(shared)
             .await
-            .map(|status| json(StatusCode::OK, &metrics::Global::of(&status, &shared.counters))),
-        _ => described_status(shared).await.map(|status| json(StatusCode::OK, &shared.members.judge(status))),
+            .map(|status| json_response(StatusCode::OK, &shared.member_statuses.with_verdict(status))),
     }
 }
 
 /// Answers one request of monitoring, over TCP, where nobody says who asks: what is for reading, and nothing else.
-pub(super) async fn respond_to_monitoring<B>(request: Request<B>, shared: &Shared) -> Reply
+pub(super) async fn respond_to_monitoring<B>(request: Request<B>, shared: &ApiState) -> ApiResponse
 where
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
     // SAFE-7: whatever becomes of the other paths, no order comes this way.
     if !is_for_monitoring(request.uri().path()) {
         let error = "this address serves only monitoring, and has no such path. Other paths are on the agent's local socket".to_owned();
-        return json(StatusCode::NOT_FOUND, &ErrorBody { error });
+        return json_response(StatusCode::NOT_FOUND, &ErrorBody { error });
     }
-    respond(request, Caller::local(NOBODY, None), shared).await
+    respond(request, ApiCaller::local(INVALID_UID, None), shared).await
 }
 
 fn is_for_monitoring(path: &str) -> bool {
@@ -348,10 +370,10 @@ fn is_for_monitoring(path: &str) -> bool {
 }
 
 /// 200 if this host runs the workload and it has not stopped answering its check, else 503.
-fn runs_here(name: &str, status: &Status) -> Result<Reply, Refusal> {
+fn runs_here(name: &str, status: &Status) -> Result<ApiResponse, ApiError> {
     let workload = status.workloads.iter().find(|workload| workload.name == name);
     let workload = workload
-        .ok_or_else(|| Refusal(StatusCode::NOT_FOUND, "there is no workload of this name".to_owned()))?;
+        .ok_or_else(|| ApiError(StatusCode::NOT_FOUND, "there is no workload of this name".to_owned()))?;
     let is_silent = workload
         .check
         .as_ref()
@@ -361,35 +383,35 @@ fn runs_here(name: &str, status: &Status) -> Result<Reply, Refusal> {
         true => (StatusCode::OK, workload.local_state.name()),
         false => (StatusCode::SERVICE_UNAVAILABLE, workload.local_state.name()),
     };
-    Ok(reply(code, "text/plain", format!("{state}\n").into_bytes()))
+    Ok(build_response(code, "text/plain", format!("{state}\n").into_bytes()))
 }
 
-pub(super) async fn status(shared: &Shared) -> Result<Status, Refusal> {
+pub(super) async fn read_status(shared: &ApiState) -> Result<Status, ApiError> {
     let (reply, answer) = oneshot::channel();
-    ask(shared, ApiRequest::Status { reply }, answer).await
+    ask_run_loop(shared, ApiRequest::Status { reply }, answer).await
 }
 
 /// The status with what the engine does not know. It is read from files below /run, which wait for no disk.
-pub(super) async fn described_status(shared: &Shared) -> Result<Status, Refusal> {
-    let mut status = status(shared).await?;
-    address::describe(&mut status, Path::new(RUN_DIR));
-    if let Some(here) = shared.peers.membership() {
+pub(super) async fn read_full_status(shared: &ApiState) -> Result<Status, ApiError> {
+    let mut status = read_status(shared).await?;
+    address::add_address_status(&mut status, Path::new(RUN_DIR));
+    if let Some(here) = shared.peers.config() {
         shared.workload_history.observe(&mut status, &here.cluster);
     }
     if let Some(itself) = status.hosts.iter_mut().find(|host| host.name == status.host) {
         itself.unprotected_guests =
-            shared.peers.membership().map(|here| unprotected_guests::find(&here.cluster, here.me));
+            shared.peers.config().map(|here| unprotected_guests::find(&here.cluster, here.me));
     }
     Ok(status)
 }
 
-fn plans(shared: &Shared) -> Vec<PrintablePlan> {
-    let plans = shared.peers.membership().map(|here| here.cluster.all_plans());
+fn plans(shared: &ApiState) -> Vec<PrintablePlan> {
+    let plans = shared.peers.config().map(|here| here.cluster.all_plans());
     plans.iter().flatten().map(PrintablePlan::from).collect()
 }
 
 /// Ready is who may act and is counted; the reasons against it are the body.
-fn ready(status: &Status) -> Reply {
+fn ready(status: &Status) -> ApiResponse {
     let mut reasons = Vec::new();
     if !status.admitted {
         reasons.push("this host is not a member of the cluster");
@@ -432,7 +454,7 @@ struct Query {
 }
 
 impl Query {
-    fn parse(query: Option<&str>) -> Result<Self, Refusal> {
+    fn parse(query: Option<&str>) -> Result<Self, ApiError> {
         let mut parsed = Self::default();
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             // A name needs no escape, so an escape is no name.
@@ -456,7 +478,7 @@ impl Query {
                 Some(("from", number)) if let Ok(number) = number.parse() => parsed.from = number,
                 Some(_) | None => {
                     let what = "a query may have only the parts host=NAME, site=NAME, how=drain|leave|crash|drill|outage, at=HOST, plan=NAME, names=NAME,NAME, even_if_on=true, before=NUMBER and from=NUMBER";
-                    return Err(Refusal(StatusCode::BAD_REQUEST, what.to_owned()));
+                    return Err(ApiError(StatusCode::BAD_REQUEST, what.to_owned()));
                 }
             }
         }
@@ -465,40 +487,51 @@ impl Query {
 }
 
 /// Another host has this one read a fence device.
-async fn read_power(query: Query, caller: &Caller, shared: &Shared) -> Result<Reply, Refusal> {
-    is_root(caller)?;
+async fn read_power(query: Query, caller: &ApiCaller, shared: &ApiState) -> Result<ApiResponse, ApiError> {
+    require_root(caller)?;
     let answer = async {
-        let (here, devices) = (shared.peers.membership()?, shared.devices.as_ref()?);
-        neighbour::answer(&here.cluster, devices, query.host.as_ref()?, query.names.first()?).await
+        let (here, devices) = (shared.peers.config()?, shared.fence_work.as_ref()?);
+        remote_reading::answer_request(&here.cluster, devices, query.host.as_ref()?, query.names.first()?)
+            .await
     };
-    let unknown = || Refusal(StatusCode::NOT_FOUND, "this host cannot read such a fence device".to_owned());
-    Ok(json(StatusCode::OK, &answer.await.ok_or_else(unknown)?))
+    let unknown = || ApiError(StatusCode::NOT_FOUND, "this host cannot read such a fence device".to_owned());
+    Ok(json_response(StatusCode::OK, &answer.await.ok_or_else(unknown)?))
 }
 
-async fn read_why(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+async fn read_why(query: Query, shared: &ApiState) -> Result<ApiResponse, ApiError> {
     let Query { host, before, .. } = query;
     let read = move |journal: &Path| {
-        Ok(json(StatusCode::OK, &why::read(journal, host.as_deref(), before, why::ENTRIES_MAX)?))
+        Ok(json_response(
+            StatusCode::OK,
+            &host_story::read_story(journal, host.as_deref(), before, host_story::MAX_STORY_RECORDS)?,
+        ))
     };
     long_read(&shared.stories, shared, Box::new(read)).await
 }
 
-async fn read_marks(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+async fn read_marks(query: Query, shared: &ApiState) -> Result<ApiResponse, ApiError> {
     let Query { names, before, .. } = query;
     let read = move |journal: &Path| {
-        Ok(json(StatusCode::OK, &palisade_journal::find_marks(journal, &names, before.unwrap_or(u64::MAX))?))
+        Ok(json_response(
+            StatusCode::OK,
+            &palisade_journal::find_marks(journal, &names, before.unwrap_or(u64::MAX))?,
+        ))
     };
     long_read(&shared.stories, shared, Box::new(read)).await
 }
 
 /// One type for all callers: the agent is locked in memory, with each copy of the code that starts a thread.
-type LongRead = Box<dyn FnOnce(&Path) -> io::Result<Reply> + Send>;
+type LongRead = Box<dyn FnOnce(&Path) -> io::Result<ApiResponse> + Send>;
 
 /// A read that may pass over the whole journal, in a thread that may hang.
-async fn long_read(places: &Arc<Semaphore>, shared: &Shared, read: LongRead) -> Result<Reply, Refusal> {
+async fn long_read(
+    places: &Arc<Semaphore>,
+    shared: &ApiState,
+    read: LongRead,
+) -> Result<ApiResponse, ApiError> {
     let Ok(place) = Arc::clone(places).try_acquire_owned() else {
         let what = "another request is reading the audit log. Try again. If this persists, check the audit log's disk";
-        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, what.to_owned()));
+        return Err(ApiError(StatusCode::SERVICE_UNAVAILABLE, what.to_owned()));
     };
     let journal = shared.journal.clone();
     let read = tokio::task::spawn_blocking(move || {
@@ -510,45 +543,51 @@ async fn long_read(places: &Arc<Semaphore>, shared: &Shared, read: LongRead) -> 
     match read.await {
         Ok(Ok(reply)) => Ok(reply),
         Ok(Err(error)) => {
-            Err(Refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("the audit log cannot be read: {error}")))
+            Err(ApiError(StatusCode::INTERNAL_SERVER_ERROR, format!("the audit log cannot be read: {error}")))
         }
-        Err(_) => Err(Refusal(
+        Err(_) => Err(ApiError(
             StatusCode::INTERNAL_SERVER_ERROR,
             "the audit log could not be read completely".to_owned(),
         )),
     }
 }
 
-async fn read_records(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+async fn read_records(query: Query, shared: &ApiState) -> Result<ApiResponse, ApiError> {
     let journal = shared.journal.clone();
     let entries = shared
-        .on_disk(Disk::State, READ_TIMEOUT, move || palisade_journal::read_tail(&journal, query.from))
+        .run_disk_operation(DiskArea::State, READ_TIMEOUT, move || {
+            palisade_journal::read_tail(&journal, query.from)
+        })
         .await?;
     let unreadable =
-        |error| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the audit log cannot be read: {error}"));
-    Ok(json(StatusCode::OK, &JournalExcerpt { entries: entries.map_err(unreadable)?, omitted_count: 0 }))
+        |error| ApiError(StatusCode::SERVICE_UNAVAILABLE, format!("the audit log cannot be read: {error}"));
+    Ok(json_response(
+        StatusCode::OK,
+        &JournalExcerpt { entries: entries.map_err(unreadable)?, omitted_count: 0 },
+    ))
 }
 
-async fn read_last_run(query: Query, shared: &Shared) -> Result<Reply, Refusal> {
+async fn read_last_run(query: Query, shared: &ApiState) -> Result<ApiResponse, ApiError> {
     let job = query.names.concat();
-    let run = shared.on_disk(Disk::State, READ_TIMEOUT, move || JobFiles(&job).last_run()).await?;
-    Ok(json(
+    let run =
+        shared.run_disk_operation(DiskArea::State, READ_TIMEOUT, move || JobFiles(&job).last_run()).await?;
+    Ok(json_response(
         StatusCode::OK,
-        &run.map_err(|error| Refusal(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?,
+        &run.map_err(|error| ApiError(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?,
     ))
 }
 
 /// SAFE-7: the kernel says who asks; only root may order.
-pub(super) fn is_root(caller: &Caller) -> Result<(), Refusal> {
+pub(super) fn require_root(caller: &ApiCaller) -> Result<(), ApiError> {
     if caller.uid == 0 {
         return Ok(());
     }
-    Err(Refusal(StatusCode::FORBIDDEN, format!("only root may give commands, and you are {caller}")))
+    Err(ApiError(StatusCode::FORBIDDEN, format!("only root may give commands, and you are {caller}")))
 }
 
-pub(super) async fn body_of(request: Request<AnyBody>, most: usize) -> Result<Bytes, Refusal> {
+pub(super) async fn read_body(request: Request<AnyBody>, most: usize) -> Result<Bytes, ApiError> {
     let body = Limited::new(request.into_body(), most).collect().await.map_err(|error| {
-        Refusal(
+        ApiError(
             StatusCode::PAYLOAD_TOO_LARGE,
             format!("the request's body cannot be read (at most {most} bytes): {error}"),
         )
@@ -556,21 +595,21 @@ pub(super) async fn body_of(request: Request<AnyBody>, most: usize) -> Result<By
     Ok(body.to_bytes())
 }
 
-pub(super) async fn ask<T>(
-    shared: &Shared,
+pub(super) async fn ask_run_loop<T>(
+    shared: &ApiState,
     request: ApiRequest,
     answer: oneshot::Receiver<T>,
-) -> Result<T, Refusal> {
-    ask_within(ANSWER_TIMEOUT, shared, request, answer).await
+) -> Result<T, ApiError> {
+    ask_run_loop_within(ANSWER_TIMEOUT, shared, request, answer).await
 }
 
-pub(super) async fn ask_within<T>(
+pub(super) async fn ask_run_loop_within<T>(
     limit: Duration,
-    shared: &Shared,
+    shared: &ApiState,
     request: ApiRequest,
     answer: oneshot::Receiver<T>,
-) -> Result<T, Refusal> {
-    let unavailable = |what: &str| Refusal(StatusCode::SERVICE_UNAVAILABLE, what.to_owned());
+) -> Result<T, ApiError> {
+    let unavailable = |what: &str| ApiError(StatusCode::SERVICE_UNAVAILABLE, what.to_owned());
     shared.requests.try_send(request).map_err(|error| match error {
         mpsc::error::TrySendError::Full(_) => unavailable("the agent is busy. Try again"),
         mpsc::error::TrySendError::Closed(_) => unavailable("the agent is stopping"),
@@ -582,28 +621,30 @@ pub(super) async fn ask_within<T>(
     }
 }
 
-pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Reply {
+pub(super) fn json_response<T: Serialize>(status: StatusCode, value: &T) -> ApiResponse {
     match serde_json::to_vec(value) {
         Ok(mut body) => {
             body.push(b'\n');
-            reply(status, "application/json", body)
+            build_response(status, "application/json", body)
         }
-        Err(error) => reply(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string().into_bytes()),
+        Err(error) => {
+            build_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string().into_bytes())
+        }
     }
 }
 
 /// The whole answer to a connection that is refused because there are too many.
-pub(super) fn no_place() -> String {
+pub(super) fn overload_response() -> String {
     const BODY: &str = "{\"error\":\"the agent has too many open connections. Try again in a few seconds. `ss -xp` shows which processes hold them\"}\n";
     let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
     format!("{head}\r\ncontent-length: {}\r\n\r\n{BODY}", BODY.len())
 }
 
-fn text(body: &str) -> Reply {
-    reply(StatusCode::OK, "text/plain; version=0.0.4", body.as_bytes().to_vec())
+fn text(body: &str) -> ApiResponse {
+    build_response(StatusCode::OK, "text/plain; version=0.0.4", body.as_bytes().to_vec())
 }
 
-pub(super) fn reply(status: StatusCode, kind: &'static str, body: Vec<u8>) -> Reply {
+pub(super) fn build_response(status: StatusCode, kind: &'static str, body: Vec<u8>) -> ApiResponse {
     let mut reply = Response::new(Full::new(Bytes::from(body)));
     *reply.status_mut() = status;
     reply.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind));

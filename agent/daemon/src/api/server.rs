@@ -15,8 +15,8 @@ use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::Caller;
-use super::routes::{self, Shared};
+use super::ApiCaller;
+use super::routes::{self, ApiState};
 
 /// Connections served at once (SAFE-12), of root and of whoever may read: an operator, monitoring, and room for both to be slow.
 const CONNECTIONS: usize = 12;
@@ -57,7 +57,7 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Serves the socket for ever.
-pub(crate) async fn serve(listener: UnixListener, shared: Arc<Shared>) {
+pub(crate) async fn serve(listener: UnixListener, shared: Arc<ApiState>) {
     let places = Places::new();
     loop {
         match listener.accept().await {
@@ -67,7 +67,7 @@ pub(crate) async fn serve(listener: UnixListener, shared: Arc<Shared>) {
                     turn_away(stream, &caller);
                     continue;
                 };
-                let conversation = converse(stream, caller, Arc::clone(&shared));
+                let conversation = serve_connection(stream, caller, Arc::clone(&shared));
                 tokio::spawn(async move {
                     if tokio::time::timeout(CONNECTION_TIMEOUT, conversation).await.is_err() {
                         tracing::debug!(
@@ -87,7 +87,7 @@ pub(crate) async fn serve(listener: UnixListener, shared: Arc<Shared>) {
 
 /// Answers monitoring at `address`, for reading alone and for ever. An address that cannot be had yet, as one of a network that is
 /// not up, is tried again.
-pub(crate) async fn serve_monitoring(address: SocketAddr, shared: Arc<Shared>) {
+pub(crate) async fn bind_and_serve_monitoring(address: SocketAddr, shared: Arc<ApiState>) {
     let mut told = false;
     let listener = loop {
         match TcpListener::bind(address).await {
@@ -100,11 +100,11 @@ pub(crate) async fn serve_monitoring(address: SocketAddr, shared: Arc<Shared>) {
             }
         }
     };
-    answer_monitoring(listener, shared).await;
+    serve_monitoring(listener, shared).await;
 }
 
 /// Answers monitoring at a socket that listens.
-pub(super) async fn answer_monitoring(listener: TcpListener, shared: Arc<Shared>) {
+pub(super) async fn serve_monitoring(listener: TcpListener, shared: Arc<ApiState>) {
     let slots = Arc::new(Semaphore::new(SCRAPES));
     loop {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
@@ -154,15 +154,15 @@ impl Places {
         Self { all, of_root }
     }
 
-    fn take(&self, caller: &Caller) -> Option<OwnedSemaphorePermit> {
+    fn take(&self, caller: &ApiCaller) -> Option<OwnedSemaphorePermit> {
         let place = Arc::clone(&self.all).try_acquire_owned().ok();
         place.or_else(|| (caller.uid == 0).then(|| Arc::clone(&self.of_root).try_acquire_owned().ok())?)
     }
 }
 
-fn caller(stream: &UnixStream) -> Option<Caller> {
+fn caller(stream: &UnixStream) -> Option<ApiCaller> {
     match stream.peer_cred() {
-        Ok(credentials) => Some(Caller::local(credentials.uid(), credentials.pid())),
+        Ok(credentials) => Some(ApiCaller::local(credentials.uid(), credentials.pid())),
         Err(error) => {
             tracing::warn!("local API: cannot determine the user of a connection: {error}");
             None
@@ -171,16 +171,17 @@ fn caller(stream: &UnixStream) -> Option<Caller> {
 }
 
 /// Answers without having read, and hangs up: whoever finds no place is not waited for either.
-fn turn_away(stream: UnixStream, caller: &Caller) {
+fn turn_away(stream: UnixStream, caller: &ApiCaller) {
     tracing::debug!("local API: too many connections, rejected {caller}");
-    let told = stream.into_std().and_then(|mut stream| stream.write_all(routes::no_place().as_bytes()));
+    let told =
+        stream.into_std().and_then(|mut stream| stream.write_all(routes::overload_response().as_bytes()));
     if let Err(error) = told {
         tracing::debug!("local API: {caller}: {error}");
     }
 }
 
 /// One request and its answer.
-pub(super) async fn converse(stream: UnixStream, caller: Caller, shared: Arc<Shared>) {
+pub(super) async fn serve_connection(stream: UnixStream, caller: ApiCaller, shared: Arc<ApiState>) {
     let by = caller.clone();
     let service = service_fn(move |request| {
         let (shared, by) = (Arc::clone(&shared), by.clone());

@@ -13,24 +13,24 @@ use palisade_core::status::Status;
 use proptest::prelude::*;
 use tokio::sync::mpsc;
 
-use super::routes::{Shared, respond};
+use super::routes::{ApiState, respond};
 use super::*;
 use crate::counters::Counters;
-use crate::testing::agent::{agent, as_somebody, run_loop, status};
+use crate::testing::agent::{run_unprivileged, spawn_fake_agent, spawn_fake_run_loop, status};
 use crate::testing::{TempDir, run};
 
 mod monitoring;
 
-const ROOT: Caller = Caller::local(0, Some(7));
+const ROOT: ApiCaller = ApiCaller::local(0, Some(7));
 
-fn shared() -> (Shared, mpsc::Receiver<ApiRequest>) {
-    let (requests, receiver) = mpsc::channel(REQUESTS);
-    (Shared::new(Default::default(), Default::default(), requests, PathBuf::from("/nonexistent")), receiver)
+fn shared() -> (ApiState, mpsc::Receiver<ApiRequest>) {
+    let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+    (ApiState::new(Default::default(), Default::default(), requests, PathBuf::from("/nonexistent")), receiver)
 }
 
 async fn call(
-    shared: &Shared,
-    caller: Caller,
+    shared: &ApiState,
+    caller: ApiCaller,
     method: Method,
     path: &str,
     body: &str,
@@ -46,8 +46,8 @@ async fn call(
 fn an_operator_orders_and_a_reader_reads() {
     run(async {
         let (shared, receiver) = shared();
-        let mut told = run_loop(receiver);
-        let (code, body) = call(&shared, Caller::local(1000, None), Method::GET, "/v1/status", "").await;
+        let mut told = spawn_fake_run_loop(receiver);
+        let (code, body) = call(&shared, ApiCaller::local(1000, None), Method::GET, "/v1/status", "").await;
         assert_eq!(code, StatusCode::OK);
         assert_eq!(serde_json::from_str::<Status>(&body).unwrap(), status());
         let order = r#"{"host":"b","reason":" disk on fire "}"#;
@@ -97,7 +97,8 @@ fn only_root_orders() {
             "/v1/workload/start",
             "/v1/reload",
         ] {
-            let (code, body) = call(&shared, Caller::local(1000, Some(9)), Method::POST, path, order).await;
+            let (code, body) =
+                call(&shared, ApiCaller::local(1000, Some(9)), Method::POST, path, order).await;
             assert_eq!(code, StatusCode::FORBIDDEN);
             assert_eq!(
                 body,
@@ -170,7 +171,7 @@ fn what_makes_no_sense_is_refused_before_the_run_loop() {
 fn a_busy_agent_says_so() {
     run(async {
         let (shared, _receiver) = shared();
-        for _ in 0..REQUESTS {
+        for _ in 0..MAX_QUEUED_REQUESTS {
             let (reply, _) = tokio::sync::oneshot::channel();
             shared.requests.try_send(ApiRequest::Status { reply }).unwrap();
         }
@@ -186,7 +187,7 @@ fn a_busy_agent_says_so() {
 fn monitoring_gets_health_readiness_and_metrics() {
     run(async {
         let (shared, receiver) = shared();
-        let _told = run_loop(receiver);
+        let _told = spawn_fake_run_loop(receiver);
         assert_eq!(call(&shared, ROOT, Method::GET, "/healthz", "").await, (StatusCode::OK, "ok\n".into()));
         assert_eq!(call(&shared, ROOT, Method::GET, "/ready", "").await, (StatusCode::OK, "ready\n".into()));
         let (_, text) = call(&shared, ROOT, Method::GET, "/metrics", "").await;
@@ -223,9 +224,9 @@ fn the_socket_serves_and_outlives_garbage() {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
         let error = bind(&path).unwrap_err();
         assert!(error.to_string().contains("another agent is already running"), "{error}");
-        let (requests, receiver) = mpsc::channel(REQUESTS);
-        let mut told = run_loop(receiver);
-        let shared = Shared::new(Default::default(), Default::default(), requests, dir.path().to_owned());
+        let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let mut told = spawn_fake_run_loop(receiver);
+        let shared = ApiState::new(Default::default(), Default::default(), requests, dir.path().to_owned());
         tokio::spawn(serve(listener, Arc::new(shared)));
         let answers = tokio::task::spawn_blocking(move || {
             for garbage in [
@@ -258,7 +259,7 @@ fn the_socket_serves_and_outlives_garbage() {
 #[ignore = "needs root"]
 fn who_says_nothing_keeps_no_operator_out() {
     let dir = TempDir::new();
-    let path = agent(&dir);
+    let path = spawn_fake_agent(&dir);
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666)).unwrap();
     let order = br#"{"host":"b","reason":"x"}"#;
     let no_place = |answer: palisade_client::AgentResponse| {
@@ -267,7 +268,7 @@ fn who_says_nothing_keeps_no_operator_out() {
         assert!(said.starts_with("{\"error\":\"the agent has too many open connections"), "{said}");
     };
     let socket = path.clone();
-    let (idle, told) = as_somebody(move || {
+    let (idle, told) = run_unprivileged(move || {
         let idle: Vec<UnixStream> = (0..60).map(|_| UnixStream::connect(&socket).unwrap()).collect();
         (idle, palisade_client::send_request(&socket, "/v1/status", None))
     });
@@ -286,8 +287,8 @@ fn a_disk_that_hangs_takes_one_thread_of_those_who_ask_why() {
     // Reading it blocks for as long as somebody could write.
     nix::unistd::mkfifo(&journal, nix::sys::stat::Mode::S_IRWXU).unwrap();
     run(async {
-        let (requests, _receiver) = mpsc::channel(REQUESTS);
-        let shared = Shared::new(Default::default(), Default::default(), requests, dir.path().to_owned());
+        let (requests, _receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let shared = ApiState::new(Default::default(), Default::default(), requests, dir.path().to_owned());
         let why = || call(&shared, ROOT, Method::GET, "/v1/why", "");
         let hung = async {
             let mut options = std::fs::File::options();
@@ -316,10 +317,10 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
     run(async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (requests, receiver) = mpsc::channel(REQUESTS);
-        let mut told = run_loop(receiver);
-        let shared = Shared::new(Default::default(), Default::default(), requests, PathBuf::new());
-        tokio::spawn(super::server::answer_monitoring(listener, Arc::new(shared)));
+        let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let mut told = spawn_fake_run_loop(receiver);
+        let shared = ApiState::new(Default::default(), Default::default(), requests, PathBuf::new());
+        tokio::spawn(super::server::serve_monitoring(listener, Arc::new(shared)));
         let curl = move |arguments: &[&str], path: &str| {
             let mut command = tokio::process::Command::new("curl");
             command.args(["--silent", "--write-out", " %{http_code}"]).args(arguments);
@@ -357,8 +358,10 @@ fn promtool_finds_nothing_to_say_about_the_metrics() {
     status.add_alarm_about(AlarmCode::RunsNowhere, about, "db runs nowhere".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 2".to_owned());
-    let text = super::metrics::prometheus(&Members::default().judge(status), &Default::default())
-        + &Counters::default().prometheus();
+    let text = super::metrics::format_prometheus(
+        &MemberStatuses::default().with_verdict(status),
+        &Default::default(),
+    ) + &Counters::default().format_prometheus();
     for line in [
         "palisade_alarms_by_code{code=\"runs_nowhere\",workload=\"db\"} 1",
         "palisade_alarms_by_code{code=\"link_closed\",host=\"a\"} 2",

@@ -16,7 +16,7 @@ use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::sync::lock;
 use serde::{Deserialize, Serialize};
 
-use super::routes::{Disk, Shared};
+use super::routes::{ApiState, DiskArea};
 
 const PATH: &str = "/var/lib/palisade/workload-history.json";
 /// The file is synced, which takes long on a busy disk.
@@ -50,11 +50,12 @@ struct LastReach {
 
 /// What the record says about a port to which this host cannot connect now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Earlier {
+pub(super) enum PastReachability {
     NeverReached,
     Reached,
     /// The port was reached just before, while the workload ran on this other host.
-    JustBeforeOn(String),
+    #[serde(rename = "JustBeforeOn")]
+    RecentlyReachedOn(String),
 }
 
 impl History {
@@ -76,15 +77,20 @@ impl History {
 
     /// In a cluster of two hosts, a move swaps the roles. So the host that has run the workload counts as a peer that used to reach it, but only
     /// if it `is_on_link`: it has an address in the network of the virtual IP, and so needs no route.
-    pub(super) fn earlier(&self, port: SocketAddr, is_on_link: bool, now_ms: u64) -> Earlier {
-        let Some(last) = self.reaches.get(&port) else { return Earlier::NeverReached };
+    pub(super) fn past_reachability(
+        &self,
+        port: SocketAddr,
+        is_on_link: bool,
+        now_ms: u64,
+    ) -> PastReachability {
+        let Some(last) = self.reaches.get(&port) else { return PastReachability::NeverReached };
         let age_ms = now_ms.saturating_sub(last.time_ms);
         if age_ms > REACH_MEMORY_MS || !(last.has_connected || is_on_link) {
-            Earlier::NeverReached
+            PastReachability::NeverReached
         } else if age_ms > JUST_BEFORE_MS || last.has_failed_since {
-            Earlier::Reached
+            PastReachability::Reached
         } else {
-            Earlier::JustBeforeOn(last.on.clone())
+            PastReachability::RecentlyReachedOn(last.on.clone())
         }
     }
 
@@ -114,9 +120,9 @@ pub(super) fn is_virtual_ip(cluster: &Cluster, port: SocketAddr) -> bool {
 
 /// The record in memory. `None` until the file has been read, and for good if a later release has written it.
 #[derive(Debug, Default)]
-pub(super) struct SharedHistory(Mutex<Option<History>>);
+pub(super) struct SharedWorkloadHistory(Mutex<Option<History>>);
 
-impl SharedHistory {
+impl SharedWorkloadHistory {
     pub(super) fn lock(&self) -> MutexGuard<'_, Option<History>> {
         lock(&self.0)
     }
@@ -146,14 +152,14 @@ impl SharedHistory {
 
 /// Keeps the file and the record in memory alike.
 #[derive(Debug, Default)]
-pub(super) struct HistoryFile {
+pub(super) struct WorkloadHistoryFile {
     saved: History,
     saved_at_ms: u64,
 }
 
-impl HistoryFile {
+impl WorkloadHistoryFile {
     /// Reads the file if that is still to be done, and otherwise writes it if it is outdated. The next call repeats what has failed.
-    pub(super) async fn sync(&mut self, shared: &Shared) {
+    pub(super) async fn sync(&mut self, shared: &ApiState) {
         let current = shared.workload_history.lock().clone();
         match current {
             None => self.load(shared).await,
@@ -161,15 +167,15 @@ impl HistoryFile {
         }
     }
 
-    async fn load(&mut self, shared: &Shared) {
+    async fn load(&mut self, shared: &ApiState) {
         let read = || WORKLOAD_HISTORY.read_if_intact::<History>(Path::new(PATH));
-        if let Ok(Ok(history)) = shared.on_disk(Disk::State, DISK_TIMEOUT, read).await {
+        if let Ok(Ok(history)) = shared.run_disk_operation(DiskArea::State, DISK_TIMEOUT, read).await {
             self.saved = history.unwrap_or_default();
             *shared.workload_history.lock() = Some(self.saved.clone());
         }
     }
 
-    async fn save(&mut self, history: History, shared: &Shared) {
+    async fn save(&mut self, history: History, shared: &ApiState) {
         let is_old = history != self.saved && now_ms().abs_diff(self.saved_at_ms) >= SAVE_INTERVAL_MS;
         if !is_old && !history.has_news_since(&self.saved) {
             return;
@@ -178,7 +184,7 @@ impl HistoryFile {
         let write =
             move || file::replace(Path::new(PATH), &content, FileAccess::Private, Durability::PowerFailure);
         // The journal is on the same disk, and raises the alarm if that fails.
-        if let Ok(Ok(())) = shared.on_disk(Disk::State, DISK_TIMEOUT, write).await {
+        if let Ok(Ok(())) = shared.run_disk_operation(DiskArea::State, DISK_TIMEOUT, write).await {
             *self = Self { saved: history, saved_at_ms: now_ms() };
         }
     }
@@ -190,21 +196,21 @@ mod tests {
 
     const PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 50)), 80);
 
-    fn just_before_on_a() -> Earlier {
-        Earlier::JustBeforeOn("a".to_owned())
+    fn just_before_on_a() -> PastReachability {
+        PastReachability::RecentlyReachedOn("a".to_owned())
     }
 
     #[test]
     fn a_connection_counts_less_with_its_age() {
         let mut history = History::default();
-        assert_eq!(history.earlier(PORT, true, 0), Earlier::NeverReached);
+        assert_eq!(history.past_reachability(PORT, true, 0), PastReachability::NeverReached);
         history.note_reached(PORT, "a", true, 0);
         for (now_ms, expected) in [
             (JUST_BEFORE_MS, just_before_on_a()),
-            (JUST_BEFORE_MS + 1, Earlier::Reached),
-            (REACH_MEMORY_MS + 1, Earlier::NeverReached),
+            (JUST_BEFORE_MS + 1, PastReachability::Reached),
+            (REACH_MEMORY_MS + 1, PastReachability::NeverReached),
         ] {
-            assert_eq!(history.earlier(PORT, false, now_ms), expected);
+            assert_eq!(history.past_reachability(PORT, false, now_ms), expected);
         }
     }
 
@@ -213,27 +219,27 @@ mod tests {
         let mut history = History::default();
         history.note_reached(PORT, "a", true, 0);
         history.note_failure(PORT, "b");
-        assert_eq!(history.earlier(PORT, false, 1), just_before_on_a());
+        assert_eq!(history.past_reachability(PORT, false, 1), just_before_on_a());
         history.note_failure(PORT, "a");
-        assert_eq!(history.earlier(PORT, false, 1), Earlier::Reached);
+        assert_eq!(history.past_reachability(PORT, false, 1), PastReachability::Reached);
     }
 
     #[test]
     fn the_previous_host_counts_only_in_the_network_of_the_address_or_if_it_has_connected_itself() {
         let mut history = History::default();
         history.note_reached(PORT, "a", false, 0);
-        assert_eq!(history.earlier(PORT, true, 1), just_before_on_a());
-        assert_eq!(history.earlier(PORT, false, 1), Earlier::NeverReached);
+        assert_eq!(history.past_reachability(PORT, true, 1), just_before_on_a());
+        assert_eq!(history.past_reachability(PORT, false, 1), PastReachability::NeverReached);
         history.note_reached(PORT, "b", true, 1);
         history.note_reached(PORT, "a", false, 2);
-        assert_eq!(history.earlier(PORT, false, 3), just_before_on_a());
+        assert_eq!(history.past_reachability(PORT, false, 3), just_before_on_a());
     }
 
     #[test]
     fn the_first_format_opens() {
         let text = br#"{"format":1,"last_runs":{"web":7},"reaches":{"10.0.0.50:80":{"on":"a","time_ms":5,"has_failed_since":false,"has_connected":true}}}"#;
         let history: History = WORKLOAD_HISTORY.decode(text).unwrap();
-        assert_eq!(history.earlier(PORT, false, 6), just_before_on_a());
+        assert_eq!(history.past_reachability(PORT, false, 6), just_before_on_a());
         assert_eq!(WORKLOAD_HISTORY.encode(&history).unwrap(), text);
     }
 }

@@ -36,7 +36,7 @@ states! {
 
 states! {
     /// The type of a queued job.
-    pub(crate) JobType {
+    pub(crate) SystemdJobType {
         Start = "start",
         Stop = "stop",
         Restart = "restart",
@@ -45,7 +45,7 @@ states! {
 
 states! {
     /// How a job has ended. Any other word is a reason for a failure, such as `timeout` or `exit-code`.
-    pub(crate) JobResult {
+    pub(crate) SystemdJobResult {
         Done = "done",
         Failed = "failed",
     }

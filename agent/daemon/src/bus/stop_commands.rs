@@ -3,7 +3,7 @@
 
 use zbus::wire::Variant;
 
-use super::{BusError, JobResult, SERVICE_INTERFACE, Systemd};
+use super::{BusError, SERVICE_INTERFACE, SystemdJobResult, SystemdManager};
 
 /// A command as systemd reports it: program, arguments, whether a failure is ignored, and the times, process and status of its last run.
 type ReportedCommand = (String, Vec<String>, bool, u64, u64, u64, u64, u32, i32, i32);
@@ -11,23 +11,27 @@ type ReportedCommand = (String, Vec<String>, bool, u64, u64, u64, u64, u32, i32,
 /// The settings of a service that decide as whom and in which file system its commands run.
 const INHERITED: [&str; 4] = ["User", "Group", "RootDirectory", "RootImage"];
 
-impl Systemd {
+impl SystemdManager {
     /// Whether a service stays active after its processes have ended (`RemainAfterExit=`).
     pub(crate) async fn remains_after_exit(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         self.property(unit, &path, SERVICE_INTERFACE, "RemainAfterExit").await
     }
 
     /// Whether a service has failed by the exit status of a command, and not by a signal or a time-out.
     pub(crate) async fn has_failed_by_exit_status(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let result: String = self.property(unit, &path, SERVICE_INTERFACE, "Result").await?;
         Ok(result == "exit-code")
     }
 
     /// Runs the stop commands of `unit` as the transient unit `name`, and waits for their end. That unit stays until it is removed.
-    pub(crate) async fn run_stop_commands(&self, unit: &str, name: &str) -> Result<JobResult, BusError> {
-        let path = self.manager_path("LoadUnit", unit, &unit).await?;
+    pub(crate) async fn run_stop_commands(
+        &self,
+        unit: &str,
+        name: &str,
+    ) -> Result<SystemdJobResult, BusError> {
+        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
         let reported: Vec<ReportedCommand> =
             self.property(unit, &path, SERVICE_INTERFACE, "ExecStop").await?;
         let commands: Vec<(String, Vec<String>, bool)> = reported
@@ -67,7 +71,7 @@ impl Systemd {
     /// Ends a transient unit, and frees its name.
     pub(crate) async fn remove_transient(&self, name: &str) -> Result<(), BusError> {
         match self.stop(name).await {
-            Err(error) if !error.is_no_such_unit() => Err(error),
+            Err(error) if !error.is_no_such_unit_error() => Err(error),
             Ok(_) | Err(_) => self.reset_failed(name).await,
         }
     }

@@ -38,8 +38,8 @@ fn me() -> FenceSender {
     FenceSender { incarnation: Incarnation::new(host(0), [1; 8]), is_first_since_boot: true }
 }
 
-fn order(id: u64, device: u16, host: HostId) -> Work {
-    Work::Order {
+fn order(id: u64, device: u16, host: HostId) -> FenceWork {
+    FenceWork::Order {
         id: DeviceOrderId(id),
         device: DeviceId(device),
         host,
@@ -52,13 +52,13 @@ fn order(id: u64, device: u16, host: HostId) -> Work {
 fn each_order_is_answered_exactly_once_unless_cancelled() {
     run(async {
         let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
-        let known = known(&cluster(&dir, &bmc), host(0)).unwrap();
-        let (work, inbox) = mpsc::channel(WORK_MAX);
-        let (outbox, mut replies) = mpsc::channel(REPLIES_MAX);
-        let served = tokio::spawn(super::run(me(), known, inbox, outbox, Peers::default()));
+        let known = load_devices(&cluster(&dir, &bmc), host(0)).unwrap();
+        let (work, inbox) = mpsc::channel(MAX_QUEUED_WORK);
+        let (outbox, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
+        let served = tokio::spawn(super::run(me(), known, inbox, outbox, PeerClient::default()));
         work.send(order(1, 0, host(1))).await.unwrap();
         work.send(order(2, 0, host(1))).await.unwrap();
-        work.send(Work::Cancel(DeviceOrderId(2))).await.unwrap();
+        work.send(FenceWork::Cancel(DeviceOrderId(2))).await.unwrap();
         work.send(order(3, 9, host(1))).await.unwrap();
         // A reload has put another host's device in this place.
         work.send(order(4, 0, host(0))).await.unwrap();
@@ -66,10 +66,10 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
         let mut answered = BTreeMap::new();
         while !answered.contains_key(&5) {
             match replies.recv().await.unwrap() {
-                Reply::Answer(DeviceOrderId(id), result) => {
+                FenceReply::OrderResult(DeviceOrderId(id), result) => {
                     assert!(answered.insert(id, result).is_none(), "order {id} twice")
                 }
-                Reply::Path(..) => {}
+                FenceReply::PathChecked(..) => {}
             }
         }
         assert_eq!(answered.keys().copied().collect::<Vec<_>>(), [1, 3, 4, 5]);
@@ -87,13 +87,13 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
 fn an_order_is_not_sent_if_the_login_gets_no_answer() {
     run(async {
         let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
-        let known = known(&cluster(&dir, &bmc), host(0)).unwrap();
-        let (work, inbox) = mpsc::channel(WORK_MAX);
-        let (outbox, mut replies) = mpsc::channel(REPLIES_MAX);
-        let served = tokio::spawn(super::run(me(), known, inbox, outbox, Peers::default()));
+        let known = load_devices(&cluster(&dir, &bmc), host(0)).unwrap();
+        let (work, inbox) = mpsc::channel(MAX_QUEUED_WORK);
+        let (outbox, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
+        let served = tokio::spawn(super::run(me(), known, inbox, outbox, PeerClient::default()));
         let mut warrant = Warrant::from(Instant::now() + Duration::from_secs(1));
         warrant.send_deadline = Some(palisade_devices::SendDeadline::new(u64::MAX, || 0));
-        let order = Work::Order {
+        let order = FenceWork::Order {
             id: DeviceOrderId(1),
             device: DeviceId(0),
             host: host(1),
@@ -102,7 +102,7 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
         };
         work.send(order).await.unwrap();
         let result = loop {
-            if let Reply::Answer(_, result) = replies.recv().await.unwrap() {
+            if let FenceReply::OrderResult(_, result) = replies.recv().await.unwrap() {
                 break result;
             }
         };
@@ -117,26 +117,35 @@ fn a_fence_path_that_does_not_answer_is_told_and_only_others_are_kept_warm() {
     run(async {
         let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let cluster = cluster(&dir, &bmc);
-        let (_work, inbox) = mpsc::channel(WORK_MAX);
-        let (outbox, mut replies) = mpsc::channel(REPLIES_MAX);
-        tokio::spawn(super::run(me(), known(&cluster, host(0)).unwrap(), inbox, outbox, Peers::default()));
+        let (_work, inbox) = mpsc::channel(MAX_QUEUED_WORK);
+        let (outbox, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
+        tokio::spawn(super::run(
+            me(),
+            load_devices(&cluster, host(0)).unwrap(),
+            inbox,
+            outbox,
+            PeerClient::default(),
+        ));
         match replies.recv().await.unwrap() {
-            Reply::Path(device, result) => {
+            FenceReply::PathChecked(device, result) => {
                 assert_eq!(device, DeviceId(0));
                 assert!(matches!(result, Err(DeviceError::NoAnswer { .. })), "{result:?}");
             }
-            Reply::Answer(order, _) => panic!("{order:?} was never given"),
+            FenceReply::OrderResult(order, _) => panic!("{order:?} was never given"),
         }
-        let own = known(&cluster, host(1)).unwrap();
-        let fences = Fences {
-            me: me(),
+        let own = load_devices(&cluster, host(1)).unwrap();
+        let fences = FenceDeviceRunner {
+            sender: me(),
             devices: Vec::new(),
-            open: BTreeMap::new(),
-            warm: true,
+            running_orders: BTreeMap::new(),
+            keeps_sessions_warm: true,
             replies: mpsc::channel(1).0,
         };
-        assert_eq!(fences.reprove(&own[0].device, own[0].own).interval, COLD);
-        assert_eq!(fences.reprove(&own[0].device, false).interval, WARM);
+        assert_eq!(
+            fences.path_check_schedule(&own[0].device, own[0].fences_this_host).interval,
+            COLD_PATH_CHECK_INTERVAL
+        );
+        assert_eq!(fences.path_check_schedule(&own[0].device, false).interval, WARM_PATH_CHECK_INTERVAL);
     });
 }
 
@@ -145,7 +154,7 @@ fn a_missing_password_names_the_device_and_the_file() {
     let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let cluster = cluster(&dir, &bmc);
     palisade_testing::remove_file(dir.path().join("password")).unwrap();
-    let said = known(&cluster, host(0)).unwrap_err();
+    let said = load_devices(&cluster, host(0)).unwrap_err();
     assert!(said.contains("device `bmc-b`") && said.contains("password"), "{said}");
 }
 
@@ -166,13 +175,13 @@ fn safe_6_an_ssh_key_that_others_can_read_names_the_device_and_the_file() {
         );
         let cluster = cluster_with(&dir, &bmc, &more);
         std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
-        let said = known(&cluster, host(0)).unwrap_err();
+        let said = load_devices(&cluster, host(0)).unwrap_err();
         assert!(
             said.contains("device `cut-b`") && said.contains("identity") && said.contains("chmod 0600"),
             "{said}"
         );
         std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-        assert_eq!(known(&cluster, host(0)).unwrap().len(), 2, "{kind}");
+        assert_eq!(load_devices(&cluster, host(0)).unwrap().len(), 2, "{kind}");
     }
 }
 
@@ -183,7 +192,7 @@ fn a_device_that_is_this_hosts_own_bmc_is_refused_for_another() {
     let cluster = cluster(&dir, &bmc);
     let refused = |me: u8, own: &str| {
         let device = (DeviceId(0), &cluster.devices[0]);
-        refusal(&cluster, device, host(me), Some(&DeviceIdentity(own.to_owned())))
+        device_refusal_reason(&cluster, device, host(me), Some(&DeviceIdentity(own.to_owned())))
             .map(|failure| failure.to_string())
     };
     // Also as its firmware tells it after an update.

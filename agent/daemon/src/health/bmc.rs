@@ -9,25 +9,28 @@ use std::path::PathBuf;
 use ipmi_rs_core::connection::{Message, NetFn};
 use palisade_ladder::DeviceIdentity;
 
-use super::Health;
-use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, probe};
+use super::SharedHealth;
+use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, probe};
 
-pub use account::{USER, make as make_account};
-pub use device::{Device, Error};
-pub use lan::{Lan, lan};
+pub use account::{USER, create as make_account};
+pub use device::{LocalBmc, LocalBmcError};
+pub use lan::{BmcLanConfig, read_lan_config};
 
 /// Where the driver puts it (Documentation/driver-api/ipmi.rst).
 const DEVICES: [&str; 3] = ["/dev/ipmi0", "/dev/ipmi/0", "/dev/ipmidev/0"];
 /// IPMI 2.0, table G-1.
 const GET_SYSTEM_GUID: u8 = 0x37;
 /// A start and a reload wait for it.
-const GUID_LIMIT: Duration = Duration::from_secs(1);
+const GUID_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Look for probe::Bmc {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        let found = || context.parts.findings().bmc_finding(Health::now());
+impl ProbeDriver for probe::Bmc {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+        let found = || context.part_findings.lock().bmc_finding(SharedHealth::now());
         // After the agent's start, the first reading is under way.
-        drop(tokio::time::timeout(timeout, context.parts.alarms().wait_for(|_| found().is_some())).await);
+        drop(
+            tokio::time::timeout(timeout, context.part_findings.alarms().wait_for(|_| found().is_some()))
+                .await,
+        );
         found().map_or_else(
             || ProbeSample::NotMeasurable("the BMC has not been read yet".to_owned()),
             ProbeSample::Bmc,
@@ -37,14 +40,14 @@ impl Look for probe::Bmc {
 
 /// The device of this host's BMC, if the driver has one.
 #[must_use]
-pub fn device() -> Option<PathBuf> {
+pub fn device_path() -> Option<PathBuf> {
     DEVICES.into_iter().map(PathBuf::from).find(|path| path.exists())
 }
 
 /// The GUID of this host's own BMC, if the BMC answers at once (IPMI 2.0, 22.14).
-pub fn guid() -> Option<DeviceIdentity> {
-    let mut device = Device::open(&device()?, Instant::now() + GUID_LIMIT).ok()?;
-    let data = device.ask(&Message::new_request(NetFn::App, GET_SYSTEM_GUID, Vec::new())).ok()?;
+pub fn read_guid() -> Option<DeviceIdentity> {
+    let mut device = LocalBmc::open(&device_path()?, Instant::now() + GUID_TIMEOUT).ok()?;
+    let data = device.query(&Message::new_request(NetFn::App, GET_SYSTEM_GUID, Vec::new())).ok()?;
     let bytes: [u8; 16] = data.try_into().ok()?;
     Some(DeviceIdentity(hex::encode(bytes))).filter(|guid| !guid.is_blank())
 }

@@ -9,16 +9,16 @@ use palisade_core::health::CapacitySample;
 use palisade_os::file;
 use sysinfo::{Components, MemoryRefreshKind, System};
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
 const PRESSURES: [&str; 3] = ["cpu", "memory", "io"];
 /// The most sensors that are told of (SAFE-12): a large board has some fifty.
 const SENSORS_MAX: usize = 64;
 
-impl Look for probe::Capacity {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Capacity {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let disks = self.disks.clone();
-        context.guard.look(timeout, move || ProbeSample::Capacity(look(&disks))).await
+        context.guard.sample(timeout, move || ProbeSample::Capacity(look(&disks))).await
     }
 }
 
@@ -34,7 +34,7 @@ fn look(disks: &[PathBuf]) -> CapacitySample {
     let disks = disks.iter().filter_map(|disk| Some((disk.display().to_string(), taken(disk)?)));
     CapacitySample {
         load_permille: load,
-        memory_permille: memory().and_then(|Utilization { used, total }| permille(used, total)),
+        memory_permille: memory_usage().and_then(|Utilization { used, total }| permille(used, total)),
         pressure_permille: pressure.collect(),
         disk_permille: disks.collect(),
         temperature_millicelsius: temperatures(),
@@ -42,7 +42,7 @@ fn look(disks: &[PathBuf]) -> CapacitySample {
     }
 }
 
-pub(super) fn memory() -> Option<Utilization> {
+pub(super) fn memory_usage() -> Option<Utilization> {
     let mut system = System::new().ok()?;
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     let total = system.total_memory();

@@ -2,10 +2,10 @@
 
 use nix::libc;
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
-impl Look for probe::Clock {
-    async fn look(&self, _: &mut ProbeContext, _: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Clock {
+    async fn sample(&self, _: &mut ProbeContext, _: Duration) -> ProbeSample {
         // SAFETY: a `timex` of zeros asks and sets nothing; it lives over the call.
         let (state, timex) = unsafe {
             let mut timex: libc::timex = std::mem::zeroed();

@@ -1,15 +1,15 @@
 //! A program of the operator's.
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
-impl Look for probe::Command {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        context.program(&self.command, timeout).await
+impl ProbeDriver for probe::Command {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+        context.sample_program(&self.command, timeout).await
     }
 }
 
-impl Look for probe::Exec {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        self.0.look(context, timeout).await
+impl ProbeDriver for probe::Exec {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+        self.0.sample(context, timeout).await
     }
 }

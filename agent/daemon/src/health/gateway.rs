@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, first_line, probe};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, first_line, probe};
 
-impl Look for probe::Gateway {
+impl ProbeDriver for probe::Gateway {
     /// The echo of `ping` (iputils): 0, one came; 1, none; 2, it could not ask.
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let address = self.address;
         // No way there is as good a no as no echo; `ping` calls both that and its own troubles 2.
         if let Err(error) = has_way(address)
@@ -26,16 +26,18 @@ impl Look for probe::Gateway {
         let wait = timeout.as_secs().saturating_sub(1).max(1).to_string();
         let address = address.to_string();
         let words = ["/bin/ping", "-n", "-c", "1", "-W", &wait, &address].map(str::to_owned);
-        let (ended, took_us) = match context.ended(&words, timeout).await {
+        let (ended, took_us) = match context.run_program(&words, timeout).await {
             Ok(ended) => ended,
             Err(sample) => return sample,
         };
         match ended.status.code() {
             Some(0) => ProbeSample::Answered { took_us },
             Some(1) => ProbeSample::Refused(format!("{address}: no answer to ping")),
-            Some(_) | None => {
-                ProbeSample::NotMeasurable(format!("ping: {}: {}", ended.how(), first_line(&ended.output)))
-            }
+            Some(_) | None => ProbeSample::NotMeasurable(format!(
+                "ping: {}: {}",
+                ended.describe(),
+                first_line(&ended.output)
+            )),
         }
     }
 }

@@ -5,16 +5,16 @@
 
 use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI};
 
-use super::libvirt::virsh;
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
+use super::libvirt::virsh_command;
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
 /// libvirt first waits up to 5 s for the guest agent to synchronise, whatever the time-out of the command is.
 const LIBVIRT_NEEDS: Duration = Duration::from_secs(6);
 /// libvirt's messages if the channel is open and the agent is silent (`qemuAgentSend`, `qemuDomainAgentAvailable`).
 const SILENT: [&str; 2] = ["Guest agent not available for now", "Guest agent didn't respond"];
 
-impl Look for probe::GuestAgent {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::GuestAgent {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let Some(name) = context.guest.clone() else {
             return ProbeSample::NotMeasurable(
                 "`guest_agent` can only be the `check` of a workload".to_owned(),
@@ -22,7 +22,7 @@ impl Look for probe::GuestAgent {
         };
         let mut domain = DomainRef::by_plain_name(&name);
         if domain.is_none() {
-            let all = context.ended(&virsh(SYSTEM_URI, &LIST_ALL_ARGS), timeout).await.ok();
+            let all = context.run_program(&virsh_command(SYSTEM_URI, &LIST_ALL_ARGS), timeout).await.ok();
             domain = all.and_then(|(all, _)| DomainRef::find_in_list(&all.output, &name));
         }
         let Some(domain) = domain else {
@@ -30,8 +30,8 @@ impl Look for probe::GuestAgent {
         };
         let seconds = timeout.as_secs().max(1).to_string();
         let ping = ["qemu-agent-command", "--timeout", &seconds, "--cmd", r#"{"execute":"guest-ping"}"#];
-        let ping = virsh(SYSTEM_URI, &domain.command_args(&ping));
-        match context.ended(&ping, timeout + LIBVIRT_NEEDS).await {
+        let ping = virsh_command(SYSTEM_URI, &domain.command_args(&ping));
+        match context.run_program(&ping, timeout + LIBVIRT_NEEDS).await {
             Ok((ended, took_us)) if ended.status.success() => ProbeSample::Answered { took_us },
             Ok((ended, _)) if SILENT.iter().any(|words| ended.output.contains(words)) => {
                 ProbeSample::Refused("the guest agent does not answer".to_owned())

@@ -11,7 +11,7 @@ use palisade_devices::unverified_tls;
 use palisade_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, micros, probe};
+use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, micros, probe};
 
 /// Room for `HTTP/1.1 200`, with which every response begins (RFC 9112, 4).
 const STATUS_LINE: usize = 12;
@@ -21,10 +21,10 @@ const QUICK_LOOKUP: Duration = Duration::from_millis(250);
 const ADDRESSES_MAX: usize = 4;
 
 /// The result of the last lookup that has found any.
-pub(super) type Addresses = Arc<Mutex<Vec<SocketAddr>>>;
+pub(super) type CachedAddresses = Arc<Mutex<Vec<SocketAddr>>>;
 
-impl Look for probe::Http {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Http {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let (name, addresses) = match &self.server {
             HttpServer::Address(address) => (address.ip().to_string(), vec![*address]),
             HttpServer::Name(name, port) => match resolve(name, *port, context, timeout).await {
@@ -49,8 +49,8 @@ async fn resolve(
     context: &ProbeContext,
     timeout: Duration,
 ) -> Result<Vec<SocketAddr>, String> {
-    let known = || lock(&context.addresses).clone();
-    let (name, addresses) = (name.to_owned(), Arc::clone(&context.addresses));
+    let known = || lock(&context.cached_addresses).clone();
+    let (name, addresses) = (name.to_owned(), Arc::clone(&context.cached_addresses));
     let lookup = move || match (name, port).to_socket_addrs() {
         Ok(found) => {
             *lock(&addresses) = found.take(ADDRESSES_MAX).collect();
@@ -58,7 +58,7 @@ async fn resolve(
         }
         Err(error) => ProbeSample::NotMeasurable(error.to_string()),
     };
-    let looked = context.guard.look(if known().is_empty() { timeout } else { QUICK_LOOKUP }, lookup).await;
+    let looked = context.guard.sample(if known().is_empty() { timeout } else { QUICK_LOOKUP }, lookup).await;
     let why =
         if let ProbeSample::NotMeasurable(why) = looked { why } else { "no name server answers".to_owned() };
     Some(known()).filter(|addresses| !addresses.is_empty()).ok_or(why)
@@ -72,7 +72,7 @@ async fn ask(
     timeout: Duration,
 ) -> Result<u16, String> {
     // If the name also stands for the workload's own address, another host must not answer in its place.
-    let is_own = |address: &&SocketAddr| context.own.contains(&address.ip());
+    let is_own = |address: &&SocketAddr| context.workload_addresses.contains(&address.ip());
     let has_own = addresses.iter().any(|address| is_own(&address));
     let addresses: Vec<&SocketAddr> =
         addresses.iter().filter(|address| !has_own || is_own(address)).collect();

@@ -5,20 +5,20 @@ use palisade_client::notes::JOBS_SOCKET;
 use palisade_core::config::BackupTask;
 use palisade_core::config::sample::JobSample;
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
 /// The scheduler plans its jobs within this time. It first fetches the notes of the other hosts.
 const STARTING: Duration = Duration::from_secs(120);
 
-impl Look for probe::Job {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Job {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let Self { name: job, guest_jobs: of_guests } = self.clone();
         let host = context.host.clone();
         let sample = move || match of_guests.is_empty() {
             true => look(&job, &host),
             false => ProbeSample::GuestJobs(of_guests.iter().map(|job| look(job, &host)).collect()),
         };
-        context.guard.look(timeout, sample).await
+        context.guard.sample(timeout, sample).await
     }
 }
 

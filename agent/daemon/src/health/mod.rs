@@ -7,13 +7,13 @@ mod clock;
 mod cluster;
 mod command;
 mod gateway;
-mod guard;
 mod guest_agent;
+mod hang_guard;
 mod http;
 mod job;
 mod libvirt;
 mod mount;
-mod parts;
+mod part_findings;
 mod postgres;
 mod process;
 mod rounds;
@@ -44,15 +44,15 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use crate::api::ApiRequest;
 use crate::identity::boottime_ms;
 
-pub(crate) use guard::Guard;
+pub(crate) use hang_guard::HangGuard;
 pub(crate) use mount::{MountState, StorageMount};
 pub(crate) use postgres::PSQL;
 pub(crate) use sampler::ProbeContext;
 
 /// Configurations that may wait for the probes: reloads come one by one.
-pub(crate) const RELOADS_MAX: usize = 4;
+pub(crate) const MAX_QUEUED_RELOADS: usize = 4;
 /// Findings that may wait for the run loop: a few of each probe.
-pub(crate) const FINDINGS_MAX: usize = 4 * SAMPLES_MAX;
+pub(crate) const MAX_QUEUED_FINDINGS: usize = 4 * SAMPLES_MAX;
 /// Samples that may wait for their grade: every probe takes one sample at a time.
 const SAMPLES_MAX: usize = 64;
 /// A probe whose state is not known yet measures this often, even if it measures rarely afterwards.
@@ -61,18 +61,18 @@ const SOON: Duration = Duration::from_secs(1);
 const FOLLOW: Duration = Duration::from_secs(5);
 
 /// The jobs of this host, as their probes last saw them.
-pub(crate) type Jobs = BTreeMap<String, JobStatus>;
+pub(crate) type JobStatuses = BTreeMap<String, JobStatus>;
 
 /// The states of all probes and parts of this host.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Health {
+pub(crate) struct SharedHealth {
     board: Arc<Mutex<HostProbes>>,
-    pub(crate) parts: parts::Parts,
+    pub(crate) part_findings: part_findings::PartFindings,
 }
 
-impl Health {
+impl SharedHealth {
     /// Locks the states. The caller must drop the guard at once.
-    pub(crate) fn board(&self) -> MutexGuard<'_, HostProbes> {
+    pub(crate) fn lock_probes(&self) -> MutexGuard<'_, HostProbes> {
         lock(&self.board)
     }
 
@@ -80,7 +80,7 @@ impl Health {
     pub(crate) fn usage(&self) -> HostUsage {
         let processor =
             std::fs::read_to_string("/proc/stat").ok().and_then(|stat| Utilization::from_proc_stat(&stat));
-        let (memory, board) = (capacity::memory(), self.board());
+        let (memory, board) = (capacity::memory_usage(), self.lock_probes());
         let values = board.last_measurements().map(|(name, value)| (name.to_owned(), value)).collect();
         let probes = board.level_reports(Self::now()).into_iter().flat_map(|level| level.probes).collect();
         drop(board);
@@ -89,14 +89,14 @@ impl Health {
             memory,
             probe_values: values,
             probes,
-            parts: self.parts.findings().part_reports(Self::now()),
+            parts: self.part_findings.lock().part_reports(Self::now()),
         }
     }
 
     /// The four levels, in which each check of the host's parts stands beside the probes.
     pub(crate) fn levels(&self) -> Vec<HealthLevelReport> {
-        let mut levels = self.board().level_reports(Self::now());
-        for (of_check, mut report) in self.parts.findings().probe_reports(Self::now()) {
+        let mut levels = self.lock_probes().level_reports(Self::now());
+        for (of_check, mut report) in self.part_findings.lock().probe_reports(Self::now()) {
             if levels.iter().flat_map(|level| &level.probes).any(|probe| probe.name == report.name) {
                 report.name += " (built-in)";
             }
@@ -125,35 +125,36 @@ pub(crate) async fn run(
     mut cluster: Arc<Cluster>,
     config: Option<PathBuf>,
     me: HostId,
-    health: Health,
+    health: SharedHealth,
     requests: mpsc::Sender<ApiRequest>,
     mut reloads: mpsc::Receiver<Arc<Cluster>>,
     findings: mpsc::Sender<EngineInput>,
-    jobs: tokio::sync::watch::Sender<Jobs>,
+    jobs: tokio::sync::watch::Sender<JobStatuses>,
 ) {
-    let mut guards: BTreeMap<ProbeId, Guard> = BTreeMap::new();
+    let mut guards: BTreeMap<ProbeId, HangGuard> = BTreeMap::new();
     let mut follow = Duration::ZERO;
     let (configured, clusters) = tokio::sync::watch::channel(cluster.clone());
     if let Some(config) = config {
         tokio::task::spawn_local(rounds::run(clusters, me, config, health.clone()));
     }
-    let mut alarms = health.parts.alarms();
+    let mut alarms = health.part_findings.alarms();
     // What the engine knows of this host's class, and of a sign that it is about to fail.
     let mut told = (HealthClass::Healthy, false);
     loop {
         guards.retain(|id, _| cluster.probe(*id).is_some());
-        jobs.send_replace(Jobs::new());
+        jobs.send_replace(JobStatuses::new());
         let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
-        health.parts.configure(host.clone(), cluster.host_checks.drains_failing_host);
-        let arranged = std::mem::take(&mut *health.board()).reconfigured(&cluster, me);
-        *health.board() = arranged;
+        health.part_findings.configure(host.clone(), cluster.host_checks.drains_failing_host);
+        let arranged = std::mem::take(&mut *health.lock_probes()).reconfigured(&cluster, me);
+        *health.lock_probes() = arranged;
         let (samples, mut sampled) = mpsc::channel(SAMPLES_MAX);
         // The tasks end when this is dropped. A measurement that is under way goes on to its end or its time-out.
         let mut tasks = JoinSet::new();
         for probe in cluster.probes.iter().filter(|probe| probe.runs_on(me)) {
             // A measurement that hangs keeps its guard, also over a reload. So the same probe does not hang twice.
             let guard = guards.entry(probe.id).or_default().clone();
-            let mut context = ProbeContext::new(guard, host.clone(), health.parts.clone(), requests.clone());
+            let mut context =
+                ProbeContext::new(guard, host.clone(), health.part_findings.clone(), requests.clone());
             context.mount = probe.storage().and_then(|name| StorageMount::new(&cluster, name));
             let is_of_cluster = matches!(&probe.kind, ProbeKind::ClusterProbe(_));
             let wait = if is_of_cluster { follow } else { Duration::ZERO };
@@ -162,7 +163,7 @@ pub(crate) async fn run(
         drop(samples);
         // The first state of each storage is always reported, because the engine may know another one from the previous configuration.
         let mut storages: Vec<Option<StorageHealth>> = vec![None; cluster.storages.len()];
-        let unhealthy_probes = health.board().unhealthy_probes();
+        let unhealthy_probes = health.lock_probes().unhealthy_probes();
         if findings.send(EngineInput::UnhealthyProbes(unhealthy_probes)).await.is_err() {
             return;
         }
@@ -193,8 +194,8 @@ pub(crate) async fn run(
                 }
             };
             let mut news = Vec::new();
-            if health.board().add_sample(id, &sample, Health::now()) {
-                news.push(EngineInput::UnhealthyProbes(health.board().unhealthy_probes()));
+            if health.lock_probes().add_sample(id, &sample, SharedHealth::now()) {
+                news.push(EngineInput::UnhealthyProbes(health.lock_probes().unhealthy_probes()));
             }
             for job in sample.jobs() {
                 jobs.send_modify(|jobs| drop(jobs.insert(job.name.clone(), job.clone())));
@@ -222,7 +223,7 @@ async fn watch(
     probe: Probe,
     wait: Duration,
     mut context: ProbeContext,
-    health: Health,
+    health: SharedHealth,
     samples: mpsc::Sender<(ProbeId, ProbeSample)>,
 ) {
     let every = Duration::from_millis(probe.interval.0);
@@ -233,14 +234,15 @@ async fn watch(
     later.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut no_means = false;
     loop {
-        let unknown = health.board().verdict(probe.id).is_none_or(|verdict| verdict == ProbeVerdict::Unknown);
+        let unknown =
+            health.lock_probes().verdict(probe.id).is_none_or(|verdict| verdict == ProbeVerdict::Unknown);
         if unknown && !no_means {
             soon.tick().await;
             later.reset();
         } else {
             later.tick().await;
         }
-        let sample = context.look(&probe).await;
+        let sample = context.sample(&probe).await;
         no_means = probe.is_unavailable(&sample);
         if samples.send((probe.id, sample)).await.is_err() {
             return;
@@ -256,7 +258,7 @@ fn storage_of(cluster: &Cluster, id: ProbeId) -> Option<usize> {
 
 /// A host whose gateway does not answer and whose disk fills up.
 #[cfg(test)]
-pub(crate) fn example() -> Health {
+pub(crate) fn example_health() -> SharedHealth {
     use palisade_core::health::CapacitySample;
 
     let text = "[cluster]\nname = \"edge-a\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
@@ -265,13 +267,13 @@ pub(crate) fn example() -> Health {
         [[probe]]\nname = \"gateway\"\nkind = \"gateway\"\naddress = \"10.0.0.1\"\n\
         [[probe]]\nname = \"page\"\nkind = \"http\"\nurl = \"http://127.0.0.1:8080/ready\"\n";
     let cluster = Cluster::parse(text, "example").unwrap();
-    let health = Health::default();
+    let health = SharedHealth::default();
     let arranged = HostProbes::default().reconfigured(&cluster, HostId::new(0).unwrap());
-    *health.board() = arranged;
+    *health.lock_probes() = arranged;
     for minute in 0..60u32 {
         let at = Time(u64::from(minute) * 60_000);
         let take = |name: &str, sample: &ProbeSample| {
-            health.board().add_sample(ProbeId::from_name(name), sample, at)
+            health.lock_probes().add_sample(ProbeId::from_name(name), sample, at)
         };
         let busy = if minute == 59 { 900 } else { 200 };
         take(
@@ -316,11 +318,11 @@ mod tests {
                 cluster.clone(),
                 None,
                 me,
-                Health::default(),
+                SharedHealth::default(),
                 requests,
                 reloads,
                 findings,
-                tokio::sync::watch::channel(Jobs::new()).0,
+                tokio::sync::watch::channel(JobStatuses::new()).0,
             );
             let test = async move {
                 for _ in 0..3 {

@@ -13,10 +13,10 @@ use palisade_core::config::{Cluster, Part, PartKind, Workload};
 use palisade_core::status::{LocalWorkloadState, Status};
 use palisade_os::host;
 
-use configured::Configured;
-use history::History;
+use configured::ConfiguredMounts;
+use history::MountHistory;
 
-/// The folder with one file of [`History`] for each storage.
+/// The folder with one file of [`MountHistory`] for each storage.
 const STATE_DIR: &str = "/var/lib/palisade";
 
 /// The facts from cluster.toml that decide which mounts a storage needs.
@@ -38,14 +38,14 @@ pub(crate) enum MountState {
     /// Each required mount is present.
     Present,
     /// Each required mount is present, and the storage is on this mount, which is not remembered yet.
-    New(PathBuf),
+    NewMount(PathBuf),
     /// A required mount is missing. The text names it, and the remedy.
     Missing(String),
 }
 
 /// Whether a workload that might have mounted the storage is active on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MounterState {
+pub(super) enum MountingWorkloadState {
     Active,
     Stopped,
     /// The agent has not read the state of such a workload yet.
@@ -91,44 +91,44 @@ impl StorageMount {
         let resolved =
             inside.metadata().and_then(|_| inside.canonicalize()).unwrap_or_else(|_| self.path.clone());
         let mounted: Vec<PathBuf> = host::mounts()?.into_iter().map(|mount| mount.mount_point).collect();
-        let configured = Configured::read(&self.path, &resolved)?;
-        let history = History::read(&self.history_file(), &self.path)?;
-        Ok(self.judge(&resolved, &mounted, &configured, history.as_ref()))
+        let configured = ConfiguredMounts::read(&self.path, &resolved)?;
+        let history = MountHistory::read(&self.history_file(), &self.path)?;
+        Ok(self.classify_mounts(&resolved, &mounted, &configured, history.as_ref()))
     }
 
     /// Stores the mount that a reading has reported as new. The call blocks like [`Self::read`], and waits for the disk.
-    pub(super) fn remember(&self, point: &Path, mounter: MounterState) -> Result<(), String> {
+    pub(super) fn store_mount(&self, point: &Path, mounter: MountingWorkloadState) -> Result<(), String> {
         // A workload may have unmounted it and stopped between the first reading and the question about the workload's state.
-        if self.read()? != MountState::New(point.to_owned()) {
+        if self.read()? != MountState::NewMount(point.to_owned()) {
             return Ok(());
         }
-        let before = History::read(&self.history_file(), &self.path)?;
-        match History::with_mount(before, point, mounter) {
+        let before = MountHistory::read(&self.history_file(), &self.path)?;
+        match MountHistory::with_mount(before, point, mounter) {
             Some(history) => history.write(&self.history_file(), &self.path),
             None => Ok(()),
         }
     }
 
-    pub(super) fn mounter_state(&self, status: &Status) -> MounterState {
-        let mut state = MounterState::Stopped;
+    pub(super) fn mounting_workload_state(&self, status: &Status) -> MountingWorkloadState {
+        let mut state = MountingWorkloadState::Stopped;
         for name in &self.possible_mounters {
             let here = status.workload_named(name).map(|workload| &workload.local_state);
             if here.is_none_or(|here| *here == LocalWorkloadState::Unread) {
-                return MounterState::Unread;
+                return MountingWorkloadState::Unread;
             }
             if here != Some(&LocalWorkloadState::Stopped) {
-                state = MounterState::Active;
+                state = MountingWorkloadState::Active;
             }
         }
         state
     }
 
-    fn judge(
+    fn classify_mounts(
         &self,
         resolved: &Path,
         mounted: &[PathBuf],
-        configured: &Configured,
-        history: Option<&History>,
+        configured: &ConfiguredMounts,
+        history: Option<&MountHistory>,
     ) -> MountState {
         let is_declared_own =
             |point: &Path| self.mounted_by_parts.iter().chain(&configured.on_demand).any(|own| own == point);
@@ -160,7 +160,7 @@ impl StorageMount {
             |point: &&Path| is_mounted(point) && !is_declared_own(point) && Some(*point) != workload_mount;
         match resolved.ancestors().find(is_of_host) {
             Some(point) if history.is_none_or(|history| history.host_mount != point) => {
-                MountState::New(point.to_owned())
+                MountState::NewMount(point.to_owned())
             }
             Some(_) | None => MountState::Present,
         }

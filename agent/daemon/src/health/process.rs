@@ -3,14 +3,14 @@
 use palisade_os::file::ReadError;
 use palisade_os::host::{self, read_process_file};
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
-impl Look for probe::Process {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Process {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let name = self.name.clone();
         context
             .guard
-            .look(timeout, move || {
+            .sample(timeout, move || {
                 count(&name)
                     .map_or_else(|error| ProbeSample::NotMeasurable(error.into()), ProbeSample::ProcessCount)
             })

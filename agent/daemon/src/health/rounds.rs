@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::Health;
-use crate::bus::{JobResult, Systemd};
-use crate::workload::{copies, process};
+use super::SharedHealth;
+use crate::bus::{SystemdJobResult, SystemdManager};
+use crate::workload::{process, replication};
 
 const COMMAND: &str = "read-health";
 /// The name under which the rounds themselves are checked.
@@ -40,9 +40,9 @@ pub(super) async fn run(
     mut clusters: watch::Receiver<Arc<Cluster>>,
     me: HostId,
     config: PathBuf,
-    health: Health,
+    health: SharedHealth,
 ) {
-    let parts = health.parts.clone();
+    let parts = health.part_findings.clone();
     drop(std::fs::create_dir(STATE_FOLDER));
     let loading = tokio::task::spawn_blocking(move || parts.load());
     sleep(FIRST_AFTER).await;
@@ -55,11 +55,11 @@ pub(super) async fn run(
         let tick = Duration::from_millis(round.interval_ms.min(round.capacity_interval_ms) / 2);
         loop {
             while under_way.try_join_next().is_some() {}
-            let now = Health::now();
+            let now = SharedHealth::now();
             let until = now.after(palisade_proto::Duration(duration_ms(tick / 2)));
-            if health.parts.findings().is_due(until) && under_way.len() < UNDER_WAY_MAX {
+            if health.part_findings.lock().is_due(until) && under_way.len() < UNDER_WAY_MAX {
                 let round = HostCheckRequest {
-                    skipped_checks: health.parts.findings().checks_not_due(until),
+                    skipped_checks: health.part_findings.lock().checks_not_due(until),
                     ..round.clone()
                 };
                 let taker =
@@ -77,7 +77,7 @@ pub(super) async fn run(
 
 /// One round.
 struct Taker {
-    health: Health,
+    health: SharedHealth,
     settings: HostCheckSettings,
     round: HostCheckRequest,
     begun: Time,
@@ -114,7 +114,7 @@ impl Taker {
                 self.take(result);
             }
         }
-        self.health.parts.keep_for_this_boot();
+        self.health.part_findings.store_for_this_boot();
         if let Some(mut child) = child {
             drop(child.wait().await);
         }
@@ -135,18 +135,19 @@ impl Taker {
         for measure in result.parts.iter().flat_map(|item| &item.measurements) {
             let critical =
                 if let MeasureKind::CriticalTemperature(limit) = measure.kind { Some(limit) } else { None };
-            self.health.board().add_measurement(
+            self.health.lock_probes().add_measurement(
                 measure.metric.clone(),
                 measure.value,
                 critical,
-                Health::now(),
+                SharedHealth::now(),
             );
         }
-        let (parts, soon) = (self.health.parts.clone(), palisade_proto::Duration(self.round.interval_ms / 2));
-        let accepted = parts.findings().accepted().clone();
-        parts.findings().record_result(result, &self.settings, soon, self.begun);
-        parts.announce();
-        if *parts.findings().accepted() != accepted {
+        let (parts, soon) =
+            (self.health.part_findings.clone(), palisade_proto::Duration(self.round.interval_ms / 2));
+        let accepted = parts.lock().accepted().clone();
+        parts.lock().record_result(result, &self.settings, soon, self.begun);
+        parts.notify_changed();
+        if *parts.lock().accepted() != accepted {
             tokio::task::spawn_blocking(move || {
                 parts.store_accepted().unwrap_or_else(|error| {
                     tracing::warn!("the end of an acceptance is not stored: {error}")
@@ -164,16 +165,17 @@ async fn start(now: Time) -> Result<(UnixStream, Option<Child>), String> {
         Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
     };
     let (ours, theirs) = pair().map_err(|error: std::io::Error| error.to_string())?;
-    let program = copies::program();
+    let program = replication::cli_program();
     if !palisade_client::job_processes::uses_systemd_units() {
-        let child =
-            process::companion(&program, COMMAND, theirs).map_err(|error| format!("{program}: {error}"))?;
+        let child = process::spawn_companion(&program, COMMAND, theirs)
+            .map_err(|error| format!("{program}: {error}"))?;
         return Ok((ours, Some(child)));
     }
     let (unit, argv) = (format!("palisade-health-{}.service", now.0), [program, COMMAND.to_owned()]);
-    let started = async { Systemd::connect().await?.run_reader(&unit, &argv, theirs.as_fd()).await };
+    let started =
+        async { SystemdManager::connect().await?.run_health_reader(&unit, &argv, theirs.as_fd()).await };
     let result = started.await.map_err(|error| error.to_string())?;
-    if result != JobResult::Done {
+    if result != SystemdJobResult::Done {
         return Err(format!("systemd could not start it: {}", result.name()));
     }
     Ok((ours, None))

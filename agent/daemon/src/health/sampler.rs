@@ -10,13 +10,13 @@ use palisade_os::time::duration_ms;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 
-use super::guard::Guard;
-use super::http::Addresses;
+use super::hang_guard::HangGuard;
+use super::http::CachedAddresses;
 use super::mount::StorageMount;
-use super::parts::Parts;
+use super::part_findings::PartFindings;
 use crate::api::ApiRequest;
-use crate::bus::Systemd;
-use crate::workload::process::{self, Ended, Output, Program, RunError};
+use crate::bus::SystemdManager;
+use crate::workload::process::{self, OutputTarget, ProgramExit, ProgramSpec, RunError};
 
 // The types that every measurement uses.
 pub(super) use palisade_core::config::probe;
@@ -27,28 +27,28 @@ pub(super) use std::time::{Duration, Instant};
 const SAID_MAX: usize = 200;
 
 /// How a kind of probe is looked at.
-pub(super) trait Look {
+pub(super) trait ProbeDriver {
     /// Looks once; back within `timeout` and a moment.
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample;
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample;
 }
 
 /// The data that the measurements of one probe share.
 #[derive(Default)]
 pub(crate) struct ProbeContext {
-    pub(super) guard: Guard,
+    pub(super) guard: HangGuard,
     /// Addresses by which only this host's own service may answer: those of the workload that is looked at.
-    pub(super) own: Vec<IpAddr>,
+    pub(super) workload_addresses: Vec<IpAddr>,
     /// The guest of the workload that is looked at.
     pub(super) guest: Option<String>,
     /// The name of this host.
     pub(super) host: String,
-    pub(super) parts: Parts,
+    pub(super) part_findings: PartFindings,
     /// The mounts of the `[[storage]]` that the probe checks.
     pub(super) mount: Option<StorageMount>,
     /// What the name in a URL has stood for last.
-    pub(super) addresses: Addresses,
+    pub(super) cached_addresses: CachedAddresses,
     pub(super) requests: Option<mpsc::Sender<ApiRequest>>,
-    pub(super) bus: Option<Systemd>,
+    pub(super) bus: Option<SystemdManager>,
 }
 
 pub(super) fn micros(time: Duration) -> u64 {
@@ -57,18 +57,23 @@ pub(super) fn micros(time: Duration) -> u64 {
 
 impl ProbeContext {
     /// One that shares what hangs with those before it.
-    pub(super) fn new(guard: Guard, host: String, parts: Parts, requests: mpsc::Sender<ApiRequest>) -> Self {
-        Self { guard, host, parts, requests: Some(requests), ..Self::default() }
+    pub(super) fn new(
+        guard: HangGuard,
+        host: String,
+        parts: PartFindings,
+        requests: mpsc::Sender<ApiRequest>,
+    ) -> Self {
+        Self { guard, host, part_findings: parts, requests: Some(requests), ..Self::default() }
     }
 
     /// One that looks at a workload of this host, which clients reach by these addresses.
-    pub(crate) fn of_workload(guard: Guard, own: Vec<IpAddr>, guest: Option<String>) -> Self {
-        Self { guard, own, guest, ..Self::default() }
+    pub(crate) fn for_workload(guard: HangGuard, own: Vec<IpAddr>, guest: Option<String>) -> Self {
+        Self { guard, workload_addresses: own, guest, ..Self::default() }
     }
 
     /// Connects. While the workload's address is not on this host, another host may answer there: then there is no connection.
     pub(super) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        if !self.own.contains(&to.ip()) {
+        if !self.workload_addresses.contains(&to.ip()) {
             return TcpStream::connect(to).await;
         }
         let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -80,21 +85,21 @@ impl ProbeContext {
         socket.connect(to).await
     }
 
-    pub(crate) async fn look(&mut self, probe: &Probe) -> ProbeSample {
+    pub(crate) async fn sample(&mut self, probe: &Probe) -> ProbeSample {
         let timeout = Duration::from_millis(probe.timeout.0);
-        with_probe!(&probe.kind, kind => kind.look(self, timeout).await)
+        with_probe!(&probe.kind, kind => kind.sample(self, timeout).await)
     }
 
     /// Asks the run loop for this host's status. Returns `None` if the agent is ending.
-    pub(super) async fn status(&self) -> Option<Status> {
+    pub(super) async fn read_status(&self) -> Option<Status> {
         let (reply, answer) = oneshot::channel();
         self.requests.as_ref()?.send(ApiRequest::Status { reply }).await.ok()?;
         answer.await.ok()
     }
 
     /// Runs a program, and says how it ended.
-    pub(super) async fn program(&self, argv: &[String], timeout: Duration) -> ProbeSample {
-        match self.ended(argv, timeout).await {
+    pub(super) async fn sample_program(&self, argv: &[String], timeout: Duration) -> ProbeSample {
+        match self.run_program(argv, timeout).await {
             Ok((ended, took_us)) => ProbeSample::Exit {
                 code: ExitStatus::code(&ended.status),
                 took_us,
@@ -106,18 +111,23 @@ impl ProbeContext {
 
     /// Runs a program to its end; what else it came to. A reload does not cut it short, and one that not even SIGKILL ends keeps its
     /// turn: nothing runs beside it.
-    pub(super) async fn ended(
+    pub(super) async fn run_program(
         &self,
         argv: &[String],
         timeout: Duration,
-    ) -> Result<(Ended, u64), ProbeSample> {
-        let turn = self.guard.turn(timeout).await?;
+    ) -> Result<(ProgramExit, u64), ProbeSample> {
+        let turn = self.guard.acquire(timeout).await?;
         let argv = argv.to_vec();
         let (answer, answered) = oneshot::channel();
         tokio::spawn(async move {
             let begin = Instant::now();
-            let program =
-                Program { argv: &argv, environment: &[], cgroup: None, output: Output::Kept, timeout };
+            let program = ProgramSpec {
+                argv: &argv,
+                environment: &[],
+                cgroup: None,
+                output: OutputTarget::CaptureBeginning,
+                timeout,
+            };
             let (told, hanging) = match process::run(program).await {
                 Ok(ended) => (Ok((ended, micros(begin.elapsed()))), None),
                 Err(error @ RunError::Spawn { .. }) => (
@@ -126,11 +136,11 @@ impl ProbeContext {
                     ))),
                     None,
                 ),
-                Err(RunError::TimedOut { hanging: Some(child), .. }) => {
+                Err(RunError::TimedOut { unkillable_child: Some(child), .. }) => {
                     let for_ms = duration_ms(begin.elapsed());
                     (Err(ProbeSample::Hung { duration_ms: for_ms }), Some(child))
                 }
-                Err(error @ RunError::TimedOut { hanging: None, .. }) => {
+                Err(error @ RunError::TimedOut { unkillable_child: None, .. }) => {
                     (Err(ProbeSample::Refused(error.to_string())), None)
                 }
             };
@@ -190,7 +200,7 @@ mod tests {
     /// The measurement of a probe of this kind on this machine.
     fn seen(kind: &str) -> ProbeSample {
         let cluster = cluster(kind);
-        run(async { ProbeContext::default().look(&cluster.probes[0]).await })
+        run(async { ProbeContext::default().sample(&cluster.probes[0]).await })
     }
 
     #[test]
@@ -282,9 +292,9 @@ mod tests {
             assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "this test needs root");
             let cluster = cluster("kind = \"http\"\nurl = \"http://shop.invalid:1/\"");
             let mut context = ProbeContext::default();
-            let unknown = run(context.look(&cluster.probes[0]));
-            context.addresses.lock().unwrap().push("127.0.0.1:1".parse().unwrap());
-            [unknown, run(context.look(&cluster.probes[0]))]
+            let unknown = run(context.sample(&cluster.probes[0]));
+            context.cached_addresses.lock().unwrap().push("127.0.0.1:1".parse().unwrap());
+            [unknown, run(context.sample(&cluster.probes[0]))]
         });
         let samples = alone.join().unwrap();
         assert!(matches!(samples, [ProbeSample::NotMeasurable(_), ProbeSample::Refused(_)]), "{samples:?}");
@@ -321,7 +331,7 @@ mod tests {
             ))
         };
         let (patient, hasty) = (within("20s"), within("50ms"));
-        let guard = Guard::default();
+        let guard = HangGuard::default();
         let context = || ProbeContext { guard: guard.clone(), ..ProbeContext::default() };
         run(async {
             let waits = gate.clone();
@@ -329,15 +339,15 @@ mod tests {
             let gate = tokio::task::spawn_blocking(move || std::fs::File::options().write(true).open(waits));
             let mut before = context();
             let gate = tokio::select! {
-                early = before.look(&patient.probes[0]) => panic!("{early:?}"),
+                early = before.sample(&patient.probes[0]) => panic!("{early:?}"),
                 gate = gate => gate.unwrap().unwrap(),
             };
             drop(before);
-            let after = context().look(&hasty.probes[0]).await;
+            let after = context().sample(&hasty.probes[0]).await;
             assert!(matches!(after, ProbeSample::Hung { .. }), "{after:?}");
             assert_eq!(std::fs::read_to_string(&runs).unwrap(), "run\n");
             drop(gate);
-            assert!(guard.turn(Duration::from_secs(20)).await.is_ok());
+            assert!(guard.acquire(Duration::from_secs(20)).await.is_ok());
         });
     }
 

@@ -9,8 +9,8 @@ use nix::libc;
 use nix::sys::statvfs::fstatvfs;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
-use super::mount::{MountState, MounterState, StorageMount};
-use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, micros, probe};
+use super::mount::{MountState, MountingWorkloadState, StorageMount};
+use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, micros, probe};
 use crate::identity::boottime_ms;
 
 /// The size of a test write. Fewer bytes may fit into space that the file system has already allocated.
@@ -18,15 +18,15 @@ const BLOCK: usize = 4096;
 /// The time between two questions to the run loop, while the agent reads the state of a new workload.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Look for probe::Storage {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Storage {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         if let Some(mount) = context.mount.clone()
             && let Err(failure) = check_mount(mount, context, timeout).await
         {
             return failure;
         }
         let file = file(&self.path, &context.host);
-        context.guard.look(timeout, move || look(&file)).await
+        context.guard.sample(timeout, move || look(&file)).await
     }
 }
 
@@ -40,11 +40,12 @@ async fn check_mount(
     match context.guard.run(timeout, move || reader.read()).await?.map_err(ProbeSample::NotMeasurable)? {
         MountState::Present => Ok(()),
         MountState::Missing(why) => Err(ProbeSample::Refused(why)),
-        MountState::New(point) => {
+        MountState::NewMount(point) => {
             let mounter = tokio::time::timeout(timeout, mounter_state(&mount, context)).await;
-            let mounter = mounter.unwrap_or(MounterState::Unread);
+            let mounter = mounter.unwrap_or(MountingWorkloadState::Unread);
             // A full or slow system disk is not a fault of the storage. The next probe tries again.
-            if let Ok(Err(why)) = context.guard.run(timeout, move || mount.remember(&point, mounter)).await {
+            if let Ok(Err(why)) = context.guard.run(timeout, move || mount.store_mount(&point, mounter)).await
+            {
                 tracing::warn!("cannot remember the mount of a storage: {why}");
             }
             Ok(())
@@ -54,15 +55,15 @@ async fn check_mount(
 
 /// Waits until the agent has read the workloads' states. No workload starts on a new storage before its first probe has ended, so this
 /// wait finds the state from before the start.
-async fn mounter_state(mount: &StorageMount, context: &ProbeContext) -> MounterState {
-    while let Some(status) = context.status().await {
-        let state = mount.mounter_state(&status);
-        if state != MounterState::Unread {
+async fn mounter_state(mount: &StorageMount, context: &ProbeContext) -> MountingWorkloadState {
+    while let Some(status) = context.read_status().await {
+        let state = mount.mounting_workload_state(&status);
+        if state != MountingWorkloadState::Unread {
             return state;
         }
         tokio::time::sleep(STATUS_INTERVAL).await;
     }
-    MounterState::Unread
+    MountingWorkloadState::Unread
 }
 
 /// The file by which `host` looks at the directory `path`: hosts share storages, and so each has its own.

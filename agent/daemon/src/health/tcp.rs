@@ -1,9 +1,9 @@
 //! Whether something accepts a connection.
 
-use super::sampler::{Duration, Instant, Look, ProbeContext, ProbeSample, micros, probe};
+use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, micros, probe};
 
-impl Look for probe::Tcp {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Tcp {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let (address, begin) = (self.address, Instant::now());
         match tokio::time::timeout(timeout, context.connect(address)).await {
             Ok(Ok(_)) => ProbeSample::Answered { took_us: micros(begin.elapsed()) },

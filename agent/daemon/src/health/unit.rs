@@ -1,16 +1,16 @@
 //! The state of a systemd unit, by D-Bus.
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, probe};
-use crate::bus::{BusError, Systemd};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
+use crate::bus::{BusError, SystemdManager};
 
-impl Look for probe::Unit {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+impl ProbeDriver for probe::Unit {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         // One that has failed is not used again.
         let bus = context.bus.take();
         let looked = tokio::time::timeout(timeout, async {
             let bus = match bus {
                 Some(bus) => bus,
-                None => Systemd::connect().await?,
+                None => SystemdManager::connect().await?,
             };
             let (state, _) = bus.state(&self.unit).await?;
             Ok::<_, BusError>((bus, state))

@@ -1,10 +1,10 @@
 //! A UPS, by the `upsc` of Network UPS Tools.
 
-use super::sampler::{Duration, Look, ProbeContext, ProbeSample, first_line, probe};
+use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, first_line, probe};
 
-impl Look for probe::Upsc {
-    async fn look(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        match context.ended(&["/usr/bin/upsc", &self.ups].map(str::to_owned), timeout).await {
+impl ProbeDriver for probe::Upsc {
+    async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
+        match context.run_program(&["/usr/bin/upsc", &self.ups].map(str::to_owned), timeout).await {
             Ok((ended, took_us)) => {
                 // An error stands among other words on how `upsc` connects.
                 let counts = |line: &&str| {

@@ -13,7 +13,7 @@ use palisade_journal::files::{file_name, lines, list};
 use palisade_journal::line::{self, ChainLinks, LineHash};
 use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _, PrivateFiles, rename_no_replace};
 
-use crate::files::at;
+use crate::files::with_path;
 
 /// Torn ends of the journal are kept for people to look at: the newest few.
 const MAX_TORN_FILES: usize = 4;
@@ -21,15 +21,15 @@ const MAX_TORN_FILES: usize = 4;
 const TORN_COPY: &str = "torn.part";
 
 /// The disk operations of the journal. Tests wrap them to inject faults.
-pub(super) trait Storage: Send + 'static {
+pub(super) trait JournalStorage: Send + 'static {
     fn write_at(&mut self, file: &File, bytes: &[u8], at: u64) -> io::Result<()>;
     fn sync(&mut self, file: &File) -> io::Result<()>;
 }
 
 /// The disk itself.
-pub(super) struct Disk;
+pub(super) struct JournalDisk;
 
-impl Storage for Disk {
+impl JournalStorage for JournalDisk {
     fn write_at(&mut self, file: &File, bytes: &[u8], at: u64) -> io::Result<()> {
         file.write_all_at(bytes, at)
     }
@@ -41,31 +41,31 @@ impl Storage for Disk {
 
 /// The last line of the chain.
 #[derive(Clone, Copy)]
-pub(super) struct End {
-    pub(super) n: u64,
+pub(super) struct ChainEnd {
+    pub(super) line_number: u64,
     pub(super) hash: LineHash,
 }
 
 /// The file being written.
-pub(super) struct Current {
+pub(super) struct CurrentFile {
     pub(super) path: PathBuf,
     pub(super) file: File,
     /// Bytes of lines known to be on the disk.
-    pub(super) len: u64,
+    pub(super) synced_len: u64,
 }
 
 /// The state of the journal when it was opened.
 pub(super) struct Found {
-    pub(super) end: End,
-    pub(super) current: Option<Current>,
+    pub(super) chain_end: ChainEnd,
+    pub(super) current_file: Option<CurrentFile>,
     /// Bytes after the last whole line, and where they were moved; nowhere if the disk had no room for a copy.
-    pub(super) torn: Vec<(u64, Option<PathBuf>)>,
+    pub(super) torn_tails: Vec<(u64, Option<PathBuf>)>,
 }
 
 /// Two that write one journal would break its chain: an agent, and a fence by hand without one.
 pub(super) fn lock(dir: &Path) -> io::Result<Flock<File>> {
-    fs::create_dir_all(dir).map_err(at(dir))?;
-    let held = File::open(dir).map_err(at(dir))?;
+    fs::create_dir_all(dir).map_err(with_path(dir))?;
+    let held = File::open(dir).map_err(with_path(dir))?;
     Flock::lock(held, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| {
         let why = if errno == Errno::EWOULDBLOCK {
             "another process is writing this audit log"
@@ -79,31 +79,39 @@ pub(super) fn lock(dir: &Path) -> io::Result<Flock<File>> {
 /// Finds the end of the chain. What follows the last whole line (a crash tore it) is moved aside; lines before it are left
 /// as they are, damaged or not: that is for `verify` to say.
 pub(super) fn recover(dir: &Path, file_bytes: u64) -> io::Result<Found> {
-    fs::create_dir_all(dir).map_err(at(dir))?;
+    fs::create_dir_all(dir).map_err(with_path(dir))?;
     let mut torn = Vec::new();
-    for (first_n, path) in list(dir).map_err(at(dir))?.into_iter().rev() {
-        let file = OpenOptions::new().read(true).write(true).open(&path).map_err(at(&path))?;
-        let total = file.metadata().map_err(at(&path))?.len();
-        let last = last_whole_line(&file).map_err(at(&path))?;
+    for (first_n, path) in list(dir).map_err(with_path(dir))?.into_iter().rev() {
+        let file = OpenOptions::new().read(true).write(true).open(&path).map_err(with_path(&path))?;
+        let total = file.metadata().map_err(with_path(&path))?.len();
+        let last = last_whole_line(&file).map_err(with_path(&path))?;
         let len = last.as_ref().map_or(0, |(_, end_at)| *end_at);
         if total > len {
-            torn.push((total - len, move_aside(dir, &path, &file, len).map_err(at(&path))?));
+            torn.push((total - len, move_aside(dir, &path, &file, len).map_err(with_path(&path))?));
         }
         match last {
             Some((end, len)) => {
                 // Cutting a torn end off gave the reserved blocks back.
                 reserve(&path, &file, file_bytes);
-                return Ok(Found { end, current: Some(Current { path, file, len }), torn });
+                return Ok(Found {
+                    chain_end: end,
+                    current_file: Some(CurrentFile { path, file, synced_len: len }),
+                    torn_tails: torn,
+                });
             }
             // Made just before a crash: nothing in it. The chain's end is in the file before, or nowhere.
-            None => DatalessFile.remove(&path).map_err(at(&dir.join(file_name(first_n))))?,
+            None => DatalessFile.remove(&path).map_err(with_path(&dir.join(file_name(first_n))))?,
         }
     }
-    Ok(Found { end: End { n: 0, hash: LineHash::NONE }, current: None, torn })
+    Ok(Found {
+        chain_end: ChainEnd { line_number: 0, hash: LineHash::NONE },
+        current_file: None,
+        torn_tails: torn,
+    })
 }
 
 /// The last line that carries its own right hash, and where it ends.
-fn last_whole_line(file: &File) -> io::Result<Option<(End, u64)>> {
+fn last_whole_line(file: &File) -> io::Result<Option<(ChainEnd, u64)>> {
     let mut lines = lines(file);
     let mut last = None;
     while let Some(line) = lines.next()? {
@@ -112,7 +120,7 @@ fn last_whole_line(file: &File) -> io::Result<Option<(End, u64)>> {
             if line.is_terminated
                 && let Some(links) = links
             {
-                last = Some((End { n: links.number, hash }, line.end_offset));
+                last = Some((ChainEnd { line_number: links.number, hash }, line.end_offset));
             }
         }
     }
@@ -175,14 +183,19 @@ fn keep_newest_torn(dir: &Path) -> io::Result<()> {
 }
 
 /// Makes the file whose first line will be `first_number`, and deletes the oldest ones so that all stay within `total_bytes`.
-pub(super) fn begin(dir: &Path, first_n: u64, file_bytes: u64, total_bytes: u64) -> io::Result<Current> {
+pub(super) fn create_file(
+    dir: &Path,
+    first_n: u64,
+    file_bytes: u64,
+    total_bytes: u64,
+) -> io::Result<CurrentFile> {
     let keep = usize::try_from((total_bytes / file_bytes).max(2) - 1).unwrap_or(usize::MAX);
-    let files = list(dir).map_err(at(dir))?;
+    let files = list(dir).map_err(with_path(dir))?;
     let path = dir.join(file_name(first_n));
     let too_many = files.len().saturating_sub(keep);
     // In a folder that an operator has named for a fence by hand, all files stay.
     for (_, old) in files.iter().take(too_many).filter(|(_, old)| *old != path && PrivateFiles.owns(old)) {
-        PrivateFiles.remove(old).map_err(at(old))?;
+        PrivateFiles.remove(old).map_err(with_path(old))?;
     }
     // Truncated: if it is there, it is left from a try that failed before its first line was durable.
     let mut options = OpenOptions::new();
@@ -193,10 +206,10 @@ pub(super) fn begin(dir: &Path, first_n: u64, file_bytes: u64, total_bytes: u64)
         .truncate(true)
         .mode(0o600)
         .open(&path)
-        .map_err(at(&path))?;
+        .map_err(with_path(&path))?;
     reserve(&path, &file, file_bytes);
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
-    Ok(Current { path, file, len: 0 })
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(with_path(dir))?;
+    Ok(CurrentFile { path, file, synced_len: 0 })
 }
 
 /// Reserved so that a disk filled by others does not stop the journal in the middle of an incident. A disk that cannot reserve

@@ -38,21 +38,27 @@ pub fn journal_file(bytes: &[u8]) {
     fs::write(&path, &damaged).unwrap();
     let before = verify_file(&damaged);
     let found = file::recover(&dir, FILE_BYTES).expect("it opens again");
-    match &found.current {
+    match &found.current_file {
         Some(current) => {
             let kept = fs::read(&path).unwrap();
-            assert_eq!((kept.len() as u64, kept.last()), (current.len, Some(&b'\n')));
+            assert_eq!((kept.len() as u64, kept.last()), (current.synced_len, Some(&b'\n')));
             assert!(damaged.starts_with(&kept), "a line was changed");
             let last = kept[..kept.len() - 1].rsplit(|byte| *byte == b'\n').next().unwrap();
-            assert_eq!(verify_hash(last), Some(found.end.hash));
+            assert_eq!(verify_hash(last), Some(found.chain_end.hash));
             if let Ok(before) = &before {
-                assert_eq!((before.last_number, before.last_hash), (found.end.n, found.end.hash));
+                assert_eq!(
+                    (before.last_number, before.last_hash),
+                    (found.chain_end.line_number, found.chain_end.hash)
+                );
                 assert_eq!(before.unfinished_bytes as usize, damaged.len() - kept.len());
             }
         }
-        None => assert!(found.end.n == 0 && !path.exists(), "the journal has a file without a valid line"),
+        None => assert!(
+            found.chain_end.line_number == 0 && !path.exists(),
+            "the journal has a file without a valid line"
+        ),
     }
-    for (torn, aside) in &found.torn {
+    for (torn, aside) in &found.torn_tails {
         let aside = fs::read(aside.as_ref().expect("there is room")).unwrap();
         assert!(
             aside.len() as u64 == *torn && damaged.ends_with(&aside),
@@ -65,15 +71,17 @@ pub fn journal_file(bytes: &[u8]) {
         std::ops::ControlFlow::Continue(())
     })
     .unwrap();
-    assert!(lines >= u64::from(found.current.is_some()));
+    assert!(lines >= u64::from(found.current_file.is_some()));
     let last = last_matching(&dir, "\"n\":", |_| true).unwrap();
     assert_eq!(
         last.map_or(0, |line| line.number),
-        found.end.n,
+        found.chain_end.line_number,
         "the newest line is not the end of the chain"
     );
     match verify(&dir) {
-        Ok(summary) => assert_eq!((summary.last_number, summary.unfinished_bytes), (found.end.n, 0)),
+        Ok(summary) => {
+            assert_eq!((summary.last_number, summary.unfinished_bytes), (found.chain_end.line_number, 0))
+        }
         Err(error) => assert_printable(&error.to_string().replace(&dir.display().to_string(), "")),
     }
     drop(PrivateFiles.remove_all(&dir));

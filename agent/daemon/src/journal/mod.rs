@@ -24,9 +24,9 @@ use serde::Serialize;
 use crate::identity::boottime_ms;
 
 /// Records that may wait for the disk. An incident makes some hundreds.
-pub(crate) const QUEUE_RECORDS: usize = 4096;
+pub(crate) const MAX_QUEUED_RECORDS: usize = 4096;
 /// Bytes of records that may wait for the disk.
-pub(crate) const QUEUE_BYTES: usize = 1024 * 1024;
+pub(crate) const MAX_QUEUED_BYTES: usize = 1024 * 1024;
 /// Where the journal goes to its next file.
 pub(crate) const FILE_BYTES: u64 = 16 * 1024 * 1024;
 /// All files together; the oldest goes when one more would pass this.
@@ -39,45 +39,45 @@ const TEST_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How a journal is kept.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct JournalWriterOptions {
     /// Its directory; made if missing.
     pub(crate) dir: PathBuf,
     /// This host's name in the configuration.
     pub(crate) host: String,
     /// The incarnation's life name.
-    pub(crate) life: [u8; 8],
+    pub(crate) incarnation: [u8; 8],
     /// See [`FILE_BYTES`].
-    pub(crate) file_bytes: u64,
+    pub(crate) max_file_bytes: u64,
     /// See [`TOTAL_BYTES`].
-    pub(crate) total_bytes: u64,
+    pub(crate) max_total_bytes: u64,
     /// See [`STALL`].
-    pub(crate) stall: Duration,
+    pub(crate) stall_timeout: Duration,
     /// See [`TEST_INTERVAL`]. A test may take as long, because a busy disk does no harm while no record waits.
-    pub(crate) test_interval: Duration,
+    pub(crate) disk_test_interval: Duration,
 }
 
-impl Options {
+impl JournalWriterOptions {
     /// The journal in `dir`, sizes and limits as designed.
     pub fn new(dir: PathBuf, host: &str, life: [u8; 8]) -> Self {
         Self {
             dir,
             host: host.to_owned(),
-            life,
-            file_bytes: FILE_BYTES,
-            total_bytes: TOTAL_BYTES,
-            stall: STALL,
-            test_interval: TEST_INTERVAL,
+            incarnation: life,
+            max_file_bytes: FILE_BYTES,
+            max_total_bytes: TOTAL_BYTES,
+            stall_timeout: STALL,
+            disk_test_interval: TEST_INTERVAL,
         }
     }
 }
 
 /// A record is on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Durable {
+pub struct DurableRecord {
     /// As given to `Journal::try_append_at`.
     pub token: u64,
     /// The line's number.
-    pub(crate) n: u64,
+    pub(crate) line_number: u64,
 }
 
 /// Whether records become durable.
@@ -93,7 +93,7 @@ pub enum JournalHealth {
     /// The disk has not answered.
     Stalled {
         /// The age of the oldest append without an answer.
-        ms: u64,
+        age_ms: u64,
     },
 }
 
@@ -101,7 +101,7 @@ pub enum JournalHealth {
 #[derive(Debug)]
 pub enum AppendError {
     /// The queue is full; the loss is counted and will stand in the journal.
-    Full,
+    QueueFull,
     /// The event is longer than [`MAX_EVENT_BYTES`].
     TooLong {
         /// Its length.
@@ -116,9 +116,9 @@ pub enum AppendError {
 impl fmt::Display for AppendError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Full => write!(
+            Self::QueueFull => write!(
                 f,
-                "the audit log's disk is too slow: more than {QUEUE_RECORDS} records or {QUEUE_BYTES} bytes wait for it"
+                "the audit log's disk is too slow: more than {MAX_QUEUED_RECORDS} records or {MAX_QUEUED_BYTES} bytes wait for it"
             ),
             Self::TooLong { bytes } => {
                 write!(
@@ -135,28 +135,28 @@ impl fmt::Display for AppendError {
 impl std::error::Error for AppendError {}
 
 /// A record on its way to the writer.
-struct Pending {
+struct PendingRecord {
     draft: DraftRecord,
     token: Option<u64>,
 }
 
 /// The state that the handle and the writer share.
 #[derive(Default)]
-struct Shared {
+struct JournalWriterState {
     /// Records that the writer has answered for, in the order of their appending.
-    answered: AtomicU64,
+    completed_records: AtomicU64,
     /// Bytes of events handed over and not answered for.
     queued_bytes: AtomicUsize,
     /// Records refused since the last gap that was written down.
-    lost: AtomicU64,
+    lost_records: AtomicU64,
     /// While the writer tests the disk: the time (CLOCK_BOOTTIME ms) from which that counts as a hang. Otherwise 0.
     test_deadline_ms: AtomicU64,
     /// The handle is gone: stop trying.
-    closing: AtomicBool,
+    is_closing: AtomicBool,
     failing: Mutex<Option<String>>,
 }
 
-impl Shared {
+impl JournalWriterState {
     fn set_failing(&self, error: Option<String>) {
         *lock(&self.failing) = error;
     }
@@ -164,8 +164,8 @@ impl Shared {
 
 /// The run loop's end of the journal.
 pub struct Journal {
-    queue: Option<mpsc::SyncSender<Pending>>,
-    shared: Arc<Shared>,
+    queue: Option<mpsc::SyncSender<PendingRecord>>,
+    shared: Arc<JournalWriterState>,
     /// When each record still unanswered was handed over (CLOCK_BOOTTIME ms); the first is number `shared.answered + 1`.
     waiting: VecDeque<u64>,
     popped: u64,
@@ -177,20 +177,22 @@ pub struct Journal {
 impl Journal {
     /// Starts the writer. Opening the directory, and finding the chain's end, happens on its thread: a failure there shows in
     /// [`Self::health`] and is tried again. Errors only if the thread cannot be made.
-    pub fn open(options: Options) -> io::Result<(Self, tokio::sync::mpsc::Receiver<Durable>)> {
-        Self::open_on(options, file::Disk)
+    pub fn open(
+        options: JournalWriterOptions,
+    ) -> io::Result<(Self, tokio::sync::mpsc::Receiver<DurableRecord>)> {
+        Self::with_storage(options, file::JournalDisk)
     }
 
-    fn open_on(
-        options: Options,
-        disk: impl file::Storage,
-    ) -> io::Result<(Self, tokio::sync::mpsc::Receiver<Durable>)> {
-        let shared = Arc::new(Shared::default());
-        let (queue, pending) = mpsc::sync_channel(QUEUE_RECORDS);
+    fn with_storage(
+        options: JournalWriterOptions,
+        disk: impl file::JournalStorage,
+    ) -> io::Result<(Self, tokio::sync::mpsc::Receiver<DurableRecord>)> {
+        let shared = Arc::new(JournalWriterState::default());
+        let (queue, pending) = mpsc::sync_channel(MAX_QUEUED_RECORDS);
         // Room for every record that can wait, so a slow run loop holds up the writer and never loses an answer.
-        let (durable, answers) = tokio::sync::mpsc::channel(QUEUE_RECORDS);
+        let (durable, answers) = tokio::sync::mpsc::channel(MAX_QUEUED_RECORDS);
         let (end, done) = tokio::sync::oneshot::channel();
-        let stall = options.stall;
+        let stall = options.stall_timeout;
         let thread = writer::spawn(options, disk, pending, durable, shared.clone(), end)?;
         let waiting = VecDeque::new();
         Ok((
@@ -199,7 +201,7 @@ impl Journal {
         ))
     }
 
-    /// Hands over a record of `boot_ms` (CLOCK_BOOTTIME, a moment ago). With a token, its [`Durable`] follows once the line is
+    /// Hands over a record of `boot_ms` (CLOCK_BOOTTIME, a moment ago). With a token, its [`DurableRecord`] follows once the line is
     /// synced. Never waits.
     pub(crate) fn try_append_at(
         &mut self,
@@ -214,10 +216,10 @@ impl Journal {
         self.forget_answered();
         let bytes = event.len();
         // SAFE-12: what waits for the disk is bounded in records (the channel) and in bytes.
-        if self.shared.queued_bytes.load(Ordering::Acquire).saturating_add(bytes) > QUEUE_BYTES {
+        if self.shared.queued_bytes.load(Ordering::Acquire).saturating_add(bytes) > MAX_QUEUED_BYTES {
             return Err(self.refuse());
         }
-        let pending = Pending { draft: DraftRecord { time: SystemTime::now(), boot_ms, event }, token };
+        let pending = PendingRecord { draft: DraftRecord { time: SystemTime::now(), boot_ms, event }, token };
         self.shared.queued_bytes.fetch_add(bytes, Ordering::AcqRel);
         match self.queue.as_ref().map(|queue| queue.try_send(pending)) {
             Some(Ok(())) => {
@@ -238,8 +240,8 @@ impl Journal {
     }
 
     fn refuse(&self) -> AppendError {
-        self.shared.lost.fetch_add(1, Ordering::AcqRel);
-        AppendError::Full
+        self.shared.lost_records.fetch_add(1, Ordering::AcqRel);
+        AppendError::QueueFull
     }
 
     /// Whether records become durable. Look at each turn of the run loop: a stuck disk announces nothing.
@@ -251,11 +253,11 @@ impl Journal {
         }
         // SAFE-5: a disk that hangs is found by the age of its oldest unanswered append, never by waiting for it.
         if u128::from(oldest_ms) > self.stall.as_millis() {
-            return JournalHealth::Stalled { ms: oldest_ms };
+            return JournalHealth::Stalled { age_ms: oldest_ms };
         }
         let deadline_ms = self.shared.test_deadline_ms.load(Ordering::Acquire);
         if deadline_ms > 0 && boottime_ms() > deadline_ms {
-            return JournalHealth::Stalled { ms: boottime_ms() - deadline_ms };
+            return JournalHealth::Stalled { age_ms: boottime_ms() - deadline_ms };
         }
         JournalHealth::Ok
     }
@@ -267,7 +269,7 @@ impl Journal {
     }
 
     fn forget_answered(&mut self) {
-        let answered = self.shared.answered.load(Ordering::Acquire);
+        let answered = self.shared.completed_records.load(Ordering::Acquire);
         while self.popped < answered && self.waiting.pop_front().is_some() {
             self.popped += 1;
         }
@@ -277,7 +279,7 @@ impl Journal {
 impl Drop for Journal {
     fn drop(&mut self) {
         self.queue = None;
-        self.shared.closing.store(true, Ordering::Release);
+        self.shared.is_closing.store(true, Ordering::Release);
         self.thread.unpark();
     }
 }

@@ -14,7 +14,7 @@ use palisade_journal::{
 use serde::Serialize;
 use tokio::sync::mpsc::Receiver;
 
-use super::file::{Disk, Storage};
+use super::file::{JournalDisk, JournalStorage};
 use super::*;
 use crate::testing::{TempDir, run};
 
@@ -29,12 +29,12 @@ fn step(text: impl Into<String>) -> Event {
     Event::Step { text: text.into() }
 }
 
-fn options(dir: &Path) -> Options {
-    Options::new(dir.to_owned(), "a", *b"\x01\x23\x45\x67\x89\xab\xcd\xef")
+fn options(dir: &Path) -> JournalWriterOptions {
+    JournalWriterOptions::new(dir.to_owned(), "a", *b"\x01\x23\x45\x67\x89\xab\xcd\xef")
 }
 
 /// Waits until every one of `tokens` is durable, in this order.
-fn durable(answers: &mut Receiver<Durable>, tokens: impl IntoIterator<Item = u64>) {
+fn durable(answers: &mut Receiver<DurableRecord>, tokens: impl IntoIterator<Item = u64>) {
     run(async {
         for token in tokens {
             assert_eq!(answers.recv().await.expect("the writer ended").token, token);
@@ -47,7 +47,7 @@ fn close(journal: Journal) {
 }
 
 /// Writes `count` records and waits for the last.
-fn write(options: Options, count: u64) {
+fn write(options: JournalWriterOptions, count: u64) {
     let (mut journal, mut answers) = Journal::open(options).unwrap();
     for token in 0..count {
         journal.try_append(&step(format!("number {token}")), Some(token)).unwrap();
@@ -171,7 +171,7 @@ fn a_torn_end_is_moved_aside_and_the_chain_goes_on() {
 fn safe_12_a_torn_end_on_a_full_disk_leaves_no_litter_and_the_journal_goes_on() {
     let dir = TempDir::new();
     let _disk = Tmpfs::mount(dir.path(), "512k");
-    let options = || Options { file_bytes: 128 * 1024, ..options(dir.path()) };
+    let options = || JournalWriterOptions { max_file_bytes: 128 * 1024, ..options(dir.path()) };
     let path = dir.path().join("journal-000000000001.jsonl");
     let tear = || {
         let tail = [b'x'; 70_000];
@@ -225,7 +225,8 @@ fn a_file_begun_just_before_a_crash_does_not_cut_the_chain() {
 #[test]
 fn rotation_carries_the_chain_and_drops_the_oldest() {
     let dir = TempDir::new();
-    let small = Options { file_bytes: 4096, total_bytes: 4 * 4096, ..options(dir.path()) };
+    let small =
+        JournalWriterOptions { max_file_bytes: 4096, max_total_bytes: 4 * 4096, ..options(dir.path()) };
     write(small.clone(), 100);
     write(small, 100);
     let files = files::list(dir.path()).unwrap();
@@ -250,7 +251,7 @@ fn the_newest_matching_record_is_found_through_all_files() {
     let dir = TempDir::new();
     assert!(last_matching(&dir.path().join("none"), "", |_| true).unwrap().is_none());
     let (mut journal, mut answers) =
-        Journal::open(Options { file_bytes: 4096, ..options(dir.path()) }).unwrap();
+        Journal::open(JournalWriterOptions { max_file_bytes: 4096, ..options(dir.path()) }).unwrap();
     journal.try_append(&Event::Admitted { boot: "x" }, None).unwrap();
     journal.try_append(&Event::Admitted { boot: "y" }, None).unwrap();
     for token in 0..60 {
@@ -269,7 +270,10 @@ fn the_newest_matching_record_is_found_through_all_files() {
 #[test]
 fn records_are_found_by_their_numbers_without_reading_the_others() {
     let dir = TempDir::new();
-    write(Options { file_bytes: 4096, total_bytes: 64 * 4096, ..options(dir.path()) }, 200);
+    write(
+        JournalWriterOptions { max_file_bytes: 4096, max_total_bytes: 64 * 4096, ..options(dir.path()) },
+        200,
+    );
     let files = files::list(dir.path()).unwrap();
     assert!(files.len() > 5, "{}", files.len());
     // Files that are not needed are not even opened.
@@ -321,8 +325,9 @@ fn safe_5_a_full_disk_shows_and_recovers_by_itself() {
 fn a_disk_that_fails_is_found_without_a_record() {
     for fault in [Fault::Sync(libc::EROFS), Fault::Hang] {
         let (dir, faults) = (TempDir::new(), Faults::default());
-        let quick = Options { test_interval: Duration::from_millis(20), ..options(dir.path()) };
-        let (mut journal, mut answers) = Journal::open_on(quick, faults.disk()).unwrap();
+        let quick =
+            JournalWriterOptions { disk_test_interval: Duration::from_millis(20), ..options(dir.path()) };
+        let (mut journal, mut answers) = Journal::with_storage(quick, faults.disk()).unwrap();
         journal.try_append(&step("before"), Some(0)).unwrap();
         durable(&mut answers, [0]);
         faults.set(fault);
@@ -338,13 +343,13 @@ fn a_disk_that_fails_is_found_without_a_record() {
 fn safe_5_a_stuck_disk_is_seen_by_its_age_and_never_waited_for() {
     let dir = TempDir::new();
     let faults = Faults::default();
-    let quick = Options { stall: Duration::from_millis(20), ..options(dir.path()) };
-    let (mut journal, mut answers) = Journal::open_on(quick, faults.disk()).unwrap();
+    let quick = JournalWriterOptions { stall_timeout: Duration::from_millis(20), ..options(dir.path()) };
+    let (mut journal, mut answers) = Journal::with_storage(quick, faults.disk()).unwrap();
     journal.try_append(&step("before"), Some(0)).unwrap();
     durable(&mut answers, [0]);
     faults.set(Fault::Hang);
     journal.try_append(&step("stuck"), Some(1)).unwrap();
-    until(|| matches!(journal.health(), JournalHealth::Stalled { ms } if ms > 20));
+    until(|| matches!(journal.health(), JournalHealth::Stalled { age_ms: ms } if ms > 20));
     // The queue takes what it is made for and then refuses; each call returns at once.
     let mut taken = 0;
     let refused = loop {
@@ -352,9 +357,9 @@ fn safe_5_a_stuck_disk_is_seen_by_its_age_and_never_waited_for() {
             Ok(()) => taken += 1,
             Err(error) => break error,
         }
-        assert!(taken <= QUEUE_RECORDS);
+        assert!(taken <= MAX_QUEUED_RECORDS);
     };
-    assert!(matches!(refused, AppendError::Full), "{refused}");
+    assert!(matches!(refused, AppendError::QueueFull), "{refused}");
     assert!(taken > 1000, "{taken}");
     assert!(answers.try_recv().is_err(), "nothing is durable yet");
     faults.set(Fault::None);
@@ -374,12 +379,12 @@ fn safe_5_a_stuck_disk_is_seen_by_its_age_and_never_waited_for() {
 fn safe_12_what_waits_is_bounded_in_bytes() {
     let dir = TempDir::new();
     let faults = Faults::default();
-    let (mut journal, mut answers) = Journal::open_on(options(dir.path()), faults.disk()).unwrap();
+    let (mut journal, mut answers) = Journal::with_storage(options(dir.path()), faults.disk()).unwrap();
     faults.set(Fault::Hang);
     let large = "v".repeat(60_000);
     let taken =
         (0..).take_while(|token| journal.try_append(&step(large.clone()), Some(*token)).is_ok()).count();
-    assert_eq!(taken, QUEUE_BYTES / 60_030);
+    assert_eq!(taken, MAX_QUEUED_BYTES / 60_030);
     faults.set(Fault::None);
     durable(&mut answers, 0..taken as u64);
     journal.try_append(&step(large), None).unwrap();
@@ -389,7 +394,7 @@ fn safe_12_what_waits_is_bounded_in_bytes() {
 fn safe_5_nothing_is_durable_before_its_sync_and_a_failed_sync_is_written_again() {
     let dir = TempDir::new();
     let faults = Faults::default();
-    let (mut journal, mut answers) = Journal::open_on(options(dir.path()), faults.disk()).unwrap();
+    let (mut journal, mut answers) = Journal::with_storage(options(dir.path()), faults.disk()).unwrap();
     faults.set(Fault::Sync(libc::EIO));
     journal.try_append(&step("one"), Some(1)).unwrap();
     until(
@@ -413,7 +418,7 @@ fn safe_5_nothing_is_durable_before_its_sync_and_a_failed_sync_is_written_again(
 fn many_records_share_a_sync() {
     let dir = TempDir::new();
     let faults = Faults::default();
-    let (mut journal, mut answers) = Journal::open_on(options(dir.path()), faults.disk()).unwrap();
+    let (mut journal, mut answers) = Journal::with_storage(options(dir.path()), faults.disk()).unwrap();
     faults.set(Fault::Hang);
     for token in 0..1000 {
         journal.try_append(&step("z"), Some(token)).unwrap();
@@ -472,7 +477,7 @@ struct Faults(Arc<(Mutex<(Fault, usize)>, Condvar)>);
 
 impl Faults {
     fn disk(&self) -> FaultyDisk {
-        FaultyDisk { faults: self.clone(), disk: Disk }
+        FaultyDisk { faults: self.clone(), disk: JournalDisk }
     }
 
     fn set(&self, fault: Fault) {
@@ -487,7 +492,7 @@ impl Faults {
 
 struct FaultyDisk {
     faults: Faults,
-    disk: Disk,
+    disk: JournalDisk,
 }
 
 impl FaultyDisk {
@@ -499,7 +504,7 @@ impl FaultyDisk {
     }
 }
 
-impl Storage for FaultyDisk {
+impl JournalStorage for FaultyDisk {
     fn write_at(&mut self, file: &File, bytes: &[u8], at: u64) -> io::Result<()> {
         self.faults.0.0.lock().unwrap().1 += 1;
         match self.now() {

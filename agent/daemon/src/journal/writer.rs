@@ -12,9 +12,9 @@ use palisade_journal::line::{self, DraftRecord};
 use palisade_os::time::duration_ms;
 use serde::Serialize;
 
-use super::file::{self, Current, End, Storage};
-use super::{Durable, Options, Pending, Shared};
-use crate::files::at;
+use super::file::{self, ChainEnd, CurrentFile, JournalStorage};
+use super::{DurableRecord, JournalWriterOptions, JournalWriterState, PendingRecord};
+use crate::files::with_path;
 use crate::identity::boottime_ms;
 use crate::realtime::THREAD_STACK_BYTES;
 
@@ -47,30 +47,30 @@ struct OwedReceipt {
 }
 
 struct Writer<S> {
-    options: Options,
+    options: JournalWriterOptions,
     life: String,
     disk: S,
-    durable: tokio::sync::mpsc::Sender<Durable>,
-    shared: Arc<Shared>,
+    durable: tokio::sync::mpsc::Sender<DurableRecord>,
+    shared: Arc<JournalWriterState>,
     /// Held for as long as this process writes; the kernel gives it back when the process ends.
     lock: Option<Flock<File>>,
-    current: Option<Current>,
+    current: Option<CurrentFile>,
     /// The chain's end, counting the lines in `batch`.
-    end: End,
+    end: ChainEnd,
     /// Encoded, not durable.
     batch: Vec<Encoded>,
 }
 
 pub(super) fn spawn(
-    options: Options,
-    disk: impl Storage,
-    pending: mpsc::Receiver<Pending>,
-    durable: tokio::sync::mpsc::Sender<Durable>,
-    shared: Arc<Shared>,
+    options: JournalWriterOptions,
+    disk: impl JournalStorage,
+    pending: mpsc::Receiver<PendingRecord>,
+    durable: tokio::sync::mpsc::Sender<DurableRecord>,
+    shared: Arc<JournalWriterState>,
     end: tokio::sync::oneshot::Sender<()>,
 ) -> io::Result<std::thread::Thread> {
-    let life = hex::encode(options.life);
-    let start = End { n: 0, hash: line::LineHash::NONE };
+    let life = hex::encode(options.incarnation);
+    let start = ChainEnd { line_number: 0, hash: line::LineHash::NONE };
     let mut writer = Writer {
         options,
         life,
@@ -93,15 +93,15 @@ pub(super) fn spawn(
     Ok(thread.thread().clone())
 }
 
-impl<S: Storage> Writer<S> {
-    fn run(&mut self, pending: &mpsc::Receiver<Pending>) {
+impl<S: JournalStorage> Writer<S> {
+    fn run(&mut self, pending: &mpsc::Receiver<PendingRecord>) {
         if self.until_it_works(Self::recover).is_none() {
             return;
         }
         loop {
             // Own records first (what recovery found); else wait for one.
             if self.batch.is_empty() {
-                match pending.recv_timeout(self.options.test_interval) {
+                match pending.recv_timeout(self.options.disk_test_interval) {
                     Ok(record) => self.encode(record),
                     Err(mpsc::RecvTimeoutError::Timeout)
                         if self.until_it_works(Self::test_disk).is_some() =>
@@ -118,7 +118,7 @@ impl<S: Storage> Writer<S> {
                 self.encode(record);
                 bytes += self.batch.last().map_or(0, |encoded| encoded.bytes.len());
             }
-            let lost = self.shared.lost.swap(0, Ordering::AcqRel);
+            let lost = self.shared.lost_records.swap(0, Ordering::AcqRel);
             if lost > 0 {
                 self.encode_own(&Own::JournalGap { lost });
             }
@@ -148,7 +148,7 @@ impl<S: Storage> Writer<S> {
                     self.shared.set_failing(Some(error.to_string()));
                 }
             }
-            if self.shared.closing.load(Ordering::Acquire) {
+            if self.shared.is_closing.load(Ordering::Acquire) {
                 return None;
             }
             #[expect(clippy::disallowed_methods, reason = "closing the journal wakes this thread")]
@@ -160,10 +160,10 @@ impl<S: Storage> Writer<S> {
         if self.lock.is_none() {
             self.lock = Some(file::lock(&self.options.dir)?);
         }
-        let found = file::recover(&self.options.dir, self.options.file_bytes)?;
-        self.end = found.end;
-        self.current = found.current;
-        for (bytes, moved_to) in found.torn {
+        let found = file::recover(&self.options.dir, self.options.max_file_bytes)?;
+        self.end = found.chain_end;
+        self.current = found.current_file;
+        for (bytes, moved_to) in found.torn_tails {
             let moved_to = moved_to.map(|path| path.display().to_string());
             self.encode_own(&Own::JournalTorn { bytes, moved_to });
         }
@@ -172,12 +172,12 @@ impl<S: Storage> Writer<S> {
 
     /// Writes the end of the last line again. That fails only where the next record would fail too.
     fn test_disk(&mut self) -> io::Result<()> {
-        let Some(Current { path, file, len: len @ 1.. }) = &self.current else { return Ok(()) };
-        let limit_ms = duration_ms(self.options.test_interval);
+        let Some(CurrentFile { path, file, synced_len: len @ 1.. }) = &self.current else { return Ok(()) };
+        let limit_ms = duration_ms(self.options.disk_test_interval);
         self.shared.test_deadline_ms.store(boottime_ms().saturating_add(limit_ms), Ordering::Release);
         let written = self.disk.write_at(file, b"\n", *len - 1).and_then(|()| self.disk.sync(file));
         self.shared.test_deadline_ms.store(0, Ordering::Release);
-        written.map_err(at(path))
+        written.map_err(with_path(path))
     }
 
     fn encode_own(&mut self, own: &Own) {
@@ -187,36 +187,42 @@ impl<S: Storage> Writer<S> {
         self.chain(&draft, None);
     }
 
-    fn encode(&mut self, record: Pending) {
+    fn encode(&mut self, record: PendingRecord) {
         let answer = OwedReceipt { event_bytes: record.draft.event.len(), token: record.token };
         self.chain(&record.draft, Some(answer));
     }
 
     fn chain(&mut self, draft: &DraftRecord, answer: Option<OwedReceipt>) {
-        let n = self.end.n + 1;
+        let n = self.end.line_number + 1;
         let mut bytes = Vec::with_capacity(draft.event.len() + 512);
         let hash = line::encode(&mut bytes, n, draft, &self.options.host, &self.life, self.end.hash);
-        self.end = End { n, hash };
+        self.end = ChainEnd { line_number: n, hash };
         self.batch.push(Encoded { n, bytes, answer });
     }
 
     /// Writes the batch, one sync a file, and answers for what is durable. On an error the rest stays in the batch.
     fn commit(&mut self) -> io::Result<()> {
         while let Some(first) = self.batch.first() {
-            let full = |current: &Current| {
-                current.len > 0 && current.len + first.bytes.len() as u64 > self.options.file_bytes
+            let full = |current: &CurrentFile| {
+                current.synced_len > 0
+                    && current.synced_len + first.bytes.len() as u64 > self.options.max_file_bytes
             };
             if self.current.as_ref().is_none_or(full) {
-                let Options { dir, file_bytes, total_bytes, .. } = &self.options;
+                let JournalWriterOptions {
+                    dir,
+                    max_file_bytes: file_bytes,
+                    max_total_bytes: total_bytes,
+                    ..
+                } = &self.options;
                 // The chain is carried over: the first line of the new file names the last hash of the old one.
-                self.current = Some(file::begin(dir, first.n, *file_bytes, *total_bytes)?);
+                self.current = Some(file::create_file(dir, first.n, *file_bytes, *total_bytes)?);
             }
             let Some(current) = self.current.as_mut() else { continue };
             let mut joined = Vec::new();
             let mut count = 0;
             for encoded in &self.batch {
-                let len = current.len + (joined.len() + encoded.bytes.len()) as u64;
-                if count > 0 && len > self.options.file_bytes {
+                let len = current.synced_len + (joined.len() + encoded.bytes.len()) as u64;
+                if count > 0 && len > self.options.max_file_bytes {
                     break;
                 }
                 joined.extend_from_slice(&encoded.bytes);
@@ -224,10 +230,10 @@ impl<S: Storage> Writer<S> {
             }
             // Written again from the same place after a failed sync: the kernel may have dropped the pages it could not
             // write and call the next sync a success.
-            let written = self.disk.write_at(&current.file, &joined, current.len);
+            let written = self.disk.write_at(&current.file, &joined, current.synced_len);
             // SAFE-5: durable means synced; nothing is answered before.
-            written.and_then(|()| self.disk.sync(&current.file)).map_err(at(&current.path))?;
-            current.len += joined.len() as u64;
+            written.and_then(|()| self.disk.sync(&current.file)).map_err(with_path(&current.path))?;
+            current.synced_len += joined.len() as u64;
             self.answer(count);
         }
         Ok(())
@@ -237,10 +243,10 @@ impl<S: Storage> Writer<S> {
         for encoded in self.batch.drain(..count) {
             let Some(answer) = encoded.answer else { continue };
             self.shared.queued_bytes.fetch_sub(answer.event_bytes, Ordering::AcqRel);
-            self.shared.answered.fetch_add(1, Ordering::AcqRel);
+            self.shared.completed_records.fetch_add(1, Ordering::AcqRel);
             if let Some(token) = answer.token {
                 // The receiver is gone only when the agent ends.
-                let _ = self.durable.blocking_send(Durable { token, n: encoded.n });
+                let _ = self.durable.blocking_send(DurableRecord { token, line_number: encoded.n });
             }
         }
     }

@@ -26,31 +26,31 @@ fn ring(key: u8) -> Keyring {
 }
 
 /// Host a of three, without a socket.
-fn links() -> Links {
-    let cluster = crate::fuzz::cluster();
+fn links() -> HeartbeatLinks {
+    let cluster = crate::fuzz::example_cluster();
     let me = Incarnation::new(HostId::new(0).unwrap(), [7; 8]);
     let peers = cluster.hosts.iter().filter(|host| host.id != me.host);
-    Links {
+    HeartbeatLinks {
         me,
-        machine: cluster.host(me.host).unwrap().machine_id.bytes(),
+        machine_id: cluster.host(me.host).unwrap().machine_id.bytes(),
         sockets: Vec::new(),
-        peers: peers.map(|host| Peer { heard: vec![None], ..Peer::new(host) }).collect(),
+        peers: peers.map(|host| LinkPeer { last_heard_at: vec![None], ..LinkPeer::new(host) }).collect(),
         sealer: Sealer::new(&ring(1), MessageKind::Heartbeat, MessageSender::Host(me.host), me.id).unwrap(),
         last_seq: None,
         opener: Box::new(Opener::new(ring(1), MessageKind::Heartbeat)),
-        recent: Recent::default(),
+        replay_filter: ReplayFilter::default(),
         counters: Arc::default(),
-        datagram: Box::new([0; MAX_DATAGRAM + 1]),
-        message: Box::new([0; MAX_DATAGRAM]),
-        turn: 0,
+        datagram_buffer: Box::new([0; MAX_DATAGRAM + 1]),
+        message_buffer: Box::new([0; MAX_DATAGRAM]),
+        next_socket: 0,
     }
 }
 
-impl Links {
-    fn receive(&mut self, datagram: &[u8]) -> Result<Arc<Heartbeat>, Dropped> {
-        let len = datagram.len().min(self.datagram.len());
-        self.datagram[..len].copy_from_slice(&datagram[..len]);
-        self.read(0, len)
+impl HeartbeatLinks {
+    fn receive(&mut self, datagram: &[u8]) -> Result<Arc<Heartbeat>, PacketDropReason> {
+        let len = datagram.len().min(self.datagram_buffer.len());
+        self.datagram_buffer[..len].copy_from_slice(&datagram[..len]);
+        self.decode_heartbeat(0, len)
     }
 }
 
@@ -65,7 +65,7 @@ pub fn heartbeat_sealed(bytes: &[u8]) {
     if bytes.read_u8().is_multiple_of(4) {
         let dropped = links.receive(bytes.rest());
         assert!(dropped.is_err() && links.opener.cached_key_count() == 0, "taken without a key");
-        return assert!(bytes.rest().len() <= MAX_DATAGRAM || dropped == Err(Dropped::Size));
+        return assert!(bytes.rest().len() <= MAX_DATAGRAM || dropped == Err(PacketDropReason::InvalidSize));
     }
     let mut newest: BTreeMap<Incarnation, Seq> = BTreeMap::new();
     for _ in 0..PACKETS_MAX {
@@ -76,7 +76,7 @@ pub fn heartbeat_sealed(bytes: &[u8]) {
     }
 }
 
-fn packet(links: &mut Links, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mut FuzzInput<'_>) {
+fn packet(links: &mut HeartbeatLinks, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mut FuzzInput<'_>) {
     // Host 3 is not configured; four lives of each host are what is remembered.
     let life = match bytes.read_u8() % 5 {
         4 => links.me.id,
@@ -115,12 +115,12 @@ fn packet(links: &mut Links, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mu
     assert_ne!(from, links.me, "its own packet");
     if from.host == links.me.host {
         return assert_ne!(
-            heartbeat.machine_id, links.machine,
+            heartbeat.machine_id, links.machine_id,
             "a packet from an earlier start of this machine was accepted"
         );
     }
     assert!(from.host.number() < 3, "a packet from a host that is not configured was accepted");
     let last = newest.insert(from, seq);
     assert!(last.is_none_or(|last| last < seq), "seq {seq} after {last:?}");
-    assert_eq!(links.receive(datagram), Err(Dropped::Duplicate), "taken twice");
+    assert_eq!(links.receive(datagram), Err(PacketDropReason::Duplicate), "taken twice");
 }

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 /// The default gateway, if the kernel has asked for it and nobody answered.
-pub(super) fn lost() -> Option<Ipv4Addr> {
+pub(super) fn unreachable_gateway() -> Option<Ipv4Addr> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     lost_in(&read("/proc/net/route"), &read("/proc/net/arp"))
 }

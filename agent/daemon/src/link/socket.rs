@@ -14,7 +14,7 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(3);
 
 /// A link of this host.
-pub(super) struct Socket {
+pub(super) struct LinkSocket {
     address: SocketAddr,
     state: State,
 }
@@ -32,8 +32,8 @@ enum State {
     },
 }
 
-impl Socket {
-    /// Not bound yet: [`Self::maintain`] binds it.
+impl LinkSocket {
+    /// Not bound yet: [`Self::retry_bind`] binds it.
     pub(super) fn new(address: SocketAddr) -> Self {
         Self { address, state: State::Waiting { error: None, next: Instant::now(), wait: RETRY_MIN } }
     }
@@ -44,7 +44,7 @@ impl Socket {
     }
 
     /// Binds it if it is not bound and its back-off is over.
-    pub(super) fn maintain(&mut self) {
+    pub(super) fn retry_bind(&mut self) {
         let State::Waiting { error, next, wait } = &mut self.state else {
             return;
         };
@@ -88,7 +88,7 @@ impl Socket {
     }
 
     /// Why it is not bound.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn bind_error(&self) -> Option<String> {
         match &self.state {
             State::Bound { .. } => None,
             State::Waiting { error, .. } => {

@@ -1,4 +1,4 @@
-//! The content of the frames of a segment. The first is a [`Head`], every other one a [`Mark`].
+//! The content of the frames of a segment. The first is a [`SegmentHead`], every other one a [`SegmentEntry`].
 
 use palisade_core::replay::ActionDigest;
 use serde::{Deserialize, Serialize};
@@ -7,38 +7,44 @@ use serde::{Deserialize, Serialize};
 pub(super) const MAGIC: &[u8] = b"palisade recording 1\n";
 
 /// The layout of what the core serialises into a recording: the engine, its inputs, its actions. Raise it once in a release that
-/// changes those, name what has grown in `grown.rs`, and add a segment of the new one to `golden/`: the test beside this tells.
-pub const LAYOUT: u32 = 30;
+/// changes those, name what has grown in `old_layouts.rs`, and add a segment of the new one to `golden/`: the test beside this tells.
+pub const LAYOUT_VERSION: u32 = 30;
 
 /// Where a segment begins: everything to build the engine as it stood then.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
-    /// See [`LAYOUT`]. First, so that it can be read whatever the rest is.
-    pub layout: u32,
+pub struct SegmentHead {
+    /// See [`LAYOUT_VERSION`]. First, so that it can be read whatever the rest is.
+    #[serde(rename = "layout")]
+    pub layout_version: u32,
     /// The version of the program that wrote it.
-    pub program: String,
+    #[serde(rename = "program")]
+    pub program_version: String,
     /// The highest wire version that it spoke.
-    pub wire: u8,
+    #[serde(rename = "wire")]
+    pub wire_version: u8,
     /// The host's name in the configuration.
     pub host: String,
     /// Its life, in hexadecimal.
-    pub life: String,
+    #[serde(rename = "life")]
+    pub incarnation: String,
     /// The wall clock then, in ms since 1970. For people; nothing is decided by it.
     pub unix_ms: u64,
     /// The engine's clock at that moment, in ms.
-    pub at_ms: u64,
+    #[serde(rename = "at_ms")]
+    pub engine_time_ms: u64,
     /// The configuration's text. It names secrets by where they lie and holds none (SAFE-6).
     pub configuration: String,
     /// The engine between two inputs, in postcard.
-    pub engine: Vec<u8>,
+    #[serde(rename = "engine")]
+    pub engine_snapshot: Vec<u8>,
 }
 
-impl Head {
+impl SegmentHead {
     /// Whether an earlier release made the recording. Its rules may differ from those of this program.
     #[must_use]
     pub fn is_from_earlier_release(&self) -> bool {
-        let versions = version_numbers(&self.program).zip(version_numbers(env!("CARGO_PKG_VERSION")));
-        self.layout < LAYOUT || versions.is_some_and(|(recorded, own)| recorded < own)
+        let versions = version_numbers(&self.program_version).zip(version_numbers(env!("CARGO_PKG_VERSION")));
+        self.layout_version < LAYOUT_VERSION || versions.is_some_and(|(recorded, own)| recorded < own)
     }
 }
 
@@ -50,11 +56,12 @@ fn version_numbers(version: &str) -> Option<Vec<u32>> {
 
 /// Everything after the head.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Mark {
+pub(super) enum SegmentEntry {
     /// One input, and what came of it.
     Step {
         /// Since the one before, or since the head, on the engine's clock.
-        after_ms: u64,
+        #[serde(rename = "after_ms")]
+        since_previous_ms: u64,
         /// The input, in postcard.
         input: InputBytes,
         /// Of the actions that followed, if any did.
@@ -65,7 +72,8 @@ pub(super) enum Mark {
     /// Inputs were not recorded from here on: the disk did not take them.
     Gap {
         /// How many.
-        lost: u64,
+        #[serde(rename = "lost")]
+        lost_inputs: u64,
     },
     /// The recording goes on in the next segment, or the process ended.
     End,
@@ -77,11 +85,13 @@ pub(super) enum InputBytes {
     /// As they are.
     Whole(Vec<u8>),
     /// Those of the last heartbeat of this host, with these runs of bytes replaced.
-    Like {
+    #[serde(rename = "Like")]
+    HeartbeatDiff {
         /// The host's id.
         host: u8,
         /// The changed bytes, from the front.
-        runs: Vec<Run>,
+        #[serde(rename = "runs")]
+        changed_runs: Vec<Run>,
     },
 }
 
@@ -94,7 +104,7 @@ pub(super) struct Run {
 }
 
 /// The changes from `old` to `new`, if they have the same length. Heartbeats of a quiet peer differ only in a few counters.
-pub(super) fn difference(old: &[u8], new: &[u8]) -> Option<Vec<Run>> {
+pub(super) fn diff(old: &[u8], new: &[u8]) -> Option<Vec<Run>> {
     if old.len() != new.len() || u16::try_from(new.len()).is_err() {
         return None;
     }
@@ -111,7 +121,7 @@ pub(super) fn difference(old: &[u8], new: &[u8]) -> Option<Vec<Run>> {
 }
 
 /// `old` with the runs replaced; `None` if they do not lie within it.
-pub(super) fn patched(old: &[u8], runs: &[Run]) -> Option<Vec<u8>> {
+pub(super) fn apply_diff(old: &[u8], runs: &[Run]) -> Option<Vec<u8>> {
     let mut new = old.to_vec();
     let mut at = 0_usize;
     for run in runs {
@@ -136,15 +146,15 @@ mod tests {
         ) {
             let old: Vec<u8> = pairs.iter().map(|(old, _)| *old).collect();
             let new: Vec<u8> = pairs.iter().map(|(old, new)| new.unwrap_or(*old)).collect();
-            let runs = difference(&old, &new).unwrap();
-            prop_assert_eq!(patched(&old, &runs), Some(new));
+            let runs = diff(&old, &new).unwrap();
+            prop_assert_eq!(apply_diff(&old, &runs), Some(new));
         }
     }
 
     #[test]
     fn runs_that_lie_outside_are_refused() {
-        assert_eq!(difference(b"ab", b"abc"), None);
-        assert_eq!(patched(b"ab", &[Run { skip: 1, bytes: vec![1, 2] }]), None);
-        assert_eq!(patched(b"ab", &[Run { skip: 9, bytes: vec![] }]), None);
+        assert_eq!(diff(b"ab", b"abc"), None);
+        assert_eq!(apply_diff(b"ab", &[Run { skip: 1, bytes: vec![1, 2] }]), None);
+        assert_eq!(apply_diff(b"ab", &[Run { skip: 9, bytes: vec![] }]), None);
     }
 }

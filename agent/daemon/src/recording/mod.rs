@@ -3,17 +3,17 @@
 //!
 //! Segments lie beside the journal. Each begins with a snapshot of the engine and its configuration and holds every input from
 //! there on; when one could not be taken, the segment ends with a mark that says so, and the next one begins as soon as it can.
-//! Every frame is handed to the kernel at once, so a process that dies loses none; a power cut loses at most `SYNC`.
+//! Every frame is handed to the kernel at once, so a process that dies loses none; a power cut loses at most `SYNC_INTERVAL`.
 
-mod blanked;
 mod format;
 mod frame;
-mod grown;
-mod read;
-mod recorded;
+mod old_layouts;
+mod reader;
+mod recorded_engine;
+mod redaction;
 mod segments;
 #[cfg(any(test, feature = "testing"))]
-mod tampered;
+mod tampering;
 mod writer;
 
 use std::path::PathBuf;
@@ -27,13 +27,13 @@ use palisade_proto::Time;
 
 use crate::counters::Counters;
 
-pub use blanked::without_withheld;
-pub use format::{Head, LAYOUT};
-pub use read::{Ending, Segment};
-pub(crate) use recorded::Recorded;
+pub use format::{LAYOUT_VERSION, SegmentHead};
+pub use reader::{SegmentEnding, SegmentReader};
+pub(crate) use recorded_engine::RecordedEngine;
+pub use redaction::redact_segment;
 pub use segments::list;
 #[cfg(any(test, feature = "testing"))]
-pub use tampered::{recorded_by, tampered};
+pub use tampering::{with_program_version, with_wrong_digest};
 
 /// The recording's directory, in the journal's.
 pub const DIR: &str = "recording";
@@ -49,47 +49,47 @@ const QUEUE_STEPS: usize = 1024;
 /// Bytes that may wait for the disk. More than one snapshot always has room in an empty queue.
 const QUEUE_BYTES: usize = 1024 * 1024;
 /// How often what is written is synced, on the recorder's thread.
-const SYNC: Duration = Duration::from_secs(5);
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two tries on a disk that refuses.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// How a recording is kept.
 #[derive(Clone, Debug)]
-pub(crate) struct Options {
+pub(crate) struct RecordingOptions {
     /// Its directory; made if missing.
     pub(crate) dir: PathBuf,
     /// See [`SEGMENT_BYTES`].
-    pub(crate) segment_bytes: u64,
+    pub(crate) max_segment_bytes: u64,
     /// When the next segment is wanted: what waits in the queue then still fits.
-    pub(crate) full_bytes: u64,
+    pub(crate) rotate_at_bytes: u64,
     /// See [`TOTAL_BYTES`].
-    pub(crate) total_bytes: u64,
+    pub(crate) max_total_bytes: u64,
     /// See [`RETRY`].
-    pub(crate) retry: Duration,
+    pub(crate) retry_delay: Duration,
 }
 
-impl Options {
+impl RecordingOptions {
     /// The recording beside the journal in `journal_dir`, limits as designed.
     pub(crate) fn new(journal_dir: &std::path::Path) -> Self {
         Self {
             dir: journal_dir.join(DIR),
-            segment_bytes: SEGMENT_BYTES,
-            full_bytes: SEGMENT_BYTES - 2 * QUEUE_BYTES as u64,
-            total_bytes: TOTAL_BYTES,
-            retry: RETRY,
+            max_segment_bytes: SEGMENT_BYTES,
+            rotate_at_bytes: SEGMENT_BYTES - 2 * QUEUE_BYTES as u64,
+            max_total_bytes: TOTAL_BYTES,
+            retry_delay: RETRY,
         }
     }
 }
 
 /// A message to the writer.
-enum Pending {
+enum RecorderMessage {
     /// A new segment begins.
-    Begin {
+    BeginSegment {
         /// In postcard.
         head: Vec<u8>,
         at_ms: u64,
         /// Inputs since the last one recorded that found the queue full.
-        lost: u64,
+        lost_inputs: u64,
     },
     /// One input.
     Step {
@@ -103,10 +103,10 @@ enum Pending {
     },
 }
 
-impl Pending {
-    fn bytes(&self) -> usize {
+impl RecorderMessage {
+    fn byte_count(&self) -> usize {
         match self {
-            Self::Begin { head, .. } => head.len(),
+            Self::BeginSegment { head, .. } => head.len(),
             Self::Step { input, events, .. } => input.len() + events.iter().map(String::len).sum::<usize>(),
         }
     }
@@ -114,20 +114,20 @@ impl Pending {
 
 /// The state that the run loop and the writer share.
 #[derive(Default)]
-struct Shared {
+struct RecorderState {
     /// Bytes handed over and not dealt with.
     queued_bytes: AtomicUsize,
     /// The writer wants a new segment: the present one is full, or there is none and the disk may take one again.
-    wanted: AtomicBool,
+    wants_segment: AtomicBool,
     /// One was handed over, and the writer has not come to it: what it wants meanwhile is of the one before.
-    beginning: AtomicBool,
-    failing: Mutex<Option<String>>,
+    is_segment_queued: AtomicBool,
+    last_error: Mutex<Option<String>>,
 }
 
 /// The run loop's end of the recording.
 pub(crate) struct Recorder {
-    queue: mpsc::SyncSender<Pending>,
-    shared: Arc<Shared>,
+    queue: mpsc::SyncSender<RecorderMessage>,
+    shared: Arc<RecorderState>,
     counters: Arc<Counters>,
     /// Whether everything since the last beginning was handed over.
     whole: bool,
@@ -142,16 +142,16 @@ impl Recorder {
     ///
     /// # Errors
     /// The thread cannot be made.
-    pub(crate) fn open(options: Options, counters: Arc<Counters>) -> std::io::Result<Self> {
-        Self::open_on(options, counters, writer::Disk)
+    pub(crate) fn open(options: RecordingOptions, counters: Arc<Counters>) -> std::io::Result<Self> {
+        Self::with_storage(options, counters, writer::RecordingDisk)
     }
 
-    fn open_on(
-        options: Options,
+    fn with_storage(
+        options: RecordingOptions,
         counters: Arc<Counters>,
-        disk: impl writer::Storage,
+        disk: impl writer::RecordingStorage,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(RecorderState::default());
         let (queue, pending) = mpsc::sync_channel(QUEUE_STEPS);
         let (end, done) = tokio::sync::oneshot::channel();
         writer::spawn(options, disk, pending, shared.clone(), counters.clone(), end)?;
@@ -160,44 +160,45 @@ impl Recorder {
 
     /// Whether a new segment should begin now, and the queue has room for it.
     fn wants_segment(&self) -> bool {
-        let wanted = !self.whole || self.renew || self.shared.wanted.load(Ordering::Acquire);
+        let wanted = !self.whole || self.renew || self.shared.wants_segment.load(Ordering::Acquire);
         wanted
-            && !self.shared.beginning.load(Ordering::Acquire)
+            && !self.shared.is_segment_queued.load(Ordering::Acquire)
             && self.shared.queued_bytes.load(Ordering::Acquire) <= QUEUE_BYTES / 2
     }
 
     /// Begins a segment with `head`, an engine between two inputs. Never waits.
-    fn begin(&mut self, head: &Head) {
+    fn begin_segment(&mut self, head: &SegmentHead) {
         // A head is numbers, texts and bytes: it always serialises.
         let Ok(bytes) = postcard::to_allocvec(head) else { return };
-        let begin = Pending::Begin { head: bytes, at_ms: head.at_ms, lost: self.lost };
-        self.shared.beginning.store(true, Ordering::Release);
+        let begin =
+            RecorderMessage::BeginSegment { head: bytes, at_ms: head.engine_time_ms, lost_inputs: self.lost };
+        self.shared.is_segment_queued.store(true, Ordering::Release);
         if self.hand_over(begin) {
             (self.whole, self.renew, self.lost) = (true, false, 0);
         } else {
-            self.shared.beginning.store(false, Ordering::Release);
+            self.shared.is_segment_queued.store(false, Ordering::Release);
         }
     }
 
     /// The next input begins a new segment, as soon as there is room.
-    fn renew(&mut self) {
+    fn request_new_segment(&mut self) {
         self.renew = true;
     }
 
     /// Notes an input, in postcard, and what came of it. Never waits.
-    fn note(&mut self, at: Time, peer: Option<u8>, input: Vec<u8>, outcome: &StepOutcome) {
+    fn record(&mut self, at: Time, peer: Option<u8>, input: Vec<u8>, outcome: &StepOutcome) {
         let events = outcome.events.iter().filter_map(|event| serde_json::to_string(event).ok()).collect();
-        let step = Pending::Step { at_ms: at.0, peer, input, digest: outcome.digest, events };
+        let step = RecorderMessage::Step { at_ms: at.0, peer, input, digest: outcome.digest, events };
         if self.whole && self.hand_over(step) {
             return;
         }
         self.whole = false;
         self.lost += 1;
-        self.counters.recording_lost.count();
+        self.counters.recording_lost_inputs.increment();
     }
 
-    fn hand_over(&self, pending: Pending) -> bool {
-        let bytes = pending.bytes();
+    fn hand_over(&self, pending: RecorderMessage) -> bool {
+        let bytes = pending.byte_count();
         // SAFE-12: what waits for the disk is bounded in number (the channel) and in bytes.
         if self.shared.queued_bytes.load(Ordering::Acquire).saturating_add(bytes) > QUEUE_BYTES {
             return false;
@@ -212,7 +213,7 @@ impl Recorder {
 
     /// The alarm if the recording fails.
     fn alarm(&self) -> Option<String> {
-        let failing = lock(&self.shared.failing).clone();
+        let failing = lock(&self.shared.last_error).clone();
         failing.map(|error| {
             format!("decisions are not recorded for `palisade replay`: {error}. Check the disk of /var/lib/palisade")
         })

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use palisade_journal::files;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
-use super::{Options, SEGMENTS_MAX};
+use super::{RecordingOptions, SEGMENTS_MAX};
 
 /// The segments in `dir`, oldest first.
 ///
@@ -19,7 +19,7 @@ pub fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Makes the next segment, and removes the oldest ones so that it has room within the limits.
-pub(super) fn next(options: &Options) -> io::Result<(PathBuf, File)> {
+pub(super) fn create_next(options: &RecordingOptions) -> io::Result<(PathBuf, File)> {
     let dir = &options.dir;
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     fs::set_permissions(dir, Permissions::from_mode(0o700))?;
@@ -33,7 +33,8 @@ pub(super) fn next(options: &Options) -> io::Result<(PathBuf, File)> {
     let mut count = kept.len();
     for (_, path, bytes) in &kept {
         // SAFE-12: the bound on all segments together.
-        if total.saturating_add(options.segment_bytes) <= options.total_bytes && count < SEGMENTS_MAX {
+        if total.saturating_add(options.max_segment_bytes) <= options.max_total_bytes && count < SEGMENTS_MAX
+        {
             break;
         }
         PrivateFiles.remove(path)?;

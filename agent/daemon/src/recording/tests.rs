@@ -15,14 +15,14 @@ use palisade_proto::WorkloadId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::format::MAGIC;
-use super::read::ReadError;
-use super::writer::{Disk, Storage};
+use super::reader::SegmentReadError;
+use super::writer::{RecordingDisk, RecordingStorage};
 use super::{frame, *};
 use crate::testing::TempDir;
-use crate::testing::flight::{Flight, life, text};
+use crate::testing::recorded_host::{RecordedHost, config_text, incarnation};
 
-fn options(dir: &Path) -> Options {
-    Options { retry: Duration::ZERO, ..Options::new(dir) }
+fn options(dir: &Path) -> RecordingOptions {
+    RecordingOptions { retry_delay: Duration::ZERO, ..RecordingOptions::new(dir) }
 }
 
 fn recorder(dir: &Path) -> Recorder {
@@ -33,16 +33,16 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
     list(&dir.join(DIR)).unwrap().into_iter().map(|(_, path)| path).collect()
 }
 
-fn fed(segment: &mut Segment) -> ReplayResult {
-    let engine = segment.engine(segment.written()).unwrap();
+fn fed(segment: &mut SegmentReader) -> ReplayResult {
+    let engine = segment.restore_engine(segment.config()).unwrap();
     replay(engine, segment)
 }
 
 /// Everything in `dir` replays as recorded; what was decided, and how each segment ends.
-fn replayed(dir: &Path) -> (u64, Vec<Event>, Vec<Ending>) {
+fn replayed(dir: &Path) -> (u64, Vec<Event>, Vec<SegmentEnding>) {
     let (mut inputs, mut decided, mut endings) = (0, Vec::new(), Vec::new());
     for path in segments(dir) {
-        let mut segment = Segment::open(&path).unwrap();
+        let mut segment = SegmentReader::open(&path).unwrap();
         let replayed = fed(&mut segment);
         assert!(replayed.divergence.is_none(), "{}: {:?}", path.display(), replayed.divergence);
         inputs += replayed.input_count;
@@ -53,7 +53,7 @@ fn replayed(dir: &Path) -> (u64, Vec<Event>, Vec<Ending>) {
 }
 
 /// Waits until nothing waits for the disk.
-fn written(shared: &Shared) {
+fn written(shared: &RecorderState) {
     while shared.queued_bytes.load(Ordering::Acquire) > 0 {
         std::thread::yield_now();
     }
@@ -62,22 +62,22 @@ fn written(shared: &Shared) {
 /// The segment of a flight of a second.
 fn short() -> Vec<u8> {
     let dir = TempDir::new();
-    let mut flight = Flight::begin("", recorder(dir.path()));
-    flight.live(1_000, &[1, 2]);
-    flight.land();
+    let mut flight = RecordedHost::start("", recorder(dir.path()));
+    flight.run_for(1_000, &[1, 2]);
+    flight.finish();
     fs::read(&segments(dir.path())[0]).unwrap()
 }
 
 #[test]
 fn a_flight_is_recorded_and_replays() {
     let dir = TempDir::new();
-    let mut flight = Flight::begin("", recorder(dir.path()));
-    flight.live(2_000, &[1, 2]);
-    flight.live(2_000, &[1]);
-    let (inputs, decided) = (flight.inputs, flight.decided.clone());
-    flight.land();
+    let mut flight = RecordedHost::start("", recorder(dir.path()));
+    flight.run_for(2_000, &[1, 2]);
+    flight.run_for(2_000, &[1]);
+    let (inputs, decided) = (flight.input_count, flight.events.clone());
+    flight.finish();
     assert!(decided.iter().any(|event| matches!(event, Event::FenceDecided { .. })), "{decided:?}");
-    assert_eq!(replayed(dir.path()), (inputs, decided, vec![Ending::Whole]));
+    assert_eq!(replayed(dir.path()), (inputs, decided, vec![SegmentEnding::Complete]));
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&dir.path().join(DIR)), mode(&segments(dir.path())[0])), (0o700, 0o600));
 }
@@ -88,20 +88,20 @@ fn a_flight_is_recorded_and_replays() {
 #[test]
 fn golden_segments_replay_or_are_refused_by_their_layout() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/recording/golden");
-    for layout in 1..=LAYOUT {
+    for layout in 1..=LAYOUT_VERSION {
         let path = golden.join(format!("layout-{layout}.seg"));
-        if layout < grown::OLDEST {
-            let error = Segment::open(&path).unwrap_err();
-            assert!(matches!(error, ReadError::OtherLayout { .. }), "{error}");
+        if layout < old_layouts::OLDEST_LAYOUT {
+            let error = SegmentReader::open(&path).unwrap_err();
+            assert!(matches!(error, SegmentReadError::UnsupportedLayout { .. }), "{error}");
             continue;
         }
-        let mut segment = Segment::open(&path).unwrap();
+        let mut segment = SegmentReader::open(&path).unwrap();
         let replayed = fed(&mut segment);
-        assert_eq!(segment.head().is_from_earlier_release(), layout < LAYOUT);
-        assert!(layout < LAYOUT || replayed.divergence.is_none(), "{:?}", replayed.divergence);
+        assert_eq!(segment.head().is_from_earlier_release(), layout < LAYOUT_VERSION);
+        assert!(layout < LAYOUT_VERSION || replayed.divergence.is_none(), "{:?}", replayed.divergence);
 
         // The rules have changed since an earlier layout. Its decisions are repeated up to the first difference, and listed from there on.
-        let steps: Vec<_> = Segment::open(&path).unwrap().collect();
+        let steps: Vec<_> = SegmentReader::open(&path).unwrap().collect();
         let repeated =
             replayed.divergence.as_ref().map_or(replayed.input_count, |parting| parting.input_number - 1);
         let not_repeated = &steps[usize::try_from(repeated).unwrap()..];
@@ -114,7 +114,7 @@ fn golden_segments_replay_or_are_refused_by_their_layout() {
         );
         let mut listed = replayed.decisions.iter().chain(&remaining);
         assert!(listed.any(|one| matches!(one.event, Event::FenceDecided { .. })), "layout {layout}");
-        assert_eq!((segment.ending(), segment.head().host.as_str()), (Ending::Whole, "a"));
+        assert_eq!((segment.ending(), segment.head().host.as_str()), (SegmentEnding::Complete, "a"));
         assert!(steps.len() >= 50);
     }
 }
@@ -124,22 +124,26 @@ fn golden_segments_replay_or_are_refused_by_their_layout() {
 fn writes_a_golden_segment() {
     let dir = TempDir::new();
     let copied = "[[workload]]\nid = 7\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\n";
-    let mut flight = Flight::begin(copied, recorder(dir.path()));
-    let complete = [life(0), life(1)].into_iter().collect();
-    let sync_set =
-        SyncSet { term: 3, written_by: Some(life(1)), complete_replicas: complete, ..SyncSet::default() };
+    let mut flight = RecordedHost::start(copied, recorder(dir.path()));
+    let complete = [incarnation(0), incarnation(1)].into_iter().collect();
+    let sync_set = SyncSet {
+        term: 3,
+        written_by: Some(incarnation(1)),
+        complete_replicas: complete,
+        ..SyncSet::default()
+    };
     for report in [
         ReplicaReport::FoundOnDisk { state: ReplicaState::Partial, sync_set },
         ReplicaReport::LagMeasured { lag_ms: 70 },
     ] {
-        flight.take(palisade_core::EngineInput::ReplicaReport(WorkloadId(7), report));
+        flight.handle(palisade_core::EngineInput::ReplicaReport(WorkloadId(7), report));
     }
-    flight.live(1_000, &[1, 2]);
-    flight.live(1_500, &[1]);
-    flight.land();
+    flight.run_for(1_000, &[1, 2]);
+    flight.run_for(1_500, &[1]);
+    flight.finish();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/recording/golden");
     fs::create_dir_all(&golden).unwrap();
-    let path = golden.join(format!("layout-{LAYOUT}.seg"));
+    let path = golden.join(format!("layout-{LAYOUT_VERSION}.seg"));
     assert!(!path.exists(), "{} is never edited", path.display());
     fs::copy(&segments(dir.path())[0], path).unwrap();
 }
@@ -147,10 +151,10 @@ fn writes_a_golden_segment() {
 #[test]
 fn a_segment_cut_anywhere_gives_the_whole_steps_before() {
     let bytes = short();
-    let all: Vec<_> = Segment::parse(bytes.clone()).unwrap().collect();
+    let all: Vec<_> = SegmentReader::parse(bytes.clone()).unwrap().collect();
     let mut given = 0;
     for length in (0..bytes.len()).step_by(3) {
-        let Ok(mut segment) = Segment::parse(bytes[..length].to_vec()) else {
+        let Ok(mut segment) = SegmentReader::parse(bytes[..length].to_vec()) else {
             assert_eq!(given, 0, "cut at {length}");
             continue;
         };
@@ -158,7 +162,10 @@ fn a_segment_cut_anywhere_gives_the_whole_steps_before() {
         assert_eq!(steps, all[..steps.len()], "cut at {length}");
         assert!(steps.len() >= given, "cut at {length}");
         given = steps.len();
-        assert!(matches!(segment.ending(), Ending::Open | Ending::Torn { .. }), "cut at {length}");
+        assert!(
+            matches!(segment.ending(), SegmentEnding::Unterminated | SegmentEnding::Torn { .. }),
+            "cut at {length}"
+        );
     }
     assert_eq!(given, all.len(), "all but the last mark");
 }
@@ -166,15 +173,15 @@ fn a_segment_cut_anywhere_gives_the_whole_steps_before() {
 #[test]
 fn a_changed_byte_is_noticed_and_nothing_after_it_is_fed() {
     let bytes = short();
-    let all: Vec<_> = Segment::parse(bytes.clone()).unwrap().collect();
+    let all: Vec<_> = SegmentReader::parse(bytes.clone()).unwrap().collect();
     for at in (0..bytes.len()).step_by(3) {
         let mut bad = bytes.clone();
         bad[at] ^= 0x10;
-        let Ok(mut segment) = Segment::parse(bad) else { continue };
+        let Ok(mut segment) = SegmentReader::parse(bad) else { continue };
         let steps: Vec<_> = segment.by_ref().collect();
         assert_eq!(steps, all[..steps.len()], "byte {at}");
         assert!(
-            matches!(segment.ending(), Ending::Torn { .. } | Ending::Damaged { .. }),
+            matches!(segment.ending(), SegmentEnding::Torn { .. } | SegmentEnding::Damaged { .. }),
             "byte {at}: {:?}",
             segment.ending()
         );
@@ -183,7 +190,7 @@ fn a_changed_byte_is_noticed_and_nothing_after_it_is_fed() {
 
 #[test]
 fn what_was_recorded_otherwise_is_told() {
-    let mut segment = Segment::parse(tampered(&short())).unwrap();
+    let mut segment = SegmentReader::parse(with_wrong_digest(&short())).unwrap();
     let parting = fed(&mut segment).divergence.expect("they part");
     assert_eq!(parting.recorded_events, parting.replayed_events);
 }
@@ -199,11 +206,11 @@ impl Hangs {
     }
 }
 
-impl Storage for Hangs {
+impl RecordingStorage for Hangs {
     fn write(&mut self, file: &mut File, bytes: &[u8]) -> io::Result<()> {
         let guard = self.0.1.wait_while(self.0.0.lock().unwrap(), |hangs| *hangs).unwrap();
         drop(guard);
-        Disk.write(file, bytes)
+        RecordingDisk.write(file, bytes)
     }
 }
 
@@ -211,35 +218,35 @@ impl Storage for Hangs {
 fn a_disk_that_hangs_leaves_a_gap_that_is_told_and_counted() {
     let dir = TempDir::new();
     let (disk, counters) = (Hangs::default(), Arc::<Counters>::default());
-    let recorder = Recorder::open_on(options(dir.path()), counters.clone(), disk.clone()).unwrap();
+    let recorder = Recorder::with_storage(options(dir.path()), counters.clone(), disk.clone()).unwrap();
     let shared = recorder.shared.clone();
-    let mut flight = Flight::begin("", recorder);
-    flight.live(500, &[1, 2]);
+    let mut flight = RecordedHost::start("", recorder);
+    flight.run_for(500, &[1, 2]);
     disk.set(true);
-    while counters.recording_lost.value() < 100 {
-        flight.live(100, &[1, 2]);
+    while counters.recording_lost_inputs.value() < 100 {
+        flight.run_for(100, &[1, 2]);
     }
-    let lost = counters.recording_lost.value();
+    let lost = counters.recording_lost_inputs.value();
     disk.set(false);
     written(&shared);
-    flight.live(500, &[1, 2]);
-    let inputs = flight.inputs;
-    flight.land();
+    flight.run_for(500, &[1, 2]);
+    let inputs = flight.input_count;
+    flight.finish();
     let (fed, _, endings) = replayed(dir.path());
-    assert_eq!(endings, [Ending::Gap { lost }, Ending::Whole]);
-    assert_eq!((fed + lost, counters.recording_lost.value()), (inputs, lost));
+    assert_eq!(endings, [SegmentEnding::Gap { lost_inputs: lost }, SegmentEnding::Complete]);
+    assert_eq!((fed + lost, counters.recording_lost_inputs.value()), (inputs, lost));
 }
 
 /// A disk with room for so many bytes.
 #[derive(Clone)]
 struct Room(Arc<Mutex<usize>>);
 
-impl Storage for Room {
+impl RecordingStorage for Room {
     fn write(&mut self, file: &mut File, bytes: &[u8]) -> io::Result<()> {
         let mut room = self.0.lock().unwrap();
         let fits = bytes.len().min(*room);
         *room -= fits;
-        Disk.write(file, &bytes[..fits])?;
+        RecordingDisk.write(file, &bytes[..fits])?;
         if fits < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 }
@@ -248,11 +255,11 @@ impl Storage for Room {
 fn a_full_disk_is_told_and_the_recording_goes_on_when_there_is_room() {
     let dir = TempDir::new();
     let (disk, counters) = (Room(Arc::new(Mutex::new(12_000))), Arc::<Counters>::default());
-    let recorder = Recorder::open_on(options(dir.path()), counters.clone(), disk.clone()).unwrap();
+    let recorder = Recorder::with_storage(options(dir.path()), counters.clone(), disk.clone()).unwrap();
     let shared = recorder.shared.clone();
-    let mut flight = Flight::begin("", recorder);
-    let settle = |flight: &mut Flight| {
-        flight.live(200, &[1, 2]);
+    let mut flight = RecordedHost::start("", recorder);
+    let settle = |flight: &mut RecordedHost| {
+        flight.run_for(200, &[1, 2]);
         written(&shared);
     };
     while flight.engine.alarm().is_none() {
@@ -266,31 +273,39 @@ fn a_full_disk_is_told_and_the_recording_goes_on_when_there_is_room() {
         settle(&mut flight);
     }
     settle(&mut flight);
-    let inputs = flight.inputs;
-    flight.land();
+    let inputs = flight.input_count;
+    flight.finish();
     let (fed, _, endings) = replayed(dir.path());
-    assert_eq!(endings, [Ending::Open, Ending::Whole]);
-    assert_eq!(fed + counters.recording_lost.value(), inputs);
+    assert_eq!(endings, [SegmentEnding::Unterminated, SegmentEnding::Complete]);
+    assert_eq!(fed + counters.recording_lost_inputs.value(), inputs);
 }
 
 #[test]
 fn all_segments_together_stay_within_their_bound_and_each_replays() {
     let dir = TempDir::new();
     let (segment_bytes, total_bytes) = (32 * 1024, 128 * 1024);
-    let options = Options { segment_bytes, full_bytes: 8 * 1024, total_bytes, ..options(dir.path()) };
+    let options = RecordingOptions {
+        max_segment_bytes: segment_bytes,
+        rotate_at_bytes: 8 * 1024,
+        max_total_bytes: total_bytes,
+        ..options(dir.path())
+    };
     let recorder = Recorder::open(options, Arc::default()).unwrap();
     let shared = recorder.shared.clone();
-    let mut flight = Flight::begin("", recorder);
+    let mut flight = RecordedHost::start("", recorder);
     let first = |dir: &Path| list(&dir.join(DIR)).ok().and_then(|list| Some(list.first()?.0)).unwrap_or(1);
     while first(dir.path()) < 4 {
-        flight.live(1_000, &[1, 2]);
+        flight.run_for(1_000, &[1, 2]);
         written(&shared);
         let total: u64 = segments(dir.path()).iter().map(|path| fs::metadata(path).unwrap().len()).sum();
         assert!(total <= total_bytes, "{total}");
     }
-    flight.land();
+    flight.finish();
     let (_, _, endings) = replayed(dir.path());
-    assert!(endings.len() > 3 && endings.iter().all(|ending| *ending == Ending::Whole), "{endings:?}");
+    assert!(
+        endings.len() > 3 && endings.iter().all(|ending| *ending == SegmentEnding::Complete),
+        "{endings:?}"
+    );
 }
 
 #[test]
@@ -299,29 +314,30 @@ fn each_start_and_each_configuration_begins_a_segment_of_its_own() {
     for _ in 0..2 {
         let recorder = recorder(dir.path());
         let shared = recorder.shared.clone();
-        let mut flight = Flight::begin("", recorder);
-        flight.live(500, &[1, 2]);
+        let mut flight = RecordedHost::start("", recorder);
+        flight.run_for(500, &[1, 2]);
         written(&shared);
-        let other = palisade_core::config::ConfigWithText::parse(&text("# another\n"), "test").unwrap();
-        flight.take(palisade_core::EngineInput::ConfigReloaded(other));
-        flight.live(500, &[1, 2]);
-        flight.land();
+        let other =
+            palisade_core::config::ConfigWithText::parse(&config_text("# another\n"), "test").unwrap();
+        flight.handle(palisade_core::EngineInput::ConfigReloaded(other));
+        flight.run_for(500, &[1, 2]);
+        flight.finish();
     }
     let (_, _, endings) = replayed(dir.path());
-    assert_eq!(endings, vec![Ending::Whole; 4]);
+    assert_eq!(endings, vec![SegmentEnding::Complete; 4]);
     let configurations: Vec<bool> = segments(dir.path())
         .iter()
-        .map(|path| Segment::open(path).unwrap().head().configuration.contains("# another"))
+        .map(|path| SegmentReader::open(path).unwrap().head().configuration.contains("# another"))
         .collect();
     assert_eq!(configurations, [false, true, false, true]);
 }
 
 #[test]
 fn what_is_no_segment_or_of_another_layout_says_so() {
-    assert!(matches!(Segment::parse(b"{\"n\":1}".to_vec()), Err(ReadError::NoSegment)));
+    assert!(matches!(SegmentReader::parse(b"{\"n\":1}".to_vec()), Err(SegmentReadError::NotASegment)));
     let mut bytes = MAGIC.to_vec();
-    assert!(frame::put(&mut bytes, &postcard::to_allocvec(&(LAYOUT + 1, 7)).unwrap()));
-    let error = Segment::parse(bytes).unwrap_err();
+    assert!(frame::append(&mut bytes, &postcard::to_allocvec(&(LAYOUT_VERSION + 1, 7)).unwrap()));
+    let error = SegmentReader::parse(bytes).unwrap_err();
     assert!(error.to_string().contains("Replay it with"), "{error}");
 }
 
@@ -329,13 +345,14 @@ fn what_is_no_segment_or_of_another_layout_says_so() {
 #[ignore = "measures: run it in a release build with --nocapture"]
 fn what_recording_a_step_costs() {
     let dir = TempDir::new();
-    let mut flight = Flight::begin("", recorder(dir.path()));
-    flight.live(20_000, &[1, 2]);
-    flight.land();
+    let mut flight = RecordedHost::start("", recorder(dir.path()));
+    flight.run_for(20_000, &[1, 2]);
+    flight.finish();
     let path = &segments(dir.path())[0];
-    let mut segment = Segment::open(path).unwrap();
-    let written = segment.written().clone();
-    let (engine, again) = (|| segment.engine(&written).unwrap(), segment.engine(&written).unwrap());
+    let mut segment = SegmentReader::open(path).unwrap();
+    let written = segment.config().clone();
+    let (engine, again) =
+        (|| segment.restore_engine(&written).unwrap(), segment.restore_engine(&written).unwrap());
     let (cold, warm) = (engine(), engine());
     let steps: Vec<_> = segment.by_ref().collect();
     let per_step = |since: std::time::Instant| since.elapsed().as_nanos() / steps.len() as u128;
@@ -350,16 +367,16 @@ fn what_recording_a_step_costs() {
     // The first pass pays for caches and pages.
     let _ = run(cold, steps.clone());
     let alone = run(warm, steps.clone());
-    let mut recorded = Recorded::new(again, written, recorder(dir.path()));
+    let mut recorded = RecordedEngine::new(again, written, recorder(dir.path()));
     let again = steps.clone();
     let begun = std::time::Instant::now();
     for step in again {
-        drop(recorded.take(step.input, step.time));
+        drop(recorded.handle(step.input, step.time));
         while recorded.poll_action().is_some() {}
     }
     let both = per_step(begun);
     let begun = std::time::Instant::now();
-    let fed = fed(&mut Segment::open(path).unwrap()).input_count;
+    let fed = fed(&mut SegmentReader::open(path).unwrap()).input_count;
     println!(
         "\nfigure: {fed} steps, {} bytes each; a step: {alone} ns alone, {both} ns recorded; a replayed one: {} ns",
         fs::metadata(path).unwrap().len() / fed,
@@ -372,7 +389,7 @@ fn what_recording_a_step_costs() {
 #[test]
 fn the_first_releases_sentences_say_what_the_engine_decides() {
     let flight = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/recording/golden/layout-15.seg");
-    let open = || Segment::open(&flight).unwrap();
+    let open = || SegmentReader::open(&flight).unwrap();
     let codes = |event: &Event| {
         let mut fields = serde_json::to_value(event).unwrap();
         let codes = ["kind", "reason", "code", "basis", "counted", "step", "about", "order", "refused"];
@@ -386,7 +403,7 @@ fn the_first_releases_sentences_say_what_the_engine_decides() {
     let said = open().flat_map(|step| step.outcome.events).filter(|event| !is_alarm(event));
     let said: Vec<_> = said.map(|event| codes(&typed(event))).collect();
     let segment = open();
-    let replayed = replay(segment.engine(segment.written()).unwrap(), segment);
+    let replayed = replay(segment.restore_engine(segment.config()).unwrap(), segment);
     let decided = replayed.decisions.iter().map(|decision| &decision.event).filter(|event| !is_alarm(event));
     let mut listed: Vec<_> = decided.map(codes).collect();
     assert!(listed.iter().any(|fields| fields.as_object().unwrap().len() > 1), "{listed:?}");

@@ -11,20 +11,20 @@ use std::time::Instant;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync::lock;
 
-use super::format::{InputBytes, MAGIC, Mark, difference};
-use super::{Options, Pending, SYNC, Shared, frame, segments};
+use super::format::{InputBytes, MAGIC, SegmentEntry, diff};
+use super::{RecorderMessage, RecorderState, RecordingOptions, SYNC_INTERVAL, frame, segments};
 use crate::counters::Counters;
 use crate::realtime::THREAD_STACK_BYTES;
 
 /// The disk operations of the recording. Tests replace them to inject faults.
-pub(super) trait Storage: Send + 'static {
+pub(super) trait RecordingStorage: Send + 'static {
     fn write(&mut self, file: &mut File, bytes: &[u8]) -> io::Result<()>;
 }
 
 /// The disk itself.
-pub(super) struct Disk;
+pub(super) struct RecordingDisk;
 
-impl Storage for Disk {
+impl RecordingStorage for RecordingDisk {
     fn write(&mut self, file: &mut File, bytes: &[u8]) -> io::Result<()> {
         file.write_all(bytes)
     }
@@ -44,9 +44,9 @@ struct Current {
 }
 
 struct Writer<S> {
-    options: Options,
+    options: RecordingOptions,
     disk: S,
-    shared: Arc<Shared>,
+    shared: Arc<RecorderState>,
     counters: Arc<Counters>,
     current: Option<Current>,
     /// When the disk last refused.
@@ -56,10 +56,10 @@ struct Writer<S> {
 }
 
 pub(super) fn spawn(
-    options: Options,
-    disk: impl Storage,
-    pending: mpsc::Receiver<Pending>,
-    shared: Arc<Shared>,
+    options: RecordingOptions,
+    disk: impl RecordingStorage,
+    pending: mpsc::Receiver<RecorderMessage>,
+    shared: Arc<RecorderState>,
     counters: Arc<Counters>,
     end: tokio::sync::oneshot::Sender<()>,
 ) -> io::Result<()> {
@@ -73,12 +73,12 @@ pub(super) fn spawn(
     Ok(())
 }
 
-impl<S: Storage> Writer<S> {
-    fn run(&mut self, pending: &mpsc::Receiver<Pending>) {
+impl<S: RecordingStorage> Writer<S> {
+    fn run(&mut self, pending: &mpsc::Receiver<RecorderMessage>) {
         loop {
-            match pending.recv_timeout(SYNC) {
+            match pending.recv_timeout(SYNC_INTERVAL) {
                 Ok(pending) => {
-                    let bytes = pending.bytes();
+                    let bytes = pending.byte_count();
                     self.deal_with(pending);
                     self.shared.queued_bytes.fetch_sub(bytes, Ordering::AcqRel);
                 }
@@ -90,26 +90,31 @@ impl<S: Storage> Writer<S> {
         self.end_segment(0);
     }
 
-    fn deal_with(&mut self, pending: Pending) {
+    fn deal_with(&mut self, pending: RecorderMessage) {
         match pending {
-            Pending::Begin { head, at_ms, lost } => {
-                self.shared.wanted.store(false, Ordering::Release);
+            RecorderMessage::BeginSegment { head, at_ms, lost_inputs: lost } => {
+                self.shared.wants_segment.store(false, Ordering::Release);
                 self.begin(&head, at_ms, lost);
-                self.shared.beginning.store(false, Ordering::Release);
+                self.shared.is_segment_queued.store(false, Ordering::Release);
             }
-            Pending::Step { at_ms, peer, input, digest, events } => {
+            RecorderMessage::Step { at_ms, peer, input, digest, events } => {
                 let Some(current) = self.current.as_mut() else { return self.lose() };
                 let after_ms = at_ms.saturating_sub(current.at_ms);
                 let said = said(&current.heard, peer, &input);
-                let written = self.write(&Mark::Step { after_ms, input: said, digest, events });
+                let written = self.write(&SegmentEntry::Step {
+                    since_previous_ms: after_ms,
+                    input: said,
+                    digest,
+                    events,
+                });
                 match (written, self.current.as_mut()) {
                     (Ok(()), Some(current)) => {
                         current.at_ms = at_ms;
                         if let Some(peer) = peer {
                             current.heard.insert(peer, input);
                         }
-                        if current.len >= self.options.full_bytes {
-                            self.shared.wanted.store(true, Ordering::Release);
+                        if current.len >= self.options.rotate_at_bytes {
+                            self.shared.wants_segment.store(true, Ordering::Release);
                         }
                     }
                     (Ok(()), None) => self.lose(),
@@ -144,9 +149,9 @@ impl<S: Storage> Writer<S> {
     }
 
     fn begin_segment(&mut self, head: &[u8], at_ms: u64) -> io::Result<()> {
-        let (path, mut file) = segments::next(&self.options)?;
+        let (path, mut file) = segments::create_next(&self.options)?;
         let mut bytes = MAGIC.to_vec();
-        if !frame::put(&mut bytes, head) {
+        if !frame::append(&mut bytes, head) {
             return Err(io::Error::other(
                 "the snapshot of the agent's state is too large to be recorded, so `palisade replay` cannot repeat the decisions of this time",
             ));
@@ -167,7 +172,7 @@ impl<S: Storage> Writer<S> {
         if self.current.is_none() {
             return;
         }
-        let mark = if lost > 0 { Mark::Gap { lost } } else { Mark::End };
+        let mark = if lost > 0 { SegmentEntry::Gap { lost_inputs: lost } } else { SegmentEntry::End };
         // A disk that does not take it: a reader sees where the segment ends all the same.
         drop(self.write(&mark));
         self.sync(true);
@@ -175,12 +180,12 @@ impl<S: Storage> Writer<S> {
     }
 
     /// Appends one frame; after an error the segment ends with the whole frame before.
-    fn write(&mut self, mark: &Mark) -> io::Result<()> {
+    fn write(&mut self, mark: &SegmentEntry) -> io::Result<()> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
         let body = postcard::to_allocvec(mark).map_err(io::Error::other)?;
         let mut bytes = Vec::with_capacity(body.len() + 8);
-        let fits = frame::put(&mut bytes, &body)
-            && current.len.saturating_add(bytes.len() as u64) <= self.options.segment_bytes;
+        let fits = frame::append(&mut bytes, &body)
+            && current.len.saturating_add(bytes.len() as u64) <= self.options.max_segment_bytes;
         if !fits {
             return Err(io::Error::other("the file for the inputs of the engine has no room for this input"));
         }
@@ -197,7 +202,7 @@ impl<S: Storage> Writer<S> {
 
     fn sync(&mut self, now: bool) {
         let Some(current) = self.current.as_mut() else { return };
-        if current.unsynced.is_some_and(|since| now || since.elapsed() >= SYNC) {
+        if current.unsynced.is_some_and(|since| now || since.elapsed() >= SYNC_INTERVAL) {
             current.unsynced = None;
             if let Err(error) = current.file.sync_data() {
                 self.refuse(&error);
@@ -211,9 +216,9 @@ impl<S: Storage> Writer<S> {
 
     fn lose(&mut self) {
         self.lost += 1;
-        self.counters.recording_lost.count();
-        if self.refused.is_none_or(|since| since.elapsed() >= self.options.retry) {
-            self.shared.wanted.store(true, Ordering::Release);
+        self.counters.recording_lost_inputs.increment();
+        if self.refused.is_none_or(|since| since.elapsed() >= self.options.retry_delay) {
+            self.shared.wants_segment.store(true, Ordering::Release);
         }
     }
 
@@ -228,14 +233,14 @@ impl<S: Storage> Writer<S> {
     }
 
     fn set_failing(&self, error: Option<String>) {
-        *lock(&self.shared.failing) = error;
+        *lock(&self.shared.last_error) = error;
     }
 }
 
 fn said(heard: &BTreeMap<u8, Vec<u8>>, peer: Option<u8>, input: &[u8]) -> InputBytes {
     let like = peer.and_then(|host| {
-        let runs = difference(heard.get(&host)?, input)?;
-        Some(InputBytes::Like { host, runs })
+        let runs = diff(heard.get(&host)?, input)?;
+        Some(InputBytes::HeartbeatDiff { host, changed_runs: runs })
     });
     like.unwrap_or_else(|| InputBytes::Whole(input.to_vec()))
 }

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use palisade_client::order::signed::{SignableOrder, split_signatures};
 use palisade_proto::fuzz::assert_printable;
 
-use super::judge::{Judged, judge};
+use super::verification::{OrderVerdict, verify_order};
 use super::*;
 
 /// Whose signatures stand in the corpus. The private keys are gone.
@@ -50,12 +50,12 @@ pub fn remote_order(bytes: &[u8]) {
         assert_eq!(written.text(), text);
         assert_printable(&written.describe());
     }
-    match judge(bytes, cluster(), "h0", now) {
-        Judged::NotOurs => {}
-        Judged::Sound(sound) => {
-            assert!(text == SIGNED && sound.text == message && sound.wanted.validate().is_ok());
+    match verify_order(bytes, cluster(), "h0", now) {
+        OrderVerdict::ForOtherHost => {}
+        OrderVerdict::Verified(sound) => {
+            assert!(text == SIGNED && sound.signed_text == message && sound.action.validate().is_ok());
         }
-        Judged::Refused { refusal, by, text: kept, .. } => {
+        OrderVerdict::Refused { error: refusal, signer: by, signed_text: kept, .. } => {
             assert_printable(&refusal);
             // Nothing is kept of what nobody signed.
             assert!(kept.is_none() || (by.is_some() && text == SIGNED), "{refusal}");

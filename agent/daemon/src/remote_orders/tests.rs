@@ -6,7 +6,7 @@ use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder, split_s
 use palisade_core::config::OrderKind;
 
 use super::*;
-use crate::remote_orders::judge::Sound;
+use crate::remote_orders::verification::VerifiedOrder;
 use crate::testing::{TempDir, keys, run};
 
 const TEXT: &str = "palisade order, version 1\ncluster: edge-7\nto: h0\norder: fence\nabout: h1\nlength: -\nreason: its BMC burnt\n\
@@ -59,14 +59,14 @@ impl People {
         text.to_owned() + &signatures.collect::<String>()
     }
 
-    fn judge(&self, message: &str, now: &str) -> Judged {
-        judge(message.as_bytes(), &self.cluster, "h0", at(now))
+    fn judge(&self, message: &str, now: &str) -> OrderVerdict {
+        verify_order(message.as_bytes(), &self.cluster, "h0", at(now))
     }
 
-    fn refusal(&self, message: &str, now: &str) -> Refusal {
+    fn refusal(&self, message: &str, now: &str) -> RemoteOrderError {
         match self.judge(message, now) {
-            Judged::Refused { refusal, .. } => refusal,
-            other @ (Judged::NotOurs | Judged::Sound(_)) => panic!("{other:?}"),
+            OrderVerdict::Refused { error: refusal, .. } => refusal,
+            other @ (OrderVerdict::ForOtherHost | OrderVerdict::Verified(_)) => panic!("{other:?}"),
         }
     }
 }
@@ -112,12 +112,20 @@ fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
                         nonce: 000102030405060708090a0b0c0d0e0f\nmade: 2026-11-01T07:00:00Z\nexpires: 2026-11-01T07:05:00Z\nat: 2026-11-01T06:30:00Z\n";
     let (people, now) = (People::new("\"plan-run\""), "07:01:00");
     let message = people.signed(TEXT, &["anna", "bert"]);
-    let Judged::Sound(Sound { wanted, .. }) = people.judge(&message, now) else { panic!("refused") };
+    let OrderVerdict::Verified(VerifiedOrder { action: wanted, .. }) = people.judge(&message, now) else {
+        panic!("refused")
+    };
     assert_eq!(wanted.restore_point.unwrap().time(), Some(at("06:30:00")));
-    assert!(matches!(people.refusal(&people.signed(TEXT, &["anna"]), now), Refusal::TooFew { .. }));
-    assert!(matches!(people.refusal(&message.replace("06:30", "06:59"), now), Refusal::Signature(_)));
+    assert!(matches!(
+        people.refusal(&people.signed(TEXT, &["anna"]), now),
+        RemoteOrderError::TooFewOperators { .. }
+    ));
+    assert!(matches!(
+        people.refusal(&message.replace("06:30", "06:59"), now),
+        RemoteOrderError::InvalidSignature(_)
+    ));
     let fence = people.signed(&TEXT.replace("plan-next", "fence"), &["anna", "bert"]);
-    assert!(matches!(people.refusal(&fence, now), Refusal::Incomplete(_)));
+    assert!(matches!(people.refusal(&fence, now), RemoteOrderError::Incomplete(_)));
     for (from, to, line) in [("version 2", "version 1", 1), ("2026-11-01T06:30:00Z", "10 min ago", 11)] {
         assert_eq!(SignableOrder::parse(&TEXT.replace(from, to)), Err(line));
     }
@@ -125,9 +133,14 @@ fn the_time_of_a_restore_is_signed_by_as_many_operators_as_the_plan() {
     let answer = TEXT.replace("version 2", "version 3") + "question: 4.1.0\n";
     for text in [answer.replace("at: 2026-11-01T06:30:00Z\n", ""), answer.clone()] {
         let message = people.signed(&text, &["anna", "bert"]);
-        let Judged::Sound(Sound { wanted, .. }) = people.judge(&message, now) else { panic!("refused") };
+        let OrderVerdict::Verified(VerifiedOrder { action: wanted, .. }) = people.judge(&message, now) else {
+            panic!("refused")
+        };
         assert_eq!(wanted.question, "4.1.0".parse().ok());
-        assert!(matches!(people.refusal(&message.replace("4.1.0", "4.2.1"), now), Refusal::Signature(_)));
+        assert!(matches!(
+            people.refusal(&message.replace("4.1.0", "4.2.1"), now),
+            RemoteOrderError::InvalidSignature(_)
+        ));
     }
     assert_eq!(SignableOrder::parse(&answer.replace("4.1.0", "4")), Err(12));
 }
@@ -139,7 +152,9 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
     let people = People::new("");
     let message = people.signed(TEXT, &["anna"]);
     for now in ["06:59:00", "07:00:00", "07:05:00"] {
-        let Judged::Sound(Sound { wanted, by, text, .. }) = people.judge(&message, now) else {
+        let OrderVerdict::Verified(VerifiedOrder { action: wanted, signer: by, signed_text: text, .. }) =
+            people.judge(&message, now)
+        else {
             panic!("{now}")
         };
         let name = "h1".to_owned();
@@ -158,7 +173,7 @@ fn what_an_operator_signed_just_now_for_this_host_is_taken() {
         assert_eq!((by.as_str(), text.as_str()), ("anna (signed order)", message.as_str()));
     }
     let elsewhere = people.signed(&TEXT.replacen("to: h0", "to: h1", 1), &["anna"]);
-    assert_eq!(people.judge(&elsewhere, "07:01:00"), Judged::NotOurs);
+    assert_eq!(people.judge(&elsewhere, "07:01:00"), OrderVerdict::ForOtherHost);
     assert_eq!(split_signatures(&message).1.len(), 1);
 }
 
@@ -169,24 +184,26 @@ fn everything_else_is_refused_by_name() {
     let people = People::new("");
     let sound = people.signed(TEXT, &["anna"]);
     let now = "07:01:00";
-    assert_eq!(people.refusal(TEXT, now), Refusal::Unsigned);
-    assert_eq!(people.refusal("", now), Refusal::NoOrder { line: 1 });
-    assert_eq!(people.refusal(&"x".repeat(7_000), now), Refusal::NoOrder { line: 0 });
-    let judged = judge(b"\xff", &people.cluster, "h0", at(now));
-    assert!(matches!(judged, Judged::Refused { refusal: Refusal::NoOrder { line: 0 }, .. }));
+    assert_eq!(people.refusal(TEXT, now), RemoteOrderError::Unsigned);
+    assert_eq!(people.refusal("", now), RemoteOrderError::Malformed { line: 1 });
+    assert_eq!(people.refusal(&"x".repeat(7_000), now), RemoteOrderError::Malformed { line: 0 });
+    let judged = verify_order(b"\xff", &people.cluster, "h0", at(now));
+    assert!(matches!(judged, OrderVerdict::Refused { error: RemoteOrderError::Malformed { line: 0 }, .. }));
     let forged = sound.replacen("about: h1", "about: h0", 1);
-    let anna = Refusal::Signature(host_off_statement::StatementError::Forged { operator: "anna".to_owned() });
+    let anna = RemoteOrderError::InvalidSignature(host_off_statement::StatementError::Forged {
+        operator: "anna".to_owned(),
+    });
     assert_eq!(people.refusal(&forged, now), anna);
     let stranger = people.signed(TEXT, &["mallory"]);
     assert_eq!(
         people.refusal(&stranger, now),
-        Refusal::Signature(host_off_statement::StatementError::UnknownSigner)
+        RemoteOrderError::InvalidSignature(host_off_statement::StatementError::UnknownSigner)
     );
     // One good signature does not carry a bad one.
     let both = people.signed(TEXT, &["anna", "mallory"]);
     assert_eq!(
         people.refusal(&both, now),
-        Refusal::Signature(host_off_statement::StatementError::UnknownSigner)
+        RemoteOrderError::InvalidSignature(host_off_statement::StatementError::UnknownSigner)
     );
     let purpose =
         TEXT.to_owned() + &keys::sign(&people.dir, "anna", host_off_statement::STATEMENT_NAMESPACE, TEXT);
@@ -194,16 +211,19 @@ fn everything_else_is_refused_by_name() {
     let cut = &sound[..sound.len() - 40];
     assert!(matches!(
         people.refusal(cut, now),
-        Refusal::Signature(host_off_statement::StatementError::InvalidSignature { .. })
+        RemoteOrderError::InvalidSignature(host_off_statement::StatementError::InvalidSignature { .. })
     ));
     let elsewhere = people.signed(&TEXT.replacen("edge-7", "edge-8", 1), &["anna"]);
-    assert_eq!(people.refusal(&elsewhere, now), Refusal::OtherCluster { says: "edge-8".to_owned() });
+    assert_eq!(
+        people.refusal(&elsewhere, now),
+        RemoteOrderError::OtherCluster { cluster: "edge-8".to_owned() }
+    );
     let nobody = people.signed(&TEXT.replacen("about: h1", "about: -", 1), &["anna"]);
-    assert!(matches!(people.refusal(&nobody, now), Refusal::Incomplete(_)));
+    assert!(matches!(people.refusal(&nobody, now), RemoteOrderError::Incomplete(_)));
     let forever = people.signed(&TEXT.replacen("07:05:00", "07:11:00", 1), &["anna"]);
-    assert_eq!(people.refusal(&forever, now), Refusal::CountsTooLong);
+    assert_eq!(people.refusal(&forever, now), RemoteOrderError::ValidityTooLong);
     let backwards = people.signed(&TEXT.replacen("07:05:00", "06:59:00", 1), &["anna"]);
-    assert!(matches!(people.refusal(&backwards, now), Refusal::Expired { .. }));
+    assert!(matches!(people.refusal(&backwards, now), RemoteOrderError::Expired { .. }));
     // By the host's clock, which may be wrong by an hour: nothing is done, and that is why.
     for (now, says) in [
         ("07:05:01", "Make a new command, or set the clock"),
@@ -214,13 +234,19 @@ fn everything_else_is_refused_by_name() {
         let refusal = people.refusal(&sound, now).to_string();
         assert!(refusal.contains(says), "{now}: {refusal}");
     }
-    let Judged::Refused { by, text, .. } = people.judge(&sound, "08:01:00") else { panic!() };
+    let OrderVerdict::Refused { signer: by, signed_text: text, .. } = people.judge(&sound, "08:01:00") else {
+        panic!()
+    };
     assert_eq!(
         (by.as_deref(), text),
         (Some("anna (signed order)"), Some(sound.clone())),
         "it is on the record whole"
     );
-    let Judged::Refused { by, text, written, .. } = people.judge(&stranger, now) else { panic!() };
+    let OrderVerdict::Refused { signer: by, signed_text: text, order: written, .. } =
+        people.judge(&stranger, now)
+    else {
+        panic!()
+    };
     assert!(
         by.is_none() && text.is_none() && written.is_some(),
         "of a stranger's nothing is kept but what it asks"
@@ -233,14 +259,16 @@ fn everything_else_is_refused_by_name() {
 fn two_operators_are_two() {
     let people = People::new("\"fence\", \"disarm\"");
     let now = "07:01:00";
-    let too_few = Refusal::TooFew { by: "anna".to_owned(), verb: OrderKind::Fence };
+    let too_few = RemoteOrderError::TooFewOperators { signer: "anna".to_owned(), kind: OrderKind::Fence };
     assert_eq!(people.refusal(&people.signed(TEXT, &["anna"]), now), too_few);
     assert_eq!(people.refusal(&people.signed(TEXT, &["anna", "anna"]), now), too_few, "and not one twice");
-    let Judged::Sound(both) = people.judge(&people.signed(TEXT, &["anna", "bert"]), now) else { panic!() };
-    assert_eq!(both.by, "anna and bert (signed order)");
+    let OrderVerdict::Verified(both) = people.judge(&people.signed(TEXT, &["anna", "bert"]), now) else {
+        panic!()
+    };
+    assert_eq!(both.signer, "anna and bert (signed order)");
     let drain = TEXT.replacen("order: fence", "order: drain", 1);
     assert!(
-        matches!(people.judge(&people.signed(&drain, &["bert"]), now), Judged::Sound(_)),
+        matches!(people.judge(&people.signed(&drain, &["bert"]), now), OrderVerdict::Verified(_)),
         "others take one"
     );
 }
@@ -264,41 +292,41 @@ fn numbered(nonce: u32, made: &str) -> SignableOrder {
 fn an_order_is_taken_once() {
     let dir = TempDir::new();
     let path = path(&dir, "orders");
-    let mut used = Used::new(path);
+    let mut used = UsedOrders::new(path);
     let now = at("07:01:00");
-    used.note(&numbered(1, "07:00:00"), now).unwrap();
-    assert_eq!(used.note(&numbered(1, "07:00:00"), now), Err(Refusal::Replayed));
-    used.note(&numbered(2, "07:01:30"), now).unwrap();
-    let mut again = Used::new(path);
+    used.mark_used(&numbered(1, "07:00:00"), now).unwrap();
+    assert_eq!(used.mark_used(&numbered(1, "07:00:00"), now), Err(RemoteOrderError::Replayed));
+    used.mark_used(&numbered(2, "07:01:30"), now).unwrap();
+    let mut again = UsedOrders::new(path);
     for nonce in [1, 2] {
-        assert_eq!(again.note(&numbered(nonce, "07:00:00"), now), Err(Refusal::Replayed));
+        assert_eq!(again.mark_used(&numbered(nonce, "07:00:00"), now), Err(RemoteOrderError::Replayed));
     }
     // A clock that runs away and comes back makes it forget nothing that could still count.
-    assert_eq!(again.note(&numbered(1, "07:00:00"), at("09:00:00")), Err(Refusal::Replayed));
-    again.note(&numbered(3, "07:30:00"), at("07:30:00")).unwrap();
+    assert_eq!(again.mark_used(&numbered(1, "07:00:00"), at("09:00:00")), Err(RemoteOrderError::Replayed));
+    again.mark_used(&numbered(3, "07:30:00"), at("07:30:00")).unwrap();
     let kept = std::fs::read_to_string(path).unwrap();
     assert!(!kept.contains(&format!("{:032x}", 1)) && kept.contains(&format!("{:032x}", 3)), "{kept}");
-    let back = again.note(&numbered(1, "07:00:00"), at("07:01:00")).unwrap_err();
-    assert!(matches!(back, Refusal::ClockWentBack { .. }), "{back}");
+    let back = again.mark_used(&numbered(1, "07:00:00"), at("07:01:00")).unwrap_err();
+    assert!(matches!(back, RemoteOrderError::ClockWentBack { .. }), "{back}");
 }
 
 #[test]
 fn an_order_that_cannot_be_noted_is_not_taken() {
     let dir = TempDir::new();
     let now = at("07:01:00");
-    let mut nowhere = Used::new(path(&dir, "gone/orders"));
-    let error = nowhere.note(&numbered(1, "07:00:00"), now).unwrap_err().to_string();
+    let mut nowhere = UsedOrders::new(path(&dir, "gone/orders"));
+    let error = nowhere.mark_used(&numbered(1, "07:00:00"), now).unwrap_err().to_string();
     assert!(error.contains("could not be recorded as used") && error.contains("gone/orders"), "{error}");
     let torn = path(&dir, "torn");
     std::fs::write(torn, "{\"newest_ms\":1,").unwrap();
-    let error = Used::new(torn).note(&numbered(1, "07:00:00"), now).unwrap_err().to_string();
+    let error = UsedOrders::new(torn).mark_used(&numbered(1, "07:00:00"), now).unwrap_err().to_string();
     assert!(error.contains("torn is damaged"), "{error}");
     let many = path(&dir, "many");
-    let mut used = Used::new(many);
+    let mut used = UsedOrders::new(many);
     for nonce in 0..256 {
-        used.note(&numbered(nonce, "07:00:00"), now).unwrap();
+        used.mark_used(&numbered(nonce, "07:00:00"), now).unwrap();
     }
-    let full = used.note(&numbered(256, "07:00:00"), now).unwrap_err();
+    let full = used.mark_used(&numbered(256, "07:00:00"), now).unwrap_err();
     assert!(full.to_string().contains("the limit of 256 commands"), "{full}");
 }
 
@@ -312,12 +340,12 @@ fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Ar
         let (out, mut said) = mpsc::channel(256);
         let (hand, handed) = mpsc::unbounded_channel();
         let counters = Arc::new(Counters::default());
-        let orders = Orders {
+        let orders = RemoteOrderReceiver {
             cluster: people.cluster.clone(),
             host: "h0".to_owned(),
-            used: Arc::new(Mutex::new(Used::new(path(&people.dir, "orders")))),
+            used_orders: Arc::new(Mutex::new(UsedOrders::new(path(&people.dir, "orders")))),
             requests,
-            out: out.downgrade(),
+            outbox: out.downgrade(),
             counters: counters.clone(),
         };
         let (send, heard) = mpsc::channel(messages.len().max(1));
@@ -326,8 +354,14 @@ fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Ar
         }
         drop(send);
         let run_loop = async {
-            while let Some(ApiRequest::RemoteOrder(RemoteOrder { wanted, by, order, given, reply, .. })) =
-                asked.recv().await
+            while let Some(ApiRequest::RemoteOrder(ReceivedRemoteOrder {
+                action: wanted,
+                signer: by,
+                description: order,
+                received_at: given,
+                reply,
+                ..
+            })) = asked.recv().await
             {
                 let outcome = match &wanted {
                     Ok(_) => OrderResponse::Accepted { message: "the fence of h1 has begun".to_owned() },
@@ -340,7 +374,7 @@ fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Ar
         tokio::join!(orders.run(heard), run_loop);
         drop((out, hand));
         let mut answers = Vec::new();
-        while let Ok(Tell::Order(answer)) = said.try_recv() {
+        while let Ok(TelemetryMessage::OrderAnswer(answer)) = said.try_recv() {
             answers.push(serde_json::from_slice(&answer).unwrap());
         }
         (handed, answers, counters)
@@ -375,9 +409,9 @@ fn an_order_is_done_once_and_each_answer_says_why() {
         answers.iter().map(|answer| (answer.accepted, answer.message.as_str())).collect();
     assert_eq!(said[0], (true, "the fence of h1 has begun"));
     assert!(said[1..].iter().all(|(accepted, _)| !accepted) && said.len() == 4, "{said:?}");
-    assert!(answers.iter().all(|answer| answer.nonce == written().nonce && answer.schema == SCHEMA));
-    assert_eq!(counters.orders_taken.value(), 1);
-    for why in [OrderRefused::Replayed, OrderRefused::Expired, OrderRefused::Unsigned] {
+    assert!(answers.iter().all(|answer| answer.nonce == written().nonce && answer.schema == SCHEMA_VERSION));
+    assert_eq!(counters.remote_orders_accepted.value(), 1);
+    for why in [OrderRefusalKind::Replayed, OrderRefusalKind::Expired, OrderRefusalKind::Unsigned] {
         assert_eq!(counters.refused_orders(why), 1, "{why:?}");
     }
 }
@@ -393,16 +427,16 @@ fn a_flood_is_counted_and_told_a_few_times() {
         told += 1;
     }
     assert_eq!((told, answers.len()), (16, 16));
-    assert_eq!(counters.refused_orders(OrderRefused::Unsigned), 200);
+    assert_eq!(counters.refused_orders(OrderRefusalKind::Unsigned), 200);
 }
 
 #[test]
 fn refusals_are_told_again_after_a_while_with_how_many_there_were() {
     let begin = Instant::now();
-    let mut refusals = Refusals { left: 1, since: begin, untold: 0 };
-    assert_eq!(refusals.next(begin), Some(0));
-    assert_eq!([(); 3].map(|()| refusals.next(begin)), [None; 3]);
-    assert_eq!(refusals.next(begin + Duration::from_secs(11)), Some(3));
+    let mut refusals = RefusalReportLimiter { remaining_reports: 1, refilled_at: begin, suppressed_count: 0 };
+    assert_eq!(refusals.try_report(begin), Some(0));
+    assert_eq!([(); 3].map(|()| refusals.try_report(begin)), [None; 3]);
+    assert_eq!(refusals.try_report(begin + Duration::from_secs(11)), Some(3));
 }
 
 /// SAFE-7: neither after its end nor, by the run loop's own rule, long after it came.
@@ -431,5 +465,5 @@ fn an_order_that_the_disk_held_back_past_its_end_is_refused() {
     assert!(why.contains("the command expired at") && by == "anna (signed order)", "{why} {by}");
     assert!(given < hung.join().unwrap(), "it came before the disk answered");
     assert!(!answers[0].accepted);
-    assert_eq!(counters.refused_orders(OrderRefused::Expired), 1);
+    assert_eq!(counters.refused_orders(OrderRefusalKind::Expired), 1);
 }

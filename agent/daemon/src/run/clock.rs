@@ -23,12 +23,12 @@ const ALARM_MAX_US: u64 = 60_000_000;
 
 /// The engine's clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
+pub(crate) struct EngineClock {
     slept_us: u64,
     slept: bool,
 }
 
-impl Clock {
+impl EngineClock {
     /// The clock of this boot.
     pub(crate) fn new() -> Self {
         Self { slept_us: slept_us(), slept: false }
@@ -41,7 +41,7 @@ impl Clock {
             self.slept_us = slept;
             self.slept = true;
         }
-        identity::raw_us().saturating_add(self.slept_us)
+        identity::monotonic_raw_us().saturating_add(self.slept_us)
     }
 
     /// Whether the machine has slept since this was last asked.
@@ -55,13 +55,13 @@ impl Clock {
     }
 }
 
-/// Now in us, for a right that ends: never earlier than [`Clock`] says, whatever comes between the reads. Without state, for
+/// Now in us, for a right that ends: never earlier than [`EngineClock`] says, whatever comes between the reads. Without state, for
 /// the second thread.
-pub(crate) fn latest_us() -> u64 {
+pub(crate) fn now_upper_bound_us() -> u64 {
     let awake = identity::monotonic_us();
     // One more for the fractions that whole us leave out.
     let slept = identity::boottime_us().saturating_add(1).saturating_sub(awake);
-    identity::raw_us().saturating_add(slept)
+    identity::monotonic_raw_us().saturating_add(slept)
 }
 
 /// How long this boot has slept. Being moved off the processor between two of the reads shows in the outer pair.
@@ -80,7 +80,7 @@ fn slept_us() -> u64 {
 }
 
 /// Wakes the run loop. A kernel timer on CLOCK_BOOTTIME: precise to the scheduler, and due at once after a sleep.
-pub(crate) struct Alarm {
+pub(crate) struct WakeTimer {
     timer: AsyncFd<Timer>,
     due_us: Option<u64>,
 }
@@ -93,7 +93,7 @@ impl AsRawFd for Timer {
     }
 }
 
-impl Alarm {
+impl WakeTimer {
     /// An alarm that is not set. Called within the run loop's runtime.
     pub(crate) fn new() -> io::Result<Self> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
@@ -118,7 +118,7 @@ impl Alarm {
 
     /// Waits until it rings. It may ring early by what the clocks differ: the caller compares times and sets it again.
     /// Dropped before it rings, it stays set.
-    pub(crate) async fn ring(&mut self) -> io::Result<()> {
+    pub(crate) async fn wait(&mut self) -> io::Result<()> {
         loop {
             let mut guard = self.timer.readable().await?;
             // The count of expirations does not matter; reading it is what makes the timer quiet again.
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn the_clock_does_not_run_back() {
-        let mut clock = Clock::new();
+        let mut clock = EngineClock::new();
         let mut last = clock.now_us();
         for _ in 0..10_000 {
             let now = clock.now_us();
@@ -154,10 +154,10 @@ mod tests {
 
     #[test]
     fn the_clock_of_ending_rights_is_never_behind() {
-        let mut clock = Clock::new();
+        let mut clock = EngineClock::new();
         for _ in 0..10_000 {
             let now = clock.now_us();
-            assert!(latest_us() >= now);
+            assert!(now_upper_bound_us() >= now);
         }
     }
 
@@ -165,15 +165,15 @@ mod tests {
     fn an_alarm_rings_when_set_and_a_past_one_at_once() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let mut clock = Clock::new();
-            let mut alarm = Alarm::new().unwrap();
+            let mut clock = EngineClock::new();
+            let mut alarm = WakeTimer::new().unwrap();
             let start = clock.now_us();
             alarm.set(Time(start / 1000 + 30), start).unwrap();
-            tokio::time::timeout(std::time::Duration::from_secs(5), alarm.ring()).await.unwrap().unwrap();
+            tokio::time::timeout(std::time::Duration::from_secs(5), alarm.wait()).await.unwrap().unwrap();
             let rang = clock.now_us() - start;
             assert!((28_000..2_000_000).contains(&rang), "rang after {rang} us");
             alarm.set(Time(0), clock.now_us()).unwrap();
-            tokio::time::timeout(std::time::Duration::from_secs(5), alarm.ring()).await.unwrap().unwrap();
+            tokio::time::timeout(std::time::Duration::from_secs(5), alarm.wait()).await.unwrap().unwrap();
         });
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::Setup;
+use super::AgentSetup;
 
 /// Between two readings of the file. A fault must be seen twice, because an editor or a push may be replacing the file.
 const READ_INTERVAL: Duration = Duration::from_secs(3);
@@ -149,7 +149,7 @@ fn judge(path: &Path, text: &str, baseline: &Baseline) -> Option<String> {
 fn check(path: &Path, text: &str, baseline: &Baseline) -> Result<(), String> {
     let name = path.display().to_string();
     let written = ConfigWithText::parse(text, &name).map_err(|error| error.to_string())?;
-    let setup = Setup::of(written, path)?;
+    let setup = AgentSetup::from_config(written, path)?;
     setup.check_for_reload()?;
     setup.cluster.check_reload_from(baseline.in_use.cluster()).map_err(|why| format!("{name}: {why}"))?;
     match &baseline.rejected {

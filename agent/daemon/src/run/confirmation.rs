@@ -9,7 +9,7 @@ use palisade_core::status::HostState;
 use palisade_proto::{HostId, Time};
 
 use super::Agent;
-use crate::api::{Order, PowerReading};
+use crate::api::{OperatorOrder, PowerReading};
 
 /// How the operator can power a host off, in the present state of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,26 +27,26 @@ impl Agent {
     pub(super) fn check_confirmation(
         &self,
         host: HostId,
-        order: &Order,
+        order: &OperatorOrder,
         now: Time,
     ) -> Result<Option<VerifiedStatement>, String> {
         // A host that hears nobody would take every other host for dead.
-        if let Some(lost) = self.without_network() {
+        if let Some(lost) = self.network_outage() {
             return Err(format!(
                 "{lost}. The other hosts may still be running, so you cannot confirm here that a host is off. Repair the network first. For two hosts connected by a cable without a switch, set `direct_cable = true` under [cluster]"
             ));
         }
         // The engine refuses to confirm a host that is still heard, and no option overrides that. So its reason is the more useful one.
-        if let Some(on) = order.power.objection()
+        if let Some(on) = order.power_check.blocking_reading()
             && self.engine.host_that_hears(host, now).is_none()
         {
             // The order may come from an agent of version 0.5.0, which cannot pass the override on.
             let status = self.engine.status(now);
-            let override_on = order.by.from.as_ref().map(|_| status.host.as_str());
+            let override_on = order.caller.forwarded_by.as_ref().map(|_| status.host.as_str());
             let method = self.power_off_method(on, now);
-            return Err(refusal(&on.host, &order.power.describe(&on.host), method, override_on));
+            return Err(refusal(&on.host, &order.power_check.describe(&on.host), method, override_on));
         }
-        self.stated(order, now).map_err(|refusal| refusal.to_string())
+        self.verify_statement(order, now).map_err(|refusal| refusal.to_string())
     }
 
     fn power_off_method<'a>(&self, on: &'a PowerReading, now: Time) -> PowerOffMethod<'a> {
@@ -122,10 +122,10 @@ mod tests {
             (&[Off, On, On], Some("left")),
         ] {
             let plain = check(powers, false);
-            assert_eq!(plain.objection().map(|on| on.device.as_str()), objects, "{powers:?}");
+            assert_eq!(plain.blocking_reading().map(|on| on.device.as_str()), objects, "{powers:?}");
             assert_eq!(plain.describe_override(), None);
             let overridden = check(powers, true);
-            assert_eq!(overridden.objection(), None);
+            assert_eq!(overridden.blocking_reading(), None);
             assert_eq!(overridden.describe_override().is_some(), objects.is_some(), "{powers:?}");
         }
     }

@@ -27,7 +27,7 @@ const STACK_BYTES: usize = 128 * 1024;
 
 /// What the state of this host means for the steps of plans.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum HostMembershipPhase {
     /// Steps may run.
     #[default]
     Member,
@@ -37,8 +37,8 @@ pub(super) enum Phase {
     Outside,
 }
 
-impl Phase {
-    pub(super) fn of(engine: &Engine) -> Self {
+impl HostMembershipPhase {
+    pub(super) fn from_engine(engine: &Engine) -> Self {
         match (engine.is_outside_cluster(), engine.has_fenced_itself()) {
             (true, _) => Self::Outside,
             (false, true) => Self::SelfFenced,
@@ -49,34 +49,38 @@ impl Phase {
 
 /// The end of the steps, and the actions that wait for it.
 #[derive(Default)]
-pub(super) struct PlanSteps {
-    phase: Phase,
+pub(super) struct PlanStepGate {
+    phase: HostMembershipPhase,
     /// Present until a reading in this phase has found no process.
     ending: Option<oneshot::Receiver<()>>,
     held: Vec<EngineAction>,
 }
 
-impl PlanSteps {
+impl PlanStepGate {
     /// Called before the actions of each turn.
-    pub(super) fn enter(&mut self, phase: Phase) {
+    pub(super) fn set_phase(&mut self, phase: HostMembershipPhase) {
         self.enter_with(phase, begin_to_end);
     }
 
-    fn enter_with(&mut self, phase: Phase, end: impl FnOnce() -> Option<oneshot::Receiver<()>>) {
+    fn enter_with(
+        &mut self,
+        phase: HostMembershipPhase,
+        end: impl FnOnce() -> Option<oneshot::Receiver<()>>,
+    ) {
         if std::mem::replace(&mut self.phase, phase) != phase {
-            self.ending = if phase == Phase::Member { None } else { end() };
+            self.ending = if phase == HostMembershipPhase::Member { None } else { end() };
         }
     }
 
     /// Whether the other hosts must not hear from this host.
-    pub(super) fn is_holding(&self) -> bool {
-        self.phase == Phase::Outside && self.ending.is_some()
+    pub(super) fn is_holding_actions(&self) -> bool {
+        self.phase == HostMembershipPhase::Outside && self.ending.is_some()
     }
 
     /// Returns the action, unless it has to wait.
-    pub(super) fn pass(&mut self, action: EngineAction) -> Option<EngineAction> {
+    pub(super) fn pass_or_hold(&mut self, action: EngineAction) -> Option<EngineAction> {
         let is_word = matches!(action, EngineAction::SendHeartbeat(_) | EngineAction::PublishLeft(_));
-        if !self.is_holding() || !(is_word || matches!(action, EngineAction::DisarmWatchdog)) {
+        if !self.is_holding_actions() || !(is_word || matches!(action, EngineAction::DisarmWatchdog)) {
             return Some(action);
         }
         // The engine disarms the watchdog once, when a life leaves.
@@ -87,12 +91,12 @@ impl PlanSteps {
     }
 
     /// The actions that need not wait any longer, in their order.
-    pub(super) fn released(&mut self) -> Vec<EngineAction> {
-        if self.is_holding() { Vec::new() } else { std::mem::take(&mut self.held) }
+    pub(super) fn take_released(&mut self) -> Vec<EngineAction> {
+        if self.is_holding_actions() { Vec::new() } else { std::mem::take(&mut self.held) }
     }
 
     /// Resolves once, when the steps have ended. Nothing is lost if the wait is given up.
-    pub(super) async fn ended(&mut self) {
+    pub(super) async fn wait_for_steps_to_end(&mut self) {
         // A thread that has failed has no reading, and a receiver must not be asked again after its error.
         if let Some(ending) = self.ending.as_mut().filter(|ending| !ending.is_terminated())
             && ending.await.is_ok()
@@ -163,22 +167,24 @@ mod tests {
 
     #[tokio::test]
     async fn safe_1_a_host_says_left_and_disarms_only_after_a_reading_taken_since_it_has_left() {
-        let mut steps = PlanSteps::default();
+        let mut steps = PlanStepGate::default();
         let ((early, first), (gone, second)) = (oneshot::channel(), oneshot::channel());
-        steps.enter_with(Phase::SelfFenced, || Some(first));
-        assert!(steps.pass(EngineAction::PublishLeft(0)).is_some(), "a member is never silenced");
+        steps.enter_with(HostMembershipPhase::SelfFenced, || Some(first));
+        assert!(steps.pass_or_hold(EngineAction::PublishLeft(0)).is_some(), "a member is never silenced");
         early.send(()).unwrap();
-        steps.ended().await;
+        steps.wait_for_steps_to_end().await;
 
-        steps.enter_with(Phase::Outside, || Some(second));
-        assert!((1..100).all(|seq| steps.pass(EngineAction::PublishLeft(seq)).is_none()));
-        assert!(steps.pass(EngineAction::DisarmWatchdog).is_none() && steps.released().is_empty());
-        assert!(steps.pass(EngineAction::Exit(ExitKind::LeftCluster)).is_some());
+        steps.enter_with(HostMembershipPhase::Outside, || Some(second));
+        assert!((1..100).all(|seq| steps.pass_or_hold(EngineAction::PublishLeft(seq)).is_none()));
+        assert!(
+            steps.pass_or_hold(EngineAction::DisarmWatchdog).is_none() && steps.take_released().is_empty()
+        );
+        assert!(steps.pass_or_hold(EngineAction::Exit(ExitKind::LeftCluster)).is_some());
         gone.send(()).unwrap();
-        steps.ended().await;
-        let released = steps.released();
+        steps.wait_for_steps_to_end().await;
+        let released = steps.take_released();
         assert!(matches!(released[..], [EngineAction::PublishLeft(1), .., EngineAction::DisarmWatchdog]));
         assert_eq!(released.len(), HELD_MAX + 1);
-        assert!(steps.pass(EngineAction::PublishLeft(100)).is_some());
+        assert!(steps.pass_or_hold(EngineAction::PublishLeft(100)).is_some());
     }
 }

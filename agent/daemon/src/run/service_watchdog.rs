@@ -23,7 +23,7 @@ impl ServiceWatchdog {
     }
 
     /// Call it in each turn. The second thread keeps `signs_of_life` full.
-    pub(super) fn is_due(&mut self, now: Time, signs_of_life: &mut mpsc::Receiver<()>) -> bool {
+    pub(super) fn is_feed_due(&mut self, now: Time, signs_of_life: &mut mpsc::Receiver<()>) -> bool {
         let Some(interval) = self.interval.filter(|_| now >= self.next) else { return false };
         self.next = now.after(interval);
         if signs_of_life.try_recv().is_ok() {
@@ -47,7 +47,7 @@ mod tests {
                 if !(10_001..60_000).contains(ms) {
                     let _ = second_thread.try_send(());
                 }
-                watchdog.is_due(Time(*ms), &mut signs)
+                watchdog.is_feed_due(Time(*ms), &mut signs)
             })
             .collect();
         assert_eq!(fed, (0..40).chain(60..70).map(|second| second * 1000).collect::<Vec<_>>());

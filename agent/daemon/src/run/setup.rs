@@ -11,15 +11,15 @@ use palisade_proto::HostId;
 use palisade_proto::seal::{Keyring, RootKey};
 use ring::digest;
 
-use crate::fences::{self, Known};
+use crate::fences::{self, LoadedDevice};
 use crate::{identity, witness};
 
 /// A configuration with its secrets.
-pub(crate) struct Setup {
+pub(crate) struct AgentSetup {
     /// The checked configuration, as this host uses it.
     pub(crate) cluster: Arc<Cluster>,
     /// The configuration with the file's text, for the recording.
-    pub(crate) written: ConfigWithText,
+    pub(crate) config: ConfigWithText,
     /// Which of its hosts this is.
     pub(crate) me: HostId,
     /// This machine's identity.
@@ -27,23 +27,23 @@ pub(crate) struct Setup {
     /// The cluster keys.
     pub(crate) keyring: Keyring,
     /// How to reach the witness.
-    pub(crate) witness: Option<witness::Access>,
+    pub(crate) witness: Option<witness::WitnessAccess>,
     /// Tells whether a reload changed anything about the witness; not the secret itself.
     pub(crate) witness_fingerprint: Option<[u8; 32]>,
     /// How to be let in by the telemetry broker.
-    pub(crate) telemetry: BrokerCredentials,
+    pub(crate) telemetry_credentials: BrokerCredentials,
     /// The fence devices.
-    pub(crate) devices: Vec<Known>,
+    pub(crate) devices: Vec<LoadedDevice>,
 }
 
-impl Setup {
+impl AgentSetup {
     /// Reads `path` and everything it names. The error is one message with the place, what is wrong and the way out.
     pub(crate) fn load(path: &Path) -> Result<Self, String> {
-        Self::of(config_file::load_with_text(path)?, path)
+        Self::from_config(config_file::load_with_text(path)?, path)
     }
 
     /// Reads everything that a configuration names. `path` is for its errors.
-    pub(crate) fn of(written: ConfigWithText, path: &Path) -> Result<Self, String> {
+    pub(crate) fn from_config(written: ConfigWithText, path: &Path) -> Result<Self, String> {
         let cluster = written.cluster().clone();
         let machine = identity::machine_uuid().map_err(|error| error.to_string())?;
         let machine =
@@ -65,12 +65,26 @@ impl Setup {
             if of_cluster.is_some() {
                 fingerprint.update(of_keys.finish().as_ref());
             }
-            witness = Some(witness::Access { keyring, broker, of_cluster });
+            witness = Some(witness::WitnessAccess {
+                witness_keyring: keyring,
+                broker_credentials: broker,
+                cluster_keyring: of_cluster,
+            });
             witness_fingerprint = fingerprint.finish().as_ref().try_into().ok();
         }
-        let telemetry = telemetry_access(&cluster)?;
-        let devices = fences::known(&cluster, me)?;
-        Ok(Self { cluster, written, me, machine, keyring, witness, witness_fingerprint, telemetry, devices })
+        let telemetry = telemetry_credentials(&cluster)?;
+        let devices = fences::load_devices(&cluster, me)?;
+        Ok(Self {
+            cluster,
+            config: written,
+            me,
+            machine,
+            keyring,
+            witness,
+            witness_fingerprint,
+            telemetry_credentials: telemetry,
+            devices,
+        })
     }
 
     /// Fails with an unsafe setting. An agent starts with such a setting, but does not take it from a reload.
@@ -78,11 +92,11 @@ impl Setup {
         if let Some(hazard) = self.cluster.hazards.first() {
             return Err(hazard.error().to_string());
         }
-        self.devices.iter().find_map(Known::refused).map_or(Ok(()), Err)
+        self.devices.iter().find_map(LoadedDevice::refusal_reason).map_or(Ok(()), Err)
     }
 
     /// This host's name.
-    pub(crate) fn name(&self) -> &str {
+    pub(crate) fn host_name(&self) -> &str {
         self.cluster.host(self.me).map_or("", |host| host.name.as_str())
     }
 }
@@ -108,6 +122,6 @@ fn keyring(cluster: &Cluster, keys: &[KeyRef]) -> Result<(Keyring, digest::Conte
 }
 
 /// How to be let in by the telemetry broker; without telemetry there is nothing to know.
-pub fn telemetry_access(cluster: &Cluster) -> Result<BrokerCredentials, String> {
+pub fn telemetry_credentials(cluster: &Cluster) -> Result<BrokerCredentials, String> {
     Ok(cluster.telemetry.as_ref().map(BrokerCredentials::for_telemetry).transpose()?.unwrap_or_default())
 }

@@ -18,10 +18,10 @@ use palisade_core::record::{self, Event};
 use palisade_journal::JournalLine;
 use palisade_proto::{HostId, Time, WorkloadId};
 
-use super::setup::Setup;
+use super::setup::AgentSetup;
 use crate::identity::{self, BootId};
 use crate::state_file::StateFile;
-use crate::systemd::Passed;
+use crate::systemd::PassedFds;
 
 /// This boot's own directory; systemd keeps it across restarts of the service (RuntimeDirectoryPreserve=yes).
 pub const RUN_DIR: &str = "/run/palisade";
@@ -34,22 +34,22 @@ pub(super) const SPOOL_DIR: &str = "/var/lib/palisade/spool";
 /// The notes of `palisade-jobs`.
 pub(super) const NOTES_DIR: &str = "/var/lib/palisade/notes";
 /// Which remote orders were taken.
-pub(super) const ORDERS_TAKEN: &str = "/var/lib/palisade/orders";
+pub(super) const USED_ORDERS_FILE: &str = "/var/lib/palisade/orders";
 /// Lives of one boot that are recognised in the journal: each ends by a leave of the agent, so this is a thousand of them.
 const LIVES_MAX: u64 = 1024;
 
 /// Who begins, and with what.
 pub(super) struct Born {
-    pub(super) birth: StartupFacts,
-    pub(super) awakening: StartupDecision,
+    pub(super) startup_facts: StartupFacts,
+    pub(super) startup_decision: StartupDecision,
     pub(super) state_file: StateFile,
 }
 
 /// The descriptor that systemd kept for us under `name`, if any.
-pub(super) fn passed(name: &str) -> Option<OwnedFd> {
+pub(super) fn take_passed_fd(name: &str) -> Option<OwnedFd> {
     // SAFETY: called once, at the start of `main`, before this process has opened anything.
-    match unsafe { Passed::take() } {
-        Ok(mut passed) => passed.by_name(name),
+    match unsafe { PassedFds::take() } {
+        Ok(mut passed) => passed.take_by_name(name),
         Err(error) => {
             tracing::warn!(%error, "cannot use the file descriptors passed by systemd");
             None
@@ -58,14 +58,14 @@ pub(super) fn passed(name: &str) -> Option<OwnedFd> {
 }
 
 /// The state of an earlier process of this boot, if it can be read.
-pub(super) fn left_behind() -> Option<PersistedState> {
+pub(super) fn load_previous_state() -> Option<PersistedState> {
     let boot = identity::boot_id().ok()?;
     let content = StateFile::new(Path::new(STATE_FILE), &boot).load().ok()??;
     serde_json::from_slice(&content).ok()
 }
 
 /// Finds out with which life this process begins.
-pub(super) fn born(setup: &Setup) -> Result<Born, String> {
+pub(super) fn determine_incarnation(setup: &AgentSetup) -> Result<Born, String> {
     make_run_dir()?;
     let boot = identity::boot_id().map_err(|error| error.to_string())?;
     let boot_bytes = bytes(&boot).ok_or_else(|| format!("boot id {boot} is not a UUID"))?;
@@ -109,7 +109,7 @@ pub(super) fn born(setup: &Setup) -> Result<Born, String> {
         saved.owed_power_ons =
             owed_power_on::owed_power_ons_after_boot(&owed.unwrap_or_default(), &setup.cluster, now);
     }
-    Ok(Born { birth, awakening, state_file })
+    Ok(Born { startup_facts: birth, startup_decision: awakening, state_file })
 }
 
 fn make_run_dir() -> Result<(), String> {

@@ -13,10 +13,12 @@ use palisade_core::{Engine, EngineInput};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_proto::{Duration, Time};
 
-use super::clock::Clock;
+use super::clock::EngineClock;
 use crate::systemd;
-use crate::watchdog::deadline::{self, Deadline, DeadlineFile};
-use crate::watchdog::{self, STORED_NAME, Tested, Trial, Watchdog, WatchdogError, feeder};
+use crate::watchdog::deadline::{self, DeadlineFile, FeedDeadline};
+use crate::watchdog::{
+    self, OpenWatchdog, STORED_FD_NAME, TrialVerdict, WatchdogError, WatchdogTrial, feeder,
+};
 
 /// A feeder that has not started is asked for again after this time.
 const FEEDER_RETRY: Duration = Duration::secs(10);
@@ -37,10 +39,10 @@ pub(super) struct WatchdogHandle {
     /// The settings with which the device runs. They follow the configuration only while it is stopped.
     configured: Option<config::WatchdogSettings>,
     /// It cannot change while an agent runs.
-    trial: Option<Trial>,
+    trial: Option<WatchdogTrial>,
     /// What that trial said when the device was armed.
-    tested: Tested,
-    open: Option<Watchdog>,
+    tested: TrialVerdict,
+    open: Option<OpenWatchdog>,
     /// The result of taking over the descriptor of the previous process, to be reported once.
     adopted: Option<Result<(), String>>,
     deadline: DeadlineFile,
@@ -68,16 +70,16 @@ impl WatchdogHandle {
     ) -> Result<Self, String> {
         let unusable = |error| format!("{}: {error}", deadline::FILE);
         let deadline = DeadlineFile::open(Path::new(deadline::FILE)).map_err(unusable)?;
-        let short = deadline.read().map_err(unusable)?.timeout;
-        let stored = stored.or_else(|| feeder::device_of(deadline.feeder()?).ok());
+        let short = deadline.read().map_err(unusable)?.short_timeout;
+        let stored = stored.or_else(|| feeder::duplicate_feeder_device(deadline.feeder_pid()?).ok());
         // They are unknown if the previous process has ended during a change.
         let configured = before.watchdog.clone().filter(|_| !saved.watchdog_outdated);
         saved.watchdog_outdated |=
             configured != cluster.watchdog || (configured.is_none() && stored.is_some());
         let mut handle = Self {
             configured,
-            trial: Trial::last(),
-            tested: Tested::Not,
+            trial: WatchdogTrial::load_last(),
+            tested: TrialVerdict::NotTested,
             open: None,
             adopted: None,
             deadline,
@@ -97,7 +99,7 @@ impl WatchdogHandle {
         let Some(configured) = self.configured.clone() else {
             // It runs, whatever its state: the engine says when it may be stopped.
             let name = Path::new("the watchdog of the previous agent");
-            self.open = Some(Watchdog::adopt(stored?, name, std::time::Duration::ZERO).0);
+            self.open = Some(OpenWatchdog::adopt(stored?, name, std::time::Duration::ZERO).0);
             return None;
         };
         let may_prove = self.may_prove(&configured);
@@ -106,7 +108,7 @@ impl WatchdogHandle {
             return Some(may_prove).filter(|may_prove| armed && may_prove.is_err());
         };
         let timeout = length(self.short.unwrap_or(configured.timeout));
-        let (open, as_configured) = Watchdog::adopt(stored, &configured.device, timeout);
+        let (open, as_configured) = OpenWatchdog::adopt(stored, &configured.device, timeout);
         self.open = Some(open);
         let checked = as_configured.map_err(|error| error.to_string()).and(may_prove).and(forbid_sleep());
         Some(checked).filter(|checked| armed || checked.is_err())
@@ -117,9 +119,9 @@ impl WatchdogHandle {
         if !watchdog.runs_while_frozen {
             return Ok(());
         }
-        watchdog::runs_while_frozen(&watchdog.device, watchdog.hosts_never_paused)
+        watchdog::check_runs_while_frozen(&watchdog.device, watchdog.hosts_never_paused)
             .map_err(|error| error.to_string())?;
-        self.tested = self.trial.as_ref().map_or(Tested::Not, |trial| trial.says(watchdog));
+        self.tested = self.trial.as_ref().map_or(TrialVerdict::NotTested, |trial| trial.verdict(watchdog));
         let device = watchdog.device.display();
         if self.refused_stop.is_some() || Path::new(HALF_STOPPED).try_exists().unwrap_or(true) {
             return Err(format!(
@@ -127,14 +129,16 @@ impl WatchdogHandle {
             ));
         }
         match self.tested {
-            Tested::Not if watchdog.require_test => {
+            TrialVerdict::NotTested if watchdog.require_test => {
                 Err(format!("{device} has not passed its test on this machine. {HOW_TO_TEST}"))
             }
-            Tested::Not | Tested::Passed(_) | Tested::PassedOnlyShort(_) => Ok(()),
-            Tested::Late(margin) => Err(format!(
+            TrialVerdict::NotTested | TrialVerdict::Passed(_) | TrialVerdict::PassedOnlyShortTimeout(_) => {
+                Ok(())
+            }
+            TrialVerdict::NeedsMarginSecs(margin) => Err(format!(
                 "{device} has reset this host too late in its test. Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`"
             )),
-            Tested::Failed => Err(format!(
+            TrialVerdict::Failed => Err(format!(
                 "{device} has failed its test. Enable the watchdog in the firmware's settings, or use another one. {HOW_TO_TEST}"
             )),
         }
@@ -143,15 +147,15 @@ impl WatchdogHandle {
     /// The short time-out that the device is still to get.
     fn proven(&self) -> Option<Duration> {
         let short = match self.tested {
-            Tested::Passed(short) => short,
-            Tested::PassedOnlyShort(short) => Some(short),
-            Tested::Not | Tested::Late(_) | Tested::Failed => None,
+            TrialVerdict::Passed(short) => short,
+            TrialVerdict::PassedOnlyShortTimeout(short) => Some(short),
+            TrialVerdict::NotTested | TrialVerdict::NeedsMarginSecs(_) | TrialVerdict::Failed => None,
         };
         short.filter(|_| self.short.is_none() && !self.refuses_short)
     }
 
     /// The report to the engine about the descriptor of the previous process.
-    pub(super) fn adopted(&mut self) -> Option<EngineInput> {
+    pub(super) fn adoption_report(&mut self) -> Option<EngineInput> {
         self.adopted.take().map(EngineInput::WatchdogArmed)
     }
 
@@ -166,7 +170,7 @@ impl WatchdogHandle {
                 )));
             }
             self.configured.clone_from(&engine.cluster().watchdog);
-            self.tested = Tested::Not;
+            self.tested = TrialVerdict::NotTested;
             self.short = None;
             self.refuses_short = false;
         }
@@ -182,7 +186,7 @@ impl WatchdogHandle {
         }
         // SAFE-4: from now on, only the engine has it fed.
         self.refused_stop = None;
-        if let Tested::PassedOnlyShort(short) = self.tested {
+        if let TrialVerdict::PassedOnlyShortTimeout(short) = self.tested {
             self.short = Some(short);
         }
         let (path, long) = (&configured.device, length(configured.timeout));
@@ -199,7 +203,7 @@ impl WatchdogHandle {
 
     /// Opening the device starts it, so one that cannot be used is stopped again.
     fn arm_long(&mut self, path: &Path, long: std::time::Duration) -> Result<(), WatchdogError> {
-        let open = Watchdog::start(path)?;
+        let open = OpenWatchdog::start(path)?;
         if let Err(error) = open.set_up(long) {
             self.open = Some(open);
             self.disarm();
@@ -215,7 +219,7 @@ impl WatchdogHandle {
         if self.open.is_none() {
             // It has the device open. If that lasts a moment longer, the engine asks again.
             self.kill_feeder();
-            let open = self.in_time(engine, || Watchdog::start(path))?.ok_or_else(late)?;
+            let open = self.in_time(engine, || OpenWatchdog::start(path))?.ok_or_else(late)?;
             self.keep(open);
         }
         let open = self.open.as_ref().ok_or_else(late)?;
@@ -223,8 +227,8 @@ impl WatchdogHandle {
         self.in_time(engine, || open.feed())?.ok_or_else(late)
     }
 
-    fn keep(&mut self, open: Watchdog) {
-        if let Err(error) = systemd::store(open.as_fd(), STORED_NAME) {
+    fn keep(&mut self, open: OpenWatchdog) {
+        if let Err(error) = systemd::store_fd(open.as_fd(), STORED_FD_NAME) {
             tracing::warn!(%error, "cannot hand the watchdog to systemd, so a crash of the agent will reset this host");
         }
         self.open = Some(open);
@@ -247,7 +251,7 @@ impl WatchdogHandle {
 
     fn shorten(&mut self, engine: &Engine) -> Result<(), String> {
         let (Some(open), Some(short)) = (&self.open, self.proven()) else { return Ok(()) };
-        let has_feeder = self.deadline.feeder().is_some();
+        let has_feeder = self.deadline.feeder_pid().is_some();
         let set = self.in_time(engine, || has_feeder.then(|| open.set_timeout(length(short))).transpose());
         // A device that refuses it is armed again with the long one.
         if set.inspect_err(|_| self.refuses_short = true)?.flatten().is_some() {
@@ -261,14 +265,14 @@ impl WatchdogHandle {
     }
 
     /// SAFE-4: the deadline counts from the engine's check of the quorum, however long ago that is.
-    fn renewed(&self, engine: &Engine) -> Deadline {
+    fn renewed(&self, engine: &Engine) -> FeedDeadline {
         let hold = match (&self.configured, self.short.or(self.proven())) {
             (Some(watchdog), Some(short)) => watchdog.feed_window(short, &engine.cluster().timing),
             // Whatever its settings were, their hold is longer.
             (None, Some(short)) => Duration(short.0 / 2),
             (Some(_) | None, None) => Duration(0),
         };
-        Deadline { until: engine.now().after(hold), timeout: self.short }
+        FeedDeadline { feed_until: engine.now().after(hold), short_timeout: self.short }
     }
 
     /// Renews the deadline, and takes a step that feeds the device once. `None`: that was not possible at this moment.
@@ -277,16 +281,16 @@ impl WatchdogHandle {
         engine: &Engine,
         feed: impl FnOnce() -> Result<T, WatchdogError>,
     ) -> Result<Option<T>, String> {
-        let fed = self.deadline.renew(self.renewed(engine), || Clock::new().now(), feed);
+        let fed = self.deadline.renew(self.renewed(engine), || EngineClock::new().now(), feed);
         fed.map_err(|error| format!("{}: {error}", deadline::FILE))?
             .transpose()
             .map_err(|error| error.to_string())
     }
 
     /// The open device, if a feeder is to be started with it.
-    pub(super) fn for_feeder(&mut self, now: Time) -> Option<OwnedFd> {
+    pub(super) fn fd_for_feeder(&mut self, now: Time) -> Option<OwnedFd> {
         let open = self.open.as_ref().filter(|_| self.short.or(self.proven()).is_some())?;
-        if self.deadline.feeder().is_some() {
+        if self.deadline.feeder_pid().is_some() {
             (self.feeder_asked, self.is_feeder_overdue) = (None, false);
             return None;
         }
@@ -306,7 +310,7 @@ impl WatchdogHandle {
 
     fn test_alarm(&self) -> Option<String> {
         let watchdog = self.configured.as_ref()?;
-        (self.open.is_some() && watchdog.runs_while_frozen && self.tested == Tested::Not).then(|| {
+        (self.open.is_some() && watchdog.runs_while_frozen && self.tested == TrialVerdict::NotTested).then(|| {
             format!(
                 "the other hosts rely on the watchdog of this host, but {} has not passed its test on this machine. {HOW_TO_TEST}",
                 watchdog.device.display()
@@ -331,7 +335,7 @@ impl WatchdogHandle {
     pub(super) fn disarm(&mut self) {
         let Some(open) = self.open.take() else { return allow_sleep() };
         // A later feed would take back the `V`. The first step ends a feeder that is just starting, and the second one a feeder that hangs.
-        drop(self.deadline.write(Deadline::NONE));
+        drop(self.deadline.write(FeedDeadline::NONE));
         self.kill_feeder();
         if let Err((open, error)) = open.disarm() {
             if self.refused_stop.is_none() {
@@ -347,13 +351,13 @@ impl WatchdogHandle {
         // If the file stays, so does the alarm.
         drop(PrivateFiles.remove(Path::new(HALF_STOPPED)));
         allow_sleep();
-        if let Err(error) = systemd::forget(STORED_NAME) {
+        if let Err(error) = systemd::remove_stored_fd(STORED_FD_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
         }
     }
 
     /// Call it in each turn. No host relies on a device that the engine has had stopped, so it may be fed without a quorum.
-    pub(super) fn repeat_refused_stop(&mut self, now: Time) {
+    pub(super) fn retry_disarm(&mut self, now: Time) {
         if self.refused_stop.is_some() && now >= self.next_stop {
             self.next_stop = now.after(STOP_RETRY);
             self.disarm();
@@ -362,7 +366,7 @@ impl WatchdogHandle {
 
     fn kill_feeder(&self) {
         // It may have ended by itself.
-        let _ = self.deadline.feeder().map(|feeder| kill(feeder, Signal::SIGKILL));
+        let _ = self.deadline.feeder_pid().map(|feeder| kill(feeder, Signal::SIGKILL));
     }
 }
 

@@ -34,13 +34,13 @@ pub fn state_file(bytes: &[u8]) {
     let file = StateFile::new(Path::new("/run/palisade/standing"), &boot);
     let mut bytes = FuzzInput::new(bytes);
     let mode = bytes.read_u8();
-    match file.content(bytes.rest()) {
+    match file.decode(bytes.rest()) {
         Ok(Some(content)) => assert_eq!(
-            file.whole(&content),
+            file.encode(&content),
             bytes.rest(),
             "the file differs from what the agent writes for this content"
         ),
-        Ok(None) => assert!(bytes.rest().len() >= MAGIC.len() + BOOT_BYTES + DIGEST_BYTES),
+        Ok(None) => assert!(bytes.rest().len() >= MAGIC.len() + BOOT_ID_BYTES + DIGEST_BYTES),
         Err(error) => assert_printable(&error),
     }
     if mode.is_multiple_of(4) {
@@ -48,12 +48,12 @@ pub fn state_file(bytes: &[u8]) {
     }
     let at = usize::from(bytes.read_u16());
     let content = bytes.rest();
-    let mut whole = file.whole(content);
-    assert_eq!(file.content(&whole).ok().flatten().as_deref(), Some(content));
+    let mut whole = file.encode(content);
+    assert_eq!(file.decode(&whole).ok().flatten().as_deref(), Some(content));
     let at = at % whole.len();
     whole[at] ^= mode;
-    assert!(file.content(&whole).is_err(), "byte {at} was changed");
-    assert!(file.content(&whole[..at]).is_err(), "cut at {at}");
+    assert!(file.decode(&whole).is_err(), "byte {at} was changed");
+    assert!(file.decode(&whole[..at]).is_err(), "cut at {at}");
     if let Ok(saved) = serde_json::from_slice::<PersistedState>(content) {
         let again = serde_json::to_vec(&saved).expect("the agent's saved state cannot be written again");
         assert_eq!(serde_json::from_slice::<PersistedState>(&again).ok().as_ref(), Some(&saved));
@@ -63,7 +63,7 @@ pub fn state_file(bytes: &[u8]) {
 
 /// Starts an engine from this state, as an agent would.
 fn live(saved: &PersistedState) {
-    let cluster = crate::fuzz::cluster();
+    let cluster = crate::fuzz::example_cluster();
     let host = HostId::new(0).unwrap();
     let birth = StartupFacts {
         host,

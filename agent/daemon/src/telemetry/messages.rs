@@ -17,37 +17,37 @@ use palisade_core::status::Status;
 use palisade_os::time::unix_ms;
 use serde::{Deserialize, Serialize};
 
-use super::spool_index::Gap;
+use super::spool_index::EventGap;
 
 /// Rises when a field changes its meaning or goes; a new field does not raise it.
-pub(crate) const SCHEMA: u32 = 1;
+pub(crate) const SCHEMA_VERSION: u32 = 1;
 /// The longest event as it is sent, twice the journal's: the record and its sentence. A longer one goes without its record.
 pub(super) const EVENT_BYTES_MAX: usize = 2 * palisade_journal::MAX_EVENT_BYTES;
 
 /// Whose events these are.
 #[derive(Clone, Debug)]
-pub(crate) struct Teller {
+pub(crate) struct EventEncoder {
     /// The host's configured name.
     pub(crate) host: String,
     /// The life's name.
-    pub(crate) life: String,
+    pub(crate) incarnation: String,
 }
 
-impl Teller {
+impl EventEncoder {
     /// The id of the record that was passed on so many microseconds after the boot.
-    pub(super) fn id(&self, boot_us: u64) -> String {
-        format!("{}/{}/{boot_us}", self.host, self.life)
+    pub(super) fn event_id(&self, boot_us: u64) -> String {
+        format!("{}/{}/{boot_us}", self.host, self.incarnation)
     }
 
     /// A record as consumers read it.
-    pub(super) fn event(&self, id: &str, boot_us: u64, time: SystemTime, event: &Event) -> Vec<u8> {
+    pub(super) fn encode_event(&self, id: &str, boot_us: u64, time: SystemTime, event: &Event) -> Vec<u8> {
         let text = event.to_string();
         let told = |event: EventBody<'_>| {
             let message = EventMessage {
-                schema: SCHEMA,
+                schema: SCHEMA_VERSION,
                 id,
                 host: &self.host,
-                life: &self.life,
+                life: &self.incarnation,
                 boot_us,
                 time_ms: unix_ms(time),
                 event,
@@ -61,25 +61,25 @@ impl Teller {
     }
 
     /// That events are missing. The same gap has the same id each time that it is told.
-    pub(super) fn gap(&self, gap: &Gap, boot_us: u64, time: SystemTime) -> Vec<u8> {
-        let id = match &gap.last {
+    pub(super) fn encode_gap(&self, gap: &EventGap, boot_us: u64, time: SystemTime) -> Vec<u8> {
+        let id = match &gap.last_id {
             Some(last) => format!("{last}/gap"),
             // Its events could not be read any more; numbers of the spool never come again.
-            None => format!("{}/{}/gap", self.host, gap.number),
+            None => format!("{}/{}/gap", self.host, gap.last_number),
         };
-        let named = match (&gap.first, &gap.last) {
+        let named = match (&gap.first_id, &gap.last_id) {
             (Some(first), Some(last)) => format!(", from {first} to {last}"),
             (Some(first), None) => format!(", from {first} on"),
             (None, Some(last)) => format!(", to {last}"),
             (None, None) => String::new(),
         };
-        let Gap { lost, first, last, number: _ } = gap;
+        let EventGap { lost_count: lost, first_id: first, last_id: last, last_number: _ } = gap;
         let text = format!("{lost} events for central monitoring were lost{named}. The audit log has them");
         let message = EventMessage {
-            schema: SCHEMA,
+            schema: SCHEMA_VERSION,
             id: &id,
             host: &self.host,
-            life: &self.life,
+            life: &self.incarnation,
             boot_us,
             time_ms: unix_ms(time),
             event: EventBody::Own(Own::TelemetryGap {
@@ -145,9 +145,13 @@ pub(super) struct GoneMessage<'a> {
 }
 
 /// The state as it is told.
-pub(super) fn state(StatusWithVerdict { verdict, status }: &StatusWithVerdict, time: SystemTime) -> Vec<u8> {
+pub(super) fn encode_state(
+    StatusWithVerdict { verdict, status }: &StatusWithVerdict,
+    time: SystemTime,
+) -> Vec<u8> {
     let (time_ms, readiness) = (unix_ms(time), Readiness::from_status(status));
-    let message = StateMessage { schema: SCHEMA, agent: "running", time_ms, readiness, verdict, status };
+    let message =
+        StateMessage { schema: SCHEMA_VERSION, agent: "running", time_ms, readiness, verdict, status };
     serde_json::to_vec(&message).unwrap_or_default()
 }
 
@@ -161,24 +165,25 @@ struct LevelMessage<'a> {
 }
 
 /// A level as it is told.
-pub(super) fn level(level: &HealthLevelReport, time: SystemTime) -> Vec<u8> {
-    serde_json::to_vec(&LevelMessage { schema: SCHEMA, time_ms: unix_ms(time), level }).unwrap_or_default()
+pub(super) fn encode_level(level: &HealthLevelReport, time: SystemTime) -> Vec<u8> {
+    serde_json::to_vec(&LevelMessage { schema: SCHEMA_VERSION, time_ms: unix_ms(time), level })
+        .unwrap_or_default()
 }
 
 /// Whether two reports say the same, whenever they were sampled.
-pub(super) fn is_same(one: &HealthLevelReport, other: &HealthLevelReport) -> bool {
+pub(super) fn is_same_report(one: &HealthLevelReport, other: &HealthLevelReport) -> bool {
     let said = |probe: &ProbeReport| (probe.name.clone(), probe.verdict, probe.reason.clone(), probe.policy);
     one.verdict == other.verdict && one.probes.iter().map(said).eq(other.probes.iter().map(said))
 }
 
 /// The last will.
-pub(super) fn gone(cluster: &str, host: &str) -> Vec<u8> {
-    let message = GoneMessage { schema: SCHEMA, agent: "gone", cluster, host };
+pub(super) fn encode_last_will(cluster: &str, host: &str) -> Vec<u8> {
+    let message = GoneMessage { schema: SCHEMA_VERSION, agent: "gone", cluster, host };
     serde_json::to_vec(&message).unwrap_or_default()
 }
 
 /// The gap that a lost message leaves: the message itself, or the gap that it stood for.
-pub(super) fn if_shed(number: u64, payload: &[u8]) -> Gap {
+pub(super) fn gap_if_dropped(number: u64, payload: &[u8]) -> EventGap {
     #[derive(Deserialize)]
     struct Head {
         id: String,
@@ -200,10 +205,10 @@ pub(super) fn if_shed(number: u64, payload: &[u8]) -> Gap {
     }
     match serde_json::from_slice(payload) {
         Ok(Head { event: Kind { kind: KindName::TelemetryGap, lost: Some(lost), first, last }, .. }) => {
-            Gap { number, lost, first, last }
+            EventGap { last_number: number, lost_count: lost, first_id: first, last_id: last }
         }
-        Ok(Head { id, .. }) => Gap::of(number, &id),
-        Err(_) => Gap { number, lost: 1, first: None, last: None },
+        Ok(Head { id, .. }) => EventGap::for_event(number, &id),
+        Err(_) => EventGap { last_number: number, lost_count: 1, first_id: None, last_id: None },
     }
 }
 

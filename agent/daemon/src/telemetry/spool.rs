@@ -5,14 +5,16 @@ use std::time::SystemTime;
 
 use palisade_os::time::now_ms;
 
-use super::messages::{self, Teller};
-use super::spool_index::{Gap, Ledger, Limits, Next, Position, Room, SpooledEvent};
-use super::store::{self, Read, Store};
+use super::messages::{self, EventEncoder};
+use super::spool_index::{
+    EventGap, NextMessage, SpoolIndex, SpoolLimits, SpoolPosition, SpooledEvent, WritePlan,
+};
+use super::store::{self, SpoolRead, SpoolStorage};
 use crate::identity::boottime_us;
 
 /// Something on its way to the broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Item {
+pub(crate) struct OutgoingMessage {
     /// The number for its acknowledgement.
     pub(super) number: u64,
     /// The message.
@@ -21,22 +23,27 @@ pub(crate) struct Item {
 
 pub(super) struct Spool<S> {
     store: S,
-    ledger: Ledger,
-    limits: Limits,
-    teller: Teller,
+    ledger: SpoolIndex,
+    limits: SpoolLimits,
+    teller: EventEncoder,
     opened: bool,
-    saved: Option<Position>,
+    saved: Option<SpoolPosition>,
     /// Why the disk takes nothing, as long as it does not.
     trouble: Option<String>,
     /// Events that were shed.
     lost: u64,
 }
 
-impl<S: Store> Spool<S> {
+impl<S: SpoolStorage> Spool<S> {
     /// Opens it; a disk that cannot be opened is tried again with each event.
-    pub(super) fn new(store: S, limits: Limits, teller: Teller) -> Self {
+    pub(super) fn new(store: S, limits: SpoolLimits, teller: EventEncoder) -> Self {
         let first = first_number();
-        let ledger = Ledger::new(limits, Vec::new(), first, Position { unacknowledged: first, gap: None });
+        let ledger = SpoolIndex::new(
+            limits,
+            Vec::new(),
+            first,
+            SpoolPosition { oldest_unacknowledged: first, gap: None },
+        );
         let mut spool =
             Self { store, ledger, limits, teller, opened: false, saved: None, trouble: None, lost: 0 };
         spool.flush();
@@ -44,26 +51,26 @@ impl<S: Store> Spool<S> {
     }
 
     /// Keeps an event until the broker has acknowledged it.
-    pub(super) fn put(&mut self, payload: Vec<u8>) {
-        let number = self.ledger.number();
-        let if_shed = messages::if_shed(number, &payload);
-        let before = self.ledger.memory_lost();
+    pub(super) fn push(&mut self, payload: Vec<u8>) {
+        let number = self.ledger.allocate_number();
+        let if_shed = messages::gap_if_dropped(number, &payload);
+        let before = self.ledger.lost_from_memory();
         // Behind what waits already, so that all stay in order.
-        self.ledger.keep(SpooledEvent { payload, if_shed });
-        self.lost += self.ledger.memory_lost().saturating_sub(before);
+        self.ledger.keep_in_memory(SpooledEvent { payload, gap_if_dropped: if_shed });
+        self.lost += self.ledger.lost_from_memory().saturating_sub(before);
         self.flush();
     }
 
     /// Events are missing before the next one.
-    pub(super) fn put_gap(&mut self, lost: u64, first_us: u64, last_us: u64) {
+    pub(super) fn push_gap(&mut self, lost: u64, first_us: u64, last_us: u64) {
         self.lost += lost;
-        let id = |us| Some(self.teller.id(us));
-        let gap = Gap { number: 0, lost, first: id(first_us), last: id(last_us) };
-        self.put(self.item(&gap).payload);
+        let id = |us| Some(self.teller.event_id(us));
+        let gap = EventGap { last_number: 0, lost_count: lost, first_id: id(first_us), last_id: id(last_us) };
+        self.push(self.item(&gap).payload);
     }
 
     /// Another size: what is too much goes with the next event.
-    pub(super) fn set_limits(&mut self, limits: Limits) {
+    pub(super) fn set_limits(&mut self, limits: SpoolLimits) {
         self.limits = limits;
         self.ledger.set_limits(limits);
     }
@@ -90,63 +97,67 @@ impl<S: Store> Spool<S> {
             self.open()?;
         }
         let mut wrote = false;
-        while let Some(waiting) = self.ledger.waiting() {
+        while let Some(waiting) = self.ledger.oldest_buffered() {
             let (number, line) = match waiting {
-                Ok(kept) => (kept.if_shed.number, store::line(kept.if_shed.number, &kept.payload)),
-                Err(gap) => (gap.number, store::line(gap.number, &self.item(gap).payload)),
+                Ok(kept) => (
+                    kept.gap_if_dropped.last_number,
+                    store::encode_line(kept.gap_if_dropped.last_number, &kept.payload),
+                ),
+                Err(gap) => (gap.last_number, store::encode_line(gap.last_number, &self.item(gap).payload)),
             };
             self.write(number, &line)?;
-            self.ledger.waits_no_more();
+            self.ledger.pop_buffered();
             wrote = true;
         }
         if self.trouble.is_some() && !wrote {
             // The broker took what waited. Whether the disk is well again shows in a write alone.
-            self.store.save(&self.ledger.position())?;
+            self.store.save_position(&self.ledger.position())?;
         }
         Ok(())
     }
 
     fn open(&mut self) -> io::Result<()> {
         let found = self.store.open()?;
-        if found.torn > 0 {
+        if found.torn_bytes > 0 {
             tracing::warn!(
-                bytes = found.torn,
+                bytes = found.torn_bytes,
                 "the agent removed an event for central monitoring that a crash had cut off"
             );
         }
         let begins = found.segments.first().map_or_else(first_number, |(first, _)| *first);
-        let position = found.position.unwrap_or(Position { unacknowledged: begins, gap: None });
-        let told = position.gap.as_ref().map_or(0, |gap| gap.number + 1).max(position.unacknowledged);
-        let end = found.end.max(told);
-        let ledger = Ledger::new(self.limits, found.segments, end, position);
+        let position = found.position.unwrap_or(SpoolPosition { oldest_unacknowledged: begins, gap: None });
+        let told =
+            position.gap.as_ref().map_or(0, |gap| gap.last_number + 1).max(position.oldest_unacknowledged);
+        let end = found.next_number.max(told);
+        let ledger = SpoolIndex::new(self.limits, found.segments, end, position);
         let earlier = std::mem::replace(&mut self.ledger, ledger);
         // Events from before the disk could be opened get their numbers after those on the disk.
-        self.ledger.take_over(earlier);
+        self.ledger.adopt_buffered(earlier);
         self.opened = true;
         Ok(())
     }
 
     fn write(&mut self, number: u64, line: &[u8]) -> io::Result<()> {
         loop {
-            match self.ledger.room(line.len() as u64) {
-                Room::Shed { segment, from } => {
-                    let end = self.ledger.end_of(segment);
+            match self.ledger.plan_write(line.len() as u64) {
+                WritePlan::DropSegment { segment, first_number: from } => {
+                    let end = self.ledger.segment_end(segment);
                     if from < end && !self.ledger.is_lost(end - 1) {
-                        let lost = store::lost(&mut self.store, segment, from, end);
-                        self.lost += lost.as_ref().map_or(0, |gap| gap.lost);
-                        self.ledger.lose(lost);
-                        self.save();
+                        let lost = store::segment_gap(&mut self.store, segment, from, end);
+                        self.lost += lost.as_ref().map_or(0, |gap| gap.lost_count);
+                        self.ledger.record_loss(lost);
+                        self.save_position();
                     }
-                    self.store.remove(segment)?;
-                    self.ledger.deleted();
+                    self.store.remove_segment(segment)?;
+                    self.ledger.note_segment_deleted();
                 }
-                Room::Begin { segment } => {
-                    self.store.begin(segment)?;
-                    self.ledger.begun(segment);
+                WritePlan::BeginSegment { segment } => {
+                    self.store.create_segment(segment)?;
+                    self.ledger.note_segment_created(segment);
                 }
-                Room::Here { segment, at } => {
+                WritePlan::WriteAt { segment, offset: at } => {
                     self.store.write(segment, at, line)?;
-                    self.ledger.wrote(number, line.len() as u64);
+                    self.ledger.note_written(number, line.len() as u64);
                     return Ok(());
                 }
             }
@@ -158,86 +169,100 @@ impl<S: Store> Spool<S> {
         self.ledger.begin_session();
     }
 
-    /// The next message to publish, if there is one and the window has room. The caller says [`Self::told`] once it is handed over.
-    pub(super) fn next(&mut self) -> Option<Item> {
+    /// The next message to publish, if there is one and the window has room. The caller says [`Self::mark_sent`] once it is handed over.
+    pub(super) fn next_message(&mut self) -> Option<OutgoingMessage> {
         loop {
-            let (segment, from) = match self.ledger.to_tell()? {
-                Next::Gap(gap) => return Some(self.item(&gap)),
-                Next::Memory { number, payload } => return Some(Item { number, payload: payload.to_vec() }),
-                Next::Disk { segment, from } => (segment, from),
+            let (segment, from) = match self.ledger.next_message()? {
+                NextMessage::Gap(gap) => return Some(self.item(&gap)),
+                NextMessage::FromMemory { number, payload } => {
+                    return Some(OutgoingMessage { number, payload: payload.to_vec() });
+                }
+                NextMessage::FromDisk { segment, first_number: from } => (segment, from),
             };
-            let end = self.ledger.end_of(segment);
+            let end = self.ledger.segment_end(segment);
             let read = self.store.read(segment, from).unwrap_or_else(|error| {
                 tracing::warn!(%error, "some events for central monitoring cannot be read from the disk, and are skipped");
-                Read::End { damaged: end.saturating_sub(from).max(1) }
+                SpoolRead::End { damaged_lines: end.saturating_sub(from).max(1) }
             });
             let (next, damaged) = match read {
                 // Damage before the very one that is looked for was told already.
-                Read::Event { number, payload, damaged }
+                SpoolRead::Event { number, payload, damaged_lines: damaged }
                     if number < end && (damaged == 0 || number == from) =>
                 {
-                    return Some(Item { number, payload });
+                    return Some(OutgoingMessage { number, payload });
                 }
-                Read::Event { number, damaged, .. } if number < end => (number, damaged),
-                Read::Event { damaged, .. } | Read::End { damaged } => (end, damaged),
+                SpoolRead::Event { number, damaged_lines: damaged, .. } if number < end => (number, damaged),
+                SpoolRead::Event { damaged_lines: damaged, .. }
+                | SpoolRead::End { damaged_lines: damaged } => (end, damaged),
             };
-            self.ledger.pass_over(next);
+            self.ledger.skip_to(next);
             if damaged > 0 && next > from {
                 self.lost += damaged;
-                return Some(self.item(&Gap { number: next - 1, lost: damaged, first: None, last: None }));
+                return Some(self.item(&EventGap {
+                    last_number: next - 1,
+                    lost_count: damaged,
+                    first_id: None,
+                    last_id: None,
+                }));
             }
         }
     }
 
     /// A gap as a message.
-    fn item(&self, gap: &Gap) -> Item {
-        Item { number: gap.number, payload: self.teller.gap(gap, boottime_us(), SystemTime::now()) }
+    fn item(&self, gap: &EventGap) -> OutgoingMessage {
+        OutgoingMessage {
+            number: gap.last_number,
+            payload: self.teller.encode_gap(gap, boottime_us(), SystemTime::now()),
+        }
     }
 
     /// That item is on its way.
-    pub(super) fn told(&mut self, item: &Item) {
-        self.ledger.told(item.number, item.payload.len());
+    pub(super) fn mark_sent(&mut self, item: &OutgoingMessage) {
+        self.ledger.mark_sent(item.number, item.payload.len());
     }
 
     /// The broker has it.
-    pub(super) fn acknowledged(&mut self, number: u64) {
-        self.ledger.acknowledged(number);
-        while let Some(segment) = self.ledger.done() {
+    pub(super) fn mark_acknowledged(&mut self, number: u64) {
+        self.ledger.mark_acknowledged(number);
+        while let Some(segment) = self.ledger.finished_segment() {
             // First, so that a restart takes nothing for lost.
-            self.save();
+            self.save_position();
             // Left for the next time if the disk does not do it.
-            if self.store.remove(segment).is_err() {
+            if self.store.remove_segment(segment).is_err() {
                 break;
             }
-            self.ledger.deleted();
+            self.ledger.note_segment_deleted();
         }
     }
 
     /// Remembers up to where the broker has acknowledged, if that changed. A failure costs no more than events told again.
-    pub(super) fn save(&mut self) {
+    pub(super) fn save_position(&mut self) {
         let position = self.ledger.position();
-        if self.opened && self.saved.as_ref() != Some(&position) && self.store.save(&position).is_ok() {
+        if self.opened
+            && self.saved.as_ref() != Some(&position)
+            && self.store.save_position(&position).is_ok()
+        {
             self.saved = Some(position);
         }
     }
 
     /// Why the disk takes nothing.
-    pub(super) fn trouble(&self) -> Option<&str> {
+    pub(super) fn disk_error(&self) -> Option<&str> {
         self.trouble.as_deref()
     }
 
     /// Events that were shed since the start.
-    pub(super) fn lost(&self) -> u64 {
+    pub(super) fn lost_events(&self) -> u64 {
         self.lost
     }
 
     /// Events without an acknowledgement.
-    pub(super) fn waiting(&self) -> u64 {
-        self.ledger.unacknowledged()
+    pub(super) fn unacknowledged_events(&self) -> u64 {
+        self.ledger.unacknowledged_events()
     }
 
     /// Bytes on the disk, and in memory for want of it.
-    pub(super) fn bytes(&self) -> (u64, usize) {
+    pub(super) fn used_bytes(&self) -> (u64, usize) {
         (self.ledger.disk_bytes(), self.ledger.memory_bytes())
     }
 }

@@ -17,8 +17,8 @@ use palisade_os::file::{self, Durability, FileAccess};
 use ring::digest;
 
 use super::messages;
-use super::spool_index::{Gap, Position, widen};
-use crate::files::at;
+use super::spool_index::{EventGap, SpoolPosition, extend_gap};
+use crate::files::with_path;
 
 /// Digits of the check before each line: of the SHA-256 over what follows it.
 const CHECK_DIGITS: usize = 8;
@@ -29,51 +29,61 @@ const READ_BYTES: usize = 8 * 1024;
 const POSITION: &str = "position";
 
 /// The content of the spool when it was opened.
-pub(super) struct Found {
+pub(super) struct SpoolContents {
     /// First number and bytes of each segment, oldest first.
     pub(super) segments: Vec<(u64, u64)>,
     /// The number after the last event.
-    pub(super) end: u64,
-    pub(super) position: Option<Position>,
+    pub(super) next_number: u64,
+    pub(super) position: Option<SpoolPosition>,
     /// Bytes of a torn end that were cut off.
-    pub(super) torn: u64,
+    pub(super) torn_bytes: u64,
 }
 
 /// The content at the place where the next event was expected.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Read {
+pub(super) enum SpoolRead {
     /// An event, and whether lines before it were damaged.
-    Event { number: u64, payload: Vec<u8>, damaged: u64 },
+    Event { number: u64, payload: Vec<u8>, damaged_lines: u64 },
     /// The segment holds none, but for damaged lines.
-    End { damaged: u64 },
+    End { damaged_lines: u64 },
 }
 
 /// The disk operations of the spool. Tests replace them to inject faults.
-pub(super) trait Store: Send + 'static {
-    fn open(&mut self) -> io::Result<Found>;
-    fn begin(&mut self, segment: u64) -> io::Result<()>;
+pub(super) trait SpoolStorage: Send + 'static {
+    fn open(&mut self) -> io::Result<SpoolContents>;
+    fn create_segment(&mut self, segment: u64) -> io::Result<()>;
     fn write(&mut self, segment: u64, at: u64, line: &[u8]) -> io::Result<()>;
-    fn remove(&mut self, segment: u64) -> io::Result<()>;
-    fn read(&mut self, segment: u64, from: u64) -> io::Result<Read>;
-    fn save(&mut self, position: &Position) -> io::Result<()>;
+    fn remove_segment(&mut self, segment: u64) -> io::Result<()>;
+    fn read(&mut self, segment: u64, from: u64) -> io::Result<SpoolRead>;
+    fn save_position(&mut self, position: &SpoolPosition) -> io::Result<()>;
 }
 
 /// The gap that a lost segment leaves, from this number on.
-pub(super) fn lost(store: &mut impl Store, segment: u64, from: u64, end: u64) -> Option<Gap> {
-    let mut gap: Option<Gap> = None;
+pub(super) fn segment_gap(
+    store: &mut impl SpoolStorage,
+    segment: u64,
+    from: u64,
+    end: u64,
+) -> Option<EventGap> {
+    let mut gap: Option<EventGap> = None;
     let mut at = from;
     while at < end {
         match store.read(segment, at) {
-            Ok(Read::Event { number, payload, .. }) if number < end => {
-                widen(&mut gap, messages::if_shed(number, &payload));
+            Ok(SpoolRead::Event { number, payload, .. }) if number < end => {
+                extend_gap(&mut gap, messages::gap_if_dropped(number, &payload));
                 at = number + 1;
             }
-            Ok(Read::Event { .. } | Read::End { .. }) => break,
+            Ok(SpoolRead::Event { .. } | SpoolRead::End { .. }) => break,
             Err(error) => {
                 tracing::warn!(%error, "old events for central monitoring are deleted to make room for new events. The old events cannot be read, so the report of the deleted events may lack their ids");
-                widen(
+                extend_gap(
                     &mut gap,
-                    Gap { number: end.saturating_sub(1), lost: end - at, first: None, last: None },
+                    EventGap {
+                        last_number: end.saturating_sub(1),
+                        lost_count: end - at,
+                        first_id: None,
+                        last_id: None,
+                    },
                 );
                 break;
             }
@@ -83,7 +93,7 @@ pub(super) fn lost(store: &mut impl Store, segment: u64, from: u64, end: u64) ->
 }
 
 /// One event as a line.
-pub(super) fn line(number: u64, payload: &[u8]) -> Vec<u8> {
+pub(super) fn encode_line(number: u64, payload: &[u8]) -> Vec<u8> {
     let number = number.to_string();
     let mut line = format!("{} {number} ", check(number.as_bytes(), payload)).into_bytes();
     line.extend_from_slice(payload);
@@ -113,14 +123,14 @@ fn parse(line: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// The disk itself.
-pub(super) struct Disk {
+pub(super) struct SpoolDisk {
     dir: PathBuf,
     written: Option<(u64, File)>,
     /// The segment that is read, and where the event after the last one read begins.
     reading: Option<(u64, File, u64, u64)>,
 }
 
-impl Disk {
+impl SpoolDisk {
     pub(super) fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), written: None, reading: None }
     }
@@ -130,23 +140,23 @@ impl Disk {
     }
 }
 
-impl Store for Disk {
-    fn open(&mut self) -> io::Result<Found> {
+impl SpoolStorage for SpoolDisk {
+    fn open(&mut self) -> io::Result<SpoolContents> {
         (self.written, self.reading) = (None, None);
         // Only root may read the events of this host.
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(at(&self.dir))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(with_path(&self.dir))?;
         let position = SPOOL.read_if_intact(&self.dir.join(POSITION))?;
         let (mut segments, mut end, mut torn) = (Vec::new(), 0, 0);
-        let found = list_numbered(&self.dir, "", ".spool").map_err(at(&self.dir))?;
+        let found = list_numbered(&self.dir, "", ".spool").map_err(with_path(&self.dir))?;
         let newest = found.last().map(|(segment, _)| *segment);
         for (segment, path) in found {
-            let file = OpenOptions::new().read(true).write(true).open(&path).map_err(at(&path))?;
-            let mut bytes = file.metadata().map_err(at(&path))?.len();
+            let file = OpenOptions::new().read(true).write(true).open(&path).map_err(with_path(&path))?;
+            let mut bytes = file.metadata().map_err(with_path(&path))?.len();
             if Some(segment) == newest {
-                let (last, whole) = end_of(&file).map_err(at(&path))?;
+                let (last, whole) = end_of(&file).map_err(with_path(&path))?;
                 if bytes > whole {
                     torn = bytes - whole;
-                    file.set_len(whole).map_err(at(&path))?;
+                    file.set_len(whole).map_err(with_path(&path))?;
                     bytes = whole;
                 }
                 end = last.map_or(segment, |last| last + 1);
@@ -154,14 +164,14 @@ impl Store for Disk {
             }
             segments.push((segment, bytes));
         }
-        Ok(Found { segments, end, position, torn })
+        Ok(SpoolContents { segments, next_number: end, position, torn_bytes: torn })
     }
 
-    fn begin(&mut self, segment: u64) -> io::Result<()> {
+    fn create_segment(&mut self, segment: u64) -> io::Result<()> {
         let path = self.path(segment);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        let file = options.open(&path).map_err(at(&path))?;
+        let file = options.open(&path).map_err(with_path(&path))?;
         self.written = Some((segment, file));
         Ok(())
     }
@@ -175,48 +185,48 @@ impl Store for Disk {
                 "events cannot be written, because the agent has not opened this file",
             )
         };
-        let (_, file) = written.ok_or_else(gone).map_err(at(&path))?;
+        let (_, file) = written.ok_or_else(gone).map_err(with_path(&path))?;
         // Always at the same place until it succeeds: what a failed write left is written over.
-        file.write_all_at(line, offset).map_err(at(&path))
+        file.write_all_at(line, offset).map_err(with_path(&path))
     }
 
-    fn remove(&mut self, segment: u64) -> io::Result<()> {
+    fn remove_segment(&mut self, segment: u64) -> io::Result<()> {
         self.written.take_if(|(number, _)| *number == segment);
         self.reading.take_if(|(number, ..)| *number == segment);
         let path = self.path(segment);
-        PrivateFiles.remove(&path).map_err(at(&path))
+        PrivateFiles.remove(&path).map_err(with_path(&path))
     }
 
-    fn read(&mut self, segment: u64, from: u64) -> io::Result<Read> {
+    fn read(&mut self, segment: u64, from: u64) -> io::Result<SpoolRead> {
         let path = self.path(segment);
         let continued =
             self.reading.take().filter(|(number, _, next, _)| (*number, *next) == (segment, from));
         let (file, offset) = match continued {
             Some((_, file, _, offset)) => (file, offset),
-            None => (File::open(&path).map_err(at(&path))?, 0),
+            None => (File::open(&path).map_err(with_path(&path))?, 0),
         };
         let mut damaged = 0;
-        let mut lines = lines(&file, offset).map_err(at(&path))?;
-        while let Some(line) = lines.next().map_err(at(&path))? {
+        let mut lines = lines(&file, offset).map_err(with_path(&path))?;
+        while let Some(line) = lines.next().map_err(with_path(&path))? {
             match parse(line.bytes).filter(|_| line.is_terminated) {
                 Some((number, _)) if number < from => damaged = 0,
                 Some((number, payload)) => {
                     let (payload, end_at) = (payload.to_vec(), offset + line.end_offset);
                     self.reading = Some((segment, file, number + 1, end_at));
-                    return Ok(Read::Event { number, payload, damaged });
+                    return Ok(SpoolRead::Event { number, payload, damaged_lines: damaged });
                 }
                 None if line.is_terminated || line.bytes.len() > LINE_BYTES_MAX => damaged += 1,
                 // Torn, or being written.
                 None => break,
             }
         }
-        Ok(Read::End { damaged })
+        Ok(SpoolRead::End { damaged_lines: damaged })
     }
 
-    fn save(&mut self, position: &Position) -> io::Result<()> {
+    fn save_position(&mut self, position: &SpoolPosition) -> io::Result<()> {
         let path = self.dir.join(POSITION);
         file::replace(&path, &SPOOL.encode(position)?, FileAccess::Private, Durability::ProcessCrash)
-            .map_err(at(&path))
+            .map_err(with_path(&path))
     }
 }
 

@@ -1,8 +1,8 @@
 use palisade_core::record::{self, AlarmSubject, Event};
 use rumqttc::{Event as Mqtt, MqttOptions, Packet};
 
-use super::spool_index::Limits;
-use super::store::Disk;
+use super::spool_index::SpoolLimits;
+use super::store::SpoolDisk;
 use super::*;
 use crate::testing::broker::Broker;
 use crate::testing::{TempDir, run};
@@ -35,24 +35,25 @@ fn cluster(port: u16) -> Cluster {
 
 /// An agent's telemetry: what its run loop holds, and the session.
 struct Agent {
-    outlet: Outlet,
-    tell: Option<mpsc::Sender<Tell>>,
+    outlet: SpoolSender,
+    tell: Option<mpsc::Sender<TelemetryMessage>>,
     counters: Arc<Counters>,
 }
 
 impl Agent {
     fn event(&mut self, event: Box<Event>) {
-        let boot_us = self.outlet.stamp_us();
-        self.outlet.event(boot_us, event);
+        let boot_us = self.outlet.next_timestamp_us();
+        self.outlet.push_event(boot_us, event);
     }
 }
 
 fn agent(port: u16, dir: &TempDir) -> (Agent, impl Future<Output = ()>) {
     let counters = Arc::new(Counters::default());
-    let teller = Teller { host: "a".to_owned(), life: "00000000000000aa".to_owned() };
-    let (outlet, seat) = outlet(teller, counters.clone());
-    let keeper = seat.begin_on(Disk::new(dir.path()), Limits::of(1 << 20)).unwrap();
-    let (tell, outbox) = mpsc::channel(QUEUE);
+    let teller = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
+    let (outlet, seat) = spool_channel(teller, counters.clone());
+    let keeper =
+        seat.spawn_with_store(SpoolDisk::new(dir.path()), SpoolLimits::for_disk_size(1 << 20)).unwrap();
+    let (tell, outbox) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let ends = (tell.downgrade(), outbox, None);
     let agent = Agent { outlet, tell: Some(tell), counters: counters.clone() };
     let session = async move {
@@ -127,11 +128,11 @@ fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
             let mut state: Box<palisade_client::Status> = serde_json::from_str(STATUS).unwrap();
             // As many as the backups of the most guests have.
             state.jobs.resize_with(3 * palisade_proto::MAX_WORKLOADS, Default::default);
-            assert!(agent.tell.as_ref().unwrap().try_send(Tell::State(state)).is_ok());
+            assert!(agent.tell.as_ref().unwrap().try_send(TelemetryMessage::State(state)).is_ok());
             let (mut away, mut quorate, mut levels) = (false, false, std::collections::BTreeSet::new());
             loop {
                 let Some((topic, said)) = central.next().await else { continue };
-                assert_eq!(said["schema"], messages::SCHEMA, "{topic}");
+                assert_eq!(said["schema"], messages::SCHEMA_VERSION, "{topic}");
                 match topic.as_str() {
                     "palisade/t/event" => away = said["host"] == "a" && said["event"]["kind"] == "away",
                     "palisade/t/host/a/state" if said["agent"] == "gone" => break,
@@ -241,26 +242,26 @@ fn events_outlast_the_broker_and_the_agent() {
 #[test]
 fn what_finds_no_room_is_told_as_a_gap() {
     let counters = Arc::new(Counters::default());
-    let teller = Teller { host: "a".to_owned(), life: "00000000000000aa".to_owned() };
-    let (mut outlet, _seat) = outlet(teller, counters.clone());
+    let teller = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
+    let (mut outlet, _seat) = spool_channel(teller, counters.clone());
     // Nobody takes anything from the queue: the run loop is not held up, and counts.
     for n in 0..1000 {
-        let boot_us = outlet.stamp_us();
-        outlet.event(boot_us, event(n));
+        let boot_us = outlet.next_timestamp_us();
+        outlet.push_event(boot_us, event(n));
     }
-    assert_eq!(counters.telemetry_shed.value(), 1000 - 256);
+    assert_eq!(counters.telemetry_dropped.value(), 1000 - 256);
 }
 
 /// SAFE-6: nothing that a record holds comes from a secret, and what is long is cut.
 #[test]
 fn a_record_that_is_too_long_goes_without_its_body() {
-    let teller = Teller { host: "a".to_owned(), life: "00000000000000aa".to_owned() };
+    let teller = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
     let long = Event::Alarm(record::Alarm {
         message: "é".repeat(messages::EVENT_BYTES_MAX),
         code: None,
         subject: AlarmSubject::default(),
     });
-    let said = teller.event(&teller.id(1), 1, SystemTime::UNIX_EPOCH, &long);
+    let said = teller.encode_event(&teller.event_id(1), 1, SystemTime::UNIX_EPOCH, &long);
     assert!(said.len() < 8192, "{}", said.len());
     let said: serde_json::Value = serde_json::from_slice(&said).unwrap();
     assert_eq!(said["event"], serde_json::json!({"kind": "too_long"}));

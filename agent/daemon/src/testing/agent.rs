@@ -11,11 +11,11 @@ pub use palisade_testing::status;
 use tokio::sync::mpsc;
 
 use super::TempDir;
-use crate::api::{ApiRequest, Question, REQUESTS, Shared, bind, serve};
+use crate::api::{ApiRequest, ApiState, ForecastQuery, MAX_QUEUED_REQUESTS, bind, serve};
 
 /// Host b is dead, so nothing changes if it goes. There is no forecast about other hosts.
-fn predictions(question: Question) -> Vec<Forecast> {
-    let Question::These { host: Some(host), departure, .. } = question else { return Vec::new() };
+fn predictions(question: ForecastQuery) -> Vec<Forecast> {
+    let ForecastQuery::Departure { host: Some(host), departure, .. } = question else { return Vec::new() };
     let quorum = QuorumForecast {
         survivors: Vec::new(),
         votes: VoteSufficiency::Unaffected,
@@ -35,17 +35,21 @@ fn predictions(question: Question) -> Vec<Forecast> {
 }
 
 /// A run loop that answers each request in turn, and hands what was ordered to the test.
-pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::UnboundedReceiver<String> {
+pub(crate) fn spawn_fake_run_loop(
+    mut requests: mpsc::Receiver<ApiRequest>,
+) -> mpsc::UnboundedReceiver<String> {
     let (told, tells) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Some(request) = requests.recv().await {
             match request {
                 ApiRequest::Status { reply } => drop(reply.send(status())),
-                ApiRequest::Prediction { question, reply, .. } => drop(reply.send(predictions(question))),
-                ApiRequest::Record(event) => drop(told.send(event.to_string())),
+                ApiRequest::Forecast { query: question, reply, .. } => {
+                    drop(reply.send(predictions(question)))
+                }
+                ApiRequest::RecordEvent(event) => drop(told.send(event.to_string())),
                 ApiRequest::RemoteOrder(order) => drop(order.reply),
-                ApiRequest::ExecutingHost { reply, .. } => drop(reply.send(None)),
-                ApiRequest::Losses { wanted, reply, .. } => {
+                ApiRequest::FindExecutingHost { reply, .. } => drop(reply.send(None)),
+                ApiRequest::PreviewLosses { order: wanted, reply, .. } => {
                     let last = wanted.kind == OrderKind::Drain && wanted.subject == "c";
                     drop(reply.send(last.then(|| "db stays on c".to_owned()).into_iter().collect()));
                 }
@@ -55,13 +59,11 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
                 }
                 ApiRequest::Order(order) => {
                     let UnresolvedOrder { kind: verb, subject: name, duration_ms: length_ms, reason, .. } =
-                        order.wanted;
-                    drop(
-                        told.send(format!(
-                            "{verb:?} {name} for {length_ms} because {reason} by {}",
-                            order.by
-                        )),
-                    );
+                        order.action;
+                    drop(told.send(format!(
+                        "{verb:?} {name} for {length_ms} because {reason} by {}",
+                        order.caller
+                    )));
                     let accepted = |message: &str| OrderResponse::Accepted { message: message.to_owned() };
                     let known = |known: &str| OrderResponse::UnknownHost {
                         name: name.clone(),
@@ -90,19 +92,22 @@ pub(crate) fn run_loop(mut requests: mpsc::Receiver<ApiRequest>) -> mpsc::Unboun
 }
 
 /// An agent at a socket in `dir`, for as long as the test's process lives.
-pub fn agent(dir: &TempDir) -> PathBuf {
+pub fn spawn_fake_agent(dir: &TempDir) -> PathBuf {
     let path = dir.path().join("agent.sock");
     let (bound, wait) = std::sync::mpsc::channel();
     let (socket, journal) = (path.clone(), dir.path().to_owned());
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let (requests, receiver) = mpsc::channel(REQUESTS);
-            let _told = run_loop(receiver);
+            let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+            let _told = spawn_fake_run_loop(receiver);
             let listener = bind(&socket).unwrap();
             bound.send(()).unwrap();
-            serve(listener, Arc::new(Shared::new(Default::default(), Default::default(), requests, journal)))
-                .await;
+            serve(
+                listener,
+                Arc::new(ApiState::new(Default::default(), Default::default(), requests, journal)),
+            )
+            .await;
         });
     });
     wait.recv().expect("the agent of the test did not start");
@@ -110,7 +115,7 @@ pub fn agent(dir: &TempDir) -> PathBuf {
 }
 
 /// Runs `f` as a user who may read and not order.
-pub fn as_somebody<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> T {
+pub fn run_unprivileged<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(move || {
         const KEPT: nix::libc::c_long = -1;
         // SAFETY: the system call itself, and not libc's function, changes this thread alone, which ends with `f`.

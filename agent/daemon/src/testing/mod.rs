@@ -1,7 +1,7 @@
 //! Shared code for the tests of the agent and of the command line.
 
 pub mod agent;
-pub mod flight;
+pub mod recorded_host;
 
 pub use palisade_testing::{TempDir, broker, keys, run};
 

@@ -14,13 +14,13 @@ use nix::unistd::Pid;
 use palisade_os::wait;
 
 use super::deadline::{self, DeadlineFile};
-use super::{Device, Kernel};
-use crate::bus::{JobResult, Systemd};
+use super::{KernelWatchdog, WatchdogDevice};
+use crate::bus::{SystemdJobResult, SystemdManager};
 use crate::realtime;
-use crate::run::clock::Clock;
+use crate::run::clock::EngineClock;
 
 /// The argument with which `palisade-agent` is the feeder.
-pub(crate) const ARGUMENT: &str = "feed-watchdog";
+pub(crate) const FEEDER_ARGUMENT: &str = "feed-watchdog";
 const UNIT: &str = "palisade-watchdog.service";
 /// Four times in the shortest time-out.
 const INTERVAL_MS: u64 = 250;
@@ -41,12 +41,12 @@ pub(crate) fn main() -> ExitCode {
 }
 
 fn feed() -> io::Result<()> {
-    let device = Kernel(File::from(io::stdin().as_fd().try_clone_to_owned()?));
-    let (file, mut clock) = (DeadlineFile::open(Path::new(deadline::FILE))?, Clock::new());
+    let device = KernelWatchdog(File::from(io::stdin().as_fd().try_clone_to_owned()?));
+    let (file, mut clock) = (DeadlineFile::open(Path::new(deadline::FILE))?, EngineClock::new());
     file.become_feeder()?;
-    while let Some(deadline) = file.follow(|| clock.now(), || device.keep_alive())? {
-        let left = deadline.until.since(clock.now()).0.saturating_sub(BEFORE_DEADLINE_MS);
-        let interval = deadline.timeout.map_or(INTERVAL_MS, |timeout| timeout.0 / 4);
+    while let Some(deadline) = file.feed_unless_expired(|| clock.now(), || device.keep_alive())? {
+        let left = deadline.feed_until.since(clock.now()).0.saturating_sub(BEFORE_DEADLINE_MS);
+        let interval = deadline.short_timeout.map_or(INTERVAL_MS, |timeout| timeout.0 / 4);
         wait::pause(Duration::from_millis(if left == 0 { interval } else { left.min(interval) }));
     }
     Ok(())
@@ -58,18 +58,19 @@ pub(crate) async fn start(device: OwnedFd) -> Result<(), String> {
     // The name of a replaced program ends with "(deleted)".
     let program = own.with_file_name("palisade-agent").display().to_string();
     if sd_notify::booted().unwrap_or(false) {
-        let argv = [program, ARGUMENT.to_owned()];
-        let job = async { Systemd::connect().await?.run_feeder(UNIT, &argv, device.as_fd()).await };
+        let argv = [program, FEEDER_ARGUMENT.to_owned()];
+        let job =
+            async { SystemdManager::connect().await?.run_watchdog_feeder(UNIT, &argv, device.as_fd()).await };
         return match job.await.map_err(|error| error.to_string())? {
-            JobResult::Done => Ok(()),
-            failed @ (JobResult::Failed | JobResult::Other(_)) => {
+            SystemdJobResult::Done => Ok(()),
+            failed @ (SystemdJobResult::Failed | SystemdJobResult::Other(_)) => {
                 Err(format!("systemd could not start {UNIT}: {}", failed.name()))
             }
         };
     }
     let mut feeder = tokio::process::Command::new(&program);
     feeder
-        .arg(ARGUMENT)
+        .arg(FEEDER_ARGUMENT)
         .env_clear()
         .stdin(device)
         .stdout(Stdio::null())
@@ -80,7 +81,7 @@ pub(crate) async fn start(device: OwnedFd) -> Result<(), String> {
 }
 
 /// The feeder's open device, for a new agent on a host without systemd. A watchdog cannot be opened twice.
-pub(crate) fn device_of(feeder: Pid) -> io::Result<OwnedFd> {
+pub(crate) fn duplicate_feeder_device(feeder: Pid) -> io::Result<OwnedFd> {
     let owned = |result: libc::c_long| {
         let fd = Errno::result(result)?.try_into().map_err(io::Error::other)?;
         // SAFETY: both system calls return a new descriptor.

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::WatchdogError;
-use super::guest::is_guest;
-use super::unopened::sysfs_of;
+use super::inspection::sysfs_path;
+use super::virtualization::is_virtual_machine;
 
 /// Parameters of the kernel's watchdog core.
 const CORE: &str = "/sys/module/watchdog/parameters";
@@ -16,19 +16,20 @@ const IPMI: &str = "/sys/module/ipmi_watchdog";
 const HPE: &str = "HPE iLO2+ HW Watchdog Timer";
 
 /// Whether `runs_while_frozen = true` is so, as far as can be told.
-pub fn runs_while_frozen(path: &Path, never_paused: bool) -> Result<(), WatchdogError> {
-    let why = stands_still(path, never_paused).or_else(|| Kernel::read(path).is_stopped());
-    why.map_or(Ok(()), |why| Err(WatchdogError::ProvesNothing { device: path.to_owned(), why }))
+pub fn check_runs_while_frozen(path: &Path, never_paused: bool) -> Result<(), WatchdogError> {
+    let why = freeze_unsafe_reason(path, never_paused)
+        .or_else(|| WatchdogKernelInfo::read(path).may_stop_early_reason());
+    why.map_or(Ok(()), |why| Err(WatchdogError::UnusableAsProof { device: path.to_owned(), reason: why }))
 }
 
 /// Why this kind of watchdog proves nothing, whatever the parameters of the kernel are.
-pub(super) fn stands_still(path: &Path, never_paused: bool) -> Option<&'static str> {
-    Kernel::read(path).stands_still(is_guest(Path::new("/")), never_paused)
+pub(super) fn freeze_unsafe_reason(path: &Path, never_paused: bool) -> Option<&'static str> {
+    WatchdogKernelInfo::read(path).freeze_unsafe_reason(is_virtual_machine(Path::new("/")), never_paused)
 }
 
 /// The facts from the kernel about a watchdog that is not open.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Kernel {
+pub(super) struct WatchdogKernelInfo {
     /// `None`: it is not a device of the watchdog core.
     pub(super) identity: Option<String>,
     /// The driver that puts a watchdog into the BMC is loaded.
@@ -37,10 +38,10 @@ pub(super) struct Kernel {
     pub(super) stop_on_panic: Option<String>,
 }
 
-impl Kernel {
+impl WatchdogKernelInfo {
     fn read(path: &Path) -> Self {
         let text = |path: PathBuf| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
-        let sysfs = sysfs_of(path);
+        let sysfs = sysfs_path(path);
         // A kernel without CONFIG_WATCHDOG_SYSFS has the directory, and not the file. Without the device itself there is nothing to tell.
         let is_of_core = sysfs.exists() || !path.exists();
         Self {
@@ -52,7 +53,7 @@ impl Kernel {
     }
 
     /// A watchdog made of the kernel's own timers stands still with the kernel, and an emulated one with its machine.
-    pub(super) fn stands_still(&self, is_guest: bool, never_paused: bool) -> Option<&'static str> {
+    pub(super) fn freeze_unsafe_reason(&self, is_guest: bool, never_paused: bool) -> Option<&'static str> {
         match self.identity.as_deref() {
             Some("Software Watchdog") => Some(
                 "softdog stops when the kernel freezes, so it cannot prove that this host is dead. Set runs_while_frozen = false, or use a hardware watchdog",
@@ -72,7 +73,7 @@ impl Kernel {
     }
 
     /// A reboot ends the processes of the host only at its end, and may hang in a driver before.
-    pub(super) fn is_stopped(&self) -> Option<&'static str> {
+    pub(super) fn may_stop_early_reason(&self) -> Option<&'static str> {
         let goes_on = match self.stop_on_reboot.as_deref() {
             Some("0") => true,
             Some("-1") | None => self.identity.as_deref() == Some(HPE),

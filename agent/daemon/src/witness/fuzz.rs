@@ -14,7 +14,7 @@ use palisade_proto::{HostId, IncarnationId};
 use super::*;
 
 /// Messages of one run: more than may wait.
-const ANSWERS: usize = 2 * ANSWERS_MAX;
+const ANSWERS: usize = 2 * QUEUED_ANSWERS_MAX;
 const TOPIC: &str = "palisade/t/witness/answer/1";
 
 fn ring(key: u8) -> Keyring {
@@ -28,27 +28,27 @@ fn ring(key: u8) -> Keyring {
 /// If not.
 pub fn witness_answer(bytes: &[u8]) {
     let me = Incarnation::new(HostId::new(1).unwrap(), [1; 8]);
-    let (answers, mut heard) = mpsc::channel(ANSWERS_MAX);
-    let mut talk = Asking {
-        ask_topic: String::new(),
+    let (answers, mut heard) = mpsc::channel(QUEUED_ANSWERS_MAX);
+    let mut talk = WitnessClient {
+        request_topic: String::new(),
         answer_topic: TOPIC.to_owned(),
         sealer: Sealer::new(&ring(3), MessageKind::WitnessRequest, MessageSender::Host(me.host), me.id)
             .unwrap(),
         opener: Opener::new(ring(3), MessageKind::WitnessAnswer),
-        unanswered: (0..UNANSWERED_MAX as u64).map(|seq| (seq, Instant::now())).collect(),
-        relay: None,
-        way: Arc::default(),
+        pending_requests: (0..UNANSWERED_REQUESTS_MAX as u64).map(|seq| (seq, Instant::now())).collect(),
+        leave_relay: None,
+        connection_state: Arc::default(),
         answers,
         counters: Arc::default(),
     };
     let mut bytes = FuzzInput::new(bytes);
     if bytes.read_u8().is_multiple_of(4) {
         assert!(
-            talk.open(bytes.rest()).is_none(),
+            talk.unseal_answer(bytes.rest()).is_none(),
             "an answer of the witness was accepted without a valid key"
         );
         talk.on_message(Publish::new(TOPIC, QoS::AtMostOnce, bytes.rest()));
-        return assert!(heard.try_recv().is_err() && talk.unanswered.len() == UNANSWERED_MAX);
+        return assert!(heard.try_recv().is_err() && talk.pending_requests.len() == UNANSWERED_REQUESTS_MAX);
     }
     let mut expected = Vec::new();
     for _ in 0..ANSWERS {
@@ -56,18 +56,21 @@ pub fn witness_answer(bytes: &[u8]) {
             break;
         }
         answer(&mut talk, &mut bytes, &mut expected);
-        assert!(talk.unanswered.len() <= UNANSWERED_MAX && talk.opener.cached_key_count() <= LIVES);
+        assert!(
+            talk.pending_requests.len() <= UNANSWERED_REQUESTS_MAX
+                && talk.opener.cached_key_count() <= CACHED_INCARNATIONS
+        );
     }
     drop(talk);
     let mut came = Vec::new();
     while let Ok(EngineInput::WitnessAnswer(answer)) = heard.try_recv() {
         came.push(answer);
     }
-    expected.truncate(ANSWERS_MAX);
+    expected.truncate(QUEUED_ANSWERS_MAX);
     assert_eq!(came, expected);
 }
 
-fn answer(talk: &mut Asking, bytes: &mut FuzzInput<'_>, expected: &mut Vec<WitnessAnswer>) {
+fn answer(talk: &mut WitnessClient, bytes: &mut FuzzInput<'_>, expected: &mut Vec<WitnessAnswer>) {
     let (kind, start, seq) =
         (bytes.read_u8(), IncarnationId([bytes.read_u8() % 4; 8]), u64::from(bytes.read_u8()));
     let message = if kind & 0x10 == 0 {

@@ -34,9 +34,9 @@ fn me() -> Incarnation {
     Incarnation::new(HostId::new(1).unwrap(), [1; 8])
 }
 
-fn ask(seq: Seq) -> Out {
+fn ask(seq: Seq) -> WitnessOutgoing {
     let (lease, drift) = (palisade_proto::Duration::ms(1000), ClockDrift { ppm: 10_000 });
-    Out::Ask(Box::new(WitnessRequest {
+    WitnessOutgoing::Request(Box::new(WitnessRequest {
         from: me(),
         seq,
         kind: WitnessRequestKind::Beacon,
@@ -99,15 +99,15 @@ fn asks_are_answered_again_after_the_broker_was_away() {
     run(async {
         let broker = Broker::start(None);
         let port = broker.port;
-        let (way, counters) = (Arc::new(Transport::default()), Arc::new(Counters::default()));
-        let (asks, outbox) = mpsc::channel(ASKS_MAX);
-        let (answers, mut heard) = mpsc::channel(ANSWERS_MAX);
+        let (way, counters) = (Arc::new(WitnessConnectionState::default()), Arc::new(Counters::default()));
+        let (asks, outbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
+        let (answers, mut heard) = mpsc::channel(QUEUED_ANSWERS_MAX);
         let (session_way, session_counters) = (way.clone(), counters.clone());
         let session = async move {
-            let access = Access {
-                keyring: ring(),
-                broker: palisade_broker::BrokerCredentials::default(),
-                of_cluster: Some(ring()),
+            let access = WitnessAccess {
+                witness_keyring: ring(),
+                broker_credentials: palisade_broker::BrokerCredentials::default(),
+                cluster_keyring: Some(ring()),
             };
             super::run(&cluster(port), me(), access, session_way, outbox, answers, session_counters)
                 .await
@@ -131,7 +131,7 @@ fn asks_are_answered_again_after_the_broker_was_away() {
             let first = answered(&mut heard).await;
             assert_eq!((first.requester, first.verdict), (me(), WitnessVerdict::BeaconNoted));
             assert!(way.is_connected() && way.round_trip().is_some());
-            assert!(counters.witness_dropped.value() >= 1, "SAFE-7: the forged answer is dropped");
+            assert!(counters.witness_answers_dropped.value() >= 1, "SAFE-7: the forged answer is dropped");
 
             let port = broker.stop();
             while heard.try_recv().is_ok() {}
@@ -160,12 +160,12 @@ fn asks_are_answered_again_after_the_broker_was_away() {
 
 #[test]
 fn safe_10_a_round_trip_of_half_a_lease_is_an_alarm() {
-    let way = Transport::default();
+    let way = WitnessConnectionState::default();
     way.session.begin_session().set_failure(None);
-    way.measured(Duration::from_millis(499));
+    way.record_round_trip(Duration::from_millis(499));
     assert_eq!(way.alarm(palisade_proto::Duration::ms(1000)), None);
     for _ in 0..32 {
-        way.measured(Duration::from_millis(600));
+        way.record_round_trip(Duration::from_millis(600));
     }
     let (code, alarm) = way.alarm(palisade_proto::Duration::ms(1000)).unwrap();
     assert_eq!(code, AlarmCode::WitnessSlow);

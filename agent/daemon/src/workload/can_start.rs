@@ -14,9 +14,9 @@ use palisade_core::config::{Cluster, Workload};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_proto::{HostId, WorkloadId};
 
-use super::Report;
-use super::driver::Host;
-use super::parts::may_provide;
+use super::ExecutorReport;
+use super::driver::SharedDriverState;
+use super::parts::may_provide_resources;
 
 /// The answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub enum CanStart {
     #[default]
     Yes,
     /// This is missing, or does not work, and the start may still succeed: an earlier part or workload may provide it.
-    Unknown(String),
+    Doubtful(String),
     /// This is missing.
     No(String),
 }
@@ -35,25 +35,25 @@ impl CanStart {
     pub(super) fn and(self, next: Self) -> Self {
         match (self, next) {
             (no @ Self::No(_), _) | (_, no @ Self::No(_)) => no,
-            (Self::Unknown(first), Self::Unknown(second)) => Self::Unknown(format!("{first}; {second}")),
+            (Self::Doubtful(first), Self::Doubtful(second)) => Self::Doubtful(format!("{first}; {second}")),
             (Self::Yes, other) | (other, Self::Yes) => other,
         }
     }
 
     /// The answer if something that runs before may provide what is missing.
-    pub(super) fn in_doubt(self) -> Self {
+    pub(super) fn soften_to_doubt(self) -> Self {
         match self {
-            Self::No(why) => Self::Unknown(why),
-            Self::Yes | Self::Unknown(_) => self,
+            Self::No(why) => Self::Doubtful(why),
+            Self::Yes | Self::Doubtful(_) => self,
         }
     }
 
     /// The answer for a workload, by that for its parts.
-    pub(super) fn of(self, workload: &Workload, me: HostId) -> Self {
+    pub(super) fn for_workload(self, workload: &Workload, me: HostId) -> Self {
         match () {
             () if !workload.hosts.contains(&me) => Self::Yes,
             () if workload.start_after.is_empty() => self,
-            () => self.in_doubt(),
+            () => self.soften_to_doubt(),
         }
     }
 
@@ -62,35 +62,39 @@ impl CanStart {
     }
 
     fn doubt(&self) -> Option<&String> {
-        if let Self::Unknown(why) = self { Some(why) } else { None }
+        if let Self::Doubtful(why) = self { Some(why) } else { None }
     }
 }
 
 /// The cheap checks that are the same for all kinds of parts. They yield only doubts, so they never exclude a host. `is_stopped`: whether
 /// the workload is known to be stopped on this host, so that a program on its port must be another one.
-pub(super) async fn check_surroundings(workload: &Workload, host: &Host, is_stopped: bool) -> CanStart {
+pub(super) async fn check_environment(
+    workload: &Workload,
+    host: &SharedDriverState,
+    is_stopped: bool,
+) -> CanStart {
     let ports = if is_stopped { port::check(workload) } else { CanStart::Yes };
     device::check(workload, host).await.and(program::check(workload, host).await).and(ports)
 }
 
 /// The doubts about one workload, for the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Doubts {
+pub(crate) struct StartDoubts {
     /// By the last reading.
-    pub(crate) now: Option<String>,
+    pub(crate) current: Option<String>,
     /// When the workload was last stopped on this host.
     pub(crate) before_start: Option<String>,
 }
 
 /// The last answer for each workload.
-pub(super) struct Answers {
+pub(super) struct CanStartCache {
     run_dir: PathBuf,
-    each: BTreeMap<WorkloadId, (CanStart, Doubts)>,
+    each: BTreeMap<WorkloadId, (CanStart, StartDoubts)>,
     /// These replace the readings, by the names of the workloads.
     pub(super) restored_elsewhere: BTreeMap<String, String>,
 }
 
-impl Answers {
+impl CanStartCache {
     pub(super) fn new(run_dir: &Path) -> Self {
         Self { run_dir: run_dir.to_owned(), each: BTreeMap::new(), restored_elsewhere: BTreeMap::new() }
     }
@@ -100,17 +104,17 @@ impl Answers {
     }
 
     /// The workloads that this host cannot start. They are read more often, so that a repair counts soon.
-    pub(super) fn lacking(&self) -> Vec<WorkloadId> {
+    pub(super) fn unstartable_workloads(&self) -> Vec<WorkloadId> {
         self.each.iter().filter(|(_, (answer, _))| answer.lack().is_some()).map(|(id, _)| *id).collect()
     }
 
     /// The workloads that this host may be unable to start. A doubt that has ended must not count as disproved by the next start.
-    pub(super) fn doubted(&self) -> Vec<WorkloadId> {
+    pub(super) fn doubted_workloads(&self) -> Vec<WorkloadId> {
         self.each.iter().filter(|(_, (answer, _))| answer.doubt().is_some()).map(|(id, _)| *id).collect()
     }
 
     /// Whether a start would disprove a doubt. An earlier workload may have provided what is in doubt, so no later reading says anything.
-    pub(super) fn is_tested_by_start(&self, workload: &Workload) -> bool {
+    pub(super) fn would_start_disprove_doubt(&self, workload: &Workload) -> bool {
         let doubts = self.each.get(&workload.id).map(|(_, doubts)| doubts);
         let has_doubt = doubts.is_some_and(|doubts| doubts.before_start.is_some());
         // The first start may follow a reading that could not check the ports, because the workload's state was not known yet.
@@ -119,26 +123,33 @@ impl Answers {
 
     /// Takes a reading, and reports what has changed. `runs`: whether the workload or one of its `start_after` runs on this host, if that is
     /// known.
-    pub(super) fn take(&mut self, workload: &Workload, answer: CanStart, runs: Option<bool>) -> Vec<Report> {
+    pub(super) fn update(
+        &mut self,
+        workload: &Workload,
+        answer: CanStart,
+        runs: Option<bool>,
+    ) -> Vec<ExecutorReport> {
         let answer = self.restored_elsewhere.get(&workload.name).cloned().map_or(answer, CanStart::No);
         // The agent may restart while the workload runs.
         let (id, path) = (workload.id, self.run_dir.join(format!("doubt-{}", workload.name)));
         let known = self.each.remove(&id);
         let is_new = known.is_none();
         // A file that cannot be read only brings an alarm about the doubts of other hosts.
-        let stored = || Doubts {
-            now: None,
+        let stored = || StartDoubts {
+            current: None,
             before_start: std::fs::read_to_string(&path).ok().filter(|text| !text.is_empty()),
         };
         let (before, told) = known.unwrap_or_else(|| (CanStart::Yes, stored()));
         let now = answer.doubt().cloned();
         // A check may go through a proxy that listens on all hosts, so a doubt about its port can be wrong for any kind of part.
         let may_be_wrong = !workload.start_after.is_empty()
-            || workload.parts.iter().any(|part| may_provide(&part.kind))
+            || workload.parts.iter().any(|part| may_provide_resources(&part.kind))
             || workload.checks().next().is_some();
         let replaces = if now.is_some() { may_be_wrong && runs != Some(true) } else { runs == Some(false) };
-        let doubts =
-            Doubts { before_start: if replaces { now.clone() } else { told.before_start.clone() }, now };
+        let doubts = StartDoubts {
+            before_start: if replaces { now.clone() } else { told.before_start.clone() },
+            current: now,
+        };
         if doubts.before_start != told.before_start {
             let text = doubts.before_start.as_deref().unwrap_or_default();
             file::replace(&path, text.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
@@ -146,10 +157,11 @@ impl Answers {
         }
         let mut reports = Vec::new();
         if answer.lack() != before.lack() {
-            reports.push(Report::Workload(id, WorkloadReport::PartNotInstalled(answer.lack().cloned())));
+            reports
+                .push(ExecutorReport::Workload(id, WorkloadReport::PartNotInstalled(answer.lack().cloned())));
         }
         if doubts != told || is_new {
-            reports.push(Report::Doubts(id, doubts.clone()));
+            reports.push(ExecutorReport::StartDoubts(id, doubts.clone()));
         }
         self.each.insert(id, (answer, doubts));
         reports
@@ -160,8 +172,8 @@ impl Answers {
 mod tests {
     use super::*;
     use crate::testing::{TempDir, run};
-    use crate::workload::Options;
-    use crate::workload::driver::ProcessPlace;
+    use crate::workload::WorkloadOptions;
+    use crate::workload::driver::ProcessTracking;
 
     /// A workload with these settings.
     pub(super) fn workload(settings: &str) -> Workload {
@@ -176,9 +188,12 @@ mod tests {
     #[test]
     fn a_missing_device_or_check_program_is_only_a_doubt() {
         let dir = TempDir::new();
-        let host = Host::placed(Options::new(dir.path().to_owned()), ProcessPlace::Sessions);
-        let answer = |settings: &str| run(check_surroundings(&workload(settings), &host, true));
-        let doubt = |why: &str| CanStart::Unknown(why.to_owned());
+        let host = SharedDriverState::with_process_tracking(
+            WorkloadOptions::new(dir.path().to_owned()),
+            ProcessTracking::Sessions,
+        );
+        let answer = |settings: &str| run(check_environment(&workload(settings), &host, true));
+        let doubt = |why: &str| CanStart::Doubtful(why.to_owned());
         let mount = |device: &str| {
             format!(
                 "{{ ocf = \"heartbeat:Filesystem\", options = {{ device = \"{device}\", directory = \"/srv\", fstype = \"ext4\" }} }}"
@@ -199,28 +214,28 @@ mod tests {
         assert_eq!(checked("/etc/passwd"), doubt("the program /etc/passwd of its check is not executable"));
     }
 
-    fn doubts_of(reports: Vec<Report>) -> Option<Doubts> {
-        reports
-            .into_iter()
-            .find_map(|report| if let Report::Doubts(_, doubts) = report { Some(doubts) } else { None })
+    fn doubts_of(reports: Vec<ExecutorReport>) -> Option<StartDoubts> {
+        reports.into_iter().find_map(|report| {
+            if let ExecutorReport::StartDoubts(_, doubts) = report { Some(doubts) } else { None }
+        })
     }
 
     #[test]
     fn the_doubt_from_before_a_start_outlasts_the_agent_and_ends_when_a_stopped_workload_lacks_nothing() {
         let db = &workload("systemd = \"db.service\"");
         let (dir, why) = (TempDir::new(), "no interface".to_owned());
-        let mut answers = Answers::new(dir.path());
-        let stopped = answers.take(db, CanStart::Unknown(why.clone()), Some(false));
+        let mut answers = CanStartCache::new(dir.path());
+        let stopped = answers.update(db, CanStart::Doubtful(why.clone()), Some(false));
         assert_eq!(stopped.len(), 1, "a doubt must not be reported as a missing part: {stopped:?}");
-        assert_eq!(doubts_of(stopped).unwrap().now, Some(why.clone()));
-        let mut answers = Answers::new(dir.path());
+        assert_eq!(doubts_of(stopped).unwrap().current, Some(why.clone()));
+        let mut answers = CanStartCache::new(dir.path());
         assert_eq!(
-            doubts_of(answers.take(db, CanStart::Yes, None)),
-            Some(Doubts { now: None, before_start: Some(why) })
+            doubts_of(answers.update(db, CanStart::Yes, None)),
+            Some(StartDoubts { current: None, before_start: Some(why) })
         );
-        assert_eq!(doubts_of(answers.take(db, CanStart::Yes, Some(true))), None);
-        assert_eq!(doubts_of(answers.take(db, CanStart::Yes, Some(false))), Some(Doubts::default()));
-        let runs = answers.take(db, CanStart::Unknown("it went away".to_owned()), Some(true));
+        assert_eq!(doubts_of(answers.update(db, CanStart::Yes, Some(true))), None);
+        assert_eq!(doubts_of(answers.update(db, CanStart::Yes, Some(false))), Some(StartDoubts::default()));
+        let runs = answers.update(db, CanStart::Doubtful("it went away".to_owned()), Some(true));
         assert_eq!(doubts_of(runs).unwrap().before_start, None);
     }
 }

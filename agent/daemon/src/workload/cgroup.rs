@@ -18,7 +18,7 @@ use tokio::io::unix::AsyncFd;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Where cgroup2 is mounted: alone (unified), or beside the old hierarchies (hybrid).
-pub(super) fn mount() -> Option<PathBuf> {
+pub(super) fn mount_point() -> Option<PathBuf> {
     let is_cgroup2 =
         |path: &&str| statfs(*path).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC);
     ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].iter().copied().find(is_cgroup2).map(PathBuf::from)
@@ -26,10 +26,10 @@ pub(super) fn mount() -> Option<PathBuf> {
 
 /// The parent of the agent's cgroup. Workloads get cgroups beside the agent's, so that they do not end with it. If the agent runs in the
 /// root cgroup, the cgroups of workloads are directly below the root.
-pub(super) fn parent_of_own() -> Option<PathBuf> {
+pub(super) fn agent_parent_dir() -> Option<PathBuf> {
     let own = fs::read_to_string("/proc/self/cgroup").ok()?;
     let path = own.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let parent = parent_in(&mount()?, path)?;
+    let parent = parent_in(&mount_point()?, path)?;
     access(&parent, AccessFlags::W_OK).is_ok().then_some(parent)
 }
 
@@ -49,12 +49,12 @@ fn parent_in(mount: &Path, own: &str) -> Option<PathBuf> {
 pub(super) struct Cgroup(PathBuf);
 
 impl Cgroup {
-    pub(super) fn at(dir: PathBuf) -> Self {
+    pub(super) fn new(dir: PathBuf) -> Self {
         Self(dir)
     }
 
     /// Creates the cgroup, and opens the file to which a process writes `0` to enter it.
-    pub(super) fn enter(&self) -> io::Result<File> {
+    pub(super) fn open_procs_file(&self) -> io::Result<File> {
         match fs::create_dir(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(self.named(error)),
             Ok(()) | Err(_) => {}
@@ -63,7 +63,7 @@ impl Cgroup {
     }
 
     /// Whether a process is in this cgroup or below. A cgroup that does not exist has none.
-    pub(super) fn populated(&self) -> io::Result<bool> {
+    pub(super) fn is_populated(&self) -> io::Result<bool> {
         match fs::read_to_string(self.0.join("cgroup.events")) {
             Ok(events) => Ok(events.lines().any(|line| line == "populated 1")),
             Err(error) if gone(&error) => Ok(false),
@@ -77,7 +77,7 @@ impl Cgroup {
             loop {
                 self.signal()?;
                 for _ in 0..50 {
-                    if !self.populated()? {
+                    if !self.is_populated()? {
                         return Ok(());
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -92,14 +92,14 @@ impl Cgroup {
     }
 
     /// Lets stopped processes go on. Otherwise they would ignore the signal of a stop program.
-    pub(super) fn resume(&self) {
+    pub(super) fn continue_processes(&self) {
         // The stop goes on in any case.
         drop(self.signal_each(Signal::SIGCONT));
     }
 
     /// Calls `ended` whenever the last process has ended. Returns only with an error. The kernel announces a change of `cgroup.events` by
     /// POLLPRI ("Core Interface Files" in its cgroup-v2.rst).
-    pub(super) async fn watch(&self, ended: &(dyn Fn() + Sync)) -> io::Result<()> {
+    pub(super) async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) -> io::Result<()> {
         let events = File::open(self.0.join("cgroup.events"))?;
         // SAFETY: the file owns its descriptor, and is never replaced.
         let events = unsafe { AsyncFd::register_with_interest(events, Interest::PRIORITY) }?;
@@ -107,7 +107,7 @@ impl Cgroup {
         loop {
             // Only a read of this descriptor lets the next change be announced.
             let read = events.get_ref().read_at(&mut [0; 64], 0);
-            let has_processes = self.populated()?;
+            let has_processes = self.is_populated()?;
             if std::mem::replace(&mut had_processes, has_processes) && !has_processes {
                 ended();
             }
@@ -171,7 +171,7 @@ fn gone(error: &io::Error) -> bool {
 
 /// Sends SIGKILL to every process whose environment contains `mark`, for hosts without a writable cgroup2. Returns `Ok(true)` when no such
 /// process is left.
-pub(super) async fn kill_marked(mark: &str, limit: Duration) -> io::Result<bool> {
+pub(super) async fn kill_by_env_marker(mark: &str, limit: Duration) -> io::Result<bool> {
     let emptied = async {
         while signal_marked(mark)? > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -185,7 +185,7 @@ pub(super) async fn kill_marked(mark: &str, limit: Duration) -> io::Result<bool>
 }
 
 fn signal_marked(mark: &str) -> io::Result<usize> {
-    let processes = marked_processes(mark)?;
+    let processes = processes_with_env_marker(mark)?;
     for pid in &processes {
         // An error means that the process is already gone.
         let _ = kill(*pid, Signal::SIGKILL);
@@ -194,7 +194,7 @@ fn signal_marked(mark: &str) -> io::Result<usize> {
 }
 
 /// The processes whose environment contains `mark`.
-pub(super) fn marked_processes(mark: &str) -> io::Result<Vec<Pid>> {
+pub(super) fn processes_with_env_marker(mark: &str) -> io::Result<Vec<Pid>> {
     let mut marked = Vec::new();
     for pid in host::process_ids()? {
         // A process that ends while it is looked at has no environment to read; nor has a zombie.

@@ -17,40 +17,49 @@ use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
-use super::cgroup::{Cgroup, kill_marked, marked_processes, mount};
-use super::driver::{Connect, Drive, Driver, Host, Limits, Of, ProcessPlace, SWEEP, StartError, done};
-use super::helper_program::{HelperProgram, NOT_RUN, NoResult};
-use super::process::{Ended, Output, Program, RunError, Variable, run};
-use super::{Autostart, Observed};
-use crate::bus::{ActiveState, JobResult, Transient};
+use super::cgroup::{Cgroup, kill_by_env_marker, mount_point, processes_with_env_marker};
+use super::driver::{
+    EXIT_TIMEOUT, PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, ProcessTracking,
+    SharedDriverState, StartError, check_job_result,
+};
+use super::helper_program::{EXIT_EXEC_FAILED, HelperError, HelperProgram};
+use super::process::{EnvVar, OutputTarget, ProgramExit, ProgramSpec, RunError, run};
+use super::{Autostart, ObservedState};
+use crate::bus::{ActiveState, SystemdJobResult, TransientUnit};
 use crate::identity;
-use containment::Containment;
+use containment::ProcessContainment;
 
 /// The exit statuses and environment variables of a kind of program. After any other exit status the state is unknown.
-pub(super) struct Conventions {
-    pub(super) running: &'static [i32],
-    pub(super) stopped: i32,
+pub(super) struct ProgramConventions {
+    pub(super) running_codes: &'static [i32],
+    pub(super) stopped_code: i32,
     /// The part does not work, and its stop program has to run before the part may start on any host.
-    pub(super) failed: Option<i32>,
+    pub(super) failed_code: Option<i32>,
     /// The part cannot run on this host, for example because a program that it needs is not installed.
-    pub(super) unable: &'static [i32],
+    pub(super) cannot_run_codes: &'static [i32],
     /// The variable that tells the status program that the part was started on this host. Without the variable, the program may report a
     /// part as stopped that it cannot find.
-    pub(super) started: Option<(&'static str, &'static str)>,
+    pub(super) started_variable: Option<(&'static str, &'static str)>,
     /// The variable with the time-out of the program, in ms.
-    pub(super) time_out: Option<&'static str>,
+    pub(super) timeout_variable: Option<&'static str>,
 }
 
-impl Conventions {
+impl ProgramConventions {
     /// Whether this is how an init script says that its service is dead, and has left its pid file or lock file behind.
     fn reports_dead(&self, status: i32) -> bool {
-        self.failed.is_none() && matches!(status, 1 | 2)
+        self.failed_code.is_none() && matches!(status, 1 | 2)
     }
 }
 
 /// The exit statuses of the Linux Standard Base.
-pub(super) const LSB: &Conventions =
-    &Conventions { running: &[0], stopped: 3, failed: None, unable: &[], started: None, time_out: None };
+pub(super) const LSB: &ProgramConventions = &ProgramConventions {
+    running_codes: &[0],
+    stopped_code: 3,
+    failed_code: None,
+    cannot_run_codes: &[],
+    started_variable: None,
+    timeout_variable: None,
+};
 /// The variable by which a workload's processes are found where there is no cgroup.
 const MARK: &str = "PALISADE_RUN";
 /// The part of the kill budget for a status or stop program after the kill.
@@ -65,62 +74,73 @@ const BOUND_EVERY: Duration = Duration::from_millis(100);
 /// A part has failed if its status program has exceeded its time-out this often in a row. A single late answer may be due to a busy host.
 const LATE_LOOKS: u32 = 2;
 
-pub(super) struct Command {
-    host: Arc<Host>,
+pub(super) struct CommandDriver {
+    host: Arc<SharedDriverState>,
     /// Identifies the part in the names of units, cgroups and files.
     tag: String,
     name: String,
     argv: [Vec<String>; 3],
-    limits: Limits,
+    limits: PartTimeouts,
     /// The time limits from the metadata of the programs, once they are known.
-    pub(super) own_limits: OnceLock<Limits>,
-    environment: Vec<Variable>,
-    conventions: &'static Conventions,
+    pub(super) metadata_timeouts: OnceLock<PartTimeouts>,
+    environment: Vec<EnvVar>,
+    conventions: &'static ProgramConventions,
     looks: HelperProgram,
     /// How often in a row the status program has exceeded its time-out.
     late: AtomicU32,
-    containment: Containment,
+    containment: ProcessContainment,
     /// A stop program that needs more time than a kill has. The next kill waits for it, instead of interrupting it again.
     slow_stop: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Connect for part::Command {
-    fn driver(&self, of: Of<'_>) -> Driver {
+impl PartSettings for part::Command {
+    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
         let argv = [self.start.clone(), self.stop.clone(), self.status.clone()];
-        let limits = of.limits();
-        Driver::from(Command::new(of.host.clone(), of.tag, of.name, argv, limits, LSB, Vec::new()))
+        let limits = of.timeouts();
+        PartDriver::from(CommandDriver::new(
+            of.host.clone(),
+            of.part_tag,
+            of.workload_name,
+            argv,
+            limits,
+            LSB,
+            Vec::new(),
+        ))
     }
 }
 
 #[async_trait]
-impl Drive for Command {
+impl PartBackend for CommandDriver {
     async fn start(&self) -> Result<(), StartError> {
         let [start, stop, _] = &self.argv;
-        if self.conventions.started.is_some() {
+        if self.conventions.started_variable.is_some() {
             std::fs::write(self.mark(), "").map_err(|error| format!("{}: {error}", self.mark().display()))?;
         }
         self.containment.note_start();
-        if let ProcessPlace::Units = self.host.place {
+        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
             return self.start_unit(start, stop).await;
         }
-        let cgroup =
-            self.cgroup().map(|cgroup| cgroup.enter()).transpose().map_err(|error| error.to_string())?;
+        let cgroup = self
+            .cgroup()
+            .map(|cgroup| cgroup.open_procs_file())
+            .transpose()
+            .map_err(|error| error.to_string())?;
         let output = self.output_file();
-        let output = Output::File(&output);
-        let timeout = self.limits().start;
+        let output = OutputTarget::File(&output);
+        let timeout = self.timeouts().start;
         let environment = &self.environment_for(timeout);
-        let program = Program { argv: start, environment, cgroup, output, timeout };
+        let program = ProgramSpec { argv: start, environment, cgroup, output, timeout };
         let mut running = pin!(run(program));
         let ended = loop {
             match tokio::time::timeout(BOUND_EVERY, &mut running).await {
                 Ok(ended) => break ended,
-                Err(_) => self.bound_output(),
+                Err(_) => self.limit_output_file_size(),
             }
         };
         match ended {
             Ok(ended) => match ended.status.code() {
-                Some(code) if self.conventions.unable.contains(&code) => {
-                    self.sweep().await?;
+                Some(code) if self.conventions.cannot_run_codes.contains(&code) => {
+                    self.kill_leftovers().await?;
                     Err(self.unable(start, code).await)
                 }
                 _ => zero(start, &ended).map_err(StartError::Failed),
@@ -136,27 +156,27 @@ impl Drive for Command {
     }
 
     async fn stop(&self) -> Result<(), String> {
-        self.cgroup().iter().for_each(Cgroup::resume);
-        if let ProcessPlace::Units = self.host.place {
+        self.cgroup().iter().for_each(Cgroup::continue_processes);
+        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
             self.stop_unit().await?;
             // systemd reports a stop as done even if the stop program has failed.
-            if self.conventions.started.is_some() && self.has_begun().await {
+            if self.conventions.started_variable.is_some() && self.has_begun().await {
                 let [_, stop, _] = &self.argv;
                 let (program, unit) = (stop.first().map_or("", String::as_str), self.unit());
                 return Err(format!("{program}: failed. `journalctl -u {unit}` may show why"));
             }
         } else {
-            self.run_stop(self.limits().stop).await?;
+            self.run_stop(self.timeouts().stop).await?;
             // Processes that a stopped workload leaves behind could still write.
-            self.sweep().await?;
+            self.kill_leftovers().await?;
         }
         self.has_ended();
         Ok(())
     }
 
     async fn kill(&self) -> Result<(), String> {
-        self.sweep().await?;
-        if let ProcessPlace::Units = self.host.place {
+        self.kill_leftovers().await?;
+        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
             self.cancel_start().await;
         }
         self.await_slow_stop(LAST_WORD).await?;
@@ -169,10 +189,13 @@ impl Drive for Command {
             return Ok(());
         }
         match self.read(said) {
-            Observed::Unknown { .. } | Observed::Missing { .. } => return Ok(()),
-            Observed::Stopped => {}
+            ObservedState::Unknown { .. } | ObservedState::StatusProgramMissing { .. } => return Ok(()),
+            ObservedState::Stopped => {}
             // The processes belong to another program, for example to a container service. So only the stop program can end them.
-            Observed::Running | Observed::Paused | Observed::Left { .. } | Observed::Partly { .. } => {
+            ObservedState::Running
+            | ObservedState::Paused
+            | ObservedState::StoppedWithLeftovers { .. }
+            | ObservedState::PartlyRunning { .. } => {
                 let begun = Instant::now();
                 let stopped = self.run_stop(LAST_WORD).await;
                 if stopped.is_err() && begun.elapsed() >= LAST_WORD {
@@ -185,48 +208,48 @@ impl Drive for Command {
         Ok(())
     }
 
-    async fn status(&self) -> Observed {
+    async fn status(&self) -> ObservedState {
         // The rest of a stop program must not hit the next start.
         if let Err(why) = self.await_slow_stop(Duration::ZERO).await {
-            return Observed::Unknown { why };
+            return ObservedState::Unknown { reason: why };
         }
-        let (limit, begun) = (self.limits().look, Instant::now());
+        let (limit, begun) = (self.timeouts().status, Instant::now());
         let said = self.ask(limit).await;
-        if said.as_ref().is_ok_and(|status| self.conventions.running.contains(status))
+        if said.as_ref().is_ok_and(|status| self.conventions.running_codes.contains(status))
             && !self.uses_container_client()
         {
             // Processes that cannot be read cannot be verified later either.
             self.containment.note_running(self.has_processes().unwrap_or(false));
         }
-        let is_late = matches!(said, Err(NoResult::Failed(_))) && begun.elapsed() >= limit;
+        let is_late = matches!(said, Err(HelperError::Failed(_))) && begun.elapsed() >= limit;
         let late = if is_late { self.late.fetch_add(1, Ordering::Relaxed) + 1 } else { 0 };
         self.late.store(late, Ordering::Relaxed);
         if late >= LATE_LOOKS && self.was_started() {
-            return Observed::Partly {
-                what: format!(
+            return ObservedState::PartlyRunning {
+                description: format!(
                     "its status program did not end within {} s, {late} times in a row",
                     limit.as_secs_f32()
                 ),
             };
         }
         let was_never_here = match &said {
-            Ok(status) if self.conventions.unable.contains(status) => !self.mark().exists(),
-            Err(NoResult::Missing(_)) => !self.has_begun().await && self.start_is_missing().await,
-            Ok(_) | Err(NoResult::Failed(_)) => false,
+            Ok(status) if self.conventions.cannot_run_codes.contains(status) => !self.mark().exists(),
+            Err(HelperError::Missing(_)) => !self.has_begun().await && self.start_is_missing().await,
+            Ok(_) | Err(HelperError::Failed(_)) => false,
         };
         // A program that was never installed does not run.
-        if was_never_here { Observed::Stopped } else { self.read(said) }
+        if was_never_here { ObservedState::Stopped } else { self.read(said) }
     }
 
     async fn may_be_killed_early(&self) -> bool {
-        let has_processes = self.cgroup().is_some_and(|cgroup| cgroup.populated().unwrap_or(false));
+        let has_processes = self.cgroup().is_some_and(|cgroup| cgroup.is_populated().unwrap_or(false));
         has_processes && !self.uses_container_client()
     }
 
-    async fn watch(&self, ended: &(dyn Fn() + Sync)) {
+    async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
         if let Some(cgroup) = self.cgroup() {
             // A part without processes may have no cgroup.
-            drop(cgroup.watch(ended).await);
+            drop(cgroup.watch_for_exit(ended).await);
         }
     }
 
@@ -234,11 +257,11 @@ impl Drive for Command {
         let [start, ..] = &self.argv;
         let program = start.first().cloned().unwrap_or_default();
         if self.start_is_missing().await {
-            return Autostart::Absent { what: program };
+            return Autostart::NotInstalled { missing: program };
         }
         if self.host.cannot_execute(program.clone().into()).await {
-            return Autostart::Barred {
-                why: format!("{program} is not executable: run `chmod +x {program}`"),
+            return Autostart::StartBlocked {
+                reason: format!("{program} is not executable: run `chmod +x {program}`"),
             };
         }
         // No other program than the agent starts these programs.
@@ -246,15 +269,15 @@ impl Drive for Command {
     }
 }
 
-impl Command {
+impl CommandDriver {
     pub(super) fn new(
-        host: Arc<Host>,
+        host: Arc<SharedDriverState>,
         tag: String,
         name: &str,
         argv: [Vec<String>; 3],
-        limits: Limits,
-        conventions: &'static Conventions,
-        mut environment: Vec<Variable>,
+        limits: PartTimeouts,
+        conventions: &'static ProgramConventions,
+        mut environment: Vec<EnvVar>,
     ) -> Self {
         // The mark contains the boot, the host and the workload. The agent finds the processes by this mark if there is no cgroup.
         let boot = identity::boot_id().map_or_else(|_| "unknown".to_owned(), |boot| boot.to_string());
@@ -270,14 +293,14 @@ impl Command {
         let own_limits = OnceLock::new();
         let [start, ..] = &argv;
         let containment =
-            Containment::new(host.options.run_dir.join(format!("workload-{tag}.contained")), start);
+            ProcessContainment::new(host.options.run_dir.join(format!("workload-{tag}.contained")), start);
         Self {
             host,
             tag,
             name: name.to_owned(),
             argv,
             limits,
-            own_limits,
+            metadata_timeouts: own_limits,
             environment,
             conventions,
             looks,
@@ -287,8 +310,8 @@ impl Command {
         }
     }
 
-    pub(super) fn limits(&self) -> Limits {
-        *self.own_limits.get().unwrap_or(&self.limits)
+    pub(super) fn timeouts(&self) -> PartTimeouts {
+        *self.metadata_timeouts.get().unwrap_or(&self.limits)
     }
 
     fn unit(&self) -> String {
@@ -296,15 +319,15 @@ impl Command {
     }
 
     fn cgroup(&self) -> Option<Cgroup> {
-        match &self.host.place {
-            ProcessPlace::Cgroups(parent) => {
-                Some(Cgroup::at(parent.join(format!("palisade-workload-{}", self.tag))))
+        match &self.host.process_tracking {
+            ProcessTracking::Cgroups(parent) => {
+                Some(Cgroup::new(parent.join(format!("palisade-workload-{}", self.tag))))
             }
-            ProcessPlace::Units => {
-                let slice = mount()?.join("system.slice");
-                Some(Cgroup::at(slice.join(self.unit())))
+            ProcessTracking::SystemdUnits => {
+                let slice = mount_point()?.join("system.slice");
+                Some(Cgroup::new(slice.join(self.unit())))
             }
-            ProcessPlace::Sessions => None,
+            ProcessTracking::Sessions => None,
         }
     }
 
@@ -314,7 +337,7 @@ impl Command {
 
     /// SAFE-12: a workload may write output for as long as it runs. The output is on the same file system as the agent's state file, which
     /// must always have room. The workload appends, so it goes on at the new end of the file.
-    pub(super) fn bound_output(&self) {
+    pub(super) fn limit_output_file_size(&self) {
         let path = self.output_file();
         // Not there before the first start.
         let Ok(found) = std::fs::metadata(&path) else { return };
@@ -327,29 +350,35 @@ impl Command {
     }
 
     /// The environment of a program with this time-out.
-    fn environment_for(&self, timeout: Duration) -> Vec<Variable> {
+    fn environment_for(&self, timeout: Duration) -> Vec<EnvVar> {
         self.environment.iter().cloned().chain(self.time_out(timeout)).collect()
     }
 
-    fn time_out(&self, timeout: Duration) -> Option<Variable> {
-        let name = self.conventions.time_out?;
+    fn time_out(&self, timeout: Duration) -> Option<EnvVar> {
+        let name = self.conventions.timeout_variable?;
         Some((name.into(), timeout.max(TOLD_LEAST).as_millis().to_string()))
     }
 
     async fn run_stop(&self, timeout: Duration) -> Result<(), String> {
         let [_, stop, _] = &self.argv;
         let environment = &self.environment_for(timeout);
-        if let ProcessPlace::Units = self.host.place {
+        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
             // A program in the agent's sandbox could not unmount the host's file systems.
             return match self.looks.run(stop, environment, timeout).await {
                 Ok((0, _)) => Ok(()),
                 Ok((status, _)) => {
                     Err(format!("{}: exit status {status}", stop.first().map_or("", String::as_str)))
                 }
-                Err(NoResult::Missing(why) | NoResult::Failed(why)) => Err(why),
+                Err(HelperError::Missing(why) | HelperError::Failed(why)) => Err(why),
             };
         }
-        let program = Program { argv: stop, environment, cgroup: None, output: Output::Kept, timeout };
+        let program = ProgramSpec {
+            argv: stop,
+            environment,
+            cgroup: None,
+            output: OutputTarget::CaptureBeginning,
+            timeout,
+        };
         zero(stop, &run(program).await.map_err(|error| error.to_string())?)
     }
 
@@ -359,7 +388,7 @@ impl Command {
         let description = format!("Stop program of Palisade workload {}", self.name);
         let program = HelperProgram::new(self.host.clone(), unit, description, false);
         let [_, stop, _] = self.argv.clone();
-        let timeout = self.limits().stop;
+        let timeout = self.timeouts().stop;
         let environment = self.environment_for(timeout);
         // The status program says afterwards whether the part has stopped.
         let task = tokio::spawn(async move { drop(program.run(&stop, &environment, timeout).await) });
@@ -390,41 +419,45 @@ impl Command {
     /// Whether a process that the start program has left is still there.
     fn has_processes(&self) -> std::io::Result<bool> {
         match self.cgroup() {
-            Some(cgroup) => cgroup.populated(),
-            None => Ok(!marked_processes(&self.process_mark())?.is_empty()),
+            Some(cgroup) => cgroup.is_populated(),
+            None => Ok(!processes_with_env_marker(&self.process_mark())?.is_empty()),
         }
     }
 
     /// SAFE-1: the status alone never proves a stop.
-    fn read_dead(&self, status: i32) -> Observed {
+    fn read_dead(&self, status: i32) -> ObservedState {
         let doubt = match self.has_processes() {
             Ok(true) => "processes of the workload still exist".to_owned(),
-            Ok(false) if self.containment.is_contained() => return Observed::Stopped,
+            Ok(false) if self.containment.is_contained() => return ObservedState::Stopped,
             Ok(false) => "the agent cannot verify that the workload's processes are gone, because it has not seen them in the workload's cgroup. If the service is dead, remove its pid file".to_owned(),
             Err(error) => format!("the workload's processes cannot be read: {error}"),
         };
-        Observed::Unknown {
-            why: format!("the status program of {} ended with exit status {status}, and {doubt}", self.name),
+        ObservedState::Unknown {
+            reason: format!(
+                "the status program of {} ended with exit status {status}, and {doubt}",
+                self.name
+            ),
         }
     }
 
     /// Kills all processes that a start has left, and waits until they are gone.
-    pub(super) async fn sweep(&self) -> Result<(), String> {
+    pub(super) async fn kill_leftovers(&self) -> Result<(), String> {
         let cgroup = self.cgroup();
         let emptied = match &cgroup {
-            Some(cgroup) => cgroup.kill(SWEEP).await,
-            None => kill_marked(&self.process_mark(), SWEEP).await,
+            Some(cgroup) => cgroup.kill(EXIT_TIMEOUT).await,
+            None => kill_by_env_marker(&self.process_mark(), EXIT_TIMEOUT).await,
         };
         match emptied {
             Ok(true) => {
-                if let (ProcessPlace::Cgroups(_), Some(cgroup)) = (&self.host.place, cgroup) {
+                if let (ProcessTracking::Cgroups(_), Some(cgroup)) = (&self.host.process_tracking, cgroup) {
                     cgroup.remove();
                 }
                 Ok(())
             }
-            Ok(false) => {
-                Err(format!("the workload's processes still exist {} ms after SIGKILL", SWEEP.as_millis()))
-            }
+            Ok(false) => Err(format!(
+                "the workload's processes still exist {} ms after SIGKILL",
+                EXIT_TIMEOUT.as_millis()
+            )),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -436,7 +469,7 @@ impl Command {
 
     /// Whether the part was started on this host. If so, its own stop program can end it, and gets its full time-out.
     fn was_started(&self) -> bool {
-        self.conventions.started.is_some() && self.mark().exists()
+        self.conventions.started_variable.is_some() && self.mark().exists()
     }
 
     fn has_ended(&self) {
@@ -451,11 +484,14 @@ impl Command {
         let why = format!(
             "{program}: exit status {status}: it cannot run on this host with these options. `palisade check config` may show why"
         );
-        match self.look(self.limits().look).await {
-            Observed::Running | Observed::Paused | Observed::Left { .. } | Observed::Partly { .. } => {
-                StartError::Failed(why)
-            }
-            Observed::Stopped | Observed::Unknown { .. } | Observed::Missing { .. } => {
+        match self.read_state(self.timeouts().status).await {
+            ObservedState::Running
+            | ObservedState::Paused
+            | ObservedState::StoppedWithLeftovers { .. }
+            | ObservedState::PartlyRunning { .. } => StartError::Failed(why),
+            ObservedState::Stopped
+            | ObservedState::Unknown { .. }
+            | ObservedState::StatusProgramMissing { .. } => {
                 self.has_ended();
                 StartError::NotBegun(why)
             }
@@ -464,87 +500,95 @@ impl Command {
 
     /// Whether the agent has started it in this boot.
     async fn has_begun(&self) -> bool {
-        match &self.host.place {
-            ProcessPlace::Units => {
+        match &self.host.process_tracking {
+            ProcessTracking::SystemdUnits => {
                 let name = self.unit();
                 let work = async { self.host.systemd().await?.state(&name).await };
-                !self.host.on_bus(SWEEP, work).await.is_ok_and(|(state, _)| state == ActiveState::Inactive)
+                !self
+                    .host
+                    .run_on_bus(EXIT_TIMEOUT, work)
+                    .await
+                    .is_ok_and(|(state, _)| state == ActiveState::Inactive)
             }
-            ProcessPlace::Cgroups(_) | ProcessPlace::Sessions => self.output_file().exists(),
+            ProcessTracking::Cgroups(_) | ProcessTracking::Sessions => self.output_file().exists(),
         }
     }
 
     async fn start_is_missing(&self) -> bool {
         let [start, ..] = &self.argv;
-        self.host.lacks(start.first().cloned().unwrap_or_default().into()).await
+        self.host.is_program_missing(start.first().cloned().unwrap_or_default().into()).await
     }
 
     /// One look, of at most `timeout`.
-    pub(super) async fn look(&self, timeout: Duration) -> Observed {
+    pub(super) async fn read_state(&self, timeout: Duration) -> ObservedState {
         self.read(self.ask(timeout).await)
     }
 
-    async fn ask(&self, timeout: Duration) -> Result<i32, NoResult> {
+    async fn ask(&self, timeout: Duration) -> Result<i32, HelperError> {
         let [_, _, status] = &self.argv;
-        self.bound_output();
+        self.limit_output_file_size();
         let mut environment = self.environment_for(timeout);
-        let started = self.conventions.started.filter(|_| self.was_started());
+        let started = self.conventions.started_variable.filter(|_| self.was_started());
         environment.extend(started.map(|(name, value)| (name.into(), value.to_owned())));
         self.looks.run(status, &environment, timeout).await.map(|(status, _)| status)
     }
 
-    fn read(&self, said: Result<i32, NoResult>) -> Observed {
+    fn read(&self, said: Result<i32, HelperError>) -> ObservedState {
         match said {
-            Ok(status) if self.conventions.running.contains(&status) => Observed::Running,
-            Ok(status) if status == self.conventions.stopped => Observed::Stopped,
-            Ok(status) if Some(status) == self.conventions.failed => {
+            Ok(status) if self.conventions.running_codes.contains(&status) => ObservedState::Running,
+            Ok(status) if status == self.conventions.stopped_code => ObservedState::Stopped,
+            Ok(status) if Some(status) == self.conventions.failed_code => {
                 let what = format!("its status program reports a failure (exit status {status})");
-                if self.was_started() { Observed::Partly { what } } else { Observed::Left { what } }
+                if self.was_started() {
+                    ObservedState::PartlyRunning { description: what }
+                } else {
+                    ObservedState::StoppedWithLeftovers { description: what }
+                }
             }
             Ok(status) if self.conventions.reports_dead(status) => self.read_dead(status),
-            Ok(other) => Observed::Unknown {
-                why: format!(
+            Ok(other) => ObservedState::Unknown {
+                reason: format!(
                     "the status program of {} ended with exit status {other}, which is neither 0 (running) nor {} (stopped)",
-                    self.name, self.conventions.stopped
+                    self.name, self.conventions.stopped_code
                 ),
             },
-            Err(NoResult::Missing(what)) => Observed::Missing { what },
-            Err(NoResult::Failed(why)) => Observed::Unknown { why },
+            Err(HelperError::Missing(what)) => ObservedState::StatusProgramMissing { program: what },
+            Err(HelperError::Failed(why)) => ObservedState::Unknown { reason: why },
         }
     }
 
     async fn start_unit(&self, start: &[String], stop: &[String]) -> Result<(), StartError> {
         let name = self.unit();
         let description = format!("Palisade workload {}", self.name);
-        let limits = self.limits();
-        let written = |(name, value): Variable| format!("{name}={value}");
+        let limits = self.timeouts();
+        let written = |(name, value): EnvVar| format!("{name}={value}");
         let environment: Vec<String> = self.environment_for(limits.start).into_iter().map(written).collect();
         // A unit has one environment for both of its programs, so `env` tells the stop its own time-out.
         let time_out = self.time_out(limits.stop).map(written);
         let env = time_out.into_iter().flat_map(|time_out| ["/usr/bin/env".to_owned(), time_out]);
         let stop: Vec<String> = env.chain(stop.iter().cloned()).collect();
-        let unit = Transient {
+        let unit = TransientUnit {
             name: &name,
             description: &description,
-            start,
-            stop: Some(&stop),
+            start_command: start,
+            stop_command: Some(&stop),
             environment: &environment,
             output: None,
-            leaves: false,
+            keeps_leftover_processes: false,
             start_timeout: limits.start,
             stop_timeout: limits.stop,
-            quiet: false,
+            is_quiet: false,
         };
         let work = async {
             let systemd = self.host.systemd().await?;
-            let job = systemd.run(&unit).await?;
-            let code = if job == JobResult::Done { None } else { systemd.exit_status(&name).await? };
+            let job = systemd.run_oneshot(&unit).await?;
+            let code = if job == SystemdJobResult::Done { None } else { systemd.exit_status(&name).await? };
             Ok((job, code))
         };
-        let (job, code) = self.host.on_bus(limits.start + limits.stop, work).await?;
+        let (job, code) = self.host.run_on_bus(limits.start + limits.stop, work).await?;
         match (&job, code) {
-            (JobResult::Done, _) => Ok(()),
-            (_, Some(NOT_RUN)) => {
+            (SystemdJobResult::Done, _) => Ok(()),
+            (_, Some(EXIT_EXEC_FAILED)) => {
                 let program = start.first().map_or("", String::as_str);
                 let why = format!("cannot run {program}. Check that the file exists and is executable");
                 if self.start_is_missing().await {
@@ -555,7 +599,7 @@ impl Command {
                 // The program itself may have ended with this status, so its processes are killed, and the state is read.
                 Err(StartError::Failed(why))
             }
-            (_, Some(code)) if self.conventions.unable.contains(&code) => {
+            (_, Some(code)) if self.conventions.cannot_run_codes.contains(&code) => {
                 self.forget_unit().await?;
                 Err(self.unable(start, code).await)
             }
@@ -565,14 +609,14 @@ impl Command {
                     "{program}: exit status {code}. `journalctl -u {name}` may show why"
                 )))
             }
-            (job, _) => Ok(done("start", &name, job)?),
+            (job, _) => Ok(check_job_result("start", &name, job)?),
         }
     }
 
     /// Removes the unit of a failed start, as if the part had never been started.
     async fn forget_unit(&self) -> Result<(), String> {
         let work = async { self.host.systemd().await?.reset_failed(&self.unit()).await };
-        self.host.on_bus(SWEEP, work).await
+        self.host.run_on_bus(EXIT_TIMEOUT, work).await
     }
 
     async fn stop_unit(&self) -> Result<(), String> {
@@ -581,12 +625,12 @@ impl Command {
             let systemd = self.host.systemd().await?;
             match systemd.stop(&name).await {
                 // A unit that does not exist is stopped. The next look confirms it.
-                Err(error) if error.is_no_such_unit() => Ok(JobResult::Done),
+                Err(error) if error.is_no_such_unit_error() => Ok(SystemdJobResult::Done),
                 other => other,
             }
         };
-        let job = self.host.on_bus(self.limits().stop + SWEEP, work).await?;
-        done("stop", &name, &job)
+        let job = self.host.run_on_bus(self.timeouts().stop + EXIT_TIMEOUT, work).await?;
+        check_job_result("stop", &name, &job)
     }
 
     /// Otherwise the start job could start more processes after the kill.
@@ -597,17 +641,17 @@ impl Command {
             let (state, _) = systemd.state(&name).await?;
             if state == ActiveState::Activating { systemd.stop(&name).await.map(drop) } else { Ok(()) }
         };
-        if let Err(why) = self.host.on_bus(LAST_WORD, work).await {
+        if let Err(why) = self.host.run_on_bus(LAST_WORD, work).await {
             tracing::warn!(why, "cannot cancel the start of a workload that is being killed");
         }
     }
 }
 
 /// Whether a program ended with exit status 0.
-fn zero(argv: &[String], ended: &Ended) -> Result<(), String> {
+fn zero(argv: &[String], ended: &ProgramExit) -> Result<(), String> {
     if ended.status.success() {
         return Ok(());
     }
     // SAFE-6: arguments and output may contain secrets, so the message names only the program. The output is in the debug log.
-    Err(format!("{}: {}", argv.first().map_or("", String::as_str), ended.how()))
+    Err(format!("{}: {}", argv.first().map_or("", String::as_str), ended.describe()))
 }

@@ -8,16 +8,16 @@ use std::time::Duration;
 use tokio::process::Child;
 use tokio::sync::Mutex;
 
-use super::Caller;
-use super::driver::{Host, ProcessPlace, SWEEP};
-use super::process::{Output, Program, RunError, Sink, Variable, run};
-use crate::bus::Transient;
+use super::DriverOwner;
+use super::driver::{EXIT_TIMEOUT, ProcessTracking, SharedDriverState};
+use super::process::{EnvVar, OutputSink, OutputTarget, ProgramSpec, RunError, run};
+use crate::bus::TransientUnit;
 
 /// systemd's exit status for a program that could not be run (`man systemd.exec`, "Process Exit Codes").
-pub(super) const NOT_RUN: i32 = 203;
+pub(super) const EXIT_EXEC_FAILED: i32 = 203;
 
 /// A program has not ended with an exit status of its own.
-pub(super) enum NoResult {
+pub(super) enum HelperError {
     /// The program is not on this host, or cannot be run.
     Missing(String),
     /// The program did not end by itself.
@@ -26,7 +26,7 @@ pub(super) enum NoResult {
 
 /// Runs one program at a time.
 pub(super) struct HelperProgram {
-    host: Arc<Host>,
+    host: Arc<SharedDriverState>,
     /// The name of the unit, with its suffix. A new program ends the previous one.
     unit: String,
     description: String,
@@ -39,11 +39,11 @@ pub(super) struct HelperProgram {
 
 impl HelperProgram {
     /// `client`: whether the program asks a service that runs the workload.
-    pub(super) fn new(host: Arc<Host>, unit: String, description: String, client: bool) -> Self {
+    pub(super) fn new(host: Arc<SharedDriverState>, unit: String, description: String, client: bool) -> Self {
         // With the agent's name for the unit, a command and the agent would end each other's programs.
-        let unit = match host.options.caller {
-            Caller::Agent => unit,
-            Caller::Command => format!("command-{}-{unit}", std::process::id()),
+        let unit = match host.options.owner {
+            DriverOwner::Agent => unit,
+            DriverOwner::CliCommand => format!("command-{}-{unit}", std::process::id()),
         };
         Self { host, unit, description, client, hanging: Mutex::new(None) }
     }
@@ -52,12 +52,12 @@ impl HelperProgram {
     pub(super) async fn run(
         &self,
         argv: &[String],
-        environment: &[Variable],
+        environment: &[EnvVar],
         timeout: Duration,
-    ) -> Result<(i32, String), NoResult> {
-        match self.host.place {
-            ProcessPlace::Units => self.as_unit(argv, environment, timeout).await,
-            ProcessPlace::Cgroups(_) | ProcessPlace::Sessions => {
+    ) -> Result<(i32, String), HelperError> {
+        match self.host.process_tracking {
+            ProcessTracking::SystemdUnits => self.as_unit(argv, environment, timeout).await,
+            ProcessTracking::Cgroups(_) | ProcessTracking::Sessions => {
                 self.as_child(argv, environment, timeout).await
             }
         }
@@ -65,7 +65,7 @@ impl HelperProgram {
 
     /// Kills a program whose run was interrupted, with the processes that it has started. Without systemd, the interruption itself does that.
     pub(super) async fn abort(&self) {
-        if !matches!(self.host.place, ProcessPlace::Units) {
+        if !matches!(self.host.process_tracking, ProcessTracking::SystemdUnits) {
             return;
         }
         let work = async {
@@ -76,7 +76,7 @@ impl HelperProgram {
             }
             Ok(())
         };
-        if let Err(why) = self.host.on_bus(SWEEP, work).await {
+        if let Err(why) = self.host.run_on_bus(EXIT_TIMEOUT, work).await {
             tracing::warn!(why, unit = self.unit, "cannot kill an interrupted program");
         }
     }
@@ -88,34 +88,35 @@ impl HelperProgram {
     async fn as_unit(
         &self,
         argv: &[String],
-        environment: &[Variable],
+        environment: &[EnvVar],
         timeout: Duration,
-    ) -> Result<(i32, String), NoResult> {
+    ) -> Result<(i32, String), HelperError> {
         let program = argv.first().cloned().unwrap_or_default();
-        let (mut sink, output) = Sink::pipe().map_err(|error| NoResult::Failed(error.to_string()))?;
+        let (mut sink, output) =
+            OutputSink::pipe().map_err(|error| HelperError::Failed(error.to_string()))?;
         let environment: Vec<String> =
             environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let second = self.second_unit();
-        let unit = Transient {
+        let unit = TransientUnit {
             name: &self.unit,
             description: &self.description,
-            start: argv,
-            stop: None,
+            start_command: argv,
+            stop_command: None,
             environment: &environment,
             output: self.client.then_some(output.as_fd()),
-            leaves: self.client,
+            keeps_leftover_processes: self.client,
             start_timeout: timeout,
-            stop_timeout: SWEEP,
-            quiet: true,
+            stop_timeout: EXIT_TIMEOUT,
+            is_quiet: true,
         };
         let work = async {
             let systemd = self.host.systemd().await?;
             let mut name = self.unit.as_str();
-            match systemd.run(&unit).await {
+            match systemd.run_oneshot(&unit).await {
                 // The processes that an earlier client has left behind keep the name.
-                Err(error) if self.client && error.is_unit_exists() => {
+                Err(error) if self.client && error.is_unit_exists_error() => {
                     name = &second;
-                    systemd.run(&Transient { name, ..unit }).await?;
+                    systemd.run_oneshot(&TransientUnit { name, ..unit }).await?;
                 }
                 ran => drop(ran?),
             }
@@ -125,52 +126,60 @@ impl HelperProgram {
             systemd.reset_failed(name).await?;
             Ok(status)
         };
-        match sink.until(self.host.on_bus(timeout + SWEEP, work)).await {
-            Ok(Some(NOT_RUN)) => Err(NoResult::Missing(program)),
+        match sink.read_until(self.host.run_on_bus(timeout + EXIT_TIMEOUT, work)).await {
+            Ok(Some(EXIT_EXEC_FAILED)) => Err(HelperError::Missing(program)),
             Ok(Some(status)) => Ok((status, sink.text())),
-            Ok(None) => Err(NoResult::Failed(format!(
+            Ok(None) => Err(HelperError::Failed(format!(
                 "{program}: did not exit within {} ms, or was killed",
                 timeout.as_millis()
             ))),
-            Err(why) => Err(NoResult::Failed(why)),
+            Err(why) => Err(HelperError::Failed(why)),
         }
     }
 
     async fn as_child(
         &self,
         argv: &[String],
-        environment: &[Variable],
+        environment: &[EnvVar],
         timeout: Duration,
-    ) -> Result<(i32, String), NoResult> {
+    ) -> Result<(i32, String), HelperError> {
         let mut hanging = self.hanging.lock().await;
         if let Some(child) = hanging.as_mut() {
             match child.try_wait() {
                 Ok(None) => {
                     let program = argv.first().map_or("", String::as_str);
                     let pid = child.id().unwrap_or_default();
-                    return Err(NoResult::Failed(format!(
+                    return Err(HelperError::Failed(format!(
                         "{program}: the previous run (process {pid}) hangs and cannot be killed"
                     )));
                 }
                 Ok(Some(_)) | Err(_) => *hanging = None,
             }
         }
-        match run(Program { argv, environment, cgroup: None, output: Output::Kept, timeout }).await {
+        match run(ProgramSpec {
+            argv,
+            environment,
+            cgroup: None,
+            output: OutputTarget::CaptureBeginning,
+            timeout,
+        })
+        .await
+        {
             Ok(ended) => match ended.status.code() {
                 Some(status) => Ok((status, ended.output)),
-                None => Err(NoResult::Failed(format!(
+                None => Err(HelperError::Failed(format!(
                     "{}: {}",
                     argv.first().map_or("", String::as_str),
-                    ended.how()
+                    ended.describe()
                 ))),
             },
-            Err(RunError::Spawn { program, .. }) => Err(NoResult::Missing(program)),
+            Err(RunError::Spawn { program, .. }) => Err(HelperError::Missing(program)),
             Err(error) => {
                 let why = error.to_string();
-                if let RunError::TimedOut { hanging: Some(child), .. } = error {
+                if let RunError::TimedOut { unkillable_child: Some(child), .. } = error {
                     *hanging = Some(child);
                 }
-                Err(NoResult::Failed(why))
+                Err(HelperError::Failed(why))
             }
         }
     }

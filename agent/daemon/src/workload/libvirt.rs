@@ -19,22 +19,25 @@ use palisade_os::sync::lock;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use super::driver::{Connect, Drive, Driver, Host, Limits, MigrateError, Of, Progress, StartError};
+use super::driver::{
+    MigrateError, PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, ProgressCallback,
+    SharedDriverState, StartError,
+};
 use super::helper_program::HelperProgram;
-use super::process::{RunError, Unkillable};
-use super::{Autostart, Observed, STATUS_TIMEOUT};
-use journey::Journey;
-use virsh::{Virsh, then_list, with_hint};
+use super::process::{RunError, RunToCompletionProcess};
+use super::{Autostart, ObservedState, STATUS_TIMEOUT};
+use migration_state::MigrationState;
+use virsh::{Virsh, append_list_command, describe_run_error};
 
-pub(super) use keeper::Keeper;
-pub(super) use states::States;
+pub(super) use keeper::GuestKeeperClient;
+pub(super) use states::SharedDomainQueries;
 
-mod journey;
 mod keeper;
 mod migration;
+mod migration_state;
 mod ping;
+mod state_cache;
 mod states;
-mod unchanged;
 mod virsh;
 
 /// The time for libvirt's part of a kill.
@@ -44,7 +47,7 @@ const SHUTDOWN_LOOK: Duration = Duration::from_millis(500);
 /// The request to shut down is repeated after this time. A system that boots misses the power button, and libvirt may have been away.
 const SHUTDOWN_REPEAT: Duration = Duration::from_secs(10);
 /// The time in which a guest's state is saved.
-const SAVE: Duration = Duration::from_secs(20);
+const GUEST_STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// QEMU pauses a resumed guest again within this time if its storage still fails.
 const RESUMED: Duration = Duration::from_secs(1);
 /// The time for a creation to end that a kill has cut short. It is part of the budget.
@@ -54,54 +57,54 @@ const LAST_WORD: Duration = Duration::from_millis(500);
 const WRITTEN_WITHIN: Duration = Duration::from_millis(1500);
 
 /// The `virsh create` that libvirt has not answered, if there is one.
-pub(super) type Creation = Mutex<Option<Unkillable>>;
+pub(super) type PendingDomainCreation = Mutex<Option<RunToCompletionProcess>>;
 
-pub(super) struct Domain {
+pub(super) struct DomainDriver {
     virsh: Virsh,
     settings: part::Libvirt,
-    host: Arc<Host>,
-    limits: Limits,
+    host: Arc<SharedDriverState>,
+    limits: PartTimeouts,
     /// The reason for the state that was read last.
     condition: std::sync::Mutex<GuestCondition>,
-    last_state: unchanged::LastState,
-    journey: Mutex<Journey>,
-    creation: Arc<Creation>,
+    last_state: state_cache::DomainStateCache,
+    journey: Mutex<MigrationState>,
+    creation: Arc<PendingDomainCreation>,
     /// Outside the agent's sandbox, which hides the SSH keys of root.
-    aside: HelperProgram,
+    unsandboxed_helper: HelperProgram,
 }
 
-impl Connect for part::Libvirt {
-    fn driver(&self, of: Of<'_>) -> Driver {
+impl PartSettings for part::Libvirt {
+    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
         let (host, name) = (of.host.clone(), self.domain.clone());
-        let unit = format!("palisade-workload-{}-libvirt.service", of.tag);
-        let description = format!("libvirt for Palisade workload {}", of.name);
-        Driver::from(Domain {
-            virsh: Virsh { uri: host.options.libvirt_uri.clone(), name: name.clone() },
+        let unit = format!("palisade-workload-{}-libvirt.service", of.part_tag);
+        let description = format!("libvirt for Palisade workload {}", of.workload_name);
+        PartDriver::from(DomainDriver {
+            virsh: Virsh { uri: host.options.libvirt_uri.clone(), domain_name: name.clone() },
             settings: self.clone(),
             host: host.clone(),
-            limits: of.limits(),
+            limits: of.timeouts(),
             condition: std::sync::Mutex::new(GuestCondition::Ordinary),
-            last_state: unchanged::LastState::default(),
+            last_state: state_cache::DomainStateCache::default(),
             journey: Mutex::default(),
-            creation: host.creation(&name),
-            aside: HelperProgram::new(host, unit, description, true),
+            creation: host.pending_domain_creation(&name),
+            unsandboxed_helper: HelperProgram::new(host, unit, description, true),
         })
     }
 }
 
 #[async_trait]
-impl Drive for Domain {
+impl PartBackend for DomainDriver {
     async fn start(&self) -> Result<(), StartError> {
-        self.start_and_look().await.map(drop)
+        self.start_and_confirm().await.map(drop)
     }
 
     /// One `virsh` does both. Each further one would delay the other guests of a lost host.
-    async fn start_and_look(&self) -> Result<bool, StartError> {
-        match if self.has_no_process() { DomainState::Off } else { self.state().await? } {
+    async fn start_and_confirm(&self) -> Result<bool, StartError> {
+        match if self.has_no_process() { DomainState::Off } else { self.query_state().await? } {
             // It arrived from the host that was lost a moment ago.
             DomainState::Active | DomainState::SuspendedToMemory => return Ok(false),
             // A crashed guest keeps its name until it is destroyed.
-            DomainState::Crashed => drop(self.virsh.order("destroy", &[], DESTROY).await?),
+            DomainState::Crashed => drop(self.virsh.run_on_domain("destroy", &[], DESTROY).await?),
             DomainState::Off
             | DomainState::ShutDownByGuest
             | DomainState::Saved
@@ -109,10 +112,11 @@ impl Drive for Domain {
             | DomainState::Paused(_)
             | DomainState::Other => {}
         }
-        let start = self.host.keeper.ask(self.name(), GuestStep::PrepareStart, self.limits.start).await?;
-        *self.journey.lock().await = Journey::by_start(false);
+        let start =
+            self.host.guest_keeper.run_step(self.name(), GuestStep::PrepareStart, self.limits.start).await?;
+        *self.journey.lock().await = MigrationState::after_start(false);
         let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
-        *self.journey.lock().await = Journey::by_start(true);
+        *self.journey.lock().await = MigrationState::after_start(true);
         *lock(&self.condition) = GuestCondition::Ordinary;
         Ok(runs)
     }
@@ -126,7 +130,7 @@ impl Drive for Domain {
         self.wake_saved().await?;
         let ended = async {
             loop {
-                match self.state().await {
+                match self.query_state().await {
                     Ok(
                         DomainState::Off
                         | DomainState::ShutDownByGuest
@@ -141,10 +145,10 @@ impl Drive for Domain {
                         return self.destroy().await;
                     }
                     Ok(DomainState::Paused(PauseReason::Manual)) => {
-                        drop(self.virsh.order("resume", &[], STATUS_TIMEOUT).await)
+                        drop(self.virsh.run_on_domain("resume", &[], STATUS_TIMEOUT).await)
                     }
                     Ok(DomainState::SuspendedToMemory) => {
-                        drop(self.virsh.order("dompmwakeup", &[], STATUS_TIMEOUT).await)
+                        drop(self.virsh.run_on_domain("dompmwakeup", &[], STATUS_TIMEOUT).await)
                     }
                     Ok(
                         DomainState::Active
@@ -158,7 +162,7 @@ impl Drive for Domain {
         };
         let asked = async {
             loop {
-                let result = self.virsh.order("shutdown", &[], limit).await;
+                let result = self.virsh.run_on_domain("shutdown", &[], limit).await;
                 sleep(if result.is_ok() { SHUTDOWN_REPEAT } else { 4 * SHUTDOWN_LOOK }).await;
             }
         };
@@ -174,16 +178,16 @@ impl Drive for Domain {
             drop(self.destroy().await);
         }
         // The next host needs the last state, and the parts before this one may unmount its folder.
-        self.save().await;
+        self.save_guest_state().await;
         result
     }
 
     async fn kill(&self) -> Result<(), String> {
         let killed = self.destroy().await;
-        self.journey.lock().await.give_up();
+        self.journey.lock().await.note_stop();
         let ended = async {
             match self.creation.lock().await.as_mut() {
-                Some(creation) => creation.end().await.is_ok(),
+                Some(creation) => creation.wait().await.is_ok(),
                 None => false,
             }
         };
@@ -194,74 +198,74 @@ impl Drive for Domain {
         }
     }
 
-    async fn status(&self) -> Observed {
+    async fn status(&self) -> ObservedState {
         // Asked before the look: what ends after it may have left a domain that the look did not see.
         let creating = self.creating().await;
-        let state = self.look().await;
+        let state = self.poll_state().await;
         if let Ok(state) = state {
-            let migration = self.journey.lock().await.follow(&self.virsh, state).await;
+            let migration = self.journey.lock().await.update(&self.virsh, state).await;
             let condition = Some(self.condition_of(state).await)
                 .filter(|own| *own != GuestCondition::Ordinary)
                 .unwrap_or(migration);
             *lock(&self.condition) = condition;
         }
         match state {
-            Ok(DomainState::Active) => Observed::Running,
-            Ok(DomainState::Paused(PauseReason::WatchdogOrPanic)) => Observed::Partly {
-                what: "the guest's watchdog has expired, or its kernel has reported a panic".to_owned(),
+            Ok(DomainState::Active) => ObservedState::Running,
+            Ok(DomainState::Paused(PauseReason::WatchdogOrPanic)) => ObservedState::PartlyRunning {
+                description: "the guest's watchdog has expired, or its kernel has reported a panic".to_owned(),
             },
             Ok(DomainState::Paused(PauseReason::Manual | PauseReason::StorageFailed | PauseReason::Transient) | DomainState::SuspendedToMemory) => {
-                Observed::Paused
+                ObservedState::Paused
             }
             // A crashed guest executes nothing and is destroyed before the next start.
             Ok(DomainState::Off | DomainState::ShutDownByGuest | DomainState::Saved | DomainState::MigratedAway | DomainState::Crashed) => {
                 match creating {
-                    None if self.journey.lock().await.is_saved => Observed::Paused,
-                    None if self.leaves_writes().await => Observed::Unknown {
-                        why: "its process has ended while its storage was away, and this host may still hold its last writes".to_owned(),
+                    None if self.journey.lock().await.is_memory_saved => ObservedState::Paused,
+                    None if self.leaves_writes().await => ObservedState::Unknown {
+                        reason: "its process has ended while its storage was away, and this host may still hold its last writes".to_owned(),
                     },
-                    None => Observed::Stopped,
-                    Some(process) => Observed::Unknown { why: self.unanswered(process) },
+                    None => ObservedState::Stopped,
+                    Some(process) => ObservedState::Unknown { reason: self.unanswered(process) },
                 }
             }
-            Ok(DomainState::Other) => Observed::Unknown {
-                why: format!(
+            Ok(DomainState::Other) => ObservedState::Unknown {
+                reason: format!(
                     "libvirt reports an unknown state of {0}. `virsh domstate {0}` shows it",
                     self.name()
                 ),
             },
-            Err(why) => Observed::Unknown { why },
+            Err(why) => ObservedState::Unknown { reason: why },
         }
     }
 
     async fn autostart(&self) -> Autostart {
         let (definitions, name) = (Path::new(palisade_libvirt::DEFINITIONS_FOLDER), self.name());
-        if self.virsh.uri == SYSTEM_URI && unchanged::starts_at_next_boot(definitions, name) {
+        if self.virsh.uri == SYSTEM_URI && state_cache::starts_at_next_boot(definitions, name) {
             let what = format!(
                 "libvirt starts domain {name} at the next boot. Run `virsh autostart --once --disable` for it, so that only the agent starts it"
             );
-            return Autostart::On { what };
+            return Autostart::On { description: what };
         }
         if self.virsh.uri == SYSTEM_URI
-            && self.last_state.has_answered()
-            && unchanged::lacks_autostart(definitions, name)
+            && self.last_state.is_confirmed()
+            && state_cache::lacks_autostart(definitions, name)
         {
             return Autostart::Off;
         }
-        match self.host.domains.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
+        match self.host.domain_states.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
             Ok(None) => Autostart::Off,
             Ok(Some(uuid)) => {
                 let domain = DomainRef::by_plain_name(name).unwrap_or(uuid);
                 let what = format!(
                     "libvirt starts domain {name} at boot. Run `virsh autostart --disable {domain}`, so that only the agent starts it"
                 );
-                Autostart::On { what }
+                Autostart::On { description: what }
             }
-            Err(why) => Autostart::Unknown { why },
+            Err(why) => Autostart::Unknown { reason: why },
         }
     }
 
-    async fn migrate(&self, to: &str, progress: Progress<'_>) -> Result<(), MigrateError> {
+    async fn migrate(&self, to: &str, progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
         self.migrate_to(to, progress).await
     }
 
@@ -269,33 +273,41 @@ impl Drive for Domain {
         Some(lock(&self.condition).clone())
     }
 
-    async fn resume(&self) {
-        if self.state().await == Ok(DomainState::Paused(PauseReason::StorageFailed)) {
-            drop(self.virsh.order("resume", &[], STATUS_TIMEOUT).await);
+    async fn resume_guest(&self) {
+        if self.query_state().await == Ok(DomainState::Paused(PauseReason::StorageFailed)) {
+            drop(self.virsh.run_on_domain("resume", &[], STATUS_TIMEOUT).await);
             sleep(RESUMED).await;
         }
     }
 }
 
-impl Domain {
+impl DomainDriver {
     /// The state, without a question to libvirt where its files tell.
-    async fn look(&self) -> Result<DomainState, String> {
+    async fn poll_state(&self) -> Result<DomainState, String> {
         if self.virsh.uri == SYSTEM_URI && is_waiting_in_migration(self.name()) {
             return Ok(DomainState::Paused(PauseReason::Transient));
         }
-        let answers =
-            async { self.virsh.uri == SYSTEM_URI && self.host.domains.answers(STATUS_TIMEOUT).await };
-        let has_left = || journey::logged_end(&self.virsh) == Some(DomainState::MigratedAway);
-        let ask = |age| {
-            self.host.domains.of(&self.virsh, self.settings.stays_off_after_shutdown, age, STATUS_TIMEOUT)
+        let answers = async {
+            self.virsh.uri == SYSTEM_URI
+                && self.host.domain_states.is_libvirt_responsive(STATUS_TIMEOUT).await
         };
-        self.last_state.or(Path::new(STATUS_FOLDER), self.name(), answers, has_left, ask).await
+        let has_left =
+            || migration_state::final_state_from_log(&self.virsh) == Some(DomainState::MigratedAway);
+        let ask = |age| {
+            self.host.domain_states.read_state(
+                &self.virsh,
+                self.settings.stays_off_after_shutdown,
+                age,
+                STATUS_TIMEOUT,
+            )
+        };
+        self.last_state.cached_or_query(Path::new(STATUS_FOLDER), self.name(), answers, has_left, ask).await
     }
 
-    async fn state(&self) -> Result<DomainState, String> {
+    async fn query_state(&self) -> Result<DomainState, String> {
         self.host
-            .domains
-            .of(&self.virsh, self.settings.stays_off_after_shutdown, Duration::ZERO, STATUS_TIMEOUT)
+            .domain_states
+            .read_state(&self.virsh, self.settings.stays_off_after_shutdown, Duration::ZERO, STATUS_TIMEOUT)
             .await
     }
 
@@ -321,7 +333,8 @@ impl Domain {
         match state {
             DomainState::Paused(PauseReason::StorageFailed) => {
                 // Such as `vda: no space`.
-                let errors = self.virsh.order("domblkerror", &[], STATUS_TIMEOUT).await.unwrap_or_default();
+                let errors =
+                    self.virsh.run_on_domain("domblkerror", &[], STATUS_TIMEOUT).await.unwrap_or_default();
                 let errors: Vec<&str> = errors.lines().filter(|line| line.contains(": ")).collect();
                 GuestCondition::StorageFailed(if errors.is_empty() {
                     "I/O error".to_owned()
@@ -344,9 +357,9 @@ impl Domain {
 
     /// A saved guest goes on for its shutdown. Otherwise a start on another host would be like one after a power failure.
     async fn wake_saved(&self) -> Result<(), String> {
-        let was_saved = self.journey.lock().await.is_saved;
-        self.journey.lock().await.give_up();
-        if was_saved && journey::saved_memory(&self.virsh).exists() {
+        let was_saved = self.journey.lock().await.is_memory_saved;
+        self.journey.lock().await.note_stop();
+        if was_saved && migration_state::saved_memory_path(&self.virsh).exists() {
             let list = self.virsh.run(&LIST_ALL_ARGS, STATUS_TIMEOUT).await?;
             if let Some(uuid) = DomainRef::find_in_list(&list, self.name()) {
                 self.create(&GuestStartMethod::AlreadyDefined(uuid.to_string())).await?;
@@ -356,8 +369,10 @@ impl Domain {
     }
 
     /// A failure has an alarm of its own, and does not keep the guest from stopping.
-    async fn save(&self) {
-        if let Err(why) = self.host.keeper.ask(self.name(), GuestStep::SaveState, SAVE).await {
+    async fn save_guest_state(&self) {
+        if let Err(why) =
+            self.host.guest_keeper.run_step(self.name(), GuestStep::SaveState, GUEST_STATE_SAVE_TIMEOUT).await
+        {
             tracing::warn!("the state of guest {} is not saved: {why}", self.name());
         }
     }
@@ -366,7 +381,7 @@ impl Domain {
     /// domain that reads as absent meanwhile comes up later. Returns whether libvirt lists the domain as running afterwards.
     async fn create(&self, start: &GuestStartMethod) -> Result<bool, String> {
         let mut creation = self.creation.lock().await;
-        if let Some(process) = creation.as_mut().and_then(Unkillable::going_on) {
+        if let Some(process) = creation.as_mut().and_then(RunToCompletionProcess::running_pid) {
             return Err(self.unanswered(process));
         }
         let (commands, xml) = match start {
@@ -384,10 +399,10 @@ impl Domain {
         let input = in_memory(xml)
             .map_err(|error| format!("cannot pass the XML of {} to virsh: {error}", self.name()))?;
         // A libvirt that is silent for long is no reason to end either.
-        let argv = self.virsh.argv(&["-k", "0", &then_list(&commands)]);
-        let failed = |source| with_hint(&RunError::Spawn { program: "virsh".to_owned(), source });
-        let begun = creation.insert(Unkillable::begin(&argv, input).map_err(failed)?);
-        let Ok(ended) = tokio::time::timeout(self.limits.start, begun.end()).await else {
+        let argv = self.virsh.argv(&["-k", "0", &append_list_command(&commands)]);
+        let failed = |source| describe_run_error(&RunError::Spawn { program: "virsh".to_owned(), source });
+        let begun = creation.insert(RunToCompletionProcess::spawn(&argv, input).map_err(failed)?);
+        let Ok(ended) = tokio::time::timeout(self.limits.start, begun.wait()).await else {
             let limit = self.limits.start.as_millis();
             return Err(format!(
                 "libvirt has not answered `virsh create` of {} within {limit} ms",
@@ -395,13 +410,13 @@ impl Domain {
             ));
         };
         *creation = None;
-        self.virsh.runs_after("create", ended)
+        self.virsh.is_running_after("create", ended)
     }
 
     /// The process that waits for libvirt to create the domain.
     async fn creating(&self) -> Option<u32> {
         let mut creation = self.creation.lock().await;
-        let process = creation.as_mut().and_then(Unkillable::going_on);
+        let process = creation.as_mut().and_then(RunToCompletionProcess::running_pid);
         if process.is_none() {
             *creation = None;
         }
@@ -417,15 +432,15 @@ impl Domain {
     }
 
     fn name(&self) -> &str {
-        &self.virsh.name
+        &self.virsh.domain_name
     }
 
     async fn destroy(&self) -> Result<(), String> {
         // The process first: a libvirt daemon that hangs must not keep a guest alive.
         let process = kill_process(Path::new(STATUS_FOLDER), self.name());
-        match self.virsh.order("destroy", &[], DESTROY).await {
+        match self.virsh.run_on_domain("destroy", &[], DESTROY).await {
             Ok(_) => Ok(()),
-            Err(why) => match (process, self.state().await) {
+            Err(why) => match (process, self.query_state().await) {
                 (_, Ok(state)) if state.is_off() => Ok(()),
                 (Some(pid), _) => {
                     let domain = self.name();

@@ -7,7 +7,7 @@
 //! - `driver` does what is the same for every kind of part. A kind has one file, such as `unit.rs`, which implements `Drive`.
 //! - For guests, the program `palisade keep-guests` does all work with files (`libvirt/keeper.rs`).
 //!
-//! Every result is a state that was read after the work (`Observed`). Nothing here decides which workload runs on which host.
+//! Every result is a state that was read after the work (`ObservedState`). Nothing here decides which workload runs on which host.
 
 pub mod address;
 mod autostart;
@@ -15,16 +15,16 @@ mod can_start;
 mod cgroup;
 mod command;
 pub mod container;
-pub(crate) mod copies;
 mod driver;
 mod executor;
+mod guest_readings;
 mod helper_program;
 mod libvirt;
 pub mod ocf;
 mod packages;
 mod parts;
 pub(crate) mod process;
-mod readings;
+pub(crate) mod replication;
 mod report;
 mod system_files;
 mod task;
@@ -38,11 +38,11 @@ use palisade_core::config::{Part, PartKind, Workload};
 use palisade_devices::SendDeadline;
 use palisade_proto::WorkloadId;
 
-pub use autostart::{Autostart, Reading, read};
+pub use autostart::{Autostart, WorkloadReadiness, read_readiness};
 pub use can_start::CanStart;
-pub(crate) use can_start::Doubts;
-pub(crate) use executor::{REPORTS_MAX, WORK_MAX, Work, run};
-pub(crate) use report::{Report, not_begun};
+pub(crate) use can_start::StartDoubts;
+pub(crate) use executor::{ExecutorMessage, QUEUED_REPORTS_MAX, QUEUED_WORK_MAX, run};
+pub(crate) use report::{ExecutorReport, not_begun_report};
 
 /// A look that takes longer says nothing, unless a part has a time of its own for it. Shorter than the L1 interval.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub(crate) const KILL_BUDGET: Duration = Duration::from_secs(5);
 
 /// The settings of a workload that its drivers need. If they change, the workload gets new drivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Spec {
+pub(crate) struct WorkloadSpec {
     /// Its permanent id.
     pub(crate) id: WorkloadId,
     /// Its name, for operators.
@@ -71,7 +71,7 @@ pub(crate) struct PartSpec {
     pub(crate) stop_timeout: Option<Duration>,
 }
 
-impl From<&Workload> for Spec {
+impl From<&Workload> for WorkloadSpec {
     fn from(workload: &Workload) -> Self {
         let length = |length: palisade_proto::Duration| Duration::from_millis(length.0);
         let part = |part: &Part| PartSpec {
@@ -85,9 +85,9 @@ impl From<&Workload> for Spec {
 }
 
 #[cfg(test)]
-impl Spec {
+impl WorkloadSpec {
     /// Of one part, with the same limit for its start and its stop.
-    fn one(id: WorkloadId, name: &str, kind: PartKind, limit: Duration) -> Self {
+    fn with_single_part(id: WorkloadId, name: &str, kind: PartKind, limit: Duration) -> Self {
         let (start_timeout, stop_timeout) = (Some(limit), Some(limit));
         Self { id, name: name.to_owned(), parts: vec![PartSpec { kind, start_timeout, stop_timeout }] }
     }
@@ -95,7 +95,7 @@ impl Spec {
 
 /// The state of a workload or part, as it was read on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Observed {
+pub(crate) enum ObservedState {
     /// It runs here.
     Running,
     /// It does not run here.
@@ -103,25 +103,25 @@ pub(crate) enum Observed {
     /// It exists on this host and is paused, so it could go on at any time.
     Paused,
     /// It has ended, and has left something behind that keeps other hosts from its data.
-    Left {
+    StoppedWithLeftovers {
         /// For example, a file system that is still mounted.
-        what: String,
+        description: String,
     },
     /// Some of its parts run and others do not, or it runs and does not work. The part that does not work has to be stopped and started
     /// again.
-    Partly {
+    PartlyRunning {
         /// The first part that does not run, or why it does not work.
-        what: String,
+        description: String,
     },
     /// The state cannot be read. It may run here.
     Unknown {
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// The state cannot be read, because the status program is not on this host.
-    Missing {
+    StatusProgramMissing {
         /// The program.
-        what: String,
+        program: String,
     },
 }
 
@@ -129,31 +129,32 @@ pub(crate) enum Observed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TaskError {
     /// The reason, in the words of the program or of the service manager.
-    pub(crate) why: String,
+    pub(crate) reason: String,
     /// The state that was read afterwards.
-    pub(crate) after: Observed,
+    pub(crate) state_after: ObservedState,
 }
 
 impl fmt::Display for TaskError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)?;
-        let is_repeated = matches!(&self.after, Observed::Unknown { why } if *why == self.why);
-        if is_repeated { Ok(()) } else { write!(f, " (now {})", self.after) }
+        f.write_str(&self.reason)?;
+        let is_repeated =
+            matches!(&self.state_after, ObservedState::Unknown { reason: why } if *why == self.reason);
+        if is_repeated { Ok(()) } else { write!(f, " (now {})", self.state_after) }
     }
 }
 
 impl std::error::Error for TaskError {}
 
-impl fmt::Display for Observed {
+impl fmt::Display for ObservedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Running => f.write_str("running"),
             Self::Stopped => f.write_str("stopped"),
             Self::Paused => f.write_str("paused"),
-            Self::Left { what } => write!(f, "stopped, but {what}"),
-            Self::Partly { what } => write!(f, "running only partly: {what}"),
-            Self::Unknown { why } => write!(f, "unknown: {why}"),
-            Self::Missing { what } => {
+            Self::StoppedWithLeftovers { description: what } => write!(f, "stopped, but {what}"),
+            Self::PartlyRunning { description: what } => write!(f, "running only partly: {what}"),
+            Self::Unknown { reason: why } => write!(f, "unknown: {why}"),
+            Self::StatusProgramMissing { program: what } => {
                 write!(f, "unknown, because the status program {what} cannot be run")
             }
         }
@@ -162,40 +163,40 @@ impl fmt::Display for Observed {
 
 /// How this host runs its workloads.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct WorkloadOptions {
     /// A directory that is emptied at each boot (`/run/palisade`). It keeps the output of start programs while the workloads run.
     pub(crate) run_dir: PathBuf,
     /// The libvirt to connect to, such as `qemu:///system`.
     pub(crate) libvirt_uri: String,
     /// While this host has a quorum, it announces the addresses of its workloads.
-    pub(crate) quorum: SendDeadline,
+    pub(crate) quorum_deadline: SendDeadline,
     /// The alarms about addresses, and the other hosts' use of them.
-    pub(crate) addresses: address::Shared,
+    pub(crate) addresses: address::SharedAddressState,
     /// Whether the drivers belong to the agent or to a command.
-    pub(crate) caller: Caller,
+    pub(crate) owner: DriverOwner,
 }
 
 /// The kind of process that uses the drivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum DriverOwner {
     /// The agent of this host.
     Agent,
     /// A command that may run at the same time as the agent. Its readings must neither change anything nor disturb those of the agent.
-    Command,
+    CliCommand,
 }
 
-impl Options {
+impl WorkloadOptions {
     /// The options of an installed agent, on a host without a quorum.
     pub fn new(run_dir: PathBuf) -> Self {
         let quorum = SendDeadline::new(0, || 0);
-        let addresses = address::Shared::default();
+        let addresses = address::SharedAddressState::default();
         let libvirt_uri = palisade_libvirt::SYSTEM_URI.to_owned();
-        Self { run_dir, libvirt_uri, quorum, addresses, caller: Caller::Agent }
+        Self { run_dir, libvirt_uri, quorum_deadline: quorum, addresses, owner: DriverOwner::Agent }
     }
 
     /// The options of a command that takes the same readings as the agent.
     pub fn for_command(run_dir: PathBuf) -> Self {
-        Self { caller: Caller::Command, ..Self::new(run_dir) }
+        Self { owner: DriverOwner::CliCommand, ..Self::new(run_dir) }
     }
 }
 

@@ -9,24 +9,24 @@ use std::time::Duration;
 use async_trait::async_trait;
 use palisade_core::config::part;
 
-use super::command::{Command, Conventions};
-use super::driver::{Connect, Drive, Driver, Limits, Of, StartError};
-use super::process::{self, Program, Variable};
-use super::{Autostart, Observed, PartSpec};
+use super::command::{CommandDriver, ProgramConventions};
+use super::driver::{PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, StartError};
+use super::process::{self, EnvVar, ProgramSpec};
+use super::{Autostart, ObservedState, PartSpec};
 
-pub use check::{Objection, check};
+pub use check::{OcfCheckError, check};
 
 /// API 1.1, "Return codes": OCF_SUCCESS and OCF_DEGRADED, OCF_NOT_RUNNING, OCF_ERR_GENERIC, then those from OCF_ERR_ARGS to
 /// OCF_ERR_CONFIGURED, which agents give before they do anything. After any other one, only a person can tell. Pacemaker tells agents
 /// the interval of its checks, and 0 where it only looks whether a resource is there. It tells them how long each action may take, too:
 /// some agents divide their own patience by it, and others fail without it.
-pub(super) const OCF: &Conventions = &Conventions {
-    running: &[0, 190],
-    stopped: 7,
-    failed: Some(1),
-    unable: &[2, 3, 4, 5, 6],
-    started: Some(("OCF_RESKEY_CRM_meta_interval", "10000")),
-    time_out: Some("OCF_RESKEY_CRM_meta_timeout"),
+pub(super) const OCF: &ProgramConventions = &ProgramConventions {
+    running_codes: &[0, 190],
+    stopped_code: 7,
+    failed_code: Some(1),
+    cannot_run_codes: &[2, 3, 4, 5, 6],
+    started_variable: Some(("OCF_RESKEY_CRM_meta_interval", "10000")),
+    timeout_variable: Some("OCF_RESKEY_CRM_meta_timeout"),
 };
 const ROOT: &str = "/usr/lib/ocf";
 /// The time-out for reading the metadata, as in Pacemaker. Agents only print it, but a host that boots may be very busy.
@@ -40,29 +40,30 @@ const LIMIT_MAX: Duration = Duration::from_hours(1);
 const DEFAULTS: [(&str, &str, &str); 1] = [("Filesystem", "force_unmount", "safe")];
 
 struct Resource {
-    command: Command,
+    command: CommandDriver,
     /// Prints the agent's metadata.
     metadata: [String; 2],
     /// The environment for this command.
-    environment: Vec<Variable>,
+    environment: Vec<EnvVar>,
     part: PartSpec,
     /// The time limits if the metadata has none.
-    otherwise: Limits,
+    otherwise: PartTimeouts,
     /// Whether the status was asked for yet.
     was_looked_at: AtomicBool,
 }
 
-impl Connect for part::Ocf {
-    fn driver(&self, of: Of<'_>) -> Driver {
+impl PartSettings for part::Ocf {
+    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
         let program = self.program().display().to_string();
         let argv = ["start", "stop", "monitor"].map(|action| vec![program.clone(), action.to_owned()]);
-        let (otherwise, part) = (of.limits(), of.part.clone());
-        let name = instance(of.name, of.at);
+        let (otherwise, part) = (of.timeouts(), of.part.clone());
+        let name = instance(of.workload_name, of.index);
         let options = environment(self, &name);
-        let command = Command::new(of.host.clone(), of.tag, of.name, argv, otherwise, OCF, options);
+        let command =
+            CommandDriver::new(of.host.clone(), of.part_tag, of.workload_name, argv, otherwise, OCF, options);
         let metadata = [program, "meta-data".to_owned()];
-        let environment = without_options(self, &name);
-        Driver::from(Resource {
+        let environment = base_environment(self, &name);
+        PartDriver::from(Resource {
             command,
             metadata,
             environment,
@@ -74,7 +75,7 @@ impl Connect for part::Ocf {
 }
 
 #[async_trait]
-impl Drive for Resource {
+impl PartBackend for Resource {
     async fn start(&self) -> Result<(), StartError> {
         self.command.start().await
     }
@@ -87,7 +88,7 @@ impl Drive for Resource {
         self.command.kill().await
     }
 
-    async fn status(&self) -> Observed {
+    async fn status(&self) -> ObservedState {
         // The first look needs the agent's time-outs too: if it is late, the workload's state is unknown.
         if !self.was_looked_at.swap(true, Ordering::Relaxed) {
             self.autostart().await;
@@ -95,17 +96,17 @@ impl Drive for Resource {
         self.command.status().await
     }
 
-    async fn watch(&self, ended: &(dyn Fn() + Sync)) {
-        self.command.watch(ended).await;
+    async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
+        self.command.watch_for_exit(ended).await;
     }
 
     /// Also reads the time-outs from the agent's metadata, once. The autostart setting is read long before the first start, which must be
     /// quick.
     async fn autostart(&self) -> Autostart {
         let found = self.command.autostart().await;
-        if found == Autostart::Off && self.command.own_limits.get().is_none() {
+        if found == Autostart::Off && self.command.metadata_timeouts.get().is_none() {
             match self.metadata().await {
-                Ok(metadata) => drop(self.command.own_limits.set(self.limits(&metadata))),
+                Ok(metadata) => drop(self.command.metadata_timeouts.set(self.limits(&metadata))),
                 // The host may be busy. The metadata is read again the next time.
                 Err(why) => tracing::warn!(
                     "cannot read the time-outs of a resource agent, which are in its metadata: {why}"
@@ -119,13 +120,13 @@ impl Drive for Resource {
 impl Resource {
     async fn metadata(&self) -> Result<String, String> {
         let (argv, environment) = (&self.metadata, &self.environment);
-        let output = process::Output::Document;
-        let program = Program { argv, environment, cgroup: None, output, timeout: METADATA_LIMIT };
+        let output = process::OutputTarget::CaptureStdoutOnly;
+        let program = ProgramSpec { argv, environment, cgroup: None, output, timeout: METADATA_LIMIT };
         process::run(program).await.map(|ended| ended.output).map_err(|error| error.to_string())
     }
 
     /// From the configuration, and otherwise from the agent's metadata.
-    fn limits(&self, metadata: &str) -> Limits {
+    fn limits(&self, metadata: &str) -> PartTimeouts {
         let or = |action: &str, otherwise: Duration| {
             time_out(metadata, action).unwrap_or_else(|why| {
                 let agent = self.metadata.first().map_or("", String::as_str);
@@ -137,26 +138,26 @@ impl Resource {
             })
         };
         let PartSpec { start_timeout, stop_timeout, .. } = &self.part;
-        Limits {
+        PartTimeouts {
             start: start_timeout.unwrap_or_else(|| or("start", self.otherwise.start)),
             stop: stop_timeout.unwrap_or_else(|| or("stop", self.otherwise.stop)),
-            look: or("monitor", self.otherwise.look),
+            status: or("monitor", self.otherwise.status),
         }
     }
 }
 
 /// The time-out of an action in the agent's metadata.
 fn time_out(metadata: &str, action: &str) -> Result<Duration, String> {
-    let document = parsed(metadata)?;
+    let document = parse_metadata(metadata)?;
     let mut actions = document.descendants().filter(|node| node.has_tag_name("action"));
     // Deeper checks have other time-outs, and come after the plain one.
     let found = actions.find(|node| node.attribute("name") == Some(action));
     let text = found.and_then(|node| node.attribute("timeout")).ok_or("the metadata has none")?;
-    let length = milliseconds(text).map(Duration::from_millis).filter(|length| !length.is_zero());
+    let length = parse_duration_ms(text).map(Duration::from_millis).filter(|length| !length.is_zero());
     length.map(|length| length.min(LIMIT_MAX)).ok_or_else(|| format!("`{text}` is not a valid time"))
 }
 
-fn parsed(metadata: &str) -> Result<roxmltree::Document<'_>, String> {
+fn parse_metadata(metadata: &str) -> Result<roxmltree::Document<'_>, String> {
     let options = roxmltree::ParsingOptions { allow_dtd: true, ..Default::default() };
     roxmltree::Document::parse_with_options(metadata, options)
         .map_err(|error| format!("its metadata is not valid XML: {error}"))
@@ -164,7 +165,7 @@ fn parsed(metadata: &str) -> Result<roxmltree::Document<'_>, String> {
 
 /// A time as agents and Pacemaker write it: a whole number of seconds, or one with its unit. What follows a decimal point is ignored, as
 /// Pacemaker does.
-pub fn milliseconds(text: &str) -> Option<u64> {
+pub fn parse_duration_ms(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
     let (number, rest) = text.split_at_checked(digits)?;
@@ -188,18 +189,18 @@ fn instance(workload: &str, at: usize) -> String {
 }
 
 /// API 1.1, "Environment variables". `name` is the resource's.
-fn environment(ocf: &part::Ocf, name: &str) -> Vec<Variable> {
+fn environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
     let defaults = DEFAULTS.iter().filter(|(agent, option, _)| {
         ocf.provider == "heartbeat" && ocf.agent == *agent && !ocf.options.contains_key(*option)
     });
     let defaults = defaults.map(|(_, option, value)| (*option, (*value).to_owned()));
     let options = ocf.options.iter().map(|(name, value)| (name.as_str(), value.clone())).chain(defaults);
     let options = options.map(|(name, value)| (format!("OCF_RESKEY_{name}").into(), value));
-    without_options(ocf, name).into_iter().chain(options).collect()
+    base_environment(ocf, name).into_iter().chain(options).collect()
 }
 
 /// The variables that an agent needs to print its metadata. `exportfs` prints none if the directory in its options does not exist.
-fn without_options(ocf: &part::Ocf, name: &str) -> Vec<Variable> {
+fn base_environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
     let fixed = [
         ("OCF_ROOT", ROOT),
         ("OCF_RA_VERSION_MAJOR", "1"),
@@ -218,8 +219,8 @@ mod tests {
     use palisade_core::config::PartKind;
     use palisade_proto::WorkloadId;
 
-    use super::super::driver::{Host, ProcessPlace};
-    use super::super::{Options, Spec};
+    use super::super::driver::{ProcessTracking, SharedDriverState};
+    use super::super::{WorkloadOptions, WorkloadSpec};
     use super::*;
     use crate::testing::{TempDir, run};
 
@@ -252,16 +253,20 @@ mod tests {
     #[ignore = "needs root"]
     fn a_resource_has_the_time_outs_of_its_agent() {
         let dir = TempDir::new();
-        let host = Arc::new(Host::placed(Options::new(dir.path().to_owned()), ProcessPlace::Sessions));
+        let host = Arc::new(SharedDriverState::with_process_tracking(
+            WorkloadOptions::new(dir.path().to_owned()),
+            ProcessTracking::Sessions,
+        ));
         let limits = |agent: &str, stop_timeout| {
             let kind = PartKind::Ocf(ocf(agent, &[("directory", "/nowhere")]));
             let parts = vec![PartSpec { kind, start_timeout: None, stop_timeout }];
             let driver =
-                Driver::new(&Spec { id: WorkloadId(1), name: "x".to_owned(), parts }, 0, &host).unwrap();
-            let resource = driver.of::<Resource>();
+                PartDriver::new(&WorkloadSpec { id: WorkloadId(1), name: "x".to_owned(), parts }, 0, &host)
+                    .unwrap();
+            let resource = driver.downcast::<Resource>();
             run(resource.status());
-            let limits = resource.command.limits();
-            [limits.start, limits.stop, limits.look].map(|limit| limit.as_secs())
+            let limits = resource.command.timeouts();
+            [limits.start, limits.stop, limits.status].map(|limit| limit.as_secs())
         };
         assert_eq!(limits("LVM-activate", None), [90, 90, 90]);
         assert_eq!(limits("Filesystem", Some(Duration::from_secs(7))), [60, 7, 40]);

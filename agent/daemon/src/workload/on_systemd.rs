@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use palisade_core::config::part;
 
-use super::command::Command;
-use super::driver::{Driver, Host, Limits, ProcessPlace, Stops};
+use super::command::CommandDriver;
+use super::driver::{PartDriver, PartTimeouts, ProcessTracking, SharedDriverState, StopSignal};
 use super::ocf::OCF;
-use super::parts::Parts;
+use super::parts::WorkloadParts;
 use super::tests::start;
 use super::*;
 use crate::testing::{TempDir, run};
 
-const LONG: Duration = Duration::from_secs(20);
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 const ID: WorkloadId = WorkloadId(7);
 
 fn systemctl(arguments: &[&str]) {
@@ -28,13 +28,13 @@ fn systemctl(arguments: &[&str]) {
     assert!(status.success(), "systemctl {arguments:?}");
 }
 
-fn spec(kind: PartKind) -> Spec {
-    Spec::one(ID, "db", kind, LONG)
+fn spec(kind: PartKind) -> WorkloadSpec {
+    WorkloadSpec::with_single_part(ID, "db", kind, LONG_TIMEOUT)
 }
 
-fn host(dir: &TempDir) -> Arc<Host> {
-    let host = Arc::new(Host::new(Options::new(dir.path().to_owned())));
-    assert!(matches!(host.place, ProcessPlace::Units), "systemd is not PID 1 here");
+fn driver_host(dir: &TempDir) -> Arc<SharedDriverState> {
+    let host = Arc::new(SharedDriverState::new(WorkloadOptions::new(dir.path().to_owned())));
+    assert!(matches!(host.process_tracking, ProcessTracking::SystemdUnits), "systemd is not PID 1 here");
     host
 }
 
@@ -54,28 +54,28 @@ fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(workload.autostart().await.0, Autostart::Off);
         systemctl(&["enable", unit]);
         assert!(matches!(workload.autostart().await.0, Autostart::On { .. }));
         systemctl(&["disable", unit]);
         for _ in 0..2 {
-            assert_eq!(workload.status().await, Observed::Stopped);
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
-            assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+            assert_eq!(workload.status().await, ObservedState::Stopped);
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+            assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         }
         // It crashes until systemd gives up. A kill can cause that too, if systemd restarts the unit before it hears of the stop.
         write_unit(
             unit,
             "[Unit]\nStartLimitIntervalSec=1h\n[Service]\nExecStart=/bin/sleep 1000\nRestart=always\nRestartSec=0\n",
         );
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         while !Process::new("systemctl").args(["is-failed", "--quiet", unit]).status().unwrap().success() {
             // It fails between two starts.
             drop(Process::new("systemctl").args(["kill", "--signal=KILL", unit]).output());
         }
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -100,26 +100,26 @@ fn on_systemd_a_unit_that_only_starts_others_runs_and_ends_with_them() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(is_active(part));
         // Its end takes a second. A host that starts it before that runs a second one.
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         assert!(!is_active(part));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         assert!(!is_active(part));
         // It crashes: the unit stays active, and serves nobody.
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         systemctl(&["kill", "--signal=KILL", part]);
         while is_active(part) {
             tokio::task::yield_now().await;
         }
-        assert_eq!(workload.status().await, Observed::Stopped);
+        assert_eq!(workload.status().await, ObservedState::Stopped);
         assert!(is_active(unit));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(is_active(part));
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -136,10 +136,10 @@ fn on_systemd_what_outlives_its_processes_is_ended_by_its_own_stop() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(export.exists());
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         assert!(!export.exists());
     });
 }
@@ -159,12 +159,13 @@ fn on_systemd_a_start_may_extend_the_time_out_of_its_unit_and_can_be_stopped() {
     let parts = vec![PartSpec { kind, start_timeout: None, stop_timeout: None }];
     let dir = TempDir::new();
     run(async {
-        let workload = Parts::new(&Spec { id: ID, name: "db".to_owned(), parts }, &host(&dir));
+        let workload =
+            WorkloadParts::new(&WorkloadSpec { id: ID, name: "db".to_owned(), parts }, &driver_host(&dir));
         write_unit(unit, &text("sleep 6"));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         write_unit(unit, &text("sleep 1000"));
-        let (stops, awaits) = Stops::new();
+        let (stops, awaits) = StopSignal::new();
         let stop = async {
             while !fs::exists(format!("/sys/fs/cgroup/system.slice/{unit}")).unwrap() {
                 tokio::task::yield_now().await;
@@ -173,7 +174,7 @@ fn on_systemd_a_start_may_extend_the_time_out_of_its_unit_and_can_be_stopped() {
         };
         let (started, ()) = tokio::join!(workload.start(&|_: &str| (), awaits), stop);
         assert!(started.is_err());
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -197,10 +198,10 @@ fn on_systemd_a_mount_that_a_command_made_ends_with_a_kill() {
         status: shell(&format!("grep -q ' {place} ' /proc/self/mounts || exit 3")),
     });
     run(async {
-        let workload = Parts::new(&spec(kind), &host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         for _ in 0..2 {
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
-            assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+            assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         }
     });
 }
@@ -215,20 +216,20 @@ fn on_systemd_a_mount_that_a_unit_pulls_in_ends_with_it() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         for is_killed in [false, true] {
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert!(is_mounted(place));
             let ended = if is_killed { workload.kill().await } else { workload.stop().await };
-            assert_eq!(ended, Ok(Observed::Stopped));
+            assert_eq!(ended, Ok(ObservedState::Stopped));
             assert!(!is_mounted(place));
         }
         // It ends by itself: not before that is cleared away, either.
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         systemctl(&["stop", unit]);
         let what = "run-palisadedata.mount is still mounted".to_owned();
-        assert_eq!(workload.status().await, Observed::Left { what });
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(workload.status().await, ObservedState::StoppedWithLeftovers { description: what });
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         assert!(!is_mounted(place));
     });
 }
@@ -242,15 +243,15 @@ fn on_systemd_a_unit_between_two_restarts_has_ended() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         drop(start(&workload).await);
         let what = "systemd is about to restart the unit".to_owned();
-        let mut seen = Observed::Running;
-        while seen == Observed::Running {
+        let mut seen = ObservedState::Running;
+        while seen == ObservedState::Running {
             seen = workload.status().await;
         }
-        assert_eq!(seen, Observed::Left { what });
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(seen, ObservedState::StoppedWithLeftovers { description: what });
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -268,9 +269,9 @@ fn on_systemd_a_kill_leaves_a_units_own_stop_some_time() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         assert!(!outside.exists());
     });
 }
@@ -287,16 +288,16 @@ fn on_systemd_a_container_is_not_called_stopped_before_its_own_stop_has_ended() 
     write_unit(unit, &format!("[Service]\nExecStart={} 1000\nExecStop={stop}\n", docker.display()));
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind.clone()), &host(&dir));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&spec(kind.clone()), &driver_host(&dir));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let error = workload.kill().await.unwrap_err();
-        assert!(error.why.contains("is still stopping"), "{error:?}");
+        assert!(error.reason.contains("is still stopping"), "{error:?}");
         // As an agent that was restarted finds it.
-        let workload = Parts::new(&spec(kind), &host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert!(workload.kill().await.is_err());
-        assert_eq!(workload.status().await, Observed::Running);
+        assert_eq!(workload.status().await, ObservedState::Running);
         fs::write(go, "").unwrap();
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -310,15 +311,15 @@ fn on_systemd_a_socket_ends_with_its_unit_and_counts_as_autostart_without_it() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(workload.autostart().await.0, Autostart::Off);
         systemctl(&["start", socket]);
         let found = workload.autostart().await.0;
         let names = |what: &str| what.contains("systemctl disable --now palisade-test-served.socket");
-        assert!(matches!(&found, Autostart::On { what } if names(what)), "{found:?}");
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert!(matches!(&found, Autostart::On { description: what } if names(what)), "{found:?}");
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(workload.autostart().await.0, Autostart::Off, "the agent itself started the unit");
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         assert!(!is_active(socket));
     });
 }
@@ -329,17 +330,17 @@ fn on_systemd_a_unit_that_is_missing_or_fails_is_an_error_and_stopped() {
     write_unit("palisade-test-bad.service", "[Service]\nType=oneshot\nExecStart=/bin/false\n");
     let dir = TempDir::new();
     run(async {
-        let absent = Autostart::Absent { what: "palisade-test-none.service".into() };
+        let absent = Autostart::NotInstalled { missing: "palisade-test-none.service".into() };
         for (unit, said, autostart) in [
             ("palisade-test-none.service", "NoSuchUnit", absent),
             ("palisade-test-bad.service", "\"exit-code\"", Autostart::Off),
         ] {
             let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-            let workload = Parts::new(&spec(kind), &host(&dir));
+            let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
             assert_eq!(workload.autostart().await.0, autostart);
             let error = start(&workload).await.unwrap_err();
-            assert!(error.why.contains(unit) && error.why.contains(said), "{error}");
-            assert_eq!(error.after, Observed::Stopped, "{error}");
+            assert!(error.reason.contains(unit) && error.reason.contains(said), "{error}");
+            assert_eq!(error.state_after, ObservedState::Stopped, "{error}");
         }
     });
 }
@@ -352,16 +353,16 @@ fn on_systemd_a_kill_does_not_need_d_bus() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = Parts::new(&spec(kind.clone()), &host(&dir));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&spec(kind.clone()), &driver_host(&dir));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         // An agent that has never looked has to find the cgroup as well.
-        for workload in [workload, Parts::new(&spec(kind), &host(&dir))] {
+        for workload in [workload, WorkloadParts::new(&spec(kind), &driver_host(&dir))] {
             systemctl(&["start", unit]);
             systemctl(&["stop", "dbus.socket", "dbus.service"]);
             let result = workload.kill().await;
             systemctl(&["start", "dbus.socket"]);
-            assert!(matches!(&result, Ok(Observed::Unknown { .. })), "{result:?}");
-            assert_eq!(workload.status().await, Observed::Stopped);
+            assert!(matches!(&result, Ok(ObservedState::Unknown { .. })), "{result:?}");
+            assert_eq!(workload.status().await, ObservedState::Stopped);
         }
     });
 }
@@ -390,19 +391,19 @@ fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
     let dir = TempDir::new();
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
     run(async {
-        let workload = Parts::new(&spec(programs(&dir, SERVICE)), &host(&dir));
-        assert_eq!(workload.status().await, Observed::Stopped);
+        let workload = WorkloadParts::new(&spec(programs(&dir, SERVICE)), &driver_host(&dir));
+        assert_eq!(workload.status().await, ObservedState::Stopped);
         for _ in 0..2 {
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert!(read("cgroup").trim().ends_with("0::/system.slice/palisade-workload-7.service"));
             assert!(read("environment").contains("PALISADE_WORKLOAD=db\n"));
-            assert_eq!(workload.status().await, Observed::Running);
+            assert_eq!(workload.status().await, ObservedState::Running);
             // A start after a kill clears the killed unit away, which asks its stop program: that one does not count.
             drop(palisade_testing::remove_file(dir.path().join("stops")));
-            assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+            assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
             assert_eq!(read("stops"), "asked\n", "the workload's own stop program ended the workload");
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
-            assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+            assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
             assert_eq!(
                 read("stops"),
                 "asked\n",
@@ -418,23 +419,26 @@ fn on_systemd_programs_that_fail_or_hang_are_told_as_they_are() {
     let dir = TempDir::new();
     run(async {
         let failing = programs(&dir, &SERVICE.replace("env > environment", "exit 1"));
-        let workload = Parts::new(&spec(failing), &host(&dir));
+        let workload = WorkloadParts::new(&spec(failing), &driver_host(&dir));
         let error = start(&workload).await.unwrap_err();
         assert!(
-            error.why.ends_with(
+            error.reason.ends_with(
                 "/service: exit status 1. `journalctl -u palisade-workload-7.service` may show why"
             ),
             "{error}"
         );
-        assert_eq!(error.after, Observed::Stopped);
+        assert_eq!(error.state_after, ObservedState::Stopped);
         let odd = programs(&dir, "#!/bin/sh\nexit 4\n");
-        let workload = Parts::new(&spec(odd), &host(&dir));
+        let workload = WorkloadParts::new(&spec(odd), &driver_host(&dir));
         let result = workload.status().await;
-        assert!(matches!(&result, Observed::Unknown { why } if why.contains("exit status 4")), "{result:?}");
+        assert!(
+            matches!(&result, ObservedState::Unknown { reason: why } if why.contains("exit status 4")),
+            "{result:?}"
+        );
         let hanging = programs(&dir, "#!/bin/sh\nexec sleep 1000\n");
-        let workload = Parts::new(&spec(hanging), &host(&dir));
+        let workload = WorkloadParts::new(&spec(hanging), &driver_host(&dir));
         let result = workload.status().await;
-        assert!(matches!(&result, Observed::Unknown { .. }), "{result:?}");
+        assert!(matches!(&result, ObservedState::Unknown { .. }), "{result:?}");
         // A start that hangs is cut short by a kill.
         let begins = async {
             while fs::read_to_string("/sys/fs/cgroup/system.slice/palisade-workload-7.service/cgroup.events")
@@ -471,43 +475,54 @@ esac
 fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
     let dir = TempDir::new();
     let PartKind::Command(part::Command { start, stop, status }) = programs(&dir, RECORD) else { panic!() };
-    let host = host(&dir);
+    let host = driver_host(&dir);
     let driver = || {
         let argv = [start.clone(), stop.clone(), status.clone()];
-        let limits = Limits { start: LONG, stop: 2 * LONG, look: LONG };
-        Driver::from(Command::new(host.clone(), "7".to_owned(), "www", argv, limits, OCF, Vec::new()))
+        let limits = PartTimeouts { start: LONG_TIMEOUT, stop: 2 * LONG_TIMEOUT, status: LONG_TIMEOUT };
+        PartDriver::from(CommandDriver::new(
+            host.clone(),
+            "7".to_owned(),
+            "www",
+            argv,
+            limits,
+            OCF,
+            Vec::new(),
+        ))
     };
     let file = |name: &str| dir.path().join(name);
     run(async {
         let resource = driver();
-        assert_eq!(resource.start().await, Ok(Observed::Running));
-        assert_eq!(driver().status().await, Observed::Running, "also for the next agent");
-        assert_eq!(resource.stop().await, Ok(Observed::Stopped));
+        assert_eq!(resource.start().await, Ok(ObservedState::Running));
+        assert_eq!(driver().status().await, ObservedState::Running, "also for the next agent");
+        assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
         assert_eq!(
             fs::read_to_string(file("told")).unwrap(),
             "20000\n40000\n",
             "agents count on their time-outs"
         );
-        assert_eq!(resource.start().await, Ok(Observed::Running));
-        assert_eq!(resource.kill().await, Ok(Observed::Stopped));
+        assert_eq!(resource.start().await, Ok(ObservedState::Running));
+        assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
         // systemd calls the stop done, and the agent does not.
-        assert_eq!(resource.start().await, Ok(Observed::Running));
+        assert_eq!(resource.start().await, Ok(ObservedState::Running));
         fs::write(file("stubborn"), "").unwrap();
-        let TaskError { why, after } = resource.stop().await.unwrap_err();
-        assert!(why.contains("/service: failed") && after != Observed::Stopped, "{why}: {after:?}");
+        let TaskError { reason: why, state_after: after } = resource.stop().await.unwrap_err();
+        assert!(why.contains("/service: failed") && after != ObservedState::Stopped, "{why}: {after:?}");
         palisade_testing::remove_file(file("stubborn")).unwrap();
-        assert_eq!(resource.kill().await, Ok(Observed::Stopped));
+        assert_eq!(resource.kill().await, Ok(ObservedState::Stopped));
         // A file that it needs is missing on this host.
         fs::write(file("unable"), "").unwrap();
         palisade_testing::remove_file(file("record")).unwrap();
-        let TaskError { why, after } = resource.start().await.unwrap_err();
-        assert!(why.contains("/service: exit status 5") && after == Observed::Stopped, "{why}: {after:?}");
-        assert_eq!(resource.status().await, Observed::Stopped);
+        let TaskError { reason: why, state_after: after } = resource.start().await.unwrap_err();
+        assert!(
+            why.contains("/service: exit status 5") && after == ObservedState::Stopped,
+            "{why}: {after:?}"
+        );
+        assert_eq!(resource.status().await, ObservedState::Stopped);
         // It is not installed on this host itself.
         palisade_testing::remove_file(file("service")).unwrap();
-        let TaskError { why, after } = resource.start().await.unwrap_err();
-        assert!(why.contains("/service. Check") && after == Observed::Stopped, "{why}: {after:?}");
-        assert_eq!(resource.status().await, Observed::Stopped);
+        let TaskError { reason: why, state_after: after } = resource.start().await.unwrap_err();
+        assert!(why.contains("/service. Check") && after == ObservedState::Stopped, "{why}: {after:?}");
+        assert_eq!(resource.status().await, ObservedState::Stopped);
     });
 }
 
@@ -523,8 +538,8 @@ fn on_systemd_a_part_that_has_ended_starts_again_in_place() {
     run(async {
         let mut both = spec(PartKind::Systemd(part::Systemd { unit: unit.into() }));
         both.parts.extend(spec(programs(&dir, SERVICE)).parts);
-        let workload = Parts::new(&both, &host(&dir));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&both, &driver_host(&dir));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let first = main_pid();
         let pid = fs::read_to_string(dir.path().join("pid")).unwrap();
         let process = nix::unistd::Pid::from_raw(pid.trim().parse().unwrap());
@@ -533,9 +548,9 @@ fn on_systemd_a_part_that_has_ended_starts_again_in_place() {
             tokio::task::yield_now().await;
         }
         let what = "part 2 (command) has stopped".to_owned();
-        assert_eq!(workload.status().await, Observed::Partly { what });
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description: what });
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(main_pid(), first, "the part before it runs on");
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }

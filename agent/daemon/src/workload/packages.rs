@@ -10,20 +10,20 @@ const LOCKS: [&str; 3] = ["/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock", "
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(super) struct Packages {
+pub(super) struct PackageManagerWatch {
     /// Since when each call has said yes.
     busy_since: Option<Instant>,
 }
 
-impl Packages {
+impl PackageManagerWatch {
     /// For a unit that has just ended. It gets all of [`PATIENCE`], however long the package manager has been at work.
     pub(super) fn may_have_stopped_unit(&mut self) -> bool {
         self.busy_since = None;
-        self.are_being_changed()
+        self.is_busy()
     }
 
     /// It says no at least once in [`PATIENCE`] after the last end of a unit.
-    pub(super) fn are_being_changed(&mut self) -> bool {
+    pub(super) fn is_busy(&mut self) -> bool {
         let is_locked =
             LOCKS.iter().flat_map(File::open).any(|file| crate::record_lock::holder(&file).is_some());
         let since = self.busy_since.unwrap_or_else(Instant::now);

@@ -26,45 +26,45 @@ const DOCUMENT_BYTES: usize = 512 * 1024;
 const REAP: Duration = Duration::from_millis(200);
 
 /// A variable of a program's environment: its name and value.
-pub(crate) type Variable = (Cow<'static, str>, String);
+pub(crate) type EnvVar = (Cow<'static, str>, String);
 
 /// One run of a program.
-pub(crate) struct Program<'a> {
+pub(crate) struct ProgramSpec<'a> {
     /// Program and arguments.
     pub(crate) argv: &'a [String],
     /// The environment beside PATH and LANG.
-    pub(crate) environment: &'a [Variable],
+    pub(crate) environment: &'a [EnvVar],
     /// `cgroup.procs` of the cgroup for the program. With `None`, the program runs in the agent's cgroup.
     pub(crate) cgroup: Option<File>,
     /// Where its output goes.
-    pub(crate) output: Output<'a>,
+    pub(crate) output: OutputTarget<'a>,
     /// It is killed after this.
     pub(crate) timeout: Duration,
 }
 
 /// Where a program's output goes.
-pub(crate) enum Output<'a> {
+pub(crate) enum OutputTarget<'a> {
     /// To the agent, which keeps the first part. For programs that leave no process behind.
-    Kept,
+    CaptureBeginning,
     /// To the agent, for a long list, which is needed as a whole.
-    List,
+    CaptureAll,
     /// To the agent, for a document, without the standard error.
-    Document,
+    CaptureStdoutOnly,
     /// To a file. For programs that start a workload, because SIGPIPE would end the workload if its output ended with the agent.
     File(&'a Path),
 }
 
 /// How a program ended.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct ProgramExit {
     pub(crate) status: ExitStatus,
     /// The beginning of its output (both streams).
     pub(crate) output: String,
 }
 
-impl Ended {
+impl ProgramExit {
     /// `exit status 3`, `killed by signal 9`.
-    pub(crate) fn how(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match (self.status.code(), self.status.signal()) {
             (Some(code), _) => format!("exit status {code}"),
             (None, Some(signal)) => format!("killed by signal {signal}"),
@@ -90,7 +90,7 @@ pub(crate) enum RunError {
         /// Its time.
         limit: Duration,
         /// The process, if even SIGKILL has not ended it. It must be gone before the program may run again.
-        hanging: Option<Child>,
+        unkillable_child: Option<Child>,
     },
 }
 
@@ -98,10 +98,10 @@ impl fmt::Display for RunError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Spawn { program, source } => write!(f, "{program}: {source}"),
-            Self::TimedOut { program, limit, hanging: None } => {
+            Self::TimedOut { program, limit, unkillable_child: None } => {
                 write!(f, "{program}: ran longer than {} ms and was killed", limit.as_millis())
             }
-            Self::TimedOut { program, limit, hanging: Some(_) } => {
+            Self::TimedOut { program, limit, unkillable_child: Some(_) } => {
                 write!(f, "{program}: ran longer than {} ms, and cannot be killed", limit.as_millis())
             }
         }
@@ -109,7 +109,7 @@ impl fmt::Display for RunError {
 }
 
 /// Runs a program to its end. Dropping the future kills it.
-pub(crate) async fn run(program: Program<'_>) -> Result<Ended, RunError> {
+pub(crate) async fn run(program: ProgramSpec<'_>) -> Result<ProgramExit, RunError> {
     let path = program.argv.first().cloned().unwrap_or_default();
     let timeout = program.timeout;
     let (mut child, mut sink) = spawn(&program, Stdio::null(), true)
@@ -118,14 +118,14 @@ pub(crate) async fn run(program: Program<'_>) -> Result<Ended, RunError> {
     // setsid made the child the leader of its group. The guard is declared after the child, so that it is
     // dropped before the child is reaped.
     let mut cut_short = ProcessGroupGuard::new(child.id());
-    let waited = tokio::time::timeout(timeout, sink.until(child.wait())).await;
+    let waited = tokio::time::timeout(timeout, sink.read_until(child.wait())).await;
     // Processes that remain after the program has ended by itself may be the workload, so only an unfinished program is killed.
     cut_short.disarm();
     match waited {
         Ok(Ok(status)) => {
             let output = sink.text();
             tracing::debug!(program = path, %status, output, "a workload's program ended");
-            Ok(Ended { status, output })
+            Ok(ProgramExit { status, output })
         }
         Ok(Err(source)) => Err(RunError::Spawn { program: path, source }),
         Err(_) => {
@@ -136,38 +136,47 @@ pub(crate) async fn run(program: Program<'_>) -> Result<Ended, RunError> {
             );
             ProcessGroupGuard::new(child.id()).kill();
             let gone = tokio::time::timeout(REAP, child.wait()).await.is_ok();
-            Err(RunError::TimedOut { program: path, limit: timeout, hanging: (!gone).then_some(child) })
+            Err(RunError::TimedOut {
+                program: path,
+                limit: timeout,
+                unkillable_child: (!gone).then_some(child),
+            })
         }
     }
 }
 
 /// A program that is never killed, neither after a time limit nor when the agent no longer waits for it. It has asked a service to do
 /// something. The service would go on without the program, and the agent would not learn when it is done.
-pub(super) struct Unkillable {
+pub(super) struct RunToCompletionProcess {
     path: String,
     child: Child,
-    sink: Sink,
+    sink: OutputSink,
 }
 
-impl Unkillable {
+impl RunToCompletionProcess {
     /// Starts it, with `input` to read.
-    pub(super) fn begin(argv: &[String], input: File) -> io::Result<Self> {
+    pub(super) fn spawn(argv: &[String], input: File) -> io::Result<Self> {
         let path = argv.first().cloned().unwrap_or_default();
-        let program =
-            Program { argv, environment: &[], cgroup: None, output: Output::Kept, timeout: Duration::MAX };
+        let program = ProgramSpec {
+            argv,
+            environment: &[],
+            cgroup: None,
+            output: OutputTarget::CaptureBeginning,
+            timeout: Duration::MAX,
+        };
         let (child, sink) = spawn(&program, input.into(), false)?;
         Ok(Self { path, child, sink })
     }
 
     /// Waits for the end of the program. The future may be dropped, and this may then be called again.
-    pub(super) async fn end(&mut self) -> Result<Ended, RunError> {
-        let status = self.sink.until(self.child.wait()).await;
+    pub(super) async fn wait(&mut self) -> Result<ProgramExit, RunError> {
+        let status = self.sink.read_until(self.child.wait()).await;
         let status = status.map_err(|source| RunError::Spawn { program: self.path.clone(), source })?;
-        Ok(Ended { status, output: self.sink.text() })
+        Ok(ProgramExit { status, output: self.sink.text() })
     }
 
     /// The process id while the program runs.
-    pub(super) fn going_on(&mut self) -> Option<u32> {
+    pub(super) fn running_pid(&mut self) -> Option<u32> {
         match self.child.try_wait() {
             Ok(None) => self.child.id(),
             Ok(Some(_)) | Err(_) => None,
@@ -176,7 +185,11 @@ impl Unkillable {
 }
 
 /// Starts a command of Palisade that has `stream` as its standard input and output. It ends when its handle is dropped.
-pub(crate) fn companion(program: &str, command: &str, stream: std::os::fd::OwnedFd) -> io::Result<Child> {
+pub(crate) fn spawn_companion(
+    program: &str,
+    command: &str,
+    stream: std::os::fd::OwnedFd,
+) -> io::Result<Child> {
     let mut companion = Command::new(program);
     reset_environment(companion.arg(command).as_std_mut());
     companion.stdin(stream.try_clone()?).stdout(stream).kill_on_drop(true);
@@ -185,15 +198,15 @@ pub(crate) fn companion(program: &str, command: &str, stream: std::os::fd::Owned
     companion.spawn()
 }
 
-fn spawn(program: &Program<'_>, input: Stdio, kill_on_drop: bool) -> io::Result<(Child, Sink)> {
-    let Program { argv, environment, cgroup, output, timeout: _ } = program;
+fn spawn(program: &ProgramSpec<'_>, input: Stdio, kill_on_drop: bool) -> io::Result<(Child, OutputSink)> {
+    let ProgramSpec { argv, environment, cgroup, output, timeout: _ } = program;
     let mut command = Command::new(argv.first().map_or("", String::as_str));
     reset_environment(command.args(argv.iter().skip(1)).as_std_mut());
     command
         .envs(environment.iter().map(|(name, value)| (&**name, value)))
         .stdin(input)
         .kill_on_drop(kill_on_drop);
-    let sink = Sink::open(output, &mut command)?;
+    let sink = OutputSink::open(output, &mut command)?;
     let cgroup_fd = cgroup.as_ref().map(AsRawFd::as_raw_fd);
     // SAFETY: between fork and exec the closure makes four system calls (setsid, write, open, write), all async-signal-safe; it
     // neither allocates nor locks. `cgroup` outlives the spawn.
@@ -225,12 +238,12 @@ fn leave_the_agent(cgroup_procs: Option<i32>) -> io::Result<()> {
 }
 
 /// The agent's end of a program's output.
-pub(super) enum Sink {
+pub(super) enum OutputSink {
     Kept { pipe: pipe::Receiver, bytes: Vec<u8>, most: usize },
     File(File),
 }
 
-impl Sink {
+impl OutputSink {
     /// One that keeps the first part, and where the program writes to.
     pub(super) fn pipe() -> io::Result<(Self, io::PipeWriter)> {
         Self::pipe_of(OUTPUT_BYTES)
@@ -242,24 +255,24 @@ impl Sink {
         Ok((Self::Kept { pipe, bytes: Vec::new(), most }, writer))
     }
 
-    fn open(output: &Output<'_>, command: &mut Command) -> io::Result<Self> {
+    fn open(output: &OutputTarget<'_>, command: &mut Command) -> io::Result<Self> {
         match output {
-            Output::Kept => {
+            OutputTarget::CaptureBeginning => {
                 let (sink, writer) = Self::pipe()?;
                 command.stdout(writer.try_clone()?).stderr(writer);
                 Ok(sink)
             }
-            Output::List => {
+            OutputTarget::CaptureAll => {
                 let (sink, writer) = Self::pipe_of(DOCUMENT_BYTES)?;
                 command.stdout(writer.try_clone()?).stderr(writer);
                 Ok(sink)
             }
-            Output::Document => {
+            OutputTarget::CaptureStdoutOnly => {
                 let (sink, writer) = Self::pipe_of(DOCUMENT_BYTES)?;
                 command.stdout(writer).stderr(Stdio::null());
                 Ok(sink)
             }
-            Output::File(path) => {
+            OutputTarget::File(path) => {
                 let mut options = OpenOptions::new();
                 let file = options.create(true).append(true).read(true).mode(0o600).open(path)?;
                 file.set_len(0)?;
@@ -270,7 +283,7 @@ impl Sink {
     }
 
     /// Reads output until `end` completes. It does not wait for processes that outlive the program.
-    pub(super) async fn until<T>(&mut self, end: impl Future<Output = T>) -> T {
+    pub(super) async fn read_until<T>(&mut self, end: impl Future<Output = T>) -> T {
         match self {
             Self::File(_) => end.await,
             Self::Kept { pipe, bytes, most } => {

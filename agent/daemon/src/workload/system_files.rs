@@ -10,11 +10,11 @@ use tokio::task::JoinHandle;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub(super) struct SystemFiles {
+pub(super) struct SystemDiskWorker {
     last_work: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl SystemFiles {
+impl SystemDiskWorker {
     /// Waits for earlier work to end, and then does this work.
     pub(super) async fn run<T: Send + 'static>(
         &self,

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use palisade_core::config::part;
 
-use super::driver::{Host, ProcessPlace, Stops};
-use super::parts::Parts;
+use super::driver::{ProcessTracking, SharedDriverState, StopSignal};
+use super::parts::WorkloadParts;
 use super::*;
 use crate::testing::{TempDir, run};
 
@@ -40,22 +40,25 @@ esac
 /// One workload on a host of the test's own.
 pub(super) struct Bench {
     pub(super) dir: TempDir,
-    place: ProcessPlace,
+    place: ProcessTracking,
     cgroup: Option<TestCgroup>,
 }
 
 impl Bench {
     pub(super) fn in_cgroup() -> Self {
         let cgroup = TestCgroup::new();
-        Self { dir: TempDir::new(), place: ProcessPlace::Cgroups(cgroup.0.clone()), cgroup: Some(cgroup) }
+        Self { dir: TempDir::new(), place: ProcessTracking::Cgroups(cgroup.0.clone()), cgroup: Some(cgroup) }
     }
 
     pub(super) fn in_session() -> Self {
-        Self { dir: TempDir::new(), place: ProcessPlace::Sessions, cgroup: None }
+        Self { dir: TempDir::new(), place: ProcessTracking::Sessions, cgroup: None }
     }
 
-    pub(super) fn host(&self) -> Arc<Host> {
-        Arc::new(Host::placed(Options::new(self.dir.path().to_owned()), self.place.clone()))
+    pub(super) fn host(&self) -> Arc<SharedDriverState> {
+        Arc::new(SharedDriverState::with_process_tracking(
+            WorkloadOptions::new(self.dir.path().to_owned()),
+            self.place.clone(),
+        ))
     }
 
     pub(super) fn script(&self, name: &str, text: &str) -> String {
@@ -66,7 +69,7 @@ impl Bench {
         path.to_str().unwrap().to_owned()
     }
 
-    fn spec(&self, script: &str) -> Spec {
+    fn spec(&self, script: &str) -> WorkloadSpec {
         let path = self.script("service", script);
         let argv = |word: &str| vec![path.clone(), word.to_owned()];
         let kind = PartKind::Command(part::Command {
@@ -74,7 +77,7 @@ impl Bench {
             stop: argv("stop"),
             status: argv("status"),
         });
-        Spec::one(ID, "db", kind, LONG)
+        WorkloadSpec::with_single_part(ID, "db", kind, LONG)
     }
 
     pub(super) fn read(&self, file: &str) -> String {
@@ -100,7 +103,7 @@ impl TestCgroup {
     fn new() -> Self {
         static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
         let next = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let mount = cgroup::mount()
+        let mount = cgroup::mount_point()
             .expect("this test needs cgroup2 mounted at /sys/fs/cgroup or /sys/fs/cgroup/unified");
         let path = mount.join(format!("palisade-test-{}-{next}", std::process::id()));
         fs::create_dir(&path).expect("this test needs root, to make a cgroup");
@@ -130,8 +133,8 @@ pub(super) fn alive(pid: &str) -> bool {
 }
 
 /// Starts a workload that no other order stops meanwhile.
-pub(super) async fn start(workload: &Parts) -> Result<Observed, TaskError> {
-    workload.start(&|_: &str| (), Stops::new().1).await
+pub(super) async fn start(workload: &WorkloadParts) -> Result<ObservedState, TaskError> {
+    workload.start(&|_: &str| (), StopSignal::new().1).await
 }
 
 #[test]
@@ -139,13 +142,13 @@ pub(super) async fn start(workload: &Parts) -> Result<Observed, TaskError> {
 fn a_workload_starts_runs_and_stops() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         run(async {
-            let workload = Parts::new(&bench.spec(SERVICE), &bench.host());
-            assert_eq!(workload.status().await, Observed::Stopped);
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
+            assert_eq!(workload.status().await, ObservedState::Stopped);
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let pid = bench.read("pid");
             assert!(alive(&pid));
-            assert_eq!(workload.status().await, Observed::Running);
-            assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+            assert_eq!(workload.status().await, ObservedState::Running);
+            assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
             assert!(!alive(&pid));
             assert_eq!(workload.autostart().await.0, Autostart::Off);
         });
@@ -162,24 +165,32 @@ fn several_parts_start_in_order_and_end_together() {
         PartKind::Ocf(part::Ocf { provider: "heartbeat".to_owned(), agent: "Dummy".to_owned(), options })
     };
     let state_file = bench.dir.path().join("state");
-    let dummy = Spec::one(ID, "db", resource(&[("state", state_file.display().to_string())]), LONG);
-    let both = |second: Spec| Spec { parts: [dummy.parts.clone(), second.parts].concat(), ..dummy.clone() };
+    let dummy = WorkloadSpec::with_single_part(
+        ID,
+        "db",
+        resource(&[("state", state_file.display().to_string())]),
+        LONG,
+    );
+    let both = |second: WorkloadSpec| WorkloadSpec {
+        parts: [dummy.parts.clone(), second.parts].concat(),
+        ..dummy.clone()
+    };
     run(async {
-        let workload = Parts::new(&both(bench.spec(SERVICE)), &bench.host());
-        assert_eq!(workload.status().await, Observed::Stopped);
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&both(bench.spec(SERVICE)), &bench.host());
+        assert_eq!(workload.status().await, ObservedState::Stopped);
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pid = bench.read("pid");
         assert!(alive(&pid) && state_file.exists());
         palisade_testing::remove_file(&state_file).unwrap();
         let seen = workload.status().await;
         let what = "part 1 (ocf heartbeat:Dummy) has stopped".to_owned();
-        assert_eq!(seen, Observed::Partly { what });
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(seen, ObservedState::PartlyRunning { description: what });
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         assert!(!alive(&pid));
         // If a part cannot start, the parts before it are stopped again.
         bench.spec("#!/bin/sh\n[ \"$1\" = status ] && exit 3; exit 1\n");
-        let TaskError { why, after } = start(&workload).await.unwrap_err();
-        assert!(why.starts_with("part 2 (command): ") && after == Observed::Stopped, "{why}: {after:?}");
+        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
+        assert!(why.starts_with("part 2 (command): ") && after == ObservedState::Stopped, "{why}: {after:?}");
         assert!(!state_file.exists());
     });
 }
@@ -191,8 +202,8 @@ fn safe_6_a_workload_sees_nothing_of_the_agents_environment_nor_its_protection()
     // The agent's value is another one than the workload's; raised, because that takes no privilege.
     fs::write("/proc/self/oom_score_adj", "500").unwrap();
     run(async {
-        let workload = Parts::new(&bench.spec(SERVICE), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
     });
     fs::write("/proc/self/oom_score_adj", "0").unwrap();
     let environment = bench.read("environment");
@@ -227,10 +238,10 @@ fn a_start_that_fails_or_hangs_leaves_nothing_running() {
             run(async {
                 let mut spec = bench.spec(&SERVICE.replace("> oom\n", &format!("> oom\n{end}\n")));
                 spec.parts[0].start_timeout = Some(start_timeout);
-                let workload = Parts::new(&spec, &bench.host());
+                let workload = WorkloadParts::new(&spec, &bench.host());
                 let error = start(&workload).await.unwrap_err();
-                assert_eq!(error.after, Observed::Stopped);
-                assert!(error.why.contains("/service: ") && error.why.contains(said), "{error}");
+                assert_eq!(error.state_after, ObservedState::Stopped);
+                assert!(error.reason.contains("/service: ") && error.reason.contains(said), "{error}");
                 assert!(!alive(&bench.read("pid")));
             });
         }
@@ -242,10 +253,10 @@ fn a_start_that_fails_or_hangs_leaves_nothing_running() {
 fn a_start_reads_as_running_once_it_does_and_as_it_reads_if_it_never_does() {
     let late = SERVICE.replace("    echo $! > pid\n", "    (sleep 0.3; echo $! > pid) &\n");
     let never = SERVICE.replace("    echo $! > pid\n", "");
-    for (script, read) in [(late, Observed::Running), (never, Observed::Stopped)] {
+    for (script, read) in [(late, ObservedState::Running), (never, ObservedState::Stopped)] {
         let bench = Bench::in_cgroup();
         run(async {
-            let workload = Parts::new(&bench.spec(&script), &bench.host());
+            let workload = WorkloadParts::new(&bench.spec(&script), &bench.host());
             assert_eq!(start(&workload).await, Ok(read));
         });
     }
@@ -257,7 +268,7 @@ fn a_start_program_that_is_not_executable_cannot_start() {
     let bench = Bench::in_session();
     let spec = bench.spec(SERVICE);
     run(async {
-        let workload = Parts::new(&spec, &bench.host());
+        let workload = WorkloadParts::new(&spec, &bench.host());
         assert_eq!(workload.autostart().await.1, CanStart::Yes);
         fs::set_permissions(bench.dir.path().join("service"), fs::Permissions::from_mode(0o644)).unwrap();
         let answer = workload.autostart().await.1;
@@ -278,19 +289,22 @@ fn a_program_that_is_missing_is_named() {
         // An earlier part may mount it.
         let mut mounted = spec.clone();
         mounted.parts.insert(0, parts::resource("Dummy", &[]));
-        let workload = Parts::new(&mounted, &bench.host());
+        let workload = WorkloadParts::new(&mounted, &bench.host());
         assert_eq!(workload.autostart().await.0, Autostart::Off);
-        let workload = Parts::new(&spec, &bench.host());
-        let absent = Autostart::Absent { what: "/nonexistent/db".into() };
+        let workload = WorkloadParts::new(&spec, &bench.host());
+        let absent = Autostart::NotInstalled { missing: "/nonexistent/db".into() };
         assert_eq!(workload.autostart().await.0, absent);
-        assert_eq!(workload.status().await, Observed::Stopped, "it was never here");
+        assert_eq!(workload.status().await, ObservedState::Stopped, "it was never here");
         let error = start(&workload).await.unwrap_err();
-        assert!(error.why.starts_with("/nonexistent/db: No such file"), "{error}");
-        assert_eq!(error.after, Observed::Stopped, "nothing was begun: {error}");
-        assert_eq!(workload.status().await, Observed::Stopped, "other hosts may start it");
+        assert!(error.reason.starts_with("/nonexistent/db: No such file"), "{error}");
+        assert_eq!(error.state_after, ObservedState::Stopped, "nothing was begun: {error}");
+        assert_eq!(workload.status().await, ObservedState::Stopped, "other hosts may start it");
         // Its output: it has run here in this boot.
         fs::write(bench.dir.path().join("workload-7.out"), "").unwrap();
-        assert_eq!(workload.status().await, Observed::Missing { what: "/nonexistent/db".into() });
+        assert_eq!(
+            workload.status().await,
+            ObservedState::StatusProgramMissing { program: "/nonexistent/db".into() }
+        );
     });
 }
 
@@ -299,13 +313,13 @@ fn a_program_that_is_missing_is_named() {
 fn safe_12_what_a_workload_says_while_it_runs_is_bounded() {
     let bench = Bench::in_cgroup();
     run(async {
-        let workload = Parts::new(&bench.spec(SERVICE), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let output = bench.dir.path().join("workload-7.out");
         let len = || fs::metadata(&output).unwrap().len();
         let file = fs::File::options().append(true).open(&output).unwrap();
         std::io::Write::write_all(&mut &file, &vec![b'x'; 2 * 1024 * 1024]).unwrap();
-        assert_eq!(workload.status().await, Observed::Running);
+        assert_eq!(workload.status().await, ObservedState::Running);
         assert!(len() < 1024 * 1024, "{}", len());
         // It goes on at the new end.
         let cut = len();
@@ -313,7 +327,7 @@ fn safe_12_what_a_workload_says_while_it_runs_is_bounded() {
             tokio::task::yield_now().await;
         }
         assert!(len() < 1024 * 1024, "{}", len());
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -326,8 +340,8 @@ fn safe_12_what_a_start_program_says_is_bounded() {
     let bench = Bench::in_cgroup();
     run(async {
         let spec = bench.spec(&SERVICE.replace("> oom\n", &format!("> oom\n{talks}\n")));
-        let workload = Parts::new(&spec, &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&spec, &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
     });
 }
 
@@ -347,17 +361,17 @@ fn the_parts_of_a_workload_start_and_end_together() {
             stop: argv("stop"),
             status: argv("status"),
         });
-        spec.parts.extend(Spec::one(ID, "db", kind, LONG).parts);
-        let workload = Parts::new(&spec.clone(), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        spec.parts.extend(WorkloadSpec::with_single_part(ID, "db", kind, LONG).parts);
+        let workload = WorkloadParts::new(&spec.clone(), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pids = [bench.read("pid"), bench.read("second/pid")];
         assert!(pids.iter().all(|pid| alive(pid)));
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         assert!(!pids.iter().any(|pid| alive(pid)));
         // The workload needs both of them.
         bench.script("second/service", &SERVICE.replace("> oom\n", "> oom\nexit 1\n"));
         let error = start(&workload).await.unwrap_err();
-        assert!(error.why.contains("second/service: exit status 1"), "{error}");
-        assert_eq!(workload.status().await, Observed::Stopped);
+        assert!(error.reason.contains("second/service: exit status 1"), "{error}");
+        assert_eq!(workload.status().await, ObservedState::Stopped);
     });
 }

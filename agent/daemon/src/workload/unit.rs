@@ -10,21 +10,24 @@ use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync::lock;
 
 mod autostart;
-mod outside_work;
+mod external_work;
 
-use autostart::{autostart, generated, is_wanted_by_generator};
+use autostart::{classify_autostart, describe_generator_start, is_wanted_by_generator};
 
-use super::cgroup::{Cgroup, mount};
-use super::driver::{Connect, Drive, Driver, Host, Of, SWEEP, StartError, done};
-use super::parts::all;
-use super::{Autostart, Observed, STATUS_TIMEOUT};
-use crate::bus::{ActiveState, BusError, JobResult, Systemd, Transient, UnitFileState};
+use super::cgroup::{Cgroup, mount_point};
+use super::driver::{
+    EXIT_TIMEOUT, PartBackend, PartContext, PartDriver, PartSettings, SharedDriverState, StartError,
+    check_job_result,
+};
+use super::parts::join_all;
+use super::{Autostart, ObservedState, STATUS_TIMEOUT};
+use crate::bus::{ActiveState, BusError, SystemdJobResult, SystemdManager, TransientUnit, UnitFileState};
 
 /// How long systemd may take to stop a unit that is being killed.
 const KILL_JOB: Duration = Duration::from_secs(2);
 /// How long a kill waits for the unit's own stop commands before it kills them as well.
 const OWN_STOP: Duration = Duration::from_millis(1500);
-/// How long a kill waits for stop commands that must not be interrupted. With [`SWEEP`], this fits into the budget of a kill.
+/// How long a kill waits for stop commands that must not be interrupted. With [`EXIT_TIMEOUT`], this fits into the budget of a kill.
 const OUTSIDE_STOP: Duration = Duration::from_millis(3500);
 
 /// systemd's `DefaultTimeoutStopSec=`. A unit with a longer time-out has asked for it.
@@ -33,8 +36,8 @@ const USUAL_STOP: Duration = Duration::from_secs(90);
 /// Between two SIGKILLs while systemd stops the unit.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-pub(super) struct Unit {
-    host: Arc<Host>,
+pub(super) struct UnitDriver {
+    host: Arc<SharedDriverState>,
     name: String,
     /// From the configuration. Without a value, systemd applies the time-out of the unit. Services may extend that one, as databases do
     /// while they repair their data.
@@ -72,26 +75,26 @@ pub(super) fn is_container_client(command: &[String]) -> bool {
     }
 }
 
-impl Connect for part::Systemd {
-    fn driver(&self, of: Of<'_>) -> Driver {
+impl PartSettings for part::Systemd {
+    fn create_driver(&self, of: PartContext<'_>) -> PartDriver {
         let (start, stop) = (of.part.start_timeout, of.part.stop_timeout);
-        Driver::from(Unit::new(of.host.clone(), &self.unit, start, stop))
+        PartDriver::from(UnitDriver::new(of.host.clone(), &self.unit, start, stop))
     }
 }
 
 #[async_trait]
-impl Drive for Unit {
+impl PartBackend for UnitDriver {
     async fn start(&self) -> Result<(), StartError> {
         let work = async {
             let systemd = self.host.systemd().await?;
             // If its services have ended while the unit is still active, a start would do nothing.
-            let parts = systemd.parts(&self.name).await?.unwrap_or_default();
+            let parts = systemd.member_services(&self.name).await?.unwrap_or_default();
             if !parts.is_empty() && systemd.state(&self.name).await?.0 == ActiveState::Active {
                 systemd.stop(&self.name).await?;
             }
-            if systemd.has_own_stop(&self.name).await? {
+            if systemd.has_stop_command(&self.name).await? {
                 // The result of an earlier repetition must not count for the next stop.
-                systemd.remove_transient(&outside_work::repetition_of(&self.name)).await?;
+                systemd.remove_transient(&external_work::stop_retry_unit(&self.name)).await?;
             }
             // systemd refuses a unit that has reached its `StartLimitBurst=`. The engine limits the starts itself.
             for unit in std::iter::once(&self.name).chain(&parts) {
@@ -99,31 +102,31 @@ impl Drive for Unit {
             }
             systemd.start(&self.name).await
         };
-        Ok(done("start", &self.name, &self.on_bus(self.start_timeout, work).await?)?)
+        Ok(check_job_result("start", &self.name, &self.on_bus(self.start_timeout, work).await?)?)
     }
 
     /// systemd ends the start with the unit.
-    fn stops_while_it_starts(&self) -> bool {
+    fn can_interrupt_start(&self) -> bool {
         true
     }
 
     async fn stop(&self) -> Result<(), String> {
         // systemd sends SIGCONT only after `ExecStop=`, which may wait for the process.
-        lock(&self.last_look).cgroups.iter().for_each(Cgroup::resume);
+        lock(&self.last_look).cgroups.iter().for_each(Cgroup::continue_processes);
         let work = async { self.stop_all(&self.host.systemd().await?).await };
-        done("stop", &self.name, &self.on_bus(self.stop_timeout, work).await?)
+        check_job_result("stop", &self.name, &self.on_bus(self.stop_timeout, work).await?)
     }
 
     async fn kill(&self) -> Result<(), String> {
         let seen = lock(&self.last_look).clone();
         let patience = if seen.outlives_processes || seen.own_stop { OWN_STOP } else { Duration::ZERO };
         // The cgroup of a service, unless its unit names another slice.
-        let usual = || Some(Cgroup::at(mount()?.join("system.slice").join(&self.name)));
+        let usual = || Some(Cgroup::new(mount_point()?.join("system.slice").join(&self.name)));
         let cgroups = if seen.cgroups.is_empty() { usual().into_iter().collect() } else { seen.cgroups };
         let swept = async {
             let mut gone = true;
             for cgroup in &cgroups {
-                gone &= cgroup.kill(SWEEP).await.map_err(|error| error.to_string())?;
+                gone &= cgroup.kill(EXIT_TIMEOUT).await.map_err(|error| error.to_string())?;
             }
             Ok::<bool, String>(gone)
         };
@@ -174,29 +177,29 @@ impl Drive for Unit {
         }
     }
 
-    async fn status(&self) -> Observed {
+    async fn status(&self) -> ObservedState {
         let work = async {
             let systemd = self.host.systemd().await?;
             let own = systemd.state_with_job(&self.name).await?;
-            let parts = systemd.parts(&self.name).await?;
+            let parts = systemd.member_services(&self.name).await?;
             let mut states = Vec::new();
             for part in parts.iter().flatten() {
                 states.push((part.clone(), systemd.state_with_job(part).await?));
             }
             let mut mounted = Vec::new();
-            for mount in systemd.own_mounts(&self.name).await? {
+            for mount in systemd.exclusive_mounts(&self.name).await? {
                 if systemd.is_active(&mount).await? {
                     mounted.push(mount);
                 }
             }
             let restarts =
                 own.0 == ActiveState::Activating && systemd.is_between_restarts(&self.name).await?;
-            let own_stop = systemd.has_own_stop(&self.name).await?;
-            let client = own_stop && is_container_client(&systemd.command(&self.name).await?);
+            let own_stop = systemd.has_stop_command(&self.name).await?;
+            let client = own_stop && is_container_client(&systemd.start_command(&self.name).await?);
             let is_detached = own_stop && systemd.remains_after_exit(&self.name).await?;
             let is_unfinished = own.0 == ActiveState::Failed
                 && (client || self.outside_work.exists())
-                && outside_work::is_stop_unfinished(&systemd, &self.name).await?;
+                && external_work::is_stop_unfinished(&systemd, &self.name).await?;
             Ok((own, parts, states, mounted, (restarts, own_stop, client, is_detached, is_unfinished)))
         };
         let (
@@ -207,14 +210,14 @@ impl Drive for Unit {
             (restarts, own_stop, container_client, is_detached, is_unfinished),
         ) = match self.on_bus(STATUS_TIMEOUT, work).await {
             Ok(found) => found,
-            Err(why) => return Observed::Unknown { why },
+            Err(why) => return ObservedState::Unknown { reason: why },
         };
         let mut cgroups = Vec::new();
         let mut look = |unit: &str, state: &ActiveState, cgroup: &str| {
-            let cgroup = mount()
+            let cgroup = mount_point()
                 .filter(|_| !cgroup.is_empty())
-                .map(|mount| Cgroup::at(mount.join(cgroup.trim_start_matches('/'))));
-            let populated = cgroup.as_ref().is_some_and(|cgroup| cgroup.populated().unwrap_or(true));
+                .map(|mount| Cgroup::new(mount.join(cgroup.trim_start_matches('/'))));
+            let populated = cgroup.as_ref().is_some_and(|cgroup| cgroup.is_populated().unwrap_or(true));
             cgroups.extend(cgroup);
             (read(unit, state, populated), populated)
         };
@@ -235,17 +238,21 @@ impl Drive for Unit {
         *lock(&self.last_look) = found;
         if restarts {
             // A unit that crashes again and again would otherwise count as running, and would never move to another host.
-            return Observed::Left { what: "systemd is about to restart the unit".to_owned() };
+            return ObservedState::StoppedWithLeftovers {
+                description: "systemd is about to restart the unit".to_owned(),
+            };
         }
         let read = with_parts(own, state == ActiveState::Active, parts_read);
-        if read == Observed::Stopped {
+        if read == ObservedState::Stopped {
             if is_unfinished {
-                return Observed::Left { what: self.unfinished_stop() };
+                return ObservedState::StoppedWithLeftovers { description: self.unfinished_stop() };
             }
             self.note_outside_work(false);
         }
-        if read == Observed::Stopped && !mounted.is_empty() {
-            return Observed::Left { what: format!("{} is still mounted", mounted.join(", ")) };
+        if read == ObservedState::Stopped && !mounted.is_empty() {
+            return ObservedState::StoppedWithLeftovers {
+                description: format!("{} is still mounted", mounted.join(", ")),
+            };
         }
         read
     }
@@ -262,10 +269,11 @@ impl Drive for Unit {
         is_plain && self.on_bus(STATUS_TIMEOUT, work).await == Ok(true)
     }
 
-    async fn watch(&self, ended: &(dyn Fn() + Sync)) {
+    async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
         let Ok(systemd) = self.host.systemd().await else { return };
         let parts = lock(&self.last_look).parts.clone();
-        all(std::iter::once(&self.name).chain(&parts).map(|unit| systemd.watch(unit, ended))).await;
+        join_all(std::iter::once(&self.name).chain(&parts).map(|unit| systemd.watch_for_exit(unit, ended)))
+            .await;
     }
 
     async fn autostart(&self) -> Autostart {
@@ -273,7 +281,7 @@ impl Drive for Unit {
             let systemd = self.host.systemd().await?;
             match systemd.unit_file_state(&self.name).await? {
                 Some(state) => {
-                    let by = systemd.started_by(&self.name).await?;
+                    let by = systemd.activating_units(&self.name).await?;
                     // An enabled SysV script is wanted by a target, as any enabled unit.
                     let enabled = !by.is_empty() && systemd.is_sysv(&self.name).await?;
                     Ok(Some((if enabled { UnitFileState::Enabled } else { state }, by)))
@@ -283,18 +291,18 @@ impl Drive for Unit {
         };
         match self.on_bus(STATUS_TIMEOUT, work).await {
             Ok(Some((UnitFileState::EnabledRuntime, _))) if is_wanted_by_generator(&self.name) => {
-                Autostart::On { what: generated(&self.name) }
+                Autostart::On { description: describe_generator_start(&self.name) }
             }
-            Ok(Some((state, by))) => autostart(&self.name, &state, &by),
-            Ok(None) => Autostart::Absent { what: self.name.clone() },
-            Err(why) => Autostart::Unknown { why },
+            Ok(Some((state, by))) => classify_autostart(&self.name, &state, &by),
+            Ok(None) => Autostart::NotInstalled { missing: self.name.clone() },
+            Err(why) => Autostart::Unknown { reason: why },
         }
     }
 }
 
-impl Unit {
+impl UnitDriver {
     pub(super) fn new(
-        host: Arc<Host>,
+        host: Arc<SharedDriverState>,
         name: &str,
         start_timeout: Option<Duration>,
         stop_timeout: Option<Duration>,
@@ -312,29 +320,29 @@ impl Unit {
 
     /// Stops the unit, the units that could start it again, its services, and the mounts that it has pulled in. systemd would leave the
     /// mounts, while another host mounts the same file system. It stops the services together with the unit, but does not wait for them.
-    async fn stop_all(&self, systemd: &Systemd) -> Result<JobResult, BusError> {
+    async fn stop_all(&self, systemd: &SystemdManager) -> Result<SystemdJobResult, BusError> {
         for trigger in systemd.active_triggers(&self.name).await? {
-            if !systemd.is_to_stop(&trigger).await? {
+            if !systemd.has_queued_stop(&trigger).await? {
                 systemd.stop(&trigger).await?;
             }
         }
-        let parts = systemd.parts(&self.name).await?.unwrap_or_default();
+        let parts = systemd.member_services(&self.name).await?.unwrap_or_default();
         let mut job = systemd.stop(&self.name).await?;
         for part in parts {
             let ended = systemd.stop(&part).await?;
-            if ended != JobResult::Done {
+            if ended != SystemdJobResult::Done {
                 job = ended;
             }
         }
         if self.works_outside() {
-            let ended = outside_work::finish_stop(systemd, &self.name).await?;
-            if ended != JobResult::Done {
+            let ended = external_work::finish_stop(systemd, &self.name).await?;
+            if ended != SystemdJobResult::Done {
                 return Ok(ended);
             }
         }
-        for mount in systemd.own_mounts(&self.name).await? {
+        for mount in systemd.exclusive_mounts(&self.name).await? {
             let ended = unmount(systemd, &mount).await?;
-            if ended != JobResult::Done {
+            if ended != SystemdJobResult::Done {
                 job = ended;
             }
         }
@@ -365,14 +373,14 @@ impl Unit {
     async fn stop_outside_work(&self) -> Result<(), String> {
         let work = async { self.stop_all(&self.host.systemd().await?).await };
         match tokio::time::timeout(OUTSIDE_STOP, self.on_bus(None, work)).await {
-            Ok(Ok(JobResult::Failed)) => Err(self.unfinished_stop()),
-            Ok(job) => done("stop", &self.name, &job?),
+            Ok(Ok(SystemdJobResult::Failed)) => Err(self.unfinished_stop()),
+            Ok(job) => check_job_result("stop", &self.name, &job?),
             Err(_) => Err(format!("{} is still stopping, and only its ExecStop can end its work", self.name)),
         }
     }
 
     fn unfinished_stop(&self) -> String {
-        let (unit, repetition) = (&self.name, outside_work::repetition_of(&self.name));
+        let (unit, repetition) = (&self.name, external_work::stop_retry_unit(&self.name));
         format!(
             "the ExecStop of {unit} has not succeeded, so its containers or other work may still be running \
              (see `journalctl -u {unit} -u {repetition}`; if you have ended that work by hand, run `systemctl reset-failed {unit}`)"
@@ -400,63 +408,63 @@ impl Unit {
                 )
             }
         };
-        self.host.drop_systemd().await;
+        self.host.disconnect_systemd().await;
         Err(why)
     }
 }
 
 /// While the host shuts down, systemd unmounts file systems only after the end of the agent. But the agent has to know before that this one
 /// is unmounted.
-async fn unmount(systemd: &Systemd, mount: &str) -> Result<JobResult, BusError> {
-    if !systemd.is_to_stop(mount).await? || !systemd.is_active(mount).await? {
+async fn unmount(systemd: &SystemdManager, mount: &str) -> Result<SystemdJobResult, BusError> {
+    if !systemd.has_queued_stop(mount).await? || !systemd.is_active(mount).await? {
         return systemd.stop(mount).await;
     }
-    let program = ["/bin/umount".to_owned(), systemd.mounted_at(mount).await?];
+    let program = ["/bin/umount".to_owned(), systemd.mount_point(mount).await?];
     let name = format!("palisade-{}.service", mount.trim_end_matches(".mount"));
-    let unit = Transient {
+    let unit = TransientUnit {
         name: &name,
         description: "Unmount the file system of a stopped workload",
-        start: &program,
-        stop: None,
+        start_command: &program,
+        stop_command: None,
         environment: &[],
         output: None,
-        leaves: false,
+        keeps_leftover_processes: false,
         start_timeout: STATUS_TIMEOUT,
-        stop_timeout: SWEEP,
-        quiet: true,
+        stop_timeout: EXIT_TIMEOUT,
+        is_quiet: true,
     };
-    systemd.run(&unit).await
+    systemd.run_oneshot(&unit).await
 }
 
 /// The state of a unit together with its services. A unit that only starts services stays active when they end, so their state counts.
-fn with_parts(own: Observed, active: bool, parts: Vec<Observed>) -> Observed {
-    if parts.contains(&Observed::Running) {
-        return Observed::Running;
+fn with_parts(own: ObservedState, active: bool, parts: Vec<ObservedState>) -> ObservedState {
+    if parts.contains(&ObservedState::Running) {
+        return ObservedState::Running;
     }
     // The unit is just starting or stopping its services.
-    if parts.is_empty() || (own == Observed::Running && !active) {
+    if parts.is_empty() || (own == ObservedState::Running && !active) {
         return own;
     }
-    let untold = |observed: &Observed| matches!(observed, Observed::Unknown { .. });
+    let untold = |observed: &ObservedState| matches!(observed, ObservedState::Unknown { .. });
     let own = Some(own).filter(untold);
-    parts.into_iter().find(untold).or(own).unwrap_or(Observed::Stopped)
+    parts.into_iter().find(untold).or(own).unwrap_or(ObservedState::Stopped)
 }
 
 /// A unit counts as running in every state in which it may have processes.
-fn read(unit: &str, state: &ActiveState, populated: bool) -> Observed {
+fn read(unit: &str, state: &ActiveState, populated: bool) -> ObservedState {
     match state {
         ActiveState::Active
         | ActiveState::Reloading
         | ActiveState::Refreshing
         | ActiveState::Activating
         | ActiveState::Deactivating
-        | ActiveState::Maintenance => Observed::Running,
+        | ActiveState::Maintenance => ObservedState::Running,
         ActiveState::Inactive | ActiveState::Failed if populated => {
-            Observed::Unknown { why: format!("{unit} is {state}, but still has processes") }
+            ObservedState::Unknown { reason: format!("{unit} is {state}, but still has processes") }
         }
-        ActiveState::Inactive | ActiveState::Failed => Observed::Stopped,
+        ActiveState::Inactive | ActiveState::Failed => ObservedState::Stopped,
         ActiveState::Other(other) => {
-            Observed::Unknown { why: format!("{unit} has the unknown state {other:?}") }
+            ObservedState::Unknown { reason: format!("{unit} has the unknown state {other:?}") }
         }
     }
 }
@@ -468,12 +476,12 @@ mod tests {
     #[test]
     fn a_unit_that_may_have_processes_runs() {
         for state in ["active", "reloading", "activating", "deactivating"] {
-            assert_eq!(read("x.service", &state.into(), false), Observed::Running);
+            assert_eq!(read("x.service", &state.into(), false), ObservedState::Running);
         }
-        assert_eq!(read("x.service", &"inactive".into(), false), Observed::Stopped);
-        assert_eq!(read("x.service", &"failed".into(), false), Observed::Stopped);
-        assert!(matches!(read("x.service", &"failed".into(), true), Observed::Unknown { .. }));
-        assert!(matches!(read("x.service", &"new-word".into(), false), Observed::Unknown { .. }));
+        assert_eq!(read("x.service", &"inactive".into(), false), ObservedState::Stopped);
+        assert_eq!(read("x.service", &"failed".into(), false), ObservedState::Stopped);
+        assert!(matches!(read("x.service", &"failed".into(), true), ObservedState::Unknown { .. }));
+        assert!(matches!(read("x.service", &"new-word".into(), false), ObservedState::Unknown { .. }));
     }
 
     #[test]
@@ -489,8 +497,8 @@ mod tests {
     /// Debian's `postgresql.service` starts `postgresql@15-main.service` and has no process of its own.
     #[test]
     fn a_unit_that_only_starts_others_runs_as_long_as_they_do() {
-        let (running, stopped) = (Observed::Running, Observed::Stopped);
-        let unknown = Observed::Unknown { why: "x".to_owned() };
+        let (running, stopped) = (ObservedState::Running, ObservedState::Stopped);
+        let unknown = ObservedState::Unknown { reason: "x".to_owned() };
         for (own, active, parts, read) in [
             (&running, true, vec![], &running),
             (&running, true, vec![&stopped, &running], &running),

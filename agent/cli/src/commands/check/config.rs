@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::identity;
-use palisade_agent::workload::{CanStart, Reading, address};
+use palisade_agent::workload::{CanStart, WorkloadReadiness, address};
 use palisade_client::join_with_and;
 use palisade_core::config::part::HandOverInstructions;
 use palisade_core::config::{Cluster, FailurePolicy, OnQuorumLoss, Part, PartKind, TimingProfile, Workload};
@@ -47,7 +47,7 @@ fn check(file: &Path) -> Ended {
         print(&format!("warning: {warning}\n"));
     }
     let readings = starts::read(&cluster)?;
-    let unfit = readings.iter().filter_map(|reading| reading.unfit.clone());
+    let unfit = readings.iter().filter_map(|reading| reading.must_not_start_reason.clone());
     let warnings = warnings.into_iter().chain(runs_unguarded(&cluster)).chain(unfit);
     let warnings = warnings.chain(readings.iter().filter_map(starts::in_words));
     let warnings = warnings.chain(objections::elsewhere(&cluster)).chain(misplaced(&cluster));
@@ -67,12 +67,12 @@ fn check(file: &Path) -> Ended {
 }
 
 /// What this host cannot do with a valid configuration, and the exit status. With only a doubt, the status is 0.
-fn result(readings: &[Reading]) -> (String, u8) {
+fn result(readings: &[WorkloadReadiness]) -> (String, u8) {
     let those = |is_meant: fn(&CanStart) -> bool| -> Vec<&str> {
         readings.iter().filter(|one| is_meant(&one.can_start)).map(|one| one.workload.as_str()).collect()
     };
     let lacking = those(|answer| matches!(answer, CanStart::No(_)));
-    let doubted = those(|answer| matches!(answer, CanStart::Unknown(_)));
+    let doubted = those(|answer| matches!(answer, CanStart::Doubtful(_)));
     match (lacking.is_empty(), doubted.is_empty()) {
         (false, _) => (format!(", but this host cannot start {}", join_with_and(&lacking)), CANNOT_START),
         (true, false) => (format!(", but this host may be unable to start {}", join_with_and(&doubted)), 0),
@@ -82,11 +82,11 @@ fn result(readings: &[Reading]) -> (String, u8) {
 
 /// Addresses that clients may not reach. Interfaces change, so the configuration may be right.
 fn misplaced(cluster: &Cluster) -> Vec<String> {
-    let (me, cluster) = (identity::host_in(cluster).map(|host| host.id), parts_here(cluster));
+    let (me, cluster) = (identity::find_local_host(cluster).map(|host| host.id), parts_here(cluster));
     let here = cluster.workloads.iter().filter(|workload| me.is_some_and(|me| workload.hosts.contains(&me)));
     let wrong = |workload: &Workload, part: &Part| {
         let PartKind::Address(address) = &part.kind else { return None };
-        let why = address::misplaced(address)?;
+        let why = address::wrong_interface_reason(address)?;
         Some(format!("workload `{}` {why}", workload.name))
     };
     here.flat_map(|workload| workload.parts.iter().filter_map(move |part| wrong(workload, part))).collect()

@@ -79,8 +79,8 @@ fn read(cluster: &Cluster, device: &Device) -> Result<DeviceSurvey, String> {
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let me = identity::host_in(cluster).map(|host| host.id);
-    Ok(runtime.block_on(fences::with_surroundings(device, cluster, me, survey_device)?))
+    let me = identity::find_local_host(cluster).map(|host| host.id);
+    Ok(runtime.block_on(fences::with_driver_context(device, cluster, me, survey_device)?))
 }
 
 fn record(folder: Option<&Path>, number: u32, transcript: Option<&SurveyTranscript>) -> Result<(), String> {
@@ -145,43 +145,44 @@ fn row(device: &Device, DeviceSurvey { answer, duration: took, transcript }: &De
 /// Tells about each watchdog, and returns their lines of the report.
 fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
     let configured = cluster.and_then(|cluster| cluster.watchdog.as_ref());
-    let all = watchdog::described(configured.is_some_and(|its| its.hosts_never_paused));
+    let all = watchdog::list_watchdogs(configured.is_some_and(|its| its.hosts_never_paused));
     let has_failed = |device: &Path| {
         let Ok((boot, Some(last))) = trial::last_test() else { return false };
         let margin_ms = configured.map_or(last.margin_ms, |its| its.reset_margin.0);
-        last.has_failed_on(&watchdog::Trial::hardware_of(device), margin_ms, &boot)
+        last.has_failed_on(&watchdog::WatchdogTrial::hardware_id(device), margin_ms, &boot)
     };
     if all.is_empty() {
         print(
             "this host has no watchdog, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the drivers\n",
         );
     }
-    let tell = |watchdog::Described { device, identity, obstacle }: watchdog::Described| {
-        if has_failed(&device) {
-            print(&format!(
-                "watchdog \"{identity}\": {} has FAILED its last test. See `palisade check watchdog`\n",
-                device.display()
-            ));
-            return format!(
-                "| watchdog | {}: FAILED to reset its host in time | |\n",
-                identity.replace('|', " ")
-            );
-        }
-        let (words, result) = match obstacle {
-            None => (
-                format!(
-                    "{}: it could prove that this host is off. `palisade check watchdog` tests that by a reset",
+    let tell =
+        |watchdog::WatchdogInfo { device, identity, unusable_reason: obstacle }: watchdog::WatchdogInfo| {
+            if has_failed(&device) {
+                print(&format!(
+                    "watchdog \"{identity}\": {} has FAILED its last test. See `palisade check watchdog`\n",
                     device.display()
+                ));
+                return format!(
+                    "| watchdog | {}: FAILED to reset its host in time | |\n",
+                    identity.replace('|', " ")
+                );
+            }
+            let (words, result) = match obstacle {
+                None => (
+                    format!(
+                        "{}: it could prove that this host is off. `palisade check watchdog` tests that by a reset",
+                        device.display()
+                    ),
+                    "can",
                 ),
-                "can",
-            ),
-            Some(why) => (why.to_string(), "cannot"),
+                Some(why) => (why.to_string(), "cannot"),
+            };
+            print(&format!("watchdog \"{identity}\": {words}\n"));
+            format!(
+                "| watchdog | {}: its driver's options say that it {result} be used for fencing | the reset |\n",
+                identity.replace('|', " ")
+            )
         };
-        print(&format!("watchdog \"{identity}\": {words}\n"));
-        format!(
-            "| watchdog | {}: its driver's options say that it {result} be used for fencing | the reset |\n",
-            identity.replace('|', " ")
-        )
-    };
     all.into_iter().map(tell).collect()
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::watchdog::{Reset, Trial};
+use palisade_agent::watchdog::{ResetTiming, WatchdogTrial};
 use palisade_client::duration::seconds_with_tenths;
 
 use crate::command::{Ended, Failure, print};
@@ -27,8 +27,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Ended {
     let (boot, last) = last_test()?;
-    if let Some(last) = last.as_ref().filter(|last| last.boot != boot && !last.was_shown) {
-        note(&Trial { was_shown: true, ..last.clone() })?;
+    if let Some(last) = last.as_ref().filter(|last| last.boot_id != boot && !last.was_shown_to_operator) {
+        note(&WatchdogTrial { was_shown_to_operator: true, ..last.clone() })?;
         return result(last).map(|result| {
             print(&format!("{result}\nTo test the watchdog again, run the same command again\n"));
             ExitCode::SUCCESS
@@ -42,17 +42,20 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// The result of a test, which is read after the reset.
-fn result(test: &Trial) -> Result<String, Failure> {
-    let (device, ran, timeout) =
-        (test.device.display(), seconds_with_tenths(test.ran_ms), seconds_with_tenths(test.timeout_ms));
-    match test.reset(test.margin_ms) {
-        Reset::InTime => Ok(format!(
+fn result(test: &WatchdogTrial) -> Result<String, Failure> {
+    let (device, ran, timeout) = (
+        test.device.display(),
+        seconds_with_tenths(test.ran_after_start_ms),
+        seconds_with_tenths(test.timeout_ms),
+    );
+    match test.reset_timing(test.margin_ms) {
+        ResetTiming::InTime => Ok(format!(
             "{device} works: it reset this host {ran} after its last feed, with a time-out of {timeout}"
         )),
-        Reset::Early => Err(Failure::failed(format!(
+        ResetTiming::Early => Err(Failure::failed(format!(
             "the test of {device} ended after {ran}, before the time-out of {timeout}, and proves nothing. Run the same command again"
         ))),
-        Reset::Late(margin) => Err(Failure::failed(format!(
+        ResetTiming::NeedsMarginSecs(margin) => Err(Failure::failed(format!(
             "{device} reset this host {ran} after its last feed. That is later than its time-out of {timeout} and the `margin` allow. \
              Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`. Until then, the agent does not arm this watchdog"
         ))),
@@ -65,16 +68,16 @@ mod tests {
 
     #[test]
     fn a_late_reset_needs_a_longer_margin() {
-        let test = |ran_ms| Trial {
-            boot: String::new(),
+        let test = |ran_ms| WatchdogTrial {
+            boot_id: String::new(),
             device: "/dev/watchdog0".into(),
             timeout_ms: 10_000,
             margin_ms: 2_000,
-            ran_ms,
-            hardware: String::new(),
-            was_shown: false,
+            ran_after_start_ms: ran_ms,
+            hardware_id: String::new(),
+            was_shown_to_operator: false,
             has_failed: false,
-            others_failed: Vec::new(),
+            other_failed_hardware_ids: Vec::new(),
         };
         let good = result(&test(10_190)).unwrap();
         assert!(good.starts_with("/dev/watchdog0 works: it reset this host 10.1 s after"), "{good}");

@@ -37,7 +37,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let names: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
     let workload = cluster.workloads.iter().find(|workload| workload.name == *name);
     let workload = workload.ok_or_else(|| crate::orders::unknown_name("workload", name, &names))?;
-    let me = identity::host_in(&cluster).filter(|me| workload.hosts.contains(&me.id));
+    let me = identity::find_local_host(&cluster).filter(|me| workload.hosts.contains(&me.id));
     let me = me.ok_or_else(|| Failure::failed(format!("this host is not in `hosts` of workload {name}")))?;
     let part = workload.parts.iter().find(|part| part.kind.is_replicated());
     let part = part

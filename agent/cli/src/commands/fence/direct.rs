@@ -44,7 +44,7 @@ pub(super) fn run(socket: &Path, options: &Options) -> Ended {
     let host = cluster.host_named(name).ok_or_else(|| {
         orders::unknown(name, &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>())
     })?;
-    let me = identity::host_in(&cluster);
+    let me = identity::find_local_host(&cluster);
     if me.is_some_and(|me| me.id == host.id) {
         return Err(Failure::failed(format!(
             "a host cannot fence itself. Run this command on a host other than `{name}`"
@@ -198,7 +198,7 @@ fn device_name(cluster: &Cluster, device: DeviceId) -> String {
 mod tests {
     use super::*;
     use palisade_agent::testing::TempDir;
-    use palisade_agent::testing::agent::agent;
+    use palisade_agent::testing::agent::spawn_fake_agent;
 
     #[test]
     fn while_an_agent_answers_here_nothing_is_fenced_without_it() {
@@ -214,7 +214,7 @@ mod tests {
             journal: dir.path().join("journal"),
             config: dir.path().join("none.toml"),
         };
-        let failure = run(&agent(&dir), &options).unwrap_err();
+        let failure = run(&spawn_fake_agent(&dir), &options).unwrap_err();
         assert!(
             failure.status == 1 && failure.message.contains("runs and has a quorum"),
             "{}",

@@ -53,7 +53,8 @@ pub(crate) fn run(options: &Options) -> Ended {
             typed.name
         )));
     }
-    let site = options.site.clone().or_else(|| palisade_agent::identity::host_in(cluster)?.site.clone());
+    let site =
+        options.site.clone().or_else(|| palisade_agent::identity::find_local_host(cluster)?.site.clone());
     check_arguments(&before, &typed, site.as_deref(), options.bmc.as_deref())?;
     all.retain(|host| host.name != typed.name);
     all.push(typed.clone());
@@ -227,7 +228,7 @@ impl New<'_> {
     /// Its addresses, one for each link of this host: hosts send from the first link to the first, from the second to the second. And what it
     /// lacks.
     fn links(&self, cluster: &Cluster) -> Result<(Vec<SocketAddr>, Vec<String>), Failure> {
-        let me = palisade_agent::identity::host_in(cluster)
+        let me = palisade_agent::identity::find_local_host(cluster)
             .map(|host| host.link_addresses.as_slice())
             .unwrap_or_default();
         let peers: Vec<_> = me.iter().map(SocketAddr::ip).collect();

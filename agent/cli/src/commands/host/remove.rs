@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::forecast::HostsToLose;
 use palisade_core::config::ConfigEditor;
 
@@ -30,7 +30,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     if let Some(gone) = before.cluster().host_named(name) {
         return remove(&before, HostsToLose::Host(name), &[gone], options.yes);
     }
-    let is_in_use = in_force().is_some_and(|used| used.cluster().host_named(name).is_some());
+    let is_in_use = active_config().is_some_and(|used| used.cluster().host_named(name).is_some());
     if !is_in_use && ConfigEditor::parse(before.text()).is_some_and(|file| file.has_removed_host(name)) {
         print(&format!("{name} is no longer in the cluster. Nothing was changed\n"));
         return Ok(ExitCode::SUCCESS);

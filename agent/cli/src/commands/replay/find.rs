@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use palisade_agent::recording::{self, DIR, Segment};
+use palisade_agent::recording::{self, DIR, SegmentReader};
 use palisade_core::record::Event;
 use palisade_journal as journal;
 
@@ -89,12 +89,12 @@ fn of_journal(path: &Path) -> io::Result<Option<Found>> {
     let dir = path.parent().unwrap_or(Path::new("."));
     let mut covering: Vec<(PathBuf, &Span)> = Vec::new();
     for (_, path) in beside(dir) {
-        let Ok(segment) = Segment::open(&path) else { continue };
+        let Ok(segment) = SegmentReader::open(&path) else { continue };
         let head = segment.head();
-        let Some(span) = written.get(&(head.host.clone(), head.life.clone())) else { continue };
-        if head.at_ms <= span.last.saturating_add(apart(span.last)) {
+        let Some(span) = written.get(&(head.host.clone(), head.incarnation.clone())) else { continue };
+        if head.engine_time_ms <= span.last.saturating_add(apart(span.last)) {
             // A segment that begins before the file makes the one before it needless.
-            let begins_before = head.at_ms <= span.first.saturating_sub(apart(span.first));
+            let begins_before = head.engine_time_ms <= span.first.saturating_sub(apart(span.first));
             covering.retain(|(_, other)| !(begins_before && std::ptr::eq(*other, span)));
             covering.push((path, span));
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_agent::recording::{Ending, Head};
+use palisade_agent::recording::{SegmentEnding, SegmentHead};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::sanitize_line;
 use palisade_core::EngineInput;
@@ -23,8 +23,8 @@ const ACTIONS_SHOWN: usize = 20;
 
 /// One segment, in lines.
 pub(super) fn in_words(told: &SegmentResult, set: &[TimingOverride]) -> String {
-    let Head { host, life, program, .. } = &told.head;
-    let begun = time(&told.head, Time(told.head.at_ms));
+    let SegmentHead { host, incarnation: life, program_version: program, .. } = &told.head;
+    let begun = time(&told.head, Time(told.head.engine_time_ms));
     let mut text = format!("{}: host {host}, run {life}, from {begun}, recorded by {program}\n", told.path);
     match &told.came {
         Timeline::Decided(decisions) => text.push_str(&list_decisions(&told.head, decisions)),
@@ -46,7 +46,7 @@ pub(super) fn in_words(told: &SegmentResult, set: &[TimingOverride]) -> String {
             words(&decision.event)
         ));
     }
-    if told.ending != Ending::Whole {
+    if told.ending != SegmentEnding::Complete {
         text.push_str(&format!("({} inputs; {})\n", told.inputs, told.ending));
     }
     text.push('\n');
@@ -59,9 +59,9 @@ pub(super) fn as_json(told: &SegmentResult) -> String {
     let mut value = json!({
         "segment": told.path,
         "host": told.head.host,
-        "life": told.head.life,
-        "program": told.head.program,
-        "begun": time(&told.head, Time(told.head.at_ms)),
+        "life": told.head.incarnation,
+        "program": told.head.program_version,
+        "begun": time(&told.head, Time(told.head.engine_time_ms)),
         "inputs": told.inputs,
         "ending": told.ending.to_string(),
         "as_recorded": told.is_as_recorded(),
@@ -125,24 +125,24 @@ pub(super) fn summary(inputs: u64, decisions: usize, earlier_versions: &BTreeSet
     )
 }
 
-fn list_decisions(head: &Head, decisions: &[TimedDecision]) -> String {
+fn list_decisions(head: &SegmentHead, decisions: &[TimedDecision]) -> String {
     let entries = decisions.iter().map(|decision| entry(head, decision)).collect();
     render(&JournalExcerpt { entries, omitted_count: 0 })
 }
 
-fn entry(head: &Head, decision: &TimedDecision) -> JournalLine {
+fn entry(head: &SegmentHead, decision: &TimedDecision) -> JournalLine {
     JournalLine {
         number: 0,
         time: time(head, decision.time),
         boot_ms: decision.time.0,
         host: head.host.clone(),
-        incarnation: head.life.clone(),
+        incarnation: head.incarnation.clone(),
         event: serde_json::to_value(&decision.event).unwrap_or_default(),
     }
 }
 
 /// Both time lines, what differs marked.
-fn both(head: &Head, lines: &[replay::ComparedDecision], set: &[TimingOverride]) -> String {
+fn both(head: &SegmentHead, lines: &[replay::ComparedDecision], set: &[TimingOverride]) -> String {
     let mut text = String::new();
     let (mut only_recorded, mut only_otherwise) = (0, 0);
     for line in lines {
@@ -173,7 +173,7 @@ fn both(head: &Head, lines: &[replay::ComparedDecision], set: &[TimingOverride])
     text
 }
 
-fn parted(head: &Head, parting: &ReplayDivergence) -> String {
+fn parted(head: &SegmentHead, parting: &ReplayDivergence) -> String {
     let ReplayDivergence {
         time: at,
         input_number: number,
@@ -277,12 +277,12 @@ fn describe(input: &EngineInput) -> String {
     sanitize_line(&words)
 }
 
-fn time(head: &Head, at: Time) -> String {
-    let ms = head.unix_ms.saturating_add(at.0.saturating_sub(head.at_ms));
+fn time(head: &SegmentHead, at: Time) -> String {
+    let ms = head.unix_ms.saturating_add(at.0.saturating_sub(head.engine_time_ms));
     humantime::format_rfc3339_millis(from_unix_ms(ms)).to_string()
 }
 
-fn since(head: &Head, at: Time) -> String {
-    let ms = at.0.saturating_sub(head.at_ms);
+fn since(head: &SegmentHead, at: Time) -> String {
+    let ms = at.0.saturating_sub(head.engine_time_ms);
     format!("+{} s", decimal_seconds(ms))
 }

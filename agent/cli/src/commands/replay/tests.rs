@@ -1,9 +1,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use palisade_agent::recording::{self, DIR, recorded_by, tampered};
+use palisade_agent::recording::{self, DIR, with_program_version, with_wrong_digest};
 use palisade_agent::testing::TempDir;
-use palisade_agent::testing::flight::Flight;
+use palisade_agent::testing::recorded_host::RecordedHost;
 
 use super::*;
 
@@ -16,14 +16,14 @@ fn journal(left_out: Option<usize>) -> TempDir {
     let dir = TempDir::new();
     let flight = flight(&dir);
     flight.write_journal(dir.path(), left_out);
-    flight.land();
+    flight.finish();
     dir
 }
 
-fn flight(dir: &TempDir) -> Flight {
-    let mut flight = Flight::in_dir(dir.path());
-    flight.live(1_000, &[1, 2]);
-    flight.live(1_500, &[1]);
+fn flight(dir: &TempDir) -> RecordedHost {
+    let mut flight = RecordedHost::in_dir(dir.path());
+    flight.run_for(1_000, &[1, 2]);
+    flight.run_for(1_500, &[1]);
     flight
 }
 
@@ -54,8 +54,8 @@ fn a_clock_that_was_set_back_hides_no_recording() {
     let (dir, other) = (TempDir::new(), TempDir::new());
     let before = flight(&other);
     before.write_journal(dir.path(), None);
-    before.land();
-    flight(&dir).land();
+    before.finish();
+    flight(&dir).finish();
     let file = dir.path().join("journal-000000000001.jsonl");
     assert_eq!(code(run(&options(file, &[]))), good());
 }
@@ -64,7 +64,7 @@ fn a_clock_that_was_set_back_hides_no_recording() {
 fn a_parting_is_an_exit_code_and_a_place() {
     let dir = journal(None);
     let path = segment(&dir);
-    fs::write(&path, tampered(&fs::read(&path).unwrap())).unwrap();
+    fs::write(&path, with_wrong_digest(&fs::read(&path).unwrap())).unwrap();
     assert_ne!(code(run(&options(path.clone(), &[]))), good());
     let told = one(&path, &[], &[]).unwrap();
     let words = tell::in_words(&told, &[]);
@@ -85,9 +85,9 @@ fn a_parting_is_an_exit_code_and_a_place() {
 fn only_a_recording_of_an_earlier_release_may_differ() {
     let dir = journal(None);
     let path = segment(&dir);
-    let differing = tampered(&fs::read(&path).unwrap());
+    let differing = with_wrong_digest(&fs::read(&path).unwrap());
     for (program, is_earlier) in [("0.5.0", true), (env!("CARGO_PKG_VERSION"), false), ("10.0.0", false)] {
-        fs::write(&path, recorded_by(&differing, program)).unwrap();
+        fs::write(&path, with_program_version(&differing, program)).unwrap();
         for from in [path.clone(), dir.path().join("journal-000000000001.jsonl")] {
             assert_eq!(code(run(&options(from, &[]))) == good(), is_earlier, "{program}");
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_agent::run::in_force;
+use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::{self, DepartureKind};
@@ -69,7 +69,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// A witness that would be lost together with the site. The other site then has no quorum, and stops its own workloads too.
 fn shared_fate(site: &str) -> Option<Finding> {
-    let used = in_force().or_else(|| written().ok())?;
+    let used = active_config().or_else(|| written().ok())?;
     let (cluster, site) = (used.cluster(), used.cluster().site_named(site)?);
     let broker = &cluster.witness.as_ref()?.broker;
     let addresses = (broker.host.as_str(), broker.port).to_socket_addrs().into_iter().flatten();

@@ -8,7 +8,7 @@ pub(super) const INFINITY: i64 = 1_000_000;
 
 /// A time, which Pacemaker also takes as a duration of ISO 8601.
 pub(super) fn milliseconds(text: &str) -> Option<u64> {
-    let Some(duration) = text.trim().strip_prefix('P') else { return ocf::milliseconds(text) };
+    let Some(duration) = text.trim().strip_prefix('P') else { return ocf::parse_duration_ms(text) };
     let (mut ms, mut number, mut is_time) = (0u64, 0u64, false);
     for letter in duration.chars() {
         let unit = match letter {

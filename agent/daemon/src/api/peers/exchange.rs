@@ -12,10 +12,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 /// The longest request: an order with a signed statement, and its path (SAFE-12).
 pub(super) const REQUEST_MAX: usize = palisade_client::notes::NOTE_BYTES_MAX + (8 << 10);
 /// The longest answer: 500 records of a journal (SAFE-12).
-pub(super) const ANSWER_MAX: usize = 1 << 20;
+pub(super) const MAX_ANSWER_BYTES: usize = 1 << 20;
 
 /// An exchange in which the other host has shown that it knows the cluster's key. It has received no request yet.
-pub(super) struct Greeted<S> {
+pub(super) struct OutgoingExchange<S> {
     stream: S,
     request: OneTimeKey,
     answer: OneTimeKey,
@@ -27,7 +27,7 @@ pub(super) async fn open<S: AsyncRead + AsyncWrite + Unpin>(
     keyring: &Keyring,
     from: HostId,
     to: HostId,
-) -> io::Result<Greeted<S>> {
+) -> io::Result<OutgoingExchange<S>> {
     let opening = ExchangeHello::new(keyring, from, to, random()?).map_err(io::Error::other)?;
     stream.write_all(&opening.to_bytes()).await?;
     let mut reply = [0; RANDOM_LEN];
@@ -36,14 +36,14 @@ pub(super) async fn open<S: AsyncRead + AsyncWrite + Unpin>(
     stream.read_exact(&mut tag).await?;
     let keys = opening.derive_keys(keyring, &reply).map_err(invalid)?;
     keys.greeting.open(&mut tag).map_err(invalid)?;
-    Ok(Greeted { stream, request: keys.request, answer: keys.answer })
+    Ok(OutgoingExchange { stream, request: keys.request, answer: keys.answer })
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Greeted<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> OutgoingExchange<S> {
     /// Sends the request, and returns the answer. After an error, the other host may have received the request.
-    pub(super) async fn ask(mut self, request: Vec<u8>) -> io::Result<Vec<u8>> {
+    pub(super) async fn send_request(mut self, request: Vec<u8>) -> io::Result<Vec<u8>> {
         send(&mut self.stream, self.request, request).await?;
-        receive(&mut self.stream, self.answer, ANSWER_MAX).await
+        receive(&mut self.stream, self.answer, MAX_ANSWER_BYTES).await
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Asked<S> {
-    pub(super) async fn answer(mut self, answer: Vec<u8>) -> io::Result<()> {
+    pub(super) async fn send_answer(mut self, answer: Vec<u8>) -> io::Result<()> {
         send(&mut self.stream, self.answer, answer).await?;
         self.stream.shutdown().await
     }

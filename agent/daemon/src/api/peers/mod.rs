@@ -7,7 +7,7 @@
 mod exchange;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-mod listen;
+mod listener;
 #[cfg(test)]
 mod tests;
 
@@ -25,10 +25,10 @@ use serde::{Deserialize, Serialize};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use super::Caller;
-use exchange::Greeted;
+use super::ApiCaller;
+use exchange::OutgoingExchange;
 
-pub(crate) use listen::Listeners;
+pub(crate) use listener::PeerListeners;
 
 /// For the connection over one link. The kernel repeats a lost packet after a second, and another link is quicker than that.
 const LINK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ const _: () = assert!(ANSWER_TIMEOUT.as_millis() > crate::order_deadline::ANSWER
 
 /// This host's place in the cluster, and the keys of the cluster.
 #[derive(Debug)]
-pub(crate) struct Membership {
+pub(crate) struct PeerConfig {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) me: HostId,
     pub(crate) keyring: Keyring,
@@ -49,14 +49,14 @@ pub(crate) struct Membership {
 
 /// The other hosts, as the configuration in use names them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Peers(Arc<Mutex<Option<Arc<Membership>>>>);
+pub(crate) struct PeerClient(Arc<Mutex<Option<Arc<PeerConfig>>>>);
 
 /// A request of the local API on its way to another host. A body makes it a POST.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PeerRequest {
     /// With its query.
     pub(super) path: String,
-    pub(super) by: Caller,
+    pub(super) caller: ApiCaller,
     pub(super) body: Vec<u8>,
 }
 
@@ -72,17 +72,17 @@ struct Head {
 
 /// Why there is no answer.
 #[derive(Debug)]
-pub(super) enum Unanswered {
+pub(super) enum PeerRequestError {
     /// The other host has not received the request.
     NotSent(String),
     /// The other host may have received the request.
-    Unknown(String),
+    MaybeReceived(String),
 }
 
 impl PeerRequest {
     fn to_bytes(&self) -> io::Result<Vec<u8>> {
-        let operators = self.by.operators.as_deref().map(str::to_owned);
-        let head = Head { path: self.path.clone(), uid: self.by.uid, pid: self.by.pid, operators };
+        let operators = self.caller.operators.as_deref().map(str::to_owned);
+        let head = Head { path: self.path.clone(), uid: self.caller.uid, pid: self.caller.pid, operators };
         let mut bytes = serde_json::to_vec(&head)?;
         bytes.push(b'\n');
         bytes.extend(&self.body);
@@ -96,12 +96,12 @@ impl PeerRequest {
         let Head { path, uid, pid, operators } = serde_json::from_slice(head)?;
         let body = body.get(1..).unwrap_or_default().to_vec();
         let operators = operators.map(|names| palisade_client::sanitize_line(&names).into());
-        Ok(Self { path, by: Caller { operators, ..Caller::local(uid, pid) }, body })
+        Ok(Self { path, caller: ApiCaller { operators, ..ApiCaller::local(uid, pid) }, body })
     }
 }
 
 /// An answer between hosts: the HTTP status in two bytes, little endian, and the body.
-fn answer_bytes(status: StatusCode, body: &[u8]) -> Vec<u8> {
+fn encode_answer(status: StatusCode, body: &[u8]) -> Vec<u8> {
     [&status.as_u16().to_le_bytes(), body].concat()
 }
 
@@ -111,40 +111,43 @@ fn parse_answer(bytes: &[u8]) -> io::Result<(StatusCode, Vec<u8>)> {
     Ok((status, body.to_vec()))
 }
 
-impl Peers {
+impl PeerClient {
     /// Another configuration, or the first one.
-    pub(crate) fn set(&self, membership: Arc<Membership>) {
+    pub(crate) fn set_config(&self, membership: Arc<PeerConfig>) {
         *lock(&self.0) = Some(membership);
     }
 
-    pub(super) fn membership(&self) -> Option<Arc<Membership>> {
+    pub(super) fn config(&self) -> Option<Arc<PeerConfig>> {
         lock(&self.0).clone()
     }
 
     /// Whether this is the name of this host.
-    pub(super) fn is_me(&self, name: &str) -> bool {
-        let membership = self.membership();
+    pub(super) fn is_local_host(&self, name: &str) -> bool {
+        let membership = self.config();
         membership.is_some_and(|here| here.cluster.host_named(name).is_some_and(|host| host.id == here.me))
     }
 
     /// The body of the answer to a question of this agent itself.
-    pub(crate) async fn read(&self, name: &str, path: String) -> Result<Vec<u8>, String> {
-        match self.ask(name, &PeerRequest { path, by: Caller::local(0, None), body: Vec::new() }).await {
+    pub(crate) async fn fetch(&self, name: &str, path: String) -> Result<Vec<u8>, String> {
+        match self
+            .send_request(name, &PeerRequest { path, caller: ApiCaller::local(0, None), body: Vec::new() })
+            .await
+        {
             Ok((status, body)) if status.is_success() => Ok(body),
             Ok((status, _)) => Err(format!("its agent answers {status}")),
-            Err(Unanswered::NotSent(why) | Unanswered::Unknown(why)) => Err(why),
+            Err(PeerRequestError::NotSent(why) | PeerRequestError::MaybeReceived(why)) => Err(why),
         }
     }
 
     /// Sends the request to the host of this name, and returns its answer.
-    pub(super) async fn ask(
+    pub(super) async fn send_request(
         &self,
         name: &str,
         request: &PeerRequest,
-    ) -> Result<(StatusCode, Vec<u8>), Unanswered> {
-        let not_sent = |why: String| Unanswered::NotSent(why);
-        let membership = self.membership().ok_or_else(|| not_sent("the agent is starting".to_owned()))?;
-        let Membership { cluster, me, keyring } = &*membership;
+    ) -> Result<(StatusCode, Vec<u8>), PeerRequestError> {
+        let not_sent = |why: String| PeerRequestError::NotSent(why);
+        let membership = self.config().ok_or_else(|| not_sent("the agent is starting".to_owned()))?;
+        let PeerConfig { cluster, me, keyring } = &*membership;
         let (own, peer) = (cluster.host(*me), cluster.host_named(name));
         let (Some(own), Some(peer)) = (own, peer) else {
             let known: Vec<&str> = cluster.hosts.iter().map(|host| host.name.as_str()).collect();
@@ -153,16 +156,16 @@ impl Peers {
         let request = request.to_bytes().map_err(|error| not_sent(error.to_string()))?;
         let greeted = greet(own, peer, keyring).await.map_err(not_sent)?;
         // From here on, the other host may have the request: it is never sent again.
-        match timeout(ANSWER_TIMEOUT, greeted.ask(request)).await {
+        match timeout(ANSWER_TIMEOUT, greeted.send_request(request)).await {
             Ok(answer) => answer.and_then(|answer| parse_answer(&answer)),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         }
-        .map_err(|error| Unanswered::Unknown(error.to_string()))
+        .map_err(|error| PeerRequestError::MaybeReceived(error.to_string()))
     }
 }
 
 /// Connects over the first link on which the other host shows that it knows the cluster's key.
-async fn greet(own: &Host, peer: &Host, keyring: &Keyring) -> Result<Greeted<TcpStream>, String> {
+async fn greet(own: &Host, peer: &Host, keyring: &Keyring) -> Result<OutgoingExchange<TcpStream>, String> {
     let limit = if own.site == peer.site { LINK_TIMEOUT } else { FAR_LINK_TIMEOUT };
     let mut failed = Vec::new();
     for (from, to) in own.link_addresses.iter().zip(&peer.link_addresses) {

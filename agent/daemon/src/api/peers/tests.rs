@@ -14,10 +14,10 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::api::routes::{Shared, respond};
-use crate::api::{ApiRequest, REQUESTS};
+use crate::api::routes::{ApiState, respond};
+use crate::api::{ApiRequest, MAX_QUEUED_REQUESTS};
 use crate::counters::Counters;
-use crate::testing::agent::run_loop;
+use crate::testing::agent::spawn_fake_run_loop;
 use crate::testing::run;
 
 const ORDER: &str = r#"{"host":"b","reason":"a new board"}"#;
@@ -39,44 +39,47 @@ fn cluster() -> (Arc<Cluster>, Vec<std::net::TcpListener>) {
     (Arc::new(Cluster::parse(&text, "t").unwrap()), held)
 }
 
-fn membership(cluster: &Arc<Cluster>, me: u8, key: u8) -> Arc<Membership> {
+fn membership(cluster: &Arc<Cluster>, me: u8, key: u8) -> Arc<PeerConfig> {
     let keyring = Keyring::new("t", [(1, RootKey::new([key; 32]))]).unwrap();
-    Arc::new(Membership { cluster: Arc::clone(cluster), me: HostId::new(me).unwrap(), keyring })
+    Arc::new(PeerConfig { cluster: Arc::clone(cluster), me: HostId::new(me).unwrap(), keyring })
 }
 
-fn shared(requests: mpsc::Sender<ApiRequest>) -> Arc<Shared> {
-    Arc::new(Shared::new(Default::default(), Default::default(), requests, PathBuf::from("/nonexistent")))
+fn shared(requests: mpsc::Sender<ApiRequest>) -> Arc<ApiState> {
+    Arc::new(ApiState::new(Default::default(), Default::default(), requests, PathBuf::from("/nonexistent")))
 }
 
 /// Host 0, whose orders host 1 has to carry out.
-fn first(cluster: &Arc<Cluster>) -> Arc<Shared> {
-    let (requests, mut asked) = mpsc::channel(REQUESTS);
+fn first(cluster: &Arc<Cluster>) -> Arc<ApiState> {
+    let (requests, mut asked) = mpsc::channel(MAX_QUEUED_REQUESTS);
     tokio::spawn(async move {
         while let Some(request) = asked.recv().await {
-            let ApiRequest::ExecutingHost { reply, .. } = request else { panic!("{request:?}") };
+            let ApiRequest::FindExecutingHost { reply, .. } = request else { panic!("{request:?}") };
             reply.send(Some("h1".to_owned())).unwrap();
         }
     });
     let shared = shared(requests);
-    shared.peers.set(membership(cluster, 0, 1));
+    shared.peers.set_config(membership(cluster, 0, 1));
     shared
 }
 
 /// Host 1, which listens on its links; the orders that it gets, and its counters.
-fn second(cluster: &Arc<Cluster>, key: u8) -> (Listeners, mpsc::UnboundedReceiver<String>, Arc<Counters>) {
-    let (requests, asked) = mpsc::channel(REQUESTS);
-    let (told, shared) = (run_loop(asked), shared(requests));
+fn second(
+    cluster: &Arc<Cluster>,
+    key: u8,
+) -> (PeerListeners, mpsc::UnboundedReceiver<String>, Arc<Counters>) {
+    let (requests, asked) = mpsc::channel(MAX_QUEUED_REQUESTS);
+    let (told, shared) = (spawn_fake_run_loop(asked), shared(requests));
     let counters = Arc::clone(&shared.counters);
-    let mut listeners = Listeners::new(shared);
-    listeners.set(membership(cluster, 1, key));
+    let mut listeners = PeerListeners::new(shared);
+    listeners.reload(membership(cluster, 1, key));
     (listeners, told, counters)
 }
 
-async fn ask(shared: &Shared, path: &str, body: &str) -> (u16, String) {
+async fn ask(shared: &ApiState, path: &str, body: &str) -> (u16, String) {
     let method = if body.is_empty() { Method::GET } else { Method::POST };
     let body = Full::new(Bytes::copy_from_slice(body.as_bytes()));
     let request = Request::builder().method(method).uri(path).body(body).unwrap();
-    let by = Caller::local(0, Some(7));
+    let by = ApiCaller::local(0, Some(7));
     let (head, body) = respond(request, by, shared).await.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     (head.status.as_u16(), String::from_utf8(body.to_vec()).unwrap())
@@ -105,14 +108,14 @@ fn another_host_answers_and_its_journal_says_who_asked_where() {
         // Files and settings are read by the host's own operators alone.
         let peer = |path: &str| PeerRequest {
             path: path.to_owned(),
-            by: Caller::local(0, None),
+            caller: ApiCaller::local(0, None),
             body: if path == "/v1/reload" { b"{}".to_vec() } else { Vec::new() },
         };
         for path in ["/v1/reload", "/metrics"] {
-            assert_eq!(a.peers.ask("h1", &peer(path)).await.unwrap().0, StatusCode::FORBIDDEN);
+            assert_eq!(a.peers.send_request("h1", &peer(path)).await.unwrap().0, StatusCode::FORBIDDEN);
         }
         // A reload of the configuration leaves a link open.
-        b.set(membership(&cluster, 1, 1));
+        b.reload(membership(&cluster, 1, 1));
         assert_eq!(ask(&a, "/v1/status?at=h1", "").await.0, 200);
         assert_eq!((counters.peer_requests.value() >= 7, counters.peer_requests_refused.value()), (true, 0));
     });
@@ -158,7 +161,7 @@ fn safe_7_an_order_is_sent_once_and_a_lost_answer_is_said_to_be_lost() {
         };
         let a = first(&cluster);
         let ((status, body), request) = tokio::join!(ask(&a, "/v1/host/drain", ORDER), lost);
-        assert_eq!((request.path.as_str(), request.by.uid), ("/v1/host/drain", 0));
+        assert_eq!((request.path.as_str(), request.caller.uid), ("/v1/host/drain", 0));
         assert!(status == 504 && body.contains("It may have carried out the command"), "{status} {body}");
         let again = std::future::poll_fn(|context| std::task::Poll::Ready(second.poll_accept(context))).await;
         assert!(again.is_pending(), "the order was sent again");
@@ -181,7 +184,7 @@ fn safe_12_silent_connections_take_a_limited_number_of_places() {
         let link = cluster.hosts[1].link_addresses[0];
         let mut silent = Vec::new();
         // One after the other: each place is taken before the next connection is there.
-        for _ in 0..listen::CONNECTIONS {
+        for _ in 0..listener::MAX_CONNECTIONS {
             let mut stream = TcpStream::connect(link).await.unwrap();
             let opening =
                 ExchangeHello::new(&membership(&cluster, 0, 1).keyring, host(0), host(1), [1; 32]).unwrap();
@@ -202,15 +205,15 @@ fn host(id: u8) -> HostId {
 }
 
 /// Passes on what host 0 sends to host 1, and keeps it.
-async fn recorded(cluster: &Arc<Cluster>, shared: &Shared) -> Vec<u8> {
+async fn recorded(cluster: &Arc<Cluster>, shared: &ApiState) -> Vec<u8> {
     let tap = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let here = membership(cluster, 0, 1);
     let asking = async {
         let stream = TcpStream::connect(tap.local_addr().unwrap()).await.unwrap();
         let greeted = exchange::open(stream, &here.keyring, here.me, host(1)).await.unwrap();
-        let by = Caller::local(0, None);
-        let order = PeerRequest { path: "/v1/host/drain".to_owned(), by, body: ORDER.into() };
-        greeted.ask(order.to_bytes().unwrap()).await.unwrap()
+        let by = ApiCaller::local(0, None);
+        let order = PeerRequest { path: "/v1/host/drain".to_owned(), caller: by, body: ORDER.into() };
+        greeted.send_request(order.to_bytes().unwrap()).await.unwrap()
     };
     let tapping = async {
         let (mut client, _) = tap.accept().await.unwrap();
@@ -233,7 +236,7 @@ async fn recorded(cluster: &Arc<Cluster>, shared: &Shared) -> Vec<u8> {
                 }
             }
         };
-        let (answered, ()) = tokio::join!(listen::answer(near, shared), pass_on);
+        let (answered, ()) = tokio::join!(listener::serve_connection(near, shared), pass_on);
         answered.unwrap();
         sent
     };
@@ -245,9 +248,9 @@ async fn recorded(cluster: &Arc<Cluster>, shared: &Shared) -> Vec<u8> {
 fn safe_7_a_recorded_order_cannot_be_repeated() {
     run(async {
         let (cluster, _held) = cluster();
-        let (requests, asked) = mpsc::channel(REQUESTS);
-        let (mut told, shared) = (run_loop(asked), shared(requests));
-        shared.peers.set(membership(&cluster, 1, 1));
+        let (requests, asked) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (mut told, shared) = (spawn_fake_run_loop(asked), shared(requests));
+        shared.peers.set_config(membership(&cluster, 1, 1));
         let sent = recorded(&cluster, &shared).await;
         assert!(told.recv().await.unwrap().starts_with("Drain b"));
         assert!(!sent.windows(5).any(|part| part == b"board"), "the order is not encrypted");
@@ -262,7 +265,7 @@ fn safe_7_a_recorded_order_cannot_be_repeated() {
             let (near, mut far) = tokio::io::duplex(8192);
             far.write_all(&again).await.unwrap();
             far.shutdown().await.unwrap();
-            listen::answer(near, &shared).await.unwrap_err();
+            listener::serve_connection(near, &shared).await.unwrap_err();
         }
         assert!(told.try_recv().is_err());
     });

@@ -29,10 +29,10 @@ fn series() -> BTreeSet<String> {
     let coverage = Some(palisade_core::status::FailoverCoverage::default());
     let mut status = Status { fence_paths: vec![path], notes: vec![drill], coverage, ..status() };
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
-    let text = super::super::metrics::prometheus(
-        &super::Members::default().judge(status),
-        &crate::health::example(),
-    ) + &Counters::default().prometheus();
+    let text = super::super::metrics::format_prometheus(
+        &super::MemberStatuses::default().with_verdict(status),
+        &crate::health::example_health(),
+    ) + &Counters::default().format_prometheus();
     let name = |line: &str| line.split(['{', ' ']).next().unwrap().to_owned();
     text.lines().filter(|line| !line.starts_with('#')).map(name).collect()
 }

@@ -6,8 +6,8 @@ use ipmi_rs_core::connection::{Message, NetFn};
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
-use super::device::{self, Device};
-use super::{device as path, lan};
+use super::device::{self, LocalBmc};
+use super::{device_path as path, read_lan_config};
 
 /// The account's name.
 pub const USER: &str = "palisade";
@@ -27,14 +27,18 @@ const LIMIT: Duration = Duration::from_secs(20);
 ///
 /// # Errors
 /// Why not, and what to do.
-pub fn make() -> Result<Zeroizing<String>, String> {
+pub fn create() -> Result<Zeroizing<String>, String> {
     let path = path().ok_or("there is no /dev/ipmi0. Run `modprobe -a ipmi_si ipmi_devintf`")?;
-    let channel = lan().ok_or("the BMC has no IPv4 address. Set one in the BMC's network settings")?.channel;
-    let mut device = Device::open(&path, Instant::now() + LIMIT)
+    let channel = read_lan_config()
+        .ok_or("the BMC has no IPv4 address. Set one in the BMC's network settings")?
+        .channel;
+    let mut device = LocalBmc::open(&path, Instant::now() + LIMIT)
         .map_err(|error| format!("{}: {error}", path.display()))?;
     let mut ask = |what: &str, command: u8, data: &[u8]| {
-        let answer = device.ask(&Message::new_request(NetFn::App, command, data.to_vec()));
-        answer.map_err(|error| (format!("{what}: {error}"), matches!(error, device::Error::Completion(_))))
+        let answer = device.query(&Message::new_request(NetFn::App, command, data.to_vec()));
+        answer.map_err(|error| {
+            (format!("{what}: {error}"), matches!(error, device::LocalBmcError::CompletionCode(_)))
+        })
     };
     let access = ask("reading its users", GET_USER_ACCESS, &[channel, 1]).map_err(|(why, _)| why)?;
     let [most, fixed] = [0, 2].map(|at| access.get(at).map_or(0, |byte| byte & 0x3f));

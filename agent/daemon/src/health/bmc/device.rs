@@ -62,7 +62,7 @@ nix::ioctl_readwrite!(receive_truncated, b'i', 11, Received);
 
 /// The failure of a question.
 #[derive(Debug)]
-pub enum Error {
+pub enum LocalBmcError {
     /// The device failed.
     Device(io::Error),
     /// No answer came in time.
@@ -70,36 +70,36 @@ pub enum Error {
     /// The answer is too short for what was asked.
     Malformed,
     /// The BMC refuses (IPMI 2.0, table 5-2).
-    Completion(u8),
+    CompletionCode(u8),
 }
 
-impl fmt::Display for Error {
+impl fmt::Display for LocalBmcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Device(error) => write!(f, "{error}"),
             Self::Silent => f.write_str("the BMC does not answer"),
             Self::Malformed => f.write_str("the BMC's answer is not valid"),
-            Self::Completion(code) => {
+            Self::CompletionCode(code) => {
                 write!(f, "the BMC rejected the request with completion code {code:#04x}")
             }
         }
     }
 }
 
-impl From<Errno> for Error {
+impl From<Errno> for LocalBmcError {
     fn from(errno: Errno) -> Self {
         Self::Device(errno.into())
     }
 }
 
 /// An open device; all questions together have until `end`.
-pub struct Device {
+pub struct LocalBmc {
     file: File,
     end: Instant,
     last: c_long,
 }
 
-impl Device {
+impl LocalBmc {
     /// Opens the driver's device.
     ///
     /// # Errors
@@ -109,15 +109,15 @@ impl Device {
     }
 
     /// The answer's data, after a completion code that says that it is one.
-    pub(super) fn ask(&mut self, message: &Message) -> Result<Vec<u8>, Error> {
-        self.ask_unit(message, 0)
+    pub(super) fn query(&mut self, message: &Message) -> Result<Vec<u8>, LocalBmcError> {
+        self.query_lun(message, 0)
     }
 
     /// Asks one of the BMC's logical units, and returns the answer's data.
     ///
     /// # Errors
     /// No answer comes in time, or its completion code is not 0.
-    pub fn ask_unit(&mut self, message: &Message, lun: u8) -> Result<Vec<u8>, Error> {
+    pub fn query_lun(&mut self, message: &Message, lun: u8) -> Result<Vec<u8>, LocalBmcError> {
         self.last = self.last.wrapping_add(1);
         self.send(message, lun)?;
         loop {
@@ -125,18 +125,22 @@ impl Device {
             let wait = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
             let ready = poll(&mut [PollFd::new(self.file.as_fd(), PollFlags::POLLIN)], wait)?;
             if left.is_zero() || ready == 0 {
-                return Err(Error::Silent);
+                return Err(LocalBmcError::Silent);
             }
             let (id, answer) = self.receive()?;
             // A late answer to an earlier question is none to this one.
             if id == self.last {
-                let (code, data) = answer.split_first().ok_or(Error::Malformed)?;
-                return if *code == 0 { Ok(data.to_vec()) } else { Err(Error::Completion(*code)) };
+                let (code, data) = answer.split_first().ok_or(LocalBmcError::Malformed)?;
+                return if *code == 0 {
+                    Ok(data.to_vec())
+                } else {
+                    Err(LocalBmcError::CompletionCode(*code))
+                };
             }
         }
     }
 
-    fn send(&mut self, message: &Message, lun: u8) -> Result<(), Error> {
+    fn send(&mut self, message: &Message, lun: u8) -> Result<(), LocalBmcError> {
         let mut whom = Whom { addr_type: SYSTEM_INTERFACE, channel: BMC_CHANNEL, lun };
         let mut data = message.data().to_vec();
         let mut sent = Sent {
@@ -146,7 +150,7 @@ impl Device {
             msg: Words {
                 netfn: message.netfn_raw(),
                 cmd: message.cmd(),
-                data_len: c_ushort::try_from(data.len()).map_err(|_| Error::Malformed)?,
+                data_len: c_ushort::try_from(data.len()).map_err(|_| LocalBmcError::Malformed)?,
                 data: data.as_mut_ptr(),
             },
         };
@@ -155,7 +159,7 @@ impl Device {
         Ok(())
     }
 
-    fn receive(&mut self) -> Result<(c_long, Vec<u8>), Error> {
+    fn receive(&mut self) -> Result<(c_long, Vec<u8>), LocalBmcError> {
         let (mut from, mut data) = ([0; 64], [0; LENGTH_MAX]);
         let mut received = Received {
             recv_type: 0,
@@ -171,7 +175,7 @@ impl Device {
         };
         // SAFETY: the descriptor is open; `from` and `data` live over the call and have the room that is said.
         unsafe { receive_truncated(self.file.as_raw_fd(), &raw mut received) }?;
-        let answer = data.get(..usize::from(received.msg.data_len)).ok_or(Error::Malformed)?;
+        let answer = data.get(..usize::from(received.msg.data_len)).ok_or(LocalBmcError::Malformed)?;
         Ok((received.msgid, answer.to_vec()))
     }
 }

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use ipmi_rs_core::connection::{Message, NetFn};
 
-use super::device::Device;
-use super::{GUID_LIMIT, device};
+use super::device::LocalBmc;
+use super::{GUID_TIMEOUT, device_path};
 
 const GET_CHANNEL_INFO: u8 = 0x42;
 const GET_LAN_CONFIGURATION: u8 = 0x02;
@@ -18,34 +18,39 @@ const SUITES: u8 = 23;
 
 /// A BMC's place in the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lan {
+pub struct BmcLanConfig {
     /// The number of the BMC's own channel to the network.
     pub channel: u8,
     /// Where it answers.
     pub address: Ipv4Addr,
     /// Cipher suites by their numbers; empty: it does not say.
-    pub suites: Vec<u8>,
+    pub cipher_suites: Vec<u8>,
 }
 
 /// That of this host's own BMC, if it has one and says it at once.
-pub fn lan() -> Option<Lan> {
-    let mut device = Device::open(&device()?, Instant::now() + GUID_LIMIT).ok()?;
+pub fn read_lan_config() -> Option<BmcLanConfig> {
+    let mut device = LocalBmc::open(&device_path()?, Instant::now() + GUID_TIMEOUT).ok()?;
     (1..=11).find_map(|channel| on(&mut device, channel))
 }
 
-fn on(device: &mut Device, channel: u8) -> Option<Lan> {
-    let info = device.ask(&Message::new_request(NetFn::App, GET_CHANNEL_INFO, vec![channel])).ok()?;
+fn on(device: &mut LocalBmc, channel: u8) -> Option<BmcLanConfig> {
+    let info = device.query(&Message::new_request(NetFn::App, GET_CHANNEL_INFO, vec![channel])).ok()?;
     if info.get(1).is_none_or(|medium| medium & 0x7f != LAN) {
         return None;
     }
     let mut parameter = |number| {
         let data = vec![channel, number, 0, 0];
-        let answer = device.ask(&Message::new_request(NetFn::Transport, GET_LAN_CONFIGURATION, data)).ok()?;
+        let answer =
+            device.query(&Message::new_request(NetFn::Transport, GET_LAN_CONFIGURATION, data)).ok()?;
         // The first byte is the revision.
         Some(answer.get(1..)?.to_vec())
     };
     let address: [u8; 4] = parameter(ADDRESS)?.try_into().ok()?;
     let address = Some(Ipv4Addr::from(address)).filter(|address| !address.is_unspecified())?;
     let suites = parameter(SUITES).unwrap_or_default();
-    Some(Lan { channel, address, suites: suites.into_iter().skip(1).filter(|suite| *suite != 0).collect() })
+    Some(BmcLanConfig {
+        channel,
+        address,
+        cipher_suites: suites.into_iter().skip(1).filter(|suite| *suite != 0).collect(),
+    })
 }

@@ -17,14 +17,14 @@ const ENABLED_UNITS: [&str; 5] = [
 ];
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Configured {
+pub(super) struct ConfiguredMounts {
     /// The mount points that the host mounts by itself, each with the file or unit that configures it.
     pub(super) at_boot: Vec<(PathBuf, String)>,
     /// The mount points with `noauto`, which are left to a workload.
     pub(super) on_demand: Vec<PathBuf>,
 }
 
-impl Configured {
+impl ConfiguredMounts {
     /// `resolved` is `path` without symbolic links.
     pub(super) fn read(path: &Path, resolved: &Path) -> Result<Self, String> {
         let fstab = file::read_if_exists(Path::new(FSTAB))?.unwrap_or_default();

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 
 use palisade_os::file::{self, Durability, FileAccess};
 
-use super::MounterState;
+use super::MountingWorkloadState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct History {
+pub(super) struct MountHistory {
     /// The mount that holds the storage while no workload runs. It is `/` if the storage is a plain directory.
     pub(super) host_mount: PathBuf,
     /// A mount that has appeared while a workload was active, so that the workload has probably made it.
     pub(super) workload_mount: Option<PathBuf>,
 }
 
-impl History {
+impl MountHistory {
     /// Returns `None` if nothing is stored for this path of the storage.
     pub(super) fn read(file: &Path, storage_path: &Path) -> Result<Option<Self>, String> {
         let content = file::read_if_exists(file)?.unwrap_or_default();
@@ -36,13 +36,17 @@ impl History {
     }
 
     /// The history after a new mount was found. Returns `None` if it is not known yet who has made the mount.
-    pub(super) fn with_mount(before: Option<Self>, point: &Path, mounter: MounterState) -> Option<Self> {
-        if mounter == MounterState::Stopped || point.parent().is_none() {
+    pub(super) fn with_mount(
+        before: Option<Self>,
+        point: &Path,
+        mounter: MountingWorkloadState,
+    ) -> Option<Self> {
+        if mounter == MountingWorkloadState::Stopped || point.parent().is_none() {
             let workload_mount = before.and_then(|before| before.workload_mount);
             return Some(Self { host_mount: point.to_owned(), workload_mount });
         }
         // Without an earlier reading, the mount may be older than the workload's start.
-        let before = before.filter(|_| mounter == MounterState::Active)?;
+        let before = before.filter(|_| mounter == MountingWorkloadState::Active)?;
         Some(Self { workload_mount: Some(point.to_owned()), ..before })
     }
 }

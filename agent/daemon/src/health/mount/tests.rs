@@ -14,13 +14,18 @@ fn storage(parts: &str) -> StorageMount {
     StorageMount::new(&Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}")), "share").unwrap()
 }
 
-fn judge(storage: &StorageMount, mounted: &[&str], fstab: &str, history: Option<&History>) -> MountState {
+fn judge(
+    storage: &StorageMount,
+    mounted: &[&str],
+    fstab: &str,
+    history: Option<&MountHistory>,
+) -> MountState {
     let mounted: Vec<PathBuf> = ["/", "/srv/other"].iter().chain(mounted).map(PathBuf::from).collect();
-    storage.judge(&storage.path, &mounted, &Configured::from_fstab(fstab), history)
+    storage.classify_mounts(&storage.path, &mounted, &ConfiguredMounts::from_fstab(fstab), history)
 }
 
-fn seen_on(point: &str) -> History {
-    History { host_mount: point.into(), workload_mount: None }
+fn seen_on(point: &str) -> MountHistory {
+    MountHistory { host_mount: point.into(), workload_mount: None }
 }
 
 #[test]
@@ -42,7 +47,7 @@ fn a_mount_in_fstab_is_required_unless_it_has_noauto() {
 #[test]
 fn a_mount_that_was_seen_is_required_until_another_one_below_it_holds_the_storage() {
     let (web, history) = (storage(UNIT), seen_on("/srv/share"));
-    assert_eq!(judge(&web, &["/srv/share"], "", None), MountState::New("/srv/share".into()));
+    assert_eq!(judge(&web, &["/srv/share"], "", None), MountState::NewMount("/srv/share".into()));
     assert_eq!(judge(&web, &["/srv/share"], "", Some(&history)), MountState::Present);
     let state = judge(&web, &["/srv"], "", Some(&history));
     assert!(
@@ -51,7 +56,7 @@ fn a_mount_that_was_seen_is_required_until_another_one_below_it_holds_the_storag
     );
     assert_eq!(
         judge(&web, &["/srv/share/www"], "", Some(&history)),
-        MountState::New("/srv/share/www".into())
+        MountState::NewMount("/srv/share/www".into())
     );
 }
 
@@ -62,30 +67,33 @@ fn a_mount_that_a_part_declares_is_neither_required_nor_remembered() {
     );
     assert_eq!(judge(&web, &["/srv/share"], "", Some(&seen_on("/"))), MountState::Present);
     let state = judge(&web, &[], "/dev/sdb /srv/share ext4", Some(&seen_on("/srv/share")));
-    assert_eq!(state, MountState::New("/".into()));
+    assert_eq!(state, MountState::NewMount("/".into()));
 }
 
 #[test]
 fn a_mount_that_appears_while_the_workload_is_active_is_never_required() {
     let (web, point) = (storage(UNIT), Path::new("/srv/share"));
-    let history = History::with_mount(Some(seen_on("/")), point, MounterState::Active);
+    let history = MountHistory::with_mount(Some(seen_on("/")), point, MountingWorkloadState::Active);
     for mounted in [&["/srv/share"][..], &[]] {
         assert_eq!(judge(&web, mounted, "", history.as_ref()), MountState::Present);
     }
-    assert_eq!(History::with_mount(None, point, MounterState::Active), None);
-    assert_eq!(History::with_mount(Some(seen_on("/")), point, MounterState::Unread), None);
-    assert_eq!(History::with_mount(None, point, MounterState::Stopped), Some(seen_on("/srv/share")));
+    assert_eq!(MountHistory::with_mount(None, point, MountingWorkloadState::Active), None);
+    assert_eq!(MountHistory::with_mount(Some(seen_on("/")), point, MountingWorkloadState::Unread), None);
+    assert_eq!(
+        MountHistory::with_mount(None, point, MountingWorkloadState::Stopped),
+        Some(seen_on("/srv/share"))
+    );
 }
 
 #[test]
 fn the_history_counts_only_for_the_path_that_it_was_written_for() {
     let dir = TempDir::new();
     let (file, path) = (dir.path().join("mount-share"), Path::new("/srv/my share/www"));
-    assert_eq!(History::read(&file, path), Ok(None));
-    let history = History { host_mount: "/srv".into(), workload_mount: Some("/srv/my share".into()) };
+    assert_eq!(MountHistory::read(&file, path), Ok(None));
+    let history = MountHistory { host_mount: "/srv".into(), workload_mount: Some("/srv/my share".into()) };
     history.write(&file, path).unwrap();
-    assert_eq!(History::read(&file, path), Ok(Some(history)));
-    assert_eq!(History::read(&file, Path::new("/srv/www")), Ok(None));
+    assert_eq!(MountHistory::read(&file, path), Ok(Some(history)));
+    assert_eq!(MountHistory::read(&file, Path::new("/srv/www")), Ok(None));
 }
 
 #[test]

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use proptest::prelude::*;
 
 use super::*;
-use crate::telemetry::spool_index::WINDOW;
-use crate::telemetry::store::Found;
+use crate::telemetry::spool_index::MAX_IN_FLIGHT;
+use crate::telemetry::store::SpoolContents;
 
-const LIMITS: Limits = Limits { disk_bytes: 4096, segment_bytes: 1024, memory_bytes: 1024 };
+const LIMITS: SpoolLimits = SpoolLimits { disk_bytes: 4096, segment_bytes: 1024, memory_bytes: 1024 };
 
-fn teller() -> Teller {
-    Teller { host: "a".to_owned(), life: "00000000000000aa".to_owned() }
+fn teller() -> EventEncoder {
+    EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() }
 }
 
 /// An event with its number as its id.
@@ -30,7 +30,7 @@ struct Model(Arc<Mutex<Files>>);
 #[derive(Default)]
 struct Files {
     segments: BTreeMap<u64, Vec<(u64, Vec<u8>)>>,
-    position: Option<Position>,
+    position: Option<SpoolPosition>,
     full: bool,
     most_bytes: usize,
 }
@@ -47,19 +47,19 @@ impl Files {
     }
 }
 
-impl Store for Model {
-    fn open(&mut self) -> io::Result<Found> {
+impl SpoolStorage for Model {
+    fn open(&mut self) -> io::Result<SpoolContents> {
         self.with(|files| {
             files.refuse()?;
             let bytes = |lines: &[(u64, Vec<u8>)]| lines.iter().map(|(_, line)| line.len() as u64).sum();
             let segments = files.segments.iter().map(|(first, lines)| (*first, bytes(lines))).collect();
             let last = files.segments.last_key_value();
             let end = last.map_or(0, |(first, lines)| lines.last().map_or(*first, |(number, _)| number + 1));
-            Ok(Found { segments, end, position: files.position.clone(), torn: 0 })
+            Ok(SpoolContents { segments, next_number: end, position: files.position.clone(), torn_bytes: 0 })
         })
     }
 
-    fn begin(&mut self, segment: u64) -> io::Result<()> {
+    fn create_segment(&mut self, segment: u64) -> io::Result<()> {
         self.with(|files| {
             files.refuse()?;
             files.segments.insert(segment, Vec::new());
@@ -82,26 +82,26 @@ impl Store for Model {
         })
     }
 
-    fn remove(&mut self, segment: u64) -> io::Result<()> {
+    fn remove_segment(&mut self, segment: u64) -> io::Result<()> {
         self.with(|files| files.segments.remove(&segment));
         Ok(())
     }
 
-    fn read(&mut self, segment: u64, from: u64) -> io::Result<Read> {
+    fn read(&mut self, segment: u64, from: u64) -> io::Result<SpoolRead> {
         self.with(|files| {
             let found = files.segments[&segment].iter().find(|(number, _)| *number >= from);
-            Ok(found.map_or(Read::End { damaged: 0 }, |(number, line)| {
+            Ok(found.map_or(SpoolRead::End { damaged_lines: 0 }, |(number, line)| {
                 let text = line.splitn(3, |byte| *byte == b' ').nth(2).unwrap();
-                Read::Event {
+                SpoolRead::Event {
                     number: *number,
                     payload: text.strip_suffix(b"\n").unwrap().to_vec(),
-                    damaged: 0,
+                    damaged_lines: 0,
                 }
             }))
         })
     }
 
-    fn save(&mut self, position: &Position) -> io::Result<()> {
+    fn save_position(&mut self, position: &SpoolPosition) -> io::Result<()> {
         self.with(|files| {
             files.refuse()?;
             files.position = Some(position.clone());
@@ -146,19 +146,19 @@ impl Consumer {
 }
 
 /// Hands over all that the window takes and has it acknowledged, until nothing is left.
-fn drain<S: Store>(spool: &mut Spool<S>, consumer: &mut Consumer) {
+fn drain<S: SpoolStorage>(spool: &mut Spool<S>, consumer: &mut Consumer) {
     spool.flush();
     spool.begin_session();
     let mut rounds = 0;
-    while let Some(item) = spool.next() {
-        spool.told(&item);
+    while let Some(item) = spool.next_message() {
+        spool.mark_sent(&item);
         consumer.hear(&item.payload);
-        spool.acknowledged(item.number);
+        spool.mark_acknowledged(item.number);
         rounds += 1;
         assert!(rounds < 10_000, "no end");
     }
-    spool.save();
-    assert_eq!(spool.waiting(), 0);
+    spool.save_position();
+    assert_eq!(spool.unacknowledged_events(), 0);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -197,9 +197,9 @@ proptest! {
         for step in steps {
             match step {
                 Step::Events(count) => for _ in 0..count {
-                    spool.put(payload(events));
+                    spool.push(payload(events));
                     events += 1;
-                    prop_assert!(spool.bytes().1 <= LIMITS.memory_bytes, "memory: {:?}", spool.bytes());
+                    prop_assert!(spool.used_bytes().1 <= LIMITS.memory_bytes, "memory: {:?}", spool.used_bytes());
                 },
                 Step::Full(full) => model.with(|files| files.full = full),
                 Step::Session => {
@@ -207,23 +207,23 @@ proptest! {
                     spool.begin_session();
                 }
                 Step::Tell(count) => for _ in 0..count {
-                    let Some(item) = spool.next() else { break };
-                    spool.told(&item);
+                    let Some(item) = spool.next_message() else { break };
+                    spool.mark_sent(&item);
                     consumer.hear(&item.payload);
                     under_way.push(item.number);
-                    prop_assert!(under_way.len() <= WINDOW);
+                    prop_assert!(under_way.len() <= MAX_IN_FLIGHT);
                 },
                 // The broker acknowledges what it likes first.
                 Step::Acknowledge(which) => if !under_way.is_empty() {
                     let at = usize::from(which) % under_way.len();
-                    spool.acknowledged(under_way.remove(at));
-                    spool.save();
+                    spool.mark_acknowledged(under_way.remove(at));
+                    spool.save_position();
                 },
                 // Events that only memory holds would be lost, so the disk works again before the agent ends.
                 Step::Restart => {
                     model.with(|files| files.full = false);
                     spool.flush();
-                    spool.save();
+                    spool.save_position();
                     under_way.clear();
                     spool = Spool::new(model.clone(), LIMITS, teller());
                 }
@@ -241,19 +241,19 @@ proptest! {
 #[test]
 fn an_event_leaves_only_once_it_and_all_before_it_are_acknowledged() {
     let mut spool = Spool::new(Model::default(), LIMITS, teller());
-    (0..3).for_each(|n| spool.put(payload(n)));
+    (0..3).for_each(|n| spool.push(payload(n)));
     spool.begin_session();
-    let items: Vec<Item> = std::iter::from_fn(|| {
-        let item = spool.next()?;
-        spool.told(&item);
+    let items: Vec<OutgoingMessage> = std::iter::from_fn(|| {
+        let item = spool.next_message()?;
+        spool.mark_sent(&item);
         Some(item)
     })
     .collect();
     assert_eq!(items.len(), 3);
-    spool.acknowledged(items[1].number);
-    assert_eq!(spool.waiting(), 3);
+    spool.mark_acknowledged(items[1].number);
+    assert_eq!(spool.unacknowledged_events(), 3);
     spool.begin_session();
-    assert_eq!(spool.next().as_ref(), items.first(), "told again from the first one on");
+    assert_eq!(spool.next_message().as_ref(), items.first(), "told again from the first one on");
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn safe_12_a_full_spool_sheds_the_oldest_and_names_them() {
     let model = Model::default();
     let mut spool = Spool::new(model.clone(), LIMITS, teller());
     let events = 500;
-    (0..events).for_each(|n| spool.put(payload(n)));
+    (0..events).for_each(|n| spool.push(payload(n)));
     // The process ends before the broker is back: the gap is remembered.
     drop(spool);
     let mut spool = Spool::new(model, LIMITS, teller());
@@ -280,17 +280,17 @@ fn a_disk_that_takes_nothing_leaves_the_newest_events_in_memory() {
     let model = Model::default();
     model.with(|files| files.full = true);
     let mut spool = Spool::new(model.clone(), LIMITS, teller());
-    (0..100).for_each(|n| spool.put(payload(n)));
-    assert!(spool.trouble().is_some() && spool.bytes().0 == 0);
+    (0..100).for_each(|n| spool.push(payload(n)));
+    assert!(spool.disk_error().is_some() && spool.used_bytes().0 == 0);
     // Told from memory while the disk still refuses.
     spool.begin_session();
-    let first = spool.next().unwrap();
+    let first = spool.next_message().unwrap();
     assert!(String::from_utf8_lossy(&first.payload).contains("telemetry_gap"));
     model.with(|files| files.full = false);
     let mut consumer = Consumer::default();
     drain(&mut spool, &mut consumer);
     consumer.check(100);
-    assert_eq!((spool.trouble(), consumer.gaps.len()), (None, 1));
+    assert_eq!((spool.disk_error(), consumer.gaps.len()), (None, 1));
 }
 
 #[test]
@@ -298,27 +298,27 @@ fn a_disk_is_well_again_once_it_takes_something_and_not_because_nothing_waits() 
     let model = Model::default();
     let mut spool = Spool::new(model.clone(), LIMITS, teller());
     model.with(|files| files.full = true);
-    spool.put(payload(0));
+    spool.push(payload(0));
     let mut consumer = Consumer::default();
     drain(&mut spool, &mut consumer);
-    assert_eq!((consumer.heard, spool.bytes().1), (vec![0], 0), "told from memory");
+    assert_eq!((consumer.heard, spool.used_bytes().1), (vec![0], 0), "told from memory");
     spool.flush();
-    assert!(spool.trouble().is_some());
+    assert!(spool.disk_error().is_some());
     model.with(|files| files.full = false);
     spool.flush();
-    assert_eq!(spool.trouble(), None);
+    assert_eq!(spool.disk_error(), None);
 }
 
 #[test]
 fn what_the_run_loop_had_no_room_for_is_told_in_its_place() {
     let mut spool = Spool::new(Model::default(), LIMITS, teller());
-    spool.put(payload(0));
-    spool.put_gap(7, 100, 200);
-    spool.put(payload(1));
+    spool.push(payload(0));
+    spool.push_gap(7, 100, 200);
+    spool.push(payload(1));
     spool.begin_session();
     let kinds: Vec<String> = std::iter::from_fn(|| {
-        let item = spool.next()?;
-        spool.told(&item);
+        let item = spool.next_message()?;
+        spool.mark_sent(&item);
         Some(String::from_utf8(item.payload).unwrap())
     })
     .collect();

@@ -87,10 +87,11 @@ impl Site {
     /// The telemetry of this host.
     fn agent(&self, name: &'static str, dir: &TempDir) -> (Agent, impl Future<Output = ()> + use<>) {
         let counters = Arc::new(Counters::default());
-        let teller = Teller { host: name.to_owned(), life: "00000000000000aa".to_owned() };
-        let (outlet, seat) = outlet(teller, counters.clone());
-        let keeper = seat.begin_on(Disk::new(dir.path()), Limits::of(64 << 20)).unwrap();
-        let (tell, outbox) = mpsc::channel(QUEUE);
+        let teller = EventEncoder { host: name.to_owned(), incarnation: "00000000000000aa".to_owned() };
+        let (outlet, seat) = spool_channel(teller, counters.clone());
+        let keeper =
+            seat.spawn_with_store(SpoolDisk::new(dir.path()), SpoolLimits::for_disk_size(64 << 20)).unwrap();
+        let (tell, outbox) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let ends = (tell.downgrade(), outbox, None);
         let agent = Agent { outlet, tell: Some(tell), counters: counters.clone() };
         let cluster = self.cluster(name);
@@ -229,7 +230,7 @@ fn two_minutes_of_load_without_a_broker_cost_nothing() {
                     _ => drop(states.insert(topic.to_owned())),
                 }
             };
-            let state = Tell::State(serde_json::from_str(STATUS).unwrap());
+            let state = TelemetryMessage::State(serde_json::from_str(STATUS).unwrap());
             assert!(a.tell.as_ref().unwrap().try_send(state).is_ok());
             load(&mut a, 0..BEFORE).await;
             load(&mut b, 0..BEFORE).await;
@@ -285,7 +286,7 @@ fn two_minutes_of_load_without_a_broker_cost_nothing() {
             assert!(known_a.events == whole && known_b.events == whole);
             eprintln!("{} events of each host; again: {} and {}", all, known_a.again, known_b.again);
             assert!(states.contains("palisade/edge-a/host/a/state"), "{states:?}");
-            assert_eq!(a.counters.spool_lost.value() + b.counters.spool_lost.value(), 0);
+            assert_eq!(a.counters.spool_lost_events.value() + b.counters.spool_lost_events.value(), 0);
             (a.tell, b.tell) = (None, None);
         };
         tokio::join!(session_a, session_b, test);

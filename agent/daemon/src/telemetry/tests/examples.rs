@@ -8,7 +8,7 @@ use palisade_core::record::{self, AlarmCode, LostHost, NamedIncarnation};
 use palisade_core::status::{AlarmStatus, FencePathStatus};
 use palisade_os::time::unix_ms;
 
-use super::super::spool_index::Gap;
+use super::super::spool_index::EventGap;
 use super::*;
 
 fn doc(name: &str) -> PathBuf {
@@ -28,7 +28,7 @@ fn is_example(name: &str, written: &[u8]) {
         example, written,
         "{name}: run this test with PALISADE_WRITE_EXAMPLES=1, and look at the change"
     );
-    assert_eq!(example["schema"], messages::SCHEMA);
+    assert_eq!(example["schema"], messages::SCHEMA_VERSION);
     let text = std::fs::read_to_string(doc("../manual/reference/metrics.md")).unwrap();
     assert!(text.contains(&format!("doc/examples/{name}")), "{name} is not told of");
 }
@@ -65,31 +65,38 @@ fn status() -> Status {
 
 #[test]
 fn the_examples_are_what_is_written() {
-    let teller = Teller { host: "a".to_owned(), life: "0123456789abcdef".to_owned() };
+    let teller = EventEncoder { host: "a".to_owned(), incarnation: "0123456789abcdef".to_owned() };
     let at = UNIX_EPOCH + Duration::from_millis(1_796_000_000_123);
     let who = |host: &str, life: &str| NamedIncarnation { host: host.to_owned(), life: life.to_owned() };
     let lost = Event::View(record::View {
         view: vec![who("a", "0123456789abcdef"), who("c", "00112233445566aa")],
         lost: vec![LostHost { incarnation: who("b", "fedcba9876543210"), silent_ms: 1020 }],
     });
-    is_example("event.json", &teller.event(&teller.id(81_234_567), 81_234_567, at, &lost));
-    let gap =
-        Gap { number: 1, lost: 212, first: Some(teller.id(80_000_001)), last: Some(teller.id(81_000_000)) };
-    is_example("gap.json", &teller.gap(&gap, 82_000_000, at));
-    is_example("state.json", &messages::state(&crate::api::Members::default().judge(status()), at));
-    is_example("gone.json", &messages::gone("edge-a", "a"));
+    is_example("event.json", &teller.encode_event(&teller.event_id(81_234_567), 81_234_567, at, &lost));
+    let gap = EventGap {
+        last_number: 1,
+        lost_count: 212,
+        first_id: Some(teller.event_id(80_000_001)),
+        last_id: Some(teller.event_id(81_000_000)),
+    };
+    is_example("gap.json", &teller.encode_gap(&gap, 82_000_000, at));
+    is_example(
+        "state.json",
+        &messages::encode_state(&crate::api::MemberStatuses::default().with_verdict(status()), at),
+    );
+    is_example("gone.json", &messages::encode_last_will("edge-a", "a"));
     let answer = palisade_client::order::signed::OrderAnswer {
-        schema: messages::SCHEMA,
+        schema: messages::SCHEMA_VERSION,
         nonce: "000102030405060708090a0b0c0d0e0f".to_owned(),
         time_ms: unix_ms(at),
         accepted: false,
         message: "this command was accepted before, and is valid only once. Make a new one".to_owned(),
     };
     is_example("order.json", &serde_json::to_vec(&answer).unwrap());
-    let health = crate::health::example();
-    let levels = health.board().level_reports(palisade_proto::Time(60 * 60_000));
+    let health = crate::health::example_health();
+    let levels = health.lock_probes().level_reports(palisade_proto::Time(60 * 60_000));
     let l2 = levels.iter().find(|level| level.level == ProbeLevel::Readiness).unwrap();
-    is_example("health.json", &messages::level(l2, at));
+    is_example("health.json", &messages::encode_level(l2, at));
     is_example("capacity.json", &crate::api::capacity_example(&health));
     is_example("global.json", &crate::api::global_example(&status()));
 }

@@ -8,27 +8,27 @@ use nix::sys::socket::SockaddrStorage;
 use palisade_core::config::part;
 
 use super::netlink;
-use super::packet::{ETHERNET, Hardware, INFINIBAND};
+use super::packet::{ETHERNET, INFINIBAND, LinkHardware};
 
 /// An interface with an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Interface {
+pub(super) struct NetworkInterface {
     pub(super) name: String,
     pub(super) index: usize,
     /// `None`: its network has no MAC addresses, so no machine there asks for them.
-    pub(super) hardware: Option<Hardware>,
+    pub(super) hardware: Option<LinkHardware>,
     /// Of the address.
-    pub(super) prefix: u8,
+    pub(super) prefix_len: u8,
     pub(super) is_up: bool,
     /// Whether it is up and has a carrier.
-    pub(super) is_connected: bool,
+    pub(super) has_carrier: bool,
 }
 
 /// Where a workload's address belongs: the interface that is configured, or one with another address of the network. One that works comes first.
-pub(super) fn place_of(address: &part::Address) -> Result<Interface, String> {
-    let found = places_of(address)?;
+pub(super) fn choose_interface(address: &part::Address) -> Result<NetworkInterface, String> {
+    let found = candidate_interfaces(address)?;
     let names: Vec<String> = found.iter().map(|one| one.name.clone()).collect();
-    found.into_iter().find(|one| one.is_connected).ok_or_else(|| {
+    found.into_iter().find(|one| one.has_carrier).ok_or_else(|| {
         let (are, name) = match names.as_slice() {
             [name] => (format!("interface {name} is down or has"), name.as_str()),
             _ => (format!("interfaces {} are down or have", names.join(" and ")), "NAME"),
@@ -38,7 +38,7 @@ pub(super) fn place_of(address: &part::Address) -> Result<Interface, String> {
 }
 
 /// All interfaces where the address could be; at least one.
-pub(super) fn places_of(address: &part::Address) -> Result<Vec<Interface>, String> {
+pub(super) fn candidate_interfaces(address: &part::Address) -> Result<Vec<NetworkInterface>, String> {
     let all = all()?;
     let mut names: Vec<&str> = match &address.interface {
         Some(name) => {
@@ -73,18 +73,18 @@ fn is_beside(ip: IpAddr, address: &part::Address) -> bool {
 }
 
 /// The interface as it is now, also if it was renamed or created anew.
-pub(super) fn again(before: &Interface) -> Option<Interface> {
+pub(super) fn refresh(before: &NetworkInterface) -> Option<NetworkInterface> {
     let all = all().ok()?;
     let link =
         |one: &&InterfaceAddress| one.address.as_ref().is_some_and(|link| link.as_link_addr().is_some());
     let index = |one: &InterfaceAddress| Some(one.address.as_ref()?.as_link_addr()?.ifindex());
     let same = all.iter().filter(link).find(|one| index(one) == Some(before.index));
     let same = same.or_else(|| all.iter().find(|one| one.interface_name == before.name))?;
-    described(&all, &same.interface_name, before.prefix).ok()
+    described(&all, &same.interface_name, before.prefix_len).ok()
 }
 
 /// The addresses of the network on this interface, this one too if it is there. Of IPv4, the first one is the source of what the host sends.
-pub(super) fn network_of(address: &part::Address, at: &Interface) -> Vec<IpAddr> {
+pub(super) fn addresses_in_network(address: &part::Address, at: &NetworkInterface) -> Vec<IpAddr> {
     let all = all().unwrap_or_default();
     let here = all.iter().filter(|one| one.interface_name == at.name);
     let ips = here.filter_map(|one| ip_of(one.address.as_ref()));
@@ -92,7 +92,7 @@ pub(super) fn network_of(address: &part::Address, at: &Interface) -> Vec<IpAddr>
 }
 
 /// The networks that the interface is in by its other addresses, if the address belongs to none of them.
-pub(super) fn other_networks(address: &part::Address, at: &Interface) -> Option<String> {
+pub(super) fn describe_network_mismatch(address: &part::Address, at: &NetworkInterface) -> Option<String> {
     let all = all().ok()?;
     let here = all.iter().filter(|one| one.interface_name == at.name).filter_map(|one| {
         let ip = ip_of(one.address.as_ref()).filter(|ip| ip.is_ipv4() == address.ip.is_ipv4())?;
@@ -106,12 +106,12 @@ pub(super) fn other_networks(address: &part::Address, at: &Interface) -> Option<
 }
 
 /// All addresses of this host.
-pub(super) fn addresses() -> Result<Vec<IpAddr>, String> {
+pub(super) fn local_addresses() -> Result<Vec<IpAddr>, String> {
     Ok(all()?.iter().filter_map(|one| ip_of(one.address.as_ref())).collect())
 }
 
 /// The interface that has this address now.
-pub(super) fn holding(ip: IpAddr) -> Result<Option<Interface>, String> {
+pub(super) fn find_by_address(ip: IpAddr) -> Result<Option<NetworkInterface>, String> {
     let all = all()?;
     let Some(found) = all.iter().find(|one| ip_of(one.address.as_ref()) == Some(ip)) else { return Ok(None) };
     let mask = ip_of(found.netmask.as_ref());
@@ -121,7 +121,7 @@ pub(super) fn holding(ip: IpAddr) -> Result<Option<Interface>, String> {
 
 /// Linux deletes the other IPv4 addresses of a network together with the one that was added first, unless it is told to keep them. They may
 /// belong to other workloads, or to the host. Says whether they stay.
-pub(super) fn keep_others(at: &Interface) -> bool {
+pub(super) fn enable_promote_secondaries(at: &NetworkInterface) -> bool {
     let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", at.name);
     let written = std::fs::write(&path, "1");
     if let Err(error) = &written {
@@ -140,20 +140,27 @@ fn all() -> Result<Vec<InterfaceAddress>, String> {
     Ok(named.collect())
 }
 
-fn described(all: &[InterfaceAddress], name: &str, prefix: u8) -> Result<Interface, String> {
+fn described(all: &[InterfaceAddress], name: &str, prefix: u8) -> Result<NetworkInterface, String> {
     let links = all.iter().filter(|one| one.interface_name == name);
     let link = links.filter_map(|one| Some((one.address.as_ref()?.as_link_addr()?, one.flags))).next();
     let (link, flags) = link.ok_or_else(|| format!("the interface {name} has no index"))?;
     let (index, is_up) = (link.ifindex(), flags.contains(InterfaceFlags::IFF_UP));
     let links =
-        netlink::links().map_err(|error| format!("cannot read the MAC address of {name}: {error}"))?;
+        netlink::list_links().map_err(|error| format!("cannot read the MAC address of {name}: {error}"))?;
     let hardware =
         links.into_iter().find(|link| link.index == index && !link.mac.is_empty()).and_then(|link| {
             let kind = [ETHERNET, INFINIBAND].into_iter().find(|kind| *kind == link.kind)?;
-            Some(Hardware { kind, mac: link.mac, broadcast: link.broadcast })
+            Some(LinkHardware { kind, mac: link.mac, broadcast: link.broadcast })
         });
     let is_connected = is_up && flags.contains(InterfaceFlags::IFF_RUNNING);
-    Ok(Interface { name: name.to_owned(), index, hardware, prefix, is_up, is_connected })
+    Ok(NetworkInterface {
+        name: name.to_owned(),
+        index,
+        hardware,
+        prefix_len: prefix,
+        is_up,
+        has_carrier: is_connected,
+    })
 }
 
 fn ip_of(address: Option<&SockaddrStorage>) -> Option<IpAddr> {

@@ -15,15 +15,15 @@ use palisade_proto::message::{MacAddress, NeighbourInfo};
 use tokio::task::JoinHandle;
 
 use super::interfaces;
-use super::netlink::Changes;
+use super::netlink::NetlinkWatcher;
 
 /// Another host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OtherHost {
+pub(crate) struct NeighbourHost {
     pub(crate) name: String,
     pub(crate) macs: Vec<MacAddress>,
     /// Addresses of workloads that it has without running the workload.
-    pub(crate) has: Vec<IpAddr>,
+    pub(crate) stray_addresses: Vec<IpAddr>,
     pub(crate) is_off: bool,
 }
 
@@ -36,25 +36,25 @@ struct State {
     /// Watches for addresses that somebody adds or removes.
     watcher: Option<JoinHandle<()>>,
     /// For each address of a workload, how this host looks in its network.
-    own: BTreeMap<IpAddr, OwnPlace>,
+    own: BTreeMap<IpAddr, LocalAddressState>,
     /// Whether there may be something to tell.
     has_changed: bool,
     told: NeighbourInfo,
-    others: Vec<OtherHost>,
+    others: Vec<NeighbourHost>,
 }
 
 /// Where this host has the address of a workload, or would add it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct OwnPlace {
+pub(super) struct LocalAddressState {
     pub(super) macs: Vec<MacAddress>,
     /// Whether this host has the address.
-    pub(super) is_there: bool,
+    pub(super) is_present: bool,
     /// Whether it has the address because it runs the workload.
-    pub(super) is_held: bool,
+    pub(super) is_held_for_workload: bool,
 }
 
 impl Neighbours {
-    pub(super) fn set_own(&self, ip: IpAddr, place: OwnPlace) {
+    pub(super) fn set_local(&self, ip: IpAddr, place: LocalAddressState) {
         let mut state = self.state();
         let before = state.own.insert(ip, place.clone());
         state.has_changed |= before != Some(place);
@@ -66,25 +66,25 @@ impl Neighbours {
     /// This host has the address for its workload.
     pub(super) fn set_held(&self, ip: IpAddr) {
         if let Some(place) = self.state().own.get_mut(&ip) {
-            place.is_held = true;
+            place.is_held_for_workload = true;
         }
     }
 
     /// Others take an answer with a MAC address of this host for the word of a switch, unless this host says that it has the address. So it
     /// says so at once.
     async fn watch(self) {
-        let changes = Changes::open();
+        let changes = NetlinkWatcher::open();
         loop {
-            changes.of(|ip| self.state().own.contains_key(&ip)).await;
-            let Ok(there) = interfaces::addresses() else { continue };
+            changes.wait_for_address_change(|ip| self.state().own.contains_key(&ip)).await;
+            let Ok(there) = interfaces::local_addresses() else { continue };
             let mut state = self.state();
-            state.own.iter_mut().for_each(|(ip, place)| place.is_there = there.contains(ip));
+            state.own.iter_mut().for_each(|(ip, place)| place.is_present = there.contains(ip));
             state.has_changed = true;
         }
     }
 
     /// How this host looks to others, if that has changed since it was asked last.
-    pub(crate) fn news(&self, cluster: &Cluster) -> Option<NeighbourInfo> {
+    pub(crate) fn take_local_update(&self, cluster: &Cluster) -> Option<NeighbourInfo> {
         let mut state = self.state();
         if !std::mem::take(&mut state.has_changed) {
             return None;
@@ -95,7 +95,7 @@ impl Neighbours {
             .iter()
             .flat_map(|workload| workload.addresses().map(|ip| (workload.id, ip)).collect::<Vec<_>>());
         for (id, place) in addresses.filter_map(|(id, ip)| Some((id, state.own.get(&ip)?))) {
-            if place.is_there && !place.is_held {
+            if place.is_present && !place.is_held_for_workload {
                 own.conflicting_addresses.insert(id);
             }
             for mac in &place.macs {
@@ -114,7 +114,7 @@ impl Neighbours {
     }
 
     /// Takes over the reports of the other hosts.
-    pub(crate) fn set_others<'a>(
+    pub(crate) fn update_from_reports<'a>(
         &self,
         cluster: &Cluster,
         said: impl Iterator<Item = (&'a str, NeighbourInfo, bool)>,
@@ -123,39 +123,39 @@ impl Neighbours {
             let held = cluster.workloads.iter().filter(move |workload| holds.contains(workload.id));
             held.flat_map(|workload| workload.addresses().collect::<Vec<_>>()).collect()
         };
-        self.set(
-            said.map(|(name, said, is_off)| OtherHost {
+        self.set_hosts(
+            said.map(|(name, said, is_off)| NeighbourHost {
                 name: name.to_owned(),
                 macs: said.macs.into_iter().collect(),
-                has: has(said.conflicting_addresses),
+                stray_addresses: has(said.conflicting_addresses),
                 is_off,
             })
             .collect(),
         );
     }
 
-    pub(super) fn set(&self, others: Vec<OtherHost>) {
+    pub(super) fn set_hosts(&self, others: Vec<NeighbourHost>) {
         let mut state = self.state();
         // The configuration may have changed as well.
         (state.others, state.has_changed) = (others, true);
     }
 
     /// The MAC addresses of the hosts that do not have this address, whatever a switch says.
-    pub(super) fn without(&self, ip: IpAddr) -> Vec<MacAddress> {
-        self.macs(|other| !other.has.contains(&ip))
+    pub(super) fn macs_of_hosts_without_ip(&self, ip: IpAddr) -> Vec<MacAddress> {
+        self.macs(|other| !other.stray_addresses.contains(&ip))
     }
 
     /// Those of the hosts that cannot have any address.
-    pub(super) fn off(&self) -> Vec<MacAddress> {
+    pub(super) fn macs_of_off_hosts(&self) -> Vec<MacAddress> {
         self.macs(|other| other.is_off)
     }
 
-    fn macs(&self, are: impl Fn(&OtherHost) -> bool) -> Vec<MacAddress> {
+    fn macs(&self, are: impl Fn(&NeighbourHost) -> bool) -> Vec<MacAddress> {
         self.state().others.iter().filter(|other| are(other)).flat_map(|other| other.macs.clone()).collect()
     }
 
     /// A machine, for people.
-    pub(super) fn name(&self, mac: &MacAddress) -> String {
+    pub(super) fn describe_mac(&self, mac: &MacAddress) -> String {
         let colons = colons(mac);
         let state = self.state();
         match state.others.iter().find(|other| other.macs.contains(mac)) {

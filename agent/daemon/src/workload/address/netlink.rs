@@ -1,5 +1,5 @@
 //! Questions to the kernel and its notifications over rtnetlink(7): the hardware of interfaces, and addresses that are added and
-//! removed. The kernel answers while it is asked, so nothing waits here except [`Changes`].
+//! removed. The kernel answers while it is asked, so nothing waits here except [`NetlinkWatcher`].
 
 use std::io;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use nix::sys::socket::{
 use palisade_proto::message::MacAddress;
 use tokio::io::unix::AsyncFd;
 
-use super::packet::mac;
+use super::packet::mac_from_bytes;
 
 /// The kernel sends no larger datagrams to those who have not asked for them.
 const DATAGRAM_MAX: usize = 32 * 1024;
@@ -39,7 +39,7 @@ pub(super) struct Link {
 }
 
 /// All interfaces of this host.
-pub(super) fn links() -> io::Result<Vec<Link>> {
+pub(super) fn list_links() -> io::Result<Vec<Link>> {
     let flags = libc::NLM_F_REQUEST | libc::NLM_F_DUMP;
     let answers = ask(&message(libc::RTM_GETLINK, flags, &[0; 16], &[]))?;
     Ok(answers.iter().filter_map(|body| link(body)).collect())
@@ -51,7 +51,7 @@ fn link(body: &[u8]) -> Option<Link> {
     let [_, _, k0, k1, i0, i1, i2, i3, ..] = *head;
     let address = |kind| {
         let found = attributes(rest).find(|(found, _)| *found == kind);
-        found.map(|(_, value)| mac(value)).unwrap_or_default()
+        found.map(|(_, value)| mac_from_bytes(value)).unwrap_or_default()
     };
     Some(Link {
         index: usize::try_from(i32::from_ne_bytes([i0, i1, i2, i3])).ok()?,
@@ -74,7 +74,7 @@ pub(super) fn has_reachable_neighbour(index: usize) -> io::Result<bool> {
 }
 
 /// Adds an address to an interface. This takes one step, so whatever was checked right before still holds.
-pub(super) fn add(ip: IpAddr, prefix: u8, index: usize) -> io::Result<()> {
+pub(super) fn add_address(ip: IpAddr, prefix: u8, index: usize) -> io::Result<()> {
     // The host does not use an IPv6 address as its own source address once its preferred lifetime is over. The kernel would wait for a second
     // or more before it uses an IPv6 address, to ask whether another machine has it: that was asked already.
     let (flags, lifetimes) = match ip {
@@ -90,7 +90,7 @@ pub(super) fn add(ip: IpAddr, prefix: u8, index: usize) -> io::Result<()> {
 }
 
 /// Removes an address from an interface.
-pub(super) fn remove(ip: IpAddr, prefix: u8, index: usize) -> io::Result<()> {
+pub(super) fn remove_address(ip: IpAddr, prefix: u8, index: usize) -> io::Result<()> {
     change(libc::RTM_DELADDR, 0, &ifaddrmsg(ip, prefix, 0, index)?, &[(IFA_LOCAL, &octets(ip))])
 }
 
@@ -183,9 +183,9 @@ fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 
 /// Notifications of the kernel about this host's addresses and interfaces. If they cannot be received, there are none: a caller that has to
 /// know looks by itself from time to time.
-pub(super) struct Changes(Option<AsyncFd<OwnedFd>>);
+pub(super) struct NetlinkWatcher(Option<AsyncFd<OwnedFd>>);
 
-impl Changes {
+impl NetlinkWatcher {
     pub(super) fn open() -> Self {
         let heard = Self::listen();
         if let Err(error) = &heard {
@@ -203,7 +203,7 @@ impl Changes {
     }
 
     /// Returns when this address was removed from an interface. Also when the kernel could not tell everything.
-    pub(super) async fn removal(&self, ip: IpAddr) {
+    pub(super) async fn wait_for_removal(&self, ip: IpAddr) {
         let own = octets(ip);
         let is_it =
             |body: &[u8]| attributes(body.get(8..).unwrap_or_default()).any(|(_, value)| value == own);
@@ -211,7 +211,7 @@ impl Changes {
     }
 
     /// Returns when such an address was added or removed.
-    pub(super) async fn of(&self, is_one: impl Fn(IpAddr) -> bool) {
+    pub(super) async fn wait_for_address_change(&self, is_one: impl Fn(IpAddr) -> bool) {
         let ip = |value: &[u8]| {
             let v4 = value.try_into().ok().map(|octets: [u8; 4]| IpAddr::from(octets));
             v4.or_else(|| value.try_into().ok().map(|octets: [u8; 16]| IpAddr::from(octets)))
@@ -223,7 +223,7 @@ impl Changes {
     }
 
     /// Returns when anything has changed.
-    pub(super) async fn any(&self) {
+    pub(super) async fn wait_for_change(&self) {
         self.wait(|_, _| true).await
     }
 

@@ -24,14 +24,14 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 /// How an interface shows in its network, and how it reaches all machines there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Hardware {
+pub(super) struct LinkHardware {
     /// [`ETHERNET`] or [`INFINIBAND`].
     pub(super) kind: u16,
     pub(super) mac: MacAddress,
     pub(super) broadcast: MacAddress,
 }
 
-impl Hardware {
+impl LinkHardware {
     /// An ARP packet's first bytes, for IPv4 (0800h, 4 bytes).
     fn arp(&self) -> [u8; 6] {
         let [high, low] = self.kind.to_be_bytes();
@@ -50,27 +50,27 @@ impl Hardware {
             let of = |at: usize| self.broadcast.get(at).copied().unwrap_or_default();
             // The scope and the partition are those of the broadcast address.
             let head = [0, 0xff, 0xff, 0xff, 0xff, 0x10 | of(5) & 0xf, 0x60, 0x1b, of(8), of(9)];
-            return mac(&[&head, to.get(6..).unwrap_or_default()].concat());
+            return mac_from_bytes(&[&head, to.get(6..).unwrap_or_default()].concat());
         }
         let [.., a, b, c, d] = to;
-        mac(&[0x33, 0x33, a, b, c, d])
+        mac_from_bytes(&[0x33, 0x33, a, b, c, d])
     }
 }
 
 /// No interface has a longer one.
-pub(super) fn mac(bytes: &[u8]) -> MacAddress {
+pub(super) fn mac_from_bytes(bytes: &[u8]) -> MacAddress {
     bytes.iter().copied().take(MAX_MAC_LEN).collect()
 }
 
 /// A packet, and the machines that it is for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Packet {
-    pub(super) to: MacAddress,
+pub(super) struct NeighbourPacket {
+    pub(super) destination: MacAddress,
     pub(super) bytes: Vec<u8>,
 }
 
 /// Asks whether a machine has the address, without telling anybody that we want it.
-pub(super) fn probe(ip: IpAddr, own: &Hardware) -> Packet {
+pub(super) fn build_probe(ip: IpAddr, own: &LinkHardware) -> NeighbourPacket {
     match ip {
         IpAddr::V4(ip) => arp(REQUEST, own, Ipv4Addr::UNSPECIFIED, &[0; MAX_MAC_LEN], ip),
         IpAddr::V6(ip) => {
@@ -84,7 +84,7 @@ pub(super) fn probe(ip: IpAddr, own: &Hardware) -> Packet {
 }
 
 /// Tells all machines of the network that the address is ours. Some heed only requests, and some only replies.
-pub(super) fn announcements(ip: IpAddr, own: &Hardware) -> Vec<Packet> {
+pub(super) fn build_announcements(ip: IpAddr, own: &LinkHardware) -> Vec<NeighbourPacket> {
     match ip {
         IpAddr::V4(ip) => {
             vec![arp(REQUEST, own, ip, &[0; MAX_MAC_LEN], ip), arp(REPLY, own, ip, &own.broadcast, ip)]
@@ -103,13 +103,18 @@ pub(super) fn announcements(ip: IpAddr, own: &Hardware) -> Vec<Packet> {
 }
 
 /// The other machine that has `ip`, as this packet says. It came from the machine `from`, which may speak for another one.
-pub(super) fn other_holder(ip: IpAddr, own: &Hardware, from: MacAddress, bytes: &[u8]) -> Option<MacAddress> {
+pub(super) fn parse_other_holder(
+    ip: IpAddr,
+    own: &LinkHardware,
+    from: MacAddress,
+    bytes: &[u8],
+) -> Option<MacAddress> {
     let holder = match ip {
         IpAddr::V4(ip) => {
             let (head, rest) = bytes.split_first_chunk::<6>()?;
             let (_, rest) = rest.split_first_chunk::<2>()?;
             let (sender, rest) = rest.split_at_checked(own.mac.len())?;
-            (*head == own.arp() && rest.starts_with(&ip.octets())).then(|| mac(sender))?
+            (*head == own.arp() && rest.starts_with(&ip.octets())).then(|| mac_from_bytes(sender))?
         }
         IpAddr::V6(ip) => {
             let (header, message) = bytes.split_first_chunk::<IPV6_HEADER>()?;
@@ -123,25 +128,31 @@ pub(super) fn other_holder(ip: IpAddr, own: &Hardware, from: MacAddress, bytes: 
 }
 
 /// The link-layer address in the options of a neighbour advertisement.
-fn target_link(own: &Hardware, message: &[u8]) -> Option<MacAddress> {
+fn target_link(own: &LinkHardware, message: &[u8]) -> Option<MacAddress> {
     let mut options = message.get(24..)?;
     loop {
         let (kind, length) = (*options.first()?, usize::from(*options.get(1)?) * 8);
         if kind == TARGET_LINK {
             let begin = 2 + own.padding();
-            return options.get(begin..begin + own.mac.len()).map(mac);
+            return options.get(begin..begin + own.mac.len()).map(mac_from_bytes);
         }
         options = options.get(length..).filter(|_| length > 0)?;
     }
 }
 
-fn arp(operation: u8, own: &Hardware, sender: Ipv4Addr, target_mac: &[u8], target: Ipv4Addr) -> Packet {
+fn arp(
+    operation: u8,
+    own: &LinkHardware,
+    sender: Ipv4Addr,
+    target_mac: &[u8],
+    target: Ipv4Addr,
+) -> NeighbourPacket {
     let target_mac = target_mac.get(..own.mac.len()).unwrap_or_default();
     let parts = [&own.arp()[..], &[0, operation], &own.mac, &sender.octets(), target_mac, &target.octets()];
-    Packet { to: own.broadcast.clone(), bytes: parts.concat() }
+    NeighbourPacket { destination: own.broadcast.clone(), bytes: parts.concat() }
 }
 
-fn icmp(own: &Hardware, from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> Packet {
+fn icmp(own: &LinkHardware, from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> NeighbourPacket {
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX).to_be_bytes();
     let (group, from, to) = (own.group(to), from.octets(), to.octets());
     // RFC 8200, 8.1: the pseudo-header is part of the sum.
@@ -151,7 +162,7 @@ fn icmp(own: &Hardware, from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> P
     }
     // Hop limit 255 shows that no router has passed it on.
     let header = [&[0x60, 0, 0, 0][..], &length, &[ICMPV6, 255], &from, &to].concat();
-    Packet { to: group, bytes: [header, message].concat() }
+    NeighbourPacket { destination: group, bytes: [header, message].concat() }
 }
 
 /// RFC 1071, of parts with an even number of bytes each.
@@ -172,28 +183,32 @@ fn checksum(parts: &[&[u8]]) -> [u8; 2] {
 mod tests {
     use super::*;
 
-    fn ethernet(last: u8) -> Hardware {
-        Hardware { kind: ETHERNET, mac: mac(&[2, 0, 0, 0, 0, last]), broadcast: mac(&[0xff; 6]) }
+    fn ethernet(last: u8) -> LinkHardware {
+        LinkHardware {
+            kind: ETHERNET,
+            mac: mac_from_bytes(&[2, 0, 0, 0, 0, last]),
+            broadcast: mac_from_bytes(&[0xff; 6]),
+        }
     }
 
     /// As Linux shows `ib0` of the partition 8001h.
-    fn infiniband(last: u8) -> Hardware {
+    fn infiniband(last: u8) -> LinkHardware {
         let own = [0x80, 0, 0, 0x48, 0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 2, 0xc9, 3, 0, 0, 0, last];
         let all =
             [0, 0xff, 0xff, 0xff, 0xff, 0x12, 0x40, 0x1b, 0x80, 1, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
-        Hardware { kind: INFINIBAND, mac: mac(&own), broadcast: mac(&all) }
+        LinkHardware { kind: INFINIBAND, mac: mac_from_bytes(&own), broadcast: mac_from_bytes(&all) }
     }
 
     #[test]
     fn golden_bytes() {
         let v4: IpAddr = "10.77.1.50".parse().unwrap();
         let v6: IpAddr = "fd00::50".parse().unwrap();
-        let probed = probe(v4, &ethernet(1));
+        let probed = build_probe(v4, &ethernet(1));
         assert_eq!(
-            (probed.to, hex::encode(&probed.bytes).as_str()),
-            (mac(&[0xff; 6]), "0001080006040001020000000001000000000000000000000a4d0132")
+            (probed.destination, hex::encode(&probed.bytes).as_str()),
+            (mac_from_bytes(&[0xff; 6]), "0001080006040001020000000001000000000000000000000a4d0132")
         );
-        let told = announcements(v4, &ethernet(1));
+        let told = build_announcements(v4, &ethernet(1));
         assert_eq!(
             told.iter().map(|packet| hex::encode(&packet.bytes)).collect::<Vec<_>>(),
             [
@@ -201,15 +216,15 @@ mod tests {
                 "00010800060400020200000000010a4d0132ffffffffffff0a4d0132"
             ]
         );
-        let probed = probe(v6, &ethernet(1));
-        assert_eq!(probed.to, mac(&[0x33, 0x33, 0xff, 0, 0, 0x50]));
+        let probed = build_probe(v6, &ethernet(1));
+        assert_eq!(probed.destination, mac_from_bytes(&[0x33, 0x33, 0xff, 0, 0, 0x50]));
         assert_eq!(
             hex::encode(&probed.bytes),
             "6000000000183aff00000000000000000000000000000000ff0200000000000000000001ff000050\
              87007d0700000000fd000000000000000000000000000050"
         );
-        let told = announcements(v6, &ethernet(1));
-        assert_eq!(told[0].to, mac(&[0x33, 0x33, 0, 0, 0, 1]));
+        let told = build_announcements(v6, &ethernet(1));
+        assert_eq!(told[0].destination, mac_from_bytes(&[0x33, 0x33, 0, 0, 0, 1]));
         assert_eq!(
             hex::encode(&told[0].bytes),
             "6000000000203afffd000000000000000000000000000050ff020000000000000000000000000001\
@@ -220,7 +235,7 @@ mod tests {
     #[test]
     fn a_packet_that_is_sound_sums_up_to_nothing() {
         let v6: IpAddr = "fd00::50".parse().unwrap();
-        for packet in announcements(v6, &ethernet(1)).iter().chain([&probe(v6, &ethernet(1))]) {
+        for packet in build_announcements(v6, &ethernet(1)).iter().chain([&build_probe(v6, &ethernet(1))]) {
             let (header, message) = packet.bytes.split_at(IPV6_HEADER);
             let sum = checksum(&[&header[8..], &header[4..6], &[0, ICMPV6], message]);
             assert_eq!(sum, [0, 0], "{packet:?}");
@@ -231,15 +246,15 @@ mod tests {
     #[test]
     fn golden_bytes_over_infiniband() {
         let own = infiniband(1);
-        let told = announcements("10.77.1.50".parse().unwrap(), &own);
+        let told = build_announcements("10.77.1.50".parse().unwrap(), &own);
         let mac = "80000048fe800000000000000002c90300000001";
         let all = "00ffffffff12401b80010000000000 00ffffffff".replace(' ', "");
-        assert_eq!(hex::encode(&told[0].to), all);
+        assert_eq!(hex::encode(&told[0].destination), all);
         let [request, reply] = [&told[0], &told[1]].map(|packet| hex::encode(&packet.bytes));
         assert_eq!(request, format!("0020080014040001{mac}0a4d0132{}0a4d0132", "00".repeat(20)));
         assert_eq!(reply, format!("0020080014040002{mac}0a4d0132{all}0a4d0132"));
-        let told = announcements("fd00::50".parse().unwrap(), &own);
-        assert_eq!(hex::encode(&told[0].to), "00ffffffff12601b800100000000000000000001");
+        let told = build_announcements("fd00::50".parse().unwrap(), &own);
+        assert_eq!(hex::encode(&told[0].destination), "00ffffffff12601b800100000000000000000001");
         assert!(
             hex::encode(&told[0].bytes).ends_with(&format!("fd00000000000000000000000000005002030000{mac}"))
         );
@@ -249,29 +264,32 @@ mod tests {
     fn another_machine_shows_by_what_it_says() {
         for (own, other) in [(ethernet(1), ethernet(2)), (infiniband(1), infiniband(2))] {
             for ip in ["10.77.1.50", "fd00::50"].map(|ip| ip.parse::<IpAddr>().unwrap()) {
-                for packet in announcements(ip, &other) {
+                for packet in build_announcements(ip, &other) {
                     // A switch may say it for that machine.
-                    for from in [&other.mac, &own.mac, &mac(&[2, 0, 0, 0, 0, 9])] {
-                        let said = other_holder(ip, &own, from.clone(), &packet.bytes);
+                    for from in [&other.mac, &own.mac, &mac_from_bytes(&[2, 0, 0, 0, 0, 9])] {
+                        let said = parse_other_holder(ip, &own, from.clone(), &packet.bytes);
                         assert_eq!(said, Some(other.mac.clone()));
                     }
                     assert_eq!(
-                        other_holder(ip, &other, other.mac.clone(), &packet.bytes),
+                        parse_other_holder(ip, &other, other.mac.clone(), &packet.bytes),
                         None,
                         "our own words"
                     );
                     for cut in 0..packet.bytes.len() {
-                        let _ = other_holder(ip, &own, other.mac.clone(), &packet.bytes[..cut]);
+                        let _ = parse_other_holder(ip, &own, other.mac.clone(), &packet.bytes[..cut]);
                     }
-                    assert_eq!(other_holder(ip, &own, other.mac.clone(), &packet.bytes[..17]), None);
+                    assert_eq!(parse_other_holder(ip, &own, other.mac.clone(), &packet.bytes[..17]), None);
                 }
                 // It only asks, as we do.
-                assert_eq!(other_holder(ip, &own, other.mac.clone(), &probe(ip, &other).bytes), None);
+                assert_eq!(
+                    parse_other_holder(ip, &own, other.mac.clone(), &build_probe(ip, &other).bytes),
+                    None
+                );
             }
             let (v4, v6) = ("10.77.1.51".parse().unwrap(), "fd00::51".parse().unwrap());
-            let said = announcements("10.77.1.50".parse().unwrap(), &other).remove(0);
+            let said = build_announcements("10.77.1.50".parse().unwrap(), &other).remove(0);
             for ip in [v4, v6] {
-                assert_eq!(other_holder(ip, &own, other.mac.clone(), &said.bytes), None);
+                assert_eq!(parse_other_holder(ip, &own, other.mac.clone(), &said.bytes), None);
             }
         }
     }

@@ -8,10 +8,10 @@ use palisade_core::config::part;
 use palisade_core::status::AddressStatus;
 use palisade_devices::SendDeadline;
 
-use super::neighbours::OtherHost;
+use super::neighbours::NeighbourHost;
 use super::*;
 use crate::testing::TempDir;
-use crate::workload::Options;
+use crate::workload::WorkloadOptions;
 
 /// Runs on a thread whose network is one of the test's own, with a neighbour in another one.
 fn on_a_cable(test: impl FnOnce(&str) + Send) {
@@ -54,11 +54,11 @@ fn address_until(quorum_us: u64, dir: &TempDir, text: &str, prefix: u8, interfac
         interface: interface.map(str::to_owned),
     };
     let quorum = SendDeadline::new(quorum_us, || 0);
-    let options = Options { quorum, ..Options::new(dir.path().to_owned()) };
+    let options = WorkloadOptions { quorum_deadline: quorum, ..WorkloadOptions::new(dir.path().to_owned()) };
     Address {
-        host: Arc::new(Host::new(options)),
+        host: Arc::new(SharedDriverState::new(options)),
         configured,
-        asked: Mutex::default(),
+        conflict_probe: Mutex::default(),
         holder: Mutex::default(),
     }
 }
@@ -75,9 +75,9 @@ fn an_address_is_taken_announced_and_given_up() {
                     "-n {neighbour} neigh replace {text} lladdr 02:00:00:00:00:99 dev other nud reachable"
                 ));
                 let own = address(&dir, text, prefix, None);
-                assert_eq!(own.status().await, Observed::Stopped);
+                assert_eq!(own.status().await, ObservedState::Stopped);
                 assert!(own.start().await.is_ok());
-                assert_eq!(own.status().await, Observed::Running);
+                assert_eq!(own.status().await, ObservedState::Running);
                 assert!(described(&dir, text).held_for_ms.is_some());
                 while ip(&format!("-n {neighbour} neigh show {text}")).contains("02:00:00:00:00:99") {
                     tokio::task::yield_now().await;
@@ -86,7 +86,7 @@ fn an_address_is_taken_announced_and_given_up() {
                 own.kill().await.unwrap();
                 assert_eq!(described(&dir, text).held_for_ms, None);
                 own.stop().await.unwrap();
-                assert_eq!(own.status().await, Observed::Stopped);
+                assert_eq!(own.status().await, ObservedState::Stopped);
             }
         });
     });
@@ -98,7 +98,7 @@ fn described(dir: &TempDir, text: &str) -> AddressStatus {
     let address =
         AddressStatus { ip: text.parse().unwrap(), site: None, held_for_ms: None, announced_ago_ms: None };
     status.workloads[0].addresses = vec![address];
-    describe(&mut status, dir.path());
+    add_address_status(&mut status, dir.path());
     status.workloads[0].addresses.remove(0)
 }
 
@@ -113,7 +113,7 @@ fn safe_1_a_host_without_a_quorum_takes_no_address() {
             assert!(
                 matches!(own.start().await, Err(StartError::NotBegun(why)) if why.contains("lost its quorum"))
             );
-            assert_eq!(own.status().await, Observed::Stopped);
+            assert_eq!(own.status().await, ObservedState::Stopped);
         });
     });
 }
@@ -129,12 +129,14 @@ fn an_address_that_another_machine_has_is_not_taken() {
                 let own = address(&dir, text, prefix, None);
                 let Err(StartError::NotBegun(why)) = own.start().await else { panic!("{text} was taken") };
                 assert!(why.starts_with("another machine, with the MAC address "), "{why}");
-                assert_eq!(own.status().await, Observed::Stopped);
+                assert_eq!(own.status().await, ObservedState::Stopped);
                 // An answer from before the parts that start first counts for a moment.
                 let asked = |asked_ms| {
-                    let found = interfaces::place_of(&own.configured);
-                    let answer = tokio::spawn(async move { found.map(|place| Free { place, asked_ms }) });
-                    *lock(&own.asked) = Some(Asked(answer));
+                    let found = interfaces::choose_interface(&own.configured);
+                    let answer = tokio::spawn(async move {
+                        found.map(|place| UnclaimedAddress { interface: place, probed_at_ms: asked_ms })
+                    });
+                    *lock(&own.conflict_probe) = Some(AddressProbe(answer));
                 };
                 asked(0);
                 assert!(matches!(own.start().await, Err(StartError::NotBegun(_))));
@@ -153,7 +155,7 @@ fn an_address_that_another_machine_has_is_not_taken() {
                 assert!(why.contains(expected), "{why}");
             }
             let [inside, outside] = ["10.0.0.60", "192.168.7.7"]
-                .map(|text| misplaced(&address(&dir, text, 24, Some("own")).configured));
+                .map(|text| wrong_interface_reason(&address(&dir, text, 24, Some("own")).configured));
             assert_eq!(inside, None);
             assert!(outside.unwrap().contains("outside the network of its interface own (10.0.0.1/24)"));
         });
@@ -171,12 +173,12 @@ fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
             for change in ["own down", "own name new", "new up"] {
                 ip(&format!("link set {change}"));
             }
-            assert_eq!(own.status().await, Observed::Running);
-            let troubles = own.host.options.addresses.troubles.clone();
+            assert_eq!(own.status().await, ObservedState::Running);
+            let troubles = own.host.options.addresses.problems.clone();
             for (cable, is_alarm) in [("down", true), ("up", false)] {
                 ip(&format!("-n {neighbour} link set other {cable}"));
                 while troubles.alarms().is_empty() == is_alarm {
-                    assert_eq!(own.status().await, Observed::Running);
+                    assert_eq!(own.status().await, ObservedState::Running);
                 }
             }
             own.stop().await.unwrap();
@@ -207,16 +209,18 @@ fn another_machine_that_takes_the_address_later_is_an_alarm() {
         crate::testing::run(async {
             for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 let own = address(&dir, text, prefix, Some("own"));
-                let troubles = own.host.options.addresses.troubles.clone();
+                let troubles = own.host.options.addresses.problems.clone();
                 assert!(own.start().await.is_ok());
                 // Both interfaces answer for it.
-                let held = interfaces::holding(own.configured.ip).unwrap().unwrap();
+                let held = interfaces::find_by_address(own.configured.ip).unwrap().unwrap();
                 let neighbours = &own.host.options.addresses.neighbours;
-                let wire = open(&held, own.configured.ip, neighbours.off()).unwrap().unwrap();
-                assert_eq!(wire.other_holder(PROBE_WAIT).await.unwrap(), None);
+                let wire = open_packet_socket(&held, own.configured.ip, neighbours.macs_of_off_hosts())
+                    .unwrap()
+                    .unwrap();
+                assert_eq!(wire.find_other_holder(PROBE_TIMEOUT).await.unwrap(), None);
                 ip(&format!("-n {neighbour} address add {text}/{prefix} dev switch nodad"));
                 while troubles.alarms().is_empty() {
-                    tokio::time::sleep(PROBE_WAIT).await;
+                    tokio::time::sleep(PROBE_TIMEOUT).await;
                 }
                 assert!(troubles.alarms()[0].1.contains(&format!("also uses the address {text}")));
                 own.kill().await.unwrap();
@@ -236,14 +240,14 @@ fn an_address_that_the_agent_has_not_added_is_never_removed() {
             for (text, prefix) in [("10.0.0.1", 24), ("fd00::1", 64)] {
                 let own = address(&dir, text, prefix, Some("own"));
                 assert!(
-                    matches!(own.status().await, Observed::Unknown { why } if why.contains("already has the address"))
+                    matches!(own.status().await, ObservedState::Unknown { reason: why } if why.contains("already has the address"))
                 );
                 assert!(matches!(own.start().await, Err(StartError::NotBegun(_))));
                 own.kill().await.unwrap();
                 own.stop().await.unwrap();
                 assert!(ip(&format!("address show to {text}")).contains(text));
                 // A host that joins the cluster kills what it cannot tell, and waits for the end of it.
-                assert_eq!(Driver::from(own).kill().await, Ok(Observed::Stopped));
+                assert_eq!(PartDriver::from(own).kill().await, Ok(ObservedState::Stopped));
             }
         });
     });
@@ -260,7 +264,7 @@ fn an_address_that_another_program_removes_is_back_at_once() {
                 let own = address(&dir, text, prefix, None);
                 assert!(own.start().await.is_ok());
                 ip(&format!("address delete {text}/{prefix} dev own"));
-                assert_eq!(own.status().await, Observed::Running, "nothing after it is started again");
+                assert_eq!(own.status().await, ObservedState::Running, "nothing after it is started again");
                 while !ip("address show dev own").contains(text) {
                     tokio::task::yield_now().await;
                 }
@@ -272,7 +276,7 @@ fn an_address_that_another_program_removes_is_back_at_once() {
                     tokio::task::yield_now().await;
                 }
                 own.stop().await.unwrap();
-                assert_eq!(own.status().await, Observed::Stopped);
+                assert_eq!(own.status().await, ObservedState::Stopped);
                 assert!(!ip("address show dev own").contains(text));
             }
             // The host's own address comes first again: the host would else speak as the workload.
@@ -282,7 +286,7 @@ fn an_address_that_another_program_removes_is_back_at_once() {
             ip("link set own down");
             for _ in 0..100 {
                 tokio::task::yield_now().await;
-                assert_eq!(own.status().await, Observed::Running);
+                assert_eq!(own.status().await, ObservedState::Running);
             }
             assert!(!ip("address show dev own").contains("inet "));
             ip("address add 10.0.0.1/24 dev own");
@@ -311,19 +315,19 @@ fn safe_1_an_address_is_added_again_only_with_a_quorum_and_never_after_a_stop() 
         crate::testing::run(async {
             let own = address(&dir, "10.0.0.50", 24, None);
             assert!(own.start().await.is_ok());
-            own.host.options.quorum.set(0);
+            own.host.options.quorum_deadline.set(0);
             ip("address delete 10.0.0.50/24 dev own");
             for _ in 0..100 {
                 tokio::task::yield_now().await;
                 assert!(!ip("address show dev own").contains("10.0.0.50"));
             }
-            own.host.options.quorum.set(u64::MAX);
+            own.host.options.quorum_deadline.set(u64::MAX);
             while !ip("address show dev own").contains("10.0.0.50") {
                 tokio::task::yield_now().await;
             }
             ip("address delete 10.0.0.50/24 dev own");
             own.kill().await.unwrap();
-            assert_eq!(own.status().await, Observed::Stopped);
+            assert_eq!(own.status().await, ObservedState::Stopped);
             for _ in 0..100 {
                 tokio::task::yield_now().await;
                 assert!(!ip("address show dev own").contains("10.0.0.50"));
@@ -357,7 +361,8 @@ fn the_interface_that_works_is_taken() {
     on_a_cable(|neighbour| {
         ip(&format!("link add second type veth peer name another netns {neighbour}"));
         ip("address add 10.0.0.3/24 dev second");
-        let place = || interfaces::place_of(&address(&TempDir::new(), "10.0.0.50", 24, None).configured);
+        let place =
+            || interfaces::choose_interface(&address(&TempDir::new(), "10.0.0.50", 24, None).configured);
         assert_eq!(place().unwrap().name, "own");
         ip("link set second up");
         ip(&format!("-n {neighbour} link set another up"));
@@ -387,28 +392,32 @@ fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() 
                 let link = ip(&format!("-n {neighbour} -br link show other"));
                 let mac = link.split_whitespace().nth(2).unwrap();
                 let mac = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
-                let host = OtherHost {
+                let host = NeighbourHost {
                     name: "c".to_owned(),
                     macs: vec![mac],
-                    has: vec![own.configured.ip],
+                    stray_addresses: vec![own.configured.ip],
                     is_off: false,
                 };
-                own.host.options.addresses.neighbours.set(vec![host.clone()]);
+                own.host.options.addresses.neighbours.set_hosts(vec![host.clone()]);
                 assert!(refused().await.starts_with("host c, with the MAC address "));
                 // Somebody has just added it there, and that host says so a moment later.
                 let neighbours = own.host.options.addresses.neighbours.clone();
-                neighbours.set(vec![OtherHost { has: vec![], ..host.clone() }]);
+                neighbours.set_hosts(vec![NeighbourHost { stray_addresses: vec![], ..host.clone() }]);
                 let (why, ()) = tokio::join!(refused(), async {
-                    tokio::time::sleep(PROBE_WAIT * 2).await;
-                    neighbours.set(vec![host.clone()]);
+                    tokio::time::sleep(PROBE_TIMEOUT * 2).await;
+                    neighbours.set_hosts(vec![host.clone()]);
                 });
                 assert!(why.starts_with("host c, with the MAC address "));
-                neighbours.set(vec![OtherHost { has: vec![], is_off: prefix == 24, ..host }]);
+                neighbours.set_hosts(vec![NeighbourHost {
+                    stray_addresses: vec![],
+                    is_off: prefix == 24,
+                    ..host
+                }]);
                 assert!(own.start().await.is_ok());
                 while described(&dir, text).announced_ago_ms.is_none() {
                     tokio::task::yield_now().await;
                 }
-                assert!(own.host.options.addresses.troubles.alarms().is_empty());
+                assert!(own.host.options.addresses.problems.alarms().is_empty());
                 own.stop().await.unwrap();
                 ip(&format!("-n {neighbour} address delete {text}/{prefix} dev other"));
             }
@@ -451,7 +460,10 @@ fn an_address_goes_without_the_others_of_its_network() {
             let [one, two] = ["10.1.0.50", "10.1.0.51"].map(|text| address(&dir, text, 24, Some("own")));
             assert!(one.start().await.is_ok() && two.start().await.is_ok());
             one.stop().await.unwrap();
-            assert_eq!((one.status().await, two.status().await), (Observed::Stopped, Observed::Running));
+            assert_eq!(
+                (one.status().await, two.status().await),
+                (ObservedState::Stopped, ObservedState::Running)
+            );
             two.stop().await.unwrap();
         });
     });

@@ -15,7 +15,7 @@ use palisade_os::sync::lock;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::{PROBE_WAIT, interfaces, netlink, open};
+use super::{PROBE_TIMEOUT, interfaces, netlink, open_packet_socket};
 
 /// The time between two tests of a network that works.
 const TEST_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// The networks of the virtual IPs that this host may have to take over. The run loop and the drivers share this state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Traffic(Arc<Mutex<State>>);
+pub(crate) struct TrafficMonitor(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -44,9 +44,9 @@ struct Silence {
     length: Duration,
 }
 
-impl Traffic {
+impl TrafficMonitor {
     /// Begins the regular tests, unless they are running.
-    pub(super) fn begin_tests(&self) {
+    pub(super) fn start_periodic_tests(&self) {
         let mut state = lock(&self.0);
         if state.tester.as_ref().is_none_or(JoinHandle::is_finished) {
             state.tester = Some(tokio::spawn(self.clone().test_regularly()));
@@ -54,7 +54,7 @@ impl Traffic {
     }
 
     /// Learns from this host's status which virtual IPs should answer, and adds a doubt to each workload whose network is silent.
-    pub(crate) fn exchange(&self, cluster: &Cluster, status: &mut Status) {
+    pub(crate) fn sync_with_status(&self, cluster: &Cluster, status: &mut Status) {
         let mut expected = BTreeMap::new();
         let mut state = lock(&self.0);
         for workload in &cluster.workloads {
@@ -131,12 +131,12 @@ async fn silent_interface(address: &part::Address, working: &mut BTreeSet<usize>
         return None;
     }
     // A missing interface or carrier is a doubt of its own.
-    let interface = interfaces::place_of(address).ok()?;
+    let interface = interfaces::choose_interface(address).ok()?;
     let has_neighbour = || netlink::has_reachable_neighbour(interface.index).is_ok_and(|found| found);
     if !working.contains(&interface.index) && !has_neighbour() {
         // A question that cannot be sent is not evidence of silence. A start would report the error.
-        let wire = open(&interface, address.ip, Vec::new()).ok()??;
-        if wire.other_holder(PROBE_WAIT).await.ok()?.is_none() {
+        let wire = open_packet_socket(&interface, address.ip, Vec::new()).ok()??;
+        if wire.find_other_holder(PROBE_TIMEOUT).await.ok()?.is_none() {
             return Some(interface.name);
         }
     }

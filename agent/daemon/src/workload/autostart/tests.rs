@@ -6,19 +6,19 @@ use crate::testing::{TempDir, run};
 /// A missing unit cannot start. An enabled unit can, also on a host where the workload may not run.
 #[test]
 fn safe_9_what_is_not_installed_does_not_start_by_itself() {
-    let absent = Autostart::Absent { what: "pay.service".to_owned() };
+    let absent = Autostart::NotInstalled { missing: "pay.service".to_owned() };
     assert_eq!(obstacle("pay", false, &absent), None);
     let alarm = obstacle("pay", true, &absent);
     assert!(
-        matches!(&alarm, Some(Obstacle::Absent(why)) if why.contains("pay.service does not exist")),
+        matches!(&alarm, Some(AutostartObstacle::NotInstalled(why)) if why.contains("pay.service does not exist")),
         "{alarm:?}"
     );
-    let on = Autostart::On { what: "pay.service is enabled".to_owned() };
-    let unknown = Autostart::Unknown { why: "no answer".to_owned() };
+    let on = Autostart::On { description: "pay.service is enabled".to_owned() };
+    let unknown = Autostart::Unknown { reason: "no answer".to_owned() };
     for here in [false, true] {
         assert_eq!(obstacle("pay", here, &Autostart::Off), None);
-        assert!(matches!(obstacle("pay", here, &on), Some(Obstacle::Unfit(_))));
-        assert!(matches!(obstacle("pay", here, &unknown), Some(Obstacle::Unfit(_))));
+        assert!(matches!(obstacle("pay", here, &on), Some(AutostartObstacle::MustNotStart(_))));
+        assert!(matches!(obstacle("pay", here, &unknown), Some(AutostartObstacle::MustNotStart(_))));
     }
 }
 
@@ -39,8 +39,10 @@ fn on_systemd_an_enabled_unit_is_told_before_the_agent_starts() {
     for (verb, count) in [("enable", 1), ("disable", 0)] {
         let status = std::process::Command::new("systemctl").args([verb, unit]).status().unwrap();
         assert!(status.success());
-        let told = run(read(&cluster, cluster.hosts[0].id, Options::new(dir.path().to_owned())));
-        let told: Vec<String> = told.into_iter().filter_map(|reading| reading.unfit).collect();
+        let told =
+            run(read_readiness(&cluster, cluster.hosts[0].id, WorkloadOptions::new(dir.path().to_owned())));
+        let told: Vec<String> =
+            told.into_iter().filter_map(|reading| reading.must_not_start_reason).collect();
         assert_eq!(told.len(), count, "{told:?}");
         assert!(told.iter().all(|why| why.starts_with("workload db would start by itself: ")), "{told:?}");
     }

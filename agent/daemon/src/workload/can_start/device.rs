@@ -7,27 +7,27 @@ use palisade_core::config::{PartKind, Workload, part};
 use super::CanStart;
 use crate::bus::BusError;
 use crate::workload::STATUS_TIMEOUT;
-use crate::workload::driver::{Host, ProcessPlace};
-use crate::workload::parts::may_provide;
+use crate::workload::driver::{ProcessTracking, SharedDriverState};
+use crate::workload::parts::may_provide_resources;
 
 /// The resource agents that need an existing device, each with the option that names it.
 const DEVICE_OPTIONS: [(&str, &str); 3] =
     [("Filesystem", "device"), ("crypt", "encrypted_dev"), ("iSCSILogicalUnit", "path")];
 
 /// Checks only the devices that nothing earlier could create. A logical volume, for example, appears only when a part activates it.
-pub(super) async fn check(workload: &Workload, host: &Host) -> CanStart {
+pub(super) async fn check(workload: &Workload, host: &SharedDriverState) -> CanStart {
     let mut answer = CanStart::Yes;
     if !workload.start_after.is_empty() {
         return answer;
     }
     for part in &workload.parts {
         for device in devices_of(&part.kind, host).await {
-            if host.lacks(device.clone()).await {
+            if host.is_program_missing(device.clone()).await {
                 answer =
-                    answer.and(CanStart::Unknown(format!("the device {} does not exist", device.display())));
+                    answer.and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
             }
         }
-        if may_provide(&part.kind) {
+        if may_provide_resources(&part.kind) {
             break;
         }
     }
@@ -35,13 +35,16 @@ pub(super) async fn check(workload: &Workload, host: &Host) -> CanStart {
 }
 
 /// Guests and replicas are left out, because their keepers read their disks.
-async fn devices_of(kind: &PartKind, host: &Host) -> Vec<PathBuf> {
+async fn devices_of(kind: &PartKind, host: &SharedDriverState) -> Vec<PathBuf> {
     if let PartKind::Ocf(resource) = kind {
         return device_of_resource(resource).into_iter().collect();
     }
-    if let (PartKind::Systemd(service), ProcessPlace::Units) = (kind, &host.place) {
+    if let (PartKind::Systemd(service), ProcessTracking::SystemdUnits) = (kind, &host.process_tracking) {
         // If systemd does not answer, the reading of the unit itself reports that.
-        return host.on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, host)).await.unwrap_or_default();
+        return host
+            .run_on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, host))
+            .await
+            .unwrap_or_default();
     }
     Vec::new()
 }
@@ -52,10 +55,10 @@ fn device_of_resource(resource: &part::Ocf) -> Option<PathBuf> {
 }
 
 /// The devices of the file systems that are mounted only for this unit.
-async fn devices_of_unit(unit: &str, host: &Host) -> Result<Vec<PathBuf>, BusError> {
+async fn devices_of_unit(unit: &str, host: &SharedDriverState) -> Result<Vec<PathBuf>, BusError> {
     let systemd = host.systemd().await?;
     let mut devices = Vec::new();
-    for mount in systemd.own_mounts(unit).await? {
+    for mount in systemd.exclusive_mounts(unit).await? {
         devices.extend(device_path(&systemd.mount_source(&mount).await?));
     }
     Ok(devices)

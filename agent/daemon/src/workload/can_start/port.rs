@@ -23,10 +23,12 @@ pub(super) fn check(workload: &Workload) -> CanStart {
     }
     let listeners = match listeners() {
         Ok(listeners) => listeners,
-        Err(error) => return CanStart::Unknown(format!("the ports in use cannot be read: {error}")),
+        Err(error) => return CanStart::Doubtful(format!("the ports in use cannot be read: {error}")),
     };
     match needed.iter().find(|address| listeners.iter().any(|listener| covers(*listener, **address))) {
-        Some(address) => CanStart::Unknown(format!("another program listens on TCP port {}", address.port())),
+        Some(address) => {
+            CanStart::Doubtful(format!("another program listens on TCP port {}", address.port()))
+        }
         None => CanStart::Yes,
     }
 }
@@ -115,7 +117,7 @@ mod tests {
         let local = format!("http = \"http://localhost:{port}/\"");
         assert_eq!(
             answer(unit, &local),
-            CanStart::Unknown(format!("another program listens on TCP port {port}"))
+            CanStart::Doubtful(format!("another program listens on TCP port {port}"))
         );
         assert_eq!(answer(address, &local), CanStart::Yes);
         assert_eq!(

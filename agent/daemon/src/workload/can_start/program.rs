@@ -4,16 +4,16 @@ use palisade_core::config::{ProbeKind, Workload};
 
 use super::CanStart;
 use crate::health::PSQL;
-use crate::workload::driver::Host;
+use crate::workload::driver::SharedDriverState;
 
-pub(super) async fn check(workload: &Workload, host: &Host) -> CanStart {
+pub(super) async fn check(workload: &Workload, host: &SharedDriverState) -> CanStart {
     let programs: Vec<&str> = workload.checks().filter_map(|check| program_of(&check.probe.kind)).collect();
     for program in programs {
-        if host.lacks(program.into()).await {
-            return CanStart::Unknown(format!("the program {program} of its check does not exist"));
+        if host.is_program_missing(program.into()).await {
+            return CanStart::Doubtful(format!("the program {program} of its check does not exist"));
         }
         if host.cannot_execute(program.into()).await {
-            return CanStart::Unknown(format!("the program {program} of its check is not executable"));
+            return CanStart::Doubtful(format!("the program {program} of its check is not executable"));
         }
     }
     CanStart::Yes

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
 
-pub(super) struct Containment {
+pub(super) struct ProcessContainment {
     /// Exists while the part is contained. It is a file, because the part outlives the agent.
     path: PathBuf,
     /// The content of the file. It identifies the part, because a later configuration may give the file's name to another part.
@@ -20,7 +20,7 @@ pub(super) struct Containment {
     is_start_unconfirmed: AtomicBool,
 }
 
-impl Containment {
+impl ProcessContainment {
     pub(super) fn new(path: PathBuf, start: &[String]) -> Self {
         Self {
             path,

@@ -22,7 +22,7 @@ pub fn has_default_name(file: &Path) -> bool {
 
 /// The words that an administrator would type in the folder of the file, up to the subcommand. Without a `project`, Compose chooses the name.
 #[must_use]
-pub fn compose_words(engine: ContainerEngine, file: &Path, project: Option<&str>) -> Vec<String> {
+pub fn base_arguments(engine: ContainerEngine, file: &Path, project: Option<&str>) -> Vec<String> {
     let mut words = match engine {
         ContainerEngine::Docker => vec!["docker", "compose"],
         ContainerEngine::Podman => match PODMAN_COMPOSE.into_iter().find(|path| Path::new(path).exists()) {
@@ -62,7 +62,7 @@ pub fn compose_command(
         // Root's current Docker context may point to another host.
         command.push(format!("DOCKER_HOST=unix://{SOCKET}"));
     }
-    command.extend(compose_words(engine, file, project));
+    command.extend(base_arguments(engine, file, project));
     command.extend(arguments.iter().map(|word| (*word).to_owned()));
     command
 }

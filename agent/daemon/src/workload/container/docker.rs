@@ -10,9 +10,9 @@ use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::super::parts::all;
-use super::super::{Observed, STATUS_TIMEOUT};
-use super::engine::{Engine, EngineError, seconds};
+use super::super::parts::join_all;
+use super::super::{ObservedState, STATUS_TIMEOUT};
+use super::engine::{ContainerClient, ContainerEngineError, whole_seconds};
 use super::inspection::Container;
 
 pub(super) const SOCKET: &str = "/run/docker.sock";
@@ -27,8 +27,8 @@ const RESPONSE_MAX: u64 = 1 << 20;
 const NOT_MODIFIED: u16 = 304;
 const NOT_FOUND: u16 = 404;
 
-pub(super) struct Docker {
-    pub(super) set: ContainerSet,
+pub(super) struct DockerClient {
+    pub(super) container_set: ContainerSet,
 }
 
 pub(super) fn is_installed() -> bool {
@@ -36,16 +36,16 @@ pub(super) fn is_installed() -> bool {
 }
 
 #[async_trait]
-impl Engine for Docker {
-    fn state_if_missing(&self) -> Option<Observed> {
-        if is_installed() { None } else { Some(Observed::Stopped) }
+impl ContainerClient for DockerClient {
+    fn state_if_not_installed(&self) -> Option<ObservedState> {
+        if is_installed() { None } else { Some(ObservedState::Stopped) }
     }
 
     /// Docker holds the lock of a container while it starts it, and `inspect` waits for that lock. So no start is under way with a container
     /// that reads as stopped.
-    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, EngineError> {
+    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, ContainerEngineError> {
         within(limit, async {
-            match &self.set {
+            match &self.container_set {
                 ContainerSet::Single(_, name) => {
                     // Docker also finds a container whose id begins with this name.
                     Ok(inspect(name).await?.into_iter().filter(|found| found.name == *name).collect())
@@ -62,7 +62,7 @@ impl Engine for Docker {
         .await
     }
 
-    async fn start(&self, container: &Container, limit: Duration) -> Result<(), EngineError> {
+    async fn start(&self, container: &Container, limit: Duration) -> Result<(), ContainerEngineError> {
         let path = format!("/containers/{}/start", container.id);
         within(limit, request("POST", &path, "")).await?.success("start", &container.name).map(drop)
     }
@@ -72,17 +72,17 @@ impl Engine for Docker {
         containers: &[&Container],
         grace: Option<Duration>,
         limit: Duration,
-    ) -> Result<(), EngineError> {
-        let query = grace.map(|grace| format!("?t={}", seconds(grace))).unwrap_or_default();
+    ) -> Result<(), ContainerEngineError> {
+        let query = grace.map(|grace| format!("?t={}", whole_seconds(grace))).unwrap_or_default();
         let stops = containers.iter().map(|container| stop(container, &query)).collect::<Vec<_>>();
-        within(limit, async { all(stops.into_iter()).await.into_iter().collect() }).await
+        within(limit, async { join_all(stops.into_iter()).await.into_iter().collect() }).await
     }
 
-    async fn can_change_restart_policy(&self) -> Result<bool, EngineError> {
+    async fn can_change_restart_policy(&self) -> Result<bool, ContainerEngineError> {
         Ok(true)
     }
 
-    async fn remove_restart_policy(&self, container: &Container) -> Result<(), EngineError> {
+    async fn remove_restart_policy(&self, container: &Container) -> Result<(), ContainerEngineError> {
         let path = format!("/containers/{}/update", container.id);
         let response =
             within(STATUS_TIMEOUT, request("POST", &path, r#"{"RestartPolicy":{"Name":"no"}}"#)).await?;
@@ -93,7 +93,7 @@ impl Engine for Docker {
     }
 }
 
-async fn list(project: &str) -> Result<Vec<String>, EngineError> {
+async fn list(project: &str) -> Result<Vec<String>, ContainerEngineError> {
     #[derive(Deserialize)]
     struct Entry {
         #[serde(rename = "Id")]
@@ -106,22 +106,22 @@ async fn list(project: &str) -> Result<Vec<String>, EngineError> {
     );
     let body = request("GET", &path, "").await?.success("list", project)?;
     let entries: Vec<Entry> = serde_json::from_str(&body).map_err(|error| {
-        EngineError::Failed(format!("Docker's list of containers cannot be read: {error}"))
+        ContainerEngineError::Failed(format!("Docker's list of containers cannot be read: {error}"))
     })?;
     Ok(entries.into_iter().map(|entry| entry.id).collect())
 }
 
 /// Returns `None` if there is no such container.
-async fn inspect(name_or_id: &str) -> Result<Option<Container>, EngineError> {
+async fn inspect(name_or_id: &str) -> Result<Option<Container>, ContainerEngineError> {
     let response = request("GET", &format!("/containers/{name_or_id}/json"), "").await?;
     if response.status == NOT_FOUND {
         return Ok(None);
     }
     let body = response.success("inspect", name_or_id)?;
-    Container::parse(ContainerEngine::Docker, &body).map(Some).map_err(EngineError::Failed)
+    Container::parse(ContainerEngine::Docker, &body).map(Some).map_err(ContainerEngineError::Failed)
 }
 
-async fn stop(container: &Container, query: &str) -> Result<(), EngineError> {
+async fn stop(container: &Container, query: &str) -> Result<(), ContainerEngineError> {
     let response = request("POST", &format!("/containers/{}/stop{query}", container.id), "").await?;
     if response.status == NOT_FOUND {
         return Ok(());
@@ -135,7 +135,7 @@ struct Response {
 }
 
 impl Response {
-    fn success(self, action: &str, subject: &str) -> Result<String, EngineError> {
+    fn success(self, action: &str, subject: &str) -> Result<String, ContainerEngineError> {
         #[derive(Deserialize)]
         struct Refusal {
             message: String,
@@ -144,17 +144,23 @@ impl Response {
             return Ok(self.body);
         }
         let why = serde_json::from_str::<Refusal>(&self.body).map_or(self.body, |refusal| refusal.message);
-        Err(EngineError::Failed(format!("docker {action} {subject}: status {}: {}", self.status, why.trim())))
+        Err(ContainerEngineError::Failed(format!(
+            "docker {action} {subject}: status {}: {}",
+            self.status,
+            why.trim()
+        )))
     }
 }
 
 /// With HTTP/1.0, the body of the response has no chunks and ends with the connection. Without a version in its path, a request uses the
 /// daemon's own version of the API.
-async fn request(method: &str, path: &str, body: &str) -> Result<Response, EngineError> {
-    let failed = |error| EngineError::Failed(format!("Docker does not answer at {SOCKET}: {error}"));
+async fn request(method: &str, path: &str, body: &str) -> Result<Response, ContainerEngineError> {
+    let failed = |error| ContainerEngineError::Failed(format!("Docker does not answer at {SOCKET}: {error}"));
     let mut stream = UnixStream::connect(SOCKET).await.map_err(|error| {
         if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) {
-            EngineError::Down("Docker is not running. Run `systemctl enable --now docker`".to_owned())
+            ContainerEngineError::DaemonNotRunning(
+                "Docker is not running. Run `systemctl enable --now docker`".to_owned(),
+            )
         } else {
             failed(error)
         }
@@ -170,15 +176,19 @@ async fn request(method: &str, path: &str, body: &str) -> Result<Response, Engin
         let (head, body) = text.split_once("\r\n\r\n")?;
         Some(Response { status: head.split(' ').nth(1)?.parse().ok()?, body: body.to_owned() })
     };
-    parse()
-        .ok_or_else(|| EngineError::Failed("Docker has closed the connection without an answer".to_owned()))
+    parse().ok_or_else(|| {
+        ContainerEngineError::Failed("Docker has closed the connection without an answer".to_owned())
+    })
 }
 
 async fn within<T>(
     limit: Duration,
-    work: impl Future<Output = Result<T, EngineError>>,
-) -> Result<T, EngineError> {
-    let late =
-        || EngineError::Failed("Docker does not answer in time. See `systemctl status docker`".to_owned());
+    work: impl Future<Output = Result<T, ContainerEngineError>>,
+) -> Result<T, ContainerEngineError> {
+    let late = || {
+        ContainerEngineError::Failed(
+            "Docker does not answer in time. See `systemctl status docker`".to_owned(),
+        )
+    };
     tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(late()))
 }

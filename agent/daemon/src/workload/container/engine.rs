@@ -5,48 +5,51 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::super::Observed;
+use super::super::ObservedState;
 use super::inspection::Container;
 
 /// How long an engine may take to kill a container that has not stopped in time, and to remove its mounts and its network.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(super) enum EngineError {
+pub(super) enum ContainerEngineError {
     /// The engine's daemon does not run, so it is not working on an earlier request either.
-    Down(String),
+    DaemonNotRunning(String),
     /// The engine has not answered, or has answered with an error.
     Failed(String),
 }
 
-impl fmt::Display for EngineError {
+impl fmt::Display for ContainerEngineError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Down(why) | Self::Failed(why)) = self;
+        let (Self::DaemonNotRunning(why) | Self::Failed(why)) = self;
         f.write_str(why)
     }
 }
 
-impl From<EngineError> for String {
-    fn from(error: EngineError) -> Self {
+impl From<ContainerEngineError> for String {
+    fn from(error: ContainerEngineError) -> Self {
         error.to_string()
     }
 }
 
 /// An engine, restricted to the containers of one part.
 #[async_trait]
-pub(super) trait Engine: Send + Sync {
+pub(super) trait ContainerClient: Send + Sync {
     /// The state of the containers if the engine is not installed. `None` if it is.
-    fn state_if_missing(&self) -> Option<Observed>;
+    fn state_if_not_installed(&self) -> Option<ObservedState>;
 
     /// All containers of the part, also the stopped ones.
-    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, EngineError>;
+    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, ContainerEngineError>;
 
     /// Like [`Self::containers`], but may return none if all are stopped. A standby host asks this all the time, so it has to be cheap.
-    async fn containers_unless_stopped(&self, limit: Duration) -> Result<Vec<Container>, EngineError> {
+    async fn containers_unless_stopped(
+        &self,
+        limit: Duration,
+    ) -> Result<Vec<Container>, ContainerEngineError> {
         self.containers(limit).await
     }
 
-    async fn start(&self, container: &Container, limit: Duration) -> Result<(), EngineError>;
+    async fn start(&self, container: &Container, limit: Duration) -> Result<(), ContainerEngineError>;
 
     /// Stops these containers at the same time. Each is killed after `grace`, or else after its own time-out.
     async fn stop(
@@ -54,15 +57,15 @@ pub(super) trait Engine: Send + Sync {
         containers: &[&Container],
         grace: Option<Duration>,
         limit: Duration,
-    ) -> Result<(), EngineError>;
+    ) -> Result<(), ContainerEngineError>;
 
     /// Whether this version of the engine can change the restart policy of a container.
-    async fn can_change_restart_policy(&self) -> Result<bool, EngineError>;
+    async fn can_change_restart_policy(&self) -> Result<bool, ContainerEngineError>;
 
-    async fn remove_restart_policy(&self, container: &Container) -> Result<(), EngineError>;
+    async fn remove_restart_policy(&self, container: &Container) -> Result<(), ContainerEngineError>;
 }
 
 /// A time-out in the whole seconds that both engines take.
-pub(super) fn seconds(time: Duration) -> u128 {
+pub(super) fn whole_seconds(time: Duration) -> u128 {
     time.as_millis().div_ceil(1000)
 }

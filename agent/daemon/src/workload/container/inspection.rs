@@ -10,8 +10,8 @@ use nix::libc::ESRCH;
 use palisade_core::config::part::ContainerEngine;
 use serde::Deserialize;
 
-use super::super::Observed;
-use super::super::cgroup::{Cgroup, mount};
+use super::super::ObservedState;
+use super::super::cgroup::{Cgroup, mount_point};
 
 pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// `True` for the containers of `docker compose run`.
@@ -87,7 +87,7 @@ pub(super) struct Container {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) state: ContainerState,
-    pub(super) process: Process,
+    pub(super) process: ContainerProcess,
     pub(super) exit_code: i64,
     pub(super) stop_timeout: Duration,
     /// In the form of the option `--restart`. `None` if the engine does not start the container by itself.
@@ -102,14 +102,14 @@ pub(super) struct Container {
 
 /// The first process of a container.
 #[derive(Clone, Debug)]
-pub(super) enum Process {
+pub(super) enum ContainerProcess {
     /// The process exists. Its cgroup is known on hosts with cgroup2.
-    Own {
+    InContainer {
         pid: i32,
         cgroup: Option<Cgroup>,
     },
     /// A process has this number, but is not in a cgroup of the container.
-    Other(i32),
+    PidOutsideContainer(i32),
     Gone,
 }
 
@@ -132,7 +132,7 @@ impl Container {
         let is_one_off = label(ONE_OFF_LABEL).as_deref() == Some("True");
         Ok(Self {
             engine,
-            process: Process::find(&id, state.pid),
+            process: ContainerProcess::find(&id, state.pid),
             id,
             name: name.trim_start_matches('/').to_owned(),
             state: state.status,
@@ -149,34 +149,36 @@ impl Container {
     /// process. So only a cgroup that has been seen with processes is returned.
     pub(super) fn cgroup(&self) -> Option<&Cgroup> {
         match &self.process {
-            Process::Own { cgroup, .. } => cgroup.as_ref(),
-            Process::Other(_) | Process::Gone => None,
+            ContainerProcess::InContainer { cgroup, .. } => cgroup.as_ref(),
+            ContainerProcess::PidOutsideContainer(_) | ContainerProcess::Gone => None,
         }
     }
 
     /// Podman learns of an end from conmon, a process beside the container. If conmon was killed, Podman takes the container for running.
-    pub(super) fn observed(&self) -> Observed {
+    pub(super) fn observed_state(&self) -> ObservedState {
         let Self { engine, name, state, .. } = self;
         match (&self.process, state) {
-            (Process::Own { .. }, _) => Observed::Running,
+            (ContainerProcess::InContainer { .. }, _) => ObservedState::Running,
             (_, ContainerState::Created | ContainerState::Exited | ContainerState::Dead)
-            | (Process::Gone, ContainerState::Stopping) => Observed::Stopped,
-            (Process::Other(pid), _) => Observed::Unknown {
-                why: format!(
+            | (ContainerProcess::Gone, ContainerState::Stopping) => ObservedState::Stopped,
+            (ContainerProcess::PidOutsideContainer(pid), _) => ObservedState::Unknown {
+                reason: format!(
                     "cannot tell whether container {name} is running, because process {pid} is not in a cgroup of the container. Create the container again with cgroups enabled"
                 ),
             },
             (
-                Process::Gone,
+                ContainerProcess::Gone,
                 ContainerState::Running
                 | ContainerState::Restarting
                 | ContainerState::Paused
                 | ContainerState::Initialized
                 | ContainerState::Stopped
                 | ContainerState::Removing,
-            ) => Observed::Left { what: format!("{engine} still lists container {name} as `{state}`") },
-            (Process::Gone, ContainerState::Other(other)) => Observed::Unknown {
-                why: format!("{engine} reports an unknown state of container {name}: {other:?}"),
+            ) => ObservedState::StoppedWithLeftovers {
+                description: format!("{engine} still lists container {name} as `{state}`"),
+            },
+            (ContainerProcess::Gone, ContainerState::Other(other)) => ObservedState::Unknown {
+                reason: format!("{engine} reports an unknown state of container {name}: {other:?}"),
             },
         }
     }
@@ -192,21 +194,23 @@ impl InspectedPolicy {
     }
 }
 
-impl Process {
+impl ContainerProcess {
     pub(super) fn find(id: &str, pid: i32) -> Self {
         match std::fs::read_to_string(format!("/proc/{pid}/cgroup")) {
-            Ok(cgroups) if cgroups.contains(id) => Self::Own { pid, cgroup: visible_cgroup(id, &cgroups) },
+            Ok(cgroups) if cgroups.contains(id) => {
+                Self::InContainer { pid, cgroup: visible_cgroup(id, &cgroups) }
+            }
             Err(error) if error.kind() == NotFound || error.raw_os_error() == Some(ESRCH) => Self::Gone,
             // SAFE-1: a process that cannot be looked at may be the container's.
-            Ok(_) | Err(_) => Self::Other(pid),
+            Ok(_) | Err(_) => Self::PidOutsideContainer(pid),
         }
     }
 }
 
 /// The cgroup of a container, if it has processes. `cgroups` is the content of `/proc/PID/cgroup`.
 pub(super) fn visible_cgroup(id: &str, cgroups: &str) -> Option<Cgroup> {
-    let cgroup = Cgroup::at(mount()?.join(cgroup_path(id, cgroups)?));
-    cgroup.populated().unwrap_or(false).then_some(cgroup)
+    let cgroup = Cgroup::new(mount_point()?.join(cgroup_path(id, cgroups)?));
+    cgroup.is_populated().unwrap_or(false).then_some(cgroup)
 }
 
 /// The path up to the name that contains the id. The container itself may have made the cgroups below.
@@ -231,17 +235,17 @@ mod tests {
 
     #[test]
     fn every_state_is_read() {
-        let observed = |state, pid| inspect(state, pid, "10").observed();
+        let observed = |state, pid| inspect(state, pid, "10").observed_state();
         for state in ["created", "exited", "dead", "stopping"] {
-            assert_eq!(observed(state, 0), Observed::Stopped, "{state}");
+            assert_eq!(observed(state, 0), ObservedState::Stopped, "{state}");
         }
         for state in ["running", "restarting", "paused", "initialized", "stopped", "removing"] {
-            assert!(matches!(observed(state, 0), Observed::Left { .. }), "{state}");
+            assert!(matches!(observed(state, 0), ObservedState::StoppedWithLeftovers { .. }), "{state}");
         }
-        assert!(matches!(observed("new-word", 0), Observed::Unknown { .. }));
+        assert!(matches!(observed("new-word", 0), ObservedState::Unknown { .. }));
         // SAFE-1: a process that may be the container's is not called gone.
         for state in ["running", "stopping"] {
-            assert!(matches!(observed(state, std::process::id()), Observed::Unknown { .. }), "{state}");
+            assert!(matches!(observed(state, std::process::id()), ObservedState::Unknown { .. }), "{state}");
         }
     }
 

@@ -7,10 +7,10 @@ use async_trait::async_trait;
 use palisade_core::config::part::{Compose, ContainerEngine, ContainerSet};
 use tokio::time::Instant;
 
-use super::super::helper_program::{HelperProgram, NoResult};
-use super::super::process::Variable;
-use super::super::{Observed, STATUS_TIMEOUT};
-use super::engine::{Engine, EngineError, seconds};
+use super::super::helper_program::{HelperError, HelperProgram};
+use super::super::process::EnvVar;
+use super::super::{ObservedState, STATUS_TIMEOUT};
+use super::engine::{ContainerClient, ContainerEngineError, whole_seconds};
 use super::inspection::{
     Container, ContainerState, DEPENDS_ON_LABEL, ONE_OFF_LABEL, SERVICE_LABEL, UNIT_LABEL,
 };
@@ -21,8 +21,8 @@ const RUN_DIR: &str = "/run/libpod";
 /// The agent keeps only 16 KiB of a program's output.
 const INSPECTED_AT_ONCE: usize = 12;
 
-pub(super) struct Podman {
-    pub(super) set: ContainerSet,
+pub(super) struct PodmanClient {
+    pub(super) container_set: ContainerSet,
     pub(super) program: HelperProgram,
 }
 
@@ -31,29 +31,32 @@ pub(super) fn is_installed() -> bool {
 }
 
 /// With the id of a unit, Podman would leave conmon in that unit's cgroup, and not give it one of its own.
-fn without_unit() -> Variable {
+fn without_unit() -> EnvVar {
     ("INVOCATION_ID".into(), String::new())
 }
 
 #[async_trait]
-impl Engine for Podman {
-    fn state_if_missing(&self) -> Option<Observed> {
+impl ContainerClient for PodmanClient {
+    fn state_if_not_installed(&self) -> Option<ObservedState> {
         if is_installed() {
             None
         } else if Path::new(RUN_DIR).exists() {
-            Some(Observed::Missing { what: PODMAN.to_owned() })
+            Some(ObservedState::StatusProgramMissing { program: PODMAN.to_owned() })
         } else {
-            Some(Observed::Stopped)
+            Some(ObservedState::Stopped)
         }
     }
 
-    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, EngineError> {
+    async fn containers(&self, limit: Duration) -> Result<Vec<Container>, ContainerEngineError> {
         let deadline = Instant::now() + limit;
         let listed = self.list(limit).await?;
         self.inspect(&listed, deadline).await
     }
 
-    async fn containers_unless_stopped(&self, limit: Duration) -> Result<Vec<Container>, EngineError> {
+    async fn containers_unless_stopped(
+        &self,
+        limit: Duration,
+    ) -> Result<Vec<Container>, ContainerEngineError> {
         let deadline = Instant::now() + limit;
         let listed = self.list(limit).await?;
         if listed.iter().all(|(_, state)| matches!(state, ContainerState::Created | ContainerState::Exited)) {
@@ -62,7 +65,7 @@ impl Engine for Podman {
         self.inspect(&listed, deadline).await
     }
 
-    async fn start(&self, container: &Container, limit: Duration) -> Result<(), EngineError> {
+    async fn start(&self, container: &Container, limit: Duration) -> Result<(), ContainerEngineError> {
         self.run(&["start", &container.id], limit).await.map(drop)
     }
 
@@ -71,8 +74,8 @@ impl Engine for Podman {
         containers: &[&Container],
         grace: Option<Duration>,
         limit: Duration,
-    ) -> Result<(), EngineError> {
-        let time = grace.map(|grace| format!("--time={}", seconds(grace)));
+    ) -> Result<(), ContainerEngineError> {
+        let time = grace.map(|grace| format!("--time={}", whole_seconds(grace)));
         let mut arguments = vec!["stop", "--ignore"];
         arguments.extend(time.as_deref());
         arguments.extend(containers.iter().map(|container| container.id.as_str()));
@@ -80,19 +83,19 @@ impl Engine for Podman {
     }
 
     /// The option is new in Podman 5.1.
-    async fn can_change_restart_policy(&self) -> Result<bool, EngineError> {
+    async fn can_change_restart_policy(&self) -> Result<bool, ContainerEngineError> {
         Ok(self.run(&["update", "--help"], STATUS_TIMEOUT).await?.contains("--restart"))
     }
 
-    async fn remove_restart_policy(&self, container: &Container) -> Result<(), EngineError> {
+    async fn remove_restart_policy(&self, container: &Container) -> Result<(), ContainerEngineError> {
         self.run(&["update", "--restart=no", &container.id], STATUS_TIMEOUT).await.map(drop)
     }
 }
 
-impl Podman {
+impl PodmanClient {
     /// The id and the state of each container.
-    async fn list(&self, limit: Duration) -> Result<Vec<(String, ContainerState)>, EngineError> {
-        let filter = match &self.set {
+    async fn list(&self, limit: Duration) -> Result<Vec<(String, ContainerState)>, ContainerEngineError> {
+        let filter = match &self.container_set {
             ContainerSet::Single(_, name) => format!("name=^{}$", name.replace('.', "[.]")),
             ContainerSet::Project(compose) => format!("label={}={}", Compose::PROJECT_LABEL, compose.project),
         };
@@ -108,7 +111,7 @@ impl Podman {
         &self,
         listed: &[(String, ContainerState)],
         deadline: Instant,
-    ) -> Result<Vec<Container>, EngineError> {
+    ) -> Result<Vec<Container>, ContainerEngineError> {
         let format = inspect_format();
         let mut containers = Vec::new();
         for chunk in listed.chunks(INSPECTED_AT_ONCE) {
@@ -118,33 +121,37 @@ impl Podman {
             let limit = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
             let output = self.run(&arguments, limit).await?;
             for line in output.lines().filter(|line| line.starts_with('{')) {
-                containers
-                    .push(Container::parse(ContainerEngine::Podman, line).map_err(EngineError::Failed)?);
+                containers.push(
+                    Container::parse(ContainerEngine::Podman, line).map_err(ContainerEngineError::Failed)?,
+                );
             }
         }
         if containers.len() != listed.len() {
-            return Err(EngineError::Failed(format!("Podman's description of {} is incomplete", self.set)));
+            return Err(ContainerEngineError::Failed(format!(
+                "Podman's description of {} is incomplete",
+                self.container_set
+            )));
         }
         Ok(containers)
     }
 
     /// Returns the output of a command that has succeeded.
-    async fn run(&self, arguments: &[&str], limit: Duration) -> Result<String, EngineError> {
+    async fn run(&self, arguments: &[&str], limit: Duration) -> Result<String, ContainerEngineError> {
         let argv: Vec<String> = [PODMAN].iter().chain(arguments).map(|word| (*word).to_owned()).collect();
         let why = match self.program.run(&argv, &[without_unit()], limit).await {
             Ok((0, output)) => return Ok(output),
             Ok((status, output)) => format!(
                 "podman {} for {}: exit status {status}: {}",
                 arguments.first().unwrap_or(&""),
-                self.set,
+                self.container_set,
                 output.lines().last().unwrap_or_default()
             ),
-            Err(NoResult::Missing(program)) => {
+            Err(HelperError::Missing(program)) => {
                 format!("cannot run {program}. Install Podman (Debian: podman)")
             }
-            Err(NoResult::Failed(why)) => why,
+            Err(HelperError::Failed(why)) => why,
         };
-        Err(EngineError::Failed(why))
+        Err(ContainerEngineError::Failed(why))
     }
 }
 

@@ -1,25 +1,30 @@
 //! Decides the state of a part from the states of its containers, and the order in which they stop.
 
-use super::super::Observed;
+use super::super::ObservedState;
 use super::inspection::{Container, ContainerState};
 
 /// The state of all containers together. `services` are those that have to run, or `None` if each container has to. `is_permanent` says
 /// whether a container's own restart policy would have restarted it after a successful exit.
-pub(super) fn state(
+pub(super) fn combined_state(
     containers: &[Container],
     services: Option<&[String]>,
     is_permanent: impl Fn(&Container) -> bool,
-) -> Observed {
-    let states: Vec<Observed> = containers.iter().map(Container::observed).collect();
-    if let Some(unknown) = states.iter().find(|state| matches!(state, Observed::Unknown { .. })) {
+) -> ObservedState {
+    let states: Vec<ObservedState> = containers.iter().map(Container::observed_state).collect();
+    if let Some(unknown) = states.iter().find(|state| matches!(state, ObservedState::Unknown { .. })) {
         return unknown.clone();
     }
-    if !states.contains(&Observed::Running) {
-        return states.into_iter().find(|state| *state != Observed::Stopped).unwrap_or(Observed::Stopped);
+    if !states.contains(&ObservedState::Running) {
+        return states
+            .into_iter()
+            .find(|state| *state != ObservedState::Stopped)
+            .unwrap_or(ObservedState::Stopped);
     }
     for service in services.unwrap_or_default() {
         if !containers.iter().any(|container| container.service.as_ref() == Some(service)) {
-            return Observed::Partly { what: format!("service {service} has no container") };
+            return ObservedState::PartlyRunning {
+                description: format!("service {service} has no container"),
+            };
         }
     }
     for (container, state) in containers.iter().zip(&states) {
@@ -29,17 +34,17 @@ pub(super) fn state(
             (_, None) => false,
         };
         let has_finished = has_succeeded(container) && !is_permanent(container);
-        if is_required && *state != Observed::Running && !has_finished {
+        if is_required && *state != ObservedState::Running && !has_finished {
             let name = &container.name;
             let what = if container.state == ContainerState::Exited {
                 format!("container {name} has exited with status {}", container.exit_code)
             } else {
                 format!("container {name} does not run")
             };
-            return Observed::Partly { what };
+            return ObservedState::PartlyRunning { description: what };
         }
     }
-    Observed::Running
+    ObservedState::Running
 }
 
 pub(super) fn has_succeeded(container: &Container) -> bool {
@@ -49,7 +54,7 @@ pub(super) fn has_succeeded(container: &Container) -> bool {
 /// The containers that have not stopped, in groups that stop one after the other. A container stops before those that it depends on.
 pub(super) fn stop_order(containers: &[Container]) -> Vec<Vec<&Container>> {
     let mut remaining: Vec<&Container> =
-        containers.iter().filter(|container| container.observed() != Observed::Stopped).collect();
+        containers.iter().filter(|container| container.observed_state() != ObservedState::Stopped).collect();
     let mut groups = Vec::new();
     while !remaining.is_empty() {
         let is_needed = |container: &&Container| remaining.iter().any(|other| depends_on(other, container));
@@ -76,7 +81,7 @@ mod tests {
 
     use palisade_core::config::part::ContainerEngine;
 
-    use super::super::inspection::Process;
+    use super::super::inspection::ContainerProcess;
     use super::*;
 
     fn running(service: &str, dependencies: &[&str]) -> Container {
@@ -85,7 +90,7 @@ mod tests {
             id: format!("id-{service}"),
             name: service.to_owned(),
             state: ContainerState::Running,
-            process: Process::Own { pid: 7, cgroup: None },
+            process: ContainerProcess::InContainer { pid: 7, cgroup: None },
             exit_code: 0,
             stop_timeout: Duration::ZERO,
             restart_policy: None,
@@ -98,7 +103,7 @@ mod tests {
     fn exited(service: &str, exit_code: i64) -> Container {
         Container {
             state: ContainerState::Exited,
-            process: Process::Gone,
+            process: ContainerProcess::Gone,
             exit_code,
             ..running(service, &[])
         }
@@ -107,14 +112,18 @@ mod tests {
     #[test]
     fn a_project_runs_if_each_service_runs_or_has_finished() {
         let services = ["app", "db", "init"].map(str::to_owned);
-        let of =
-            |containers: &[Container]| state(containers, Some(&services), |container| container.name == "db");
-        let partly = |what: &str| Observed::Partly { what: what.to_owned() };
+        let of = |containers: &[Container]| {
+            combined_state(containers, Some(&services), |container| container.name == "db")
+        };
+        let partly = |what: &str| ObservedState::PartlyRunning { description: what.to_owned() };
         let app = || running("app", &[]);
         let db = || running("db", &[]);
-        assert_eq!(of(&[]), Observed::Stopped);
-        assert_eq!(of(&[exited("app", 0), exited("db", 137), exited("init", 0)]), Observed::Stopped);
-        assert_eq!(of(&[app(), db(), exited("init", 0), exited("removed-service", 137)]), Observed::Running);
+        assert_eq!(of(&[]), ObservedState::Stopped);
+        assert_eq!(of(&[exited("app", 0), exited("db", 137), exited("init", 0)]), ObservedState::Stopped);
+        assert_eq!(
+            of(&[app(), db(), exited("init", 0), exited("removed-service", 137)]),
+            ObservedState::Running
+        );
         assert_eq!(of(&[app(), db(), exited("init", 1)]), partly("container init has exited with status 1"));
         assert_eq!(
             of(&[app(), exited("db", 0), exited("init", 0)]),
@@ -125,13 +134,14 @@ mod tests {
 
     #[test]
     fn safe_1_a_project_is_not_stopped_while_any_container_may_run() {
-        let of = |other: Container| state(&[exited("app", 143), other], None, |_| false);
+        let of = |other: Container| combined_state(&[exited("app", 143), other], None, |_| false);
         let one_off = Container { service: None, ..running("shell", &[]) };
-        assert!(matches!(of(one_off), Observed::Partly { .. }));
+        assert!(matches!(of(one_off), ObservedState::PartlyRunning { .. }));
         let restarting = Container { state: ContainerState::Restarting, ..exited("db", 1) };
-        assert!(matches!(of(restarting), Observed::Left { .. }));
-        let unreadable = Container { process: Process::Other(7), ..running("db", &[]) };
-        assert!(matches!(of(unreadable), Observed::Unknown { .. }));
+        assert!(matches!(of(restarting), ObservedState::StoppedWithLeftovers { .. }));
+        let unreadable =
+            Container { process: ContainerProcess::PidOutsideContainer(7), ..running("db", &[]) };
+        assert!(matches!(of(unreadable), ObservedState::Unknown { .. }));
     }
 
     #[test]

@@ -8,8 +8,8 @@ use palisade_os::file::{self, Durability, FileAccess};
 use tokio::time::Instant;
 
 use super::super::driver::StartError;
-use super::super::helper_program::NoResult;
-use super::super::{Observed, STATUS_TIMEOUT};
+use super::super::helper_program::HelperError;
+use super::super::{ObservedState, STATUS_TIMEOUT};
 use super::compose::{compose_command, start_arguments};
 use super::engine::CLEANUP_TIMEOUT;
 use super::inspection::{Container, ContainerState};
@@ -21,20 +21,25 @@ const ENGINE_WAIT: Duration = Duration::from_secs(30);
 impl ContainerDriver {
     pub(super) async fn start_containers(&self) -> Result<(), StartError> {
         let deadline = Instant::now() + self.start_timeout;
-        if self.engine.state_if_missing() == Some(Observed::Stopped) {
-            return Err(StartError::NotBegun(format!("{} is not installed on this host", self.set.engine())));
+        if self.engine.state_if_not_installed() == Some(ObservedState::Stopped) {
+            return Err(StartError::NotBegun(format!(
+                "{} is not installed on this host",
+                self.container_set.engine()
+            )));
         }
-        self.memory().running.clear();
+        self.cache().running_cgroups.clear();
         let containers = self.await_engine().await?;
         // An engine does not start a container that it still takes for running.
         let stale: Vec<&Container> = containers
             .iter()
-            .filter(|container| matches!(container.observed(), Observed::Left { .. }))
+            .filter(|container| {
+                matches!(container.observed_state(), ObservedState::StoppedWithLeftovers { .. })
+            })
             .collect();
         if !stale.is_empty() {
             self.engine.stop(&stale, Some(Duration::ZERO), CLEANUP_TIMEOUT).await.map_err(String::from)?;
         }
-        match &self.set {
+        match &self.container_set {
             ContainerSet::Single(..) => self.start_single(&containers, deadline).await,
             ContainerSet::Project(compose) => Ok(self.start_project(compose, deadline).await?),
         }
@@ -43,7 +48,7 @@ impl ContainerDriver {
     async fn await_engine(&self) -> Result<Vec<Container>, String> {
         let deadline = Instant::now() + ENGINE_WAIT.min(self.start_timeout);
         loop {
-            match self.read(STATUS_TIMEOUT).await {
+            match self.read_containers(STATUS_TIMEOUT).await {
                 Ok(containers) => return Ok(containers),
                 Err(error) if Instant::now() >= deadline => return Err(error.into()),
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
@@ -53,12 +58,12 @@ impl ContainerDriver {
 
     async fn start_single(&self, containers: &[Container], deadline: Instant) -> Result<(), StartError> {
         let Some(container) = containers.first() else {
-            return Err(StartError::NotBegun(format!("there is no {} on this host", self.set)));
+            return Err(StartError::NotBegun(format!("there is no {} on this host", self.container_set)));
         };
         if container.state == ContainerState::Stopping {
             let name = &container.name;
             // SAFE-1: a container that is being stopped by hand has this state too, and still runs.
-            return Err(if container.observed() == Observed::Stopped {
+            return Err(if container.observed_state() == ObservedState::Stopped {
                 StartError::NotBegun(format!(
                     "Podman cannot start container {name} again, because its conmon process was killed. Remove the container, and create it again"
                 ))
@@ -67,9 +72,9 @@ impl ContainerDriver {
             });
         }
         self.remove_restart_policies(containers).await?;
-        self.memory().is_start_pending = true;
+        self.cache().is_start_pending = true;
         self.engine.start(container, self.time_left(deadline)?).await.map_err(String::from)?;
-        self.memory().is_start_pending = false;
+        self.cache().is_start_pending = false;
         Ok(())
     }
 
@@ -77,32 +82,32 @@ impl ContainerDriver {
     /// but an administrator's own `docker compose up` would then replace every container.
     async fn start_project(&self, compose: &Compose, deadline: Instant) -> Result<(), String> {
         // Compose would search the parent folders for another file.
-        if self.host.lacks(compose.file.clone()).await {
+        if self.host.is_program_missing(compose.file.clone()).await {
             return Err(format!("{} does not exist on this host", compose.file.display()));
         }
         let services = self.run_compose(compose, &["config", "--services"], deadline).await?;
         let created = self.run_compose(compose, &["up", "--no-start"], deadline).await?;
-        let containers = self.read(STATUS_TIMEOUT).await?;
+        let containers = self.read_containers(STATUS_TIMEOUT).await?;
         if containers.is_empty() {
             return Err(format!("Compose has created no container: {}", last_line(&created)));
         }
         self.remove_restart_policies(&containers).await?;
         self.save_services(&services, &containers)?;
-        self.memory().is_start_pending = true;
+        self.cache().is_start_pending = true;
         let output = self.run_compose(compose, start_arguments(compose), deadline).await?;
-        self.memory().is_start_pending = false;
+        self.cache().is_start_pending = false;
         // podman-compose exits with 0 even if a container does not start.
-        let containers = self.read_settled().await?;
-        match self.state_of(&containers).await {
-            Observed::Running => Ok(()),
-            state @ (Observed::Stopped
-            | Observed::Paused
-            | Observed::Left { .. }
-            | Observed::Partly { .. }
-            | Observed::Unknown { .. }
-            | Observed::Missing { .. }) => Err(format!(
+        let containers = self.read_settled_containers().await?;
+        match self.combined_state(&containers).await {
+            ObservedState::Running => Ok(()),
+            state @ (ObservedState::Stopped
+            | ObservedState::Paused
+            | ObservedState::StoppedWithLeftovers { .. }
+            | ObservedState::PartlyRunning { .. }
+            | ObservedState::Unknown { .. }
+            | ObservedState::StatusProgramMissing { .. }) => Err(format!(
                 "after its start, {} was {state}. The last message of Compose was: {}",
-                self.set,
+                self.container_set,
                 last_line(&output)
             )),
         }
@@ -131,21 +136,25 @@ impl ContainerDriver {
             format!("`compose {}` failed in {}: {why}", arguments.join(" "), compose.folder().display())
         };
         let limit = self.time_left(deadline)?;
-        self.memory().may_compose_run = true;
+        self.cache().compose_may_be_running = true;
         let result = self.compose.run(&command, &[], limit).await;
-        self.memory().may_compose_run = result.is_err();
+        self.cache().compose_may_be_running = result.is_err();
         match result {
             Ok((0, output)) => Ok(output),
             Ok((status, output)) => Err(failed(&format!("exit status {status}: {}", last_line(&output)))),
-            Err(NoResult::Missing(program)) => Err(failed(&format!("cannot run {program}"))),
-            Err(NoResult::Failed(why)) => Err(failed(&why)),
+            Err(HelperError::Missing(program)) => Err(failed(&format!("cannot run {program}"))),
+            Err(HelperError::Failed(why)) => Err(failed(&why)),
         }
     }
 
     fn time_left(&self, deadline: Instant) -> Result<Duration, String> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(format!("{} has not started within {} s", self.set, self.start_timeout.as_secs()));
+            return Err(format!(
+                "{} has not started within {} s",
+                self.container_set,
+                self.start_timeout.as_secs()
+            ));
         }
         Ok(left)
     }

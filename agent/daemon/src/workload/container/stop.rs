@@ -8,31 +8,31 @@ use palisade_core::config::part::{ContainerEngine, ContainerSet};
 use tokio::time::Instant;
 
 use super::super::cgroup::Cgroup;
-use super::super::driver::SWEEP;
-use super::super::parts::all;
-use super::super::{Observed, STATUS_TIMEOUT};
-use super::engine::{CLEANUP_TIMEOUT, EngineError};
-use super::inspection::{Container, Process};
-use super::{ContainerDriver, LAST_WORD, RETRY_DELAY, processes, project};
+use super::super::driver::EXIT_TIMEOUT;
+use super::super::parts::join_all;
+use super::super::{ObservedState, STATUS_TIMEOUT};
+use super::engine::{CLEANUP_TIMEOUT, ContainerEngineError};
+use super::inspection::{Container, ContainerProcess};
+use super::{ContainerDriver, QUERY_TIMEOUT_DURING_KILL, RETRY_DELAY, processes, project};
 
 impl ContainerDriver {
     pub(super) async fn stop_containers(&self) -> Result<(), String> {
-        self.memory().running.clear();
-        if self.memory().may_compose_run {
+        self.cache().running_cgroups.clear();
+        if self.cache().compose_may_be_running {
             self.abort_compose().await;
         }
-        if self.engine.state_if_missing() == Some(Observed::Stopped) {
+        if self.engine.state_if_not_installed() == Some(ObservedState::Stopped) {
             return Ok(());
         }
         let deadline = self.stop_timeout.map(|timeout| Instant::now() + timeout);
-        let result = match self.read(STATUS_TIMEOUT).await {
+        let result = match self.read_containers(STATUS_TIMEOUT).await {
             Ok(containers) => self.stop_by_engine(&containers, deadline).await,
             Err(error) => Err(error),
         };
         match result {
             Ok(()) => Ok(()),
             // When the host shuts down, Docker's daemon may end before the agent does.
-            Err(error) if self.set.engine() == ContainerEngine::Docker => {
+            Err(error) if self.container_set.engine() == ContainerEngine::Docker => {
                 self.stop_by_signal(&error, deadline).await
             }
             Err(error) => Err(error.into()),
@@ -43,7 +43,7 @@ impl ContainerDriver {
         &self,
         containers: &[Container],
         deadline: Option<Instant>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<(), ContainerEngineError> {
         for group in project::stop_order(containers) {
             let grace = deadline.map(time_until);
             let limit = grace.unwrap_or_else(|| longest_stop_timeout(&group)) + CLEANUP_TIMEOUT;
@@ -53,42 +53,51 @@ impl ContainerDriver {
     }
 
     /// Sends SIGTERM to the containers that the engine has described last, and waits for their end.
-    async fn stop_by_signal(&self, error: &EngineError, deadline: Option<Instant>) -> Result<(), String> {
-        let containers = self.memory().containers.clone().unwrap_or_default();
+    async fn stop_by_signal(
+        &self,
+        error: &ContainerEngineError,
+        deadline: Option<Instant>,
+    ) -> Result<(), String> {
+        let containers = self.cache().containers.clone().unwrap_or_default();
         for group in project::stop_order(&containers) {
             for container in &group {
                 // The id of a process that has ended may have been given to another one.
-                if let Process::Own { pid, .. } = container.process
-                    && let Process::Own { pid, .. } = Process::find(&container.id, pid)
+                if let ContainerProcess::InContainer { pid, .. } = container.process
+                    && let ContainerProcess::InContainer { pid, .. } =
+                        ContainerProcess::find(&container.id, pid)
                 {
                     // An error means that the process has just ended.
                     let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
                 }
             }
             let deadline = deadline.unwrap_or_else(|| Instant::now() + longest_stop_timeout(&group));
-            let has_processes = |cgroup: &Cgroup| cgroup.populated().unwrap_or(true);
+            let has_processes = |cgroup: &Cgroup| cgroup.is_populated().unwrap_or(true);
             while group.iter().filter_map(|container| container.cgroup()).any(has_processes) {
                 if Instant::now() >= deadline {
-                    return Err(format!("{} has not stopped in time: {error}", self.set));
+                    return Err(format!("{} has not stopped in time: {error}", self.container_set));
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        if self.state_without_engine(error) == Observed::Stopped { Ok(()) } else { Err(error.to_string()) }
+        if self.state_without_engine(error) == ObservedState::Stopped {
+            Ok(())
+        } else {
+            Err(error.to_string())
+        }
     }
 
     /// SAFE-3: the processes are killed first, because the engine may hang. The caller reads the state afterwards, and only that counts.
     pub(super) async fn kill_containers(&self) -> Result<(), String> {
-        self.memory().running.clear();
-        let known = self.memory().containers.clone().unwrap_or_default();
+        self.cache().running_cgroups.clear();
+        let known = self.cache().containers.clone().unwrap_or_default();
         let cgroups: Vec<Cgroup> = known.iter().filter_map(|container| container.cgroup().cloned()).collect();
         tokio::join!(kill_cgroups(&cgroups), self.abort_compose());
-        if self.engine.state_if_missing().is_some() {
+        if self.engine.state_if_not_installed().is_some() {
             return Ok(());
         }
         if let Err(error) = self.kill_by_engine().await {
-            tracing::warn!(%error, "{} has not ended {}. Its processes are killed", self.set.engine(), self.set);
-            if self.set.engine() == ContainerEngine::Docker {
+            tracing::warn!(%error, "{} has not ended {}. Its processes are killed", self.container_set.engine(), self.container_set);
+            if self.container_set.engine() == ContainerEngine::Docker {
                 // A container may have started since the engine has last described it.
                 let mut running = processes::running_containers()?;
                 let cgroups: Vec<Cgroup> =
@@ -100,8 +109,8 @@ impl ContainerDriver {
     }
 
     /// Ends the containers that the agent did not know of, and has the engine clean up after all of them.
-    async fn kill_by_engine(&self) -> Result<(), EngineError> {
-        let containers = self.read_unless_stopped(LAST_WORD).await?;
+    async fn kill_by_engine(&self) -> Result<(), ContainerEngineError> {
+        let containers = self.read_containers_unless_stopped(QUERY_TIMEOUT_DURING_KILL).await?;
         let remaining = project::stop_order(&containers).concat();
         if remaining.is_empty() {
             return Ok(());
@@ -110,22 +119,24 @@ impl ContainerDriver {
             remaining.iter().filter_map(|container| container.cgroup().cloned()).collect();
         let (_, stopped) = tokio::join!(
             kill_cgroups(&cgroups),
-            self.engine.stop(&remaining, Some(Duration::ZERO), LAST_WORD)
+            self.engine.stop(&remaining, Some(Duration::ZERO), QUERY_TIMEOUT_DURING_KILL)
         );
         stopped
     }
 
     /// SAFE-1: Compose would go on starting containers after its start was interrupted.
     async fn abort_compose(&self) {
-        if matches!(self.set, ContainerSet::Project(_)) {
+        if matches!(self.container_set, ContainerSet::Project(_)) {
             self.compose.abort().await;
         }
     }
 }
 
 async fn kill_cgroups(cgroups: &[Cgroup]) {
-    for error in
-        all(cgroups.iter().map(|cgroup| cgroup.kill(SWEEP))).await.into_iter().filter_map(Result::err)
+    for error in join_all(cgroups.iter().map(|cgroup| cgroup.kill(EXIT_TIMEOUT)))
+        .await
+        .into_iter()
+        .filter_map(Result::err)
     {
         tracing::warn!(%error, "cannot kill the processes of a container");
     }

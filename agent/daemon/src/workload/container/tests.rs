@@ -8,7 +8,7 @@ use std::process::Command;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::super::{PartKind, Spec, TaskError};
+use super::super::{PartKind, TaskError, WorkloadSpec};
 use super::engine::CLEANUP_TIMEOUT;
 use super::podman::PODMAN;
 use super::*;
@@ -54,15 +54,20 @@ fn create(restart: &str) -> String {
 }
 
 /// As an agent that was just started has it.
-fn driver(container: &str) -> Driver {
-    let host = Arc::new(Host::new(Options::new(std::env::temp_dir())));
-    assert!(matches!(host.place, ProcessPlace::Units), "systemd is not PID 1 here");
+fn driver(container: &str) -> PartDriver {
+    let host = Arc::new(SharedDriverState::new(WorkloadOptions::new(std::env::temp_dir())));
+    assert!(matches!(host.process_tracking, ProcessTracking::SystemdUnits), "systemd is not PID 1 here");
     fs::create_dir_all("/etc/containers").unwrap();
     for (name, text) in NESTED {
         fs::write(format!("/etc/containers/{name}.conf"), text).unwrap();
     }
     let kind = PartKind::Podman(part::Podman { container: container.to_owned() });
-    Driver::new(&Spec::one(palisade_proto::WorkloadId(8), "web", kind, CLEANUP_TIMEOUT), 0, &host).unwrap()
+    PartDriver::new(
+        &WorkloadSpec::with_single_part(palisade_proto::WorkloadId(8), "web", kind, CLEANUP_TIMEOUT),
+        0,
+        &host,
+    )
+    .unwrap()
 }
 
 fn says(file: &str) -> bool {
@@ -74,57 +79,63 @@ fn says(file: &str) -> bool {
 fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
     run(async {
         let web = driver("web");
-        assert_eq!(web.status().await, Observed::Stopped);
-        assert_eq!(web.autostart().await, Autostart::Absent { what: "container web".into() });
+        assert_eq!(web.status().await, ObservedState::Stopped);
+        assert_eq!(web.autostart().await, Autostart::NotInstalled { missing: "container web".into() });
         let error = web.start().await.unwrap_err();
         assert!(
-            error.why.contains("there is no container web") && error.after == Observed::Stopped,
+            error.reason.contains("there is no container web") && error.state_after == ObservedState::Stopped,
             "{error}"
         );
 
         let id = create("no");
-        assert_eq!(driver(&id[..8]).status().await, Observed::Stopped, "an id is not a name");
+        assert_eq!(driver(&id[..8]).status().await, ObservedState::Stopped, "an id is not a name");
         assert_eq!(web.autostart().await, Autostart::Off);
-        assert_eq!(web.start().await, Ok(Observed::Running));
+        assert_eq!(web.start().await, Ok(ObservedState::Running));
         fs::write("/srv/palisade-test/data/ask", "").unwrap();
         while !says("answer") {
             tokio::task::yield_now().await;
         }
         let restarted = driver("web");
-        assert_eq!(restarted.status().await, Observed::Running);
-        assert_eq!(restarted.stop().await, Ok(Observed::Stopped));
+        assert_eq!(restarted.status().await, ObservedState::Running);
+        assert_eq!(restarted.stop().await, Ok(ObservedState::Stopped));
         assert!(says("bye"), "it was not asked to end");
-        assert_eq!(web.start().await, Ok(Observed::Running));
-        assert_eq!(web.kill().await, Ok(Observed::Stopped));
+        assert_eq!(web.start().await, Ok(ObservedState::Running));
+        assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
         assert!(!says("bye"), "a kill does not run the stop program");
 
         // Podman hangs: the container ends all the same.
-        assert_eq!(web.start().await, Ok(Observed::Running));
-        let cgroup = web.of::<ContainerDriver>().memory().running[0].clone();
+        assert_eq!(web.start().await, Ok(ObservedState::Running));
+        let cgroup = web.downcast::<ContainerDriver>().cache().running_cgroups[0].clone();
         palisade_testing::rename(PODMAN, "/usr/bin/podman.away").unwrap();
         fs::write(PODMAN, "#!/bin/sh\nexec sleep 1000\n").unwrap();
         fs::set_permissions(PODMAN, fs::Permissions::from_mode(0o755)).unwrap();
         let killed = web.kill().await;
         palisade_testing::rename("/usr/bin/podman.away", PODMAN).unwrap();
-        assert!(matches!(killed, Err(TaskError { after: Observed::Unknown { .. }, .. })), "{killed:?}");
-        assert!(!cgroup.populated().unwrap());
+        assert!(
+            matches!(killed, Err(TaskError { state_after: ObservedState::Unknown { .. }, .. })),
+            "{killed:?}"
+        );
+        assert!(!cgroup.is_populated().unwrap());
         // The rest of the container is left, because that Podman could not remove it.
         let left = web.status().await;
-        assert!(matches!(left, Observed::Left { .. }), "{left:?}");
-        assert_eq!(web.kill().await, Ok(Observed::Stopped));
+        assert!(matches!(left, ObservedState::StoppedWithLeftovers { .. }), "{left:?}");
+        assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
 
         // Podman is never told of the end.
-        assert_eq!(web.start().await, Ok(Observed::Running));
+        assert_eq!(web.start().await, Ok(ObservedState::Running));
         let conmon = podman(&["container", "inspect", "--format", "{{.State.ConmonPid}}", "web"]);
         kill(Pid::from_raw(conmon.parse().unwrap()), Signal::SIGKILL).unwrap();
-        assert_eq!(web.status().await, Observed::Running);
-        assert_eq!(web.kill().await, Ok(Observed::Stopped));
+        assert_eq!(web.status().await, ObservedState::Running);
+        assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
         if podman(&["--version"]).starts_with("podman version 4.") {
             let error = web.start().await.unwrap_err();
-            assert!(error.why.contains("create it again") && error.after == Observed::Stopped, "{error}");
+            assert!(
+                error.reason.contains("create it again") && error.state_after == ObservedState::Stopped,
+                "{error}"
+            );
         } else {
-            assert_eq!(web.start().await, Ok(Observed::Running));
-            assert_eq!(web.kill().await, Ok(Observed::Stopped));
+            assert_eq!(web.start().await, Ok(ObservedState::Running));
+            assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
         }
     });
 }
@@ -138,7 +149,7 @@ fn on_systemd_safe_9_a_container_that_starts_by_itself_is_found() {
             || podman(&["container", "inspect", "--format", "{{.HostConfig.RestartPolicy.Name}}", "web"]);
         let set = ContainerSet::Single(ContainerEngine::Podman, "web".to_owned());
         let command = ContainerDriver::new(
-            Arc::new(Host::new(Options::for_command(std::env::temp_dir()))),
+            Arc::new(SharedDriverState::new(WorkloadOptions::for_command(std::env::temp_dir()))),
             set.clone(),
             "8",
         );
@@ -157,10 +168,10 @@ fn on_systemd_safe_9_a_container_that_starts_by_itself_is_found() {
         assert!(Command::new("systemctl").args(["enable", "container-web"]).status().unwrap().success());
         let found = web.autostart().await;
         let names = |what: &str| what.contains("container-web.service is enabled");
-        assert!(matches!(&found, Autostart::On { what } if names(what)), "{found:?}");
+        assert!(matches!(&found, Autostart::On { description: what } if names(what)), "{found:?}");
         // As a unit that creates its container when it starts.
         podman(&["rm", "web"]);
         let found = web.autostart().await;
-        assert!(matches!(&found, Autostart::On { what } if names(what)), "{found:?}");
+        assert!(matches!(&found, Autostart::On { description: what } if names(what)), "{found:?}");
     });
 }

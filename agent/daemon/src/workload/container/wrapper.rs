@@ -14,9 +14,9 @@ const UNIT_FOLDER: &str = "/etc/systemd/system";
 
 /// The containers that one command of a unit starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wrapped {
+pub enum WrappedContainers {
     /// `docker compose up` or `start`.
-    Project {
+    ComposeProject {
         /// The folder in which Compose looks for its file.
         folder: PathBuf,
         /// The first value of `--file`.
@@ -25,27 +25,29 @@ pub enum Wrapped {
         name: Option<String>,
     },
     /// `docker start NAME`.
-    Existing(ContainerEngine, String),
+    StartsExisting(ContainerEngine, String),
     /// `docker run`, with the value of `--name`.
-    Created(ContainerEngine, Option<String>),
+    RunsNew(ContainerEngine, Option<String>),
 }
 
-impl Wrapped {
+impl WrappedContainers {
     fn is(&self, set: &ContainerSet) -> bool {
         match (self, set) {
-            (Self::Project { name: Some(name), .. }, ContainerSet::Project(compose)) => {
+            (Self::ComposeProject { name: Some(name), .. }, ContainerSet::Project(compose)) => {
                 *name == compose.project
             }
-            (Self::Project { file: Some(file), .. }, ContainerSet::Project(compose)) => *file == compose.file,
-            (Self::Project { folder, .. }, ContainerSet::Project(compose)) => {
+            (Self::ComposeProject { file: Some(file), .. }, ContainerSet::Project(compose)) => {
+                *file == compose.file
+            }
+            (Self::ComposeProject { folder, .. }, ContainerSet::Project(compose)) => {
                 folder == compose.folder() && has_default_name(&compose.file)
             }
             (
-                Self::Existing(engine, name) | Self::Created(engine, Some(name)),
+                Self::StartsExisting(engine, name) | Self::RunsNew(engine, Some(name)),
                 ContainerSet::Single(wanted_engine, wanted),
             ) => engine == wanted_engine && name == wanted,
-            (Self::Project { .. } | Self::Created(_, None), ContainerSet::Single(..))
-            | (Self::Existing(..) | Self::Created(..), ContainerSet::Project(_)) => false,
+            (Self::ComposeProject { .. } | Self::RunsNew(_, None), ContainerSet::Single(..))
+            | (Self::StartsExisting(..) | Self::RunsNew(..), ContainerSet::Project(_)) => false,
         }
     }
 }
@@ -76,7 +78,7 @@ pub fn wrapping_units(set: &ContainerSet) -> Result<BTreeSet<String>, String> {
         }
         // A user other than root may check a configuration too.
         let text = file::read_if_exists(&path).or_else(ReadError::default_if_denied)?.unwrap_or_default();
-        if wrapped_by(unit, &String::from_utf8_lossy(&text)).iter().any(|wrapped| wrapped.is(set)) {
+        if parse_unit(unit, &String::from_utf8_lossy(&text)).iter().any(|wrapped| wrapped.is(set)) {
             units.insert(unit.to_owned());
         }
     }
@@ -85,7 +87,7 @@ pub fn wrapping_units(set: &ContainerSet) -> Result<BTreeSet<String>, String> {
 
 /// The containers that the unit with this name and text starts.
 #[must_use]
-pub fn wrapped_by(unit: &str, text: &str) -> Vec<Wrapped> {
+pub fn parse_unit(unit: &str, text: &str) -> Vec<WrappedContainers> {
     let stem = unit.trim_end_matches(".service");
     let instance = stem.split_once('@').map_or("", |(_, instance)| instance);
     let text = text.replace("\r\n", "\n").replace("\\\n", " ");
@@ -111,7 +113,7 @@ pub fn wrapped_by(unit: &str, text: &str) -> Vec<Wrapped> {
     wrapped
 }
 
-fn wrapped_by_command(words: &[&str], folder: &Path) -> Vec<Wrapped> {
+fn wrapped_by_command(words: &[&str], folder: &Path) -> Vec<WrappedContainers> {
     let mut rest = words;
     while let [word, arguments @ ..] = rest {
         match word.trim_start_matches('-').rsplit('/').next() {
@@ -124,25 +126,27 @@ fn wrapped_by_command(words: &[&str], folder: &Path) -> Vec<Wrapped> {
     Vec::new()
 }
 
-fn wrapped_by_engine(engine: ContainerEngine, arguments: &[&str], folder: &Path) -> Vec<Wrapped> {
+fn wrapped_by_engine(engine: ContainerEngine, arguments: &[&str], folder: &Path) -> Vec<WrappedContainers> {
     match arguments.strip_prefix(&["container"]).unwrap_or(arguments) {
         ["compose", rest @ ..] => wrapped_by_compose(rest, folder),
         ["start", rest @ ..] => {
             let names = rest.iter().filter(|word| !word.starts_with('-'));
-            names.map(|name| Wrapped::Existing(engine, (*name).to_owned())).collect()
+            names.map(|name| WrappedContainers::StartsExisting(engine, (*name).to_owned())).collect()
         }
-        ["run", rest @ ..] => vec![Wrapped::Created(engine, option(rest, &["--name"]).map(str::to_owned))],
+        ["run", rest @ ..] => {
+            vec![WrappedContainers::RunsNew(engine, option(rest, &["--name"]).map(str::to_owned))]
+        }
         _ => Vec::new(),
     }
 }
 
-fn wrapped_by_compose(arguments: &[&str], folder: &Path) -> Vec<Wrapped> {
+fn wrapped_by_compose(arguments: &[&str], folder: &Path) -> Vec<WrappedContainers> {
     let is_subcommand = |word: &&str| ["up", "start", "exec", "run"].contains(word);
     let options = match arguments.iter().position(is_subcommand).map(|at| arguments.split_at(at)) {
         Some((options, ["up" | "start", ..])) => options,
         Some(_) | None => return Vec::new(),
     };
-    vec![Wrapped::Project {
+    vec![WrappedContainers::ComposeProject {
         folder: option(options, &["--project-directory"])
             .map_or_else(|| folder.to_owned(), |own| folder.join(own)),
         file: option(options, &["-f", "--file"]).map(|file| folder.join(file)),
@@ -166,7 +170,7 @@ mod tests {
     use super::*;
 
     fn starts(unit: &str, text: &str, set: &ContainerSet) -> bool {
-        wrapped_by(unit, text).iter().any(|wrapped| wrapped.is(set))
+        parse_unit(unit, text).iter().any(|wrapped| wrapped.is(set))
     }
 
     #[test]

@@ -4,93 +4,111 @@ use palisade_core::action::{ServiceHealth, WorkloadAction, WorkloadReport, Workl
 use palisade_core::guest::{GuestCondition, GuestReport};
 use palisade_proto::WorkloadId;
 
-use super::{Ended, Executor};
-use crate::service_checks::Checked;
-use crate::workload::report::{Report, migrated, stopped};
-use crate::workload::task::{Outcome, Task};
-use crate::workload::{Observed, TaskError};
+use super::{FinishedTask, WorkloadExecutor};
+use crate::service_checks::ServiceCheckResult;
+use crate::workload::report::{ExecutorReport, migration_report, stop_report};
+use crate::workload::task::{TaskOutcome, WorkloadTask};
+use crate::workload::{ObservedState, TaskError};
 
-impl Executor {
+impl WorkloadExecutor {
     /// Takes the result of a task, and begins what has waited for its end.
-    pub(super) fn ended(
+    pub(super) fn handle_finished_task(
         &mut self,
-        Ended { id, number, outcome, before_start, is_before_autostart }: Ended,
-    ) -> Vec<Report> {
+        FinishedTask {
+            id,
+            task_number: number,
+            outcome,
+            can_start_before_task: before_start,
+            boot_may_still_autostart: is_before_autostart,
+        }: FinishedTask,
+    ) -> Vec<ExecutorReport> {
         // No report about a workload that is gone from the configuration, nor about a task that was interrupted just after its end. The
         // task that has interrupted it reports.
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
         if entry.task.take_if(|running| running.number == number).is_none() {
             return Vec::new();
         }
-        let waiting = entry.waiting.take();
-        if matches!(outcome, Outcome::Started(Ok(_))) {
-            entry.condition = GuestCondition::Ordinary;
+        let waiting = entry.queued_action.take();
+        if matches!(outcome, TaskOutcome::Started(Ok(_))) {
+            entry.guest_condition = GuestCondition::Ordinary;
         }
-        let has_stopped = matches!(outcome, Outcome::Stopped(_) | Outcome::Killed(_));
+        let has_stopped = matches!(outcome, TaskOutcome::Stopped(_) | TaskOutcome::Killed(_));
         match &outcome {
-            Outcome::Stopped(result) | Outcome::Killed(result) => {
-                let (Ok(after) | Err(TaskError { after, .. })) = result;
-                entry.is_stop_unconfirmed = *after != Observed::Stopped;
+            TaskOutcome::Stopped(result) | TaskOutcome::Killed(result) => {
+                let (Ok(after) | Err(TaskError { state_after: after, .. })) = result;
+                entry.is_stop_unconfirmed = *after != ObservedState::Stopped;
             }
-            Outcome::Looked(found) => entry.is_stop_unconfirmed &= *found != Observed::Stopped,
-            Outcome::Started(_) => entry.is_stop_unconfirmed = false,
-            Outcome::Migrated(_)
-            | Outcome::Autostart(..)
-            | Outcome::StoppedRemoved(_)
-            | Outcome::NotAdded(_) => {}
+            TaskOutcome::Polled(found) => entry.is_stop_unconfirmed &= *found != ObservedState::Stopped,
+            TaskOutcome::Started(_) => entry.is_stop_unconfirmed = false,
+            TaskOutcome::Migrated(_)
+            | TaskOutcome::AutostartRead(..)
+            | TaskOutcome::StoppedRemovedParts(_)
+            | TaskOutcome::AddedPartsFailed(_) => {}
         }
         let mut reports = match outcome {
-            Outcome::Autostart(found, can_start) => {
-                let mut reports = self.autostart.take(&self.cluster, self.me, id, &found);
+            TaskOutcome::AutostartRead(found, can_start) => {
+                let mut reports = self.autostart.update(&self.cluster, self.me, id, &found);
                 if let Some(workload) = self.cluster.workload(id) {
                     let runs = self.runs_any(workload.start_after.iter().chain([&id]));
-                    reports.extend(self.answers.take(workload, can_start.of(workload, self.me), runs));
+                    reports.extend(self.can_start.update(
+                        workload,
+                        can_start.for_workload(workload, self.me),
+                        runs,
+                    ));
                 }
-                if self.autostart.are_known(&self.cluster)
-                    && self.entries.values().any(|entry| !entry.was_read)
+                if self.autostart.are_all_known(&self.cluster)
+                    && self.entries.values().any(|entry| !entry.was_state_read)
                 {
-                    self.look();
+                    self.poll_workloads();
                 }
                 reports
             }
             // The look is older than the order that waits.
-            Outcome::Looked(_) if waiting.is_some() => Vec::new(),
+            TaskOutcome::Polled(_) if waiting.is_some() => Vec::new(),
             // SAFE-9: a host that joined now would tell the others that the workload does not run here, just before the boot starts it.
-            Outcome::Looked(Observed::Stopped) if is_before_autostart => Vec::new(),
-            Outcome::Looked(found) => self.condition(id).into_iter().chain(self.looked(id, found)).collect(),
+            TaskOutcome::Polled(ObservedState::Stopped) if is_before_autostart => Vec::new(),
+            TaskOutcome::Polled(found) => {
+                self.condition(id).into_iter().chain(self.looked(id, found)).collect()
+            }
             // The stop comes next, and reports.
-            Outcome::Started(_) if waiting == Some(WorkloadAction::Stop) => Vec::new(),
-            Outcome::Started(result) => self.started(id, result).into_iter().collect(),
-            Outcome::NotAdded(why) => {
+            TaskOutcome::Started(_) if waiting == Some(WorkloadAction::Stop) => Vec::new(),
+            TaskOutcome::Started(result) => self.started(id, result).into_iter().collect(),
+            TaskOutcome::AddedPartsFailed(why) => {
                 self.begin_checks(id, false);
-                vec![Report::Workload(id, WorkloadReport::AddedPartsFailed(why))]
+                vec![ExecutorReport::Workload(id, WorkloadReport::AddedPartsFailed(why))]
             }
             // The next look reports.
-            Outcome::StoppedRemoved(Ok(())) => Vec::new(),
-            Outcome::StoppedRemoved(Err(error)) => {
+            TaskOutcome::StoppedRemovedParts(Ok(())) => Vec::new(),
+            TaskOutcome::StoppedRemovedParts(Err(error)) => {
                 let why = format!("a part that was removed cannot be stopped: {error}");
-                self.looked(id, Observed::Unknown { why }).into_iter().collect()
+                self.looked(id, ObservedState::Unknown { reason: why }).into_iter().collect()
             }
-            Outcome::Stopped(result) => {
-                self.migration(id).into_iter().chain([Report::Workload(id, stopped(result))]).collect()
-            }
-            Outcome::Killed(result) => self
+            TaskOutcome::Stopped(result) => self
                 .migration(id)
                 .into_iter()
-                .chain([Report::Workload(id, self.killed(id, result))])
+                .chain([ExecutorReport::Workload(id, stop_report(result))])
                 .collect(),
-            Outcome::Migrated(result) => {
+            TaskOutcome::Killed(result) => self
+                .migration(id)
+                .into_iter()
+                .chain([ExecutorReport::Workload(id, self.killed(id, result))])
+                .collect(),
+            TaskOutcome::Migrated(result) => {
                 let left = result.is_ok().then(|| self.migration(id)).flatten();
-                left.into_iter().chain([Report::Workload(id, migrated(result))]).collect()
+                left.into_iter().chain([ExecutorReport::Workload(id, migration_report(result))]).collect()
             }
         };
         if let Some((workload, answer)) = self.cluster.workload(id).zip(before_start) {
-            reports.extend(self.answers.take(workload, answer.of(workload, self.me), Some(false)));
+            reports.extend(self.can_start.update(
+                workload,
+                answer.for_workload(workload, self.me),
+                Some(false),
+            ));
         }
         if let Some(act) = waiting {
-            reports.extend(self.order(id, act));
+            reports.extend(self.handle_order(id, act));
         } else if self.autostart.is_outdated(id, has_stopped) {
-            self.begin_if_idle(id, Task::ReadAutostart);
+            self.begin_if_idle(id, WorkloadTask::ReadAutostart);
         }
         reports
     }
@@ -99,18 +117,18 @@ impl Executor {
     fn runs_any<'a>(&self, ids: impl Iterator<Item = &'a WorkloadId>) -> Option<bool> {
         let entries: Vec<_> = ids.filter_map(|id| self.entries.get(id)).collect();
         let runs = entries.iter().any(|entry| {
-            entry.was_found
-                || !entry.watcher.is_empty()
-                || entry.task.as_ref().is_some_and(|it| !it.task.only_reads())
+            entry.was_found_at_last_poll
+                || !entry.exit_watcher.is_empty()
+                || entry.task.as_ref().is_some_and(|it| !it.task.is_read_only())
         });
-        (runs || entries.iter().all(|entry| entry.was_read)).then_some(runs)
+        (runs || entries.iter().all(|entry| entry.was_state_read)).then_some(runs)
     }
 
     /// A pause is reported at each look, because the engine may have dropped the last report for an order.
-    fn condition(&mut self, id: WorkloadId) -> Option<Report> {
+    fn condition(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
         let entry = self.entries.get_mut(&id)?;
-        let condition = entry.parts.condition()?;
-        let before = std::mem::replace(&mut entry.condition, condition.clone());
+        let condition = entry.parts.guest_condition()?;
+        let before = std::mem::replace(&mut entry.guest_condition, condition.clone());
         let is_news = match condition {
             GuestCondition::Ordinary
             | GuestCondition::ShutDown
@@ -121,25 +139,30 @@ impl Executor {
             | GuestCondition::SelfSuspended
             | GuestCondition::SavedToFile => true,
         };
-        is_news.then_some(Report::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
+        is_news
+            .then_some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
     }
 
     /// SAFE-1: a guest that reads as stopped after an order may have been migrated away just before it.
-    fn migration(&mut self, id: WorkloadId) -> Option<Report> {
-        let has_left = self.entries.get(&id)?.parts.condition() == Some(GuestCondition::MigratedAway);
+    fn migration(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
+        let has_left = self.entries.get(&id)?.parts.guest_condition() == Some(GuestCondition::MigratedAway);
         has_left.then(|| self.condition(id)).flatten()
     }
 
-    fn looked(&mut self, id: WorkloadId, found: Observed) -> Option<Report> {
+    fn looked(&mut self, id: WorkloadId, found: ObservedState) -> Option<ExecutorReport> {
         let seen = match found {
-            Observed::Running => WorkloadRunState::Running,
-            Observed::Paused => WorkloadRunState::Paused,
-            Observed::Stopped if self.guests.is_awaited(id) => return None,
-            Observed::Stopped => WorkloadRunState::Stopped,
-            Observed::Partly { what } => WorkloadRunState::PartlyRunning(what),
-            Observed::Left { what } if self.checks.is_suspended(id) => WorkloadRunState::PartlyRunning(what),
+            ObservedState::Running => WorkloadRunState::Running,
+            ObservedState::Paused => WorkloadRunState::Paused,
+            ObservedState::Stopped if self.guest_readings.is_first_reading_pending(id) => return None,
+            ObservedState::Stopped => WorkloadRunState::Stopped,
+            ObservedState::PartlyRunning { description: what } => WorkloadRunState::PartlyRunning(what),
+            ObservedState::StoppedWithLeftovers { description: what }
+                if self.service_checks.is_suspended(id) =>
+            {
+                WorkloadRunState::PartlyRunning(what)
+            }
             // The workload has ended only when the rest is cleared away, too.
-            Observed::Left { what } => {
+            ObservedState::StoppedWithLeftovers { description: what } => {
                 tracing::warn!(
                     what,
                     workload = id.0,
@@ -148,10 +171,10 @@ impl Executor {
                 self.kill_leftover(id, format!("the workload stopped by itself, but {what}"));
                 return None;
             }
-            Observed::Missing { what } => {
+            ObservedState::StatusProgramMissing { program: what } => {
                 WorkloadRunState::Unknown(format!("cannot run the workload's status program {what}"))
             }
-            Observed::Unknown { why } => WorkloadRunState::Unknown(why),
+            ObservedState::Unknown { reason: why } => WorkloadRunState::Unknown(why),
         };
         let may_run_here = self.cluster.workload(id)?.hosts.contains(&self.me);
         match &seen {
@@ -159,38 +182,47 @@ impl Executor {
             WorkloadRunState::Unknown(_) => {}
             // A paused workload cannot answer, and one that has ended is dealt with as such.
             WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Stopped => {
-                self.checks.end(id);
-                self.entries.get_mut(&id)?.watcher = tokio::task::JoinSet::new();
+                self.service_checks.end(id);
+                self.entries.get_mut(&id)?.exit_watcher = tokio::task::JoinSet::new();
             }
         }
         if may_run_here || !matches!(seen, WorkloadRunState::Unknown(_)) {
             let entry = self.entries.get_mut(&id)?;
-            (entry.was_read, entry.was_found) = (true, seen != WorkloadRunState::Stopped);
+            (entry.was_state_read, entry.was_found_at_last_poll) = (true, seen != WorkloadRunState::Stopped);
         }
-        let added = self.entries.get(&id)?.parts.added_due().filter(|_| seen == WorkloadRunState::Running);
+        let added = self
+            .entries
+            .get(&id)?
+            .parts
+            .first_added_index_if_due()
+            .filter(|_| seen == WorkloadRunState::Running);
         let added = added.and_then(|from| {
             Some(WorkloadReport::AddedPartsNotRunning { first_part: u8::try_from(from).ok()? })
         });
-        Some(Report::Workload(id, added.unwrap_or(WorkloadReport::StateObserved(seen))))
+        Some(ExecutorReport::Workload(id, added.unwrap_or(WorkloadReport::StateObserved(seen))))
     }
 
-    fn started(&mut self, id: WorkloadId, result: Result<Observed, TaskError>) -> Option<Report> {
+    fn started(
+        &mut self,
+        id: WorkloadId,
+        result: Result<ObservedState, TaskError>,
+    ) -> Option<ExecutorReport> {
         let (why, after) = match result {
-            Ok(Observed::Running) => {
+            Ok(ObservedState::Running) => {
                 self.begin_checks(id, true);
-                return Some(Report::Workload(id, WorkloadReport::Started));
+                return Some(ExecutorReport::Workload(id, WorkloadReport::Started));
             }
             Ok(after) => (format!("the workload was started, but then was {after}"), after),
-            Err(error) => (error.why, error.after),
+            Err(error) => (error.reason, error.state_after),
         };
         match after {
-            Observed::Stopped => Some(Report::Workload(id, WorkloadReport::StartFailed(why))),
-            Observed::Running
-            | Observed::Paused
-            | Observed::Left { .. }
-            | Observed::Partly { .. }
-            | Observed::Unknown { .. }
-            | Observed::Missing { .. } => {
+            ObservedState::Stopped => Some(ExecutorReport::Workload(id, WorkloadReport::StartFailed(why))),
+            ObservedState::Running
+            | ObservedState::Paused
+            | ObservedState::StoppedWithLeftovers { .. }
+            | ObservedState::PartlyRunning { .. }
+            | ObservedState::Unknown { .. }
+            | ObservedState::StatusProgramMissing { .. } => {
                 self.kill_leftover(id, why);
                 None
             }
@@ -200,14 +232,14 @@ impl Executor {
     /// SAFE-1: a start has failed only once nothing reads as running.
     fn kill_leftover(&mut self, id: WorkloadId, why: String) {
         if let Some(entry) = self.entries.get_mut(&id) {
-            entry.leftover = Some(why);
-            self.begin_or_wait(id, WorkloadAction::Kill);
+            entry.failed_start_reason = Some(why);
+            self.begin_or_queue(id, WorkloadAction::Kill);
         }
     }
 
-    fn killed(&mut self, id: WorkloadId, result: Result<Observed, TaskError>) -> WorkloadReport {
-        let report = stopped(result);
-        let Some(leftover) = self.entries.get_mut(&id).map(|entry| &mut entry.leftover) else {
+    fn killed(&mut self, id: WorkloadId, result: Result<ObservedState, TaskError>) -> WorkloadReport {
+        let report = stop_report(result);
+        let Some(leftover) = self.entries.get_mut(&id).map(|entry| &mut entry.failed_start_reason) else {
             return report;
         };
         match (leftover.take(), report) {
@@ -229,21 +261,21 @@ impl Executor {
     fn begin_checks(&mut self, id: WorkloadId, started: bool) {
         let Some((workload, entry)) = self.cluster.workload(id).zip(self.entries.get(&id)) else { return };
         let mut workload = workload.clone();
-        workload.parts.truncate(entry.parts.added().unwrap_or(usize::MAX));
-        self.checks.begin(&workload, started);
+        workload.parts.truncate(entry.parts.first_added_index().unwrap_or(usize::MAX));
+        self.service_checks.begin(&workload, started);
         self.note_well(id);
-        self.watch(id);
+        self.watch_for_exit(id);
     }
 
     fn note_well(&mut self, id: WorkloadId) {
         if let Some(entry) = self.entries.get_mut(&id) {
-            entry.last_well = self.checks.last_well(id);
+            entry.last_healthy_at = self.service_checks.last_healthy_at(id);
         }
     }
 
     /// What the journal has to know before this report, if it tells of a failure.
-    pub(super) fn before(&self, report: &Report) -> Option<Report> {
-        let Report::Workload(
+    pub(super) fn last_healthy_report(&self, report: &ExecutorReport) -> Option<ExecutorReport> {
+        let ExecutorReport::Workload(
             id,
             WorkloadReport::StateObserved(WorkloadRunState::Stopped | WorkloadRunState::PartlyRunning(_))
             | WorkloadReport::StartFailed(_)
@@ -252,27 +284,28 @@ impl Executor {
         else {
             return None;
         };
-        Some(Report::LastWell(*id, self.entries.get(id)?.last_well?))
+        Some(ExecutorReport::LastHealthyAt(*id, self.entries.get(id)?.last_healthy_at?))
     }
 
     /// Takes the result of a service check.
-    pub(super) fn checked(&mut self, checked: &Checked) -> Option<Report> {
-        let answering = self.checks.take(checked);
-        if self.checks.runs(checked.id) {
-            self.note_well(checked.id);
+    pub(super) fn handle_check_result(&mut self, checked: &ServiceCheckResult) -> Option<ExecutorReport> {
+        let answering = self.service_checks.handle_result(checked);
+        if self.service_checks.is_running(checked.workload) {
+            self.note_well(checked.workload);
         }
         let answering = answering?;
-        if let Some(entry) = self.entries.get_mut(&checked.id) {
-            entry.hangs = if let ServiceHealth::Unresponsive { first_part_to_restart: from, .. } = answering {
-                Some(from)
-            } else {
-                None
-            };
+        if let Some(entry) = self.entries.get_mut(&checked.workload) {
+            entry.hung_part_index =
+                if let ServiceHealth::Unresponsive { first_part_to_restart: from, .. } = answering {
+                    Some(from)
+                } else {
+                    None
+                };
         }
         if matches!(answering, ServiceHealth::LastCheckFailed(_)) {
             // The process of the workload may have ended.
-            self.begin_if_idle(checked.id, Task::Order(WorkloadAction::PollState));
+            self.begin_if_idle(checked.workload, WorkloadTask::Order(WorkloadAction::PollState));
         }
-        Some(Report::Workload(checked.id, WorkloadReport::ServiceHealthChanged(answering)))
+        Some(ExecutorReport::Workload(checked.workload, WorkloadReport::ServiceHealthChanged(answering)))
     }
 }

@@ -7,11 +7,11 @@ use palisade_core::action::{WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};
 
 use super::super::Autostart;
-use super::super::driver::{Drive, StartError};
+use super::super::driver::{PartBackend, StartError};
 use super::super::tests::{Bench, SERVICE, STUBBORN, alive};
 use super::*;
 use crate::testing::run;
-use crate::workload::Observed;
+use crate::workload::ObservedState;
 
 const W: WorkloadId = WorkloadId(1);
 
@@ -38,18 +38,18 @@ fn cluster(workloads: &[String]) -> Arc<Cluster> {
 
 /// An executor without its timers. The test takes the place of the engine.
 struct Test {
-    executor: Executor,
-    ended: mpsc::Receiver<Ended>,
+    executor: WorkloadExecutor,
+    ended: mpsc::Receiver<FinishedTask>,
     /// The reports of the tasks.
-    begun: mpsc::Receiver<Report>,
+    begun: mpsc::Receiver<ExecutorReport>,
     reports: Vec<(WorkloadId, WorkloadReport)>,
 }
 
 impl Test {
     fn new(bench: &Bench, workloads: &[String]) -> Self {
-        let (reports, begun) = mpsc::channel(REPORTS_MAX);
+        let (reports, begun) = mpsc::channel(QUEUED_REPORTS_MAX);
         let me = HostId::new(0).unwrap();
-        let (executor, ended) = Executor::new(bench.host(), cluster(workloads), me, reports);
+        let (executor, ended) = WorkloadExecutor::new(bench.host(), cluster(workloads), me, reports);
         Self { executor, ended, begun, reports: Vec::new() }
     }
 
@@ -58,32 +58,34 @@ impl Test {
         Self::new(bench, &[command(bench, "1", script)])
     }
 
-    fn take(&mut self, reports: impl IntoIterator<Item = Report>) {
+    fn take(&mut self, reports: impl IntoIterator<Item = ExecutorReport>) {
         for report in reports {
             match report {
-                Report::Workload(id, report) => self.reports.push((id, report)),
-                Report::Absent(alarms) => assert_eq!(alarms, [""; 0]),
-                Report::Doubts(..) => {}
-                Report::LastWell(..) => panic!("only the executor's loop adds this"),
-                Report::GuestMemory(_) => panic!("no workload here has a guest"),
-                Report::Copy(..) | Report::Details(..) => panic!("no workload here copies data"),
+                ExecutorReport::Workload(id, report) => self.reports.push((id, report)),
+                ExecutorReport::NotInstalledAlarms(alarms) => assert_eq!(alarms, [""; 0]),
+                ExecutorReport::StartDoubts(..) => {}
+                ExecutorReport::LastHealthyAt(..) => panic!("only the executor's loop adds this"),
+                ExecutorReport::GuestMemoryLimit(_) => panic!("no workload here has a guest"),
+                ExecutorReport::Replica(..) | ExecutorReport::ReplicaDetails(..) => {
+                    panic!("no workload here copies data")
+                }
             }
         }
     }
 
     fn order(&mut self, act: WorkloadAction) {
-        let report = self.executor.order(W, act);
+        let report = self.executor.handle_order(W, act);
         self.take(report);
     }
 
-    fn task(&self) -> Option<Task> {
+    fn task(&self) -> Option<WorkloadTask> {
         self.executor.entries[&W].task.as_ref().map(|running| running.task)
     }
 
     /// Waits for the end of one task.
     async fn step(&mut self) {
         let ended = self.ended.recv().await.unwrap();
-        let reports = self.executor.ended(ended);
+        let reports = self.executor.handle_finished_task(ended);
         self.take(reports);
     }
 
@@ -114,7 +116,7 @@ fn safe_3_a_kill_waits_for_no_other_task_and_reports_alone() {
             bench.line_in("1/begun").await;
             // The stop would wait for the start, and the kill takes its place.
             test.order(WorkloadAction::Stop);
-            assert_eq!(test.task(), Some(Task::Order(WorkloadAction::Start)));
+            assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
             test.order(WorkloadAction::Kill);
             test.order(WorkloadAction::Kill);
             assert_eq!(test.all().await, [WorkloadReport::Stopped]);
@@ -130,15 +132,15 @@ fn a_look_that_a_kill_interrupts_reports_nothing() {
     let bench = Bench::in_cgroup();
     run(async {
         let mut test = Test::of(&bench, SERVICE).idle().await;
-        test.executor.look();
-        assert_eq!(test.task(), Some(Task::Order(WorkloadAction::PollState)));
+        test.executor.poll_workloads();
+        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::PollState)));
         test.order(WorkloadAction::Kill);
         assert_eq!(test.all().await, [WorkloadReport::Stopped]);
         // Also if the look has just ended.
-        test.executor.look();
+        test.executor.poll_workloads();
         let ended = test.ended.recv().await.unwrap();
         test.order(WorkloadAction::Kill);
-        assert!(test.executor.ended(ended).is_empty());
+        assert!(test.executor.handle_finished_task(ended).is_empty());
         assert_eq!(test.all().await, [WorkloadReport::Stopped]);
     });
 }
@@ -160,10 +162,10 @@ fn a_look_that_hangs_delays_no_start_or_stop() {
             ] {
                 drop(palisade_testing::remove_file(bench.dir.path().join("1/looking")));
                 fs::write(bench.dir.path().join("1/hang"), "").unwrap();
-                test.executor.look();
+                test.executor.poll_workloads();
                 let looking = bench.line_in("1/looking").await;
                 test.order(act);
-                assert_eq!(test.task(), Some(Task::Order(act)));
+                assert_eq!(test.task(), Some(WorkloadTask::Order(act)));
                 assert_eq!(test.all().await, [report]);
                 while alive(&looking) {
                     tokio::task::yield_now().await;
@@ -185,7 +187,7 @@ fn a_look_that_is_ordered_does_not_report_what_an_earlier_one_has_seen() {
         let mut test = Test::of(&bench, slow).idle().await;
         palisade_testing::remove_file(path("looking")).unwrap();
         fs::write(path("hang"), "").unwrap();
-        test.executor.look();
+        test.executor.poll_workloads();
         bench.line_in("1/looking").await;
         fs::write(path("runs"), "").unwrap();
         test.order(WorkloadAction::PollState);
@@ -203,7 +205,7 @@ fn a_stop_that_waits_for_a_start_reports_for_both() {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         test.order(WorkloadAction::Start);
         test.order(WorkloadAction::Stop);
-        assert_eq!(test.task(), Some(Task::Order(WorkloadAction::Start)));
+        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
         assert_eq!(test.all().await, [WorkloadReport::Stopped]);
     });
 }
@@ -231,8 +233,8 @@ fn a_start_has_failed_when_nothing_is_left_of_it() {
         test.order(WorkloadAction::Start);
         assert_eq!(test.task(), None);
         fs::write(&works, "").unwrap();
-        test.executor.look();
-        assert_eq!(test.task(), Some(Task::Order(WorkloadAction::Kill)));
+        test.executor.poll_workloads();
+        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Kill)));
         test.order(WorkloadAction::Restart { first_part: 0 });
         let reports = test.all().await;
         assert!(
@@ -256,21 +258,21 @@ fn safe_9_an_autostart_setting_is_read_again_if_a_kill_has_interrupted_that() {
     let bench = Bench::in_cgroup();
     run(async {
         let mut test = Test::of(&bench, SERVICE);
-        assert_eq!(test.task(), Some(Task::ReadAutostart));
+        assert_eq!(test.task(), Some(WorkloadTask::ReadAutostart));
         test.order(WorkloadAction::Kill);
         test.all().await;
-        assert!(test.executor.autostart.are_known(&test.executor.cluster));
+        assert!(test.executor.autostart.are_all_known(&test.executor.cluster));
         // The setting that was read before a reload may be that of another unit.
         test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
         test.order(WorkloadAction::Kill);
         test.step().await;
-        assert_eq!(test.task(), Some(Task::ReadAutostart));
+        assert_eq!(test.task(), Some(WorkloadTask::ReadAutostart));
         // `palisade push` reports the setting a few seconds after a reload, also if the agent was just looking at the workload.
         test.all().await;
         test.order(WorkloadAction::PollState);
         test.executor.reload(test.executor.cluster.clone(), &WorkloadSet::EMPTY);
         test.step().await;
-        assert_eq!(test.task(), Some(Task::ReadAutostart));
+        assert_eq!(test.task(), Some(WorkloadTask::ReadAutostart));
     });
 }
 
@@ -288,7 +290,7 @@ fn a_look_at_the_parts_of_an_earlier_configuration_reports_nothing() {
         let mut test = Test::of(&bench, &hangs).idle().await;
         palisade_testing::remove_file(&go).unwrap();
         palisade_testing::remove_file(bench.dir.path().join("1/looking")).unwrap();
-        test.executor.look();
+        test.executor.poll_workloads();
         bench.line_in("1/looking").await;
         let (disk, db) = (command(&bench, "1", SERVICE), command(&bench, "db", "#!/bin/sh\nexit 0\n"));
         test.executor
@@ -311,7 +313,7 @@ fn each_part_is_reported_when_it_begins_to_start() {
         for part in ["part 1 (command)", "part 2 (command)"] {
             let begun = test.begun.recv().await.unwrap();
             assert!(
-                matches!(&begun, Report::Workload(W, WorkloadReport::PartStarting(name)) if name == part),
+                matches!(&begun, ExecutorReport::Workload(W, WorkloadReport::PartStarting(name)) if name == part),
                 "{begun:?}"
             );
         }
@@ -327,7 +329,7 @@ fn a_reload_keeps_what_is_under_way() {
         test.order(WorkloadAction::Start);
         let changed = format!("{}\nstop_timeout = \"40s\"", command(&bench, "1", SERVICE));
         test.executor.reload(cluster(&[changed]), &WorkloadSet::EMPTY);
-        assert_eq!(test.task(), Some(Task::Order(WorkloadAction::Start)));
+        assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::Start)));
         let reports = test.all().await;
         assert_eq!(reports[0], WorkloadReport::Started);
         // A workload that is gone from the configuration is left as it is.
@@ -351,7 +353,7 @@ fn safe_3_all_workloads_are_killed_at_the_same_time() {
             (WorkloadAction::Kill, WorkloadReport::Stopped),
         ] {
             for id in 1..=COUNT {
-                assert!(test.executor.order(WorkloadId(id), act).is_none());
+                assert!(test.executor.handle_order(WorkloadId(id), act).is_none());
             }
             let reports = test.all().await;
             assert!(
@@ -390,7 +392,7 @@ fn a_reload_adds_and_removes_parts_while_the_first_one_goes_on() {
             matches!(&test.all().await[..], [WorkloadReport::AddedPartsFailed(why)] if why.starts_with("part 3"))
         );
         assert!(bench.dir.path().join("web/oom").exists() && !bench.dir.path().join("web/pid").exists());
-        test.executor.look();
+        test.executor.poll_workloads();
         assert_eq!(test.all().await, [WorkloadReport::StateObserved(WorkloadRunState::Running)]);
 
         test.executor.reload(with_parts(&[&db, &web]), &running);
@@ -429,11 +431,11 @@ fn safe_1_a_kill_ends_a_removed_part_that_still_stops() {
 struct Restless(Arc<Mutex<bool>>);
 
 #[async_trait::async_trait]
-impl Drive for Restless {
+impl PartBackend for Restless {
     async fn start(&self) -> Result<(), StartError> {
         self.0.lock().unwrap().then_some(()).ok_or_else(|| StartError::NotBegun("no disk".to_owned()))
     }
-    async fn start_and_look(&self) -> Result<bool, StartError> {
+    async fn start_and_confirm(&self) -> Result<bool, StartError> {
         self.start().await.map(|()| true)
     }
     async fn stop(&self) -> Result<(), String> {
@@ -442,8 +444,8 @@ impl Drive for Restless {
     async fn kill(&self) -> Result<(), String> {
         Ok(())
     }
-    async fn status(&self) -> Observed {
-        Observed::Stopped
+    async fn status(&self) -> ObservedState {
+        ObservedState::Stopped
     }
     async fn autostart(&self) -> Autostart {
         Autostart::Off
@@ -461,8 +463,10 @@ fn safe_1_each_migration_is_reported_and_only_once() {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         let can_start = Arc::new(Mutex::new(false));
         let entry = test.executor.entries.get_mut(&W).unwrap();
-        entry.parts =
-            Arc::new(Parts::new(&entry.spec, &bench.host()).driven_by(Restless(can_start.clone()).into()));
+        entry.parts = Arc::new(
+            WorkloadParts::new(&entry.spec, &bench.host())
+                .with_first_driver(Restless(can_start.clone()).into()),
+        );
         let mut migrations = async |orders: &[WorkloadAction]| {
             orders.iter().for_each(|order| test.order(*order));
             let migrated = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway));

@@ -21,9 +21,9 @@ use tokio::net::UnixStream;
 use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::workload::copies::program;
-use crate::workload::driver::{Host, ProcessPlace, done};
+use crate::workload::driver::{ProcessTracking, SharedDriverState, check_job_result};
 use crate::workload::process;
+use crate::workload::replication::cli_program;
 
 const UNIT: &str = "palisade-guests.service";
 const START: Duration = Duration::from_secs(20);
@@ -38,46 +38,46 @@ pub(super) struct Question {
     pub(super) domain: String,
     pub(super) step: GuestStep,
     within: Duration,
-    pub(super) answer: oneshot::Sender<Answer>,
+    pub(super) reply: oneshot::Sender<Answer>,
 }
 
 /// The name of this host, its guests, and the keys for their states.
 type Configured = (String, Vec<GuestSpec>, GuestStateKeys);
 
-pub(in crate::workload) struct Keeper {
+pub(in crate::workload) struct GuestKeeperClient {
     configured: watch::Sender<Configured>,
     questions: mpsc::Sender<Question>,
     /// The `replication_address` of each host that has one.
-    pub(super) addresses: Mutex<BTreeMap<String, IpAddr>>,
+    pub(super) replication_addresses: Mutex<BTreeMap<String, IpAddr>>,
     /// Until the program is first needed.
-    pub(super) unanswered: Mutex<Option<mpsc::Receiver<Question>>>,
+    pub(super) request_receiver: Mutex<Option<mpsc::Receiver<Question>>>,
 }
 
-impl Default for Keeper {
+impl Default for GuestKeeperClient {
     fn default() -> Self {
         let (questions, unanswered) = mpsc::channel(MAX_WORKLOADS);
         Self {
             configured: watch::Sender::default(),
             questions,
-            addresses: Mutex::default(),
-            unanswered: Mutex::new(Some(unanswered)),
+            replication_addresses: Mutex::default(),
+            request_receiver: Mutex::new(Some(unanswered)),
         }
     }
 }
 
-impl Keeper {
+impl GuestKeeperClient {
     /// Tells the program the guests of this host, and returns them. Its other messages than answers go to `news`.
     pub(in crate::workload) fn configure(
         &self,
         cluster: &Cluster,
         me: HostId,
-        host: &Arc<Host>,
+        host: &Arc<SharedDriverState>,
         news: &mpsc::Sender<GuestKeeperMessage>,
     ) -> Vec<GuestSpec> {
         let guests = guests_of(cluster, me);
         let addresses =
             cluster.hosts.iter().filter_map(|host| Some((host.name.clone(), host.replication_address?)));
-        *lock(&self.addresses) = addresses.collect();
+        *lock(&self.replication_addresses) = addresses.collect();
         let keys = match guests.is_empty() {
             true => GuestStateKeys::default(),
             false => {
@@ -93,14 +93,14 @@ impl Keeper {
             guests.clone(),
             keys,
         ));
-        let mut unanswered = lock(&self.unanswered);
+        let mut unanswered = lock(&self.request_receiver);
         if let Some(questions) = unanswered.take_if(|_| !guests.is_empty()) {
             tokio::spawn(keep_running(host.clone(), self.configured.subscribe(), questions, news.clone()));
         }
         guests
     }
 
-    pub(super) async fn ask(&self, domain: &str, step: GuestStep, within: Duration) -> Answer {
+    pub(super) async fn run_step(&self, domain: &str, step: GuestStep, within: Duration) -> Answer {
         // A person may have migrated the guest to a host that is not one of its `hosts`. That host keeps no state of it.
         if step != GuestStep::PrepareStart
             && self.configured.borrow().1.iter().all(|guest| guest.domain != domain)
@@ -109,7 +109,10 @@ impl Keeper {
         }
         let (answer, answered) = oneshot::channel();
         let asked = async {
-            self.questions.send(Question { domain: domain.to_owned(), step, within, answer }).await.ok()?;
+            self.questions
+                .send(Question { domain: domain.to_owned(), step, within, reply: answer })
+                .await
+                .ok()?;
             answered.await.ok()
         };
         match tokio::time::timeout(within, asked).await {
@@ -127,7 +130,7 @@ impl Keeper {
 }
 
 async fn keep_running(
-    host: Arc<Host>,
+    host: Arc<SharedDriverState>,
     mut configured: watch::Receiver<Configured>,
     mut questions: mpsc::Receiver<Question>,
     news: mpsc::Sender<GuestKeeperMessage>,
@@ -155,34 +158,35 @@ async fn keep_running(
 }
 
 /// Under systemd, the program gets a unit of its own, because the agent's unit cannot open the volume of DRBD with a guest's state.
-async fn start(host: &Host) -> Result<(UnixStream, Option<Child>), String> {
+async fn start(host: &SharedDriverState) -> Result<(UnixStream, Option<Child>), String> {
     let pair = || {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
     };
     let (ours, theirs) = pair().map_err(|error: std::io::Error| error.to_string())?;
-    let argv = [program(), "keep-guests".to_owned()];
-    if !matches!(host.place, ProcessPlace::Units) {
-        let child = process::companion(&argv[0], &argv[1], theirs).map_err(|error| error.to_string())?;
+    let argv = [cli_program(), "keep-guests".to_owned()];
+    if !matches!(host.process_tracking, ProcessTracking::SystemdUnits) {
+        let child =
+            process::spawn_companion(&argv[0], &argv[1], theirs).map_err(|error| error.to_string())?;
         return Ok((ours, Some(child)));
     }
     let work = async {
         let systemd = host.systemd().await?;
-        match systemd.run_beside(UNIT, &argv, theirs.as_fd()).await {
+        match systemd.run_companion_program(UNIT, &argv, theirs.as_fd()).await {
             // A process that hangs on a storage keeps the name.
-            Err(error) if error.is_unit_exists() => {
-                systemd.run_beside(&format!("second-{UNIT}"), &argv, theirs.as_fd()).await
+            Err(error) if error.is_unit_exists_error() => {
+                systemd.run_companion_program(&format!("second-{UNIT}"), &argv, theirs.as_fd()).await
             }
             other => other,
         }
     };
-    done("start", UNIT, &host.on_bus(START, work).await?).map(|()| (ours, None))
+    check_job_result("start", UNIT, &host.run_on_bus(START, work).await?).map(|()| (ours, None))
 }
 
 /// Runs the program until it fails, or until this host has no guests.
 async fn converse(
-    host: &Host,
+    host: &SharedDriverState,
     configured: &mut watch::Receiver<Configured>,
     questions: &mut mpsc::Receiver<Question>,
     news: &mpsc::Sender<GuestKeeperMessage>,
@@ -213,7 +217,7 @@ async fn converse(
                 output.set_limit(LINE_MAX);
                 continue;
             }
-            Some(Question { domain, step, within, answer }) = questions.recv() => {
+            Some(Question { domain, step, within, reply: answer }) = questions.recv() => {
                 waiting.retain(|_, answer| !answer.is_closed());
                 if answer.is_closed() {
                     continue;

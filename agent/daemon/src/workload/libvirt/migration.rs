@@ -8,9 +8,9 @@ use palisade_libvirt::{DomainState, STATUS_FOLDER, SYSTEM_URI, was_never_handed_
 use palisade_os::sync::lock;
 use tokio::time::{Instant, sleep};
 
-use super::super::driver::{MigrateError, Progress};
-use super::Domain;
-use super::{SAVE, STATUS_TIMEOUT};
+use super::super::driver::{MigrateError, ProgressCallback};
+use super::DomainDriver;
+use super::{GUEST_STATE_SAVE_TIMEOUT, STATUS_TIMEOUT};
 
 /// How often the progress is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,24 +26,32 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// `virsh migrate` is limited by its progress alone.
 const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
 
-impl Domain {
-    pub(super) async fn migrate_to(&self, to: &str, progress: Progress<'_>) -> Result<(), MigrateError> {
-        if self.look().await.map_err(MigrateError::NotBegun)? != DomainState::Active {
+impl DomainDriver {
+    pub(super) async fn migrate_to(
+        &self,
+        to: &str,
+        progress: ProgressCallback<'_>,
+    ) -> Result<(), MigrateError> {
+        if self.poll_state().await.map_err(MigrateError::NotBegun)? != DomainState::Active {
             return Err(MigrateError::NotBegun(format!("{} is paused, or does not run", self.name())));
         }
         self.end_backup().await;
         // Without its newest state, the other host could not keep the guest's definition.
-        let released = self.host.keeper.ask(self.name(), GuestStep::PrepareMigration, SAVE).await;
+        let released = self
+            .host
+            .guest_keeper
+            .run_step(self.name(), GuestStep::PrepareMigration, GUEST_STATE_SAVE_TIMEOUT)
+            .await;
         let place = format!("qemu+ssh://{to}/system");
         let failure = match released {
             Err(why) => MigrateError::NotBegun(why),
             Ok(_) => match self.send(to, &place, progress).await {
                 Ok(()) => return Ok(()),
-                Err(why) if self.is_only_here(&place).await => MigrateError::RunsHere(why),
-                Err(why) => return Err(MigrateError::MayRunThere(why)),
+                Err(why) if self.is_only_here(&place).await => MigrateError::StillRunsOnSource(why),
+                Err(why) => return Err(MigrateError::MayRunOnTarget(why)),
             },
         };
-        self.save().await;
+        self.save_guest_state().await;
         Err(failure)
     }
 
@@ -56,10 +64,10 @@ impl Domain {
         if self.virsh.uri == SYSTEM_URI && !status.map_or(true, is_job) {
             return;
         }
-        while self.virsh.order("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(is_job) {
+        while self.virsh.run_on_domain("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(is_job) {
             if begun.elapsed() > BACKUP_TIMEOUT {
                 // If this fails, so does the migration, with libvirt's reason.
-                let _ = self.virsh.order("domjobabort", &[], STATUS_TIMEOUT).await;
+                let _ = self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await;
                 return;
             }
             sleep(POLL_INTERVAL).await;
@@ -67,11 +75,11 @@ impl Domain {
     }
 
     /// The migration goes on for as long as the rest of the guest's memory shrinks.
-    async fn send(&self, to: &str, place: &str, progress: Progress<'_>) -> Result<(), String> {
+    async fn send(&self, to: &str, place: &str, progress: ProgressCallback<'_>) -> Result<(), String> {
         let limit = Duration::from_millis(self.settings.migrate_timeout.0);
         let mut words = vec!["--live", "--p2p", "--auto-converge", "--desturi", place];
         words.extend(self.settings.xml.is_none().then_some("--persistent"));
-        let address = lock(&self.host.keeper.addresses).get(to).copied();
+        let address = lock(&self.host.guest_keeper.replication_addresses).get(to).copied();
         // libvirt adds a free port.
         let route =
             address.map(|ip| if ip.is_ipv6() { format!("tcp://[{ip}]") } else { format!("tcp://{ip}") });
@@ -81,8 +89,11 @@ impl Domain {
             while since.elapsed() < limit {
                 sleep(pause.min(limit / 4).max(POLL_INTERVAL)).await;
                 let asked = Instant::now();
-                let job =
-                    self.virsh.order("domjobinfo", &["--rawstats"], STATUS_TIMEOUT).await.unwrap_or_default();
+                let job = self
+                    .virsh
+                    .run_on_domain("domjobinfo", &["--rawstats"], STATUS_TIMEOUT)
+                    .await
+                    .unwrap_or_default();
                 pause = asked.elapsed() * IDLE_PER_READING;
                 let field = |name: &str| {
                     job.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
@@ -96,7 +107,7 @@ impl Domain {
                 }
             }
         };
-        let mut sending = pin!(self.virsh.order("migrate", &words, UNLIMITED));
+        let mut sending = pin!(self.virsh.run_on_domain("migrate", &words, UNLIMITED));
         let why = tokio::select! {
             sent = &mut sending => match sent {
                 Ok(_) => return Ok(()),
@@ -109,27 +120,27 @@ impl Domain {
         };
         // A libvirt that restarts is waited for, because a doubt costs the guest.
         let begun = Instant::now();
-        while self.state().await.is_err() && begun.elapsed() < limit {
+        while self.query_state().await.is_err() && begun.elapsed() < limit {
             sleep(RETRY_DELAY).await;
         }
         // This fails, too, if the migration has ended by itself.
-        let _ = self.virsh.order("domjobabort", &[], STATUS_TIMEOUT).await;
+        let _ = self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await;
         Err(why)
     }
 
     /// SAFE-1: whether a migration that has failed has left the guest on this host alone. If the last answer of the other host is lost,
     /// libvirt resumes the guest here, although the guest may run there (`qemuMigrationSrcPerformPeer2Peer3` in libvirt's source).
     async fn is_only_here(&self, place: &str) -> bool {
-        let state = self.virsh.order("domstate", &["--reason"], STATUS_TIMEOUT).await;
+        let state = self.virsh.run_on_domain("domstate", &["--reason"], STATUS_TIMEOUT).await;
         if state.is_ok_and(|state| was_never_handed_over(&state)) {
             return true;
         }
         // Two guests must not write while the other host is asked.
-        let _ = self.virsh.order("suspend", &[], STATUS_TIMEOUT).await;
+        let _ = self.virsh.run_on_domain("suspend", &[], STATUS_TIMEOUT).await;
         let ask = ["/usr/bin/virsh", "-q", "-c", place, "list", "--name"].map(str::to_owned);
-        match self.aside.run(&ask, &[], STATUS_TIMEOUT).await {
+        match self.unsandboxed_helper.run(&ask, &[], STATUS_TIMEOUT).await {
             Ok((0, running)) if !running.lines().any(|name| name.trim() == self.name()) => {
-                self.virsh.order("resume", &[], STATUS_TIMEOUT).await.is_ok()
+                self.virsh.run_on_domain("resume", &[], STATUS_TIMEOUT).await.is_ok()
             }
             Ok(_) | Err(_) => false,
         }

@@ -20,7 +20,7 @@ const REPLY: u32 = 1;
 const HEAD_BYTES: u32 = 28;
 
 /// `false` proves nothing: the daemon may be slow, or listen elsewhere.
-pub(super) async fn answers() -> bool {
+pub(super) async fn is_responsive() -> bool {
     let Some(socket) = SOCKETS.iter().find(|socket| std::path::Path::new(socket).exists()) else {
         return false;
     };

@@ -44,35 +44,35 @@ impl<T> Shared<T> {
 
 /// What the drivers of all domains ask together.
 #[derive(Default)]
-pub(in crate::workload) struct States {
+pub(in crate::workload) struct SharedDomainQueries {
     states: Shared<String>,
     autostarted: Shared<String>,
     ping: Shared<bool>,
 }
 
-impl States {
-    /// See [`ping::answers`].
-    pub(super) async fn answers(&self, timeout: Duration) -> bool {
-        let ask = async { Ok(ping::answers().await) };
+impl SharedDomainQueries {
+    /// See [`ping::is_responsive`].
+    pub(super) async fn is_libvirt_responsive(&self, timeout: Duration) -> bool {
+        let ask = async { Ok(ping::is_responsive().await) };
         self.ping.read(ask, PING_LASTS, timeout, |answers| *answers).await == Ok(true)
     }
 
     /// The reason is read for a paused domain, and for one that is off if the caller `asks_why_off`. The list of all
     /// domains may have this `age`.
-    pub(super) async fn of(
+    pub(super) async fn read_state(
         &self,
         virsh: &Virsh,
         asks_why_off: bool,
         age: Duration,
         timeout: Duration,
     ) -> Result<DomainState, String> {
-        if !virsh.name.is_ascii() {
+        if !virsh.domain_name.is_ascii() {
             return Self::by_uuid(virsh, timeout).await;
         }
         let listed = self
             .states
             .read(virsh.run(&["list", "--all"], timeout), age, timeout, |list| {
-                DomainState::from_list_table(list, &virsh.name)
+                DomainState::from_list_table(list, &virsh.domain_name)
             })
             .await?;
         let Some(listed) = listed else { return Ok(DomainState::Off) };
@@ -80,13 +80,14 @@ impl States {
             return Ok(listed);
         }
         // The domain may be gone since.
-        let answer = virsh.order("domstate", &["--reason"], timeout).await;
+        let answer = virsh.run_on_domain("domstate", &["--reason"], timeout).await;
         Ok(answer.ok().and_then(|answer| DomainState::from_domstate(&answer)).unwrap_or(listed))
     }
 
     /// For a domain whose name the table of all domains does not show as it is.
     async fn by_uuid(virsh: &Virsh, timeout: Duration) -> Result<DomainState, String> {
-        let Some(domain) = DomainRef::find_in_list(&virsh.run(&LIST_ALL_ARGS, timeout).await?, &virsh.name)
+        let Some(domain) =
+            DomainRef::find_in_list(&virsh.run(&LIST_ALL_ARGS, timeout).await?, &virsh.domain_name)
         else {
             return Ok(DomainState::Off);
         };
@@ -102,7 +103,7 @@ impl States {
     ) -> Result<Option<DomainRef>, String> {
         let ask = virsh.run(&["list", "--all", "--autostart", "--uuid", "--name"], timeout);
         self.autostarted
-            .read(ask, Duration::ZERO, timeout, |list| DomainRef::find_in_list(list, &virsh.name))
+            .read(ask, Duration::ZERO, timeout, |list| DomainRef::find_in_list(list, &virsh.domain_name))
             .await
     }
 }

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use super::super::driver::{Driver, Host, ProcessPlace};
-use super::super::{Options, PartKind, Spec, TaskError};
+use super::super::driver::{PartDriver, ProcessTracking, SharedDriverState};
+use super::super::{PartKind, TaskError, WorkloadOptions, WorkloadSpec};
 use super::*;
 use crate::testing::{TempDir, run};
 
@@ -65,7 +65,7 @@ impl Libvirt {
         format!("test+unix:///default?socket={}/libvirt-sock", dir.display())
     }
 
-    fn driver(&self, xml: &str) -> Driver {
+    fn driver(&self, xml: &str) -> PartDriver {
         let path = self.dir.path().join("db.xml");
         std::fs::write(&path, xml).unwrap();
         driver(&Self::uri_in(self.dir.path()), path)
@@ -88,33 +88,34 @@ impl Drop for Libvirt {
     }
 }
 
-fn host(uri: &str) -> Arc<Host> {
-    let options = Options { libvirt_uri: uri.to_owned(), ..Options::new(std::env::temp_dir()) };
-    Arc::new(Host::placed(options, ProcessPlace::Sessions))
+fn host(uri: &str) -> Arc<SharedDriverState> {
+    let options =
+        WorkloadOptions { libvirt_uri: uri.to_owned(), ..WorkloadOptions::new(std::env::temp_dir()) };
+    Arc::new(SharedDriverState::with_process_tracking(options, ProcessTracking::Sessions))
 }
 
 /// Takes the place of `palisade keep-guests`, and has each guest start from this file.
-fn fake_keeper(host: &Host, xml: PathBuf) {
-    let mut questions = host.keeper.unanswered.lock().unwrap().take().unwrap();
+fn fake_keeper(host: &SharedDriverState, xml: PathBuf) {
+    let mut questions = host.guest_keeper.request_receiver.lock().unwrap().take().unwrap();
     std::thread::spawn(move || {
         while let Some(question) = questions.blocking_recv() {
             assert!(xml.ends_with(format!("{}.xml", question.domain)));
             let start = (question.step == GuestStep::PrepareStart)
                 .then(|| GuestStartMethod::CreateTransient(fs::read_to_string(&xml).unwrap()));
-            drop(question.answer.send(Ok(start)));
+            drop(question.reply.send(Ok(start)));
         }
     });
 }
 
-fn spec(xml: PathBuf) -> Spec {
+fn spec(xml: PathBuf) -> WorkloadSpec {
     let kind = PartKind::Libvirt(part::Libvirt { xml: Some(xml), ..part::Libvirt::named("db") });
-    Spec::one(palisade_proto::WorkloadId(1), "db", kind, LONG)
+    WorkloadSpec::with_single_part(palisade_proto::WorkloadId(1), "db", kind, LONG)
 }
 
-fn driver(uri: &str, xml: PathBuf) -> Driver {
+fn driver(uri: &str, xml: PathBuf) -> PartDriver {
     let host = host(uri);
     fake_keeper(&host, xml.clone());
-    Driver::new(&spec(xml), 0, &host).unwrap()
+    PartDriver::new(&spec(xml), 0, &host).unwrap()
 }
 
 #[test]
@@ -123,13 +124,17 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
     let libvirt = Libvirt::new();
     let driver = libvirt.driver(XML);
     run(async {
-        assert_eq!(driver.status().await, Observed::Stopped);
-        assert_eq!(driver.stop().await, Ok(Observed::Stopped), "stopping what does not run is no failure");
-        assert_eq!(driver.kill().await, Ok(Observed::Stopped), "nor is killing it");
-        assert_eq!(driver.start().await, Ok(Observed::Running));
+        assert_eq!(driver.status().await, ObservedState::Stopped);
+        assert_eq!(
+            driver.stop().await,
+            Ok(ObservedState::Stopped),
+            "stopping what does not run is no failure"
+        );
+        assert_eq!(driver.kill().await, Ok(ObservedState::Stopped), "nor is killing it");
+        assert_eq!(driver.start().await, Ok(ObservedState::Running));
         assert_eq!(driver.autostart().await, Autostart::Off);
         let again = driver
-            .of::<Domain>()
+            .downcast::<DomainDriver>()
             .virsh
             .run(&["create", &libvirt.dir.path().join("db.xml").to_string_lossy()], LONG)
             .await
@@ -137,14 +142,18 @@ fn a_domain_is_created_read_shut_down_and_destroyed() {
         assert!(again.contains("virsh create db: exit status 1: ") && again.contains("already"), "{again}");
         libvirt.virsh(&["suspend", "db"]);
         assert_eq!(
-            (driver.status().await, driver.condition()),
-            (Observed::Paused, Some(GuestCondition::PausedByHand))
+            (driver.status().await, driver.guest_condition()),
+            (ObservedState::Paused, Some(GuestCondition::PausedByHand))
         );
-        assert_eq!(driver.stop().await, Ok(Observed::Stopped), "a paused guest is resumed for its shutdown");
-        assert_eq!(driver.start().await, Ok(Observed::Running));
-        assert_eq!(driver.kill().await, Ok(Observed::Stopped));
-        assert_eq!(driver.start().await, Ok(Observed::Running));
-        assert_eq!(driver.stop().await, Ok(Observed::Stopped));
+        assert_eq!(
+            driver.stop().await,
+            Ok(ObservedState::Stopped),
+            "a paused guest is resumed for its shutdown"
+        );
+        assert_eq!(driver.start().await, Ok(ObservedState::Running));
+        assert_eq!(driver.kill().await, Ok(ObservedState::Stopped));
+        assert_eq!(driver.start().await, Ok(ObservedState::Running));
+        assert_eq!(driver.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -165,7 +174,7 @@ fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
     fake_keeper(&host, xml.clone());
     let mut limited = spec(xml.clone());
     limited.parts[0].start_timeout = Some(Duration::from_millis(500));
-    let limited = Driver::new(&limited, 0, &host).unwrap();
+    let limited = PartDriver::new(&limited, 0, &host).unwrap();
     run(async {
         // Opened for writing only once the worker reads, which it does until this is closed.
         let busy = loop {
@@ -179,24 +188,24 @@ fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
         };
         let error = limited.start().await.unwrap_err();
         assert!(
-            matches!(&error.after, Observed::Unknown { why } if why.contains("may still start it")),
+            matches!(&error.state_after, ObservedState::Unknown { reason: why } if why.contains("may still start it")),
             "{error}"
         );
-        assert!(error.why.contains("`virsh create` of db within 500 ms"), "{error}");
+        assert!(error.reason.contains("`virsh create` of db within 500 ms"), "{error}");
         // A reload that changes the workload does not make it forget, and there is never a second one.
-        let changed = Driver::new(&spec(xml), 0, &host).unwrap();
-        assert!(matches!(changed.status().await, Observed::Unknown { .. }));
+        let changed = PartDriver::new(&spec(xml), 0, &host).unwrap();
+        assert!(matches!(changed.status().await, ObservedState::Unknown { .. }));
         let error = changed.start().await.unwrap_err();
-        assert!(error.why.contains("has not answered an earlier `virsh create`"), "{error}");
-        assert!(matches!(changed.kill().await, Ok(Observed::Unknown { .. })));
+        assert!(error.reason.contains("has not answered an earlier `virsh create`"), "{error}");
+        assert!(matches!(changed.kill().await, Ok(ObservedState::Unknown { .. })));
         drop(busy);
-        while changed.status().await != Observed::Running {
+        while changed.status().await != ObservedState::Running {
             tokio::task::yield_now().await;
         }
-        while changed.kill().await != Ok(Observed::Stopped) {
+        while changed.kill().await != Ok(ObservedState::Stopped) {
             tokio::task::yield_now().await;
         }
-        assert_eq!(changed.start().await, Ok(Observed::Running));
+        assert_eq!(changed.start().await, Ok(ObservedState::Running));
     });
     restore.wait().unwrap();
 }
@@ -210,11 +219,11 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
     std::fs::write(&path, "<domain type='qemu'><name>db</name><memory unit='MiB'>64</memory><os><type arch='x86_64' machine='pc'>hvm</type></os><devices><emulator>/usr/bin/qemu-system-x86_64</emulator></devices></domain>").unwrap();
     let driver = driver("qemu:///system", path);
     run(async {
-        assert_eq!(driver.status().await, Observed::Stopped);
-        assert_eq!(driver.start().await, Ok(Observed::Running));
+        assert_eq!(driver.status().await, ObservedState::Stopped);
+        assert_eq!(driver.start().await, Ok(ObservedState::Running));
         assert_eq!(driver.autostart().await, Autostart::Off);
-        assert_eq!(driver.kill().await, Ok(Observed::Stopped));
-        assert_eq!(driver.start().await, Ok(Observed::Running));
+        assert_eq!(driver.kill().await, Ok(ObservedState::Stopped));
+        assert_eq!(driver.start().await, Ok(ObservedState::Running));
         let pid: i32 = std::fs::read_to_string("/run/libvirt/qemu/db.pid").unwrap().trim().parse().unwrap();
         // libvirt's daemon hangs: the guest is killed all the same, and what it reads is unknown.
         let daemon: i32 = std::fs::read_to_string("/run/libvirtd.pid").unwrap().trim().parse().unwrap();
@@ -223,15 +232,18 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
         let gone = !std::fs::exists(format!("/proc/{pid}")).unwrap();
         kill(Pid::from_raw(daemon), Signal::SIGCONT).unwrap();
         assert!(gone, "{killed:?}");
-        assert!(matches!(killed, Err(TaskError { after: Observed::Unknown { .. }, .. })), "{killed:?}");
-        while driver.status().await != Observed::Stopped {
+        assert!(
+            matches!(killed, Err(TaskError { state_after: ObservedState::Unknown { .. }, .. })),
+            "{killed:?}"
+        );
+        while driver.status().await != ObservedState::Stopped {
             tokio::task::yield_now().await;
         }
         // This guest ignores ACPI: a stop becomes a kill, and says so.
-        assert_eq!(driver.start().await, Ok(Observed::Running));
+        assert_eq!(driver.start().await, Ok(ObservedState::Running));
         let stopped = driver.stop().await;
         assert!(
-            matches!(&stopped, Err(error) if error.why.contains("has not shut down") && error.after == Observed::Stopped),
+            matches!(&stopped, Err(error) if error.reason.contains("has not shut down") && error.state_after == ObservedState::Stopped),
             "{stopped:?}"
         );
     });
@@ -248,7 +260,7 @@ fn safe_9_a_domain_on_autostart_is_found() {
         assert_eq!(driver.autostart().await, Autostart::Off);
         libvirt.virsh(&["autostart", "db"]);
         assert!(
-            matches!(driver.autostart().await, Autostart::On { what } if what.contains("virsh autostart --disable db"))
+            matches!(driver.autostart().await, Autostart::On { description: what } if what.contains("virsh autostart --disable db"))
         );
     });
 }
@@ -260,14 +272,14 @@ fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
     run(async {
         let observed = nowhere.status().await;
         assert!(
-            matches!(&observed, Observed::Unknown { why } if why.contains("failed to connect")),
+            matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("failed to connect")),
             "{observed:?}"
         );
         assert!(matches!(nowhere.autostart().await, Autostart::Unknown { .. }));
         let error = nowhere.kill().await.unwrap_err();
-        assert!(matches!(&error.after, Observed::Unknown { .. }), "{error}");
+        assert!(matches!(&error.state_after, ObservedState::Unknown { .. }), "{error}");
         let error = nowhere.start().await.unwrap_err();
-        assert!(error.why.contains("failed to connect"), "{error}");
+        assert!(error.reason.contains("failed to connect"), "{error}");
     });
 }
 
@@ -301,14 +313,14 @@ fn a_domain_whose_name_could_be_an_id_a_uuid_or_an_option_is_still_the_right_one
         spec.parts[0].kind = PartKind::Libvirt(part::Libvirt::named(name));
         let host = host(&Libvirt::uri_in(path));
         fake_keeper(&host, xml);
-        let driver = Driver::new(&spec, 0, &host).unwrap();
+        let driver = PartDriver::new(&spec, 0, &host).unwrap();
         run(async {
-            assert_eq!(driver.status().await, Observed::Stopped, "{name}");
-            assert_eq!(driver.start().await, Ok(Observed::Running), "{name}");
-            assert_eq!(driver.stop().await, Ok(Observed::Stopped), "{name}");
-            assert_eq!(driver.start().await, Ok(Observed::Running), "{name}");
+            assert_eq!(driver.status().await, ObservedState::Stopped, "{name}");
+            assert_eq!(driver.start().await, Ok(ObservedState::Running), "{name}");
+            assert_eq!(driver.stop().await, Ok(ObservedState::Stopped), "{name}");
+            assert_eq!(driver.start().await, Ok(ObservedState::Running), "{name}");
             assert_eq!(driver.autostart().await, Autostart::Off, "{name}");
-            assert_eq!(driver.kill().await, Ok(Observed::Stopped), "{name}");
+            assert_eq!(driver.kill().await, Ok(ObservedState::Stopped), "{name}");
         });
         assert!(runs("test") && runs("other") && !runs(name), "{name}");
     }

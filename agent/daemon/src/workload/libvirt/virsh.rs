@@ -4,29 +4,29 @@ use std::time::{Duration, Instant};
 
 use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, connect_args, extract_errors};
 
-use super::super::process::{Ended, Output, Program, RunError, run};
+use super::super::process::{OutputTarget, ProgramExit, ProgramSpec, RunError, run};
 
 /// Separates two outputs of one `virsh`. No name of a domain has a slash.
 const LIST_FOLLOWS: &str = "/running/";
 
 pub(super) struct Virsh {
     pub(super) uri: String,
-    pub(super) name: String,
+    pub(super) domain_name: String,
 }
 
 impl Virsh {
     /// Runs a command of `virsh` that is about this domain.
-    pub(super) async fn order(
+    pub(super) async fn run_on_domain(
         &self,
         command: &str,
         more: &[&str],
         timeout: Duration,
     ) -> Result<String, String> {
         let began = Instant::now();
-        let domain = match DomainRef::by_plain_name(&self.name) {
+        let domain = match DomainRef::by_plain_name(&self.domain_name) {
             Some(plain) => plain,
-            None => DomainRef::find_in_list(&self.run(&LIST_ALL_ARGS, timeout).await?, &self.name)
-                .ok_or_else(|| format!("libvirt has no domain named {}", self.name))?,
+            None => DomainRef::find_in_list(&self.run(&LIST_ALL_ARGS, timeout).await?, &self.domain_name)
+                .ok_or_else(|| format!("libvirt has no domain named {}", self.domain_name))?,
         };
         self.run(&domain.command_args(&[&[command], more].concat()), timeout.saturating_sub(began.elapsed()))
             .await
@@ -34,7 +34,13 @@ impl Virsh {
 
     pub(super) async fn run(&self, arguments: &[&str], timeout: Duration) -> Result<String, String> {
         let argv = self.argv(arguments);
-        let program = Program { argv: &argv, environment: &[], cgroup: None, output: Output::List, timeout };
+        let program = ProgramSpec {
+            argv: &argv,
+            environment: &[],
+            cgroup: None,
+            output: OutputTarget::CaptureAll,
+            timeout,
+        };
         self.answer(arguments.first().unwrap_or(&""), run(program).await)
     }
 
@@ -43,32 +49,45 @@ impl Virsh {
         all.map(str::to_owned).collect()
     }
 
-    pub(super) fn answer(&self, command: &str, ended: Result<Ended, RunError>) -> Result<String, String> {
-        let ended = ended.map_err(|error| with_hint(&error))?;
+    pub(super) fn answer(
+        &self,
+        command: &str,
+        ended: Result<ProgramExit, RunError>,
+    ) -> Result<String, String> {
+        let ended = ended.map_err(|error| describe_run_error(&error))?;
         if ended.status.success() {
             return Ok(ended.output);
         }
-        Err(format!("virsh {command} {}: {}: {}", self.name, ended.how(), extract_errors(&ended.output)))
+        Err(format!(
+            "virsh {command} {}: {}: {}",
+            self.domain_name,
+            ended.describe(),
+            extract_errors(&ended.output)
+        ))
     }
 
-    /// Whether this domain runs after the commands of [`then_list`]. Their exit status is only that of the list.
-    pub(super) fn runs_after(&self, command: &str, ended: Result<Ended, RunError>) -> Result<bool, String> {
+    /// Whether this domain runs after the commands of [`append_list_command`]. Their exit status is only that of the list.
+    pub(super) fn is_running_after(
+        &self,
+        command: &str,
+        ended: Result<ProgramExit, RunError>,
+    ) -> Result<bool, String> {
         let output = self.answer(command, ended)?;
         let (printed, running) = output.rsplit_once(LIST_FOLLOWS).unwrap_or((&output, ""));
-        let runs = running.lines().any(|line| line == self.name);
+        let runs = running.lines().any(|line| line == self.domain_name);
         if runs || !printed.contains("error: ") {
             return Ok(runs);
         }
-        Err(format!("virsh {command} {}: {}", self.name, extract_errors(printed)))
+        Err(format!("virsh {command} {}: {}", self.domain_name, extract_errors(printed)))
     }
 }
 
 /// These commands, and then a list of the running domains.
-pub(super) fn then_list(commands: &str) -> String {
+pub(super) fn append_list_command(commands: &str) -> String {
     format!("{commands}; echo {LIST_FOLLOWS}; list --name --state-running")
 }
 
-pub(super) fn with_hint(error: &RunError) -> String {
+pub(super) fn describe_run_error(error: &RunError) -> String {
     let missing =
         matches!(error, RunError::Spawn { source, .. } if source.kind() == std::io::ErrorKind::NotFound);
     let hint = if missing { ". Install libvirt's client (Debian: libvirt-clients)" } else { "" };

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use palisade_core::config::part;
 
-use super::{OCF, environment, parsed, without_options};
-use crate::workload::process::Variable;
+use super::{OCF, base_environment, environment, parse_metadata};
+use crate::workload::process::EnvVar;
 
 /// For what only looks at the options.
 const CHECK_LIMIT: Duration = Duration::from_secs(20);
@@ -36,33 +36,33 @@ const PACKAGES: [(&str, &[&str]); 17] = [
 
 /// The problem of a part that is a resource agent.
 #[derive(Debug)]
-pub enum Objection {
+pub enum OcfCheckError {
     /// No host could run it like this, or this one lacks the agent.
-    Wrong(String),
+    Invalid(String),
     /// The agent's own check failed. It judges more than the options: files that an earlier part mounts, a status page that the resource serves
     /// only once it runs, an address that the host does not have yet.
-    Doubted(String),
+    AgentValidationFailed(String),
 }
 
 /// Asks the agent itself about its options, on this host. Changes nothing.
-pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), Objection> {
+pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), OcfCheckError> {
     let program = ocf.program();
     let agent = format!("ocf:{}:{}", ocf.provider, ocf.agent);
     if !program.exists() {
-        return Err(Objection::Wrong(format!(
+        return Err(OcfCheckError::Invalid(format!(
             "the resource agent {} does not exist on this host. Install its package, such as resource-agents",
             program.display()
         )));
     }
-    let asked = |action: &str, environment: Vec<Variable>| {
+    let asked = |action: &str, environment: Vec<EnvVar>| {
         let said = ask(&program, action, environment);
         said.map_err(|error| {
-            Objection::Wrong(format!("{agent}: cannot run `{} {action}`: {error}", program.display()))
+            OcfCheckError::Invalid(format!("{agent}: cannot run `{} {action}`: {error}", program.display()))
         })
     };
-    let metadata = asked("meta-data", without_options(ocf, name))?;
+    let metadata = asked("meta-data", base_environment(ocf, name))?;
     let metadata = String::from_utf8_lossy(&metadata.stdout).into_owned();
-    understood(&metadata, ocf).map_err(|why| Objection::Wrong(format!("{agent}: {why}")))?;
+    understood(&metadata, ocf).map_err(|why| OcfCheckError::Invalid(format!("{agent}: {why}")))?;
     // With replication, the check of `pgsql` adds an `include` to postgresql.conf, for a file that only its start makes.
     if ocf.agent == "pgsql" && ocf.options.get("rep_mode").is_some_and(|mode| mode != "none") {
         return Ok(());
@@ -80,13 +80,15 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), Objection> {
             let way_out = lacks(&why).unwrap_or_else(|| {
                 "The resource may work all the same, for example if an earlier part of the workload mounts the missing files".to_owned()
             });
-            Err(Objection::Doubted(format!("the check of {agent} failed on this host: {why}. {way_out}")))
+            Err(OcfCheckError::AgentValidationFailed(format!(
+                "the check of {agent} failed on this host: {why}. {way_out}"
+            )))
         }
     }
 }
 
-fn ask(program: &Path, action: &str, mut environment: Vec<Variable>) -> std::io::Result<Output> {
-    environment.extend(OCF.time_out.map(|name| (name.into(), CHECK_LIMIT.as_millis().to_string())));
+fn ask(program: &Path, action: &str, mut environment: Vec<EnvVar>) -> std::io::Result<Output> {
+    environment.extend(OCF.timeout_variable.map(|name| (name.into(), CHECK_LIMIT.as_millis().to_string())));
     let environment = environment.iter().map(|(name, value)| (&**name, value));
     let limit = CHECK_LIMIT.as_secs().to_string();
     let mut limited = Process::new("timeout");
@@ -124,7 +126,7 @@ fn lacks(why: &str) -> Option<String> {
 
 /// Whether the agent knows each option, has all that it needs, and can be run by this agent.
 fn understood(metadata: &str, ocf: &part::Ocf) -> Result<(), String> {
-    let document = parsed(metadata)?;
+    let document = parse_metadata(metadata)?;
     let named = |tag: &'static str| document.descendants().filter(move |node| node.has_tag_name(tag));
     let is_promotable = named("action").any(|action| action.attribute("name") == Some("promote"));
     if is_promotable && !serves_unpromoted(ocf) {
@@ -190,8 +192,8 @@ mod tests {
         ] {
             let (is_wrong, why) = match (check(&ocf, "x"), expected) {
                 (Ok(()), None) => continue,
-                (Err(Objection::Wrong(why)), _) => (true, why),
-                (Err(Objection::Doubted(why)), _) => (false, why),
+                (Err(OcfCheckError::Invalid(why)), _) => (true, why),
+                (Err(OcfCheckError::AgentValidationFailed(why)), _) => (false, why),
                 (Ok(()), Some(_)) => panic!("{} has no objection", ocf.agent),
             };
             let as_expected = expected.is_some_and(|(wrong, part)| wrong == is_wrong && why.contains(part));
@@ -199,7 +201,9 @@ mod tests {
         }
         // The agent of Debian 12 looks for the directory first, and that of Debian 13 for its program.
         let export = ocf("exportfs", &[("directory", "/nowhere/nfs"), ("clientspec", "*"), ("fsid", "1")]);
-        let Err(Objection::Doubted(why)) = check(&export, "x") else { panic!("exportfs has no doubt") };
+        let Err(OcfCheckError::AgentValidationFailed(why)) = check(&export, "x") else {
+            panic!("exportfs has no doubt")
+        };
         let reasons = [
             "ocf:heartbeat:exportfs failed on this host: /nowhere/nfs does not exist. The resource may",
             "exportfs: required binary not installed. Install the package nfs-kernel-server",

@@ -17,8 +17,8 @@ fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
     let dir = TempDir::new();
     run(async {
         let kind = PartKind::Systemd(part::Systemd { unit: "palisade-test-alias.service".into() });
-        let workload = Parts::new(&spec(kind), &host(&dir));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let (ends, mut ended) = tokio::sync::mpsc::unbounded_channel();
         let shell = async |script: String| {
             assert!(
@@ -28,18 +28,18 @@ fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
         let administrator = async {
             shell(format!("systemctl restart {unit}; systemctl restart --no-block {unit}")).await;
             shell(format!("while systemctl -q is-active {unit}; do :; done")).await;
-            assert_eq!(workload.status().await, Observed::Running);
+            assert_eq!(workload.status().await, ObservedState::Running);
             let runs = format!("until systemctl -q is-active {unit}; do :; done");
             let has_restarted = format!("until [ $(systemctl show -P NRestarts {unit}) = 1 ]; do :; done");
             shell(format!("{runs}; systemctl kill -s KILL {unit}; {has_restarted}; {runs}")).await;
             assert!(ended.is_empty());
             shell(format!("systemctl stop {unit}")).await;
             ended.recv().await;
-            assert_eq!(workload.status().await, Observed::Stopped);
+            assert_eq!(workload.status().await, ObservedState::Stopped);
         };
         let end = || ends.send(()).unwrap();
         tokio::select! {
-            () = workload.watch(&end) => panic!("the watcher has ended"),
+            () = workload.watch_for_exit(&end) => panic!("the watcher has ended"),
             () = administrator => {}
         }
     });
@@ -64,19 +64,21 @@ fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long(
             &format!("[Service]\nExecStart={} 1000\nExecStop={flush}\n{more}\n", program.display()),
         );
         run(async {
-            let workload =
-                Parts::new(&spec(PartKind::Systemd(part::Systemd { unit: unit.into() })), &host(&dir));
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            let workload = WorkloadParts::new(
+                &spec(PartKind::Systemd(part::Systemd { unit: unit.into() })),
+                &driver_host(&dir),
+            );
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             if is_restarting {
                 systemctl(&["restart", "--no-block", unit]);
                 while is_active(unit) {}
             }
             drop(palisade_os::destroy::OwnershipCheck::remove(&palisade_os::destroy::PrivateFiles, &flushed));
             let restarted =
-                workload.restart(0, Some(Duration::from_millis(100)), &|_| {}, Stops::new().1).await;
+                workload.restart(0, Some(Duration::from_millis(100)), &|_| {}, StopSignal::new().1).await;
             assert_eq!(
                 (restarted, flushed.exists()),
-                (Ok(Observed::Running), !is_killed),
+                (Ok(ObservedState::Running), !is_killed),
                 "{program:?} {more}"
             );
             systemctl(&["kill", "--signal=KILL", unit]);

@@ -42,18 +42,21 @@ impl Project {
     }
 
     /// The workload as a new process of the agent has it.
-    fn workload(&self) -> Parts {
-        Parts::new(&spec(PartKind::Systemd(part::Systemd { unit: self.unit.clone() })), &host(&self.dir))
+    fn workload(&self) -> WorkloadParts {
+        WorkloadParts::new(
+            &spec(PartKind::Systemd(part::Systemd { unit: self.unit.clone() })),
+            &driver_host(&self.dir),
+        )
     }
 
     /// Kills the workload as the engine does, until it reads as stopped.
-    async fn end(&self, workload: &Parts) {
+    async fn end(&self, workload: &WorkloadParts) {
         let ended = async {
-            while workload.status().await != Observed::Stopped {
+            while workload.status().await != ObservedState::Stopped {
                 drop(workload.kill().await);
             }
         };
-        tokio::time::timeout(LONG, ended).await.expect("the workload never reads as stopped");
+        tokio::time::timeout(LONG_TIMEOUT, ended).await.expect("the workload never reads as stopped");
         assert!(!self.file("work").exists(), "the workload reads as stopped while its work goes on");
     }
 }
@@ -65,10 +68,10 @@ fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_outside_work_finish() {
         let project = Project::new("slow-stop", program);
         run(async {
             let workload = project.workload();
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert!(workload.kill().await.is_err(), "{program}");
             let stopping = fs::read_to_string(project.file("stopping")).unwrap();
-            assert_eq!(project.workload().status().await, Observed::Running);
+            assert_eq!(project.workload().status().await, ObservedState::Running);
             project.touch("go");
             project.end(&workload).await;
             assert_eq!(
@@ -86,7 +89,7 @@ fn on_systemd_safe_1_a_stop_that_was_killed_is_repeated_until_it_succeeds() {
     for program in ["docker", "wrapper"] {
         let project = Project::new("killed-stop", program);
         run(async {
-            assert_eq!(start(&project.workload()).await, Ok(Observed::Running));
+            assert_eq!(start(&project.workload()).await, Ok(ObservedState::Running));
             systemctl(&["stop", "--no-block", &project.unit]);
             while !project.file("stopping").exists() {
                 tokio::task::yield_now().await;
@@ -95,17 +98,17 @@ fn on_systemd_safe_1_a_stop_that_was_killed_is_repeated_until_it_succeeds() {
             systemctl(&["stop", &project.unit]);
             let workload = project.workload();
             let found = workload.status().await;
-            assert!(matches!(found, Observed::Left { .. }), "{program}: {found:?}");
+            assert!(matches!(found, ObservedState::StoppedWithLeftovers { .. }), "{program}: {found:?}");
             let error = workload.kill().await.unwrap_err();
-            assert!(error.why.contains("still stopping"), "{error}");
+            assert!(error.reason.contains("still stopping"), "{error}");
             project.touch("refuse");
             project.touch("go");
             let error = workload.kill().await.unwrap_err();
-            assert!(error.why.contains("has not succeeded"), "{error}");
+            assert!(error.reason.contains("has not succeeded"), "{error}");
             palisade_testing::remove_file(project.file("refuse")).unwrap();
             project.end(&workload).await;
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
-            assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+            assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         });
     }
 }
@@ -119,11 +122,11 @@ fn on_systemd_safe_1_the_containers_of_a_failed_start_are_stopped() {
     project.touch("go");
     run(async {
         let workload = project.workload();
-        assert_eq!(workload.status().await, Observed::Stopped);
-        assert_eq!(start(&workload).await.unwrap_err().after, Observed::Stopped);
+        assert_eq!(workload.status().await, ObservedState::Stopped);
+        assert_eq!(start(&workload).await.unwrap_err().state_after, ObservedState::Stopped);
         assert!(!project.file("work").exists());
         // A host on which Compose does not work at all must let another host try.
         project.touch("refuse");
-        assert_eq!(start(&workload).await.unwrap_err().after, Observed::Stopped);
+        assert_eq!(start(&workload).await.unwrap_err().state_after, ObservedState::Stopped);
     });
 }

@@ -9,63 +9,68 @@ use std::time::Duration;
 use palisade_os::sync::lock;
 use tokio::time::Instant;
 
-use super::{Part, Parts, after, stop};
-use crate::workload::driver::{Host, Stops};
-use crate::workload::{Observed, Spec, TaskError};
+use super::{WorkloadPart, WorkloadParts, resulting_state, stop_in_reverse};
+use crate::workload::driver::{SharedDriverState, StopSignal};
+use crate::workload::{ObservedState, TaskError, WorkloadSpec};
 
 /// The time between two attempts to start added parts. Each attempt is recorded in the journal.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default)]
-pub(super) struct Changes {
+pub(super) struct PartChanges {
     /// In the order of their start.
-    pub(super) removed: Vec<Arc<Part>>,
+    pub(super) removed: Vec<Arc<WorkloadPart>>,
     /// The position of the first part that waits for its start, and the time of the next attempt.
     pub(super) added: Option<(usize, Instant)>,
 }
 
 /// Why added parts do not run.
-pub(in crate::workload) enum NotAdded {
+pub(in crate::workload) enum AddPartsError {
     /// They read as stopped, and the workload runs as before.
-    Harmless(String),
+    AddedPartsStopped(String),
     /// One of them may run.
-    Left(TaskError),
+    AddedPartsMayRun(TaskError),
 }
 
-impl Parts {
+impl WorkloadParts {
     /// The parts of `new` for a workload that runs with these parts, which are those of `old`.
-    pub(in crate::workload) fn changed(&self, old: &Spec, new: &Spec, host: &Arc<Host>) -> Self {
+    pub(in crate::workload) fn with_changed_spec(
+        &self,
+        old: &WorkloadSpec,
+        new: &WorkloadSpec,
+        host: &Arc<SharedDriverState>,
+    ) -> Self {
         let pairs = old.parts.iter().zip(&new.parts);
         let same = pairs.take_while(|(old, new)| old.kind.starts_same_resource(&new.kind)).count();
-        let (kept, mut removed) = (same.min(self.active().len()), self.changes().removed.clone());
+        let (kept, mut removed) = (same.min(self.active_parts().len()), self.changes().removed.clone());
         // The parts that were removed earlier came later in the workload.
-        removed.splice(..0, self.active().iter().skip(kept).cloned());
+        removed.splice(..0, self.active_parts().iter().skip(kept).cloned());
         let parts = Self::new(new, host);
         let added = (kept < new.parts.len()).then(|| (kept, Instant::now()));
-        *parts.changes() = Changes { removed, added };
+        *parts.changes() = PartChanges { removed, added };
         parts
     }
 
-    pub(super) fn changes(&self) -> MutexGuard<'_, Changes> {
+    pub(super) fn changes(&self) -> MutexGuard<'_, PartChanges> {
         lock(&self.changes)
     }
 
     /// The parts without those that wait for their first start.
-    pub(super) fn active(&self) -> &[Arc<Part>] {
-        self.added().and_then(|from| self.parts.get(..from)).unwrap_or(&self.parts)
+    pub(super) fn active_parts(&self) -> &[Arc<WorkloadPart>] {
+        self.first_added_index().and_then(|from| self.parts.get(..from)).unwrap_or(&self.parts)
     }
 
-    pub(in crate::workload) fn has_removed(&self) -> bool {
+    pub(in crate::workload) fn has_removed_parts(&self) -> bool {
         !self.changes().removed.is_empty()
     }
 
     /// The position of the first part that waits for its first start.
-    pub(in crate::workload) fn added(&self) -> Option<usize> {
+    pub(in crate::workload) fn first_added_index(&self) -> Option<usize> {
         self.changes().added.map(|(from, _)| from)
     }
 
     /// The position of the first part that waits for its first start, if it is time for an attempt.
-    pub(in crate::workload) fn added_due(&self) -> Option<usize> {
+    pub(in crate::workload) fn first_added_index_if_due(&self) -> Option<usize> {
         self.changes().added.filter(|(_, due)| *due <= Instant::now()).map(|(from, _)| from)
     }
 
@@ -73,8 +78,8 @@ impl Parts {
     pub(in crate::workload) async fn stop_removed(&self) -> Result<(), TaskError> {
         loop {
             let Some(last) = self.changes().removed.last().cloned() else { return Ok(()) };
-            match stop(&[last]).await {
-                Err(error) if error.after != Observed::Stopped => return Err(error),
+            match stop_in_reverse(&[last]).await {
+                Err(error) if error.state_after != ObservedState::Stopped => return Err(error),
                 Ok(_) | Err(_) => drop(self.changes().removed.pop()),
             }
         }
@@ -84,20 +89,20 @@ impl Parts {
     pub(in crate::workload) async fn start_added(
         &self,
         begins: &(impl Fn(&str) + Sync),
-        mut stops: Stops,
-    ) -> Result<(), NotAdded> {
-        let from = self.active().len();
+        mut stops: StopSignal,
+    ) -> Result<(), AddPartsError> {
+        let from = self.active_parts().len();
         let added = self.parts.get(from..).unwrap_or_default();
         let harmless = |why: String| {
             self.changes().added = Some((from, Instant::now() + RETRY_DELAY));
-            NotAdded::Harmless(why)
+            AddPartsError::AddedPartsStopped(why)
         };
-        self.stop_removed().await.map_err(|error| harmless(error.why))?;
+        self.stop_removed().await.map_err(|error| harmless(error.reason))?;
         for part in added {
             let found = part.driver.status().await;
             // `palisade guest add --copy` adds a guest that runs. libvirt never starts it a second time.
-            let is_adopted = found == Observed::Running && part.driver.condition().is_some();
-            if found != Observed::Stopped && !is_adopted {
+            let is_adopted = found == ObservedState::Running && part.driver.guest_condition().is_some();
+            if found != ObservedState::Stopped && !is_adopted {
                 return Err(harmless(format!("{}: before its start, it was {found}", part.name)));
             }
         }
@@ -105,21 +110,23 @@ impl Parts {
         self.changes().added = None;
         for (at, part) in added.iter().enumerate() {
             begins(&part.name);
-            let started = part.driver.start_unless(&mut stops).await;
-            if stops.have_come() {
-                return Err(NotAdded::Left(Stops::came()));
+            let started = part.driver.start_interruptible(&mut stops).await;
+            if stops.is_requested() {
+                return Err(AddPartsError::AddedPartsMayRun(StopSignal::interrupted_error()));
             }
-            if let Err(failed) = part.named(started, &Observed::Running) {
-                let may_run = failed.after != Observed::Stopped;
-                let ended = stop(added.get(..at + usize::from(may_run)).unwrap_or_default()).await;
-                return Err(match after(&ended).clone() {
-                    Observed::Stopped => harmless(failed.why),
-                    after @ (Observed::Running
-                    | Observed::Paused
-                    | Observed::Left { .. }
-                    | Observed::Partly { .. }
-                    | Observed::Unknown { .. }
-                    | Observed::Missing { .. }) => NotAdded::Left(TaskError { after, ..failed }),
+            if let Err(failed) = part.add_part_name_to_result(started, &ObservedState::Running) {
+                let may_run = failed.state_after != ObservedState::Stopped;
+                let ended = stop_in_reverse(added.get(..at + usize::from(may_run)).unwrap_or_default()).await;
+                return Err(match resulting_state(&ended).clone() {
+                    ObservedState::Stopped => harmless(failed.reason),
+                    after @ (ObservedState::Running
+                    | ObservedState::Paused
+                    | ObservedState::StoppedWithLeftovers { .. }
+                    | ObservedState::PartlyRunning { .. }
+                    | ObservedState::Unknown { .. }
+                    | ObservedState::StatusProgramMissing { .. }) => {
+                        AddPartsError::AddedPartsMayRun(TaskError { state_after: after, ..failed })
+                    }
                 });
             }
         }

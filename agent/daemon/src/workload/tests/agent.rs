@@ -31,9 +31,9 @@ fn a_workload_outlives_its_agent_and_the_next_agent_finds_and_kills_it() {
             }
             let pid = bench.read("pid");
             assert!(alive(&pid));
-            let workload = Parts::new(&bench.spec(SERVICE), &bench.host());
-            assert_eq!(workload.status().await, Observed::Running);
-            assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+            let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
+            assert_eq!(workload.status().await, ObservedState::Running);
+            assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
             assert!(!alive(&pid));
         });
     }
@@ -44,15 +44,18 @@ fn a_workload_outlives_its_agent_and_the_next_agent_finds_and_kills_it() {
 fn an_agent_to_be_killed() {
     let Some(dir) = std::env::var_os("PALISADE_TEST_DIR").map(PathBuf::from) else { return };
     let place = std::env::var_os("PALISADE_TEST_CGROUP")
-        .map_or(ProcessPlace::Sessions, |path| ProcessPlace::Cgroups(path.into()));
+        .map_or(ProcessTracking::Sessions, |path| ProcessTracking::Cgroups(path.into()));
     let path = dir.join("service").to_str().unwrap().to_owned();
     let argv = |word: &str| vec![path.clone(), word.to_owned()];
     let kind =
         PartKind::Command(part::Command { start: argv("start"), stop: argv("stop"), status: argv("status") });
-    let spec = Spec::one(ID, "db", kind, LONG);
+    let spec = WorkloadSpec::with_single_part(ID, "db", kind, LONG);
     run(async {
-        let workload = Parts::new(&spec, &Arc::new(Host::placed(Options::new(dir.clone()), place)));
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(
+            &spec,
+            &Arc::new(SharedDriverState::with_process_tracking(WorkloadOptions::new(dir.clone()), place)),
+        );
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         fs::write(dir.join("started"), "yes\n").unwrap();
         std::future::pending::<()>().await;
     });

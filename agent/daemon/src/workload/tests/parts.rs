@@ -2,13 +2,13 @@
 
 use std::sync::Mutex;
 
-use super::super::command::Command;
-use super::super::driver::{Driver, Limits};
+use super::super::command::CommandDriver;
+use super::super::driver::{PartDriver, PartTimeouts};
 use super::super::ocf::OCF;
 use super::*;
 
 /// Writes down each start and stop.
-fn parts(bench: &Bench, scripts: &[(&str, &str)]) -> Spec {
+fn parts(bench: &Bench, scripts: &[(&str, &str)]) -> WorkloadSpec {
     let part = |(name, script): &(&str, &str)| {
         fs::create_dir_all(bench.dir.path().join(name)).unwrap();
         let tells = "[ \"$1\" = status ] || echo \"$1 ${PWD##*/}\" >>../log\ncase \"$1\" in";
@@ -19,9 +19,9 @@ fn parts(bench: &Bench, scripts: &[(&str, &str)]) -> Spec {
             stop: argv("stop"),
             status: argv("status"),
         });
-        Spec::one(ID, "shop", kind, LONG).parts.remove(0)
+        WorkloadSpec::with_single_part(ID, "shop", kind, LONG).parts.remove(0)
     };
-    Spec { id: ID, name: "shop".to_owned(), parts: scripts.iter().map(part).collect() }
+    WorkloadSpec { id: ID, name: "shop".to_owned(), parts: scripts.iter().map(part).collect() }
 }
 
 fn log(bench: &Bench) -> Vec<String> {
@@ -42,8 +42,8 @@ fn what_has_ended_starts_again_with_what_comes_after_it() {
     let bench = Bench::in_cgroup();
     run(async {
         let spec = parts(&bench, &[("disk", SERVICE), ("db", SERVICE), ("web", SERVICE)]);
-        let workload = Parts::new(&spec.clone(), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&spec.clone(), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(log(&bench), ["start disk", "start db", "start web"]);
         let pids = || ["disk/pid", "db/pid", "web/pid"].map(|file| bench.read(file));
         let before = pids();
@@ -52,10 +52,10 @@ fn what_has_ended_starts_again_with_what_comes_after_it() {
             tokio::task::yield_now().await;
         }
         let what = "part 2 (command) has stopped".to_owned();
-        assert_eq!(workload.status().await, Observed::Partly { what });
+        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description: what });
         let begun = Mutex::new(Vec::new());
         let begins = |part: &str| begun.lock().unwrap().push(part.to_owned());
-        assert_eq!(workload.start(&begins, Stops::new().1).await, Ok(Observed::Running));
+        assert_eq!(workload.start(&begins, StopSignal::new().1).await, Ok(ObservedState::Running));
         assert_eq!(*begun.lock().unwrap(), ["part 2 (command)", "part 3 (command)"]);
         assert_eq!(log(&bench), ["stop web", "stop db", "start db", "start web"]);
         let after = pids();
@@ -64,8 +64,8 @@ fn what_has_ended_starts_again_with_what_comes_after_it() {
         // One that does not come back takes the others with it: the next attempt may be on another host.
         bench.script("db/service", &SERVICE.replace("> oom\n", "> oom\nexit 1\n"));
         kill(&after[1]);
-        let TaskError { why, after: left } = start(&workload).await.unwrap_err();
-        assert!(why.starts_with("part 2 (command): ") && left == Observed::Stopped, "{why}: {left:?}");
+        let TaskError { reason: why, state_after: left } = start(&workload).await.unwrap_err();
+        assert!(why.starts_with("part 2 (command): ") && left == ObservedState::Stopped, "{why}: {left:?}");
         assert!(!after.iter().any(|pid| alive(pid)));
     });
 }
@@ -79,18 +79,19 @@ fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
     let immortal = "#!/bin/sh\ncase \"$1\" in\nstop) exit 5 ;;\nesac\n";
     run(async {
         // It is killed, and the part before it is stopped all the same.
-        let workload = Parts::new(&parts(&bench, &[("db", SERVICE), ("web", &fails)]), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&parts(&bench, &[("db", SERVICE), ("web", &fails)]), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pids = ["db/pid", "web/pid"].map(|file| bench.read(file));
-        let TaskError { why, after } = workload.stop().await.unwrap_err();
+        let TaskError { reason: why, state_after: after } = workload.stop().await.unwrap_err();
         assert!(why.contains("part 2 (command): ") && why.contains("exit status 5"), "{why}");
-        assert!(after == Observed::Stopped && !pids.iter().any(|pid| alive(pid)), "{after:?}");
+        assert!(after == ObservedState::Stopped && !pids.iter().any(|pid| alive(pid)), "{after:?}");
         // One that runs on after its kill, below one that does not start.
         let never = "#!/bin/sh\n[ \"$1\" = status ] && exit 3; exit 1\n";
-        let workload = Parts::new(&parts(&bench, &[("disk", immortal), ("web", never)]), &bench.host());
-        let TaskError { why, after } = start(&workload).await.unwrap_err();
+        let workload =
+            WorkloadParts::new(&parts(&bench, &[("disk", immortal), ("web", never)]), &bench.host());
+        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
         assert!(why.contains("part 2 (command): ") && why.contains("part 1 (command): "), "{why}");
-        assert!(matches!(after, Observed::Unknown { .. }), "{after:?}");
+        assert!(matches!(after, ObservedState::Unknown { .. }), "{after:?}");
     });
 }
 
@@ -114,18 +115,26 @@ fn a_resource_that_every_host_sees_runs_where_it_was_started() {
     let driver = || {
         let argv = ["start", "stop", "monitor"].map(|action| vec![path.clone(), action.to_owned()]);
         let [start, stop, look] = [21, 22, 23].map(Duration::from_secs);
-        let limits = Limits { start, stop, look };
-        Driver::from(Command::new(host.clone(), "7".to_owned(), "www", argv, limits, OCF, Vec::new()))
+        let limits = PartTimeouts { start, stop, status: look };
+        PartDriver::from(CommandDriver::new(
+            host.clone(),
+            "7".to_owned(),
+            "www",
+            argv,
+            limits,
+            OCF,
+            Vec::new(),
+        ))
     };
     run(async {
         let one = driver();
-        assert_eq!(one.start().await, Ok(Observed::Running));
+        assert_eq!(one.start().await, Ok(ObservedState::Running));
         assert_eq!(bench.read("told"), "start 21000\nmonitor 23000", "agents count on their time-outs");
-        assert_eq!(driver().status().await, Observed::Running, "also for the next agent");
-        assert_eq!(one.stop().await, Ok(Observed::Stopped));
+        assert_eq!(driver().status().await, ObservedState::Running, "also for the next agent");
+        assert_eq!(one.stop().await, Ok(ObservedState::Stopped));
         assert!(bench.dir.path().join("record").exists() && bench.read("told").contains("\nstop 22000\n"));
-        assert_eq!(one.start().await, Ok(Observed::Running));
-        assert_eq!(one.kill().await, Ok(Observed::Stopped));
+        assert_eq!(one.start().await, Ok(ObservedState::Running));
+        assert_eq!(one.kill().await, Ok(ObservedState::Stopped));
         assert!(bench.read("told").contains("\nstop 2000\n"), "a kill gives it less");
     });
 }
@@ -141,31 +150,32 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
         let (pid_file, program) = (path("pid"), ("binfile", "/bin/sleep"));
         let options =
             [program, ("cmdline_options", "1000"), ("pidfile", &pid_file), ("monitor_hook", &serves)];
-        let spec = Spec { id: ID, name: "shop".to_owned(), parts: vec![resource("anything", &options)] };
-        let workload = Parts::new(&spec, &bench.host());
+        let spec =
+            WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![resource("anything", &options)] };
+        let workload = WorkloadParts::new(&spec, &bench.host());
         fs::write(path("serves"), "").unwrap();
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         palisade_testing::remove_file(path("serves")).unwrap();
         let what = "its status program reports a failure (exit status 1)".to_owned();
-        assert_eq!(workload.status().await, Observed::Partly { what });
+        assert_eq!(workload.status().await, ObservedState::PartlyRunning { description: what });
         // It starts again in place, once its own stop has ended it.
         let before = fs::read_to_string(&pid_file).unwrap();
         fs::write(path("serves"), "").unwrap();
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(!alive(before.trim()));
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
 
         // `symlink` says OCF_ERR_INSTALLED where a file stands in its way.
         fs::write(path("link"), "").unwrap();
         let link = resource("symlink", &[("link", &path("link")), ("target", "/srv")]);
         let bench = Bench::in_cgroup();
-        let spec = Spec { id: ID, name: "shop".to_owned(), parts: vec![link] };
-        let workload = Parts::new(&spec, &bench.host());
-        assert_eq!(workload.status().await, Observed::Stopped, "it was never started here");
-        let TaskError { why, after } = start(&workload).await.unwrap_err();
+        let spec = WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![link] };
+        let workload = WorkloadParts::new(&spec, &bench.host());
+        assert_eq!(workload.status().await, ObservedState::Stopped, "it was never started here");
+        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
         assert!(why.contains("/symlink: exit status 5: it cannot run on this host"), "{why}");
-        assert_eq!(after, Observed::Stopped);
-        assert_eq!(workload.status().await, Observed::Stopped, "another host may start it");
+        assert_eq!(after, ObservedState::Stopped);
+        assert_eq!(workload.status().await, ObservedState::Stopped, "another host may start it");
     });
 }
 
@@ -178,24 +188,25 @@ fn a_resource_whose_monitor_hangs_twice_has_failed() {
     let bench = Bench::in_cgroup();
     let path = bench.script("agent", HANGS);
     let argv = ["start", "stop", "monitor"].map(|action| vec![path.clone(), action.to_owned()]);
-    let limits = Limits { start: LONG, stop: LONG, look: Duration::from_millis(500) };
+    let limits = PartTimeouts { start: LONG, stop: LONG, status: Duration::from_millis(500) };
     let host = bench.host();
-    let resource = Driver::from(Command::new(host, "7".to_owned(), "www", argv, limits, OCF, Vec::new()));
+    let resource =
+        PartDriver::from(CommandDriver::new(host, "7".to_owned(), "www", argv, limits, OCF, Vec::new()));
     let hangs = || fs::write(bench.dir.path().join("hangs"), "").unwrap();
     run(async {
         hangs();
         for _ in 0..2 {
             let seen = resource.status().await;
-            assert!(matches!(seen, Observed::Unknown { .. }), "it was not started here: {seen:?}");
+            assert!(matches!(seen, ObservedState::Unknown { .. }), "it was not started here: {seen:?}");
         }
         palisade_testing::remove_file(bench.dir.path().join("hangs")).unwrap();
-        assert_eq!(resource.start().await, Ok(Observed::Running));
+        assert_eq!(resource.start().await, Ok(ObservedState::Running));
         hangs();
         let seen = resource.status().await;
-        assert!(matches!(seen, Observed::Unknown { .. }), "the host may be busy: {seen:?}");
+        assert!(matches!(seen, ObservedState::Unknown { .. }), "the host may be busy: {seen:?}");
         let what = "its status program did not end within 0.5 s, 2 times in a row".to_owned();
-        assert_eq!(resource.status().await, Observed::Partly { what });
-        assert_eq!(resource.stop().await, Ok(Observed::Stopped));
+        assert_eq!(resource.status().await, ObservedState::PartlyRunning { description: what });
+        assert_eq!(resource.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -208,17 +219,17 @@ fn a_stop_ends_a_start_between_two_parts() {
         SERVICE.replace("env > environment\n", "echo > begun; while [ ! -e go ]; do sleep 0.01; done\n");
     run(async {
         let spec = parts(&bench, &[("disk", &slow), ("db", SERVICE)]);
-        let workload = Parts::new(&spec, &bench.host());
-        let (stops, awaits) = Stops::new();
+        let workload = WorkloadParts::new(&spec, &bench.host());
+        let (stops, awaits) = StopSignal::new();
         let stop = async {
             bench.line_in("disk/begun").await;
             stops.send_replace(true);
             fs::write(bench.dir.path().join("disk/go"), "").unwrap();
         };
         let (started, ()) = tokio::join!(workload.start(&|_: &str| (), awaits), stop);
-        assert!(started.unwrap_err().why.contains("is to stop"));
+        assert!(started.unwrap_err().reason.contains("is to stop"));
         assert_eq!(log(&bench), ["start disk"]);
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -242,14 +253,15 @@ fn an_unmount_spares_what_does_not_use_the_mount() {
     let (device, directory) = (path("disk/data"), path("mounted"));
     let options = [("device", &*device), ("directory", &directory), ("fstype", "none"), ("options", "bind")];
     run(async {
-        let spec = Spec { id: ID, name: "shop".to_owned(), parts: vec![resource("Filesystem", &options)] };
-        let workload = Parts::new(&spec, &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let spec =
+            WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![resource("Filesystem", &options)] };
+        let workload = WorkloadParts::new(&spec, &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let sleeps = |folder: &str| {
             std::process::Command::new("sleep").arg("1000").current_dir(folder).spawn().unwrap()
         };
         let (mut other, mut user) = (sleeps(&path("disk/other")), sleeps(&directory));
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         assert!(user.try_wait().unwrap().is_some(), "it would keep the file system mounted");
         assert_eq!(other.try_wait().unwrap(), None, "it does not use what is unmounted");
         other.kill().unwrap();
@@ -265,15 +277,15 @@ fn a_part_that_may_run_keeps_those_before_it_until_it_is_stopped() {
     let untold = SERVICE.replace("status) ", "status) [ ! -e pid ] || exit 1; exit 3; ");
     run(async {
         let spec = parts(&bench, &[("disk", SERVICE), ("db", &untold)]);
-        let workload = Parts::new(&spec, &bench.host());
-        let TaskError { why, after } = start(&workload).await.unwrap_err();
+        let workload = WorkloadParts::new(&spec, &bench.host());
+        let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();
         assert_eq!(log(&bench), ["start disk", "start db", "stop db", "stop disk"]);
-        assert!(why.contains("part 2 (command): ") && after == Observed::Stopped, "{why}: {after:?}");
+        assert!(why.contains("part 2 (command): ") && after == ObservedState::Stopped, "{why}: {after:?}");
         // Not even a kill ends it.
         let immortal = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart | stop) exit 5 ;;\nesac\n";
         parts(&bench, &[("disk", SERVICE), ("db", immortal)]);
-        let TaskError { after, .. } = start(&workload).await.unwrap_err();
-        assert!(matches!(after, Observed::Unknown { .. }), "{after:?}");
+        let TaskError { state_after: after, .. } = start(&workload).await.unwrap_err();
+        assert!(matches!(after, ObservedState::Unknown { .. }), "{after:?}");
         assert_eq!(log(&bench), ["start disk", "start db", "stop db"], "the kill");
         assert!(alive(&bench.read("disk/pid")));
     });

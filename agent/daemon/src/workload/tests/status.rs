@@ -1,25 +1,25 @@
 //! Looks at a workload, by status programs of all kinds.
 
-use super::super::command::Command;
-use super::super::driver::Driver;
+use super::super::command::CommandDriver;
+use super::super::driver::PartDriver;
 use super::*;
 
 #[test]
 #[ignore = "needs root"]
 fn an_exit_status_is_read_as_the_lsb_says() {
     for (status, read) in [
-        ("exit 0", Some(Observed::Running)),
-        ("exit 3", Some(Observed::Stopped)),
+        ("exit 0", Some(ObservedState::Running)),
+        ("exit 3", Some(ObservedState::Stopped)),
         ("exit 1", None),
         ("kill -9 $$", None),
     ] {
         let bench = Bench::in_cgroup();
         run(async {
             let spec = bench.spec(&format!("#!/bin/sh\n{status}\n"));
-            let observed = Driver::new(&spec, 0, &bench.host()).unwrap().status().await;
+            let observed = PartDriver::new(&spec, 0, &bench.host()).unwrap().status().await;
             match read {
                 Some(read) => assert_eq!(observed, read),
-                None => assert!(matches!(observed, Observed::Unknown { .. }), "{observed:?}"),
+                None => assert!(matches!(observed, ObservedState::Unknown { .. }), "{observed:?}"),
             }
         });
     }
@@ -31,11 +31,11 @@ fn a_status_program_that_talks_without_end_is_bounded() {
     let bench = Bench::in_cgroup();
     run(async {
         let path = bench.script("yes", "#!/bin/sh\nyes | head -c 10000000\nexit 3\n");
-        let program = process::Program {
+        let program = process::ProgramSpec {
             argv: &[path],
             environment: &[],
             cgroup: None,
-            output: process::Output::Kept,
+            output: process::OutputTarget::CaptureBeginning,
             timeout: LONG,
         };
         let ended = process::run(program).await.unwrap();
@@ -49,11 +49,11 @@ fn a_status_program_that_hangs_is_unknown_and_killed() {
     let bench = Bench::in_cgroup();
     run(async {
         let spec = bench.spec("#!/bin/sh\ncd \"$(dirname \"$0\")\"; sleep 1000 &\necho $! > sleeper; wait\n");
-        let driver = Driver::new(&spec, 0, &bench.host()).unwrap();
-        let command = driver.of::<Command>();
-        let observed = command.look(ENOUGH).await;
+        let driver = PartDriver::new(&spec, 0, &bench.host()).unwrap();
+        let command = driver.downcast::<CommandDriver>();
+        let observed = command.read_state(ENOUGH).await;
         assert!(
-            matches!(&observed, Observed::Unknown { why } if why.contains("ran longer than 2000 ms and was killed")),
+            matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("ran longer than 2000 ms and was killed")),
             "{observed:?}"
         );
         let sleeper = bench.line_in("sleeper").await;
@@ -81,17 +81,17 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
         let spec = bench.spec(&format!(
             "#!/bin/sh\ncd \"$(dirname \"$0\")\"; echo x >> runs\necho $$ > {path}/cgroup.procs\necho FROZEN > {path}/freezer.state\nexit 3\n"
         ));
-        let driver = Driver::new(&spec, 0, &bench.host()).unwrap();
-        let command = driver.of::<Command>();
-        let observed = command.look(ENOUGH).await;
+        let driver = PartDriver::new(&spec, 0, &bench.host()).unwrap();
+        let command = driver.downcast::<CommandDriver>();
+        let observed = command.read_state(ENOUGH).await;
         assert!(
-            matches!(&observed, Observed::Unknown { why } if why.contains("cannot be killed")),
+            matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("cannot be killed")),
             "{observed:?}"
         );
         for _ in 0..3 {
-            let observed = command.look(LONG).await;
+            let observed = command.read_state(LONG).await;
             assert!(
-                matches!(&observed, Observed::Unknown { why } if why.contains("cannot be killed")),
+                matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("cannot be killed")),
                 "{observed:?}"
             );
         }
@@ -101,7 +101,7 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
             tokio::task::yield_now().await;
         }
         bench.script("service", "#!/bin/sh\nexit 3\n");
-        while command.look(LONG).await != Observed::Stopped {
+        while command.read_state(LONG).await != ObservedState::Stopped {
             tokio::task::yield_now().await;
         }
     });
@@ -117,11 +117,11 @@ fn while_a_look_for_a_program_hangs_no_other_one_is_begun() {
     let bench = Bench::in_cgroup();
     run(async {
         let host = bench.host();
-        let missing = || host.lacks("/nonexistent/db".into());
+        let missing = || host.is_program_missing("/nonexistent/db".into());
         assert!(missing().await);
         let (go, hangs) = std::sync::mpsc::channel::<()>();
         let hanging = tokio::task::spawn_blocking(move || hangs.recv().is_ok());
-        *host.looking.lock().await = Some(hanging);
+        *host.program_lookup.lock().await = Some(hanging);
         assert!(!missing().await, "nothing is known");
         go.send(()).unwrap();
         while !missing().await {
@@ -143,13 +143,13 @@ fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         run(async {
             let spec = bench.spec(&init_script());
-            let workload = Parts::new(&spec, &bench.host());
+            let workload = WorkloadParts::new(&spec, &bench.host());
             for _ in 0..2 {
-                assert_eq!(start(&workload).await, Ok(Observed::Running));
-                assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+                assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+                assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
                 assert_eq!(
-                    Parts::new(&spec, &bench.host()).status().await,
-                    Observed::Stopped,
+                    WorkloadParts::new(&spec, &bench.host()).status().await,
+                    ObservedState::Stopped,
                     "for the next agent"
                 );
             }
@@ -161,17 +161,17 @@ fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
 #[ignore = "needs root"]
 fn safe_1_exit_status_1_proves_nothing_while_processes_may_exist() {
     let bench = Bench::in_cgroup();
-    let is_unknown = |observed: Observed| matches!(observed, Observed::Unknown { .. });
+    let is_unknown = |observed: ObservedState| matches!(observed, ObservedState::Unknown { .. });
     run(async {
-        let workload = Parts::new(&bench.spec(&init_script()), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(&init_script()), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         fs::write(bench.dir.path().join("pid"), "none").unwrap();
         assert!(is_unknown(workload.status().await));
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         // Another program does the work of this service, so its cgroup is always empty.
         let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstatus) [ ! -e broken ] ;;\nesac\n";
-        let workload = Parts::new(&bench.spec(script), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         fs::write(bench.dir.path().join("broken"), "").unwrap();
         assert!(is_unknown(workload.status().await));
         assert!(is_unknown(workload.kill().await.unwrap()));
@@ -186,11 +186,11 @@ fn safe_1_a_start_that_only_ever_reads_as_dead_is_ended_by_its_stop_program() {
                   status) exit 1 ;;\nesac\n";
     let bench = Bench::in_cgroup();
     run(async {
-        let workload = Parts::new(&bench.spec(script), &bench.host());
-        assert!(matches!(start(&workload).await, Ok(Observed::Unknown { .. })));
+        let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
+        assert!(matches!(start(&workload).await, Ok(ObservedState::Unknown { .. })));
         assert!(workload.kill().await.is_err());
         fs::write(bench.dir.path().join("go"), "").unwrap();
-        assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+        assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         assert!(!bench.dir.path().join("work").exists());
     });
 }

@@ -11,11 +11,11 @@ use super::*;
 fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
         run(async {
-            let workload = Parts::new(&bench.spec(STUBBORN), &bench.host());
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            let workload = WorkloadParts::new(&bench.spec(STUBBORN), &bench.host());
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let (pid, grandchild) = (bench.read("pid"), bench.read("grandchild"));
             assert!(alive(&pid) && alive(&grandchild));
-            assert_eq!(workload.kill().await, Ok(Observed::Stopped));
+            assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
             assert!(!alive(&pid) && !alive(&grandchild));
         });
     }
@@ -26,10 +26,10 @@ fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
 fn what_a_graceful_stop_leaves_behind_is_swept_up() {
     let bench = Bench::in_cgroup();
     run(async {
-        let workload = Parts::new(&bench.spec(STUBBORN), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(STUBBORN), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let grandchild = bench.read("grandchild");
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
         assert!(!alive(&grandchild));
     });
 }
@@ -46,11 +46,11 @@ fn a_stop_that_fails_or_hangs_becomes_a_kill_and_says_so() {
         run(async {
             let mut spec = bench.spec(&STUBBORN.replace(r#"exit "${STOP_EXIT:-0}""#, stop));
             spec.parts[0].stop_timeout = Some(stop_timeout);
-            let workload = Parts::new(&spec, &bench.host());
-            assert_eq!(start(&workload).await, Ok(Observed::Running));
+            let workload = WorkloadParts::new(&spec, &bench.host());
+            assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let error = workload.stop().await.unwrap_err();
-            assert_eq!(error.after, Observed::Stopped);
-            assert!(error.why.contains(said), "{error}");
+            assert_eq!(error.state_after, ObservedState::Stopped);
+            assert!(error.reason.contains(said), "{error}");
             assert!(!alive(&bench.read("grandchild")));
         });
     }
@@ -69,8 +69,8 @@ fn patient_service() -> String {
 fn a_stopped_process_is_continued_for_its_stop_program() {
     let bench = Bench::in_cgroup();
     run(async {
-        let workload = Parts::new(&bench.spec(&patient_service()), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(&patient_service()), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         signal(&bench, Signal::SIGSTOP);
         while !fs::read_to_string(format!("/proc/{}/status", bench.read("pid").trim()))
             .unwrap()
@@ -78,7 +78,7 @@ fn a_stopped_process_is_continued_for_its_stop_program() {
         {
             tokio::task::yield_now().await;
         }
-        assert_eq!(workload.stop().await, Ok(Observed::Stopped));
+        assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
     });
 }
 
@@ -89,11 +89,11 @@ fn a_service_that_hangs_is_killed_at_its_limit_and_started_again() {
     run(async {
         let mut spec = bench.spec(&patient_service().replace("(while :", "(trap '' TERM; while :"));
         spec.parts[0].stop_timeout = Some(Duration::from_hours(1));
-        let workload = Parts::new(&spec, &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
-        let (hung, (_sender, stops)) = (bench.read("pid"), Stops::new());
+        let workload = WorkloadParts::new(&spec, &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
+        let (hung, (_sender, stops)) = (bench.read("pid"), StopSignal::new());
         let restarted = workload.restart(0, Some(Duration::from_millis(200)), &|_| {}, stops).await;
-        assert_eq!(restarted, Ok(Observed::Running));
+        assert_eq!(restarted, Ok(ObservedState::Running));
         assert!(!alive(&hung) && alive(&bench.read("pid")));
     });
 }
@@ -103,8 +103,8 @@ fn a_service_that_hangs_is_killed_at_its_limit_and_started_again() {
 fn the_end_of_the_last_process_is_announced() {
     let bench = Bench::in_cgroup();
     run(async {
-        let workload = Parts::new(&bench.spec(SERVICE), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let ended = tokio::sync::Notify::new();
         let (end, killed) = (|| ended.notify_one(), async {
             signal(&bench, Signal::SIGKILL);
@@ -112,8 +112,8 @@ fn the_end_of_the_last_process_is_announced() {
         });
         tokio::select! {
             biased;
-            () = workload.watch(&end) => panic!("the watcher has ended"),
-            () = killed => assert_eq!(workload.status().await, Observed::Stopped),
+            () = workload.watch_for_exit(&end) => panic!("the watcher has ended"),
+            () = killed => assert_eq!(workload.status().await, ObservedState::Stopped),
         }
     });
 }
@@ -134,14 +134,14 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
             std::process::Command::new("sh").args(["-c", &enter]).spawn().unwrap()
         })
         .into();
-    let cgroup = Cgroup::at(parent.0.clone());
+    let cgroup = Cgroup::new(parent.0.clone());
     run(async {
-        while !Cgroup::at(below.clone()).populated().unwrap()
+        while !Cgroup::new(below.clone()).is_populated().unwrap()
             || fs::read(parent.0.join("cgroup.procs")).unwrap().is_empty()
         {
             tokio::task::yield_now().await;
         }
-        while cgroup.populated().unwrap() {
+        while cgroup.is_populated().unwrap() {
             cgroup.signal_each(Signal::SIGKILL).unwrap();
             tokio::task::yield_now().await;
         }
@@ -154,11 +154,11 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
 #[ignore = "needs root"]
 fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
     let parent = TestCgroup::new();
-    let cgroup = Cgroup::at(parent.0.join("w"));
+    let cgroup = Cgroup::new(parent.0.join("w"));
     run(async {
-        assert!(!cgroup.populated().unwrap());
+        assert!(!cgroup.is_populated().unwrap());
         assert!(cgroup.kill(LONG).await.unwrap());
-        drop(cgroup.enter().unwrap());
+        drop(cgroup.open_procs_file().unwrap());
         assert!(parent.0.join("w").exists());
         assert!(cgroup.kill(LONG).await.unwrap());
         cgroup.remove();
@@ -174,10 +174,10 @@ fn a_stop_program_that_is_too_slow_for_a_kill_gets_its_full_time_afterwards() {
                   status) [ -e work ] || exit 3 ;;\nesac\n";
     let bench = Bench::in_cgroup();
     run(async {
-        let workload = Parts::new(&bench.spec(script), &bench.host());
-        assert_eq!(start(&workload).await, Ok(Observed::Running));
+        let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
+        assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(workload.kill().await.is_err());
-        let ended = async { while workload.kill().await != Ok(Observed::Stopped) {} };
+        let ended = async { while workload.kill().await != Ok(ObservedState::Stopped) {} };
         tokio::time::timeout(LONG, ended).await.expect("each kill interrupts the stop program");
         assert!(!bench.dir.path().join("work").exists());
     });

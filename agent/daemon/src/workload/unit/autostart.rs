@@ -9,24 +9,24 @@ use crate::bus::UnitFileState;
 
 /// SAFE-9: what the unit file says of itself is half of it: a unit that is not enabled starts with what wants, requires, upholds
 /// or triggers it.
-pub(crate) fn autostart(unit: &str, state: &UnitFileState, by: &[String]) -> Autostart {
+pub(crate) fn classify_autostart(unit: &str, state: &UnitFileState, by: &[String]) -> Autostart {
     match state {
         UnitFileState::Enabled => Autostart::On {
-            what: format!(
+            description: format!(
                 "{unit} is enabled. Run `systemctl disable {unit}`, so that only the agent starts it"
             ),
         },
         UnitFileState::EnabledRuntime => Autostart::On {
-            what: format!(
+            description: format!(
                 "{unit} is enabled until the next boot. Run `systemctl disable --runtime {unit}`, so that only the agent starts it"
             ),
         },
         UnitFileState::Masked => {
-            Autostart::Barred { why: format!("{unit} is masked. Run `systemctl unmask {unit}`") }
+            Autostart::StartBlocked { reason: format!("{unit} is masked. Run `systemctl unmask {unit}`") }
         }
-        UnitFileState::MaskedRuntime => {
-            Autostart::Barred { why: format!("{unit} is masked. Run `systemctl unmask --runtime {unit}`") }
-        }
+        UnitFileState::MaskedRuntime => Autostart::StartBlocked {
+            reason: format!("{unit} is masked. Run `systemctl unmask --runtime {unit}`"),
+        },
         // `generated`: by a generator at each boot, as Podman's Quadlet does; it starts by itself only if something wants it.
         UnitFileState::Disabled
         | UnitFileState::Static
@@ -37,7 +37,7 @@ pub(crate) fn autostart(unit: &str, state: &UnitFileState, by: &[String]) -> Aut
         | UnitFileState::Generated
         | UnitFileState::Alias => started_by(unit, by),
         UnitFileState::Other(other) => {
-            Autostart::Unknown { why: format!("{unit} has the unknown unit file state {other:?}") }
+            Autostart::Unknown { reason: format!("{unit} has the unknown unit file state {other:?}") }
         }
     }
 }
@@ -54,7 +54,7 @@ pub(super) fn is_wanted_by_generator(unit: &str) -> bool {
     folders.map(|folder| folder.path()).any(|folder| wanting(&folder) && folder.join(unit).is_symlink())
 }
 
-pub(super) fn generated(unit: &str) -> String {
+pub(super) fn describe_generator_start(unit: &str) -> String {
     let cluster =
         unit.strip_prefix("postgresql@").and_then(|name| name.strip_suffix(".service")?.split_once('-'));
     let way_out = match cluster {
@@ -87,7 +87,10 @@ fn started_by(unit: &str, by: &[String]) -> Autostart {
     }
     let by = by.join(", ");
     Autostart::On {
-        what: format!("{unit} is started by {by}. Only the agent may start it: {}", ways_out.join(", and ")),
+        description: format!(
+            "{unit} is started by {by}. Only the agent may start it: {}",
+            ways_out.join(", and ")
+        ),
     }
 }
 
@@ -98,26 +101,32 @@ mod tests {
     #[test]
     fn safe_9_an_enabled_unit_is_autostarted_and_an_unheard_of_state_is_not_taken_for_off() {
         assert!(
-            matches!(autostart("x.service", &"enabled".into(), &[]), Autostart::On { what } if what.contains("systemctl disable x.service"))
+            matches!(classify_autostart("x.service", &"enabled".into(), &[]), Autostart::On { description: what } if what.contains("systemctl disable x.service"))
         );
-        assert!(matches!(autostart("x.service", &"enabled-runtime".into(), &[]), Autostart::On { .. }));
-        assert_eq!(autostart("x.service", &"disabled".into(), &[]), Autostart::Off);
-        assert_eq!(autostart("x.service", &"static".into(), &[]), Autostart::Off);
-        assert!(matches!(autostart("x.service", &"new-word".into(), &[]), Autostart::Unknown { .. }));
-        let postgres = generated("postgresql@15-main.service");
+        assert!(matches!(
+            classify_autostart("x.service", &"enabled-runtime".into(), &[]),
+            Autostart::On { .. }
+        ));
+        assert_eq!(classify_autostart("x.service", &"disabled".into(), &[]), Autostart::Off);
+        assert_eq!(classify_autostart("x.service", &"static".into(), &[]), Autostart::Off);
+        assert!(matches!(
+            classify_autostart("x.service", &"new-word".into(), &[]),
+            Autostart::Unknown { .. }
+        ));
+        let postgres = describe_generator_start("postgresql@15-main.service");
         assert!(postgres.contains("`manual` into /etc/postgresql/15/main/start.conf"), "{postgres}");
-        assert!(generated("x.service").contains("systemctl daemon-reload"));
+        assert!(describe_generator_start("x.service").contains("systemctl daemon-reload"));
         for state in ["generated", "alias"] {
-            assert_eq!(autostart("x.service", &state.into(), &[]), Autostart::Off, "{state}");
+            assert_eq!(classify_autostart("x.service", &state.into(), &[]), Autostart::Off, "{state}");
         }
-        let until_boot = autostart("x.service", &"enabled-runtime".into(), &[]);
+        let until_boot = classify_autostart("x.service", &"enabled-runtime".into(), &[]);
         assert!(
-            matches!(&until_boot, Autostart::On { what } if what.contains("systemctl disable --runtime x.service")),
+            matches!(&until_boot, Autostart::On { description: what } if what.contains("systemctl disable --runtime x.service")),
             "{until_boot:?}"
         );
-        let socket = autostart("x.service", &"disabled".into(), &["x.socket".to_owned()]);
+        let socket = classify_autostart("x.service", &"disabled".into(), &["x.socket".to_owned()]);
         assert!(
-            matches!(&socket, Autostart::On { what } if what.contains("`systemctl disable --now x.socket`")),
+            matches!(&socket, Autostart::On { description: what } if what.contains("`systemctl disable --now x.socket`")),
             "{socket:?}"
         );
     }
@@ -126,15 +135,15 @@ mod tests {
     fn safe_9_a_unit_that_another_unit_starts_is_autostarted() {
         let by = ["x.timer".to_owned(), "site.target".to_owned()];
         for state in ["disabled", "static", "indirect", "linked"] {
-            let found = autostart("x.service", &state.into(), &by);
+            let found = classify_autostart("x.service", &state.into(), &by);
             assert!(
-                matches!(&found, Autostart::On { what } if what.contains("started by x.timer, site.target")),
+                matches!(&found, Autostart::On { description: what } if what.contains("started by x.timer, site.target")),
                 "{found:?}"
             );
         }
         for state in ["masked", "masked-runtime"] {
-            let found = autostart("x.service", &state.into(), &by);
-            assert!(matches!(&found, Autostart::Barred { .. }), "nothing can start it: {found:?}");
+            let found = classify_autostart("x.service", &state.into(), &by);
+            assert!(matches!(&found, Autostart::StartBlocked { .. }), "nothing can start it: {found:?}");
         }
     }
 }

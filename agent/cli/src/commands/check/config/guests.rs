@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Warnings. None, if no workload that this host may run is migrated live.
 pub(super) fn told(cluster: &Cluster) -> Vec<String> {
-    let Some(me) = identity::host_in(cluster) else { return Vec::new() };
+    let Some(me) = identity::find_local_host(cluster) else { return Vec::new() };
     let guests: Vec<&Workload> = cluster
         .workloads
         .iter()

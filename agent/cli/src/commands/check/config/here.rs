@@ -8,7 +8,7 @@ use palisade_core::config::{Cluster, Host};
 
 /// Lines for the operator, and warnings. Both are empty if this machine is not a host of the cluster.
 pub(super) fn told(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
-    let Some(me) = identity::host_in(cluster) else { return Default::default() };
+    let Some(me) = identity::find_local_host(cluster) else { return Default::default() };
     let interfaces: Vec<(String, IpAddr)> = getifaddrs().into_iter().flatten().filter_map(named).collect();
     of_host(cluster, me, &interfaces)
 }

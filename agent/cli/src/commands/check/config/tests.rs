@@ -116,7 +116,7 @@ fn without_root_it_says_that_it_needs_root() {
     let key = dir.path().join("key");
     write_key(&key);
     let file = file(&dir, &format!("file = {key:?}"));
-    let failure = palisade_agent::testing::agent::as_somebody(move || check(&file)).unwrap_err();
+    let failure = palisade_agent::testing::agent::run_unprivileged(move || check(&file)).unwrap_err();
     assert_eq!(
         (failure.status, failure.message.as_str()),
         (

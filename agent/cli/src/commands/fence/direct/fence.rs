@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use palisade_agent::fences::access;
-use palisade_agent::journal::{Durable, Journal, JournalHealth, Options};
+use palisade_agent::fences::device_access;
+use palisade_agent::journal::{DurableRecord, Journal, JournalHealth, JournalWriterOptions};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::sanitize_line;
 use palisade_core::config::{Cluster, Device, Host};
@@ -41,7 +41,7 @@ pub(super) struct Direct<'a> {
     who: NamedIncarnation,
     handles: BTreeMap<DeviceId, Result<DeviceHandle, String>>,
     journal: Journal,
-    durable: mpsc::Receiver<Durable>,
+    durable: mpsc::Receiver<DurableRecord>,
     token: u64,
     begun: Instant,
     under_way: JoinSet<Answered>,
@@ -66,7 +66,7 @@ impl<'a> Direct<'a> {
         ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut life)
             .map_err(|_| Failure::failed("the kernel provides no random bytes"))?;
         let (journal, durable) =
-            Journal::open(Options::new(journal.to_owned(), teller, life)).map_err(|error| {
+            Journal::open(JournalWriterOptions::new(journal.to_owned(), teller, life)).map_err(|error| {
                 Failure::failed(format!(
                     "the host was not fenced, because the audit log cannot be opened: {error}. Choose another directory with --journal"
                 ))
@@ -75,7 +75,8 @@ impl<'a> Direct<'a> {
             incarnation: Incarnation::new(me.unwrap_or(host.id), life),
             is_first_since_boot: false,
         };
-        let handle = |device: &Device| access(device, cluster, me).map(|access| access.spawn(by, None));
+        let handle =
+            |device: &Device| device_access(device, cluster, me).map(|access| access.spawn(by, None));
         let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
         let handles = devices
             .filter(|(_, device)| device.target_host == host.id && device.kind.agent_only_reason().is_none())

@@ -1,0 +1,136 @@
+//! Decides whether a failed unit has ended the work that it does outside its own processes, such as a container or an NFS export.
+//!
+//! An empty cgroup says nothing about such work. The only evidence is that the unit's stop commands have run to their end (SAFE-1). So the
+//! agent never kills these commands, and runs them again if they were interrupted.
+
+use std::path::Path;
+
+use super::is_container_client;
+use crate::bus::{ActiveState, BusError, SystemdJobResult, SystemdManager};
+
+/// The program by which a unit starts its work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Launcher {
+    /// Compose, whose stop commands also succeed if the containers are gone.
+    Compose,
+    /// Another client of a container engine. Its stop commands fail if the container is gone.
+    ContainerClient,
+    Other,
+}
+
+impl Launcher {
+    fn of(command: &[String]) -> Self {
+        let is_compose = |word: &String| {
+            let name = Path::new(word).file_name().and_then(|name| name.to_str());
+            matches!(name, Some("compose" | "docker-compose" | "podman-compose"))
+        };
+        if !is_container_client(command) {
+            Self::Other
+        } else if command.iter().any(is_compose) {
+            Self::Compose
+        } else {
+            Self::ContainerClient
+        }
+    }
+}
+
+/// What systemd knows about the failure of a unit.
+#[derive(Clone, Copy, Debug)]
+struct UnitFailure {
+    launcher: Launcher,
+    /// The start command returns while the work goes on (`RemainAfterExit=`).
+    is_detached: bool,
+    /// The start command has exited with status 0.
+    has_started: bool,
+    /// A command was ended by a signal or a time-out.
+    was_interrupted: bool,
+}
+
+impl UnitFailure {
+    /// Returns `None` if the unit has not failed.
+    async fn read(systemd: &SystemdManager, unit: &str) -> Result<Option<Self>, BusError> {
+        if systemd.state(unit).await?.0 != ActiveState::Failed {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            launcher: Launcher::of(&systemd.start_command(unit).await?),
+            is_detached: systemd.remains_after_exit(unit).await?,
+            has_started: systemd.exit_status(unit).await? == Some(0),
+            was_interrupted: !systemd.has_failed_by_exit_status(unit).await?,
+        }))
+    }
+
+    /// A client in the foreground exits by itself when its container has ended. A detached client that fails may leave containers behind,
+    /// and systemd runs no stop commands after a failed start.
+    fn may_have_left_work(self) -> bool {
+        self.was_interrupted || (self.is_detached && self.launcher != Launcher::Other)
+    }
+
+    /// Whether the repeated stop commands must exit with status 0. After a failed start they often fail for the same reason, such as a
+    /// missing Compose file, and that must not keep the workload from the other hosts.
+    fn needs_successful_stop(self) -> bool {
+        let has_run = self.has_started || !self.is_detached;
+        has_run && self.launcher != Launcher::ContainerClient
+    }
+}
+
+/// Whether the stop commands of a unit with outside work have to run again.
+pub(super) async fn is_stop_unfinished(systemd: &SystemdManager, unit: &str) -> Result<bool, BusError> {
+    Ok(UnitFailure::read(systemd, unit).await?.is_some_and(UnitFailure::may_have_left_work))
+}
+
+/// Runs the stop commands again if that is necessary. They go on if the caller stops waiting, and the next call takes their result.
+pub(super) async fn finish_stop(systemd: &SystemdManager, unit: &str) -> Result<SystemdJobResult, BusError> {
+    let Some(failure) = UnitFailure::read(systemd, unit).await? else { return Ok(SystemdJobResult::Done) };
+    if !failure.may_have_left_work() {
+        return Ok(SystemdJobResult::Done);
+    }
+    let repetition = stop_retry_unit(unit);
+    let state = systemd.state(&repetition).await?.0;
+    if state == ActiveState::Inactive {
+        systemd.run_stop_commands(unit, &repetition).await?;
+    } else if state == ActiveState::Activating {
+        // This joins the job that is under way.
+        systemd.start(&repetition).await?;
+    }
+    let state = systemd.state(&repetition).await?.0;
+    let has_exited = state == ActiveState::Failed && systemd.has_failed_by_exit_status(&repetition).await?;
+    let has_ended_work = state == ActiveState::Active || (has_exited && !failure.needs_successful_stop());
+    if has_ended_work {
+        // The failed state is the record of the unfinished stop, also for the next process of the agent.
+        systemd.reset_failed(unit).await?;
+    }
+    systemd.remove_transient(&repetition).await?;
+    Ok(if has_ended_work { SystemdJobResult::Done } else { SystemdJobResult::Failed })
+}
+
+/// The transient unit that repeats the stop commands of `unit`.
+pub(super) fn stop_retry_unit(unit: &str) -> String {
+    format!("palisade-stop-{}", unit.replace('@', "-"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_1_an_interrupted_stop_is_repeated_but_a_container_that_is_gone_blocks_nothing() {
+        // The start command, is_detached, has_started, was_interrupted, and whether a repetition is needed and has to succeed.
+        for (command, is_detached, has_started, was_interrupted, expected) in [
+            ("/usr/bin/docker compose up -d", true, true, true, Some(true)),
+            ("/usr/bin/docker-compose up -d", true, true, false, Some(true)),
+            ("/usr/bin/docker compose up -d", true, false, false, Some(false)),
+            ("/usr/bin/docker compose up", false, false, true, Some(true)),
+            ("/usr/bin/docker run -d --rm db", true, true, false, Some(false)),
+            ("/usr/bin/docker run --rm db", false, false, false, None),
+            ("/opt/wiki/up", true, true, true, Some(true)),
+            ("/usr/sbin/exportfs -a", true, true, false, None),
+        ] {
+            let words: Vec<String> = command.split(' ').map(str::to_owned).collect();
+            let failure =
+                UnitFailure { launcher: Launcher::of(&words), is_detached, has_started, was_interrupted };
+            let found = failure.may_have_left_work().then_some(failure.needs_successful_stop());
+            assert_eq!(found, expected, "{command}: {failure:?}");
+        }
+    }
+}
