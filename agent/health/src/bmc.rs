@@ -5,9 +5,9 @@
 
 mod events;
 mod ipmi;
-mod meaning;
 mod redfish;
 mod sdr;
+mod sensor_interpretation;
 #[cfg(test)]
 mod tests;
 
@@ -26,8 +26,8 @@ use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
-use super::{Host, PartGroup, PartHealth, PartReading, Reading, Unread};
-use ipmi::Answer;
+use super::{HostCheckContext, HostCheckError, HostCheckResult, PartGroup, PartHealth, PartReading};
+use ipmi::IpmiResponse;
 
 /// For all questions through the driver. The first reading fetches each sensor's description, in small pieces.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(240);
@@ -49,45 +49,48 @@ const NO_DRIVER: &str =
 /// What a reading notes for the later ones of this boot.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct Memory {
-    repository: sdr::Repository,
-    log: events::Log,
+struct BmcCache {
+    #[serde(rename = "repository")]
+    sdr_repository: sdr::SdrRepository,
+    #[serde(rename = "log")]
+    event_log: events::EventLogCursor,
     /// The ids of the parts that have had a reading. Some BMCs say nothing at all about a supply that is pulled out.
-    present: BTreeSet<String>,
+    #[serde(rename = "present")]
+    seen_part_ids: BTreeSet<String>,
 }
 
 /// A part, and its role for the others of its group.
 #[derive(Debug)]
-struct Sensed {
-    item: PartReading,
-    role: Role,
+struct BmcPart {
+    reading: PartReading,
+    role: SensorRole,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
+enum SensorRole {
     Plain,
-    Supply,
+    PowerSupply,
     /// A bay for a supply, which is empty.
-    NoSupply,
+    EmptySupplyBay,
     /// A sensor without a reading, such as that of an empty socket.
-    Silent,
+    NoReading,
     /// It tells of several parts together, such as their redundancy.
     Summary,
     /// A drive that is being rebuilt, which explains a degraded array.
-    Rebuilding,
+    RebuildingDrive,
 }
 
-pub(super) fn read(host: &Host) -> Reading {
-    let path = host.folder.join("bmc.json");
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
+    let path = host.runtime_dir.join("bmc.json");
     // Another version may have written it. Then everything is read anew.
     let before = file::read_if_exists(&path)?.unwrap_or_default();
-    let mut memory: Memory = serde_json::from_slice(&before).unwrap_or_default();
-    let sensed = match (local::device_path(), &host.round.remote_bmc) {
+    let mut memory: BmcCache = serde_json::from_slice(&before).unwrap_or_default();
+    let sensed = match (local::device_path(), &host.request.remote_bmc) {
         (Some(device), _) => read_local(&device, &mut memory),
         (None, Some((config, name))) => read_remote(config, name, &mut memory),
         (None, None) => Err(format!("{NO_DRIVER}, and `remote_bmc` is false").into()),
     };
-    let items = sensed.map(|sensed| together(sensed, &mut memory.present));
+    let items = sensed.map(|sensed| combine_part_readings(sensed, &mut memory.seen_part_ids));
     if let Ok(now) = serde_json::to_vec(&memory)
         && now != before
     {
@@ -97,30 +100,32 @@ pub(super) fn read(host: &Host) -> Reading {
     items
 }
 
-fn read_local(path: &Path, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
+fn read_local(path: &Path, memory: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
     let mut device = LocalBmc::open(path, Instant::now() + LOCAL_TIMEOUT).map_err(file::with_path(path))?;
     let mut is_silent = false;
     let mut ask = |question: &Message, lun| match device.query_lun(question, lun) {
-        Ok(data) => Ok(Answer::Data(data)),
-        Err(local::LocalBmcError::CompletionCode(code)) => Ok(Answer::Refused(code)),
+        Ok(data) => Ok(IpmiResponse::Data(data)),
+        Err(local::LocalBmcError::CompletionCode(code)) => Ok(IpmiResponse::Refused(code)),
         Err(error) => {
             is_silent = true;
-            Err(Unread::from(format!("{}: {error}", path.display())))
+            Err(HostCheckError::from(format!("{}: {error}", path.display())))
         }
     };
     ipmi::read(&mut ask, memory).map_err(|unread| {
         let what = format!(
             "the BMC cannot be read ({}). The other hosts may be unable to fence this one",
-            unread.why
+            unread.reason
         );
-        let fault =
-            PartReading { fails_bmc_probe: is_silent, ..PartReading::ok(PartGroup::Board, ipmi::NAME, "") }
-                .with_finding(PartHealth::Fault, "silent", &what);
-        Unread { fault: Some(Box::new(fault)), ..unread }
+        let fault = PartReading {
+            fails_bmc_probe: is_silent,
+            ..PartReading::ok(PartGroup::Board, ipmi::BMC_PART_NAME, "")
+        }
+        .with_finding(PartHealth::Fault, "silent", &what);
+        HostCheckError { part_fault: Some(Box::new(fault)), ..unread }
     })
 }
 
-fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
+fn read_remote(config: &Path, name: &str, memory: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
     let written = config_file::accepted::load_usable(config)?.config;
     let cluster = written.cluster();
     let me = cluster.host_named(name).map(|host| host.id);
@@ -129,8 +134,8 @@ fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sen
         Some((&device.name, fences::with_driver_context(device, cluster, me, sensors::open)?))
     });
     let Some((device, bmc)) = opened else {
-        return Err(Unread {
-            pause: AFTER_FAILURE,
+        return Err(HostCheckError {
+            retry_delay: AFTER_FAILURE,
             ..format!("{NO_DRIVER}, and no fence device of this host is a BMC").into()
         });
     };
@@ -157,101 +162,116 @@ fn read_remote(config: &Path, name: &str, memory: &mut Memory) -> Result<Vec<Sen
         }
     };
     let sensed = sensed.and_then(|sensed| {
-        match sensed.iter().all(|one| one.item.group == PartGroup::Board && one.item.state == PartHealth::Ok)
+        match sensed
+            .iter()
+            .all(|one| one.reading.group == PartGroup::Board && one.reading.state == PartHealth::Ok)
         {
             true => Err("it has no sensors".to_owned().into()),
             false => Ok(sensed),
         }
     });
-    sensed.map_err(|unread| Unread {
-        why: format!("the fence device {device}: {}", unread.why),
-        pause: unread.pause.max(AFTER_FAILURE),
-        fault: None,
+    sensed.map_err(|unread| HostCheckError {
+        reason: format!("the fence device {device}: {}", unread.reason),
+        retry_delay: unread.retry_delay.max(AFTER_FAILURE),
+        part_fault: None,
     })
 }
 
 fn read_over_lan(
     runtime: &Runtime,
     bmc: &mut IpmiSensors,
-    memory: &mut Memory,
-) -> Result<Vec<Sensed>, Unread> {
+    memory: &mut BmcCache,
+) -> Result<Vec<BmcPart>, HostCheckError> {
     let mut timeout = LOGIN_TIMEOUT;
     let mut ask = |question: &Message, lun| {
         let within = std::mem::replace(&mut timeout, ANSWER_TIMEOUT);
         let (code, data) = runtime.block_on(bmc.query(question, lun, within)).map_err(unread)?;
-        Ok(if code == 0 { Answer::Data(data) } else { Answer::Refused(code) })
+        Ok(if code == 0 { IpmiResponse::Data(data) } else { IpmiResponse::Refused(code) })
     };
-    spare_sessions(&mut ask)?;
+    require_spare_sessions(&mut ask)?;
     ipmi::read(&mut ask, memory)
 }
 
-fn spare_sessions(ask: ipmi::Ask<'_>) -> Result<(), Unread> {
-    if let Answer::Data(info) = ask(&Message::new_request(NetFn::App, GET_SESSION_INFO, vec![0]), 0)?
+fn require_spare_sessions(ask: ipmi::IpmiTransport<'_>) -> Result<(), HostCheckError> {
+    if let IpmiResponse::Data(info) = ask(&Message::new_request(NetFn::App, GET_SESSION_INFO, vec![0]), 0)?
         && let [_, possible, active, ..] = *info
         && possible & 0x3f > 0
         && (possible & 0x3f).saturating_sub(active & 0x3f) < SESSIONS_SPARED
     {
-        return Err(Unread {
-            pause: AFTER_REFUSAL,
+        return Err(HostCheckError {
+            retry_delay: AFTER_REFUSAL,
             .."its few free sessions are left to the fences".to_owned().into()
         });
     }
     Ok(())
 }
 
-fn unread(failure: DeviceError) -> Unread {
+fn unread(failure: DeviceError) -> HostCheckError {
     let is_refusal = matches!(
         failure,
         DeviceError::LoginRefused { .. }
             | DeviceError::WrongIdentity { .. }
             | DeviceError::PrivilegeTooLow { .. }
     );
-    Unread { pause: if is_refusal { AFTER_REFUSAL } else { Duration::ZERO }, ..failure.to_string().into() }
+    HostCheckError {
+        retry_delay: if is_refusal { AFTER_REFUSAL } else { Duration::ZERO },
+        ..failure.to_string().into()
+    }
 }
 
 /// What follows from the parts together: whether a spare supply is left, and which findings only repeat another one.
-fn together(mut sensed: Vec<Sensed>, present: &mut BTreeSet<String>) -> Vec<PartReading> {
-    let is_absent = |one: &Sensed| matches!(one.role, Role::NoSupply | Role::Silent);
-    present.extend(sensed.iter().filter(|one| !is_absent(one)).map(|one| one.item.id.clone()));
-    sensed.retain(|one| !is_absent(one) || present.contains(&one.item.id));
+fn combine_part_readings(mut sensed: Vec<BmcPart>, present: &mut BTreeSet<String>) -> Vec<PartReading> {
+    let is_absent = |one: &BmcPart| matches!(one.role, SensorRole::EmptySupplyBay | SensorRole::NoReading);
+    present.extend(sensed.iter().filter(|one| !is_absent(one)).map(|one| one.reading.id.clone()));
+    sensed.retain(|one| !is_absent(one) || present.contains(&one.reading.id));
     // The host runs, so a BMC that sees no supply at all is wrong.
-    let sees_supply = sensed.iter().any(|one| one.role == Role::Supply);
+    let sees_supply = sensed.iter().any(|one| one.role == SensorRole::PowerSupply);
     let working = sensed
         .iter()
-        .filter(|one| one.role == Role::Supply && one.item.state.severity() < PartHealth::Fault.severity())
+        .filter(|one| {
+            one.role == SensorRole::PowerSupply && one.reading.state.severity() < PartHealth::Fault.severity()
+        })
         .count();
     for one in &mut sensed {
-        if one.role == Role::Silent || (one.role == Role::NoSupply && !sees_supply) {
-            one.item = one.item.clone().not_checked(&format!("{} has no reading now", one.item.name));
-        } else if one.role == Role::NoSupply {
-            one.item = one.item.clone().with_finding(
+        if one.role == SensorRole::NoReading || (one.role == SensorRole::EmptySupplyBay && !sees_supply) {
+            one.reading =
+                one.reading.clone().not_checked(&format!("{} has no reading now", one.reading.name));
+        } else if one.role == SensorRole::EmptySupplyBay {
+            one.reading = one.reading.clone().with_finding(
                 PartHealth::Fault,
                 "removed",
-                &format!("{} has been removed", one.item.name),
+                &format!("{} has been removed", one.reading.name),
             );
         }
-        if matches!(one.role, Role::Supply | Role::NoSupply)
-            && one.item.state == PartHealth::Fault
+        if matches!(one.role, SensorRole::PowerSupply | SensorRole::EmptySupplyBay)
+            && one.reading.state == PartHealth::Fault
             && working < 2
         {
-            one.item.finding += ". The host has no spare supply";
+            one.reading.finding += ". The host has no spare supply";
         }
     }
-    let explains = |one: &&Sensed| {
-        one.role == Role::Rebuilding
-            || (one.role != Role::Summary && one.item.state.severity() >= PartHealth::Fault.severity())
+    let explains = |one: &&BmcPart| {
+        one.role == SensorRole::RebuildingDrive
+            || (one.role != SensorRole::Summary
+                && one.reading.state.severity() >= PartHealth::Fault.severity())
     };
-    let explained: BTreeSet<PartGroup> = sensed.iter().filter(explains).map(|one| one.item.group).collect();
-    let is_rebuilding = sensed.iter().any(|one| one.role == Role::Rebuilding);
-    let item = |Sensed { item, role }| match role {
-        Role::Summary if item.group == PartGroup::Drives && is_rebuilding => PartReading {
+    let explained: BTreeSet<PartGroup> =
+        sensed.iter().filter(explains).map(|one| one.reading.group).collect();
+    let is_rebuilding = sensed.iter().any(|one| one.role == SensorRole::RebuildingDrive);
+    let item = |BmcPart { reading: item, role }| match role {
+        SensorRole::Summary if item.group == PartGroup::Drives && is_rebuilding => PartReading {
             id: item.id,
             ..PartReading::ok(item.group, &item.name, "its array is being rebuilt")
         },
-        Role::Summary if item.state != PartHealth::HostFailing => {
+        SensorRole::Summary if item.state != PartHealth::HostFailing => {
             PartReading { is_alarm_redundant: explained.contains(&item.group), ..item }
         }
-        Role::Summary | Role::Plain | Role::Supply | Role::NoSupply | Role::Silent | Role::Rebuilding => item,
+        SensorRole::Summary
+        | SensorRole::Plain
+        | SensorRole::PowerSupply
+        | SensorRole::EmptySupplyBay
+        | SensorRole::NoReading
+        | SensorRole::RebuildingDrive => item,
     };
     sensed.into_iter().map(item).collect()
 }

@@ -1,24 +1,26 @@
 //! The devices of each mounted Btrfs (btrfs(5), "SYSFS INTERFACE").
 
-use super::{Host, PartGroup, PartHealth, PartReading, Reading, attribute, list};
+use super::{
+    HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, list_entries, read_attribute,
+};
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let mut items = Vec::new();
-    for (uuid, folder) in host.list("fs/btrfs", "")? {
-        let devices = list(&folder.join("devinfo"), "")?;
+    for (uuid, folder) in host.list_sysfs("fs/btrfs", "")? {
+        let devices = list_entries(&folder.join("devinfo"), "")?;
         if devices.is_empty() {
             continue;
         }
         let (mut missing, mut errors, mut is_replacing) = (0, 0_u64, false);
         for (_, device) in &devices {
-            missing += usize::from(attribute(device, "missing")? == "1");
-            is_replacing |= attribute(device, "replace_target")? == "1";
-            errors += attribute(device, "error_stats")?
+            missing += usize::from(read_attribute(device, "missing")? == "1");
+            is_replacing |= read_attribute(device, "replace_target")? == "1";
+            errors += read_attribute(device, "error_stats")?
                 .split_whitespace()
                 .filter_map(|word| word.parse::<u64>().ok())
                 .sum::<u64>();
         }
-        let (label, short) = (attribute(&folder, "label")?, uuid.get(..8).unwrap_or(&uuid));
+        let (label, short) = (read_attribute(&folder, "label")?, uuid.get(..8).unwrap_or(&uuid));
         let name = format!("Btrfs {}", if label.is_empty() { short } else { &label });
         let value = format!("{} of {} devices", devices.len() - missing, devices.len());
         let item = PartReading::ok(PartGroup::Storage, &name, &value).with_id(&format!("btrfs {short}"));
@@ -42,7 +44,7 @@ pub(super) fn read(host: &Host) -> Reading {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{fake_host, states};
+    use super::super::{fake_host, format_states};
     use super::*;
 
     #[test]
@@ -59,7 +61,7 @@ mod tests {
                 ),
                 ("fs/btrfs/0a1b2c3d-0000/devinfo/0/replace_target", replacing),
             ]);
-            assert_eq!(states(&read(&host).unwrap()), format!("btrfs-0a1b2c3d {state}"));
+            assert_eq!(format_states(&read(&host).unwrap()), format!("btrfs-0a1b2c3d {state}"));
         }
     }
 }

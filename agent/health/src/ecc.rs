@@ -2,14 +2,17 @@
 
 use std::path::Path;
 
-use super::{Host, MeasureKind, PartGroup, PartHealth, PartReading, Reading, Unread, attribute, list};
+use super::{
+    HostCheckContext, HostCheckError, HostCheckResult, MeasureKind, PartGroup, PartHealth, PartReading,
+    list_entries, read_attribute,
+};
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let mut items = Vec::new();
-    for (controller, folder) in host.list("devices/system/edac/mc", "mc")? {
-        let modules = [list(&folder, "dimm")?, list(&folder, "rank")?].concat();
+    for (controller, folder) in host.list_sysfs("devices/system/edac/mc", "mc")? {
+        let modules = [list_entries(&folder, "dimm")?, list_entries(&folder, "rank")?].concat();
         for (place, module) in &modules {
-            let label = attribute(module, "dimm_label")?;
+            let label = read_attribute(module, "dimm_label")?;
             let name = if label.is_empty() {
                 format!("memory module {controller} {place}")
             } else {
@@ -37,11 +40,11 @@ pub(super) fn read(host: &Host) -> Reading {
     Ok(items)
 }
 
-fn counts(folder: &Path, corrected: &str, uncorrected: &str) -> Result<(u32, u32), Unread> {
+fn counts(folder: &Path, corrected: &str, uncorrected: &str) -> Result<(u32, u32), HostCheckError> {
     let count = |name| {
-        attribute(folder, name)?
+        read_attribute(folder, name)?
             .parse()
-            .map_err(|_| Unread::from(format!("{}: no count in {name}", folder.display())))
+            .map_err(|_| HostCheckError::from(format!("{}: no count in {name}", folder.display())))
     };
     Ok((count(corrected)?, count(uncorrected)?))
 }
@@ -62,7 +65,7 @@ fn item(name: &str, (corrected, uncorrected): (u32, u32)) -> PartReading {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{fake_host, states};
+    use super::super::{fake_host, format_states};
     use super::*;
 
     #[test]
@@ -76,7 +79,7 @@ mod tests {
             ];
             let files = files.map(|(name, count)| (format!("devices/system/edac/mc/mc0/{name}"), count));
             read(&fake_host(&files.each_ref().map(|(name, count)| (name.as_str(), *count))).1)
-                .map(|items| states(&items))
+                .map(|items| format_states(&items))
         };
         assert_eq!(read("0", "0").unwrap(), "mc0-dimm0 ok");
         assert_eq!(read("1", "0").unwrap(), "mc0-dimm0 failing");

@@ -6,14 +6,14 @@
 
 mod bmc;
 mod btrfs;
+mod device_mapper;
+mod disk_space;
 mod ecc;
-mod links;
-mod mapper;
-mod md;
+mod md_raid;
+mod network_links;
 mod read_only;
 mod services;
 mod smart;
-mod space;
 mod zfs;
 
 use std::fs::{File, TryLockError};
@@ -49,7 +49,7 @@ struct Check {
     groups: &'static [PartGroup],
     /// It runs in one of so many intervals of its level.
     intervals: u64,
-    read: fn(&Host) -> Reading,
+    read: fn(&HostCheckContext) -> HostCheckResult,
 }
 
 const fn check(
@@ -57,7 +57,7 @@ const fn check(
     level: ProbeLevel,
     groups: &'static [PartGroup],
     intervals: u64,
-    read: fn(&Host) -> Reading,
+    read: fn(&HostCheckContext) -> HostCheckResult,
 ) -> Check {
     Check { name, level, groups, intervals, read }
 }
@@ -73,55 +73,55 @@ const CHECKS: &[Check] = &[
     ),
     check("ecc", ProbeLevel::Readiness, &[PartGroup::Memory], 1, ecc::read),
     check("smart", ProbeLevel::Readiness, &[PartGroup::Drives], 20, smart::read),
-    check("links", ProbeLevel::Readiness, &[PartGroup::Network], 1, links::read),
-    check("md", ProbeLevel::Readiness, &[PartGroup::Storage], 1, md::read),
+    check("links", ProbeLevel::Readiness, &[PartGroup::Network], 1, network_links::read),
+    check("md", ProbeLevel::Readiness, &[PartGroup::Storage], 1, md_raid::read),
     check("zfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, zfs::read),
     check("btrfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, btrfs::read),
-    check("device-mapper", ProbeLevel::Readiness, &[PartGroup::Storage], 1, mapper::read),
+    check("device-mapper", ProbeLevel::Readiness, &[PartGroup::Storage], 1, device_mapper::read),
     check("read-only", ProbeLevel::Readiness, &[PartGroup::Storage], 1, read_only::read),
-    check("space", ProbeLevel::Capacity, &[PartGroup::Storage], 1, space::read),
+    check("space", ProbeLevel::Capacity, &[PartGroup::Storage], 1, disk_space::read),
 ];
 
 /// The parts that a check has found. A host that has none of the kind has an empty list.
-type Reading = Result<Vec<PartReading>, Unread>;
+type HostCheckResult = Result<Vec<PartReading>, HostCheckError>;
 
 /// Why a check has no result.
 #[derive(Debug)]
-struct Unread {
-    why: String,
+struct HostCheckError {
+    reason: String,
     /// The next attempt waits at least so long.
-    pause: Duration,
+    retry_delay: Duration,
     /// The failure itself, if it is a fault of a part.
-    fault: Option<Box<PartReading>>,
+    part_fault: Option<Box<PartReading>>,
 }
 
-impl From<String> for Unread {
+impl From<String> for HostCheckError {
     fn from(why: String) -> Self {
-        Self { why, pause: Duration::ZERO, fault: None }
+        Self { reason: why, retry_delay: Duration::ZERO, part_fault: None }
     }
 }
 
-impl From<ReadError> for Unread {
+impl From<ReadError> for HostCheckError {
     fn from(error: ReadError) -> Self {
         error.to_string().into()
     }
 }
 
-impl From<program::ProgramError> for Unread {
+impl From<program::ProgramError> for HostCheckError {
     fn from(error: program::ProgramError) -> Self {
         error.to_string().into()
     }
 }
 
 /// What the checks of a round share.
-struct Host {
-    round: HostCheckRequest,
+struct HostCheckContext {
+    request: HostCheckRequest,
     /// Where sysfs is.
-    sys: PathBuf,
+    sysfs: PathBuf,
     /// For locks, and for what a check keeps until the next boot.
-    folder: PathBuf,
+    runtime_dir: PathBuf,
     /// Threads that a check has left behind. The program stays for them, and so keeps their locks.
-    stragglers: Mutex<Vec<JoinHandle<()>>>,
+    leftover_threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 /// Reads a [`HostCheckRequest`] from the socket that is the standard input. Answers with an empty line, and a line for each [`CheckResult`].
@@ -136,8 +136,12 @@ pub fn run() -> Result<(), String> {
     let read = io::BufReader::new(&agent).take(REQUEST_MAX).read_line(&mut request);
     let round = read.ok().and_then(|_| serde_json::from_str(&request).ok());
     let round = round.ok_or("only the agent runs this command. To see its results, run `palisade health`")?;
-    let host =
-        Host { round, sys: "/sys".into(), folder: health::STATE_FOLDER.into(), stragglers: Mutex::default() };
+    let host = HostCheckContext {
+        request: round,
+        sysfs: "/sys".into(),
+        runtime_dir: health::STATE_FOLDER.into(),
+        leftover_threads: Mutex::default(),
+    };
     let agent = Mutex::new(agent);
     let send = |mut line: Vec<u8>| {
         line.push(b'\n');
@@ -147,25 +151,25 @@ pub fn run() -> Result<(), String> {
     send(Vec::new());
     thread::scope(|scope| {
         for check in
-            CHECKS.iter().filter(|check| !host.round.skipped_checks.iter().any(|name| name == check.name))
+            CHECKS.iter().filter(|check| !host.request.skipped_checks.iter().any(|name| name == check.name))
         {
             scope.spawn(|| host.run(check).and_then(|result| serde_json::to_vec(&result).ok()).map(send));
         }
     });
     drop(sync::into_inner(agent).shutdown(std::net::Shutdown::Write));
-    for straggler in sync::into_inner(host.stragglers) {
+    for straggler in sync::into_inner(host.leftover_threads) {
         drop(straggler.join());
     }
     Ok(())
 }
 
-impl Host {
+impl HostCheckContext {
     /// `None`: an earlier round is still at it.
     fn run(&self, check: &Check) -> Option<CheckResult> {
         let reading = match self.lock(check.name) {
-            Ok(Turn::Ours(_lock)) => (check.read)(self),
-            Ok(Turn::TakenFor(time)) if time < HANGS_AFTER => return None,
-            Ok(Turn::TakenFor(time)) => Err(format!(
+            Ok(LockOutcome::Acquired(_lock)) => (check.read)(self),
+            Ok(LockOutcome::TakenFor(time)) if time < HANGS_AFTER => return None,
+            Ok(LockOutcome::TakenFor(time)) => Err(format!(
                 "the check `{}` has not ended after {}",
                 check.name,
                 palisade_client::format_duration(duration_ms(time))
@@ -174,14 +178,14 @@ impl Host {
             Err(why) => Err(why),
         };
         let interval = if check.level == ProbeLevel::Capacity {
-            self.round.capacity_interval_ms
+            self.request.capacity_interval_ms
         } else {
-            self.round.interval_ms
+            self.request.interval_ms
         };
         let (every_ms, is_complete) = (interval.saturating_mul(check.intervals), reading.is_ok());
         let (items, pause) = match reading {
             Ok(items) => (items, Duration::ZERO),
-            Err(Unread { why, pause, fault }) => {
+            Err(HostCheckError { reason: why, retry_delay: pause, part_fault: fault }) => {
                 let unread = |group: &PartGroup| {
                     PartReading::ok(*group, &format!("{} {}", check.name, group.name()), "").not_checked(&why)
                 };
@@ -197,14 +201,14 @@ impl Host {
         })
     }
 
-    fn lock(&self, name: &str) -> Result<Turn, Unread> {
-        let path = self.folder.join(format!("{name}.lock"));
+    fn lock(&self, name: &str) -> Result<LockOutcome, HostCheckError> {
+        let path = self.runtime_dir.join(format!("{name}.lock"));
         let turn = || {
             let file = File::options().write(true).create(true).truncate(false).open(&path)?;
             match file.try_lock() {
-                Ok(()) => file.set_modified(SystemTime::now()).map(|()| Turn::Ours(file)),
+                Ok(()) => file.set_modified(SystemTime::now()).map(|()| LockOutcome::Acquired(file)),
                 Err(TryLockError::WouldBlock) => {
-                    Ok(Turn::TakenFor(file.metadata()?.modified()?.elapsed().unwrap_or_default()))
+                    Ok(LockOutcome::TakenFor(file.metadata()?.modified()?.elapsed().unwrap_or_default()))
                 }
                 Err(TryLockError::Error(error)) => Err(error),
             }
@@ -213,19 +217,19 @@ impl Host {
     }
 
     /// The entries of a folder in sysfs whose names begin with `prefix`, each with its name.
-    fn list(&self, folder: &str, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
-        list(&self.sys.join(folder), prefix)
+    fn list_sysfs(&self, folder: &str, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
+        list_entries(&self.sysfs.join(folder), prefix)
     }
 }
 
-enum Turn {
+enum LockOutcome {
     /// Until the file is closed.
-    Ours(File),
+    Acquired(File),
     /// An earlier round has had it for so long.
     TakenFor(Duration),
 }
 
-fn list(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
+fn list_entries(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError> {
     let names = file::list_names(folder)
         .or_else(ReadError::default_if_not_folder)?
         .into_iter()
@@ -234,7 +238,7 @@ fn list(folder: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>, ReadError
 }
 
 /// An attribute in sysfs. It is empty if this kernel, or this device, does not have it.
-fn attribute(folder: &Path, name: &str) -> Result<String, ReadError> {
+fn read_attribute(folder: &Path, name: &str) -> Result<String, ReadError> {
     Ok(file::read_text_or_empty(&folder.join(name))
         .or_else(ReadError::default_if_not_folder)?
         .trim()
@@ -242,7 +246,7 @@ fn attribute(folder: &Path, name: &str) -> Result<String, ReadError> {
 }
 
 /// A tool of a package that the host may lack.
-fn tool(name: &str, package: &str, arguments: &[&str]) -> Result<Command, Unread> {
+fn tool_command(name: &str, package: &str, arguments: &[&str]) -> Result<Command, HostCheckError> {
     let path =
         program::find(name).ok_or_else(|| format!("{name} is missing. Install the package {package}"))?;
     let mut command = Command::new(path);
@@ -251,7 +255,7 @@ fn tool(name: &str, package: &str, arguments: &[&str]) -> Result<Command, Unread
 }
 
 /// Adds how full one resource of a part is. `subject` begins a sentence, such as "the inodes of /srv are".
-fn with_fill(
+fn with_fill_level(
     item: PartReading,
     metric: &str,
     (used, total): (u64, u64),
@@ -283,7 +287,7 @@ fn with_fill(
 
 /// A host whose sysfs has these files, for tests.
 #[cfg(test)]
-fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, Host) {
+fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostCheckContext) {
     let folder = tempfile::tempdir().unwrap();
     for (path, content) in files {
         let path = folder.path().join(path);
@@ -294,14 +298,18 @@ fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, Host) {
         space_limits: SpaceLimits { warning_permille: 900, fault_permille: 990 },
         ..HostCheckRequest::default()
     };
-    let host =
-        Host { round, sys: folder.path().into(), folder: folder.path().into(), stragglers: Mutex::default() };
+    let host = HostCheckContext {
+        request: round,
+        sysfs: folder.path().into(),
+        runtime_dir: folder.path().into(),
+        leftover_threads: Mutex::default(),
+    };
     (folder, host)
 }
 
 /// Each part as `id state`, for tests.
 #[cfg(test)]
-fn states(items: &[PartReading]) -> String {
+fn format_states(items: &[PartReading]) -> String {
     items.iter().map(|item| format!("{} {}", item.id, item.state.name())).collect::<Vec<_>>().join(", ")
 }
 
@@ -313,14 +321,17 @@ mod tests {
     fn a_check_that_hangs_is_not_begun_again_and_a_missing_tool_does_not_pass() {
         let (_folder, host) = fake_host(&[]);
         let check = check("x", ProbeLevel::Readiness, &[PartGroup::Drives], 1, |_| {
-            tool("no-such-tool", "tools", &[]).map(|_| Vec::new())
+            tool_command("no-such-tool", "tools", &[]).map(|_| Vec::new())
         });
-        let Ok(Turn::Ours(lock)) = host.lock("x") else { panic!() };
+        let Ok(LockOutcome::Acquired(lock)) = host.lock("x") else { panic!() };
         assert_eq!(host.run(&check), None);
         lock.set_modified(SystemTime::now() - 2 * HANGS_AFTER).unwrap();
         let finding = || {
             let result = host.run(&check).unwrap();
-            assert_eq!((result.is_complete, states(&result.parts).as_str()), (false, "x-drives not checked"));
+            assert_eq!(
+                (result.is_complete, format_states(&result.parts).as_str()),
+                (false, "x-drives not checked")
+            );
             result.parts[0].finding.clone()
         };
         assert_eq!(finding(), "the check `x` has not ended after 2 min");

@@ -2,19 +2,19 @@
 
 use palisade_os::{file, host};
 
-use super::space::{holder, holding_data};
-use super::{Host, PartGroup, PartHealth, PartReading, Reading, attribute};
+use super::disk_space::{containing_mount, data_mounts};
+use super::{HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, read_attribute};
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let (mounts, mut items) = (host::mounts()?, Vec::new());
-    for mount in holding_data(&mounts, &host.round.writable_folders) {
+    for mount in data_mounts(&mounts, &host.request.writable_folders) {
         let point = mount.mount_point.display().to_string();
         let item = PartReading::ok(PartGroup::Storage, &point, "").with_id(&format!("read-only:{point}"));
         let holds_data = host
-            .round
+            .request
             .writable_folders
             .iter()
-            .filter_map(|path| holder(&mounts, path))
+            .filter_map(|path| containing_mount(&mounts, path))
             .any(|holder| holder.device == mount.device);
         // An administrator makes the mount read-only too. After an error, the kernel does not.
         if mount.is_fs_read_only && (holds_data || !mount.is_read_only) {
@@ -27,9 +27,9 @@ pub(super) fn read(host: &Host) -> Reading {
         } else if mount.fs_type.starts_with("ext") {
             // In some kernels, among them those of Debian 12 and 13, this count is the only sign that ext4 takes no writes.
             let device =
-                file::link_target(&host.sys.join("dev/block").join(&mount.device))?.unwrap_or_default();
-            let errors = attribute(
-                &host.sys.join("fs/ext4").join(device.file_name().unwrap_or_default()),
+                file::link_target(&host.sysfs.join("dev/block").join(&mount.device))?.unwrap_or_default();
+            let errors = read_attribute(
+                &host.sysfs.join("fs/ext4").join(device.file_name().unwrap_or_default()),
                 "errors_count",
             )?;
             if !["", "0"].contains(&errors.as_str()) {

@@ -5,8 +5,8 @@ use palisade_os::{file, program};
 use serde_json::Value;
 
 use super::{
-    Host, MeasureKind, PartGroup, PartHealth, PartReading, Reading, TOOL_TIMEOUT, Unread, attribute, list,
-    tool,
+    HostCheckContext, HostCheckError, HostCheckResult, MeasureKind, PartGroup, PartHealth, PartReading,
+    TOOL_TIMEOUT, list_entries, read_attribute, tool_command,
 };
 
 /// The most drives (SAFE-12).
@@ -22,7 +22,7 @@ const NVME_WARNINGS: [&str; 5] = [
 /// The attributes of ATA that smartd also watches by default: sectors that are pending, and those that are uncorrectable.
 const BAD_SECTORS: [&str; 2] = ["Current_Pending_Sector", "Offline_Uncorrectable"];
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let (local, remote) = devices(host)?;
     if local == 0 {
         return Ok(Vec::new());
@@ -41,7 +41,7 @@ pub(super) fn read(host: &Host) -> Reading {
         }
         // The scan opens no drive, and so calls a SATA drive `scsi`. To let smartctl find that out could wake the drive.
         let is_sata =
-            kind == "scsi" && attribute(&host.sys.join("block").join(name), "device/vendor")? == "ATA";
+            kind == "scsi" && read_attribute(&host.sysfs.join("block").join(name), "device/vendor")? == "ATA";
         let kind = if is_sata { "sat" } else { kind };
         let name = if kind.contains(',') { kind } else { name };
         let item = match smartctl(&[
@@ -54,7 +54,7 @@ pub(super) fn read(host: &Host) -> Reading {
             path,
         ]) {
             Ok(report) => drive(name, &report),
-            Err(Unread { why, .. }) => {
+            Err(HostCheckError { reason: why, .. }) => {
                 PartReading::ok(PartGroup::Drives, name, "").not_checked(&format!("{name}: {why}"))
             }
         };
@@ -67,9 +67,9 @@ pub(super) fn read(host: &Host) -> Reading {
 }
 
 /// How many drives this host has itself, and the names of those on a SAN, whose array watches them.
-fn devices(host: &Host) -> Result<(usize, Vec<String>), Unread> {
+fn devices(host: &HostCheckContext) -> Result<(usize, Vec<String>), HostCheckError> {
     let (mut local, mut remote) = (0, Vec::new());
-    for (name, device) in host.list("block", "sd")? {
+    for (name, device) in host.list_sysfs("block", "sd")? {
         let way = file::link_target(&device)?.unwrap_or_default().to_string_lossy().into_owned();
         // USB is also how a BMC offers its virtual media.
         match ["/session", "/rport-", "/usb"].iter().any(|step| way.contains(step)) {
@@ -77,8 +77,8 @@ fn devices(host: &Host) -> Result<(usize, Vec<String>), Unread> {
             false => local += 1,
         }
     }
-    for (name, controller) in list(&host.sys.join("class/nvme"), "nvme")? {
-        match attribute(&controller, "transport")? == "pcie" {
+    for (name, controller) in list_entries(&host.sysfs.join("class/nvme"), "nvme")? {
+        match read_attribute(&controller, "transport")? == "pcie" {
             true => local += 1,
             false => remote.push(name),
         }
@@ -87,18 +87,20 @@ fn devices(host: &Host) -> Result<(usize, Vec<String>), Unread> {
 }
 
 /// A drive that the kernel has disabled. smartctl cannot open it, and so finds no fault.
-fn given_up(host: &Host, name: &str) -> Result<Option<PartReading>, Unread> {
-    let is_so = attribute(&host.sys.join("class/nvme").join(name), "state")? == "dead"
-        || attribute(&host.sys.join("block").join(name), "device/state")? == "offline";
+fn given_up(host: &HostCheckContext, name: &str) -> Result<Option<PartReading>, HostCheckError> {
+    let is_so = read_attribute(&host.sysfs.join("class/nvme").join(name), "state")? == "dead"
+        || read_attribute(&host.sysfs.join("block").join(name), "device/state")? == "offline";
     let item = PartReading::ok(PartGroup::Drives, name, "offline");
     let what = format!("the drive {} is offline. Its data cannot be used: see `journalctl -k`", item.name);
     Ok(is_so.then(|| item.with_finding(PartHealth::Fault, "offline", &what)))
 }
 
 /// Its exit status is a set of findings, which the JSON has too.
-fn smartctl(arguments: &[&str]) -> Result<Value, Unread> {
-    let ended =
-        program::output(tool("smartctl", "smartmontools", &["--json"])?.args(arguments), TOOL_TIMEOUT)?;
+fn smartctl(arguments: &[&str]) -> Result<Value, HostCheckError> {
+    let ended = program::output(
+        tool_command("smartctl", "smartmontools", &["--json"])?.args(arguments),
+        TOOL_TIMEOUT,
+    )?;
     serde_json::from_str(&ended.stdout)
         .map_err(|_| format!("smartctl prints no JSON ({}). It needs version 7", ended.status).into())
 }
@@ -181,7 +183,7 @@ fn drive(device: &str, report: &Value) -> PartReading {
 mod tests {
     use serde_json::json;
 
-    use super::super::{fake_host, states};
+    use super::super::{fake_host, format_states};
     use super::*;
 
     #[test]
@@ -196,7 +198,7 @@ mod tests {
             .into_iter()
             .filter_map(|name| given_up(&host, name).unwrap())
             .collect();
-        assert_eq!(states(&items), "nvme0 fault, sda fault");
+        assert_eq!(format_states(&items), "nvme0 fault, sda fault");
     }
 
     #[test]
@@ -209,7 +211,7 @@ mod tests {
         ] {
             let report = json!({ "scsi_model_name": model, "smart_support": { "available": has_smart },
                 "smart_status": { "passed": passed } });
-            assert_eq!(states(&[drive("sda", &report)]), expected, "{report}");
+            assert_eq!(format_states(&[drive("sda", &report)]), expected, "{report}");
         }
     }
 
@@ -231,7 +233,7 @@ mod tests {
             ),
             (json!({ "serial_number": "S1", "smart_support": { "available": false } }), "sda not checked"),
         ] {
-            assert_eq!(states(&[drive("sda", &report)]), expected, "{report}");
+            assert_eq!(format_states(&[drive("sda", &report)]), expected, "{report}");
         }
     }
 }

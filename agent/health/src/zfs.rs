@@ -4,16 +4,19 @@ use palisade_client::health::sanitize_device_text;
 use palisade_client::{format_size, join_with_and};
 use palisade_os::{file, program};
 
-use super::{Host, PartGroup, PartHealth, PartReading, Reading, SpaceLimits, TOOL_TIMEOUT, tool, with_fill};
+use super::{
+    HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, SpaceLimits, TOOL_TIMEOUT,
+    tool_command, with_fill_level,
+};
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     // Without the module there is no pool, and `zpool` would load it.
-    if !file::exists(&host.sys.join("module/zfs"))? {
+    if !file::exists(&host.sysfs.join("module/zfs"))? {
         return Ok(Vec::new());
     }
     let zpool = |arguments: &[&str]| {
-        Ok::<_, super::Unread>(program::stdout(
-            &mut tool("zpool", "zfsutils-linux", arguments)?,
+        Ok::<_, super::HostCheckError>(program::stdout(
+            &mut tool_command("zpool", "zfsutils-linux", arguments)?,
             TOOL_TIMEOUT,
         )?)
     };
@@ -28,7 +31,7 @@ pub(super) fn read(host: &Host) -> Reading {
             health,
             &status,
             allocated.parse().ok().zip(total.parse().ok()),
-            host.round.space_limits,
+            host.request.space_limits,
         ));
     }
     Ok(items)
@@ -116,7 +119,7 @@ fn pool(
         );
     }
     match space {
-        Some(space) => with_fill(
+        Some(space) => with_fill_level(
             item,
             &format!("pool {name}"),
             space,

@@ -3,8 +3,8 @@
 use ipmi_rs_core::connection::{Message, NetFn};
 use serde::{Deserialize, Serialize};
 
-use super::ipmi::{Answer, Ask, NOT_PRESENT, not_valid};
-use super::{Sensed, Unread, meaning};
+use super::ipmi::{IpmiResponse, IpmiTransport, NOT_PRESENT, invalid_response};
+use super::{BmcPart, HostCheckError, sensor_interpretation};
 
 /// IPMI 2.0, 31.5.
 const GET_SEL_ENTRY: u8 = 0x43;
@@ -22,7 +22,7 @@ struct Entry([u8; 16]);
 
 /// How far the log has been read.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Log {
+pub(super) struct EventLogCursor {
     /// What was in the log at the first reading may be years old, and the BMC's clock may be wrong.
     has_begun: bool,
     newest: Option<Entry>,
@@ -32,10 +32,14 @@ pub(super) struct Log {
     events: Vec<Entry>,
 }
 
-impl Log {
-    pub(super) fn findings(&mut self, ask: Ask<'_>, entries: u16) -> Result<Vec<Sensed>, Unread> {
+impl EventLogCursor {
+    pub(super) fn read_findings(
+        &mut self,
+        ask: IpmiTransport<'_>,
+        entries: u16,
+    ) -> Result<Vec<BmcPart>, HostCheckError> {
         if entries > 0 && !self.has_begun {
-            self.newest = Some(entry(ask, LAST)?.ok_or_else(not_valid)?.1);
+            self.newest = Some(entry(ask, LAST)?.ok_or_else(invalid_response)?.1);
         } else if entries > 0 {
             self.read_on(ask)?;
         }
@@ -43,7 +47,7 @@ impl Log {
         Ok(self.events.iter().filter_map(|entry| entry.finding()).collect())
     }
 
-    fn read_on(&mut self, ask: Ask<'_>) -> Result<(), Unread> {
+    fn read_on(&mut self, ask: IpmiTransport<'_>) -> Result<(), HostCheckError> {
         let mut next = FIRST;
         if let Some(newest) = self.newest {
             match entry(ask, newest.id())? {
@@ -59,7 +63,8 @@ impl Log {
             if let Some(new) =
                 entry.finding().filter(|_| entry.time() > self.known_until || self.known_until == 0)
             {
-                self.events.retain(|known| known.finding().is_some_and(|known| known.item.id != new.item.id));
+                self.events
+                    .retain(|known| known.finding().is_some_and(|known| known.reading.id != new.reading.id));
                 self.events.push(entry);
             }
             (self.newest, next) = (Some(entry), after);
@@ -80,25 +85,37 @@ impl Entry {
     }
 
     /// The highest bit of the reading type marks the end of a state, so such an event has another type.
-    fn finding(self) -> Option<Sensed> {
-        let [_, _, SYSTEM_EVENT, .., kind, _, meaning::SENSOR_SPECIFIC, data, _, _] = self.0 else {
+    fn finding(self) -> Option<BmcPart> {
+        let [
+            _,
+            _,
+            SYSTEM_EVENT,
+            ..,
+            kind,
+            _,
+            sensor_interpretation::READING_TYPE_SENSOR_SPECIFIC,
+            data,
+            _,
+            _,
+        ] = self.0
+        else {
             return None;
         };
-        meaning::of_event(kind, data & 0x0f, self.id(), self.time())
+        sensor_interpretation::interpret_event(kind, data & 0x0f, self.id(), self.time())
     }
 }
 
 /// The id of the next entry, and this one. `None`: the log does not have it.
-fn entry(ask: Ask<'_>, id: u16) -> Result<Option<(u16, Entry)>, Unread> {
+fn entry(ask: IpmiTransport<'_>, id: u16) -> Result<Option<(u16, Entry)>, HostCheckError> {
     let [low, high] = id.to_le_bytes();
     match ask(&Message::new_request(NetFn::Storage, GET_SEL_ENTRY, vec![0, 0, low, high, 0, 0xff]), 0)? {
-        Answer::Data(data) => {
-            let (next, entry) = data.split_first_chunk::<2>().ok_or_else(not_valid)?;
-            Ok(Some((u16::from_le_bytes(*next), Entry(*entry.first_chunk().ok_or_else(not_valid)?))))
+        IpmiResponse::Data(data) => {
+            let (next, entry) = data.split_first_chunk::<2>().ok_or_else(invalid_response)?;
+            Ok(Some((u16::from_le_bytes(*next), Entry(*entry.first_chunk().ok_or_else(invalid_response)?))))
         }
-        Answer::Refused(NOT_PRESENT) => Ok(None),
+        IpmiResponse::Refused(NOT_PRESENT) => Ok(None),
         // A BMC that is busy must not make old entries look new.
-        Answer::Refused(code) => {
+        IpmiResponse::Refused(code) => {
             Err(format!("the BMC does not read its event log: completion code {code:#04x}").into())
         }
     }

@@ -4,11 +4,13 @@ use ipmi_rs_core::app::GetDeviceId;
 use ipmi_rs_core::connection::{IpmiCommand, Message, NetFn};
 use ipmi_rs_core::storage::sel::GetSelInfo;
 
-use super::{Memory, PartGroup, PartHealth, PartReading, Role, Sensed, Unread, meaning};
+use super::{
+    BmcCache, BmcPart, HostCheckError, PartGroup, PartHealth, PartReading, SensorRole, sensor_interpretation,
+};
 use crate::MeasureKind;
 
 /// The name of the BMC itself among the parts.
-pub(super) const NAME: &str = "BMC";
+pub(super) const BMC_PART_NAME: &str = "BMC";
 /// IPMI 2.0, 35.14.
 const GET_SENSOR_READING: u8 = 0x2d;
 /// The bytes of an entry of the event log (IPMI 2.0, 32.1).
@@ -20,56 +22,61 @@ const LOG_FULL: u64 = 90;
 pub(super) const NOT_PRESENT: u8 = 0xcb;
 
 /// The BMC's answer to one question.
-pub(super) enum Answer {
+pub(super) enum IpmiResponse {
     Data(Vec<u8>),
     /// With this completion code (IPMI 2.0, table 5-2).
     Refused(u8),
 }
 
 /// Asks one of the BMC's logical units.
-pub(super) type Ask<'a> = &'a mut dyn FnMut(&Message, u8) -> Result<Answer, Unread>;
+pub(super) type IpmiTransport<'a> = &'a mut dyn FnMut(&Message, u8) -> Result<IpmiResponse, HostCheckError>;
 
 /// The data of an answer that the BMC must give.
-pub(super) fn data(ask: Ask<'_>, question: &Message) -> Result<Vec<u8>, Unread> {
+pub(super) fn request_data(ask: IpmiTransport<'_>, question: &Message) -> Result<Vec<u8>, HostCheckError> {
     match ask(question, 0)? {
-        Answer::Data(data) => Ok(data),
-        Answer::Refused(code) => {
+        IpmiResponse::Data(data) => Ok(data),
+        IpmiResponse::Refused(code) => {
             Err(format!("the BMC rejects command {:#04x} with completion code {code:#04x}", question.cmd())
                 .into())
         }
     }
 }
 
-pub(super) fn not_valid() -> Unread {
+pub(super) fn invalid_response() -> HostCheckError {
     "the BMC's answer is not valid".to_owned().into()
 }
 
-fn command<C: IpmiCommand>(ask: Ask<'_>, command: C) -> Result<C::Output, Unread> {
-    C::parse_success_response(&data(ask, &command.into())?).map_err(|_| not_valid())
+fn command<C: IpmiCommand>(ask: IpmiTransport<'_>, command: C) -> Result<C::Output, HostCheckError> {
+    C::parse_success_response(&request_data(ask, &command.into())?).map_err(|_| invalid_response())
 }
 
-pub(super) fn read(ask: Ask<'_>, memory: &mut Memory) -> Result<Vec<Sensed>, Unread> {
+pub(super) fn read(ask: IpmiTransport<'_>, memory: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
     let device = command(ask, GetDeviceId)?;
     if !device.device_available {
         return Err("the BMC is starting or being updated".to_owned().into());
     }
-    let mut all =
-        vec![Sensed { item: PartReading::ok(PartGroup::Board, NAME, "answers"), role: Role::Plain }];
+    let mut all = vec![BmcPart {
+        reading: PartReading::ok(PartGroup::Board, BMC_PART_NAME, "answers"),
+        role: SensorRole::Plain,
+    }];
     if device.sdr_repository_support {
-        for sensor in memory.repository.sensors(ask)? {
+        for sensor in memory.sdr_repository.sensors(ask)? {
             let question = Message::new_request(NetFn::SensorEvent, GET_SENSOR_READING, vec![sensor.number]);
             all.extend(match ask(&question, sensor.lun)? {
-                Answer::Data(reading) => meaning::of_reading(&sensor, &reading),
-                Answer::Refused(NOT_PRESENT) => meaning::of_reading(&sensor, &[]),
+                IpmiResponse::Data(reading) => sensor_interpretation::interpret_reading(&sensor, &reading),
+                IpmiResponse::Refused(NOT_PRESENT) => sensor_interpretation::interpret_reading(&sensor, &[]),
                 // Such as that of a BMC that is busy.
-                Answer::Refused(_) => Some(meaning::silent(&sensor)),
+                IpmiResponse::Refused(_) => Some(sensor_interpretation::part_without_reading(&sensor)),
             });
         }
     }
     if device.sel_device_support {
         let log = command(ask, GetSelInfo)?;
-        all.push(Sensed { item: event_log(log.entries, log.bytes_free, log.overflow), role: Role::Plain });
-        all.extend(memory.log.findings(ask, log.entries)?);
+        all.push(BmcPart {
+            reading: event_log(log.entries, log.bytes_free, log.overflow),
+            role: SensorRole::Plain,
+        });
+        all.extend(memory.event_log.read_findings(ask, log.entries)?);
     }
     Ok(all)
 }

@@ -3,14 +3,14 @@
 
 use serde_json::Value;
 
-use super::meaning::{Beyond, MAY_CRASH, with_limit, with_value};
-use super::{PartGroup, PartHealth, PartReading, Role, Sensed, Unread};
+use super::sensor_interpretation::{CrossedLimit, MAY_CRASH_WARNING, with_crossed_limit, with_value};
+use super::{BmcPart, HostCheckError, PartGroup, PartHealth, PartReading, SensorRole};
 
 /// The most resources of one reading (SAFE-12). A service needs about a second for each.
 const RESOURCES_MAX: usize = 48;
 
 /// Reads a resource. `None`: the service does not have it.
-pub(super) type Get<'a> = &'a mut dyn FnMut(&str) -> Result<Option<Value>, Unread>;
+pub(super) type Get<'a> = &'a mut dyn FnMut(&str) -> Result<Option<Value>, HostCheckError>;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
@@ -28,11 +28,11 @@ enum Kind {
 struct Service<'a> {
     get: Get<'a>,
     left: usize,
-    found: Vec<Sensed>,
+    found: Vec<BmcPart>,
 }
 
 /// `system` is the path of this host's ComputerSystem.
-pub(super) fn read(system: &str, get: Get<'_>) -> Result<Vec<Sensed>, Unread> {
+pub(super) fn read(system: &str, get: Get<'_>) -> Result<Vec<BmcPart>, HostCheckError> {
     let system = get(system)?.unwrap_or_default();
     let mut service = Service { get, left: RESOURCES_MAX, found: Vec::new() };
     service.add(Kind::Memory, "the memory", field(&system, "MemorySummary"));
@@ -45,7 +45,7 @@ pub(super) fn read(system: &str, get: Get<'_>) -> Result<Vec<Sensed>, Unread> {
         service.add(Kind::Storage, &format!("the storage {}", name(&storage)), &storage);
     }
     // On some servers, this is the only sign of a part that the standard does not know.
-    let is_explained = service.found.iter().any(|one| one.item.state.is_finding());
+    let is_explained = service.found.iter().any(|one| one.reading.state.is_finding());
     if !is_explained {
         service.add(Kind::System, "the server", &system);
     }
@@ -54,7 +54,7 @@ pub(super) fn read(system: &str, get: Get<'_>) -> Result<Vec<Sensed>, Unread> {
 
 impl Service<'_> {
     /// Since 2020, a service may have a resource for each part in the place of `Power` and `Thermal`.
-    fn power(&mut self, chassis: &Value) -> Result<(), Unread> {
+    fn power(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
         let power = self.follow(field(chassis, "Power"))?;
         if power.is_null() {
             let subsystem = self.follow(field(chassis, "PowerSubsystem"))?;
@@ -68,7 +68,7 @@ impl Service<'_> {
         Ok(())
     }
 
-    fn cooling(&mut self, chassis: &Value) -> Result<(), Unread> {
+    fn cooling(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
         let thermal = self.follow(field(chassis, "Thermal"))?;
         if thermal.is_null() {
             let subsystem = self.follow(field(chassis, "ThermalSubsystem"))?;
@@ -86,24 +86,24 @@ impl Service<'_> {
         Ok(())
     }
 
-    fn follow(&mut self, link: &Value) -> Result<Value, Unread> {
+    fn follow(&mut self, link: &Value) -> Result<Value, HostCheckError> {
         self.at(field(link, "@odata.id"))
     }
 
-    fn at(&mut self, path: &Value) -> Result<Value, Unread> {
+    fn at(&mut self, path: &Value) -> Result<Value, HostCheckError> {
         let Some(path) = path.as_str() else { return Ok(Value::Null) };
         if self.left == 0 {
             let item = PartReading::ok(PartGroup::Board, "further parts", "")
                 .not_checked("the BMC has more parts than one reading covers");
-            self.found.retain(|one| one.item.id != item.id);
-            self.found.push(Sensed { item, role: Role::Plain });
+            self.found.retain(|one| one.reading.id != item.id);
+            self.found.push(BmcPart { reading: item, role: SensorRole::Plain });
             return Ok(Value::Null);
         }
         self.left -= 1;
         Ok((self.get)(path)?.unwrap_or_default())
     }
 
-    fn members(&mut self, link: &Value) -> Result<Vec<Value>, Unread> {
+    fn members(&mut self, link: &Value) -> Result<Vec<Value>, HostCheckError> {
         let collection = self.follow(link)?;
         entries(field(&collection, "Members")).map(|member| self.follow(member)).collect()
     }
@@ -129,7 +129,7 @@ impl Service<'_> {
 }
 
 /// `None`: the part is not there.
-fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
+fn sensed(kind: Kind, name: &str, part: &Value) -> Option<BmcPart> {
     let status = field(part, "Status");
     let word = |name| field(status, name).as_str().unwrap_or_default().to_lowercase();
     let severity = |health: String| ["ok", "warning", "critical"].iter().position(|known| *known == health);
@@ -138,19 +138,23 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
         .filter_map(severity)
         .max();
     let (group, role) = match kind {
-        Kind::Supply => (PartGroup::Power, Role::Supply),
-        Kind::Voltage => (PartGroup::Power, Role::Plain),
-        Kind::Fan | Kind::Temperature => (PartGroup::Cooling, Role::Plain),
-        Kind::Redundancy(group) => (group, Role::Summary),
-        Kind::Memory => (PartGroup::Memory, Role::Plain),
-        Kind::Storage => (PartGroup::Drives, Role::Plain),
-        Kind::Processors | Kind::System => (PartGroup::Board, Role::Plain),
+        Kind::Supply => (PartGroup::Power, SensorRole::PowerSupply),
+        Kind::Voltage => (PartGroup::Power, SensorRole::Plain),
+        Kind::Fan | Kind::Temperature => (PartGroup::Cooling, SensorRole::Plain),
+        Kind::Redundancy(group) => (group, SensorRole::Summary),
+        Kind::Memory => (PartGroup::Memory, SensorRole::Plain),
+        Kind::Storage => (PartGroup::Drives, SensorRole::Plain),
+        Kind::Processors | Kind::System => (PartGroup::Board, SensorRole::Plain),
     };
     let item = PartReading::ok(group, name, "no fault").with_id(name.trim_start_matches("the "));
     match word("State").as_str() {
-        "absent" if kind == Kind::Supply => return Some(Sensed { item, role: Role::NoSupply }),
+        "absent" if kind == Kind::Supply => {
+            return Some(BmcPart { reading: item, role: SensorRole::EmptySupplyBay });
+        }
         // Pulling a failed fan out must not end its alarm.
-        "absent" | "disabled" if kind == Kind::Fan => return Some(Sensed { item, role: Role::Silent }),
+        "absent" | "disabled" if kind == Kind::Fan => {
+            return Some(BmcPart { reading: item, role: SensorRole::NoReading });
+        }
         // A supply without input power may be disabled too.
         "absent" | "disabled" if kind != Kind::Supply => return None,
         _ => {}
@@ -174,8 +178,8 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
         item
     };
     let is_critical = match health {
-        None => return Some(Sensed { item, role: Role::Silent }),
-        Some(0) => return Some(Sensed { item, role }),
+        None => return Some(BmcPart { reading: item, role: SensorRole::NoReading }),
+        Some(0) => return Some(BmcPart { reading: item, role }),
         Some(health) => health == 2,
     };
     let state = if is_critical { PartHealth::Fault } else { PartHealth::Warning };
@@ -183,15 +187,15 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
         Kind::Temperature | Kind::Fan | Kind::Voltage => {
             // A temperature is also critical if the room is too cold.
             let is_hot = kind == Kind::Temperature && value.is_none_or(|degrees| degrees > 25.0);
-            let item = with_limit(
+            let item = with_crossed_limit(
                 item,
                 kind == Kind::Fan,
-                if is_hot { Beyond::Hot } else { Beyond::Either },
+                if is_hot { CrossedLimit::UpperTemperature } else { CrossedLimit::Unspecified },
                 is_critical,
             );
-            return Some(Sensed { item: PartReading { fails_bmc_probe: is_critical, ..item }, role });
+            return Some(BmcPart { reading: PartReading { fails_bmc_probe: is_critical, ..item }, role });
         }
-        Kind::Memory if is_critical => (PartHealth::HostFailing, format!("is critical. {MAY_CRASH}")),
+        Kind::Memory if is_critical => (PartHealth::HostFailing, format!("is critical. {MAY_CRASH_WARNING}")),
         Kind::Supply if is_critical => (state, "has failed, or has no input power".to_owned()),
         Kind::Redundancy(_) => (state, "is lost or reduced".to_owned()),
         Kind::Supply | Kind::Memory | Kind::Processors | Kind::Storage | Kind::System => (
@@ -203,7 +207,7 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<Sensed> {
         ),
     };
     let what = format!("{} {words}", item.name);
-    Some(Sensed { item: item.with_finding(state, "", &what), role })
+    Some(BmcPart { reading: item.with_finding(state, "", &what), role })
 }
 
 /// Services differ in the case of some names, such as `HealthRollUp`.

@@ -4,8 +4,8 @@
 use ipmi_rs_core::connection::{Message, NetFn};
 use serde::{Deserialize, Serialize};
 
-use super::Unread;
-use super::ipmi::{Answer, Ask, data, not_valid};
+use super::HostCheckError;
+use super::ipmi::{IpmiResponse, IpmiTransport, invalid_response, request_data};
 
 /// The bytes before what a record's length counts.
 const HEADER: u8 = 5;
@@ -32,7 +32,7 @@ const RESERVATIONS_MAX: usize = 8;
 
 /// The records that were read, for as long as they do not change.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Repository {
+pub(super) struct SdrRepository {
     /// When it was last changed, by its own word, and how many records it has.
     version: Vec<u8>,
     records: Vec<Vec<u8>>,
@@ -40,22 +40,22 @@ pub(super) struct Repository {
 
 /// A sensor of the BMC.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Described {
+pub(super) struct SensorRecord {
     /// As its maker calls it.
     pub(super) name: String,
     /// Whether an earlier sensor has the same name, and whether any other has.
-    pub(super) repeats_name: bool,
-    pub(super) shares_name: bool,
+    pub(super) has_name_of_earlier_sensor: bool,
+    pub(super) has_ambiguous_name: bool,
     pub(super) lun: u8,
     pub(super) number: u8,
     /// Which of the parts of its kind it belongs to.
-    pub(super) instance: u8,
+    pub(super) entity_instance: u8,
     /// Table 42-3.
-    pub(super) kind: u8,
+    pub(super) sensor_type: u8,
     /// Table 42-1.
     pub(super) reading_type: u8,
     /// The states that a discrete sensor can have. Some also set other bits.
-    pub(super) states: u16,
+    pub(super) state_mask: u16,
     base_unit: u8,
     percentage: bool,
     upper_critical: Option<u8>,
@@ -80,10 +80,10 @@ enum Format {
     TwosComplement,
 }
 
-impl Repository {
+impl SdrRepository {
     /// The sensors whose meaning is known.
-    pub(super) fn sensors(&mut self, ask: Ask<'_>) -> Result<Vec<Described>, Unread> {
-        let info = data(ask, &Message::new_request(NetFn::Storage, GET_SDR_INFO, Vec::new()))?;
+    pub(super) fn sensors(&mut self, ask: IpmiTransport<'_>) -> Result<Vec<SensorRecord>, HostCheckError> {
+        let info = request_data(ask, &Message::new_request(NetFn::Storage, GET_SDR_INFO, Vec::new()))?;
         // Free room and operations change nothing that is read here (33.9).
         let version: Vec<u8> =
             [1..3, 5..13].into_iter().flat_map(|range| info.get(range)).flatten().copied().collect();
@@ -93,17 +93,17 @@ impl Repository {
                 version,
             };
         }
-        let mut all: Vec<Described> = self
+        let mut all: Vec<SensorRecord> = self
             .records
             .iter()
-            .flat_map(|record| Described::parse(record))
-            .filter(super::meaning::is_known)
+            .flat_map(|record| SensorRecord::parse(record))
+            .filter(super::sensor_interpretation::is_supported)
             .collect();
         let names: Vec<String> = all.iter().map(|sensor| sensor.name.clone()).collect();
         for (at, sensor) in all.iter_mut().enumerate() {
-            sensor.repeats_name = names.iter().take(at).any(|name| *name == sensor.name);
-            sensor.shares_name =
-                sensor.repeats_name || names.iter().skip(at + 1).any(|name| *name == sensor.name);
+            sensor.has_name_of_earlier_sensor = names.iter().take(at).any(|name| *name == sensor.name);
+            sensor.has_ambiguous_name = sensor.has_name_of_earlier_sensor
+                || names.iter().skip(at + 1).any(|name| *name == sensor.name);
         }
         Ok(all)
     }
@@ -111,29 +111,35 @@ impl Repository {
 
 /// Parts of a record are read under a reservation (33.11, 33.12).
 struct Reader<'a> {
-    ask: Ask<'a>,
+    ask: IpmiTransport<'a>,
     reservation: [u8; 2],
     reservations: usize,
 }
 
 impl Reader<'_> {
-    fn reserve(&mut self) -> Result<(), Unread> {
+    fn reserve(&mut self) -> Result<(), HostCheckError> {
         self.reservations += 1;
-        let reservation = data(self.ask, &Message::new_request(NetFn::Storage, RESERVE_SDR, Vec::new()))?;
-        self.reservation = *reservation.first_chunk().ok_or_else(not_valid)?;
+        let reservation =
+            request_data(self.ask, &Message::new_request(NetFn::Storage, RESERVE_SDR, Vec::new()))?;
+        self.reservation = *reservation.first_chunk().ok_or_else(invalid_response)?;
         Ok(())
     }
 
     /// The id of the next record, and the bytes. `None`: the BMC refuses.
-    fn part(&mut self, record: u16, offset: u8, length: u8) -> Result<Option<(u16, Vec<u8>)>, Unread> {
+    fn part(
+        &mut self,
+        record: u16,
+        offset: u8,
+        length: u8,
+    ) -> Result<Option<(u16, Vec<u8>)>, HostCheckError> {
         loop {
             let question = [self.reservation, record.to_le_bytes(), [offset, length]].concat();
             match (self.ask)(&Message::new_request(NetFn::Storage, GET_SDR, question), 0)? {
-                Answer::Refused(RESERVATION_CANCELLED) if self.reservations < RESERVATIONS_MAX => {
+                IpmiResponse::Refused(RESERVATION_CANCELLED) if self.reservations < RESERVATIONS_MAX => {
                     self.reserve()?
                 }
-                Answer::Refused(_) => return Ok(None),
-                Answer::Data(answer) => {
+                IpmiResponse::Refused(_) => return Ok(None),
+                IpmiResponse::Data(answer) => {
                     let whole = answer
                         .split_first_chunk::<2>()
                         .filter(|(_, bytes)| bytes.len() == usize::from(length));
@@ -144,14 +150,14 @@ impl Reader<'_> {
     }
 }
 
-fn records(ask: Ask<'_>) -> Result<Vec<Vec<u8>>, Unread> {
+fn records(ask: IpmiTransport<'_>) -> Result<Vec<Vec<u8>>, HostCheckError> {
     const LAST: u16 = 0xffff;
     let mut reader = Reader { ask, reservation: [0; 2], reservations: 0 };
     reader.reserve()?;
     let (mut records, mut record) = (Vec::new(), 0);
     let [mut most, little] = PARTS;
     for _ in 0..RECORDS_MAX {
-        let (next, mut bytes) = reader.part(record, 0, HEADER)?.ok_or_else(not_valid)?;
+        let (next, mut bytes) = reader.part(record, 0, HEADER)?.ok_or_else(invalid_response)?;
         if let [.., FULL | COMPACT, length] = *bytes {
             let (mut offset, end) = (HEADER, HEADER.saturating_add(length));
             while offset < end {
@@ -162,7 +168,7 @@ fn records(ask: Ask<'_>) -> Result<Vec<Vec<u8>>, Unread> {
                         offset += length;
                     }
                     None if most != little => most = little,
-                    None => return Err(not_valid()),
+                    None => return Err(invalid_response()),
                 }
             }
             records.push(bytes);
@@ -175,7 +181,7 @@ fn records(ask: Ask<'_>) -> Result<Vec<Vec<u8>>, Unread> {
     Ok(records)
 }
 
-impl Described {
+impl SensorRecord {
     /// The sensors of a record. A compact one may stand for several. None: they are not the BMC's own, or the record is too short.
     pub(super) fn parse(record: &[u8]) -> Vec<Self> {
         let Some(first) = Self::first(record) else { return Vec::new() };
@@ -195,7 +201,7 @@ impl Described {
         let shared = |step: u8| Self {
             name: format!("{stem}{}", from.saturating_add(step.into())),
             number: first.number.wrapping_add(step),
-            instance: first.instance.wrapping_add(step * (numbering >> 7)),
+            entity_instance: first.entity_instance.wrapping_add(step * (numbering >> 7)),
             ..first.clone()
         };
         (0..sharing & 0x0f).map(shared).collect()
@@ -239,14 +245,14 @@ impl Described {
         };
         Some(Self {
             name,
-            repeats_name: false,
-            shares_name: false,
+            has_name_of_earlier_sensor: false,
+            has_ambiguous_name: false,
             lun,
             number,
-            instance: byte(9)? & 0x7f,
-            kind: byte(12)?,
+            entity_instance: byte(9)? & 0x7f,
+            sensor_type: byte(12)?,
             reading_type: byte(13)?,
-            states: u16::from_le_bytes([byte(18)?, byte(19)?]),
+            state_mask: u16::from_le_bytes([byte(18)?, byte(19)?]),
             base_unit: byte(21)?,
             percentage: byte(20)? & 1 == 1,
             upper_critical: byte(37)
@@ -256,7 +262,7 @@ impl Described {
     }
 
     /// A raw reading in the sensor's unit.
-    pub(super) fn value(&self, raw: u8) -> Option<f64> {
+    pub(super) fn convert_raw(&self, raw: u8) -> Option<f64> {
         let line = self.line?;
         let x = match line.format {
             Format::Unsigned => i16::from(raw),
@@ -283,7 +289,7 @@ impl Described {
 
     /// From where on its maker calls it critical.
     pub(super) fn upper_critical(&self) -> Option<f64> {
-        self.upper_critical.and_then(|raw| self.value(raw))
+        self.upper_critical.and_then(|raw| self.convert_raw(raw))
     }
 }
 
@@ -315,20 +321,20 @@ pub(super) mod tests {
         let with = |changes: &[(usize, u8)]| {
             let mut record = RECORD;
             changes.iter().for_each(|(at, byte)| record[*at] = *byte);
-            Described::parse(&record).pop()
+            SensorRecord::parse(&record).pop()
         };
         let sensor = with(&[]).unwrap();
         assert_eq!((sensor.name.as_str(), sensor.number, sensor.unit()), ("CPU Temp", 7, "°C"));
-        assert_eq!((sensor.value(0), sensor.value(100)), (Some(-10.0), Some(40.0)));
+        assert_eq!((sensor.convert_raw(0), sensor.convert_raw(100)), (Some(-10.0), Some(40.0)));
         assert_eq!(sensor.upper_critical(), Some(95.0));
         // Two's and ones' complement; a curve; a percentage; no readable threshold.
-        assert_eq!(with(&[(20, 0x80)]).unwrap().value(0xfe), Some(-11.0));
-        assert_eq!(with(&[(20, 0x40)]).unwrap().value(0xfe), Some(-10.5));
-        assert_eq!(with(&[(23, 1)]).unwrap().value(9), None);
+        assert_eq!(with(&[(20, 0x80)]).unwrap().convert_raw(0xfe), Some(-11.0));
+        assert_eq!(with(&[(20, 0x40)]).unwrap().convert_raw(0xfe), Some(-10.5));
+        assert_eq!(with(&[(23, 1)]).unwrap().convert_raw(9), None);
         assert_eq!(with(&[(20, 0x01)]).unwrap().unit(), "%");
         assert_eq!(with(&[(18, 0)]).unwrap().upper_critical(), None);
         // The tenth bit of M is a sign.
-        assert_eq!(with(&[(24, 0xff), (25, 0xc0)]).unwrap().value(100), Some(-20.0));
+        assert_eq!(with(&[(24, 0xff), (25, 0xc0)]).unwrap().convert_raw(100), Some(-20.0));
         // Another controller's, that of the BIOS, another kind of record.
         for other in [(5, 0x2c), (5, 0xb1), (3, 3)] {
             assert_eq!(with(&[other]), None, "{other:?}");
@@ -344,9 +350,9 @@ pub(super) mod tests {
                     *place = byte;
                 }
             }
-            for sensor in Described::parse(&record) {
-                assert!(!sensor.name.is_empty() && sensor.value(reading[0]).is_none_or(f64::is_finite));
-                drop(super::super::meaning::of_reading(&sensor, &reading));
+            for sensor in SensorRecord::parse(&record) {
+                assert!(!sensor.name.is_empty() && sensor.convert_raw(reading[0]).is_none_or(f64::is_finite));
+                drop(super::super::sensor_interpretation::interpret_reading(&sensor, &reading));
             }
         }
     }

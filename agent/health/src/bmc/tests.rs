@@ -16,7 +16,7 @@ struct FakeBmc {
     /// Each record with the answer to a reading.
     sensors: Vec<(Vec<u8>, Vec<u8>)>,
     log: Vec<[u8; 16]>,
-    memory: Memory,
+    memory: BmcCache,
 }
 
 impl FakeBmc {
@@ -53,12 +53,12 @@ impl FakeBmc {
             if at + 1 < all { u16::try_from(at + 1 + first).unwrap() } else { u16::MAX }.to_le_bytes()
         };
         let mut ask = |question: &Message, _| {
-            Ok(Answer::Data(match (question.cmd(), question.data()) {
+            Ok(IpmiResponse::Data(match (question.cmd(), question.data()) {
                 (0x01, []) => vec![0x20, 1, 1, 0, 2, 0x07, 0, 0, 0, 0, 0],
                 (0x20, []) => [&[0x51, u8::try_from(sensors.len()).unwrap()][..], &[0; 12]].concat(),
                 (0x22, []) => vec![1, 0],
                 // As many real ones, it reads only small parts.
-                (0x23, [.., length]) if *length > 20 => return Ok(Answer::Refused(0xca)),
+                (0x23, [.., length]) if *length > 20 => return Ok(IpmiResponse::Refused(0xca)),
                 (0x23, &[_, _, id, _, from, length]) => {
                     let (id, from) = (usize::from(id), usize::from(from));
                     [&next(id, sensors.len(), 0), &sensors[id].0[from..from + usize::from(length)]].concat()
@@ -69,14 +69,14 @@ impl FakeBmc {
                 }
                 (0x43, &[_, _, id, ..]) => {
                     let at = if id == 0xff { log.len() - 1 } else { usize::from(id).saturating_sub(1) };
-                    let Some(entry) = log.get(at) else { return Ok(Answer::Refused(0xcb)) };
+                    let Some(entry) = log.get(at) else { return Ok(IpmiResponse::Refused(0xcb)) };
                     [&next(at, log.len(), 1)[..], entry].concat()
                 }
                 other => panic!("{other:?}"),
             }))
         };
         let sensed = ipmi::read(&mut ask, memory).unwrap();
-        together(sensed, &mut memory.present)
+        combine_part_readings(sensed, &mut memory.seen_part_ids)
     }
 }
 
@@ -245,7 +245,7 @@ fn a_sensor_that_falls_silent_is_not_checked() {
     let mut bmc = FakeBmc::with(&[("PS1", 8, 0x6f, 1), ("FAN1", 4, 1, 0xc3), ("FAN2", 4, 1, NONE)]);
     bmc.read();
     bmc.set(&[("PS1", 8, 0x6f, NONE), ("FAN1", 4, 1, NONE), ("FAN2", 4, 1, NONE)]);
-    assert_eq!(crate::states(&bmc.read()), "BMC ok, PS1 not checked, FAN1 not checked, event-log ok");
+    assert_eq!(crate::format_states(&bmc.read()), "BMC ok, PS1 not checked, FAN1 not checked, event-log ok");
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn only_an_event_since_the_boot_counts() {
 fn the_last_sessions_are_left_to_the_fences() {
     for (possible, active, is_read) in [(4, 2, true), (4, 3, false), (1, 1, false), (0, 1, true)] {
         assert_eq!(
-            spare_sessions(&mut |_, _| Ok(Answer::Data(vec![1, possible, active]))).is_ok(),
+            require_spare_sessions(&mut |_, _| Ok(IpmiResponse::Data(vec![1, possible, active]))).is_ok(),
             is_read,
             "{active} of {possible}"
         );
@@ -288,10 +288,10 @@ fn the_last_sessions_are_left_to_the_fences() {
 }
 
 fn by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<PartReading> {
-    together(sensed_by_redfish(system, power, thermal), &mut BTreeSet::new())
+    combine_part_readings(sensed_by_redfish(system, power, thermal), &mut BTreeSet::new())
 }
 
-fn sensed_by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<Sensed> {
+fn sensed_by_redfish(system: &Value, power: &Value, thermal: &Value) -> Vec<BmcPart> {
     let mut system = system.clone();
     system["Links"] = json!({ "Chassis": [{ "@odata.id": "/c" }] });
     let mut get = |path: &str| {
@@ -344,7 +344,7 @@ fn a_fan_that_is_pulled_out_is_not_checked_by_redfish() {
     for (state, expected) in [("Absent", ""), ("Enabled", "fan0 ok"), ("Absent", "fan0 not checked")] {
         let sensed =
             sensed_by_redfish(&json!({}), &Value::Null, &json!({ "Fans": [part("fan0", state, "OK")] }));
-        assert_eq!(crate::states(&together(sensed, &mut present)), expected);
+        assert_eq!(crate::format_states(&combine_part_readings(sensed, &mut present)), expected);
     }
 }
 

@@ -5,8 +5,8 @@
 
 use palisade_client::health::PartHealth::{Fault, HostFailing, Warning};
 
-use super::sdr::Described;
-use super::{PartGroup, PartHealth, PartReading, Role, Sensed};
+use super::sdr::SensorRecord;
+use super::{BmcPart, PartGroup, PartHealth, PartReading, SensorRole};
 use crate::MeasureKind;
 
 /// The types of readings.
@@ -15,7 +15,7 @@ const PREDICTIVE: u8 = 0x04;
 const SEVERITY: u8 = 0x07;
 const AVAILABILITY: u8 = 0x0a;
 const REDUNDANCY: u8 = 0x0b;
-pub(super) const SENSOR_SPECIFIC: u8 = 0x6f;
+pub(super) const READING_TYPE_SENSOR_SPECIFIC: u8 = 0x6f;
 
 /// The types of sensors.
 const TEMPERATURE: u8 = 0x01;
@@ -34,7 +34,7 @@ const BATTERY: u8 = 0x29;
 const IN_CRITICAL_ARRAY: u8 = 5;
 const REBUILDING: u8 = 7;
 
-pub(super) const MAY_CRASH: &str = "The host may crash at any moment";
+pub(super) const MAY_CRASH_WARNING: &str = "The host may crash at any moment";
 pub(super) const TOO_HOT: &str = "The host may switch itself off";
 
 /// The offset of a state, its meaning, and its words.
@@ -42,7 +42,7 @@ type Meanings = &'static [(u8, PartHealth, &'static str)];
 
 fn meanings(kind: u8, reading_type: u8) -> Meanings {
     match (reading_type, kind) {
-        (SENSOR_SPECIFIC, PROCESSOR) => &[
+        (READING_TYPE_SENSOR_SPECIFIC, PROCESSOR) => &[
             (0, HostFailing, "has had an internal error"),
             (1, HostFailing, "has overheated"),
             (2, Fault, "has failed its self-test"),
@@ -52,7 +52,7 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
             (6, HostFailing, "has had an uncorrectable error"),
             (11, HostFailing, "has had an uncorrectable machine check"),
         ],
-        (SENSOR_SPECIFIC, SUPPLY) => &[
+        (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) => &[
             (1, Fault, "has failed"),
             (2, Warning, "expects to fail"),
             (3, Fault, "has no input power"),
@@ -60,8 +60,10 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
             (5, Warning, "has an input voltage out of range"),
             (6, Fault, "does not match the other supplies"),
         ],
-        (SENSOR_SPECIFIC, POWER_UNIT) => &[(6, Fault, "has failed"), (7, Warning, "expects to fail")],
-        (SENSOR_SPECIFIC, MEMORY) => &[
+        (READING_TYPE_SENSOR_SPECIFIC, POWER_UNIT) => {
+            &[(6, Fault, "has failed"), (7, Warning, "expects to fail")]
+        }
+        (READING_TYPE_SENSOR_SPECIFIC, MEMORY) => &[
             (1, HostFailing, "has had an uncorrectable error"),
             (2, HostFailing, "has had a parity error"),
             (3, HostFailing, "has a stuck bit"),
@@ -70,14 +72,14 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
             (7, Fault, "is configured wrongly"),
             (10, HostFailing, "has overheated"),
         ],
-        (SENSOR_SPECIFIC, DRIVE) => &[
+        (READING_TYPE_SENSOR_SPECIFIC, DRIVE) => &[
             (1, Fault, "has failed"),
             (2, Warning, "expects to fail"),
             (IN_CRITICAL_ARRAY, Fault, "is in a degraded array"),
             (6, Fault, "is in a failed array"),
             (8, Fault, "could not be rebuilt"),
         ],
-        (SENSOR_SPECIFIC, BATTERY) => &[(0, Warning, "is low"), (1, Fault, "has failed")],
+        (READING_TYPE_SENSOR_SPECIFIC, BATTERY) => &[(0, Warning, "is low"), (1, Fault, "has failed")],
         _ if group(kind).is_none() => &[],
         (PREDICTIVE, _) => &[(1, Warning, "expects to fail")],
         (SEVERITY, _) => &[
@@ -113,15 +115,15 @@ fn group(kind: u8) -> Option<PartGroup> {
 }
 
 /// Whether a reading of it can tell anything.
-pub(super) fn is_known(sensor: &Described) -> bool {
-    sensor.reading_type == THRESHOLDS || !meanings(sensor.kind, sensor.reading_type).is_empty()
+pub(super) fn is_supported(sensor: &SensorRecord) -> bool {
+    sensor.reading_type == THRESHOLDS || !meanings(sensor.sensor_type, sensor.reading_type).is_empty()
 }
 
 /// `reading` is the answer to Get Sensor Reading. `None`: it is an empty bay for a drive.
-pub(super) fn of_reading(sensor: &Described, reading: &[u8]) -> Option<Sensed> {
+pub(super) fn interpret_reading(sensor: &SensorRecord, reading: &[u8]) -> Option<BmcPart> {
     const SCANNING: u8 = 0x40;
     const UNAVAILABLE: u8 = 0x20;
-    let is_supply = (sensor.kind, sensor.reading_type) == (SUPPLY, SENSOR_SPECIFIC);
+    let is_supply = (sensor.sensor_type, sensor.reading_type) == (SUPPLY, READING_TYPE_SENSOR_SPECIFIC);
     match *reading {
         [raw, flags, ref states @ ..]
             if flags & (SCANNING | UNAVAILABLE) == SCANNING && !states.is_empty() =>
@@ -134,36 +136,40 @@ pub(super) fn of_reading(sensor: &Described, reading: &[u8]) -> Option<Sensed> {
             }
         }
         _ if is_supply => of_states(sensor, 0),
-        _ => Some(silent(sensor)),
+        _ => Some(part_without_reading(sensor)),
     }
 }
 
-pub(super) fn silent(sensor: &Described) -> Sensed {
-    Sensed { item: item(sensor, &label(sensor), ""), role: Role::Silent }
+pub(super) fn part_without_reading(sensor: &SensorRecord) -> BmcPart {
+    BmcPart { reading: item(sensor, &label(sensor), ""), role: SensorRole::NoReading }
 }
 
 /// An entry of the event log with a sensor-specific offset. `None`: a sensor tells the same, or it does not matter.
-pub(super) fn of_event(kind: u8, offset: u8, record: u16, time: u32) -> Option<Sensed> {
+pub(super) fn interpret_event(kind: u8, offset: u8, record: u16, time: u32) -> Option<BmcPart> {
     let subject = match kind {
         MEMORY => "a memory module",
         PROCESSOR => "a processor",
         _ => return None,
     };
-    let (_, state, words) = meanings(kind, SENSOR_SPECIFIC).iter().find(|(known, ..)| *known == offset)?;
-    let consequence = if *state == HostFailing { MAY_CRASH } else { "It may be failing" };
+    let (_, state, words) =
+        meanings(kind, READING_TYPE_SENSOR_SPECIFIC).iter().find(|(known, ..)| *known == offset)?;
+    let consequence = if *state == HostFailing { MAY_CRASH_WARNING } else { "It may be failing" };
     let what = format!(
         "{subject} {words}, says the BMC's event log. {consequence}. `ipmitool sel get {record}` shows which"
     );
     let item = PartReading::ok(group(kind)?, subject, "")
         .with_id(&format!("event {kind}.{offset}"))
         .with_finding(*state, &format!("{record} {time}"), &what);
-    Some(Sensed { item, role: Role::Plain })
+    Some(BmcPart { reading: item, role: SensorRole::Plain })
 }
 
-fn item(sensor: &Described, name: &str, value: &str) -> PartReading {
-    let group =
-        group(sensor.kind).unwrap_or(if sensor.unit() == "W" { PartGroup::Power } else { PartGroup::Board });
-    let id = if sensor.shares_name {
+fn item(sensor: &SensorRecord, name: &str, value: &str) -> PartReading {
+    let group = group(sensor.sensor_type).unwrap_or(if sensor.unit() == "W" {
+        PartGroup::Power
+    } else {
+        PartGroup::Board
+    });
+    let id = if sensor.has_ambiguous_name {
         format!("{} {}.{}", sensor.name, sensor.lun, sensor.number)
     } else {
         sensor.name.clone()
@@ -171,9 +177,9 @@ fn item(sensor: &Described, name: &str, value: &str) -> PartReading {
     PartReading::ok(group, name, value).with_id(&id)
 }
 
-fn of_thresholds(sensor: &Described, raw: u8, crossed: u16) -> Sensed {
-    let (value, unit) = (sensor.value(raw), sensor.unit());
-    let name = if sensor.repeats_name {
+fn of_thresholds(sensor: &SensorRecord, raw: u8, crossed: u16) -> BmcPart {
+    let (value, unit) = (sensor.convert_raw(raw), sensor.unit());
+    let name = if sensor.has_name_of_earlier_sensor {
         format!("{} ({})", sensor.name, sensor.number)
     } else {
         sensor.name.clone()
@@ -183,17 +189,23 @@ fn of_thresholds(sensor: &Described, raw: u8, crossed: u16) -> Sensed {
     let (below, above) = (crossed & 0b111, crossed >> 3 & 0b111);
     let item = PartReading { fails_bmc_probe: (below | above) > 1, ..item };
     let item = match () {
-        () if below > 0 => with_limit(item, sensor.kind == FAN, Beyond::Lower, below > 1),
+        () if below > 0 => {
+            with_crossed_limit(item, sensor.sensor_type == FAN, CrossedLimit::Lower, below > 1)
+        }
         // A fan at full speed is doing its work.
-        () if above > 0 && sensor.kind != FAN => with_limit(
+        () if above > 0 && sensor.sensor_type != FAN => with_crossed_limit(
             item,
             false,
-            if sensor.kind == TEMPERATURE { Beyond::Hot } else { Beyond::Upper },
+            if sensor.sensor_type == TEMPERATURE {
+                CrossedLimit::UpperTemperature
+            } else {
+                CrossedLimit::Upper
+            },
             above > 1,
         ),
         () => item,
     };
-    Sensed { item, role: Role::Plain }
+    BmcPart { reading: item, role: SensorRole::Plain }
 }
 
 /// Adds a number, under its name in the metrics.
@@ -219,64 +231,73 @@ pub(super) fn with_value(
 
 /// The limit that a value has crossed.
 #[derive(Clone, Copy)]
-pub(super) enum Beyond {
+pub(super) enum CrossedLimit {
     Lower,
     Upper,
-    Hot,
+    UpperTemperature,
     /// The BMC does not say which.
-    Either,
+    Unspecified,
 }
 
-pub(super) fn with_limit(item: PartReading, is_fan: bool, beyond: Beyond, is_critical: bool) -> PartReading {
+pub(super) fn with_crossed_limit(
+    item: PartReading,
+    is_fan: bool,
+    beyond: CrossedLimit,
+    is_critical: bool,
+) -> PartReading {
     let state = if is_critical { Fault } else { Warning };
     let (state, words, consequence) = match beyond {
-        Beyond::Hot if is_critical => (HostFailing, "is critically hot", TOO_HOT),
-        Beyond::Hot => (state, "is too warm", "Check the cooling"),
+        CrossedLimit::UpperTemperature if is_critical => (HostFailing, "is critically hot", TOO_HOT),
+        CrossedLimit::UpperTemperature => (state, "is too warm", "Check the cooling"),
         _ if is_fan => (state, "is too slow, or has failed", "The host has less cooling"),
-        Beyond::Lower => (state, "is too low", "The part may be failing"),
-        Beyond::Upper => (state, "is too high", "The part may be failing"),
-        Beyond::Either => (state, "is outside its limits", "The part may be failing"),
+        CrossedLimit::Lower => (state, "is too low", "The part may be failing"),
+        CrossedLimit::Upper => (state, "is too high", "The part may be failing"),
+        CrossedLimit::Unspecified => (state, "is outside its limits", "The part may be failing"),
     };
     let value = if item.measurements.is_empty() { String::new() } else { format!(" ({})", item.value) };
     let what = format!("{}{} {words}{value}. {consequence}", if is_fan { "the fan " } else { "" }, item.name);
     item.with_finding(state, words, &what)
 }
 
-fn of_states(sensor: &Described, states: u16) -> Option<Sensed> {
-    let states = states & 0x7fff & if sensor.states == 0 { u16::MAX } else { sensor.states };
+fn of_states(sensor: &SensorRecord, states: u16) -> Option<BmcPart> {
+    let states = states & 0x7fff & if sensor.state_mask == 0 { u16::MAX } else { sensor.state_mask };
     let is = |offset: u8| states >> offset & 1 == 1;
     let asserted: Vec<_> =
-        meanings(sensor.kind, sensor.reading_type).iter().filter(|(offset, ..)| is(*offset)).collect();
-    let (role, value) = match (sensor.reading_type, sensor.kind) {
-        (SENSOR_SPECIFIC, SUPPLY) if states & 0x7f == 0 => (Role::NoSupply, "absent"),
-        (SENSOR_SPECIFIC, SUPPLY) => (Role::Supply, "present"),
-        // An empty bay.
-        (SENSOR_SPECIFIC, DRIVE) if states == 0 => return None,
-        (SENSOR_SPECIFIC, DRIVE) if is(REBUILDING) => (Role::Rebuilding, "being rebuilt"),
-        (SENSOR_SPECIFIC, DRIVE) if matches!(asserted[..], [(IN_CRITICAL_ARRAY, ..)]) => {
-            (Role::Summary, "present")
+        meanings(sensor.sensor_type, sensor.reading_type).iter().filter(|(offset, ..)| is(*offset)).collect();
+    let (role, value) = match (sensor.reading_type, sensor.sensor_type) {
+        (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) if states & 0x7f == 0 => {
+            (SensorRole::EmptySupplyBay, "absent")
         }
-        (REDUNDANCY, _) => (Role::Summary, if is(0) { "redundant" } else { "not redundant" }),
-        (SEVERITY, SUPPLY | POWER_UNIT) => (Role::Summary, "no fault"),
-        _ => (Role::Plain, "no fault"),
+        (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) => (SensorRole::PowerSupply, "present"),
+        // An empty bay.
+        (READING_TYPE_SENSOR_SPECIFIC, DRIVE) if states == 0 => return None,
+        (READING_TYPE_SENSOR_SPECIFIC, DRIVE) if is(REBUILDING) => {
+            (SensorRole::RebuildingDrive, "being rebuilt")
+        }
+        (READING_TYPE_SENSOR_SPECIFIC, DRIVE) if matches!(asserted[..], [(IN_CRITICAL_ARRAY, ..)]) => {
+            (SensorRole::Summary, "present")
+        }
+        (REDUNDANCY, _) => (SensorRole::Summary, if is(0) { "redundant" } else { "not redundant" }),
+        (SEVERITY, SUPPLY | POWER_UNIT) => (SensorRole::Summary, "no fault"),
+        _ => (SensorRole::Plain, "no fault"),
     };
     let mut item = item(sensor, &label(sensor), value);
     let asserted: Vec<_> = asserted
         .into_iter()
-        .filter(|(offset, ..)| role != Role::Rebuilding || *offset != IN_CRITICAL_ARRAY)
+        .filter(|(offset, ..)| role != SensorRole::RebuildingDrive || *offset != IN_CRITICAL_ARRAY)
         .collect();
     if let Some((_, state, _)) = asserted.iter().max_by_key(|(_, state, _)| state.severity()) {
         let state = if (sensor.reading_type, *state) == (SEVERITY, Fault)
-            && [MEMORY, TEMPERATURE].contains(&sensor.kind)
+            && [MEMORY, TEMPERATURE].contains(&sensor.sensor_type)
         {
             HostFailing
         } else {
             *state
         };
         let words = asserted.iter().map(|(.., words)| *words).collect::<Vec<_>>().join(" and ");
-        let consequence = match (state, sensor.kind) {
+        let consequence = match (state, sensor.sensor_type) {
             (HostFailing, TEMPERATURE) => format!(". {TOO_HOT}"),
-            (HostFailing, _) => format!(". {MAY_CRASH}"),
+            (HostFailing, _) => format!(". {MAY_CRASH_WARNING}"),
             (Fault, DRIVE) => ". Its array has lost redundancy, or data".to_owned(),
             (Fault, FAN | COOLING) => ". The host has less cooling".to_owned(),
             (Fault, SUPPLY | POWER_UNIT) if sensor.reading_type == REDUNDANCY => {
@@ -287,19 +308,23 @@ fn of_states(sensor: &Described, states: u16) -> Option<Sensed> {
         let what = format!("{} {words}{consequence}", item.name);
         item = item.with_finding(state, &words, &what);
     }
-    Some(Sensed { item, role })
+    Some(BmcPart { reading: item, role })
 }
 
 /// Such as "power supply 2 (PS2 Status)". Some makers call each sensor "Status".
-fn label(sensor: &Described) -> String {
+fn label(sensor: &SensorRecord) -> String {
     let name = &sensor.name;
     let digits = name.split(|letter: char| !letter.is_ascii_digit()).find(|digits| !digits.is_empty());
-    let number = digits.map_or_else(|| sensor.instance.to_string(), str::to_owned);
+    let number = digits.map_or_else(|| sensor.entity_instance.to_string(), str::to_owned);
     let lower = name.to_lowercase();
-    match (sensor.reading_type, sensor.kind) {
-        (SENSOR_SPECIFIC, SUPPLY) if !lower.contains("supply") => format!("power supply {number} ({name})"),
-        (SENSOR_SPECIFIC, PROCESSOR) if !lower.contains("cpu") => format!("processor {number} ({name})"),
-        (SENSOR_SPECIFIC, MEMORY) if !lower.contains("mem") => format!("memory {name}"),
+    match (sensor.reading_type, sensor.sensor_type) {
+        (READING_TYPE_SENSOR_SPECIFIC, SUPPLY) if !lower.contains("supply") => {
+            format!("power supply {number} ({name})")
+        }
+        (READING_TYPE_SENSOR_SPECIFIC, PROCESSOR) if !lower.contains("cpu") => {
+            format!("processor {number} ({name})")
+        }
+        (READING_TYPE_SENSOR_SPECIFIC, MEMORY) if !lower.contains("mem") => format!("memory {name}"),
         _ => name.clone(),
     }
 }

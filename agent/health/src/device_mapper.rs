@@ -5,24 +5,25 @@ use palisade_client::join_with_and;
 use palisade_os::{file, program};
 
 use super::{
-    Host, PartGroup, PartHealth, PartReading, Reading, SpaceLimits, TOOL_TIMEOUT, attribute, list, tool,
-    with_fill,
+    HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, SpaceLimits, TOOL_TIMEOUT,
+    list_entries, read_attribute, tool_command, with_fill_level,
 };
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let mut items = nvme_paths(host)?;
-    if host.list("block", "dm-")?.is_empty() {
+    if host.list_sysfs("block", "dm-")?.is_empty() {
         return Ok(items);
     }
     // Without --noflush, a thin pool would write its metadata for each reading.
-    let status = program::stdout(&mut tool("dmsetup", "dmsetup", &["status", "--noflush"])?, TOOL_TIMEOUT)?;
+    let status =
+        program::stdout(&mut tool_command("dmsetup", "dmsetup", &["status", "--noflush"])?, TOOL_TIMEOUT)?;
     let device = |number: &str| {
-        let target = file::link_target(&host.sys.join("dev/block").join(number)).ok().flatten();
+        let target = file::link_target(&host.sysfs.join("dev/block").join(number)).ok().flatten();
         target
             .and_then(|path| Some(path.file_name()?.to_str()?.to_owned()))
             .unwrap_or_else(|| number.to_owned())
     };
-    items.extend(status.lines().filter_map(|line| target(line, host.round.space_limits, &device)));
+    items.extend(status.lines().filter_map(|line| target(line, host.request.space_limits, &device)));
     Ok(items)
 }
 
@@ -99,7 +100,7 @@ fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> PartReading {
         [(2, "pool", format!("{subject} is")), (1, "metadata", format!("the metadata of {subject} is"))]
     {
         if let Some(blocks) = blocks(at) {
-            item = with_fill(item, &format!("{metric} {name}"), blocks, limits, &subject, consequence);
+            item = with_fill_level(item, &format!("{metric} {name}"), blocks, limits, &subject, consequence);
         }
     }
     match status.get(4) {
@@ -116,19 +117,19 @@ fn thin_pool(name: &str, status: &[&str], limits: SpaceLimits) -> PartReading {
 }
 
 /// A local drive has one controller, and is checked by SMART.
-fn nvme_paths(host: &Host) -> Reading {
+fn nvme_paths(host: &HostCheckContext) -> HostCheckResult {
     let mut items = Vec::new();
-    for (_, subsystem) in host.list("class/nvme-subsystem", "")? {
+    for (_, subsystem) in host.list_sysfs("class/nvme-subsystem", "")? {
         let mut paths = Vec::new();
-        for (name, controller) in list(&subsystem, "nvme")? {
-            if !["", "pcie"].contains(&attribute(&controller, "transport")?.as_str())
-                && attribute(&controller, "cntrltype")? != "discovery"
+        for (name, controller) in list_entries(&subsystem, "nvme")? {
+            if !["", "pcie"].contains(&read_attribute(&controller, "transport")?.as_str())
+                && read_attribute(&controller, "cntrltype")? != "discovery"
             {
-                paths.push((name, attribute(&controller, "state")? == "live"));
+                paths.push((name, read_attribute(&controller, "state")? == "live"));
             }
         }
         if !paths.is_empty() {
-            let name = attribute(&subsystem, "subsysnqn")?;
+            let name = read_attribute(&subsystem, "subsysnqn")?;
             items.push(with_paths(&format!("NVMe subsystem {name}"), &paths).with_id(&name));
         }
     }
@@ -137,7 +138,7 @@ fn nvme_paths(host: &Host) -> Reading {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{fake_host, states};
+    use super::super::{fake_host, format_states};
     use super::*;
 
     #[test]
@@ -165,7 +166,7 @@ mod tests {
                 SpaceLimits { warning_permille: 900, fault_permille: 990 },
                 &str::to_owned,
             );
-            assert_eq!(states(item.as_slice()), expected, "{status}");
+            assert_eq!(format_states(item.as_slice()), expected, "{status}");
         }
     }
 
@@ -181,7 +182,7 @@ mod tests {
                 ("class/nvme-subsystem/s0/nvme1/state", state),
                 ("class/nvme-subsystem/s1/nvme2/transport", "pcie"),
             ]);
-            assert_eq!(states(&read(&host).unwrap()), expected);
+            assert_eq!(format_states(&read(&host).unwrap()), expected);
         }
     }
 }

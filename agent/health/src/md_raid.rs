@@ -4,20 +4,23 @@ use std::path::Path;
 
 use palisade_client::join_with_and;
 
-use super::{Host, PartGroup, PartHealth, PartReading, Reading, Unread, attribute, list};
+use super::{
+    HostCheckContext, HostCheckError, HostCheckResult, PartGroup, PartHealth, PartReading, list_entries,
+    read_attribute,
+};
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let mut items = Vec::new();
-    for (name, device) in host.list("block", "md")? {
+    for (name, device) in host.list_sysfs("block", "md")? {
         items.extend(array(&name, &device.join("md"))?);
     }
     Ok(items)
 }
 
 /// `None`: it has no redundancy to lose, or only describes other arrays.
-fn array(name: &str, md: &Path) -> Result<Option<PartReading>, Unread> {
+fn array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckError> {
     let item = PartReading::ok(PartGroup::Storage, name, "");
-    match attribute(md, "array_state")?.as_str() {
+    match read_attribute(md, "array_state")?.as_str() {
         "broken" => {
             return Ok(Some(item.with_finding(
                 PartHealth::Fault,
@@ -25,7 +28,7 @@ fn array(name: &str, md: &Path) -> Result<Option<PartReading>, Unread> {
                 &format!("the RAID {name} has failed. Its data cannot be used"),
             )));
         }
-        "inactive" if !attribute(md, "metadata_version")?.starts_with("external:") => {
+        "inactive" if !read_attribute(md, "metadata_version")?.starts_with("external:") => {
             return Ok(Some(item.with_finding(
                 PartHealth::Warning,
                 "inactive",
@@ -34,21 +37,21 @@ fn array(name: &str, md: &Path) -> Result<Option<PartReading>, Unread> {
         }
         _ => {}
     }
-    let Ok(degraded) = attribute(md, "degraded")?.parse::<usize>() else { return Ok(None) };
+    let Ok(degraded) = read_attribute(md, "degraded")?.parse::<usize>() else { return Ok(None) };
     // During a reshape, the old number follows in brackets.
     let disks: usize =
-        attribute(md, "raid_disks")?.split(' ').next().and_then(|disks| disks.parse().ok()).unwrap_or(0);
-    let (level, action) = (attribute(md, "level")?, attribute(md, "sync_action")?);
+        read_attribute(md, "raid_disks")?.split(' ').next().and_then(|disks| disks.parse().ok()).unwrap_or(0);
+    let (level, action) = (read_attribute(md, "level")?, read_attribute(md, "sync_action")?);
     let (mut failed, mut rebuilt) = (Vec::new(), 0);
-    for (member, folder) in list(md, "dev-")? {
-        let state = attribute(&folder, "state")?;
+    for (member, folder) in list_entries(md, "dev-")? {
+        let state = read_attribute(&folder, "state")?;
         let is = |flag| state.split(',').any(|one| one == flag);
         if is("faulty") {
             failed.push(member.trim_start_matches("dev-").to_owned());
         } else if !is("in_sync")
             && !is("journal")
             && !is("replacement")
-            && attribute(&folder, "slot")? != "none"
+            && read_attribute(&folder, "slot")? != "none"
         {
             rebuilt += 1;
         }
@@ -62,7 +65,7 @@ fn array(name: &str, md: &Path) -> Result<Option<PartReading>, Unread> {
     let value = format!("{level}, {} of {disks} disks{work}", disks.saturating_sub(degraded));
     let item = PartReading::ok(PartGroup::Storage, name, &value);
     // The kernel's number can change at a boot.
-    let uuid = attribute(md, "uuid")?;
+    let uuid = read_attribute(md, "uuid")?;
     let item = match uuid.get(..8).filter(|start| *start != "00000000") {
         Some(start) => item.with_id(&format!("md {start}")),
         None => item,
@@ -96,7 +99,7 @@ fn array(name: &str, md: &Path) -> Result<Option<PartReading>, Unread> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{fake_host, states};
+    use super::super::{fake_host, format_states};
     use super::*;
 
     #[test]
@@ -110,7 +113,7 @@ mod tests {
                 ("block/md0/md/array_state", state),
                 ("block/md0/md/metadata_version", metadata),
             ]);
-            assert_eq!(states(&read(&host).unwrap()), expected);
+            assert_eq!(format_states(&read(&host).unwrap()), expected);
         }
     }
 
@@ -133,7 +136,7 @@ mod tests {
                 ("block/md0/md/dev-sdb/state", state),
                 ("block/md0/md/dev-sdb/slot", slot),
             ]);
-            assert_eq!(states(&read(&host).unwrap()), expected, "{degraded} {state} {slot}");
+            assert_eq!(format_states(&read(&host).unwrap()), expected, "{degraded} {state} {slot}");
         }
     }
 }

@@ -7,21 +7,23 @@ use palisade_client::health::interfaces_file;
 use palisade_client::join_with_and;
 use palisade_os::file::{self, ReadError};
 
-use super::{Host, PartGroup, PartHealth, PartReading, Reading, attribute, list};
+use super::{
+    HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, list_entries, read_attribute,
+};
 
 /// `IFF_UP`: the administrator has set it up.
 const UP: u32 = 1;
 /// A bridge on a VLAN on a bond on a port has four (SAFE-12).
 const LAYERS_MAX: u32 = 8;
 
-pub(super) fn read(host: &Host) -> Reading {
-    let net = Net(host.sys.join("class/net"));
-    let mut used: BTreeSet<String> = host.round.interfaces.iter().cloned().collect();
-    for guest in &host.round.guests {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
+    let net = Net(host.sysfs.join("class/net"));
+    let mut used: BTreeSet<String> = host.request.interfaces.iter().cloned().collect();
+    for guest in &host.request.guests {
         used.extend(file::read_text_or_empty(&interfaces_file(guest))?.lines().map(str::to_owned));
     }
     let mut items = Vec::new();
-    for (name, folder) in list(&net.0, "")? {
+    for (name, folder) in list_entries(&net.0, "")? {
         // An interface that goes away meanwhile, such as that of a guest, has nothing to tell.
         match net.item(&name, used.contains(&name)) {
             Err(_) if !file::exists(&folder)? => {}
@@ -72,7 +74,7 @@ impl Net {
 
     fn bond(&self, name: &str, is_used: bool) -> Result<Option<PartReading>, ReadError> {
         let folder = self.0.join(name);
-        let legs = attribute(&folder, "bonding/slaves")?;
+        let legs = read_attribute(&folder, "bonding/slaves")?;
         let legs: Vec<&str> = legs.split_whitespace().collect();
         if !is_used && (!self.is_up(name)? || legs.is_empty()) {
             return Ok(None);
@@ -80,7 +82,9 @@ impl Net {
         let mut dead = Vec::new();
         for leg in &legs {
             // A bond without `miimon` never notices a lost link by itself.
-            if attribute(&self.0.join(leg), "bonding_slave/mii_status")? != "up" || !self.has_link(leg)? {
+            if read_attribute(&self.0.join(leg), "bonding_slave/mii_status")? != "up"
+                || !self.has_link(leg)?
+            {
                 dead.push(*leg);
             }
         }
@@ -139,18 +143,18 @@ impl Net {
     }
 
     fn is_up(&self, name: &str) -> Result<bool, ReadError> {
-        let flags = attribute(&self.0.join(name), "flags")?;
+        let flags = read_attribute(&self.0.join(name), "flags")?;
         Ok(u32::from_str_radix(flags.trim_start_matches("0x"), 16).unwrap_or(UP) & UP == UP)
     }
 
     /// A driver that cannot tell says `unknown`.
     fn has_link(&self, name: &str) -> Result<bool, ReadError> {
-        Ok(["up", "unknown"].contains(&attribute(&self.0.join(name), "operstate")?.as_str()))
+        Ok(["up", "unknown"].contains(&read_attribute(&self.0.join(name), "operstate")?.as_str()))
     }
 
     /// This only chooses among ports, so one that cannot be read counts as virtual.
     fn has_hardware(&self, name: &str, layers: u32) -> bool {
-        let lower = list(&self.0.join(name), "lower_").unwrap_or_default();
+        let lower = list_entries(&self.0.join(name), "lower_").unwrap_or_default();
         self.has(name, "device").unwrap_or(false)
             || (layers > 0
                 && lower
@@ -160,14 +164,15 @@ impl Net {
 
     /// Many drivers refuse to tell it.
     fn speed(&self, name: &str) -> String {
-        let speed = attribute(&self.0.join(name), "speed").ok().and_then(|speed| speed.parse::<u32>().ok());
+        let speed =
+            read_attribute(&self.0.join(name), "speed").ok().and_then(|speed| speed.parse::<u32>().ok());
         speed.map_or_else(|| "up".to_owned(), |speed| format!("{speed} Mbit/s"))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{fake_host, states};
+    use super::super::{fake_host, format_states};
     use super::*;
 
     #[test]
@@ -193,9 +198,9 @@ mod tests {
                 ("class/net/veth0/operstate", "up"),
                 ("class/net/vnet0/tun_flags", "0x1002"),
             ]);
-            host.round.interfaces.push(used.to_owned());
+            host.request.interfaces.push(used.to_owned());
             let items = read(&host).unwrap();
-            assert_eq!(states(&items), expected, "{cable} {port} {used}");
+            assert_eq!(format_states(&items), expected, "{cable} {port} {used}");
             assert!(items.iter().all(|item| item.breaks_network == (item.state == PartHealth::Fault)));
         }
     }

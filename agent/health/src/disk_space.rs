@@ -11,7 +11,10 @@ use palisade_client::format_size;
 use palisade_os::host::{self, Mount};
 use palisade_os::sync;
 
-use super::{Host, PartGroup, PartHealth, PartReading, Reading, SpaceLimits, Turn, with_fill};
+use super::{
+    HostCheckContext, HostCheckResult, LockOutcome, PartGroup, PartHealth, PartReading, SpaceLimits,
+    with_fill_level,
+};
 
 const LOCAL: [&str; 9] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "jfs"];
 /// Each of these may hang by itself.
@@ -38,9 +41,9 @@ const FILE_SYSTEMS_MAX: usize = 128;
 /// A file system that takes longer does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn read(host: &Host) -> Reading {
+pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let all = host::mounts()?;
-    let mounts: Vec<&Mount> = holding_data(&all, &host.round.writable_folders)
+    let mounts: Vec<&Mount> = data_mounts(&all, &host.request.writable_folders)
         .into_iter()
         .filter(|mount| !mount.is_read_only)
         .collect();
@@ -52,14 +55,14 @@ pub(super) fn read(host: &Host) -> Reading {
     }
     let (sender, answers) = mpsc::channel();
     for (lane, points) in &lanes {
-        let Turn::Ours(lock) = host.lock(&format!("space-{lane}"))? else { continue };
+        let LockOutcome::Acquired(lock) = host.lock(&format!("space-{lane}"))? else { continue };
         let (sender, points) = (sender.clone(), points.clone());
         let reader = thread::spawn(move || {
             // The round may be over.
             points.into_iter().for_each(|(at, point)| drop(sender.send((at, usage(&point)))));
             drop(lock);
         });
-        sync::lock(&host.stragglers).push(reader);
+        sync::lock(&host.leftover_threads).push(reader);
     }
     drop(sender);
     let end = Instant::now() + ANSWER_TIMEOUT;
@@ -75,13 +78,13 @@ pub(super) fn read(host: &Host) -> Reading {
         let item = PartReading::ok(PartGroup::Storage, &mount.mount_point.display().to_string(), "");
         let name = item.name.clone();
         let is_probed = host
-            .round
+            .request
             .probed_paths
             .iter()
-            .filter_map(|path| holder(&all, path))
+            .filter_map(|path| containing_mount(&all, path))
             .any(|probed| probed.device == mount.device);
         items.push(match answers.get(&at) {
-            Some(Ok(usage)) => with_usage(item, &mount.fs_type, usage, host.round.space_limits, is_probed),
+            Some(Ok(usage)) => with_usage(item, &mount.fs_type, usage, host.request.space_limits, is_probed),
             // A share that is not for root, or a mount of a user.
             Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
                 item.not_checked(&format!("{name}: {error}"))
@@ -103,7 +106,7 @@ pub(super) fn read(host: &Host) -> Reading {
 }
 
 /// The mount on which a path lies, by its name alone: a look at the path could hang.
-pub(super) fn holder<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+pub(super) fn containing_mount<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     mounts
         .iter()
         .filter(|mount| path.starts_with(&mount.mount_point))
@@ -111,10 +114,10 @@ pub(super) fn holder<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> 
 }
 
 /// One mount of each file system that is made for data, or that holds one of these paths.
-pub(super) fn holding_data<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a Mount> {
+pub(super) fn data_mounts<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a Mount> {
     let named: Vec<&Mount> = data
         .iter()
-        .filter_map(|path| holder(mounts, path))
+        .filter_map(|path| containing_mount(mounts, path))
         .filter(|mount| mount.fs_type != "autofs")
         .collect();
     let mut others: Vec<&Mount> = mounts
@@ -138,7 +141,7 @@ pub(super) fn holding_data<'a>(mounts: &'a [Mount], data: &[PathBuf]) -> Vec<&'a
         // A later mount may hide it.
         if chosen.len() < FILE_SYSTEMS_MAX
             && chosen.iter().all(|known| known.device != mount.device)
-            && holder(mounts, &mount.mount_point).is_some_and(|top| top.id == mount.id)
+            && containing_mount(mounts, &mount.mount_point).is_some_and(|top| top.id == mount.id)
         {
             chosen.push(mount);
         }
@@ -178,7 +181,7 @@ fn with_usage(
         value: format!("{} % of {}", bytes.0.saturating_mul(100) / bytes.1.max(1), format_size(bytes.1)),
         ..item
     };
-    let item = with_fill(
+    let item = with_fill_level(
         item,
         &format!("disk {name}"),
         *bytes,
@@ -190,7 +193,7 @@ fn with_usage(
     let inodes = if kind == "fuse.ceph-fuse" { (0, 0) } else { *inodes };
     let of_bytes = item.finding_key.clone();
     let subject = format!("the table of inodes of {name} is");
-    let item = with_fill(
+    let item = with_fill_level(
         item,
         &format!("inodes {name}"),
         inodes,
@@ -226,7 +229,7 @@ mod tests {
         let text: String = (1..).zip(lines).map(|(id, line)| format!("{id} 1 {line} source rw\n")).collect();
         let mounts = host::parse_mounts(text.as_bytes());
         let chosen =
-            holding_data(&mounts, &["/opt/images/a", "/mnt/later/b", "/mnt/bound/c"].map(PathBuf::from));
+            data_mounts(&mounts, &["/opt/images/a", "/mnt/later/b", "/mnt/bound/c"].map(PathBuf::from));
         let points: Vec<_> = chosen.iter().map(|mount| mount.mount_point.to_str().unwrap()).collect();
         assert_eq!(points, ["/", "/mnt/nas", "/opt/images", "/srv", "/var/lib/docker"]);
     }
