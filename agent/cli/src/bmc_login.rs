@@ -13,14 +13,14 @@ use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity, DeviceRespon
 use palisade_os::secret;
 use zeroize::Zeroizing;
 
-use crate::command::{Failure, print};
-use crate::draft::{self, Bmc, Draft, DraftHost, Login};
-use crate::facts::HostFacts;
-use crate::fence_paths::hint;
-use crate::hosts::{Host, Hosts, together};
+use crate::command::{CommandError, print};
+use crate::draft::{self, BmcAccess, DraftCluster, DraftHost, IpmiLogin};
+use crate::fence_path_checks::failure_hint;
+use crate::host_facts::HostFacts;
+use crate::hosts::{HostConnections, TargetHost, combine_errors};
 use crate::pacemaker::import::BmcLogin;
-use crate::this_host::{BMC_PORT, PORT};
-use crate::{tasks, terminal};
+use crate::this_host::{BMC_PORT, DEFAULT_AGENT_PORT};
+use crate::{remote_tasks, terminal};
 
 /// Where Redfish services listen (DSP0266, section 6.1).
 const REDFISH_PORT: u16 = 443;
@@ -29,7 +29,7 @@ const TRIES: usize = 3;
 
 /// `--bmc HOST=USER@ADDRESS`, or `--bmc HOST=USER@https://ADDRESS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
+pub(crate) struct BmcOption {
     pub(crate) host: String,
     user: String,
     place: BmcEndpoint,
@@ -46,9 +46,9 @@ impl std::fmt::Debug for KnownPassword {
     }
 }
 
-impl Given {
+impl BmcOption {
     /// The login that Pacemaker uses.
-    pub(crate) fn imported(host: &str, bmc: &BmcLogin, address: SocketAddr) -> Self {
+    pub(crate) fn from_import(host: &str, bmc: &BmcLogin, address: SocketAddr) -> Self {
         let place = if bmc.is_redfish { BmcEndpoint::Redfish(address) } else { BmcEndpoint::Ipmi(address) };
         Self {
             host: host.to_owned(),
@@ -93,7 +93,7 @@ impl BmcEndpoint {
     }
 }
 
-impl std::str::FromStr for Given {
+impl std::str::FromStr for BmcOption {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -114,7 +114,7 @@ impl std::str::FromStr for Given {
 }
 
 /// The mistakes in the values of `--bmc` that show without asking a BMC.
-pub(crate) fn misnamed(given: &[Given], names: &[String]) -> Vec<String> {
+pub(crate) fn check_host_names(given: &[BmcOption], names: &[String]) -> Vec<String> {
     let mut wrong = Vec::new();
     for (index, one) in given.iter().enumerate() {
         if !names.contains(&one.host) {
@@ -141,52 +141,53 @@ pub(crate) fn misnamed(given: &[Given], names: &[String]) -> Vec<String> {
 /// A password that is wiped when dropped.
 pub(crate) type Password = Zeroizing<Vec<u8>>;
 /// Gives a password without a question: a known one, or that of a new account in the host's BMC.
-type Make<'a> = &'a dyn Fn() -> Result<Password, String>;
+type PasswordProvider<'a> = &'a dyn Fn() -> Result<Password, String>;
 /// The login of a BMC, and its password.
-pub(crate) type Found = Option<(Bmc, Password)>;
+pub(crate) type BmcCredentials = Option<(BmcAccess, Password)>;
 
 /// A host whose BMC is to be found.
-pub(crate) struct Target<'a> {
-    pub(crate) hosts: &'a Hosts,
-    pub(crate) host: &'a Host,
+pub(crate) struct BmcTarget<'a> {
+    pub(crate) hosts: &'a HostConnections,
+    pub(crate) host: &'a TargetHost,
     pub(crate) draft: &'a DraftHost,
     /// The facts that the host reported about itself.
-    pub(crate) seen: &'a HostFacts,
+    pub(crate) host_facts: &'a HostFacts,
     /// All hosts, each with its name.
-    pub(crate) known: &'a [(&'a str, &'a HostFacts)],
+    pub(crate) all_hosts: &'a [(&'a str, &'a HostFacts)],
     /// Its BMC can be reached only from another site than this host's.
-    pub(crate) is_far: bool,
+    pub(crate) is_at_other_site: bool,
 }
 
 /// For each host how the others log in to its BMC; `None`: it has none.
 pub(crate) fn log_in(
-    hosts: &Hosts,
-    given: &[Given],
+    hosts: &HostConnections,
+    given: &[BmcOption],
     known: &[(&str, &HostFacts)],
-    draft: &Draft,
-) -> Result<Vec<Found>, Failure> {
+    draft: &DraftCluster,
+) -> Result<Vec<BmcCredentials>, CommandError> {
     let (mut found, mut faults) = (Vec::new(), Vec::new());
-    let own = hosts.all().iter().zip(&draft.hosts).find(|(host, _)| host.at.is_none());
-    let only_from = own.filter(|_| draft.power_from_site).map(|(_, own)| &own.site);
+    let own = hosts.all().iter().zip(&draft.hosts).find(|(host, _)| host.ssh_destination.is_none());
+    let only_from = own.filter(|_| draft.bmcs_only_from_own_site).map(|(_, own)| &own.site);
     for ((host, (name, seen)), draft) in hosts.all().iter().zip(known).zip(&draft.hosts) {
         let is_far = only_from.is_some_and(|site| *site != draft.site);
-        let target = Target { hosts, host, draft, seen, known, is_far };
+        let target =
+            BmcTarget { hosts, host, draft, host_facts: seen, all_hosts: known, is_at_other_site: is_far };
         let login = target.log_in(given.iter().find(|given| given.host == *name));
         found.push(login.unwrap_or_else(|why| {
             faults.push(format!("{name}: {why}"));
             None
         }));
     }
-    if faults.is_empty() { Ok(found) } else { Err(together(&faults)) }
+    if faults.is_empty() { Ok(found) } else { Err(combine_errors(&faults)) }
 }
 
-impl Target<'_> {
+impl BmcTarget<'_> {
     /// How the other hosts log in to the BMC of this host; `None`: it has none.
-    pub(crate) fn log_in(&self, given: Option<&Given>) -> Result<Found, String> {
+    pub(crate) fn log_in(&self, given: Option<&BmcOption>) -> Result<BmcCredentials, String> {
         let known = given.and_then(|given| given.password.as_ref()).map(|password| || Ok(password.0.clone()));
-        let known = known.as_ref().map(|known| -> Make<'_> { known });
+        let known = known.as_ref().map(|known| -> PasswordProvider<'_> { known });
         match given {
-            Some(Given { user, place: BmcEndpoint::Redfish(address), .. }) => {
+            Some(BmcOption { user, place: BmcEndpoint::Redfish(address), .. }) => {
                 redfish::log_in(self, user, *address, known).map(Some)
             }
             Some(_) | None => by_ipmi(self, given, known),
@@ -194,8 +195,12 @@ impl Target<'_> {
     }
 }
 
-fn by_ipmi(target: &Target<'_>, given: Option<&Given>, known: Option<Make<'_>>) -> Result<Found, String> {
-    let (name, told) = (&target.draft.name, target.seen.bmc.as_ref());
+fn by_ipmi(
+    target: &BmcTarget<'_>,
+    given: Option<&BmcOption>,
+    known: Option<PasswordProvider<'_>>,
+) -> Result<BmcCredentials, String> {
+    let (name, told) = (&target.draft.name, target.host_facts.bmc.as_ref());
     let written = given.and_then(|given| match given.place {
         BmcEndpoint::Ipmi(address) => Some(address),
         BmcEndpoint::Told | BmcEndpoint::Redfish(_) => None,
@@ -214,15 +219,17 @@ fn by_ipmi(target: &Target<'_>, given: Option<&Given>, known: Option<Make<'_>>) 
         return Ok(None);
     };
     let guid = told.and_then(|bmc| bmc.guid.clone());
-    let login = Login {
+    let login = IpmiLogin {
         address,
         user: given.map_or(bmc::USER, |given| given.user.as_str()).to_owned(),
-        guid: guid.clone().unwrap_or_else(|| draft::NO_GUID.to_owned()),
-        suite: suite(told.map_or(&[], |bmc| &bmc.suites)),
+        guid: guid.clone().unwrap_or_else(|| draft::PLACEHOLDER_GUID.to_owned()),
+        cipher_suite: best_cipher_suite(told.map_or(&[], |bmc| &bmc.cipher_suites)),
     };
-    let attempt = Attempt { host: target.draft, told: guid.is_some(), own: target.host.at.is_none() };
-    let make: Make<'_> = &|| {
-        let made = tasks::login().by(|words, input| target.hosts.run(target.host, words, input));
+    let attempt =
+        Attempt { host: target.draft, told: guid.is_some(), own: target.host.ssh_destination.is_none() };
+    let make: PasswordProvider<'_> = &|| {
+        let made = remote_tasks::create_bmc_account()
+            .run_with(|words, input| target.hosts.run(target.host, words, input));
         made.map_err(|why| {
             format!(
                 "{why}. To use an existing account of the BMC instead, run the same command again with --bmc {name}=USER"
@@ -230,17 +237,17 @@ fn by_ipmi(target: &Target<'_>, given: Option<&Given>, known: Option<Make<'_>>) 
         })
     };
     let make = if given.is_some() { known } else { Some(make) };
-    if target.is_far && guid.is_some() {
+    if target.is_at_other_site && guid.is_some() {
         // The host has told all about its BMC, and a host of its site proves the login before the start.
-        let ((), password) = with_any_password(name, &login.user, address, None, make, &|_| Ok(()))?;
-        return Ok(Some((Bmc::Ipmi(login), password)));
+        let ((), password) = log_in_with_any_password(name, &login.user, address, None, make, &|_| Ok(()))?;
+        return Ok(Some((BmcAccess::Ipmi(login), password)));
     }
     let log_in = |password: &[u8]| {
         attempt.identified(login.clone(), password).map_err(|(failure, why)| {
             let way_out = match written {
                 None if is_without_ipmi(&failure, given.is_none()) => format!(
                     ". If this BMC does not support IPMI over LAN, use Redfish: run the same command again with --bmc {name}=USER@https://{}",
-                    host_part(address.ip())
+                    url_host(address.ip())
                 ),
                 Some(_) | None => String::new(),
             };
@@ -248,9 +255,9 @@ fn by_ipmi(target: &Target<'_>, given: Option<&Given>, known: Option<Make<'_>>) 
         })
     };
     let (login, password) =
-        with_any_password(name, &login.user, address, Some(draft::password_file(name)), make, &log_in)
+        log_in_with_any_password(name, &login.user, address, Some(draft::password_file(name)), make, &log_in)
             .map_err(|why| format!("BMC {address}: {why}"))?;
-    match draft::owner(&login.guid, target.known) {
+    match draft::host_with_guid(&login.guid, target.all_hosts) {
         Some(other) if other != *name => {
             return Err(format!("{address} is the BMC of {other}. Correct the address in --bmc"));
         }
@@ -262,7 +269,7 @@ fn by_ipmi(target: &Target<'_>, given: Option<&Given>, known: Option<Make<'_>>) 
         )),
         Some(_) | None => {}
     }
-    Ok(Some((Bmc::Ipmi(login), password)))
+    Ok(Some((BmcAccess::Ipmi(login), password)))
 }
 
 /// Whether a BMC answers as one that does not support IPMI over LAN, or has it switched off. `is_ours`: the password is right.
@@ -283,19 +290,19 @@ fn is_without_ipmi(failure: &DeviceFailure, is_ours: bool) -> bool {
 }
 
 /// An address as a URL has it.
-fn host_part(address: IpAddr) -> String {
+fn url_host(address: IpAddr) -> String {
     if address.is_ipv6() { format!("[{address}]") } else { address.to_string() }
 }
 
 /// Logs in with the password that an earlier run has left in the file `earlier`; otherwise with that of a new account, or as the operator
 /// types it.
-fn with_any_password<T>(
+fn log_in_with_any_password<T>(
     host: &str,
     user: &str,
     address: SocketAddr,
     earlier: Option<String>,
-    make: Option<Make<'_>>,
-    log_in: &dyn Fn(&[u8]) -> Result<T, Refusal>,
+    make: Option<PasswordProvider<'_>>,
+    log_in: &dyn Fn(&[u8]) -> Result<T, BmcLoginError>,
 ) -> Result<(T, Password), String> {
     let earlier = earlier.map(|file| secret::load(&SecretRef::File(PathBuf::from(file))));
     if let Some(Ok(password)) = earlier {
@@ -315,7 +322,7 @@ fn with_any_password<T>(
     }
     let question = format!("Password of {user} at the BMC of {host} ({address}): ");
     for rest in (0..TRIES).rev() {
-        let password = terminal::secret(&question).map_err(|failure| failure.message)?;
+        let password = terminal::prompt_secret(&question).map_err(|failure| failure.message)?;
         match log_in(&password) {
             Ok(login) => return Ok((login, password)),
             Err((DeviceFailure::LoginRefused { .. }, why)) if rest > 0 && terminal::is_interactive() => {
@@ -337,7 +344,7 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// The login with what the BMC alone knows: its GUID and its cipher suite.
-    fn identified(&self, mut login: Login, password: &[u8]) -> Result<Login, Refusal> {
+    fn identified(&self, mut login: IpmiLogin, password: &[u8]) -> Result<IpmiLogin, BmcLoginError> {
         // Once for each of the two, and once more to see that it works.
         for _ in 0..2 {
             let Err((failure, why)) = self.proven(&login, password) else { return Ok(login) };
@@ -345,46 +352,46 @@ impl Attempt<'_> {
                 matches!(failure, DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. });
             // Many boards share a port with their BMC, and do not reach it. The host has told the rest.
             if is_silent && self.own && self.told {
-                print(&unreached(&self.host.name));
+                print(&own_bmc_note(&self.host.name));
                 return Ok(login);
             }
-            login = draft::corrected(&login, self.told, &failure).ok_or((failure, why))?;
+            login = draft::corrected_login(&login, self.told, &failure).ok_or((failure, why))?;
         }
         self.proven(&login, password).map(|()| login)
     }
 
-    fn proven(&self, login: &Login, password: &[u8]) -> Result<(), Refusal> {
-        prove(DraftHost { bmc: Some(Bmc::Ipmi(login.clone())), ..self.host.clone() }, password)
+    fn proven(&self, login: &IpmiLogin, password: &[u8]) -> Result<(), BmcLoginError> {
+        verify_login(DraftHost { bmc: Some(BmcAccess::Ipmi(login.clone())), ..self.host.clone() }, password)
     }
 }
 
 /// A note about the BMC of the host that runs the command.
-fn unreached(host: &str) -> String {
+fn own_bmc_note(host: &str) -> String {
     format!(
         "note: {host}: this host cannot reach its own BMC over the network. `palisade start` checks the BMC from the other hosts\n"
     )
 }
 
 /// Why a BMC cannot be used, for this program and for people.
-type Refusal = (DeviceFailure, String);
+type BmcLoginError = (DeviceFailure, String);
 
-fn refused(code: String) -> Refusal {
+fn refused(code: String) -> BmcLoginError {
     (DeviceFailure::Refused { code: code.clone() }, code)
 }
 
 /// Logs in as an agent does, and reads rights, identity and power.
-fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
+fn verify_login(host: DraftHost, password: &[u8]) -> Result<(), BmcLoginError> {
     // On the disk there is no file of this BMC yet.
     let certificate = match &host.bmc {
-        Some(Bmc::Redfish(service)) => service.certificate.clone().into_bytes(),
-        Some(Bmc::Ipmi(_)) | None => Vec::new(),
+        Some(BmcAccess::Redfish(service)) => service.certificate.clone().into_bytes(),
+        Some(BmcAccess::Ipmi(_)) | None => Vec::new(),
     };
     let read = |_: &Path| Ok(certificate.clone());
     // A cluster of one host cannot have sites.
     let hosts = vec![DraftHost { site: None, ..host }];
-    let alone = Draft { cluster: "x".to_owned(), hosts, ..Draft::default() };
+    let alone = DraftCluster { name: "x".to_owned(), hosts, ..DraftCluster::default() };
     let cluster =
-        Cluster::parse(&alone.text(), "the BMC's settings").map_err(|error| refused(error.to_string()))?;
+        Cluster::parse(&alone.to_toml(), "the BMC's settings").map_err(|error| refused(error.to_string()))?;
     let device = cluster.devices.first().ok_or_else(|| {
         refused("internal error: the settings of the BMC contain no fence device".to_owned())
     })?;
@@ -408,7 +415,7 @@ fn prove(host: DraftHost, password: &[u8]) -> Result<(), Refusal> {
             "internal error: the driver of the fence device gave an unexpected answer".to_owned(),
         )),
         Err(failure) => {
-            let why = format!("{failure}{}", hint(device.kind.hints(), &failure));
+            let why = format!("{failure}{}", failure_hint(device.kind.hints(), &failure));
             Err((failure, why))
         }
     }
@@ -422,22 +429,23 @@ pub(crate) fn try_login(
     lan: &BmcLanConfig,
     guid: Option<DeviceIdentity>,
     password: &[u8],
-) -> Result<(DeviceIdentity, u8), Refusal> {
+) -> Result<(DeviceIdentity, u8), BmcLoginError> {
     let told = guid.is_some();
-    let login = Login {
+    let login = IpmiLogin {
         address: SocketAddr::new(lan.address.into(), BMC_PORT),
         user: bmc::USER.to_owned(),
-        guid: guid.map_or_else(|| draft::NO_GUID.to_owned(), |guid| guid.0),
-        suite: suite(&lan.cipher_suites),
+        guid: guid.map_or_else(|| draft::PLACEHOLDER_GUID.to_owned(), |guid| guid.0),
+        cipher_suite: best_cipher_suite(&lan.cipher_suites),
     };
-    let links = vec![(lan.address, PORT).into()];
-    let host = DraftHost { name: name.to_owned(), site: None, machine: machine.to_owned(), links, bmc: None };
+    let links = vec![(lan.address, DEFAULT_AGENT_PORT).into()];
+    let host =
+        DraftHost { name: name.to_owned(), site: None, machine_uuid: machine.to_owned(), links, bmc: None };
     let login = Attempt { host: &host, told, own: false }.identified(login, password)?;
-    Ok((DeviceIdentity(login.guid), login.suite))
+    Ok((DeviceIdentity(login.guid), login.cipher_suite))
 }
 
 /// The best cipher suite of those that a BMC names; it need not name any.
-pub(crate) fn suite(named: &[u8]) -> u8 {
+pub(crate) fn best_cipher_suite(named: &[u8]) -> u8 {
     if named.contains(&3) && !named.contains(&17) { 3 } else { 17 }
 }
 
@@ -448,7 +456,7 @@ mod tests {
     #[test]
     fn a_bmc_is_given_by_its_host_its_user_and_its_address() {
         let given = |text: &str| {
-            let given = text.parse::<Given>().ok()?;
+            let given = text.parse::<BmcOption>().ok()?;
             Some(format!("{} {} {:?}", given.host, given.user, given.place))
         };
         for (text, said) in [
@@ -476,15 +484,20 @@ mod tests {
         // The socket is closed again at once, so that nothing answers there.
         let address =
             std::net::UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).unwrap();
-        let login = Login { address, user: "admin".to_owned(), guid: draft::NO_GUID.to_owned(), suite: 17 };
+        let login = IpmiLogin {
+            address,
+            user: "admin".to_owned(),
+            guid: draft::PLACEHOLDER_GUID.to_owned(),
+            cipher_suite: 17,
+        };
         let host = DraftHost {
             name: "d".to_owned(),
             site: Some("south".to_owned()),
-            machine: "00000004-0000-0000-0000-000000000001".to_owned(),
-            links: vec![([10, 0, 0, 4], PORT).into()],
-            bmc: Some(Bmc::Ipmi(login)),
+            machine_uuid: "00000004-0000-0000-0000-000000000001".to_owned(),
+            links: vec![([10, 0, 0, 4], DEFAULT_AGENT_PORT).into()],
+            bmc: Some(BmcAccess::Ipmi(login)),
         };
-        let (failure, why) = prove(host, b"secret").unwrap_err();
+        let (failure, why) = verify_login(host, b"secret").unwrap_err();
         assert!(
             matches!(failure, DeviceFailure::Unreachable { .. } | DeviceFailure::NoAnswer { .. }),
             "{why}"
@@ -495,7 +508,8 @@ mod tests {
     fn two_hosts_do_not_share_a_bmc() {
         let names = ["a".to_owned(), "b".to_owned()];
         let wrong = |given: &[&str]| {
-            misnamed(&given.iter().map(|given| given.parse().unwrap()).collect::<Vec<_>>(), &names).join("; ")
+            check_host_names(&given.iter().map(|given| given.parse().unwrap()).collect::<Vec<_>>(), &names)
+                .join("; ")
         };
         let shared = "--bmc gives a and b the same BMC. Correct the address of one of them";
         for (given, said) in [

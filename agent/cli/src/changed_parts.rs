@@ -8,35 +8,35 @@ use palisade_client::status::Status;
 use palisade_core::record::AlarmCode;
 use palisade_os::wait;
 
+use crate::agent_socket;
 use crate::command::print;
-use crate::socket;
 
 /// A part that takes longer is named, and goes on without the command.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The workloads that run on these hosts before a reload, each with its host.
-pub(crate) struct Running(Vec<(String, Vec<String>)>);
+pub(crate) struct RunningWorkloads(Vec<(String, Vec<String>)>);
 
-impl Running {
-    pub(crate) fn here() -> Self {
-        Self(socket::status(Path::new(AGENT_SOCKET)).iter().map(running).collect())
+impl RunningWorkloads {
+    pub(crate) fn on_this_host() -> Self {
+        Self(agent_socket::status(Path::new(AGENT_SOCKET)).iter().map(running).collect())
     }
 
-    pub(crate) fn on<'a>(hosts: impl Iterator<Item = &'a str>) -> Self {
+    pub(crate) fn on_hosts<'a>(hosts: impl Iterator<Item = &'a str>) -> Self {
         Self(
             hosts
-                .filter_map(|host| socket::status_at(Path::new(AGENT_SOCKET), host).ok())
+                .filter_map(|host| agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok())
                 .map(|status| running(&status))
                 .collect(),
         )
     }
 
     /// Waits until their parts are those of the new configuration, and prints why some are not.
-    pub(crate) fn await_parts(&self) {
+    pub(crate) fn await_part_changes(&self) {
         let begun = Instant::now();
         for (host, names) in self.0.iter().filter(|(_, names)| !names.is_empty()) {
-            while let Ok(status) = socket::status_at(Path::new(AGENT_SOCKET), host) {
+            while let Ok(status) = agent_socket::status_of_host(Path::new(AGENT_SOCKET), host) {
                 let changing = status
                     .workloads
                     .iter()

@@ -25,7 +25,7 @@ macro_rules! commands {
         }
 
         impl Command {
-            pub(super) fn run(&self) -> $crate::command::Ended {
+            pub(super) fn run(&self) -> $crate::command::CommandResult {
                 match self {
                     $( Self::$name(options) => $file::run(options), )+
                 }
@@ -45,37 +45,37 @@ macro_rules! examples {
 pub(crate) const NO_REASON: &str = "no reason given";
 
 /// The result of every command.
-pub(crate) type Ended = Result<ExitCode, Failure>;
+pub(crate) type CommandResult = Result<ExitCode, CommandError>;
 
 /// Why a command has not done what it was asked.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CommandError {
     /// The exit status.
-    pub(crate) status: u8,
+    pub(crate) exit_status: u8,
     /// One sentence or more, for standard error.
     pub(crate) message: String,
 }
 
-impl Failure {
+impl CommandError {
     /// The thing asked is not so, or did not work.
     pub(crate) fn failed(message: impl Into<String>) -> Self {
-        Self { status: 1, message: message.into() }
+        Self { exit_status: 1, message: message.into() }
     }
 
     /// Wrong usage, or a configuration that does not check.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
-        Self { status: 2, message: message.into() }
+        Self { exit_status: 2, message: message.into() }
     }
 
     /// The agent answered something that this program does not understand.
-    pub(crate) fn unreadable(error: impl std::fmt::Display) -> Self {
+    pub(crate) fn invalid_response(error: impl std::fmt::Display) -> Self {
         Self::failed(format!(
             "the agent's answer cannot be read: {error}. If Palisade was upgraded, run `systemctl restart palisade`"
         ))
     }
 
     /// Adds a way out to the message, if `is_certificate` is true.
-    pub(crate) fn with(mut self, is_one: bool, way_out: &str) -> Self {
+    pub(crate) fn with_hint_if(mut self, is_one: bool, way_out: &str) -> Self {
         if is_one {
             self.message = format!("{}. {way_out}", self.message);
         }
@@ -84,27 +84,27 @@ impl Failure {
 }
 
 /// A plain message reports work that has failed, with exit status 1. Wrong usage and an invalid configuration need [`Failure::usage`].
-impl From<String> for Failure {
+impl From<String> for CommandError {
     fn from(message: String) -> Self {
         Self::failed(message)
     }
 }
 
-impl From<ReadError> for Failure {
+impl From<ReadError> for CommandError {
     fn from(error: ReadError) -> Self {
         Self::failed(error)
     }
 }
 
-impl From<program::ProgramError> for Failure {
+impl From<program::ProgramError> for CommandError {
     fn from(error: program::ProgramError) -> Self {
         Self::failed(error)
     }
 }
 
 /// The failure of a command that could not use a file, with the answer of the system.
-pub(crate) fn failed(what: impl std::fmt::Display, error: &std::io::Error) -> Failure {
-    Failure::failed(format!("{what}: {error}"))
+pub(crate) fn io_error(what: impl std::fmt::Display, error: &std::io::Error) -> CommandError {
+    CommandError::failed(format!("{what}: {error}"))
 }
 
 /// Prints to a reader that may go away (`| head`), which is no error; at once, for a question ends no line.
@@ -119,7 +119,7 @@ pub(crate) fn print(text: &str) {
 }
 
 /// Columns of text, each as wide as its widest cell, two spaces apart.
-pub(crate) fn table(rows: &[Vec<String>]) -> String {
+pub(crate) fn format_table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
@@ -138,17 +138,18 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
 }
 
 /// How long ago something was.
-pub(crate) fn ago(ms: Option<u64>) -> String {
+pub(crate) fn format_ago(ms: Option<u64>) -> String {
     ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", format_duration(ms)))
 }
 
 /// Never over another file: it may be the only copy of another incident.
-pub(crate) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_new_file(path: &Path, bytes: &[u8]) -> Result<(), CommandError> {
     let mut options = OpenOptions::new();
     let opened = options.write(true).create_new(true).mode(0o600).open(path);
     opened.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all())).map_err(|error| {
         let exists = error.kind() == std::io::ErrorKind::AlreadyExists;
-        Failure::failed(format!("{}: {error}", path.display())).with(exists, "Choose another file name")
+        CommandError::failed(format!("{}: {error}", path.display()))
+            .with_hint_if(exists, "Choose another file name")
     })
 }
 
@@ -160,7 +161,7 @@ mod tests {
     fn a_table_is_as_wide_as_its_cells() {
         let row = |cells: [&str; 2]| cells.map(str::to_owned).to_vec();
         assert_eq!(
-            table(&[row(["HOST", "STATE"]), row(["hypervisor-1", "dead"])]),
+            format_table(&[row(["HOST", "STATE"]), row(["hypervisor-1", "dead"])]),
             "HOST          STATE\nhypervisor-1  dead\n"
         );
         assert_eq!(

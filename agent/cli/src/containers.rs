@@ -1,8 +1,8 @@
 //! The containers of a host, for the commands that hand them to the cluster and back.
 
 mod compose_file;
-mod data;
 mod engine;
+mod local_mounts;
 mod survey;
 mod unit_settings;
 
@@ -12,12 +12,14 @@ use palisade_agent::workload::container::{self, OriginalSettings, base_arguments
 use palisade_core::config::part::ContainerSet;
 use palisade_os::systemd::unit_property;
 
-use crate::hand_back::word;
+use crate::hand_back::shell_quote;
 
-pub(crate) use survey::{Finding, Presence, Subject, Survey, WrapperUnit, survey};
+pub(crate) use survey::{
+    ContainerPresence, ContainerSource, ContainerSurvey, EngineFinding, WrapperUnit, survey,
+};
 
 /// The units that start these containers on this host. The enabled ones are noted, so that they can be handed back.
-pub(crate) fn note_wrapping_units(set: &ContainerSet) -> Result<Vec<String>, String> {
+pub(crate) fn record_wrapper_units(set: &ContainerSet) -> Result<Vec<String>, String> {
     let units = Vec::from_iter(container::wrapping_units(set)?);
     let mut enabled = Vec::new();
     for unit in &units {
@@ -31,7 +33,7 @@ pub(crate) fn note_wrapping_units(set: &ContainerSet) -> Result<Vec<String>, Str
 
 /// Lets the units that start these containers run at boot, unless a restart policy or an earlier enabled unit does that already. This host
 /// may be another one than that on which the unit was enabled.
-pub(crate) fn enable_wrapping_units(set: &ContainerSet) -> Result<(), String> {
+pub(crate) fn enable_wrapper_units(set: &ContainerSet) -> Result<(), String> {
     let units = container::wrapping_units(set)?;
     OriginalSettings::update(set, |settings| {
         if settings.restart_policies.is_empty() && settings.units.is_empty() {
@@ -65,9 +67,9 @@ fn restoring_command(set: &ContainerSet, original: &OriginalSettings) -> String 
         ContainerSet::Single(_, name) => vec![format!("{} start {name}", engine.command())],
         ContainerSet::Project(compose) => {
             let words = base_arguments(engine, &compose.file, Some(&compose.project));
-            let words: Vec<String> = words.iter().map(|text| word(text)).collect();
+            let words: Vec<String> = words.iter().map(|text| shell_quote(text)).collect();
             vec![
-                format!("cd {}", word(&compose.folder().to_string_lossy())),
+                format!("cd {}", shell_quote(&compose.folder().to_string_lossy())),
                 format!("{} up -d", words.join(" ")),
             ]
         }
@@ -76,11 +78,12 @@ fn restoring_command(set: &ContainerSet, original: &OriginalSettings) -> String 
         commands.push(format!(
             "{} update --restart={} {}",
             engine.command(),
-            word(&original.policy),
-            word(name)
+            shell_quote(&original.policy),
+            shell_quote(name)
         ));
     }
-    commands.extend(original.units.iter().map(|unit| format!("systemctl enable --now {}", word(unit))));
+    commands
+        .extend(original.units.iter().map(|unit| format!("systemctl enable --now {}", shell_quote(unit))));
     commands.join(" && ")
 }
 

@@ -22,6 +22,6 @@ impl DatabaseUnit {
 }
 
 /// Whether this unit starts PostgreSQL as Debian installs it.
-pub(crate) fn is_database(unit: &str) -> bool {
+pub(crate) fn is_postgres_unit(unit: &str) -> bool {
     DatabaseUnit::parse(unit).is_some()
 }

@@ -6,60 +6,60 @@ use std::net::{Ipv4Addr, SocketAddr};
 use palisade_core::config::quote_toml;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
 
-use crate::bmc_login::Found;
-use crate::facts::HostFacts;
-use crate::generated_config::{is_free, marked, timing_table};
-use crate::parcel::{self, Made};
+use crate::bmc_login::BmcCredentials;
+use crate::file_bundle::{self, GeneratedFile};
+use crate::generated_config::{is_replaceable, timing_table, with_digest_header};
+use crate::host_facts::HostFacts;
 
 /// An example, which the BMC corrects.
-pub(crate) const NO_GUID: &str = "0000000000000000000000000000000a";
+pub(crate) const PLACEHOLDER_GUID: &str = "0000000000000000000000000000000a";
 /// The most links of one host.
 const LINKS_MAX: usize = 4;
 
 /// A cluster to be written.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Draft {
-    pub(crate) cluster: String,
+pub(crate) struct DraftCluster {
+    pub(crate) name: String,
     pub(crate) hosts: Vec<DraftHost>,
     pub(crate) workloads: Vec<DraftWorkload>,
     /// The witness's broker, as lines of `[witness]`.
-    pub(crate) broker: Option<String>,
+    pub(crate) broker_lines: Option<String>,
     /// For each host, the fence devices of an import.
-    pub(crate) more_devices: Vec<MoreDevices>,
+    pub(crate) extra_devices: Vec<ExtraFenceDevices>,
     pub(crate) preferred_site: Option<String>,
     /// Whether the BMCs can be reached only from their own site.
-    pub(crate) power_from_site: bool,
+    pub(crate) bmcs_only_from_own_site: bool,
     /// Whether the owner has said that the hosts stay connected when any one switch fails.
     pub(crate) independent_links: bool,
 }
 
 /// The fence devices of a host beside its BMC.
 #[derive(Clone, Debug)]
-pub(crate) struct MoreDevices {
-    pub(crate) tables: String,
+pub(crate) struct ExtraFenceDevices {
+    pub(crate) toml_tables: String,
     /// The place of the BMC among them.
-    pub(crate) bmc_level: u8,
+    pub(crate) bmc_fence_level: u8,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct DraftHost {
     pub(crate) name: String,
     pub(crate) site: Option<String>,
-    pub(crate) machine: String,
+    pub(crate) machine_uuid: String,
     pub(crate) links: Vec<SocketAddr>,
-    pub(crate) bmc: Option<Bmc>,
+    pub(crate) bmc: Option<BmcAccess>,
 }
 
 /// How to reach a BMC, beside the password.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Bmc {
-    Ipmi(Login),
-    Redfish(Service),
+pub(crate) enum BmcAccess {
+    Ipmi(IpmiLogin),
+    Redfish(RedfishLogin),
 }
 
 /// How to reach a BMC by Redfish.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Service {
+pub(crate) struct RedfishLogin {
     pub(crate) address: SocketAddr,
     pub(crate) user: String,
     /// The BMC's own certificate, as PEM.
@@ -68,11 +68,11 @@ pub(crate) struct Service {
 
 /// How to reach a BMC by IPMI.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Login {
+pub(crate) struct IpmiLogin {
     pub(crate) address: SocketAddr,
     pub(crate) user: String,
     pub(crate) guid: String,
-    pub(crate) suite: u8,
+    pub(crate) cipher_suite: u8,
 }
 
 #[derive(Clone, Debug)]
@@ -93,9 +93,9 @@ pub(crate) fn certificate_file(host: &str) -> String {
     format!("/etc/palisade/bmc-{host}.pem")
 }
 
-impl Draft {
+impl DraftCluster {
     /// The file, with a line above each thing that explains it.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn to_toml(&self) -> String {
         let sites = self.preferred_site.as_deref().map(|site| {
             format!(
                 "# The site that goes on if only the link between the sites breaks.\npreferred_site = {}\n\
@@ -110,16 +110,16 @@ impl Draft {
              [cluster]\nname = {}\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n{}\n\
              # \"shadow\": fences are only recorded, and no host is switched off. `palisade start` changes this to \"enforce\".\n\
              [fencing]\nmode = \"shadow\"\n",
-            quote_toml(&self.cluster),
+            quote_toml(&self.name),
             sites.unwrap_or_default()
         );
-        if self.power_from_site {
+        if self.bmcs_only_from_own_site {
             text += "# The BMC of a host is reached only from its own site.\npower_from = \"site\"\n";
         }
         text += &timing_table(self.independent_links);
         text += "\n# Workloads move away from a host that is about to fail, such as by its memory. No virtual machine is restarted for it.\n\
                  [health]\non_failing_hardware = \"drain\"\n";
-        if let Some(broker) = &self.broker {
+        if let Some(broker) = &self.broker_lines {
             let _ = write!(
                 text,
                 "\n# If the hosts can no longer reach each other, the witness decides which half continues. The hosts reach the witness over this MQTT broker.\n\
@@ -127,15 +127,20 @@ impl Draft {
             );
         }
         for (id, host) in self.hosts.iter().enumerate() {
-            let devices = match (self.more_devices.get(id).filter(|more| !more.tables.is_empty()), &host.bmc)
-            {
-                (None, _) => format!("\n{}", host.device()),
-                (Some(more), None) => more.tables.clone(),
-                (Some(more), Some(_)) => {
-                    format!("\n{}level = {}\n{}", host.device(), more.bmc_level, more.tables)
-                }
-            };
-            let _ = write!(text, "\n{}{devices}", host.table(id));
+            let devices =
+                match (self.extra_devices.get(id).filter(|more| !more.toml_tables.is_empty()), &host.bmc) {
+                    (None, _) => format!("\n{}", host.device_table()),
+                    (Some(more), None) => more.toml_tables.clone(),
+                    (Some(more), Some(_)) => {
+                        format!(
+                            "\n{}level = {}\n{}",
+                            host.device_table(),
+                            more.bmc_fence_level,
+                            more.toml_tables
+                        )
+                    }
+                };
+            let _ = write!(text, "\n{}{devices}", host.host_table(id));
         }
         for (index, workload) in self.workloads.iter().enumerate() {
             let _ = write!(
@@ -149,39 +154,39 @@ impl Draft {
                 quote_toml(&workload.unit)
             );
         }
-        marked(&text)
+        with_digest_header(&text)
     }
 }
 
 impl DraftHost {
     /// Takes over how the other hosts log in to its BMC. Returns the files that they need for this.
-    pub(crate) fn take_login(&mut self, found: Found) -> Vec<Made> {
+    pub(crate) fn set_bmc_login(&mut self, found: BmcCredentials) -> Vec<GeneratedFile> {
         let Some((login, password)) = found else { return Vec::new() };
-        let mut made = vec![(password_file(&self.name).into(), parcel::SECRET_MODE, password)];
-        if let Bmc::Redfish(service) = &login {
+        let mut made = vec![(password_file(&self.name).into(), file_bundle::SECRET_MODE, password)];
+        if let BmcAccess::Redfish(service) = &login {
             let certificate = service.certificate.clone().into_bytes().into();
-            made.push((certificate_file(&self.name).into(), parcel::PUBLIC_MODE, certificate));
+            made.push((certificate_file(&self.name).into(), file_bundle::PUBLIC_MODE, certificate));
         }
         self.bmc = Some(login);
         made
     }
 
     /// Its `[[host]]`.
-    pub(crate) fn table(&self, id: usize) -> String {
+    pub(crate) fn host_table(&self, id: usize) -> String {
         let links: Vec<String> = self.links.iter().map(SocketAddr::to_string).collect();
         format!(
             "# Host {0}: a permanent id, the UUID of the machine, and the addresses at which the other hosts reach the agent of {0}.\n\
              [[host]]\nid = {id}\nname = {1}\nmachine = {2}\nlinks = [{3}]\n{4}",
             plain(&self.name),
             quote_toml(&self.name),
-            quote_toml(&self.machine),
+            quote_toml(&self.machine_uuid),
             list(&links),
             self.site.as_deref().map(|site| format!("site = {}\n", quote_toml(site))).unwrap_or_default()
         )
     }
 
     /// The `[[device]]` of its BMC.
-    pub(crate) fn device(&self) -> String {
+    pub(crate) fn device_table(&self) -> String {
         let device = |kind: &str, address: SocketAddr, user: &str| {
             format!(
                 "[[device]]\nname = {}\nkind = \"{kind}\"\nfences = {}\naddress = \"{address}\"\nuser = {}\n\
@@ -193,19 +198,19 @@ impl DraftHost {
             )
         };
         match &self.bmc {
-            Some(Bmc::Ipmi(bmc)) => format!(
+            Some(BmcAccess::Ipmi(bmc)) => format!(
                 "# The BMC of host {0}, with which the other hosts switch {0} off. The GUID makes sure that this is the right BMC.\n\
                  {1}guid = \"{2}\"\n{3}",
                 plain(&self.name),
                 device("ipmi", bmc.address, &bmc.user),
                 bmc.guid,
-                if bmc.suite == 3 {
+                if bmc.cipher_suite == 3 {
                     "# This BMC does not support the default cipher suite 17.\ncipher_suite = 3\n"
                 } else {
                     ""
                 },
             ),
-            Some(Bmc::Redfish(bmc)) => format!(
+            Some(BmcAccess::Redfish(bmc)) => format!(
                 "# The BMC of host {0}, with which the other hosts switch {0} off. It must report the UUID in `machine`.\n\
                  {1}# The certificate of this BMC. If the BMC gets a new certificate, replace this file, then run `palisade push`.\n\
                  ca = {2}\n",
@@ -231,7 +236,7 @@ fn plain(text: &str) -> String {
 }
 
 /// An agent would leave its cluster.
-pub(crate) fn in_use(host: &str) -> String {
+pub(crate) fn agent_running_message(host: &str) -> String {
     format!(
         "{host}: the agent is running with another configuration. To change the existing cluster, edit /etc/palisade/cluster.toml on {host}, then run \
          `palisade push` there"
@@ -242,29 +247,29 @@ pub(crate) fn in_use(host: &str) -> String {
 pub(crate) fn obstacles(hosts: &[(&str, &HostFacts)], own: Option<&str>) -> Vec<String> {
     let mut obstacles = Vec::new();
     for (index, (name, seen)) in hosts.iter().enumerate() {
-        let earlier = hosts.iter().take(index).find(|(_, other)| other.machine == seen.machine);
+        let earlier = hosts.iter().take(index).find(|(_, other)| other.machine_uuid == seen.machine_uuid);
         if let Some((other, _)) = earlier {
             obstacles.push(format!(
                 "{name}: the machine has the same UUID as {other}, {}. If both names belong to one machine, list the machine only once. If these are two \
                  machines, change the UUID in the firmware of one",
-                seen.machine
+                seen.machine_uuid
             ));
         }
-        if !is_free(seen.configuration.as_deref()) {
+        if !is_replaceable(seen.configuration.as_deref()) {
             obstacles.push(format!(
                 "{name}: the host already has /etc/palisade/cluster.toml, which was kept. To change the existing cluster, edit the file and run \
                  `palisade push`. To start over, run `palisade destroy`, or move the file away on {name}"
             ));
-        } else if seen.agent && seen.configuration.as_deref() != own {
+        } else if seen.is_agent_running && seen.configuration.as_deref() != own {
             // Before anything changes: that cluster uses the accounts in the BMCs.
-            obstacles.push(in_use(name));
+            obstacles.push(agent_running_message(name));
         }
     }
     obstacles
 }
 
 /// For each host its address in every network that all hosts share. Empty: there is no such network.
-pub(crate) fn links(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4Addr>> {
+pub(crate) fn addresses_in_shared_networks(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4Addr>> {
     let Some((first, others)) = hosts.split_first() else { return Vec::new() };
     let in_network = |host: &HostFacts, network: Ipv4Addr| {
         host.addresses.iter().find(|(_, its)| *its == network).map(|(address, _)| *address)
@@ -295,12 +300,14 @@ pub(crate) fn links(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4Addr>> {
 
 /// The login to try next, after a BMC has refused `login` for a reason that shows how to correct it. `told`: the host itself has reported
 /// the GUID of its BMC, so a different GUID belongs to another machine.
-pub(crate) fn corrected(login: &Login, told: bool, failure: &DeviceFailure) -> Option<Login> {
+pub(crate) fn corrected_login(login: &IpmiLogin, told: bool, failure: &DeviceFailure) -> Option<IpmiLogin> {
     match failure {
         DeviceFailure::WrongIdentity { found, .. } if !told => {
-            Some(Login { guid: found.0.clone(), ..login.clone() })
+            Some(IpmiLogin { guid: found.0.clone(), ..login.clone() })
         }
-        DeviceFailure::NoCommonCipher { .. } if login.suite != 3 => Some(Login { suite: 3, ..login.clone() }),
+        DeviceFailure::NoCommonCipher { .. } if login.cipher_suite != 3 => {
+            Some(IpmiLogin { cipher_suite: 3, ..login.clone() })
+        }
         DeviceFailure::WrongIdentity { .. }
         | DeviceFailure::NoCommonCipher { .. }
         | DeviceFailure::NotSent { .. }
@@ -316,11 +323,11 @@ pub(crate) fn corrected(login: &Login, told: bool, failure: &DeviceFailure) -> O
 }
 
 /// Whose BMC has this GUID: many boards give the BMC the UUID of the machine.
-pub(crate) fn owner<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) -> Option<&'a str> {
+pub(crate) fn host_with_guid<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) -> Option<&'a str> {
     let guid = DeviceIdentity(guid.to_owned());
     hosts
         .iter()
-        .find(|(_, seen)| guid.is_same_uuid(&DeviceIdentity(seen.machine.replace('-', ""))))
+        .find(|(_, seen)| guid.is_same_uuid(&DeviceIdentity(seen.machine_uuid.replace('-', ""))))
         .map(|(name, _)| *name)
 }
 
@@ -329,56 +336,58 @@ mod tests {
     use palisade_core::config::{Cluster, FencingMode};
 
     use super::*;
-    use crate::this_host::PORT;
+    use crate::this_host::DEFAULT_AGENT_PORT;
 
-    fn host(name: &str, last: u8, bmc: Option<Bmc>) -> DraftHost {
+    fn host(name: &str, last: u8, bmc: Option<BmcAccess>) -> DraftHost {
         let machine = format!("4c4c4544-0051-3510-8000-b4c04f4d31{last:02x}");
         DraftHost {
             name: name.to_owned(),
             site: None,
-            machine,
-            links: [[10, 0, 0, last], [10, 0, 1, last]].map(|link| (link, PORT).into()).to_vec(),
+            machine_uuid: machine,
+            links: [[10, 0, 0, last], [10, 0, 1, last]]
+                .map(|link| (link, DEFAULT_AGENT_PORT).into())
+                .to_vec(),
             bmc,
         }
     }
 
-    fn login(last: u8, suite: u8) -> Login {
+    fn login(last: u8, suite: u8) -> IpmiLogin {
         let address = SocketAddr::from(([10, 0, 2, last], 623));
-        Login {
+        IpmiLogin {
             address,
             user: "palisade".to_owned(),
             guid: format!("a123456789abcdefa123456789abcd{last:02x}"),
-            suite,
+            cipher_suite: suite,
         }
     }
 
-    fn draft() -> Draft {
-        let service = Service {
+    fn draft() -> DraftCluster {
+        let service = RedfishLogin {
             address: SocketAddr::from(([10, 0, 2, 4], 443)),
             user: "admin".to_owned(),
             certificate: String::new(),
         };
-        Draft {
-            cluster: "edge-a".to_owned(),
+        DraftCluster {
+            name: "edge-a".to_owned(),
             hosts: vec![
-                host("a", 1, Some(Bmc::Ipmi(login(1, 17)))),
-                host("b", 2, Some(Bmc::Ipmi(login(2, 3)))),
+                host("a", 1, Some(BmcAccess::Ipmi(login(1, 17)))),
+                host("b", 2, Some(BmcAccess::Ipmi(login(2, 3)))),
                 host("c", 3, None),
-                host("d", 4, Some(Bmc::Redfish(service))),
+                host("d", 4, Some(BmcAccess::Redfish(service))),
             ],
             workloads: vec![DraftWorkload {
                 name: "db".to_owned(),
                 unit: "db.service".to_owned(),
                 hosts: ["b", "a", "c"].map(str::to_owned).to_vec(),
             }],
-            broker: Some("broker = \"mqtt://10.0.0.9:1883\"\n".to_owned()),
-            ..Draft::default()
+            broker_lines: Some("broker = \"mqtt://10.0.0.9:1883\"\n".to_owned()),
+            ..DraftCluster::default()
         }
     }
 
     #[test]
     fn the_file_is_sound_and_explains_itself() {
-        let text = draft().text();
+        let text = draft().to_toml();
         let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert_eq!(cluster.fencing.mode, FencingMode::Shadow);
         assert_eq!(
@@ -398,7 +407,7 @@ mod tests {
     #[test]
     fn a_later_watchdog_gets_the_short_timing_only_if_the_owner_has_chosen_it() {
         for (independent_links, grace_ms) in [(false, 63_000), (true, 3_000)] {
-            let text = Draft { independent_links, ..draft() }.text()
+            let text = DraftCluster { independent_links, ..draft() }.to_toml()
                 + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
             let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
             assert_eq!(cluster.timing.quorum_loss_grace.0, grace_ms);
@@ -412,13 +421,13 @@ mod tests {
         let mut draft = draft();
         draft.hosts[2].name = "c\"\n[orders]\n#".to_owned();
         draft.workloads[0].unit = "x\n[orders]\n".to_owned();
-        let text = draft.text();
+        let text = draft.to_toml();
         assert!(!text.lines().any(|line| line.starts_with("[orders]")), "{text}");
     }
 
     fn seen(machine: &str, addresses: &[([u8; 4], [u8; 4])]) -> HostFacts {
         let addresses = addresses.iter().map(|(address, network)| ((*address).into(), (*network).into()));
-        HostFacts { machine: machine.to_owned(), addresses: addresses.collect(), ..HostFacts::default() }
+        HostFacts { machine_uuid: machine.to_owned(), addresses: addresses.collect(), ..HostFacts::default() }
     }
 
     #[test]
@@ -436,11 +445,12 @@ mod tests {
 
     #[test]
     fn a_new_host_does_not_take_over_the_hosts_of_a_running_cluster() {
-        let text = draft().text();
-        let member = HostFacts { agent: true, configuration: Some(text.clone()), ..seen("1", &[]) };
+        let text = draft().to_toml();
+        let member =
+            HostFacts { is_agent_running: true, configuration: Some(text.clone()), ..seen("1", &[]) };
         let new = seen("2", &[]);
         let hosts = [("a", &member), ("d", &new)];
-        assert_eq!(obstacles(&hosts, None), [in_use("a")]);
+        assert_eq!(obstacles(&hosts, None), [agent_running_message("a")]);
         assert_eq!(obstacles(&hosts, Some(&text)), [""; 0]);
     }
 
@@ -454,7 +464,11 @@ mod tests {
         let b = seen("b", &[([10, 0, 1, 2], san), ([192, 168, 122, 1], own), ([10, 0, 0, 2], lan)]);
         let c = seen("c", &[([10, 0, 0, 3], lan)]);
         let text = |hosts: &[&HostFacts]| {
-            links(hosts).iter().map(|links| format!("{links:?}")).collect::<Vec<_>>().join(" ")
+            addresses_in_shared_networks(hosts)
+                .iter()
+                .map(|links| format!("{links:?}"))
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         assert_eq!(text(&[&a, &b]), "[10.0.0.1, 10.0.1.1] [10.0.0.2, 10.0.1.2]");
         assert_eq!(text(&[&a, &b, &c]), "[10.0.0.1] [10.0.0.2] [10.0.0.3]");
@@ -467,17 +481,20 @@ mod tests {
         let identity = |last: u8| DeviceIdentity(format!("a123456789abcdefa123456789abcd{last:02x}"));
         let other = DeviceFailure::WrongIdentity { expected: identity(1), found: identity(9) };
         let cipher = DeviceFailure::NoCommonCipher { detail: String::new() };
-        assert_eq!(corrected(&login, false, &other).unwrap().guid, identity(9).0);
-        assert_eq!(corrected(&login, true, &other), None);
-        let suite = corrected(&login, true, &cipher).unwrap();
-        assert_eq!((suite.suite, corrected(&suite, true, &cipher)), (3, None));
-        assert_eq!(corrected(&login, false, &DeviceFailure::LoginRefused { step: String::new() }), None);
+        assert_eq!(corrected_login(&login, false, &other).unwrap().guid, identity(9).0);
+        assert_eq!(corrected_login(&login, true, &other), None);
+        let suite = corrected_login(&login, true, &cipher).unwrap();
+        assert_eq!((suite.cipher_suite, corrected_login(&suite, true, &cipher)), (3, None));
+        assert_eq!(
+            corrected_login(&login, false, &DeviceFailure::LoginRefused { step: String::new() }),
+            None
+        );
         let (a, b) = (
             seen("4c4c4544-0051-3510-8000-b4c04f4d3101", &[]),
             seen("4c4c4544-0051-3510-8000-b4c04f4d3102", &[]),
         );
         let hosts = [("a", &a), ("b", &b)];
-        assert_eq!(owner("4c4c45440051351080000b4c04f4d31", &hosts), None);
-        assert_eq!(owner("4c4c4544005135108000b4c04f4d3102", &hosts), Some("b"));
+        assert_eq!(host_with_guid("4c4c45440051351080000b4c04f4d31", &hosts), None);
+        assert_eq!(host_with_guid("4c4c4544005135108000b4c04f4d3102", &hosts), Some("b"));
     }
 }

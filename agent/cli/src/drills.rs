@@ -15,9 +15,9 @@ use palisade_jobs::notes;
 use palisade_os::wait;
 use serde::de::DeserializeOwned;
 
-use crate::command::{Ended, Failure, NO_REASON, print, table};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::{orders, socket, terminal};
+use crate::command::{CommandError, CommandResult, NO_REASON, format_table, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::{agent_socket, orders, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// An agent that restarts is back sooner.
@@ -43,12 +43,12 @@ pub(crate) struct DrillOptions {
     no_wait: bool,
 }
 
-pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> Ended {
+pub(crate) fn begin_drill(kind: DrillKind, about: &str, options: &DrillOptions) -> CommandResult {
     orders::check_reason(&options.reason)?;
     let (socket, fault) = (Path::new(AGENT_SOCKET), DrillFault { kind, target: about.to_owned() });
-    let status = socket::status(socket)?;
+    let status = agent_socket::status(socket)?;
     let look =
-        || preflight::evaluate(&configuration(Path::new(CONFIG_PATH))?, &fault).map_err(Failure::usage);
+        || preflight::evaluate(&load_config(Path::new(CONFIG_PATH))?, &fault).map_err(CommandError::usage);
     let mut outlook = look()?;
     let refusals = if options.wait { outlook.objections.clone() } else { outlook.refusal_reasons() };
     outlook.effects.iter().for_each(|effect| print(&format!("{effect}\n")));
@@ -68,21 +68,23 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
         .filter(|_| options.wait)
         .for_each(|backup| print(&format!("the drill waits, because {backup}\n")));
     // The order itself is refused with the objections, which the journal then has.
-    if refusals.is_empty() && !options.yes && !terminal::agrees("Type yes to begin the drill: ")? {
-        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    if refusals.is_empty() && !options.yes && !terminal::ask_for_yes("Type yes to begin the drill: ")? {
+        return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
     while options.wait && outlook.objections.is_empty() && !outlook.interrupted_backups.is_empty() {
         wait::pause(POLL_INTERVAL * 10);
         outlook = look()?;
     }
     orders::send(socket, kind.order_kind(), &OrderBody::new(about, &options.reason))?;
-    let Some(number) =
-        socket::status(socket)?.newest_drill().and_then(NoteHead::drill_number).filter(|_| !options.no_wait)
+    let Some(number) = agent_socket::status(socket)?
+        .newest_drill()
+        .and_then(NoteHead::drill_number)
+        .filter(|_| !options.no_wait)
     else {
         return Ok(ExitCode::SUCCESS);
     };
     let mut shown: Vec<DrillEvent> = Vec::new();
-    let drill = follow(&drill::note_name(number), |drill: &Drill| {
+    let drill = poll_note_until(&drill::note_name(number), |drill: &Drill| {
         drill
             .events
             .iter()
@@ -96,10 +98,10 @@ pub(crate) fn begin(kind: DrillKind, about: &str, options: &DrillOptions) -> End
 }
 
 /// Reads a note until `is_over` says so.
-pub(crate) fn follow<T: DeserializeOwned>(
+pub(crate) fn poll_note_until<T: DeserializeOwned>(
     note: &str,
     mut is_over: impl FnMut(&T) -> bool,
-) -> Result<T, Failure> {
+) -> Result<T, CommandError> {
     let mut answered = Instant::now();
     loop {
         match notes::read(note)
@@ -108,7 +110,7 @@ pub(crate) fn follow<T: DeserializeOwned>(
             Ok(content) if is_over(&content) => return Ok(content),
             Ok(_) => answered = Instant::now(),
             Err(why) if answered.elapsed() > SILENT => {
-                return Err(Failure::failed(format!("{why}. The work goes on without this command")));
+                return Err(CommandError::failed(format!("{why}. The work goes on without this command")));
             }
             Err(_) => {}
         }
@@ -116,7 +118,7 @@ pub(crate) fn follow<T: DeserializeOwned>(
     }
 }
 
-pub(crate) fn report(drill: &Drill) -> String {
+pub(crate) fn format_report(drill: &Drill) -> String {
     let steps: String = drill.events.iter().map(|event| step(drill, event)).collect();
     let Drill { ordered_by: by, reason, led_by, .. } = drill;
     let began = format_utc_ms(drill.began_ms);
@@ -147,5 +149,5 @@ fn measured(drill: &Drill) -> String {
         .flat_map(|one| one.request_description.iter().chain(&one.reason))
         .map(|line| format!("{line}\n"))
         .collect();
-    format!("{}{why}\n", table(&[head].into_iter().chain(rows).collect::<Vec<_>>()))
+    format!("{}{why}\n", format_table(&[head].into_iter().chain(rows).collect::<Vec<_>>()))
 }

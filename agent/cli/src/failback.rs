@@ -12,10 +12,10 @@ use palisade_client::{AGENT_SOCKET, Status, join_with_and};
 use palisade_core::config::{Cluster, OrderKind};
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, print};
-use crate::effect::{self, Waiting};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::{backups, orders, socket, terminal};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::order_effect::{self, WaitOptions};
+use crate::{agent_socket, backups, orders, terminal};
 
 /// After another move or the end of a drain, a host needs some heartbeats to report what it can run.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,14 +42,14 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     crate::orders::check_reason(&options.reason)?;
     let (cluster, status) =
-        (configuration(Path::new(CONFIG_PATH))?, socket::status(Path::new(AGENT_SOCKET))?);
+        (load_config(Path::new(CONFIG_PATH))?, agent_socket::status(Path::new(AGENT_SOCKET))?);
     known("workload", options.workload.as_ref(), cluster.workloads.iter().map(|one| &one.name))?;
     known("host", options.host.as_ref(), cluster.hosts.iter().map(|one| &one.name))?;
     if !status.quorate {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "this host has no quorum, and cannot tell where the workloads run. See `palisade status`",
         ));
     }
@@ -71,7 +71,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     let migrations = all.iter().filter(|away| away.obstacle(&status).is_none());
     let migrations: Vec<_> = migrations.map(|away| (away.workload, away.current_host, away.home)).collect();
-    crate::guests::processors::misfits(&status.host, &migrations)
+    crate::guests::processors::compatibility_warnings(&status.host, &migrations)
         .iter()
         .for_each(|why| print(&format!("warning: {why}\n")));
     if options.dry_run {
@@ -79,13 +79,13 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     let moves: Vec<&AwayWorkload<'_>> =
         all.iter().filter(|away| options.yes || away.obstacle(&status).is_none()).collect();
-    if !options.yes && !moves.is_empty() && !terminal::agrees("Type yes to continue: ")? {
-        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    if !options.yes && !moves.is_empty() && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
     for away in moves {
         bring_home(&cluster, &away.workload.name, &options.reason)?;
     }
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     let left: Vec<&String> = away_workloads(&cluster, &status)
         .into_iter()
         .filter(is_meant)
@@ -93,7 +93,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         .collect();
     match left.is_empty() {
         true => Ok(ExitCode::SUCCESS),
-        false => Err(Failure::failed(format!(
+        false => Err(CommandError::failed(format!(
             "not at home: {}. `palisade workload home --dry-run` shows why",
             join_with_and(&left)
         ))),
@@ -108,7 +108,7 @@ fn with_retries(cluster: &Cluster, mut status: Status) -> Status {
         blocked.map(|away| away.home.to_owned()).filter(|home| status.view.contains(home)).collect();
     for home in homes {
         // A host that does not answer keeps its obstacle, which the command prints.
-        if let Ok(there) = socket::status_at(Path::new(AGENT_SOCKET), &home) {
+        if let Ok(there) = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &home) {
             add_retry_host(&mut status, &there);
         }
     }
@@ -119,13 +119,14 @@ fn known<'a>(
     what: &str,
     name: Option<&String>,
     all: impl Iterator<Item = &'a String>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let all: Vec<String> = all.cloned().collect();
-    name.filter(|name| !all.contains(name)).map_or(Ok(()), |name| Err(orders::unknown_name(what, name, &all)))
+    name.filter(|name| !all.contains(name))
+        .map_or(Ok(()), |name| Err(orders::unknown_name_error(what, name, &all)))
 }
 
 /// Leaves a workload alone that has gone home with another one, or that cannot go home.
-fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure> {
+fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), CommandError> {
     let way = |status: &Status| {
         let away = away_workloads(cluster, status).into_iter().find(|away| away.workload.name == name)?;
         Some((away.home.to_owned(), away.obstacle(status).is_none()))
@@ -133,13 +134,13 @@ fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), Failure
     backups::wait_for_backups(name);
     let begun = Instant::now();
     let home = loop {
-        match way(&with_retries(cluster, socket::status(Path::new(AGENT_SOCKET))?)) {
+        match way(&with_retries(cluster, agent_socket::status(Path::new(AGENT_SOCKET))?)) {
             Some((home, true)) => break home,
             Some((_, false)) if begun.elapsed() < SETTLE_TIMEOUT => wait::pause(SETTLE_TIMEOUT / 25),
             Some((_, false)) | None => return Ok(()),
         }
     };
-    let moved = effect::moved(name, Some(&home));
-    orders::give_to(OrderKind::Move, name, &home, reason)?;
-    Waiting::default().until(moved).map(drop)
+    let moved = order_effect::move_effect(name, Some(&home));
+    orders::give_with_target(OrderKind::Move, name, &home, reason)?;
+    WaitOptions::default().wait_for(moved).map(drop)
 }

@@ -6,10 +6,10 @@ use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, Failure};
-use crate::effect::{self, Waiting};
-use crate::orders::{self, Order};
-use crate::socket;
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult};
+use crate::order_effect::{self, WaitOptions};
+use crate::orders::{self, WorkloadOrderOptions};
 
 /// Move a workload to another host (a switchover).
 ///
@@ -24,7 +24,7 @@ use crate::socket;
 #[command(after_help = examples!("failover web", "workload move web --to b --reason 'new disk'"))]
 pub(crate) struct Options {
     #[command(flatten)]
-    on: Order,
+    on: WorkloadOrderOptions,
     /// The host to which the workload moves. By default, the cluster chooses a host.
     #[arg(long, value_name = "HOST")]
     to: Option<String>,
@@ -33,26 +33,26 @@ pub(crate) struct Options {
     #[arg(long)]
     restart: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
-pub(crate) fn run(Options { on, to, restart, waiting }: &Options) -> Ended {
-    if waiting.waits() {
+pub(crate) fn run(Options { on, to, restart, waiting }: &Options) -> CommandResult {
+    if waiting.should_wait() {
         crate::backups::wait_for_backups(&on.workload);
     }
-    let moved = effect::moved(&on.workload, to.as_deref().filter(|to| !to.is_empty()));
+    let moved = order_effect::move_effect(&on.workload, to.as_deref().filter(|to| !to.is_empty()));
     let verb = if *restart { OrderKind::MoveOrRestart } else { OrderKind::Move };
-    orders::give_to(verb, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)
+    orders::give_with_target(verb, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)
         .map_err(|refused| with_lacks(refused, &on.workload, to.as_deref()))?;
-    waiting.until(moved)
+    waiting.wait_for(moved)
 }
 
 /// Adds to a rejected move what the other hosts lack. A heartbeat only says that a host would not start the workload.
-fn with_lacks(mut refused: Failure, workload: &str, to: Option<&str>) -> Failure {
+fn with_lacks(mut refused: CommandError, workload: &str, to: Option<&str>) -> CommandError {
     let socket = Path::new(AGENT_SOCKET);
-    let members = socket::status(socket).map(|status| status.view).unwrap_or_default();
+    let members = agent_socket::status(socket).map(|status| status.view).unwrap_or_default();
     for host in members.iter().filter(|host| to.is_none_or(|to| to == *host)) {
-        if let Some(lacks) = socket::status_at(socket, host)
+        if let Some(lacks) = agent_socket::status_of_host(socket, host)
             .ok()
             .and_then(|there| there.workload_named(workload)?.missing_prerequisite.clone())
         {

@@ -19,12 +19,12 @@ pub(crate) fn timing_table(independent_links: bool) -> String {
 }
 
 /// The text of a new file, with its digest in the first line.
-pub(crate) fn marked(text: &str) -> String {
+pub(crate) fn with_digest_header(text: &str) -> String {
     format!("{MARK}{}\n{text}", digest(text))
 }
 
 /// Whether a host's `cluster.toml` may be replaced: it is the package's example, or it is as `palisade init` wrote it.
-pub(crate) fn is_free(configuration: Option<&str>) -> bool {
+pub(crate) fn is_replaceable(configuration: Option<&str>) -> bool {
     let Some(text) = configuration else { return true };
     let marked = text.strip_prefix(MARK).and_then(|rest| rest.split_once('\n'));
     is_example(text) || marked.is_some_and(|(mark, rest)| mark == digest(rest))
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn only_a_file_that_is_not_in_use_is_replaced() {
-        let text = marked("[fencing]\nmode = \"shadow\"\n");
+        let text = with_digest_header("[fencing]\nmode = \"shadow\"\n");
         let edited = text.replace("shadow\"\n", "enforce\"\n");
         let example = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../cross/debian/cluster.toml"));
         for (file, free) in [
@@ -55,7 +55,7 @@ mod tests {
             (Some("[cluster]\nname = \"other\"\n"), false),
             (Some(""), false),
         ] {
-            assert_eq!(is_free(file), free, "{file:?}");
+            assert_eq!(is_replaceable(file), free, "{file:?}");
         }
     }
 }

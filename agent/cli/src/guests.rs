@@ -1,16 +1,16 @@
 //! What the commands for guests have in common.
 
-pub(crate) mod copied;
 pub(crate) mod processors;
-pub(crate) mod refill;
+pub(crate) mod rebuild;
+pub(crate) mod replicated;
 
 use palisade_client::guests::{GuestSpec, guests_of};
 use palisade_core::config::Cluster;
 
-use crate::command::Failure;
+use crate::command::CommandError;
 
 /// The guests of a configuration, on whichever hosts they may run.
-pub(crate) fn configured(cluster: &Cluster) -> Vec<GuestSpec> {
+pub(crate) fn configured_guests(cluster: &Cluster) -> Vec<GuestSpec> {
     let mut all: Vec<GuestSpec> = cluster.hosts.iter().flat_map(|host| guests_of(cluster, host.id)).collect();
     all.sort_by(|one, other| one.domain.cmp(&other.domain));
     all.dedup();
@@ -18,15 +18,15 @@ pub(crate) fn configured(cluster: &Cluster) -> Vec<GuestSpec> {
 }
 
 /// The guest with this name in libvirt, or the guest of the workload with this name.
-pub(crate) fn named(cluster: &Cluster, name: &str) -> Result<GuestSpec, Failure> {
-    let all = configured(cluster);
+pub(crate) fn find_guest(cluster: &Cluster, name: &str) -> Result<GuestSpec, CommandError> {
+    let all = configured_guests(cluster);
     let found = all
         .iter()
         .find(|guest| guest.domain == name)
         .or_else(|| all.iter().find(|guest| guest.workload == name));
     found.cloned().ok_or_else(|| match all.as_slice() {
-        [] => Failure::usage(format!("there is no guest `{name}`. cluster.toml has no guests")),
-        all => crate::orders::unknown_name(
+        [] => CommandError::usage(format!("there is no guest `{name}`. cluster.toml has no guests")),
+        all => crate::orders::unknown_name_error(
             "guest",
             name,
             &all.iter().map(|guest| guest.domain.clone()).collect::<Vec<_>>(),

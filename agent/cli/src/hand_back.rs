@@ -4,10 +4,10 @@ use palisade_core::config::part::{Address, Command, CustomReplica, Drbd, Libvirt
 use palisade_core::config::{Cluster, Host, PartKind};
 
 /// What remains to be done on this host after the removal of Palisade. Empty if the host has run no workloads.
-pub(crate) fn text(cluster: &Cluster, me: &Host) -> String {
+pub(crate) fn instructions(cluster: &Cluster, me: &Host) -> String {
     let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
     let commands = ours.map(|workload| {
-        let parts = workload.parts.iter().map(|part| format!("    {}\n", command(&part.kind)));
+        let parts = workload.parts.iter().map(|part| format!("    {}\n", start_command(&part.kind)));
         format!("  {}:\n{}", workload.name, parts.collect::<String>())
     });
     let commands: String = commands.collect();
@@ -20,17 +20,17 @@ pub(crate) fn text(cluster: &Cluster, me: &Host) -> String {
     )
 }
 
-pub(crate) fn command(part: &PartKind) -> String {
+pub(crate) fn start_command(part: &PartKind) -> String {
     match part {
-        PartKind::Systemd(Systemd { unit }) => format!("systemctl enable --now {}", word(unit)),
+        PartKind::Systemd(Systemd { unit }) => format!("systemctl enable --now {}", shell_quote(unit)),
         PartKind::Libvirt(Libvirt { domain, xml: None, .. }) => {
             format!(
                 "virsh autostart {0} && virsh start {0} # only on the host that has run it last, which has its newest definition",
-                word(domain)
+                shell_quote(domain)
             )
         }
         PartKind::Libvirt(Libvirt { domain, xml: Some(xml), .. }) => {
-            let (domain, xml) = (word(domain), word(&xml.display().to_string()));
+            let (domain, xml) = (shell_quote(domain), shell_quote(&xml.display().to_string()));
             format!("virsh define {xml} && virsh autostart {domain} && virsh start {domain}")
         }
         PartKind::Podman(_) | PartKind::Docker(_) | PartKind::Compose(_) => {
@@ -42,7 +42,7 @@ pub(crate) fn command(part: &PartKind) -> String {
         PartKind::Drbd(Drbd { resource }) => format!("drbdadm up {resource} && drbdadm primary {resource}"),
         PartKind::Command(Command { start, .. })
         | PartKind::CustomReplica(CustomReplica { promote: start, .. }) => {
-            start.iter().map(|text| word(text)).collect::<Vec<_>>().join(" ")
+            start.iter().map(|text| shell_quote(text)).collect::<Vec<_>>().join(" ")
         }
         PartKind::Ocf(Ocf { provider, agent, options, .. }) => {
             let options = options.iter().map(|(key, value)| format!("{key}={value}"));
@@ -58,7 +58,7 @@ pub(crate) fn command(part: &PartKind) -> String {
 }
 
 /// A word for the shell.
-pub(crate) fn word(text: &str) -> String {
+pub(crate) fn shell_quote(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:@%+=,".contains(&byte);
     if !text.is_empty() && text.bytes().all(is_plain) {
         text.to_owned()
@@ -101,9 +101,9 @@ mod tests {
             text += &format!("[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [\"a\"]\n{part}\n");
             let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
             let [a, b] = ["a", "b"].map(|name| cluster.host_named(name).unwrap());
-            let told = super::text(&cluster, a);
+            let told = super::instructions(&cluster, a);
             assert!(told.contains(&format!("  w{id}:\n")) && told.contains(command), "{told}");
-            assert_eq!(super::text(&cluster, b), "");
+            assert_eq!(super::instructions(&cluster, b), "");
         }
     }
 }

@@ -12,10 +12,10 @@ use palisade_os::destroy::{self, OwnershipCheck, unused_path};
 use palisade_os::file::{self, with_path};
 use serde::{Deserialize, Serialize};
 
+use crate::config_files::{BROKER_FILES, CONFIG_PATH};
 use crate::draft::{certificate_file, password_file};
-use crate::files::{BROKER_FILES, CONFIG_PATH};
-use crate::hosts::root_keys::{self, Revocation};
-use crate::{pacemaker, parcel, this_host};
+use crate::hosts::root_keys::{self, KeyRevocation};
+use crate::{file_bundle, pacemaker, this_host};
 
 const SETTINGS: &str = "/etc/palisade";
 const STATE: &str = "/var/lib/palisade";
@@ -39,11 +39,13 @@ const UNFINISHED: &str = "destroyed.unfinished";
 
 /// The result on one host.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct CleanedHost {
+pub(crate) struct CleanupReport {
     /// The new places of the records and of the configuration.
-    pub(crate) set_aside: Vec<PathBuf>,
+    #[serde(rename = "set_aside")]
+    pub(crate) set_aside_paths: Vec<PathBuf>,
     /// The workloads that run here without an agent.
-    pub(crate) running: Vec<String>,
+    #[serde(rename = "running")]
+    pub(crate) running_workloads: Vec<String>,
 }
 
 /// The name of this host's cluster and the machines of its hosts. `None`: the host has no configuration.
@@ -57,7 +59,7 @@ pub(crate) fn cluster_machines() -> Result<Option<(String, Vec<String>)>, String
 }
 
 /// Fails unless the agent has stopped in order, or has never run in this boot. Otherwise its workloads may run on, and its watchdog too.
-pub(crate) fn check_agent_has_left() -> Result<(), String> {
+pub(crate) fn check_agent_stopped() -> Result<(), String> {
     if !is_agent_absent(Path::new(AGENT_SOCKET)) {
         return Err("the agent still runs. Stop it with `systemctl stop palisade`".to_owned());
     }
@@ -65,17 +67,17 @@ pub(crate) fn check_agent_has_left() -> Result<(), String> {
 }
 
 /// Removes the cluster from this host. The configuration goes last, because a repeated command needs it to find the other files.
-pub(crate) fn clean(logins: &[Revocation]) -> Result<CleanedHost, String> {
-    check_agent_has_left()?;
+pub(crate) fn remove_cluster(logins: &[KeyRevocation]) -> Result<CleanupReport, String> {
+    check_agent_stopped()?;
     let config = Path::new(CONFIG_PATH);
-    let mut cleaned = CleanedHost::default();
+    let mut cleaned = CleanupReport::default();
     palisade_copies::stop_keepers()?;
     // Without a usable configuration, the keys are unknown. `palisade init` reuses those that it finds.
     if let Ok(usable) = accepted::load_usable(config) {
         let cluster = usable.config.cluster();
-        let here = this_host::parts_here(cluster);
-        cleaned.running =
-            this_host::running(&here)?.iter().map(|(workload, _)| workload.name.clone()).collect();
+        let here = this_host::without_other_site_parts(cluster);
+        cleaned.running_workloads =
+            this_host::running_parts(&here)?.iter().map(|(workload, _)| workload.name.clone()).collect();
         let files = InitFiles::of(cluster);
         for path in &files.0 {
             files.remove(path).map_err(with_path(path))?;
@@ -83,12 +85,12 @@ pub(crate) fn clean(logins: &[Revocation]) -> Result<CleanedHost, String> {
     }
     // The agent compares its state of this boot with the audit log, so that state is reset first.
     palisade_agent::run::forget_cluster()?;
-    cleaned.set_aside.extend(set_records_aside()?);
-    root_keys::local::revoke_all(logins)?;
-    let imported = Path::new(pacemaker::WORKLOADS);
-    cleaned.set_aside.extend(destroy::set_aside(imported).map_err(with_path(imported))?);
+    cleaned.set_aside_paths.extend(set_records_aside()?);
+    root_keys::local_files::revoke_all(logins)?;
+    let imported = Path::new(pacemaker::IMPORTED_WORKLOADS_PATH);
+    cleaned.set_aside_paths.extend(destroy::set_aside(imported).map_err(with_path(imported))?);
     if !accepted::is_missing(config) {
-        cleaned.set_aside.extend(destroy::set_aside(config).map_err(with_path(config))?);
+        cleaned.set_aside_paths.extend(destroy::set_aside(config).map_err(with_path(config))?);
         file::sync_folder(Path::new(SETTINGS)).map_err(with_path(Path::new(SETTINGS)))?;
     }
     accepted::delete().map_err(with_path(Path::new(accepted::ACCEPTED_CONFIG_PATH)))?;
@@ -124,14 +126,14 @@ struct InitFiles(Vec<PathBuf>);
 impl InitFiles {
     fn of(cluster: &Cluster) -> Self {
         let mut paths: Vec<PathBuf> = Vec::new();
-        for (_, secret, is_key) in parcel::all_secrets(cluster) {
+        for (_, secret, is_key) in file_bundle::all_secrets(cluster) {
             if let (SecretRef::File(path), true) = (secret, is_key) {
                 paths.push(path.clone());
             }
         }
         let of_bmcs =
             cluster.hosts.iter().flat_map(|host| [password_file(&host.name), certificate_file(&host.name)]);
-        let named = parcel::required_files(cluster);
+        let named = file_bundle::required_files(cluster);
         let reserved = of_bmcs.map(PathBuf::from).chain(BROKER_FILES.map(PathBuf::from));
         paths.extend(reserved.filter(|path| named.iter().any(|(named, _)| named == path)));
         // `palisade keygen witness` writes this copy of the witness key.

@@ -11,30 +11,35 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::unit_property;
 use serde::{Deserialize, Serialize};
 
-use crate::files::CONFIG_PATH;
+use crate::config_files::CONFIG_PATH;
 
 /// The unit in which a host goes on with the command of another one.
-pub(crate) const UNIT: &str = "palisade-watchdog-setup";
-pub(crate) const PARAMETER: &str = "watchdog.stop_on_reboot=0";
+pub(crate) const CONTINUATION_UNIT: &str = "palisade-watchdog-setup";
+pub(crate) const KERNEL_PARAMETER: &str = "watchdog.stop_on_reboot=0";
 const GRUB_FOLDER: &str = "/etc/default/grub.d";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WatchdogFacts {
-    pub(crate) boot: String,
-    pub(crate) test: Test,
+    #[serde(rename = "boot")]
+    pub(crate) boot_id: String,
+    #[serde(rename = "test")]
+    pub(crate) last_test: WatchdogTestResult,
     /// Why the running kernel would stop the watchdog.
-    pub(crate) obstacle: Option<String>,
-    /// Whether [`UNIT`] runs.
+    #[serde(rename = "obstacle")]
+    pub(crate) kernel_obstacle: Option<String>,
+    /// Whether [`CONTINUATION_UNIT`] runs.
     pub(crate) is_setting_up: bool,
 }
 
 /// The result of the last test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Test {
-    Missing,
+pub(crate) enum WatchdogTestResult {
+    #[serde(rename = "Missing")]
+    NotTested,
     Failed,
     /// The host was reset. A late reset counts only with a longer `margin`.
-    Reset {
+    #[serde(rename = "Reset")]
+    HostWasReset {
         after_ms: u64,
         needs_margin_s: Option<u64>,
     },
@@ -42,45 +47,46 @@ pub(crate) enum Test {
 
 impl WatchdogFacts {
     pub(crate) fn is_ready(&self) -> bool {
-        self.obstacle.is_none() && matches!(self.test, Test::Reset { .. })
+        self.kernel_obstacle.is_none() && matches!(self.last_test, WatchdogTestResult::HostWasReset { .. })
     }
 }
 
-pub(crate) fn find(never_paused: bool) -> Result<PathBuf, String> {
+pub(crate) fn find_device(never_paused: bool) -> Result<PathBuf, String> {
     watchdog::find_usable(never_paused).ok_or_else(|| {
         if watchdog::find_usable(true).is_some() {
             return "this host is a virtual machine, whose watchdog stops while it is paused or migrated. If that never happens, add --never-paused".to_owned();
         }
         let obstacle = watchdog::list_watchdogs(never_paused).into_iter().find_map(|device| device.unusable_reason);
-        obstacle.map_or_else(|| trial::NONE.to_owned(), |why| why.to_string())
+        obstacle.map_or_else(|| trial::NO_WATCHDOG_MESSAGE.to_owned(), |why| why.to_string())
     })
 }
 
-pub(crate) fn facts(configuration: &str) -> Result<WatchdogFacts, String> {
+pub(crate) fn read_facts(configuration: &str) -> Result<WatchdogFacts, String> {
     let settings = settings(configuration)?;
     let (boot, last) = trial::last_test().map_err(|failure| failure.message)?;
-    let test = last.map_or(Test::Missing, |last| match last.verdict(&settings) {
-        TrialVerdict::NotTested => Test::Missing,
-        TrialVerdict::Failed => Test::Failed,
-        TrialVerdict::NeedsMarginSecs(margin_s) => {
-            Test::Reset { after_ms: last.ran_after_start_ms, needs_margin_s: Some(margin_s) }
-        }
+    let test = last.map_or(WatchdogTestResult::NotTested, |last| match last.verdict(&settings) {
+        TrialVerdict::NotTested => WatchdogTestResult::NotTested,
+        TrialVerdict::Failed => WatchdogTestResult::Failed,
+        TrialVerdict::NeedsMarginSecs(margin_s) => WatchdogTestResult::HostWasReset {
+            after_ms: last.ran_after_start_ms,
+            needs_margin_s: Some(margin_s),
+        },
         TrialVerdict::Passed(_) | TrialVerdict::PassedOnlyShortTimeout(_) => {
-            Test::Reset { after_ms: last.ran_after_start_ms, needs_margin_s: None }
+            WatchdogTestResult::HostWasReset { after_ms: last.ran_after_start_ms, needs_margin_s: None }
         }
     });
     let obstacle = watchdog::check_runs_while_frozen(&settings.device, settings.hosts_never_paused)
         .err()
         .map(|why| why.to_string());
-    let is_setting_up = unit_property(UNIT, "ActiveState")?.as_deref() == Some("active");
-    Ok(WatchdogFacts { boot, test, obstacle, is_setting_up })
+    let is_setting_up = unit_property(CONTINUATION_UNIT, "ActiveState")?.as_deref() == Some("active");
+    Ok(WatchdogFacts { boot_id: boot, last_test: test, kernel_obstacle: obstacle, is_setting_up })
 }
 
-/// Adds [`PARAMETER`] to the kernel's command line, from the next boot on.
-pub(crate) fn keep_on_reboot() -> Result<(), String> {
+/// Adds [`KERNEL_PARAMETER`] to the kernel's command line, from the next boot on.
+pub(crate) fn add_kernel_parameter() -> Result<(), String> {
     let mut update = if program::find("update-grub").is_some() {
         let path = Path::new(GRUB_FOLDER).join("palisade-watchdog.cfg");
-        let line = format!("GRUB_CMDLINE_LINUX=\"$GRUB_CMDLINE_LINUX {PARAMETER}\"\n");
+        let line = format!("GRUB_CMDLINE_LINUX=\"$GRUB_CMDLINE_LINUX {KERNEL_PARAMETER}\"\n");
         if !file::exists(&path)? {
             std::fs::create_dir_all(GRUB_FOLDER)
                 .and_then(|()| {
@@ -90,10 +96,10 @@ pub(crate) fn keep_on_reboot() -> Result<(), String> {
         }
         program::command("update-grub", &[])
     } else if program::find("grubby").is_some() {
-        program::command("grubby", &["--update-kernel=ALL", &format!("--args={PARAMETER}")])
+        program::command("grubby", &["--update-kernel=ALL", &format!("--args={KERNEL_PARAMETER}")])
     } else {
         return Err(format!(
-            "this host does not boot with GRUB. Add {PARAMETER} to its kernel's command line, and reboot it"
+            "this host does not boot with GRUB. Add {KERNEL_PARAMETER} to its kernel's command line, and reboot it"
         ));
     };
     program::stdout(&mut update, TimeLimit::Unlimited)?;
@@ -106,8 +112,8 @@ pub(crate) fn running_guests() -> Result<Vec<String>, String> {
     Ok(files.iter().filter_map(|name| name.strip_suffix(".xml")).map(str::to_owned).collect())
 }
 
-pub(crate) fn test(configuration: &str) -> Result<(), String> {
-    trial::test(Some(&settings(configuration)?), true).map(drop).map_err(|failure| failure.message)
+pub(crate) fn run_reset_test(configuration: &str) -> Result<(), String> {
+    trial::run_reset_test(Some(&settings(configuration)?), true).map(drop).map_err(|failure| failure.message)
 }
 
 fn settings(configuration: &str) -> Result<WatchdogSettings, String> {

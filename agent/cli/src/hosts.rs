@@ -3,8 +3,8 @@
 //! ssh asks for passwords itself, and once for each host: all later commands use the same connection. `agents` takes the steps of a push
 //! without ssh, `login` becomes root, and `installing` and `root_keys` prepare a new machine.
 
-mod agents;
-pub(crate) mod installing;
+mod agent_relay;
+pub(crate) mod installation;
 mod login;
 pub(crate) mod root_keys;
 
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 
-use login::{Account, Login, Sudo};
+use login::{SshAccount, SshLogin, SudoMode};
 use palisade_agent::identity;
 use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
@@ -26,12 +26,12 @@ use palisade_core::config::Cluster;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync;
 
-use crate::command::{Failure, print};
-use crate::tasks::Task;
+use crate::command::{CommandError, print};
+use crate::remote_tasks::RemoteTask;
 use crate::terminal;
 
 /// The program of this release, by its name on every host.
-pub(crate) const PALISADE: &str = "palisade";
+pub(crate) const PROGRAM_NAME: &str = "palisade";
 /// The exit status of ssh if ssh itself fails.
 const SSH_FAILED: i32 = 255;
 /// The exit status of a shell if there is no such program.
@@ -41,21 +41,21 @@ const TRIES: usize = 3;
 
 /// One host and the way to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Host {
+pub(crate) struct TargetHost {
     pub(crate) name: String,
     /// The destination for ssh. `None`: this host.
-    pub(crate) at: Option<String>,
+    pub(crate) ssh_destination: Option<String>,
 }
 
-impl Host {
+impl TargetHost {
     fn destination(&self) -> &str {
-        self.at.as_deref().unwrap_or(&self.name)
+        self.ssh_destination.as_deref().unwrap_or(&self.name)
     }
 }
 
 /// Hosts that answer and have this release.
-pub(crate) struct Hosts {
-    all: Vec<Host>,
+pub(crate) struct HostConnections {
+    all: Vec<TargetHost>,
     /// The hosts that the command goes on without, each with the reason why ssh does not reach it.
     absent: Vec<(String, String)>,
     /// The hosts that are reached through the agents.
@@ -63,18 +63,18 @@ pub(crate) struct Hosts {
     /// Where ssh keeps its connections.
     sockets: PathBuf,
     /// By the destination of ssh.
-    logins: Mutex<BTreeMap<String, Login>>,
+    logins: Mutex<BTreeMap<String, SshLogin>>,
 }
 
 /// What a command needs of the hosts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ConnectionPurpose {
     /// It runs any program there.
     Any,
     /// It only pushes files, which the agents may pass on.
     Push,
     /// It sets a host up, which may lack the package. With `yes`, the operator is not asked.
-    SetUp { yes: bool },
+    HostSetup { yes: bool },
 }
 
 /// The package of Palisade on a host that answers.
@@ -85,9 +85,9 @@ enum Installed {
     Missing(String),
 }
 
-impl Purpose {
+impl ConnectionPurpose {
     /// For a command that only pushes this configuration. The hosts go by the one that they use.
-    pub(crate) fn push(new: &Cluster) -> Self {
+    pub(crate) fn for_push(new: &Cluster) -> Self {
         if new.allows_agent_push || active_config().is_some_and(|used| used.cluster().allows_agent_push) {
             Self::Push
         } else {
@@ -96,38 +96,44 @@ impl Purpose {
     }
 }
 
-impl Hosts {
+impl HostConnections {
     /// Connects to each host in turn, since ssh may ask for a password. Fails with all hosts that are not ready.
-    pub(crate) fn reach(all: Vec<Host>) -> Result<Self, Failure> {
-        Self::reach_but(all, Purpose::Any, |_| false)
+    pub(crate) fn connect_all(all: Vec<TargetHost>) -> Result<Self, CommandError> {
+        Self::connect_allowing_absent(all, ConnectionPurpose::Any, |_| false)
     }
 
     /// Connects to all hosts, except those that cannot be reached and are out of the cluster: proven dead, left or in maintenance. Such a host runs
     /// nothing before it has joined again, and for that it needs the configuration of the members.
-    pub(crate) fn reach_living(all: Vec<Host>) -> Result<Self, Failure> {
-        Self::reach_living_for(all, Purpose::Any)
+    pub(crate) fn connect_available(all: Vec<TargetHost>) -> Result<Self, CommandError> {
+        Self::connect_available_for(all, ConnectionPurpose::Any)
     }
 
-    pub(crate) fn reach_living_for(all: Vec<Host>, purpose: Purpose) -> Result<Self, Failure> {
-        let status = crate::socket::status(Path::new(AGENT_SOCKET)).ok().filter(|status| status.quorate);
+    pub(crate) fn connect_available_for(
+        all: Vec<TargetHost>,
+        purpose: ConnectionPurpose,
+    ) -> Result<Self, CommandError> {
+        let status =
+            crate::agent_socket::status(Path::new(AGENT_SOCKET)).ok().filter(|status| status.quorate);
         let is_out = |name: &str| status.as_ref()?.host_named(name).map(HostStatus::is_out_of_cluster);
-        Self::reach_but(all, purpose, |host| is_out(&host.name) == Some(true))
+        Self::connect_allowing_absent(all, purpose, |host| is_out(&host.name) == Some(true))
     }
 
     /// Connects to all hosts, except those that cannot be reached and `may_lack`.
-    pub(crate) fn reach_but(
-        all: Vec<Host>,
-        purpose: Purpose,
-        may_lack: impl Fn(&Host) -> bool,
-    ) -> Result<Self, Failure> {
+    pub(crate) fn connect_allowing_absent(
+        all: Vec<TargetHost>,
+        purpose: ConnectionPurpose,
+        may_lack: impl Fn(&TargetHost) -> bool,
+    ) -> Result<Self, CommandError> {
         if !nix::unistd::geteuid().is_root() {
-            return Err(Failure::failed("only root may run this command. Run the same command with sudo"));
+            return Err(CommandError::failed(
+                "only root may run this command. Run the same command with sudo",
+            ));
         }
         let sockets = PathBuf::from(format!("/run/.palisade-ssh-{}", std::process::id()));
         // An interrupted command of the same process number has left its own.
         drop(PrivateFiles.remove_all(&sockets));
         let made = std::fs::DirBuilder::new().mode(0o700).create(&sockets);
-        made.map_err(|error| Failure::failed(format!("{}: {error}", sockets.display())))?;
+        made.map_err(|error| CommandError::failed(format!("{}: {error}", sockets.display())))?;
         let mut hosts = Self {
             all: Vec::new(),
             absent: Vec::new(),
@@ -138,7 +144,7 @@ impl Hosts {
         let mut faults = Vec::new();
         let mut without_package = Vec::new();
         for host in all {
-            let version = host.at.as_ref().map(|_| hosts.version(&host, purpose));
+            let version = host.ssh_destination.as_ref().map(|_| hosts.version(&host, purpose));
             let fault = match version {
                 Some(Ok(Installed::Missing(why))) => {
                     without_package.push((host.clone(), why));
@@ -156,11 +162,11 @@ impl Hosts {
             hosts.all.push(host);
         }
         // A mistyped host is reported before the first question and the first installation.
-        if let (Purpose::SetUp { yes }, true) = (purpose, faults.is_empty()) {
+        if let (ConnectionPurpose::HostSetup { yes }, true) = (purpose, faults.is_empty()) {
             for (host, why) in without_package {
-                let installed = installing::install(&hosts, &host, yes)
+                let installed = installation::install(&hosts, &host, yes)
                     .map_err(|also| format!("{why}. {also}"))
-                    .and_then(|()| hosts.run(&host, &[PALISADE, "--version"], b""));
+                    .and_then(|()| hosts.run(&host, &[PROGRAM_NAME, "--version"], b""));
                 let fault = match installed {
                     Ok(version) => other_release(&String::from_utf8_lossy(&version)),
                     Err(why) if may_lack(&host) => {
@@ -173,20 +179,21 @@ impl Hosts {
                 faults.extend(fault.map(|why| format!("{}: {why}", host.name)));
             }
         }
-        if faults.is_empty() { Ok(hosts) } else { Err(together(&faults)) }
+        if faults.is_empty() { Ok(hosts) } else { Err(combine_errors(&faults)) }
     }
 
     /// Whether files go through the agents, encrypted with the cluster key.
-    pub(crate) fn uses_agents(&self) -> bool {
+    pub(crate) fn sends_via_agents(&self) -> bool {
         !self.by_agents.is_empty()
     }
 
     /// The answer of another host to `palisade --version`, which opens the way to it.
-    fn version(&mut self, host: &Host, purpose: Purpose) -> Result<Installed, String> {
-        let by_ssh = |hosts: &Self| hosts.connect(host, &[PALISADE, "--version"]).map(Installed::Version);
+    fn version(&mut self, host: &TargetHost, purpose: ConnectionPurpose) -> Result<Installed, String> {
+        let by_ssh =
+            |hosts: &Self| hosts.open_connection(host, &[PROGRAM_NAME, "--version"]).map(Installed::Version);
         match purpose {
-            Purpose::Any => by_ssh(self),
-            Purpose::Push => match agents::run(&host.name, &["--version"], b"") {
+            ConnectionPurpose::Any => by_ssh(self),
+            ConnectionPurpose::Push => match agent_relay::run(&host.name, &["--version"], b"") {
                 Ok(version) => {
                     self.by_agents.push(host.name.clone());
                     Ok(Installed::Version(version))
@@ -194,8 +201,8 @@ impl Hosts {
                 Err(why) => by_ssh(self)
                     .map_err(|also| format!("the agents cannot pass the files on ({why}), and {also}")),
             },
-            Purpose::SetUp { .. } => {
-                let output = self.first_output(host, &[PALISADE, "--version"])?;
+            ConnectionPurpose::HostSetup { .. } => {
+                let output = self.first_output(host, &[PROGRAM_NAME, "--version"])?;
                 if !output.status.success() && lacks_package(&output) {
                     return Ok(Installed::Missing(reason(host.destination(), &output)));
                 }
@@ -204,55 +211,60 @@ impl Hosts {
         }
     }
 
-    pub(crate) fn all(&self) -> &[Host] {
+    pub(crate) fn all(&self) -> &[TargetHost] {
         &self.all
     }
 
     /// The names of the hosts that the command goes on without, each with the reason.
-    pub(crate) fn absent(&self) -> &[(String, String)] {
+    pub(crate) fn absent_hosts(&self) -> &[(String, String)] {
         &self.absent
     }
 
     /// Fails if the command cannot go on without this host.
-    pub(crate) fn needs(&self, name: &str) -> Result<(), Failure> {
+    pub(crate) fn require_host(&self, name: &str) -> Result<(), CommandError> {
         let absent = self.absent.iter().find(|(absent, _)| absent == name);
-        absent.map_or(Ok(()), |(_, why)| Err(Failure::failed(format!("{name}: {why}"))))
+        absent.map_or(Ok(()), |(_, why)| Err(CommandError::failed(format!("{name}: {why}"))))
     }
 
     /// The first command on another host, by which ssh opens its connection.
-    pub(crate) fn connect(&self, host: &Host, words: &[&str]) -> Result<Vec<u8>, String> {
+    pub(crate) fn open_connection(&self, host: &TargetHost, words: &[&str]) -> Result<Vec<u8>, String> {
         answer(host.destination(), self.first_output(host, words)?)
     }
 
-    fn first_output(&self, host: &Host, words: &[&str]) -> Result<Output, String> {
+    fn first_output(&self, host: &TargetHost, words: &[&str]) -> Result<Output, String> {
         let at = host.destination();
         let login = self.log_in(at)?;
         sync::lock(&self.logins).insert(at.to_owned(), login.clone());
-        fed(self.ssh(&login, at, words), &login.input(b""))
+        run_with_input(self.ssh(&login, at, words), &login.stdin_chunks(b""))
     }
 
     /// Opens the connection with the first account that the machine accepts.
-    fn log_in(&self, at: &str) -> Result<Login, String> {
-        let accounts = match login::operator() {
+    fn log_in(&self, at: &str) -> Result<SshLogin, String> {
+        let accounts = match login::sudo_user() {
             Some(operator) => {
-                login::accounts(at, ssh_setting(at, "user").as_deref().unwrap_or("root"), operator)
+                login::candidate_accounts(at, ssh_setting(at, "user").as_deref().unwrap_or("root"), operator)
             }
-            None => vec![Account::Configured],
+            None => vec![SshAccount::FromSshConfig],
         };
         let errors = self.sockets.join("errors");
         let (mut refusal, mut of_sudo) = (String::new(), None);
         for account in accounts {
-            let login = Login { account, sudo: Sudo::NotNeeded };
+            let login = SshLogin { account, sudo: SudoMode::NotNeeded };
             // The connection outlives this command and would keep a pipe open.
             let output = File::create(&errors)
                 .and_then(|file| {
-                    self.ssh(&login, at, &["sh", "-c", login::WHO]).stdin(Stdio::null()).stderr(file).output()
+                    self.ssh(&login, at, &["sh", "-c", login::PRIVILEGE_CHECK_SCRIPT])
+                        .stdin(Stdio::null())
+                        .stderr(file)
+                        .output()
                 })
                 .map_err(|error| format!("cannot run ssh: {error}. Install the package openssh-client"))?;
             match output.status.code() {
-                Some(login::IS_ROOT) => return Ok(login),
-                Some(login::HAS_SUDO) => return Ok(Login { sudo: Sudo::WithoutPassword, ..login }),
-                Some(login::NEEDS_PASSWORD) => match self.with_password(at, login) {
+                Some(login::EXIT_IS_ROOT) => return Ok(login),
+                Some(login::EXIT_HAS_SUDO) => {
+                    return Ok(SshLogin { sudo: SudoMode::WithoutPassword, ..login });
+                }
+                Some(login::EXIT_NEEDS_PASSWORD) => match self.with_password(at, login) {
                     Ok(login) => return Ok(login),
                     // Root may still log in by its password.
                     Err(why) => {
@@ -260,7 +272,7 @@ impl Hosts {
                         continue;
                     }
                 },
-                Some(login::LACKS_SUDO) => {
+                Some(login::EXIT_LACKS_SUDO) => {
                     of_sudo = Some(format!("{at} has no sudo. Install it there, or let ssh log in as root"));
                     continue;
                 }
@@ -276,19 +288,21 @@ impl Hosts {
     }
 
     /// Asks for the password of sudo. That of one machine is never tried on another.
-    fn with_password(&self, at: &str, mut login: Login) -> Result<Login, String> {
+    fn with_password(&self, at: &str, mut login: SshLogin) -> Result<SshLogin, String> {
         if !terminal::is_interactive() {
             return Err(format!(
                 "sudo on {at} needs a password. Run the same command on a terminal, or let ssh log in as root"
             ));
         }
         for _ in 0..TRIES {
-            let password = terminal::secret(&format!("Password for sudo on {at}: "))
+            let password = terminal::prompt_secret(&format!("Password for sudo on {at}: "))
                 .map_err(|failure| failure.message)?;
-            let output =
-                fed(self.ssh(&login, at, &["sudo", "-S", "-k", "-p", "", "true"]), &[&password, b"\n"])?;
+            let output = run_with_input(
+                self.ssh(&login, at, &["sudo", "-S", "-k", "-p", "", "true"]),
+                &[&password, b"\n"],
+            )?;
             if output.status.success() {
-                login.sudo = Sudo::Password(password);
+                login.sudo = SudoMode::Password(password);
                 return Ok(login);
             }
             print(&format!(
@@ -301,32 +315,32 @@ impl Hosts {
         ))
     }
 
-    /// The login that [`Self::connect`] has found, or else that of root.
-    fn login(&self, at: &str) -> Login {
+    /// The login that [`Self::open_connection`] has found, or else that of root.
+    fn login(&self, at: &str) -> SshLogin {
         sync::lock(&self.logins).get(at).cloned().unwrap_or_default()
     }
 
-    fn ssh(&self, login: &Login, at: &str, words: &[&str]) -> Command {
+    fn ssh(&self, login: &SshLogin, at: &str, words: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-o", "ControlMaster=auto", "-o", "ControlPersist=10m", "-o", "ConnectTimeout=10"]);
         // A host that dies meanwhile is noticed after 15 s.
         ssh.args(["-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3", "-o"]);
         ssh.arg(format!("ControlPath={}/%C", self.sockets.display()));
-        login.complete(&mut ssh, at, words);
+        login.add_arguments(&mut ssh, at, words);
         ssh
     }
 
     /// Runs a command on a host. Returns its output, or the reason why it failed.
-    pub(crate) fn run(&self, host: &Host, words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
-        let command = match (&host.at, words.split_first()) {
-            (Some(_), Some((&PALISADE, rest))) if self.by_agents.contains(&host.name) => {
-                return agents::run(&host.name, rest, input);
+    pub(crate) fn run(&self, host: &TargetHost, words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
+        let command = match (&host.ssh_destination, words.split_first()) {
+            (Some(_), Some((&PROGRAM_NAME, rest))) if self.by_agents.contains(&host.name) => {
+                return agent_relay::run(&host.name, rest, input);
             }
             (Some(at), _) => {
                 let login = self.login(at);
-                return answer(at, fed(self.ssh(&login, at, words), &login.input(input))?);
+                return answer(at, run_with_input(self.ssh(&login, at, words), &login.stdin_chunks(input))?);
             }
-            (None, Some((&PALISADE, rest))) => {
+            (None, Some((&PROGRAM_NAME, rest))) => {
                 let mut own = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
                 own.args(rest);
                 own
@@ -338,16 +352,16 @@ impl Hosts {
             }
             (None, None) => return Ok(Vec::new()),
         };
-        answer(host.destination(), fed(command, &[input])?)
+        answer(host.destination(), run_with_input(command, &[input])?)
     }
 
     /// Runs a command on several hosts at once. The results are in the order of the hosts.
-    pub(crate) fn each<'a>(
+    pub(crate) fn run_on_each<'a>(
         &self,
-        hosts: impl IntoIterator<Item = &'a Host>,
+        hosts: impl IntoIterator<Item = &'a TargetHost>,
         words: &[&str],
     ) -> Answers<'a, Vec<u8>> {
-        at_once(hosts, |host| self.run(host, words, b""))
+        run_in_parallel(hosts, |host| self.run(host, words, b""))
     }
 
     /// Whether the command goes on without this host.
@@ -356,32 +370,32 @@ impl Hosts {
     }
 
     /// Has a host carry a task out. The failure names the host.
-    pub(crate) fn ask<A>(&self, host: &Host, task: &Task<A>) -> Result<A, Failure> {
-        let answer = task.by(|words, input| self.run(host, words, input));
-        answer.map_err(|why| Failure::failed(format!("{}: {why}", host.name)))
+    pub(crate) fn ask<A>(&self, host: &TargetHost, task: &RemoteTask<A>) -> Result<A, CommandError> {
+        let answer = task.run_with(|words, input| self.run(host, words, input));
+        answer.map_err(|why| CommandError::failed(format!("{}: {why}", host.name)))
     }
 
     /// Has several hosts carry a task out at once. The results are in the order of the hosts.
     pub(crate) fn ask_each<'a, A: Send>(
         &self,
-        hosts: impl IntoIterator<Item = &'a Host>,
-        task: &Task<A>,
+        hosts: impl IntoIterator<Item = &'a TargetHost>,
+        task: &RemoteTask<A>,
     ) -> Answers<'a, A> {
-        at_once(hosts, |host| task.by(|words, input| self.run(host, words, input)))
+        run_in_parallel(hosts, |host| task.run_with(|words, input| self.run(host, words, input)))
     }
 
     /// Has all hosts carry a task out, each of which must succeed.
-    pub(crate) fn ask_all<A: Send>(&self, task: &Task<A>) -> Result<Vec<A>, Failure> {
-        all_succeed(self.ask_each(&self.all, task))
+    pub(crate) fn ask_all<A: Send>(&self, task: &RemoteTask<A>) -> Result<Vec<A>, CommandError> {
+        require_all_ok(self.ask_each(&self.all, task))
     }
 }
 
 /// Each host with its answer, or with the reason why it has none.
-type Answers<'a, A> = Vec<(&'a Host, Result<A, String>)>;
+type Answers<'a, A> = Vec<(&'a TargetHost, Result<A, String>)>;
 
-fn at_once<'a, A: Send>(
-    hosts: impl IntoIterator<Item = &'a Host>,
-    work: impl Fn(&Host) -> Result<A, String> + Sync,
+fn run_in_parallel<'a, A: Send>(
+    hosts: impl IntoIterator<Item = &'a TargetHost>,
+    work: impl Fn(&TargetHost) -> Result<A, String> + Sync,
 ) -> Answers<'a, A> {
     let interrupted =
         |_| Err("an internal error interrupted the command for this host. Run the command again".to_owned());
@@ -392,7 +406,7 @@ fn at_once<'a, A: Send>(
 }
 
 /// Fails with each host that has no answer.
-pub(crate) fn all_succeed<A>(results: Answers<'_, A>) -> Result<Vec<A>, Failure> {
+pub(crate) fn require_all_ok<A>(results: Answers<'_, A>) -> Result<Vec<A>, CommandError> {
     let (mut answers, mut faults) = (Vec::new(), Vec::new());
     for (host, result) in results {
         match result {
@@ -400,10 +414,10 @@ pub(crate) fn all_succeed<A>(results: Answers<'_, A>) -> Result<Vec<A>, Failure>
             Err(why) => faults.push(format!("{}: {why}", host.name)),
         }
     }
-    if faults.is_empty() { Ok(answers) } else { Err(together(&faults)) }
+    if faults.is_empty() { Ok(answers) } else { Err(combine_errors(&faults)) }
 }
 
-impl Drop for Hosts {
+impl Drop for HostConnections {
     fn drop(&mut self) {
         // A connection that is not ended here ends by itself after a while.
         let sockets = palisade_os::file::list(&self.sockets).unwrap_or_default().into_iter();
@@ -422,15 +436,15 @@ impl Drop for Hosts {
 }
 
 /// One failure of all that is wrong, a line each.
-pub(crate) fn together(faults: &[String]) -> Failure {
-    Failure::failed(faults.join("\npalisade: "))
+pub(crate) fn combine_errors(faults: &[String]) -> CommandError {
+    CommandError::failed(faults.join("\npalisade: "))
 }
 
 /// The hosts of a configuration as this one reaches them.
-pub(crate) fn of_cluster(cluster: &Cluster) -> Result<Vec<Host>, Failure> {
-    let machine = identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?;
+pub(crate) fn from_cluster(cluster: &Cluster) -> Result<Vec<TargetHost>, CommandError> {
+    let machine = identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?;
     let me = identity::find_local_host(cluster).ok_or_else(|| {
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "no [[host]] of the configuration has this machine's UUID, {machine}. Run this command on a host of the cluster"
         ))
     })?;
@@ -438,19 +452,19 @@ pub(crate) fn of_cluster(cluster: &Cluster) -> Result<Vec<Host>, Failure> {
         let address = host.link_addresses.first().map(|link| link.ip().to_string());
         let by_name = Some(host.name.clone()).filter(|name| is_known(name));
         let at = if host.id == me.id { None } else { by_name.or(address) };
-        Host { name: host.name.clone(), at }
+        TargetHost { name: host.name.clone(), ssh_destination: at }
     });
     Ok(hosts.collect())
 }
 
 /// Whether ssh finds a host of this name, by its own configuration or by the system's.
 fn is_known(name: &str) -> bool {
-    let target = target(name);
+    let target = ssh_host_name(name);
     target != name || (target.as_str(), 22).to_socket_addrs().is_ok()
 }
 
 /// The name or address that ssh connects to.
-pub(crate) fn target(at: &str) -> String {
+pub(crate) fn ssh_host_name(at: &str) -> String {
     ssh_setting(at, "hostname").unwrap_or_else(|| at.to_owned())
 }
 
@@ -462,7 +476,7 @@ fn ssh_setting(at: &str, name: &str) -> Option<String> {
 }
 
 /// Runs a command that reads these pieces.
-fn fed(mut command: Command, input: &[&[u8]]) -> Result<Output, String> {
+fn run_with_input(mut command: Command, input: &[&[u8]]) -> Result<Output, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = command.spawn().map_err(|error| error.to_string())?;
     if let Some(mut pipe) = running.stdin.take() {
@@ -480,7 +494,7 @@ fn answer(at: &str, output: Output) -> Result<Vec<u8>, String> {
 /// Why a command has failed, and what to do.
 fn reason(at: &str, output: &Output) -> String {
     let errors = String::from_utf8_lossy(&output.stderr);
-    let lines = sentences(&errors);
+    let lines = error_lines(&errors);
     let said = lines.join("; ");
     let host = at.rsplit('@').next().unwrap_or(at);
     match output.status.code() {
@@ -508,7 +522,7 @@ fn reason(at: &str, output: &Output) -> String {
     }
 }
 
-/// Whether a shell or sudo has not found [`PALISADE`].
+/// Whether a shell or sudo has not found [`PROGRAM_NAME`].
 fn lacks_package(output: &Output) -> bool {
     let errors = String::from_utf8_lossy(&output.stderr);
     let is_other_program = ["apt-get", "dnf"].iter().any(|other| errors.contains(other));
@@ -517,7 +531,7 @@ fn lacks_package(output: &Output) -> bool {
 }
 
 /// What a command has written to its standard error.
-fn sentences(errors: &str) -> Vec<&str> {
+fn error_lines(errors: &str) -> Vec<&str> {
     errors.lines().map(|line| line.trim_start_matches("palisade: ").trim()).collect()
 }
 

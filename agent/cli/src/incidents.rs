@@ -13,23 +13,23 @@ use palisade_journal::incident::selection::JournalExcerpt;
 use palisade_journal::incident::{self, ClusterNames, IncidentReport, TimedRecord, WorkloadNeeds};
 use palisade_os::config_file::accepted::load_usable;
 
-use crate::command::Failure;
+use crate::command::CommandError;
 
 /// The subject of the question.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum About<'a> {
+pub(crate) enum IncidentSubject<'a> {
     Everything,
     /// By its name, or a workload or a site.
-    Host(&'a str),
+    Named(&'a str),
     /// A record's number, and whose journal.
     Record(u64, Option<&'a str>),
 }
 
-impl<'a> About<'a> {
+impl<'a> IncidentSubject<'a> {
     /// The name of the host or workload.
     pub(crate) fn name(&self) -> &str {
         match self {
-            Self::Host(name) => name,
+            Self::Named(name) => name,
             Self::Everything | Self::Record(..) => "",
         }
     }
@@ -42,32 +42,32 @@ impl<'a> About<'a> {
         match (word.parse(), split) {
             (Ok(n), _) if !known(word) => Self::Record(n, None),
             (Err(_), Some((host, n))) if !known(word) => Self::Record(n, Some(host)),
-            _ => Self::Host(word),
+            _ => Self::Named(word),
         }
     }
 }
 
 /// The records of every journal named, and how many older ones were not looked at.
-pub(crate) struct Records {
-    pub(crate) moments: Vec<TimedRecord>,
-    pub(crate) left_out: u64,
+pub(crate) struct JournalRecords {
+    pub(crate) records: Vec<TimedRecord>,
+    pub(crate) skipped_older_count: u64,
 }
 
 /// The incident that is asked about, of one journal, and that journal's records.
-pub(crate) fn account(
+pub(crate) fn read_incident(
     journal: &Path,
     config: &Path,
     about: &str,
-) -> Result<(IncidentReport, Vec<JournalLine>), Failure> {
-    let names = names(config);
-    let (records, about) = read_about(&[journal.to_owned()], &names, Some(about))?;
+) -> Result<(IncidentReport, Vec<JournalLine>), CommandError> {
+    let names = load_cluster_names(config);
+    let (records, about) = read_for_subject(&[journal.to_owned()], &names, Some(about))?;
     let account = find(&records, &names, &about)?;
-    Ok((account, records.moments.into_iter().map(|moment| moment.line).collect()))
+    Ok((account, records.records.into_iter().map(|moment| moment.line).collect()))
 }
 
-fn hosts(records: &Records, names: &ClusterNames) -> Vec<String> {
+fn hosts(records: &JournalRecords, names: &ClusterNames) -> Vec<String> {
     let mut hosts = names.hosts.clone();
-    hosts.extend(incident::mentioned_hosts(&records.moments));
+    hosts.extend(incident::mentioned_hosts(&records.records));
     hosts.sort();
     hosts.dedup();
     hosts
@@ -75,36 +75,43 @@ fn hosts(records: &Records, names: &ClusterNames) -> Vec<String> {
 
 /// Explains the incident that `about` selects among `records`.
 pub(crate) fn find(
-    records: &Records,
+    records: &JournalRecords,
     names: &ClusterNames,
-    about: &About<'_>,
-) -> Result<IncidentReport, Failure> {
+    about: &IncidentSubject<'_>,
+) -> Result<IncidentReport, CommandError> {
     let known = hosts(records, names);
     match about {
-        About::Host(host) if known.iter().any(|known| known == host) => {
-            Ok(incident::report_for_host(&records.moments, host, names))
+        IncidentSubject::Named(host) if known.iter().any(|known| known == host) => {
+            Ok(incident::report_for_host(&records.records, host, names))
         }
-        About::Host(name) => incident::report_for_workload(&records.moments, name, names)
-            .or_else(|| incident::report_for_site(&records.moments, name, names))
+        IncidentSubject::Named(name) => incident::report_for_workload(&records.records, name, names)
+            .or_else(|| incident::report_for_site(&records.records, name, names))
             .ok_or_else(|| {
-                let mut workloads = incident::mentioned_workloads(&records.moments);
+                let mut workloads = incident::mentioned_workloads(&records.records);
                 workloads.extend(names.workloads.keys().cloned());
-                Failure::failed(unknown_name(name, &known, &workloads))
+                CommandError::failed(unknown_name(name, &known, &workloads))
             }),
-        About::Record(n, writer) => incident::report_for_record(&records.moments, *n, *writer, names)
-            .ok_or_else(|| Failure::failed(unknown_record(*n))),
-        About::Everything => Err(Failure::usage("give the name of a host or the number of an audit record")),
+        IncidentSubject::Record(n, writer) => {
+            incident::report_for_record(&records.records, *n, *writer, names)
+                .ok_or_else(|| CommandError::failed(unknown_record(*n)))
+        }
+        IncidentSubject::Everything => {
+            Err(CommandError::usage("give the name of a host or the number of an audit record"))
+        }
     }
 }
 
 /// The records that tell of the subject `word`, or else of the newest incidents.
-pub(crate) fn read_about<'a>(
+pub(crate) fn read_for_subject<'a>(
     journals: &[PathBuf],
     names: &ClusterNames,
     word: Option<&'a str>,
-) -> Result<(Records, About<'a>), Failure> {
+) -> Result<(JournalRecords, IncidentSubject<'a>), CommandError> {
     // A number may be the name of a host that only the records know.
-    let is_name = matches!(About::parse(word, &names.hosts), About::Host(_) | About::Everything);
+    let is_name = matches!(
+        IncidentSubject::parse(word, &names.hosts),
+        IncidentSubject::Named(_) | IncidentSubject::Everything
+    );
     let records = read(journals, |dir| {
         let newest = dir.read_page(
             None,
@@ -112,19 +119,21 @@ pub(crate) fn read_about<'a>(
         )?;
         if is_name { read_excerpt(dir, newest, word, names) } else { Ok(newest) }
     })?;
-    let about = About::parse(word, &hosts(&records, names));
+    let about = IncidentSubject::parse(word, &hosts(&records, names));
     match about {
-        About::Record(n, _) if !records.moments.iter().any(|moment| moment.line.number == n) => {
+        IncidentSubject::Record(n, _) if !records.records.iter().any(|moment| moment.line.number == n) => {
             let before = n.saturating_add(NEWEST_RECORD_COUNT as u64 / 2 + 1);
             Ok((read(journals, |dir| dir.read_page(Some(before), NEWEST_RECORD_COUNT))?, about))
         }
-        About::Host(name) if !is_name => {
+        IncidentSubject::Named(name) if !is_name => {
             let read_one = |dir: &Path| {
                 read_excerpt(dir, dir.read_page(None, NEWEST_RECORD_COUNT_FOR_NAME)?, Some(name), names)
             };
             Ok((read(journals, read_one)?, about))
         }
-        About::Record(..) | About::Host(_) | About::Everything => Ok((records, about)),
+        IncidentSubject::Record(..) | IncidentSubject::Named(_) | IncidentSubject::Everything => {
+            Ok((records, about))
+        }
     }
 }
 
@@ -132,18 +141,18 @@ pub(crate) fn read_about<'a>(
 pub(crate) fn read(
     journals: &[PathBuf],
     read_one: impl Fn(&Path) -> io::Result<JournalExcerpt>,
-) -> Result<Records, Failure> {
+) -> Result<JournalRecords, CommandError> {
     let (mut all, mut left_out) = (Vec::new(), 0);
     for dir in journals {
-        let story = read_one(dir).map_err(|error| Failure::failed(unreadable(dir, &error)))?;
+        let story = read_one(dir).map_err(|error| CommandError::failed(unreadable_journal(dir, &error)))?;
         left_out = story.omitted_count.saturating_add(left_out);
         all.push(story.entries);
     }
-    Ok(Records { moments: incident::merge_journals(all), left_out })
+    Ok(JournalRecords { records: incident::merge_journals(all), skipped_older_count: left_out })
 }
 
 /// Which host each device fences and what each workload needs, if the configuration can be read. The journal can be explained without it.
-pub(crate) fn names(config: &Path) -> ClusterNames {
+pub(crate) fn load_cluster_names(config: &Path) -> ClusterNames {
     let Ok(usable) = load_usable(config) else { return ClusterNames::default() };
     let cluster = usable.config.cluster();
     let host = |device: &palisade_core::config::Device| {
@@ -184,7 +193,7 @@ fn unknown_record(n: u64) -> String {
     format!("there is no record with the number {n}. To list the incidents, run `palisade why`")
 }
 
-fn unreadable(dir: &Path, error: &std::io::Error) -> String {
+fn unreadable_journal(dir: &Path, error: &std::io::Error) -> String {
     let way_out = if error.kind() == std::io::ErrorKind::PermissionDenied {
         "only root may read the audit log: try sudo"
     } else {
@@ -201,14 +210,14 @@ mod tests {
     fn what_is_asked_about_is_a_host_or_a_record() {
         let hosts = ["b".to_owned(), "7".to_owned()];
         for (word, about) in [
-            (None, About::Everything),
-            (Some("b"), About::Host("b")),
-            (Some("7"), About::Host("7")),
-            (Some("17"), About::Record(17, None)),
-            (Some("b:17"), About::Record(17, Some("b"))),
-            (Some("b:x"), About::Host("b:x")),
+            (None, IncidentSubject::Everything),
+            (Some("b"), IncidentSubject::Named("b")),
+            (Some("7"), IncidentSubject::Named("7")),
+            (Some("17"), IncidentSubject::Record(17, None)),
+            (Some("b:17"), IncidentSubject::Record(17, Some("b"))),
+            (Some("b:x"), IncidentSubject::Named("b:x")),
         ] {
-            assert_eq!(About::parse(word, &hosts), about);
+            assert_eq!(IncidentSubject::parse(word, &hosts), about);
         }
     }
 }

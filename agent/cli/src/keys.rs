@@ -11,15 +11,15 @@ use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
-use crate::command::Failure;
+use crate::command::CommandError;
 
 /// Writes a new random key to `path`. Fails if the file exists.
-pub(crate) fn make(path: &Path) -> io::Result<()> {
-    write(path, fresh()?.as_bytes())
+pub(crate) fn create_key_file(path: &Path) -> io::Result<()> {
+    write(path, generate_key()?.as_bytes())
 }
 
 /// The text of a new key's file.
-pub(crate) fn fresh() -> io::Result<Zeroizing<String>> {
+pub(crate) fn generate_key() -> io::Result<Zeroizing<String>> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     SystemRandom::new()
         .fill(key.as_mut())
@@ -28,9 +28,9 @@ pub(crate) fn fresh() -> io::Result<Zeroizing<String>> {
 }
 
 /// Frees the name of a new file, and tells the operator.
-pub(crate) fn set_aside(path: &Path) -> Result<(), Failure> {
+pub(crate) fn rename_existing_file(path: &Path) -> Result<(), CommandError> {
     if let Some(aside) =
-        destroy::set_aside(path).map_err(|error| crate::command::failed(path.display(), &error))?
+        destroy::set_aside(path).map_err(|error| crate::command::io_error(path.display(), &error))?
     {
         eprintln!("note: {} existed already, and is kept as {}", path.display(), aside.display());
     }

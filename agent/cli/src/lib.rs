@@ -3,56 +3,56 @@
 #[macro_use]
 mod command;
 
+mod agent_socket;
 mod backups;
 mod bmc_login;
 mod certificates;
 mod changed_parts;
+mod command_suggestion;
 mod commands;
 mod config_change;
+mod config_checks;
+mod config_files;
 mod containers;
+mod data_generation;
 mod database_unit;
 mod draft;
 mod drills;
-mod effect;
-mod facts;
 mod failback;
 mod failover;
-mod fence_paths;
-mod files;
+mod fence_path_checks;
+mod file_bundle;
 mod generated_config;
-mod generation;
 mod guests;
 mod hand_back;
 mod help;
 mod host_cleanup;
+mod host_facts;
 mod host_names;
 mod host_watchdog;
 mod hosts;
 mod incidents;
 mod keepers;
 mod keys;
-mod losses;
+mod local_data;
 mod membership;
-mod objections;
+mod order_effect;
 mod orders;
-mod own_data;
 mod pacemaker;
-mod parcel;
 mod plans;
 mod port_probe;
-mod records;
-mod report;
+mod protection_losses;
+mod record_listing;
+mod remote_tasks;
 mod restore;
+mod service_hand_back;
 mod service_release;
-mod services;
 mod shadow_mode;
 mod signature;
-mod socket;
-mod staged;
-mod starts;
+mod staged_files;
+mod start_checks;
 mod status_report;
-mod suggestion;
-mod tasks;
+mod support_report;
 mod terminal;
 mod this_host;
 mod time;
@@ -71,16 +71,17 @@ pub fn main() -> ExitCode {
     kept.map_or_else(run_command, |kept| Ok(kept?)).unwrap_or_else(|failure| {
         // Nobody may be left to read it, as when the agent that started this program has ended.
         drop(writeln!(std::io::stderr(), "palisade: {}", failure.message));
-        ExitCode::from(failure.status)
+        ExitCode::from(failure.exit_status)
     })
 }
 
-fn run_command() -> command::Ended {
-    let parsed = help::by_task(commands::Line::command()).try_get_matches();
-    let line =
-        parsed.and_then(|matches| commands::Line::from_arg_matches(&matches)).unwrap_or_else(|error| {
+fn run_command() -> command::CommandResult {
+    let parsed = help::group_by_task(commands::CommandLine::command()).try_get_matches();
+    let line = parsed.and_then(|matches| commands::CommandLine::from_arg_matches(&matches)).unwrap_or_else(
+        |error| {
             let typed: Vec<String> = std::env::args().skip(1).collect();
-            suggestion::suggested(error, commands::Line::command(), &typed).exit()
-        });
+            command_suggestion::add_suggestions(error, commands::CommandLine::command(), &typed).exit()
+        },
+    );
     line.command.run()
 }

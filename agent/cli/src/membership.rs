@@ -11,35 +11,35 @@ use palisade_core::config::{Cluster, MachineId};
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};
 
-use crate::bmc_login::Given;
-use crate::command::{Failure, print};
-use crate::facts::HostFacts;
-use crate::files::CONFIG_PATH;
-use crate::generated_config::is_free;
-use crate::hosts::{Host, Hosts};
-use crate::{socket, tasks};
+use crate::bmc_login::BmcOption;
+use crate::command::{CommandError, print};
+use crate::config_files::CONFIG_PATH;
+use crate::generated_config::is_replaceable;
+use crate::host_facts::HostFacts;
+use crate::hosts::{HostConnections, TargetHost};
+use crate::{agent_socket, remote_tasks};
 
 /// After this time a command gives up, and names what is missing.
-pub(crate) const QUORUM_LIMIT: Duration = Duration::from_secs(90);
+pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time between two readings of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `--bmc USER@ADDRESS`, or `--bmc HOST=USER@ADDRESS` as `palisade init` takes it.
-pub(crate) fn given_bmc(host: &str, text: Option<&str>) -> Result<Option<Given>, Failure> {
+pub(crate) fn parse_bmc_option(host: &str, text: Option<&str>) -> Result<Option<BmcOption>, CommandError> {
     let whole = |text: &str| if text.contains('=') { text.to_owned() } else { format!("{host}={text}") };
-    text.map(|text| whole(text).parse().map_err(Failure::usage)).transpose()
+    text.map(|text| whole(text).parse().map_err(CommandError::usage)).transpose()
 }
 
 /// Why a machine must not get the configuration of this cluster: it has that of another one.
-pub(crate) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Option<String> {
+pub(crate) fn foreign_cluster_error(cluster: &Cluster, name: &str, seen: &HostFacts) -> Option<String> {
     let theirs = seen.configuration.as_deref().and_then(|text| Cluster::parse(text, "").ok());
-    let own = MachineId::parse(&seen.machine);
+    let own = MachineId::parse(&seen.machine_uuid);
     let others = |theirs: &Cluster| {
         let mut hosts = theirs.hosts.iter().filter(|host| Some(host.machine_id) != own);
         hosts.any(|host| cluster.host_of_machine(host.machine_id).is_some())
     };
     let is_ours = theirs.is_some_and(|theirs| theirs.name == cluster.name && others(&theirs));
-    (!is_ours && !is_free(seen.configuration.as_deref())).then(|| {
+    (!is_ours && !is_replaceable(seen.configuration.as_deref())).then(|| {
         format!(
             "{name} already has a {CONFIG_PATH} of another cluster. If {name} has left that cluster, move the file away on {name}, then run the same command again"
         )
@@ -47,7 +47,7 @@ pub(crate) fn obstacle(cluster: &Cluster, name: &str, seen: &HostFacts) -> Optio
 }
 
 /// Why this host cannot log in to the BMC of the host `name`, which stands at `site`.
-pub(crate) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Option<String> {
+pub(crate) fn remote_site_bmc_error(cluster: &Cluster, name: &str, site: Option<&str>) -> Option<String> {
     let me = palisade_agent::identity::find_local_host(cluster)?;
     let site = cluster
         .site_named(site?)
@@ -63,18 +63,18 @@ pub(crate) fn far_bmc(cluster: &Cluster, name: &str, site: Option<&str>) -> Opti
 }
 
 /// A fault of this program: each host was asked.
-pub(crate) fn unseen(name: &str) -> Failure {
-    Failure::failed(format!("internal error: {name} has not answered. Run the same command again"))
+pub(crate) fn missing_facts_error(name: &str) -> CommandError {
+    CommandError::failed(format!("internal error: {name} has not answered. Run the same command again"))
 }
 
 /// The state of the cluster, if it runs. Fails if it runs without the agent of this host, which then cannot tell.
-pub(crate) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
+pub(crate) fn cluster_status(seen: &[HostFacts]) -> Result<Option<Status>, CommandError> {
     if !is_agent_absent(Path::new(AGENT_SOCKET)) {
-        return socket::status(Path::new(AGENT_SOCKET)).map(Some);
+        return agent_socket::status(Path::new(AGENT_SOCKET)).map(Some);
     }
-    match seen.iter().find(|host| host.agent) {
+    match seen.iter().find(|host| host.is_agent_running) {
         None => Ok(None),
-        Some(other) => Err(Failure::failed(format!(
+        Some(other) => Err(CommandError::failed(format!(
             "no agent runs on this host, so it does not know the state of the cluster. Run the same command on {}",
             other.name
         ))),
@@ -82,9 +82,13 @@ pub(crate) fn status(seen: &[HostFacts]) -> Result<Option<Status>, Failure> {
 }
 
 /// Starts the agent of a host that has its configuration, waits until the host is a member, and checks that the others can fence it.
-pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure> {
-    let failed = |why: String| Failure::failed(format!("{name}: {why}"));
-    hosts.ask(host, &tasks::release())?;
+pub(crate) fn join_cluster(
+    hosts: &HostConnections,
+    host: &TargetHost,
+    name: &str,
+) -> Result<(), CommandError> {
+    let failed = |why: String| CommandError::failed(format!("{name}: {why}"));
+    hosts.ask(host, &remote_tasks::release_workloads())?;
     hosts.run(host, &systemctl_argv(&["enable", "--quiet", "--now", "palisade"]), b"").map_err(|why| {
         failed(format!("the agent did not start: {why}. `journalctl -u palisade` on {name} shows the reason"))
     })?;
@@ -92,14 +96,14 @@ pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
         hosts.any(|host| host.state == HostState::Member || host.maintenance_remaining_ms.is_some())
     };
-    wait(QUORUM_LIMIT, is_in).map_err(|states| {
+    await_status(QUORUM_TIMEOUT, is_in).map_err(|states| {
         failed(format!(
             "the agent runs, but has not joined the cluster: {states}. `palisade status` on {name} shows what it waits for"
         ))
     })?;
     print(&format!("{name} is a member of the cluster\n"));
     let others = hosts.all().iter().filter(|other| other.name != host.name);
-    let checked = hosts.ask_each(others, &tasks::fences(Some(name)));
+    let checked = hosts.ask_each(others, &remote_tasks::check_can_fence(Some(name)));
     let gaps: Vec<String> = checked
         .into_iter()
         .filter_map(|(other, done)| Some(format!("{}: {}", other.name, done.err()?)))
@@ -107,15 +111,15 @@ pub(crate) fn join(hosts: &Hosts, host: &Host, name: &str) -> Result<(), Failure
     if gaps.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!(
+    Err(CommandError::failed(format!(
         "{}\npalisade: {name} is a member, but these hosts cannot fence it. Correct the causes, then run `palisade check fences` on every host",
         gaps.join("\npalisade: ")
     )))
 }
 
 /// Asks this host's agent until it is so, also while the agent restarts. The error is the last state.
-pub(crate) fn wait(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<(), String> {
-    let read = || match socket::status(Path::new(palisade_client::AGENT_SOCKET)) {
+pub(crate) fn await_status(limit: Duration, is_so: impl Fn(&Status) -> bool) -> Result<(), String> {
+    let read = || match agent_socket::status(Path::new(palisade_client::AGENT_SOCKET)) {
         Ok(status) if is_so(&status) => PollResult::Done(()),
         Ok(status) => {
             let hosts = status.hosts.iter().map(|host| format!("{} is {}", host.name, host.state));
@@ -155,16 +159,16 @@ mod tests {
             (Some("nonsense".to_owned()), false),
         ] {
             let machine = "00000004-0000-0000-0000-000000000001".to_owned();
-            let seen = HostFacts { machine, configuration, ..HostFacts::default() };
-            assert_eq!(obstacle(&ours, "d", &seen).is_none(), is_free, "{seen:?}");
+            let seen = HostFacts { machine_uuid: machine, configuration, ..HostFacts::default() };
+            assert_eq!(foreign_cluster_error(&ours, "d", &seen).is_none(), is_free, "{seen:?}");
         }
     }
 
     #[test]
     fn the_login_of_the_one_bmc_needs_no_host() {
-        let given = |text| given_bmc("d", Some(text)).unwrap();
+        let given = |text| parse_bmc_option("d", Some(text)).unwrap();
         assert_eq!(given("admin@10.0.0.1"), given("d=admin@10.0.0.1"));
-        assert_eq!(given_bmc("d", Some("admin@nowhere")).unwrap_err().status, 2);
-        assert_eq!(given_bmc("d", None).unwrap(), None);
+        assert_eq!(parse_bmc_option("d", Some("admin@nowhere")).unwrap_err().exit_status, 2);
+        assert_eq!(parse_bmc_option("d", None).unwrap(), None);
     }
 }

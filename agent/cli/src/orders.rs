@@ -13,14 +13,14 @@ use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_core::config::order::SubjectKind;
 use palisade_core::config::{OrderKind, closest_names};
 
-use super::command::{Ended, Failure, NO_REASON, print};
-use super::effect::Waiting;
-use super::time::milliseconds;
-use super::{socket, terminal};
+use super::command::{CommandError, CommandResult, NO_REASON, print};
+use super::order_effect::WaitOptions;
+use super::time::parse_duration_ms;
+use super::{agent_socket, terminal};
 
 // Flattened into the options of dangerous orders, whose help a comment with three slashes would replace.
 #[derive(Debug, Args)]
-pub(crate) struct TypedOrder {
+pub(crate) struct FenceOrderOptions {
     /// The host's name in the configuration.
     pub(crate) host: String,
     /// The reason, for the audit log.
@@ -33,7 +33,7 @@ pub(crate) struct TypedOrder {
 
 // The options of an order about one workload. A doc comment would replace the help of the commands that flatten them.
 #[derive(Debug, Args)]
-pub(crate) struct Order {
+pub(crate) struct WorkloadOrderOptions {
     /// The workload's name in the configuration.
     pub(crate) workload: String,
     /// The reason, for the audit log.
@@ -43,7 +43,7 @@ pub(crate) struct Order {
 
 // The options of an order that ends a drain or a maintenance.
 #[derive(Debug, Args)]
-pub(crate) struct EndOptions {
+pub(crate) struct ResumeHostOptions {
     /// The host's name in the configuration.
     pub(crate) host: String,
     /// The reason, for the audit log.
@@ -52,18 +52,24 @@ pub(crate) struct EndOptions {
 }
 
 /// Gives an order about a host or a workload, or about all hosts if `name` is empty. The operator first hears what the order takes away.
-pub(crate) fn give(verb: OrderKind, name: &str, reason: &str, yes: bool) -> Ended {
+pub(crate) fn give(verb: OrderKind, name: &str, reason: &str, yes: bool) -> CommandResult {
     send_accepted(Path::new(AGENT_SOCKET), verb, &OrderBody::new(name, reason), yes)
 }
 
 /// Gives an order that lasts for a time.
-pub(crate) fn give_for(verb: OrderKind, name: &str, length: &str, reason: &str, yes: bool) -> Ended {
-    let body = OrderBody { duration_ms: milliseconds(length)?, ..OrderBody::new(name, reason) };
+pub(crate) fn give_with_duration(
+    verb: OrderKind,
+    name: &str,
+    length: &str,
+    reason: &str,
+    yes: bool,
+) -> CommandResult {
+    let body = OrderBody { duration_ms: parse_duration_ms(length)?, ..OrderBody::new(name, reason) };
     send_accepted(Path::new(AGENT_SOCKET), verb, &body, yes)
 }
 
 /// Gives an order that names the host to which a workload moves.
-pub(crate) fn give_to(verb: OrderKind, name: &str, to: &str, reason: &str) -> Ended {
+pub(crate) fn give_with_target(verb: OrderKind, name: &str, to: &str, reason: &str) -> CommandResult {
     send(
         Path::new(AGENT_SOCKET),
         verb,
@@ -72,33 +78,33 @@ pub(crate) fn give_to(verb: OrderKind, name: &str, to: &str, reason: &str) -> En
 }
 
 /// An order that can lose data. The operator reads what is lost, and has to agree, by `yes` or on a terminal.
-pub(crate) fn give_agreed(verb: OrderKind, body: &OrderBody, yes: bool) -> Ended {
+pub(crate) fn give_data_loss_order(verb: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
     check_reason(&body.reason)?;
     let socket = Path::new(AGENT_SOCKET);
-    let losses = losses(socket, verb, body);
+    let losses = protection_losses(socket, verb, body);
     losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
     // If nothing is lost, the agent says why it rejects the order.
-    if !losses.is_empty() && !yes && !terminal::agrees("Type yes to continue: ")? {
-        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    if !losses.is_empty() && !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
     send(socket, verb, body)
 }
 
-fn send_accepted(socket: &Path, verb: OrderKind, body: &OrderBody, yes: bool) -> Ended {
+fn send_accepted(socket: &Path, verb: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
     check_reason(&body.reason)?;
-    terminal::accept(&losses(socket, verb, body), yes)?;
+    terminal::confirm_losses(&protection_losses(socket, verb, body), yes)?;
     send(socket, verb, body)
 }
 
 /// Rejects a reason as the agent would. A command calls this before its question, so that the operator does not answer in vain.
-pub(crate) fn check_reason(reason: &str) -> Result<(), Failure> {
+pub(crate) fn check_reason(reason: &str) -> Result<(), CommandError> {
     palisade_client::order::check_reason(reason)
         .map(drop)
-        .map_err(|why| Failure::failed(format!("rejected: {why}")))
+        .map_err(|why| CommandError::failed(format!("rejected: {why}")))
 }
 
 /// The protection that the order would take away.
-pub(crate) fn losses(socket: &Path, verb: OrderKind, body: &OrderBody) -> Vec<String> {
+pub(crate) fn protection_losses(socket: &Path, verb: OrderKind, body: &OrderBody) -> Vec<String> {
     routes::protection_losses(verb, body)
         .send(socket)
         .map_or_else(|error| unknown_losses(&error), |answer| answer.losses)
@@ -114,27 +120,29 @@ fn unknown_losses(error: &AgentError) -> Vec<String> {
         .collect()
 }
 
-pub(crate) fn send(socket: &Path, verb: OrderKind, body: &OrderBody) -> Ended {
+pub(crate) fn send(socket: &Path, verb: OrderKind, body: &OrderBody) -> CommandResult {
     send_quietly(socket, verb, body)?;
     if verb.warning.is_some() && !verb.is_for_jobs() {
-        print_how_to_follow(&body.subject);
+        print_progress_hint(&body.subject);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn print_how_to_follow(name: &str) {
+pub(crate) fn print_progress_hint(name: &str) {
     print(&format!("To follow what happens, run `palisade why {name}`\n"));
 }
 
 /// Prints only the agent's answer.
-fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), Failure> {
+fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), CommandError> {
     let OrderBody { subject: name, target_host: to, .. } = body;
-    let message = socket::give(socket, verb, body, |missing, known| match verb.subject_kind() {
-        SubjectKind::Workload if to.is_empty() || missing != to => unknown_name("workload", name, known),
-        SubjectKind::Workload => unknown(to, known),
-        SubjectKind::Site => unknown_name("site", name, known),
+    let message = agent_socket::give_order(socket, verb, body, |missing, known| match verb.subject_kind() {
+        SubjectKind::Workload if to.is_empty() || missing != to => {
+            unknown_name_error("workload", name, known)
+        }
+        SubjectKind::Workload => unknown_host_error(to, known),
+        SubjectKind::Site => unknown_name_error("site", name, known),
         SubjectKind::Host | SubjectKind::Plan | SubjectKind::Backup | SubjectKind::Nothing => {
-            unknown(name, known)
+            unknown_host_error(name, known)
         }
     })?;
     print(&format!("{message}\n"));
@@ -142,12 +150,16 @@ fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), 
 }
 
 /// Gives the order `fence` or `unfence`, for which the operator types the host's name, and follows it to its end.
-pub(crate) fn give_typed(verb: OrderKind, options: &TypedOrder, waiting: &Waiting) -> Ended {
+pub(crate) fn give_fence_order(
+    verb: OrderKind,
+    options: &FenceOrderOptions,
+    waiting: &WaitOptions,
+) -> CommandResult {
     let (order, sent) = typed_on(Path::new(AGENT_SOCKET), verb, options)?;
-    if !waiting.waits() {
-        print_how_to_follow(&options.host);
+    if !waiting.should_wait() {
+        print_progress_hint(&options.host);
     }
-    waiting.until_since(
+    waiting.wait_for_since(
         if verb == OrderKind::Fence { OrderEffect::Fenced(order) } else { OrderEffect::PoweredOn(order) },
         sent,
     )
@@ -157,39 +169,47 @@ pub(crate) fn give_typed(verb: OrderKind, options: &TypedOrder, waiting: &Waitin
 fn typed_on<'a>(
     socket: &Path,
     verb: OrderKind,
-    options: &'a TypedOrder,
-) -> Result<(AcceptedFenceOrder<'a>, Instant), Failure> {
-    let TypedOrder { host, reason, yes } = options;
+    options: &'a FenceOrderOptions,
+) -> Result<(AcceptedFenceOrder<'a>, Instant), CommandError> {
+    let FenceOrderOptions { host, reason, yes } = options;
     check_reason(reason)?;
     let fences = verb == OrderKind::Fence;
     let status = look(socket, verb, options).map_err(|failure| {
         let no_agent = fences && palisade_client::is_agent_absent(socket);
-        failure.with(no_agent, "To fence the host without an agent, add --direct. The command first explains the risk, and how to accept it")
+        failure.with_hint_if(no_agent, "To fence the host without an agent, add --direct. The command first explains the risk, and how to accept it")
     })?;
     let body = OrderBody::new(host, reason);
-    terminal::accept(&losses(socket, verb, &body), true)?;
+    terminal::confirm_losses(&protection_losses(socket, verb, &body), true)?;
     if !yes {
-        typed("host", host)?;
+        confirm_by_name("host", host)?;
     }
     let sent = Instant::now();
     send_quietly(socket, verb, &body).map_err(|failure| {
         // A host does not fence itself, with or without a quorum.
         let no_quorum = fences && !status.quorate && status.host != *host;
-        failure.with(no_quorum, "If no host has a quorum, add --direct. The command first explains the risk")
+        failure.with_hint_if(
+            no_quorum,
+            "If no host has a quorum, add --direct. The command first explains the risk",
+        )
     })?;
     Ok((AcceptedFenceOrder::new(host, AcceptedFenceOrder::incarnation_of(&status, host)), sent))
 }
 
 /// Shows the operator the effects of an order before it is given. A wrong name or a missing agent is reported at once.
-fn look(socket: &Path, verb: OrderKind, options: &TypedOrder) -> Result<Status, Failure> {
-    let status = socket::status(socket)?;
-    warn(&status, verb, &options.host, options.yes)?;
+fn look(socket: &Path, verb: OrderKind, options: &FenceOrderOptions) -> Result<Status, CommandError> {
+    let status = agent_socket::status(socket)?;
+    warn_of_effects(&status, verb, &options.host, options.yes)?;
     Ok(status)
 }
 
 /// Shows the operator the effects of an order, by a status that was read already.
-pub(crate) fn warn(status: &Status, verb: OrderKind, host: &str, yes: bool) -> Result<(), Failure> {
-    known(status, host)?;
+pub(crate) fn warn_of_effects(
+    status: &Status,
+    verb: OrderKind,
+    host: &str,
+    yes: bool,
+) -> Result<(), CommandError> {
+    require_known_host(status, host)?;
     if !yes {
         let warning = verb.warning.unwrap_or_default().replace("{}", host);
         print(&format!("{warning}\n{}", blast_radius(status, host)));
@@ -198,40 +218,40 @@ pub(crate) fn warn(status: &Status, verb: OrderKind, host: &str, yes: bool) -> R
 }
 
 /// Whoever runs this, for the record.
-pub(crate) fn caller() -> String {
+pub(crate) fn operator_name() -> String {
     let uid = nix::unistd::getuid();
     if uid.is_root() { "root".to_owned() } else { format!("uid {uid}") }
 }
 
-pub(crate) fn known(status: &Status, host: &str) -> Result<(), Failure> {
+pub(crate) fn require_known_host(status: &Status, host: &str) -> Result<(), CommandError> {
     let names: Vec<String> = status.hosts.iter().map(|host| host.name.clone()).collect();
-    if names.iter().any(|name| name == host) { Ok(()) } else { Err(unknown(host, &names)) }
+    if names.iter().any(|name| name == host) { Ok(()) } else { Err(unknown_host_error(host, &names)) }
 }
 
-pub(crate) fn known_site(status: &Status, site: &str) -> Result<(), Failure> {
+pub(crate) fn require_known_site(status: &Status, site: &str) -> Result<(), CommandError> {
     let names: Vec<String> = status.sites.iter().map(|site| site.name.clone()).collect();
     match () {
-        () if names.is_empty() => Err(no_sites()),
+        () if names.is_empty() => Err(no_sites_error()),
         () if names.iter().any(|name| name == site) => Ok(()),
-        () => Err(unknown_name("site", site, &names)),
+        () => Err(unknown_name_error("site", site, &names)),
     }
 }
 
-pub(crate) fn no_sites() -> Failure {
-    Failure::usage(
+pub(crate) fn no_sites_error() -> CommandError {
+    CommandError::usage(
         "this cluster has no sites. /usr/share/doc/palisade/manual/how-to/two-sites.md shows how to spread a cluster over two sites",
     )
 }
 
-pub(crate) fn unknown(host: &str, known: &[String]) -> Failure {
-    unknown_name("host", host, known)
+pub(crate) fn unknown_host_error(host: &str, known: &[String]) -> CommandError {
+    unknown_name_error("host", host, known)
 }
 
-pub(crate) fn unknown_name(what: &str, name: &str, known: &[String]) -> Failure {
+pub(crate) fn unknown_name_error(what: &str, name: &str, known: &[String]) -> CommandError {
     let near = closest_names(name, known.iter().map(String::as_str));
     let meant =
         if near.is_empty() { String::new() } else { format!(" Did you mean `{}`?", near.join("` or `")) };
-    Failure::usage(format!("there is no {what} `{name}`.{meant} Configured: {}", known.join(", ")))
+    CommandError::usage(format!("there is no {what} `{name}`.{meant} Configured: {}", known.join(", ")))
 }
 
 /// The workloads that may run on a silent host: they are to run, and no other host reports that it runs them.
@@ -277,20 +297,20 @@ fn blast_radius(status: &Status, host: &str) -> String {
 }
 
 /// Has the operator type the name of a host, or of a site.
-pub(crate) fn typed(what: &str, name: &str) -> Result<(), Failure> {
+pub(crate) fn confirm_by_name(what: &str, name: &str) -> Result<(), CommandError> {
     let input = std::io::stdin();
     if !input.is_terminal() {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "without a terminal you cannot type the {what}'s name to confirm. Add --yes"
         )));
     }
     print(&format!("Type the {what}'s name to continue: "));
     let mut line = String::new();
-    input.lock().read_line(&mut line).map_err(|error| Failure::failed(error.to_string()))?;
+    input.lock().read_line(&mut line).map_err(|error| CommandError::failed(error.to_string()))?;
     if line.trim() == name {
         Ok(())
     } else {
-        Err(Failure::failed("nothing was done, because you typed another name"))
+        Err(CommandError::failed("nothing was done, because you typed another name"))
     }
 }
 
@@ -300,8 +320,9 @@ mod tests {
     use palisade_agent::testing::TempDir;
     use palisade_agent::testing::agent::spawn_fake_agent;
 
-    fn order(verb: OrderKind, host: &str) -> Ended {
-        let options = TypedOrder { host: host.to_owned(), reason: "disk on fire".to_owned(), yes: true };
+    fn order(verb: OrderKind, host: &str) -> CommandResult {
+        let options =
+            FenceOrderOptions { host: host.to_owned(), reason: "disk on fire".to_owned(), yes: true };
         typed_on(&spawn_fake_agent(&TempDir::new()), verb, &options).map(|_| ExitCode::SUCCESS)
     }
 
@@ -315,7 +336,7 @@ mod tests {
             (OrderKind::Unfence, "b", 1, "the agent is stopping"),
         ] {
             let failure = order(verb, host).unwrap_err();
-            assert_eq!((failure.status, failure.message.as_str()), (status, message));
+            assert_eq!((failure.exit_status, failure.message.as_str()), (status, message));
         }
     }
 
@@ -335,15 +356,19 @@ mod tests {
         }
         let unknown = run(OrderKind::Stop, "q").unwrap_err();
         assert_eq!(
-            (unknown.status, unknown.message.as_str()),
+            (unknown.exit_status, unknown.message.as_str()),
             (2, "there is no workload `q`. Configured: db")
         );
-        assert_eq!(run(OrderKind::Drain, "q").unwrap_err().status, 2);
+        assert_eq!(run(OrderKind::Drain, "q").unwrap_err().exit_status, 2);
         for (verb, name) in [(OrderKind::MaintenanceOn, "b"), (OrderKind::Disarm, "")] {
             let body = OrderBody { duration_ms: 14_400_000, ..OrderBody::new(name, "a new board") };
             assert_eq!(send_accepted(&socket, verb, &body, false).unwrap(), ExitCode::SUCCESS);
             for length in ["", "30", "min", "-1h", "0h", "soon"] {
-                assert_eq!(give_for(verb, name, length, "x", false).unwrap_err().status, 2, "{length}");
+                assert_eq!(
+                    give_with_duration(verb, name, length, "x", false).unwrap_err().exit_status,
+                    2,
+                    "{length}"
+                );
             }
         }
     }
@@ -359,10 +384,10 @@ mod tests {
     #[test]
     fn without_an_agent_nothing_is_typed() {
         let dir = TempDir::new();
-        let options = TypedOrder { host: "b".to_owned(), reason: "x".to_owned(), yes: false };
+        let options = FenceOrderOptions { host: "b".to_owned(), reason: "x".to_owned(), yes: false };
         let failure = typed_on(&dir.path().join("agent.sock"), OrderKind::Fence, &options).unwrap_err();
         assert!(
-            failure.status == 1 && failure.message.contains("no agent runs on this host"),
+            failure.exit_status == 1 && failure.message.contains("no agent runs on this host"),
             "{}",
             failure.message
         );

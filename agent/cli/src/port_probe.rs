@@ -35,21 +35,21 @@ impl fmt::Display for Protocol {
     }
 }
 
-pub(crate) type Port = (SocketAddr, Protocol);
+pub(crate) type ProbeTarget = (SocketAddr, Protocol);
 
-/// Answers at these addresses of this host until [`end`].
-pub(crate) fn stand_in(links: &[SocketAddr]) -> Result<(), String> {
+/// Answers at these addresses of this host until [`stop_responder`].
+pub(crate) fn start_responder(links: &[SocketAddr]) -> Result<(), String> {
     at_once(links, |link| answer(*link).map_err(|error| format!("cannot listen at {link}: {error}")))?
         .into_iter()
         .collect()
 }
 
-pub(crate) fn end(links: &[SocketAddr]) -> Result<(), String> {
+pub(crate) fn stop_responder(links: &[SocketAddr]) -> Result<(), String> {
     links.iter().try_for_each(|link| send(*link, END).map(drop).map_err(|error| format!("{link}: {error}")))
 }
 
 /// The ports that do not answer this host within the limit.
-pub(crate) fn silent(ports: &[Port], limit: Duration) -> Result<Vec<Port>, String> {
+pub(crate) fn unreachable_ports(ports: &[ProbeTarget], limit: Duration) -> Result<Vec<ProbeTarget>, String> {
     let answered = at_once(ports, |port| wait::until_true(limit, RETRY_EVERY, || ask(*port).is_ok()))?;
     Ok(ports.iter().zip(answered).filter(|(_, answered)| !answered).map(|(port, _)| *port).collect())
 }
@@ -72,7 +72,7 @@ fn answer(link: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-fn ask((address, protocol): Port) -> io::Result<()> {
+fn ask((address, protocol): ProbeTarget) -> io::Result<()> {
     match protocol {
         Protocol::Tcp => TcpStream::connect_timeout(&address, ANSWER_LIMIT).map(drop),
         Protocol::Udp => send(address, QUESTION)?.recv(&mut [0; REPLY.len()]).map(drop),
@@ -81,7 +81,7 @@ fn ask((address, protocol): Port) -> io::Result<()> {
 
 /// From any port: a firewall would let the packets between two equal ports pass as replies.
 fn send(to: SocketAddr, packet: &[u8]) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind((this_host::towards(to.ip())?, 0))?;
+    let socket = UdpSocket::bind((this_host::source_address_for(to.ip())?, 0))?;
     socket.set_read_timeout(Some(ANSWER_LIMIT))?;
     socket.connect(to)?;
     socket.send(packet)?;

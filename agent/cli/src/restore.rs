@@ -18,10 +18,10 @@ use palisade_jobs::JobRun;
 use palisade_jobs::backup::restore::{PlannedRestore, RESTORE_JOB, RestoreRequest};
 use palisade_jobs::backup::{BackupSnapshot, FetchResult, LocalBackup};
 
-use crate::backups::choice::Choice;
-use crate::backups::{Backups, by_operator, show_progress};
-use crate::command::{Ended, Failure, failed, print};
-use crate::files::JOURNAL;
+use crate::backups::selection::BackupSelection;
+use crate::backups::{BackupContext, operator_reason, show_progress};
+use crate::command::{CommandError, CommandResult, io_error, print};
+use crate::config_files::JOURNAL_PATH;
 use crate::terminal;
 
 /// Restore data from a backup. The command shows what it will do, and asks before it changes anything.
@@ -35,7 +35,7 @@ pub(crate) struct Options {
     /// The backup's name in the configuration.
     name: String,
     #[command(flatten)]
-    choice: Choice,
+    choice: BackupSelection,
     /// Restore only this file or directory of the backup.
     #[arg(long, value_name = "PATH")]
     only: Option<PathBuf>,
@@ -70,8 +70,8 @@ impl Options {
         &'a self,
         backup: &'a LocalBackup,
         below: Option<&'a Path>,
-    ) -> Result<RestoreRequest<'a>, Failure> {
-        let (at, which) = self.choice.of(backup)?;
+    ) -> Result<RestoreRequest<'a>, CommandError> {
+        let (at, which) = self.choice.resolve(backup)?;
         Ok(RestoreRequest {
             point_in_time: at,
             only_path: self.only.as_deref(),
@@ -84,21 +84,21 @@ impl Options {
     }
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let backups = Backups::of_this_host()?;
-    let backup = backups.named(&options.name)?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let backups = BackupContext::load()?;
+    let backup = backups.find(&options.name)?;
     let live = if options.other.is_none() {
-        LiveWorkload::of(&backups, &backup, options.reason.as_deref())?
+        LiveWorkload::for_backup(&backups, &backup, options.reason.as_deref())?
     } else {
         None
     };
     let run = JobRun::begin(RESTORE_JOB)?;
-    let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
+    let run = run.ok_or_else(|| CommandError::failed("another restore is under way on this host"))?;
     run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = restore(options, &backup, live.as_ref(), backups.status.is_some(), &run);
     match run.clean_up() {
         Ok(_) => ended,
-        Err(why) => Err(Failure::failed(
+        Err(why) => Err(CommandError::failed(
             ended.map_or_else(|failure| format!("{}. {why}", failure.message), |_| why.clone()),
         )),
     }
@@ -111,13 +111,13 @@ fn restore(
     live: Option<&LiveWorkload<'_>>,
     has_agent: bool,
     run: &JobRun<'_>,
-) -> Ended {
+) -> CommandResult {
     let other = options
         .other
         .as_deref()
         .map(std::path::absolute)
         .transpose()
-        .map_err(|error| failed("--as", &error))?;
+        .map_err(|error| io_error("--as", &error))?;
     let wanted = options.wanted(backup, other.as_deref())?;
     let (mut last, mut of_first) = (String::new(), String::new());
     for (tried, restore) in PlannedRestore::for_each_repository(backup, wanted, run).enumerate() {
@@ -135,10 +135,10 @@ fn restore(
         };
         if has_agent
             && options.replace
-            && restore.paths.iter().any(|place| Path::new(JOURNAL).starts_with(&place.target))
+            && restore.paths.iter().any(|place| Path::new(JOURNAL_PATH).starts_with(&place.target))
         {
-            return Err(Failure::failed(format!(
-                "the agent is writing to {JOURNAL}. Restore other files with --only, or all of them with --as DIR, or stop the agent first"
+            return Err(CommandError::failed(format!(
+                "the agent is writing to {JOURNAL_PATH}. Restore other files with --only, or all of them with --as DIR, or stop the agent first"
             )));
         }
         agree(options, &restore, live)?;
@@ -154,7 +154,7 @@ fn restore(
                 .write_to_journal(&text)
                 .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
         };
-        record(format!("has begun, {}", by_operator(options.reason.as_deref())));
+        record(format!("has begun, {}", operator_reason(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
             Ok(fetched) => {
                 let placed = put_in_place(options, &restore, &fetched, live, run);
@@ -170,7 +170,7 @@ fn restore(
         }
         record(format!("has failed: {last}"));
     }
-    Err(Failure::failed(format!("nothing was restored: {last}{of_first}")))
+    Err(CommandError::failed(format!("nothing was restored: {last}{of_first}")))
 }
 
 fn put_in_place(
@@ -179,11 +179,11 @@ fn put_in_place(
     fetched: &FetchResult,
     live: Option<&LiveWorkload<'_>>,
     run: &JobRun<'_>,
-) -> Ended {
-    terminal::accept(fetched.gap_reason.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
+) -> CommandResult {
+    terminal::confirm_losses(fetched.gap_reason.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
     match live {
         Some(live) => live.replace(restore, !options.no_start, run)?,
-        None => drop(restore.put_in_place(run, || Ok(())).map_err(Failure::failed)?),
+        None => drop(restore.put_in_place(run, || Ok(())).map_err(CommandError::failed)?),
     }
     print(&format!("restored the data of {}\n", time::format_utc(fetched.restored_to_time)));
     for place in restore.paths.iter().filter(|_| options.other.is_some()) {
@@ -191,7 +191,7 @@ fn put_in_place(
     }
     let of_copy = restore
         .prepare_side_restore(run)
-        .map_err(|why| Failure::failed(format!("the files are restored, but {why}")))?;
+        .map_err(|why| CommandError::failed(format!("the files are restored, but {why}")))?;
     fetched.hint.iter().chain(&of_copy).for_each(|advice| print(&format!("{advice}\n")));
     Ok(ExitCode::SUCCESS)
 }
@@ -201,13 +201,13 @@ fn agree(
     options: &Options,
     restore: &PlannedRestore<'_>,
     live: Option<&LiveWorkload<'_>>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let time = time::format_utc(restore.snapshot.time);
     if let Some(there) =
         restore.paths.iter().find(|place| place.set_aside_path.is_some()).filter(|_| !options.replace)
     {
         let there = there.target.display();
-        return Err(Failure::failed(match options.other {
+        return Err(CommandError::failed(match options.other {
             Some(_) => format!("{there} exists, and was not changed. Choose an empty directory"),
             None => format!(
                 "{there} exists, and was not changed. To put the backup of {time} in its place, add --replace. To restore to another place, add --as DIR"
@@ -215,11 +215,11 @@ fn agree(
         }));
     }
     devices::check(restore, options.replace, live.is_some() && !options.no_start)?;
-    live.and_then(|live| live.lost.as_ref()).map_or(Ok(()), |lost| lost.check(restore))?;
+    live.and_then(|live| live.lost_volumes.as_ref()).map_or(Ok(()), |lost| lost.check(restore))?;
     live.map_or(Ok(()), |live| live.check_mounts(restore, !options.no_start))?;
     match &restore.start_obstacle {
         Some(why) if live.is_some() && !options.no_start => {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "nothing was restored, because the guest of this backup could not start here: {why}. To restore it all the same, add --no-start. To keep the present definition, restore each disk with --only"
             )));
         }
@@ -228,7 +228,7 @@ fn agree(
     }
     let plan = restore.plan();
     print(&format!("{}:\n", plan.headline()));
-    print(&devices::in_words(restore, &options.images));
+    print(&devices::describe(restore, &options.images));
     for place in restore.paths.iter().filter(|place| !place.is_for_device) {
         let kept = place.set_aside_path.as_deref().map(Path::display);
         let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
@@ -237,10 +237,10 @@ fn agree(
     print(plan.describe_restore_test());
     print(if plan.is_restore_tested { "\n" } else { " For the newest one that has, add --proven\n" });
     restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
-    live.iter().flat_map(|live| &live.lost).for_each(|lost| print(&lost.in_words()));
-    live.iter().for_each(|live| print(&live.in_words(restore, !options.no_start)));
-    if !options.yes && !terminal::agrees("Type yes to continue: ")? {
-        return Err(Failure::failed("nothing was restored, because you did not answer yes"));
+    live.iter().flat_map(|live| &live.lost_volumes).for_each(|lost| print(&lost.describe()));
+    live.iter().for_each(|live| print(&live.describe(restore, !options.no_start)));
+    if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was restored, because you did not answer yes"));
     }
     Ok(())
 }

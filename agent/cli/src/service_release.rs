@@ -10,29 +10,29 @@ use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::{SYSTEMCTL, unit_property};
 use palisade_os::wait::{self, PollResult, WaitError};
 
-use crate::files::CONFIG_PATH;
-use crate::staged::is_missing_unit;
+use crate::config_files::CONFIG_PATH;
+use crate::staged_files::is_missing_unit;
 use crate::{containers, this_host};
 
 /// How long a guest may take for its shutdown, as under libvirt-guests.
 const SHUTDOWN: Duration = Duration::from_secs(300);
 
 /// Stops and disables the services of one workload that this configuration adds.
-pub(crate) fn release_workload(configuration: &str, name: &str) -> Result<(), String> {
+pub(crate) fn stop_and_disable_workload(configuration: &str, name: &str) -> Result<(), String> {
     let mut cluster = Cluster::parse(configuration, CONFIG_PATH).map_err(|error| error.to_string())?;
     cluster.workloads.retain(|workload| workload.name == name);
-    release(&cluster)
+    stop_and_disable_all(&cluster)
 }
 
 /// Stops and disables the units, containers and guests of all workloads in `cluster`.
-pub(crate) fn release(cluster: &Cluster) -> Result<(), String> {
+pub(crate) fn stop_and_disable_all(cluster: &Cluster) -> Result<(), String> {
     for part in cluster.workloads.iter().flat_map(|workload| &workload.parts) {
         if let PartKind::Systemd(Systemd { unit }) = &part.kind {
             release_unit(unit)?;
             continue;
         }
         if let Some(set) = part.kind.containers() {
-            for unit in containers::note_wrapping_units(&set)? {
+            for unit in containers::record_wrapper_units(&set)? {
                 release_unit(&unit)?;
             }
             containers::take_over(set)?;
@@ -47,12 +47,12 @@ pub(crate) fn release(cluster: &Cluster) -> Result<(), String> {
             quietly("virsh", &domain.command_args(&["autostart", "--disable"]));
         }
         let Some(running) = part.kind.hand_over_instructions() else { continue };
-        if !this_host::runs(&running)? {
+        if !this_host::is_part_running(&running)? {
             continue;
         }
         quietly("sh", &["-c", &running.stop_command]);
         let HandOverInstructions { description: what, stop_command: end, .. } = &running;
-        let read = || match this_host::runs(&running) {
+        let read = || match this_host::is_part_running(&running) {
             Ok(false) => PollResult::Done(()),
             Ok(true) => PollResult::Pending(format!(
                 "{what} is still running after `{end}`. Stop it, then run the same command again"

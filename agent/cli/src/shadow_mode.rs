@@ -3,23 +3,26 @@
 use palisade_client::join_with_and;
 use palisade_core::config::ConfigWithText;
 
-use crate::command::{Failure, print};
+use crate::command::{CommandError, print};
 use crate::config_change::push;
-use crate::fence_paths;
-use crate::hosts::Hosts;
+use crate::fence_path_checks;
+use crate::hosts::HostConnections;
 
 /// Pushes the configuration with fencing enforced, and reports the hosts that no fence device can power off.
-pub(crate) fn enforce(
-    hosts: &Hosts,
+pub(crate) fn enforce_fencing(
+    hosts: &HostConnections,
     written: &ConfigWithText,
     reason: &str,
     yes: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     push(hosts, written.cluster(), written.text_with_enforce_mode().as_bytes(), Some(reason), yes)?;
     let cluster = written.cluster();
-    let (unprovable, unfenced) = (fence_paths::unprovable(cluster), fence_paths::unfenced(cluster));
+    let (unprovable, unfenced) = (
+        fence_path_checks::hosts_without_off_proof(cluster),
+        fence_path_checks::hosts_without_device(cluster),
+    );
     if !unprovable.is_empty() {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "shadow mode has ended, but no fence device can power {} off. Add a [[device]] for each host, or run `palisade watchdog setup`",
             join_with_and(&unprovable)
         )));

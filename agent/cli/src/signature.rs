@@ -4,12 +4,15 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::command::Failure;
+use super::command::CommandError;
 
 /// Signs a text for this purpose. `ssh-keygen` itself asks for the passphrase of the key, or for a touch of the token.
-pub(crate) fn sign(key: &Path, purpose: &str, text: &str) -> Result<String, Failure> {
+pub(crate) fn sign(key: &Path, purpose: &str, text: &str) -> Result<String, CommandError> {
     let failed = |what: String| {
-        Failure::failed(format!("nothing was done, because signing with {} failed: {what}", key.display()))
+        CommandError::failed(format!(
+            "nothing was done, because signing with {} failed: {what}",
+            key.display()
+        ))
     };
     let signing = Command::new("ssh-keygen")
         .args(["-q", "-Y", "sign", "-n", purpose, "-f"])

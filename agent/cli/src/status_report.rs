@@ -18,8 +18,8 @@ use palisade_client::verdict::{
 use palisade_client::versions;
 use palisade_core::health::ProbeVerdict as Grade;
 
-use crate::command::{Ended, Failure, ago, format_duration, print, table};
-use crate::socket;
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, format_ago, format_duration, format_table, print};
 
 /// In an incident, the versions of the other hosts are not worth a longer wait.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,18 +27,18 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 86_400_000;
 
 /// Prints the status, as `palisade status` does.
-pub(crate) fn show(socket: &Path, json: bool) -> Ended {
-    shown(socket, json).map(|_| ExitCode::SUCCESS)
+pub(crate) fn show(socket: &Path, json: bool) -> CommandResult {
+    show_and_return_verdict(socket, json).map(|_| ExitCode::SUCCESS)
 }
 
 /// Prints the status, and returns its verdict.
-pub(crate) fn shown(socket: &Path, json: bool) -> Result<ClusterVerdict, Failure> {
-    let (StatusWithVerdict { verdict, mut status }, text) = socket::verdict(socket)?;
+pub(crate) fn show_and_return_verdict(socket: &Path, json: bool) -> Result<ClusterVerdict, CommandError> {
+    let (StatusWithVerdict { verdict, mut status }, text) = agent_socket::verdict(socket)?;
     if json {
         print(&text);
     } else {
         let members = ask_members(socket, &status);
-        replicas::ask_others(socket, &mut status);
+        replicas::merge_peer_status(socket, &mut status);
         palisade_client::guests::add_remote_guest_states(socket, &mut status);
         print(&render(&status, &verdict, SystemTime::now()));
         let members: Vec<Status> = members.collect();
@@ -54,7 +54,9 @@ fn ask_members(socket: &Path, status: &Status) -> impl Iterator<Item = Status> +
     let (deadline, (answers, received)) = (Instant::now() + MEMBERS_TIMEOUT, channel());
     for host in status.view.iter().filter(|host| **host != status.host) {
         let (socket, host, answers) = (socket.to_owned(), host.clone(), answers.clone());
-        std::thread::spawn(move || socket::status_at(&socket, &host).map(|there| drop(answers.send(there))));
+        std::thread::spawn(move || {
+            agent_socket::status_of_host(&socket, &host).map(|there| drop(answers.send(there)))
+        });
     }
     std::iter::from_fn(move || received.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
 }
@@ -76,10 +78,10 @@ fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String 
         list(&status.view),
         status.electorate.len(),
     ));
-    text.push_str(&sites::lines(status));
-    text.push_str(&hosts(status));
-    text.push_str(&workloads(status));
-    text.push_str(&replicas::lines(status));
+    text.push_str(&sites::format_sites(status));
+    text.push_str(&format_hosts(status));
+    text.push_str(&format_workloads(status));
+    text.push_str(&replicas::format_replicas(status));
     text.push_str(&paths(status));
     text.push_str(&witness(status));
     text.extend(
@@ -90,7 +92,7 @@ fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String 
         status.unprotected_by_host().filter_map(|on| on.warning(None)).map(|note| format!("Note: {note}\n")),
     );
     text.extend(status.untested_notes().iter().map(|note| format!("Note: {note}\n")));
-    text.push_str(&crate::backups::running(status));
+    text.push_str(&crate::backups::describe_running_jobs(status));
     // The verdict tells of the others.
     let unconfirmed = status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict == Grade::Healthy);
     unconfirmed.for_each(|unhealthy| text.push_str(&format!("{}\n", describe_unhealthy_probe(unhealthy))));
@@ -156,22 +158,22 @@ fn lasting(ms: u64, now: SystemTime) -> String {
 }
 
 /// The table of hosts.
-pub(crate) fn hosts(status: &Status) -> String {
+pub(crate) fn format_hosts(status: &Status) -> String {
     let mut rows = vec![["ID", "HOST", "STATE", "LAST SEEN", "HEALTH"].map(str::to_owned).to_vec()];
     rows.extend(status.hosts.iter().map(|host| {
         vec![
             host.id.to_string(),
             host.name.clone(),
-            state(host),
-            if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ago_ms) },
+            describe_host_state(host),
+            if host.name == status.host { "this host".to_owned() } else { format_ago(host.heard_ago_ms) },
             host.health.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
         ]
     }));
-    format!("{}\n", table(&rows))
+    format!("{}\n", format_table(&rows))
 }
 
 /// Where it stands, and what operators want of it.
-pub(crate) fn state(host: &HostStatus) -> String {
+pub(crate) fn describe_host_state(host: &HostStatus) -> String {
     let state = host.describe_state();
     let out = host.state == HostState::Maintenance;
     match host.maintenance_remaining_ms {
@@ -187,7 +189,7 @@ pub(crate) fn state(host: &HostStatus) -> String {
 }
 
 /// The table of workloads, and their last failures on this host. Empty if there are no workloads.
-pub(crate) fn workloads(status: &Status) -> String {
+pub(crate) fn format_workloads(status: &Status) -> String {
     if status.workloads.is_empty() {
         return String::new();
     }
@@ -198,10 +200,10 @@ pub(crate) fn workloads(status: &Status) -> String {
         vec![
             workload.id.to_string(),
             workload.name.clone(),
-            desired(workload),
-            on(status, workload),
+            describe_desired_state(workload),
+            describe_placement(status, workload),
             also_on(workload),
-            here(workload),
+            describe_local_state(workload),
         ]
     }));
     let failed = |workload: &WorkloadStatus| {
@@ -211,11 +213,11 @@ pub(crate) fn workloads(status: &Status) -> String {
         Some(format!("last failure of {} on this host: {why}{}\n", workload.name, next.unwrap_or_default()))
     };
     let failures: String = status.workloads.iter().filter_map(failed).collect();
-    format!("{}{failures}\n", table(&rows))
+    format!("{}{failures}\n", format_table(&rows))
 }
 
 /// What operators want of a workload.
-pub(crate) fn desired(workload: &WorkloadStatus) -> String {
+pub(crate) fn describe_desired_state(workload: &WorkloadStatus) -> String {
     match workload.unmanaged_remaining_ms {
         Some(0) => "unmanaged, overdue".to_owned(),
         Some(left) => format!("unmanaged, {} left", format_duration(left)),
@@ -224,7 +226,7 @@ pub(crate) fn desired(workload: &WorkloadStatus) -> String {
 }
 
 /// The state of a workload on this host.
-pub(crate) fn here(workload: &WorkloadStatus) -> String {
+pub(crate) fn describe_local_state(workload: &WorkloadStatus) -> String {
     let WorkloadStatus { local_state: here, starting_part: part, check, .. } = workload;
     match (part, check.as_ref().map(|check| &check.state)) {
         (Some(part), _) => format!("{here} {part}"),
@@ -244,7 +246,7 @@ pub(crate) fn also_on(workload: &WorkloadStatus) -> String {
 }
 
 /// Which hosts run it. Those that only have claimed it, or are stopping it, are marked.
-pub(crate) fn on(status: &Status, workload: &WorkloadStatus) -> String {
+pub(crate) fn describe_placement(status: &Status, workload: &WorkloadStatus) -> String {
     if !workload.awaits_fencing_of.is_empty() {
         // Nothing starts before these hosts are confirmed off, whichever host has claimed it.
         let lost = status.hosts.iter().filter(|host| workload.awaits_fencing_of.contains(&host.name));
@@ -269,15 +271,15 @@ fn paths(status: &Status) -> String {
         return String::new();
     }
     let mut rows = vec![["DEVICE", "FENCES", "LAST WORKED", "ERROR"].map(str::to_owned).to_vec()];
-    rows.extend(status.fence_paths.iter().map(path));
-    format!("{}\n", table(&rows))
+    rows.extend(status.fence_paths.iter().map(fence_path_row));
+    format!("{}\n", format_table(&rows))
 }
 
 /// A row of the table of fence devices.
-pub(crate) fn path(path: &FencePathStatus) -> Vec<String> {
+pub(crate) fn fence_path_row(path: &FencePathStatus) -> Vec<String> {
     let tested = path.tested_ago_ms.map(|ms| format!(" ({} ago)", format_duration(ms))).unwrap_or_default();
     let error = path.error.as_ref().map_or_else(|| "-".to_owned(), |error| format!("{error}{tested}"));
-    vec![path.device.clone(), path.fenced_host.clone(), ago(path.verified_ago_ms), error]
+    vec![path.device.clone(), path.fenced_host.clone(), format_ago(path.verified_ago_ms), error]
 }
 
 fn witness(status: &Status) -> String {
@@ -400,7 +402,7 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
     fn a_host_without_a_quorum_does_not_say_that_a_workload_runs_nowhere() {
         let may_run_on = vec!["a".to_owned(), "c".to_owned()];
         let workload = WorkloadStatus { possibly_running_on: may_run_on, ..WorkloadStatus::default() };
-        assert_eq!(on(&Status::default(), &workload), "may still be running on a or c");
+        assert_eq!(describe_placement(&Status::default(), &workload), "may still be running on a or c");
     }
 
     /// The first line is what an administrator reads every day, on every host, whichever is asked.

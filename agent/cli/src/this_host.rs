@@ -14,27 +14,27 @@ use palisade_os::config_file;
 use palisade_os::program::{self, ProgramErrorKind, ProgramOutput, TimeLimit};
 use palisade_os::systemd::{self, SYSTEMCTL};
 
-use super::command::Failure;
+use super::command::CommandError;
 
 /// Where agents listen by default.
-pub(crate) const PORT: u16 = 7411;
+pub(crate) const DEFAULT_AGENT_PORT: u16 = 7411;
 /// Where BMCs do (IPMI 2.0, 13.1.2).
 pub(crate) const BMC_PORT: u16 = 623;
 /// Interfaces between a host and its own guests and containers.
 const INNER: [&str; 8] = ["docker", "virbr", "veth", "cni", "podman", "lxc", "tap", "br-"];
 
 /// This host's name, without its domain.
-pub(crate) fn host_name() -> Result<String, Failure> {
+pub(crate) fn host_name() -> Result<String, CommandError> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
     name.and_then(|name| Some(name.trim().split('.').next()?.to_owned())).ok_or_else(|| {
-        Failure::failed("this host has no host name. Set one with `hostnamectl set-hostname NAME`")
+        CommandError::failed("this host has no host name. Set one with `hostnamectl set-hostname NAME`")
     })
 }
 
 /// The addresses that other machines could reach, each with the first address of its network. Those of workloads are left out, because they
 /// move on to other hosts.
-pub(crate) fn addresses() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, Failure> {
-    let found = getifaddrs().map_err(|error| Failure::failed(format!("no interfaces: {error}")))?;
+pub(crate) fn addresses_with_networks() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, CommandError> {
+    let found = getifaddrs().map_err(|error| CommandError::failed(format!("no interfaces: {error}")))?;
     let outer = found.filter(|interface| {
         interface.flags.contains(InterfaceFlags::IFF_UP)
             && !interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)
@@ -55,12 +55,12 @@ pub(crate) fn addresses() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, Failure> {
 }
 
 /// The own address from which this host reaches another one.
-pub(crate) fn towards(peer: IpAddr) -> io::Result<IpAddr> {
+pub(crate) fn source_address_for(peer: IpAddr) -> io::Result<IpAddr> {
     let any: IpAddr =
         if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     // Nothing is sent: the kernel chooses the address that it would send from.
     let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((peer, PORT))?;
+    socket.connect((peer, DEFAULT_AGENT_PORT))?;
     Ok(socket.local_addr()?.ip())
 }
 
@@ -77,18 +77,18 @@ fn ask(program: &str, arguments: &[&str]) -> Result<Option<ProgramOutput>, Strin
 }
 
 /// The configuration without the parts of workloads that exist only at the other site.
-pub(crate) fn parts_here(cluster: &Cluster) -> Arc<Cluster> {
+pub(crate) fn without_other_site_parts(cluster: &Cluster) -> Arc<Cluster> {
     let whole = Arc::new(cluster.clone());
     palisade_agent::identity::find_local_host(cluster)
         .map_or_else(|| Arc::clone(&whole), |me| whole.with_parts_at_site_of(me.id))
 }
 
 /// The parts of workloads that run on this host, each with its workload and how it is ended.
-pub(crate) fn running(cluster: &Cluster) -> Result<Vec<(&Workload, HandOverInstructions)>, String> {
+pub(crate) fn running_parts(cluster: &Cluster) -> Result<Vec<(&Workload, HandOverInstructions)>, String> {
     let mut running = Vec::new();
     for workload in &cluster.workloads {
         for part in workload.parts.iter().filter_map(|part| part.kind.hand_over_instructions()) {
-            if runs(&part)? {
+            if is_part_running(&part)? {
                 running.push((workload, part));
             }
         }
@@ -97,7 +97,7 @@ pub(crate) fn running(cluster: &Cluster) -> Result<Vec<(&Workload, HandOverInstr
 }
 
 /// Whether a part runs on this host now. A program that is not installed runs nothing.
-pub(crate) fn runs(
+pub(crate) fn is_part_running(
     HandOverInstructions {
         description: what,
         status_command: question,
@@ -150,7 +150,7 @@ mod tests {
                 running_file: file,
                 stop_command: String::new(),
             };
-            assert_eq!(runs(&part).ok(), expected, "{script}");
+            assert_eq!(is_part_running(&part).ok(), expected, "{script}");
         }
     }
 }

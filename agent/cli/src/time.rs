@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::command::Failure;
+use super::command::CommandError;
 
 /// How often a screen asks: no more often than a person sees, nor than an agent should be asked.
-pub(crate) fn interval(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
     let (least, most) = (Duration::from_millis(100), Duration::from_secs(3600));
     match length(text).map(Duration::from_millis) {
         Some(time) if (least..=most).contains(&time) => Ok(time),
@@ -28,9 +28,9 @@ pub(crate) fn length(text: &str) -> Option<u64> {
 }
 
 /// A length of time in ms, from an argument that must not be zero.
-pub(crate) fn milliseconds(text: &str) -> Result<u64, Failure> {
+pub(crate) fn parse_duration_ms(text: &str) -> Result<u64, CommandError> {
     length(text).filter(|ms| *ms > 0).ok_or_else(|| {
-        Failure::usage(format!(
+        CommandError::usage(format!(
             "`{text}` is not a valid length of time. Write a whole number with its unit, such as 30min or 2h"
         ))
     })

@@ -5,43 +5,50 @@ use palisade_os::secret;
 use palisade_proto::ClockDrift;
 use zeroize::Zeroizing;
 
-use crate::command::Failure;
-use crate::hosts::{Host, Hosts, of_cluster};
+use crate::command::CommandError;
+use crate::hosts::{HostConnections, TargetHost, from_cluster};
 
 /// Where the witness's machine has the file of a cluster.
-pub(crate) fn file_on_board(cluster: &str) -> String {
+pub(crate) fn witness_config_path(cluster: &str) -> String {
     format!("/etc/palisade-witness/clusters.d/{cluster}.toml")
 }
 
 /// Logs in to all hosts and to the witness's machine, and changes nothing.
-pub(crate) fn reach(cluster: &Cluster, machine: Option<&str>) -> Result<(Hosts, Option<Host>), Failure> {
-    let hosts = Hosts::reach_living(of_cluster(cluster)?)?;
+pub(crate) fn connect_all(
+    cluster: &Cluster,
+    machine: Option<&str>,
+) -> Result<(HostConnections, Option<TargetHost>), CommandError> {
+    let hosts = HostConnections::connect_available(from_cluster(cluster)?)?;
     let Some(witness) = &cluster.witness else { return Ok((hosts, None)) };
     let at = machine.unwrap_or(&witness.broker.host);
-    let board = Host { name: "the witness".to_owned(), at: Some(at.to_owned()) };
-    let file = file_on_board(&cluster.name);
-    hosts.connect(&board, &["sh", "-c", "test -e \"$1\" || { echo \"$1 is missing\" >&2; exit 1; }", "sh", &file]).map_err(|why| {
-        Failure::failed(format!("witness {at}: {why}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE`"))
+    let board = TargetHost { name: "the witness".to_owned(), ssh_destination: Some(at.to_owned()) };
+    let file = witness_config_path(&cluster.name);
+    hosts.open_connection(&board, &["sh", "-c", "test -e \"$1\" || { echo \"$1 is missing\" >&2; exit 1; }", "sh", &file]).map_err(|why| {
+        CommandError::failed(format!("witness {at}: {why}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE`"))
     })?;
     Ok((hosts, Some(board)))
 }
 
 /// Installs the cluster's file on the witness's machine, and has the witness read it.
-pub(crate) fn install_on(hosts: &Hosts, board: &Host, cluster: &Cluster) -> Result<(), Failure> {
-    let text = board_text(cluster).map_err(|error| Failure::failed(error.to_string()))?;
+pub(crate) fn install_on_witness(
+    hosts: &HostConnections,
+    board: &TargetHost,
+    cluster: &Cluster,
+) -> Result<(), CommandError> {
+    let text = witness_config_text(cluster).map_err(|error| CommandError::failed(error.to_string()))?;
     let install = format!(
         "install -o palisade-witness -m 0600 /dev/stdin '{}' && systemctl enable -q palisade-witness && \
          systemctl reload-or-restart palisade-witness",
-        file_on_board(&cluster.name)
+        witness_config_path(&cluster.name)
     );
     let done = hosts.run(board, &["sh", "-c", &install], text.as_bytes());
     done.map(drop).map_err(|why| {
-        Failure::failed(format!("the witness was not set up: {why}. Run the same command again"))
+        CommandError::failed(format!("the witness was not set up: {why}. Run the same command again"))
     })
 }
 
 /// The configuration of the witness for a cluster. Reads the keys that the configuration of the cluster names.
-pub(crate) fn board_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret::SecretError> {
+pub(crate) fn witness_config_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret::SecretError> {
     let (name, timing) = (&cluster.name, &cluster.timing);
     let head = format!(
         "# Cluster {name}, for the witness only: this file contains the key that the cluster and the witness share.\n\

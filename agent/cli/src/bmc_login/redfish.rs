@@ -8,41 +8,43 @@ use palisade_devices::redfish::ServerCertificate;
 use palisade_ladder::DeviceError as DeviceFailure;
 use serde::{Deserialize, Serialize};
 
-use super::{Password, REDFISH_PORT, Refusal, Target, host_part, prove, with_any_password};
+use super::{
+    BmcLoginError, BmcTarget, Password, REDFISH_PORT, log_in_with_any_password, url_host, verify_login,
+};
 use crate::command::print;
-use crate::draft::{self, Bmc, DraftHost, Service};
-use crate::{tasks, terminal};
+use crate::draft::{self, BmcAccess, DraftHost, RedfishLogin};
+use crate::{remote_tasks, terminal};
 
 /// The slowest BMCs take seconds for TLS.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// The certificate of a BMC, as PEM, and its SHA-256 fingerprint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Shown {
+pub(crate) struct BmcCertificate {
     pem: String,
     fingerprint: String,
 }
 
 /// Asks the BMC at `address` for its certificate. Fails with the reason.
-pub(crate) fn certificate(address: SocketAddr) -> Result<Shown, String> {
+pub(crate) fn fetch_certificate(address: SocketAddr) -> Result<BmcCertificate, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let shown =
         runtime.block_on(async { tokio::time::timeout(LIMIT, ServerCertificate::fetch(address)).await });
     let shown = shown.map_err(|_| format!("no answer within {} s", LIMIT.as_secs()))?;
     let certificate = shown.map_err(|failure| failure.to_string())?;
-    Ok(Shown { pem: certificate.pem(), fingerprint: certificate.to_string() })
+    Ok(BmcCertificate { pem: certificate.pem(), fingerprint: certificate.to_string() })
 }
 
 pub(super) fn log_in(
-    target: &Target<'_>,
+    target: &BmcTarget<'_>,
     user: &str,
     address: SocketAddr,
-    password: Option<super::Make<'_>>,
-) -> Result<(Bmc, Password), String> {
+    password: Option<super::PasswordProvider<'_>>,
+) -> Result<(BmcAccess, Password), String> {
     let name = &target.draft.name;
     let at = |why: String| format!("BMC {address}: {why}");
-    let here = certificate(address);
+    let here = fetch_certificate(address);
     let is_reached = here.is_ok();
     let shown = here.or_else(|why| {
         elsewhere(target, address).ok_or_else(|| {
@@ -54,33 +56,34 @@ pub(super) fn log_in(
     if !is_known {
         compare(name, address, &shown.fingerprint).map_err(at)?;
     }
-    let bmc = Bmc::Redfish(Service { address, user: user.to_owned(), certificate: shown.pem });
+    let bmc = BmcAccess::Redfish(RedfishLogin { address, user: user.to_owned(), certificate: shown.pem });
     let log_in = |password: &[u8]| {
         if !is_reached {
             return Ok(());
         }
         let host = DraftHost { bmc: Some(bmc.clone()), ..target.draft.clone() };
-        prove(host, password).map_err(|refusal| named(target, refusal))
+        verify_login(host, password).map_err(|refusal| named(target, refusal))
     };
     // Without an earlier run that used this service, the stored password is that of another account. Each wrong one may lock the account.
     let earlier = Some(draft::password_file(name)).filter(|_| is_known);
-    let ((), password) = with_any_password(name, user, address, earlier, password, &log_in).map_err(at)?;
+    let ((), password) =
+        log_in_with_any_password(name, user, address, earlier, password, &log_in).map_err(at)?;
     if !is_reached {
-        print(&super::unreached(name));
+        print(&super::own_bmc_note(name));
     }
     Ok((bmc, password))
 }
 
 /// The certificate as another host sees it, if this is the BMC of the host that runs the command: many boards share a port with their BMC,
 /// and do not reach it.
-fn elsewhere(target: &Target<'_>, address: SocketAddr) -> Option<Shown> {
-    if target.host.at.is_some() {
+fn elsewhere(target: &BmcTarget<'_>, address: SocketAddr) -> Option<BmcCertificate> {
+    if target.host.ssh_destination.is_some() {
         return None;
     }
-    let others = target.hosts.all().iter().filter(|host| host.at.is_some());
+    let others = target.hosts.all().iter().filter(|host| host.ssh_destination.is_some());
     target
         .hosts
-        .ask_each(others, &tasks::certificate(&address))
+        .ask_each(others, &remote_tasks::certificate(&address))
         .into_iter()
         .find_map(|(_, answer)| answer.ok())
 }
@@ -92,14 +95,14 @@ fn compare(name: &str, address: SocketAddr, fingerprint: &str) -> Result<(), Str
         format!(
             "{name}: the certificate of the BMC at {address} has the SHA-256 fingerprint{space}{fingerprint}.{space}Compare this fingerprint \
              with the certificate that a browser shows for the BMC's web page, https://{}{port}",
-            host_part(address.ip())
+            url_host(address.ip())
         )
     };
     if !terminal::is_interactive() {
         print(&format!("note: {}\n", shown(" ")));
         return Ok(());
     }
-    let same = terminal::agrees(&format!("{}\nType yes if both are the same: ", shown("\n")));
+    let same = terminal::ask_for_yes(&format!("{}\nType yes if both are the same: ", shown("\n")));
     match same.map_err(|failure| failure.message)? {
         true => Ok(()),
         false => Err("the certificate of the BMC was not confirmed, so no password was sent. Run the same command again to compare the certificate".to_owned()),
@@ -107,16 +110,16 @@ fn compare(name: &str, address: SocketAddr, fingerprint: &str) -> Result<(), Str
 }
 
 /// Says whose BMC it is, if it is not that of the host.
-fn named(target: &Target<'_>, (failure, why): Refusal) -> Refusal {
+fn named(target: &BmcTarget<'_>, (failure, why): BmcLoginError) -> BmcLoginError {
     let DeviceFailure::WrongIdentity { found, .. } = &failure else { return (failure, why) };
-    let why = match draft::owner(&found.0, target.known) {
+    let why = match draft::host_with_guid(&found.0, target.all_hosts) {
         Some(other) => format!("this address belongs to the BMC of {other}. Correct the address in --bmc"),
         None => format!(
             "the BMC reports the system UUID {}, but the UUID of {} is {}. Correct the address in --bmc. If the address is right, run the same \
              command again without this --bmc, and add a [[device]] with this `uuid` to cluster.toml yourself (`man 5 palisade.toml`)",
             MachineId::parse(&found.0).map_or_else(|| found.0.clone(), |uuid| uuid.to_string()),
             target.draft.name,
-            target.draft.machine
+            target.draft.machine_uuid
         ),
     };
     (failure, why)

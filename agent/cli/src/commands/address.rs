@@ -10,8 +10,8 @@ use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{Status, WorkloadStatus};
 use serde::Serialize;
 
-use crate::command::{Ended, Failure, ago, print, table};
-use crate::socket;
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, format_ago, format_table, print};
 
 /// One address, as `--json` prints it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -45,23 +45,23 @@ enum Command {
     },
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let Command::List { json } = options.command;
     list(json)
 }
 
-fn list(json: bool) -> Ended {
+fn list(json: bool) -> CommandResult {
     let socket = Path::new(AGENT_SOCKET);
-    let status = socket::status(socket)?;
+    let status = agent_socket::status(socket)?;
     let mut rows = rows(&status);
     for host in others(&rows, &status.host) {
-        match socket::status_at(socket, host) {
+        match agent_socket::status_of_host(socket, host) {
             Ok(there) => complete(&mut rows, &there),
             Err(failure) => eprintln!("warning: the times of {host} are missing: {}", failure.message),
         }
     }
     let text = match json {
-        true => serde_json::to_string(&rows).map_err(Failure::unreadable)? + "\n",
+        true => serde_json::to_string(&rows).map_err(CommandError::invalid_response)? + "\n",
         false => render(&status.host, &rows),
     };
     print(&text);
@@ -123,7 +123,7 @@ fn render(here: &str, rows: &[Row<'_>]) -> String {
             Some(host) if host != here && row.held_ms.is_none() => {
                 ("not known here".to_owned(), "not known here".to_owned())
             }
-            Some(_) => (ago(row.held_ms), ago(row.announced_ms)),
+            Some(_) => (format_ago(row.held_ms), format_ago(row.announced_ms)),
             None => ("-".to_owned(), "-".to_owned()),
         };
         vec![
@@ -135,7 +135,7 @@ fn render(here: &str, rows: &[Row<'_>]) -> String {
         ]
     }));
     let others = others(rows, here);
-    let mut text = table(&cells);
+    let mut text = format_table(&cells);
     if !others.is_empty() {
         let others = others.into_iter().collect::<Vec<_>>().join(", ");
         text.push_str(&format!("\nTo see the missing times, run `palisade address list` on {others}\n"));

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::command::{Ended, Failure};
-use crate::files::ConfigOption;
+use crate::command::{CommandError, CommandResult};
+use crate::config_files::ConfigOption;
 
 /// The agent's program.
 const PROGRAM: &str = "palisade-agent";
@@ -19,13 +19,13 @@ pub(crate) struct Options {
     config: ConfigOption,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     // The process goes on, so systemd keeps its watchdog, its file descriptors and its process id.
     let config =
         std::path::absolute(&options.config.config).unwrap_or_else(|_| options.config.config.clone());
     let program = beside(std::env::current_exe().ok().as_deref());
     let error = Command::new(&program).arg(config).exec();
-    Err(Failure::failed(format!(
+    Err(CommandError::failed(format!(
         "cannot start the agent: {}: {error}. Install the whole package `palisade`, which has both programs",
         program.display()
     )))

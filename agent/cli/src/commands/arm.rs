@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, NO_REASON};
+use crate::command::{CommandResult, NO_REASON};
 use crate::orders;
 
 /// Resume automatic fencing now.
@@ -14,6 +14,6 @@ pub(crate) struct Options {
     reason: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     orders::give(OrderKind::Arm, "", &options.reason, true)
 }

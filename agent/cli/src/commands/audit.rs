@@ -14,9 +14,11 @@ use palisade_journal::certificate::{self, BYTES_MAX, OperatorAction, VerifiedCer
 use palisade_journal::incident::{self, IncidentReport};
 use palisade_journal::{self as journal, ChainError, ChainErrorKind, JournalLine};
 
-use crate::certificates::{Part, RECORDS_MAX, certify, job_of, operators_here};
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, JOURNAL, configuration};
+use crate::certificates::{
+    JournalRange, RECORDS_MAX, configured_operators, job_record_in, write_certificate,
+};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, JOURNAL_PATH, load_config};
 use crate::{drills, incidents};
 
 /// So many records before an incident may stand in its certificate, so that it shows who was counted and what stood.
@@ -48,7 +50,7 @@ struct ExportOptions {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// The audit log's directory.
-    #[arg(long, value_name = "DIR", default_value = JOURNAL)]
+    #[arg(long, value_name = "DIR", default_value = JOURNAL_PATH)]
     journal: PathBuf,
     /// The configuration, which lists the fence devices and the operators. Optional.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
@@ -68,26 +70,32 @@ struct VerifyOptions {
     operator: Vec<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.command {
         Command::Export(options) => export(options),
         Command::Verify(options) => verify(options),
     }
 }
 
-fn export(options: &ExportOptions) -> Ended {
+fn export(options: &ExportOptions) -> CommandResult {
     let ExportOptions { about, out, journal, config } = options;
-    let (account, entries) = incidents::account(journal, config, about)?;
+    let (account, entries) = incidents::read_incident(journal, config, about)?;
     let (first, last) = range(&account, &entries).ok_or_else(|| {
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "the audit log has no incident to export: {}. To list the incidents, run `palisade why`",
             account.headline
         ))
     })?;
     let journal_of =
         entries.iter().find(|entry| entry.number == first).map_or("", |entry| entry.host.as_str());
-    certify(
-        &Part { about: &account.host, journal_of, headline: &account.headline, first, last },
+    write_certificate(
+        &JournalRange {
+            subject: &account.host,
+            journal_host: journal_of,
+            headline: &account.headline,
+            first_record: first,
+            last_record: last,
+        },
         journal,
         config,
         out.as_deref(),
@@ -105,7 +113,7 @@ fn range(account: &IncidentReport, entries: &[JournalLine]) -> Option<(u64, u64)
     Some((near.map(|entry| entry.number).min().unwrap_or(begins), last))
 }
 
-fn verify(options: &VerifyOptions) -> Ended {
+fn verify(options: &VerifyOptions) -> CommandResult {
     let VerifyOptions { paths, config, operator } = options;
     let operators = operators(config.as_deref(), operator)?;
     let (mut text, mut holds) = (String::new(), true);
@@ -122,7 +130,7 @@ fn verify(options: &VerifyOptions) -> Ended {
         };
         match told {
             Ok(told) => text.push_str(&told),
-            Err(failure) if failure.status == 2 => return Err(failure),
+            Err(failure) if failure.exit_status == 2 => return Err(failure),
             Err(failure) => {
                 holds = false;
                 text.push_str(&format!("{}: NOT VALID: {}\n", path.display(), failure.message));
@@ -140,30 +148,30 @@ fn verify(options: &VerifyOptions) -> Ended {
     if holds {
         Ok(ExitCode::SUCCESS)
     } else {
-        Err(Failure::failed(
+        Err(CommandError::failed(
             "at least one fence certificate or audit log is not valid. Look for NOT VALID or CONTRADICT in the output above",
         ))
     }
 }
 
-fn one(path: &Path, operators: &[Operator]) -> Result<VerifiedCertificate, Failure> {
-    let unreadable = |error: std::io::Error| Failure::usage(format!("{}: {error}", path.display()));
+fn one(path: &Path, operators: &[Operator]) -> Result<VerifiedCertificate, CommandError> {
+    let unreadable = |error: std::io::Error| CommandError::usage(format!("{}: {error}", path.display()));
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(unreadable)?;
     // SAFE-12: whatever the file is, no more than a certificate's worth of it is read.
     file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() > BYTES_MAX {
-        return Err(Failure::failed(format!("not a fence certificate: larger than {BYTES_MAX} bytes")));
+        return Err(CommandError::failed(format!("not a fence certificate: larger than {BYTES_MAX} bytes")));
     }
     let bytes = certificate::normalize(&bytes);
     if !certificate::is_certificate(&bytes) && path.extension().is_some_and(|extension| extension == "jsonl")
     {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "{}: an audit log can only be verified as a whole. Run the command with the audit log's directory instead",
             path.display()
         )));
     }
-    certificate::verify(&bytes, operators).map_err(|flaw| Failure::failed(flaw.to_string()))
+    certificate::verify(&bytes, operators).map_err(|flaw| CommandError::failed(flaw.to_string()))
 }
 
 fn certificate_in_words(path: &Path, shown: &VerifiedCertificate) -> String {
@@ -174,10 +182,12 @@ fn certificate_in_words(path: &Path, shown: &VerifiedCertificate) -> String {
     let report = entries
         .iter()
         .rev()
-        .filter_map(job_of)
+        .filter_map(job_record_in)
         .find_map(|job| job.report.filter(|_| job.note_name == head.subject_host));
     let told = match report.and_then(|report| serde_json::from_str(&report).ok()) {
-        Some(drill) => drills::report(&drill).lines().map(sanitize_line).collect::<Vec<_>>().join("\n  "),
+        Some(drill) => {
+            drills::format_report(&drill).lines().map(sanitize_line).collect::<Vec<_>>().join("\n  ")
+        }
         None => {
             incident::report_for_host(&moments, &head.subject_host, &incident::ClusterNames::default())
                 .headline
@@ -245,18 +255,18 @@ fn limits(shown: &VerifiedCertificate, count: usize) -> String {
 }
 
 /// The whole journal.
-fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
+fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, CommandError> {
     let summary = journal::verify(dir).map_err(|error| match error.kind {
-        ChainErrorKind::Unreadable(_) if error.line == 0 => Failure::usage(error.to_string()),
+        ChainErrorKind::Unreadable(_) if error.line == 0 => CommandError::usage(error.to_string()),
         ChainErrorKind::Unreadable(_)
         | ChainErrorKind::HashMismatch
         | ChainErrorKind::InvalidRecord(_)
         | ChainErrorKind::BrokenLink
-        | ChainErrorKind::UnexpectedNumber { .. } => Failure::failed(meaning(&error)),
+        | ChainErrorKind::UnexpectedNumber { .. } => CommandError::failed(meaning(&error)),
     })?;
     if summary.file_count == 0 {
-        return Err(Failure::usage(format!(
-            "{}: there is no audit log in this directory. The Palisade agent keeps its audit log in {JOURNAL}",
+        return Err(CommandError::usage(format!(
+            "{}: there is no audit log in this directory. The Palisade agent keeps its audit log in {JOURNAL_PATH}",
             dir.display()
         )));
     }
@@ -284,10 +294,10 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, Failure> {
         }
         ControlFlow::Continue(())
     });
-    scanned.map_err(|error| Failure::usage(format!("{}: {error}", dir.display())))?;
+    scanned.map_err(|error| CommandError::usage(format!("{}: {error}", dir.display())))?;
     let words = certificate::verify_operator_actions(&stated, operators).map_err(|(at, why)| {
         let n = stated.get(at).map_or(0, |entry| entry.number);
-        Failure::failed(format!("audit log record {n}: the operator's signature is not valid: {why}"))
+        CommandError::failed(format!("audit log record {n}: the operator's signature is not valid: {why}"))
     })?;
     words.iter().for_each(|word| text.push_str(&word_in_words(word)));
     Ok(text)
@@ -305,19 +315,19 @@ fn meaning(error: &ChainError) -> String {
 }
 
 /// Whose signatures count: those of the configuration, and those given by hand.
-fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, Failure> {
+fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, CommandError> {
     let mut all = match config {
-        Some(path) => configuration(path)?.operators.clone(),
-        None => operators_here(Path::new(CONFIG_PATH)),
+        Some(path) => load_config(path)?.operators.clone(),
+        None => configured_operators(Path::new(CONFIG_PATH)),
     };
     for path in files {
         let mut line = String::new();
         let read = File::open(path).and_then(|file| file.take(4096).read_to_string(&mut line));
-        read.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+        read.map_err(|error| CommandError::usage(format!("{}: {error}", path.display())))?;
         let name = path.file_stem().map_or_else(|| "?".into(), |name| name.to_string_lossy());
         all.push(Operator::from_public_key(&name, &line).ok_or_else(|| {
             let path = path.display();
-            Failure::usage(format!(
+            CommandError::usage(format!(
                 "{path}: not an OpenSSH Ed25519 public key. Use the file that ends in .pub"
             ))
         })?);
@@ -367,7 +377,7 @@ mod tests {
         out
     }
 
-    fn verified(paths: &[&Path]) -> Ended {
+    fn verified(paths: &[&Path]) -> CommandResult {
         verify(&VerifyOptions {
             paths: paths.iter().map(|path| path.to_path_buf()).collect(),
             config: None,
@@ -395,7 +405,7 @@ mod tests {
         let decided =
             Event::FenceDecided(record::FenceDecided { victim, reason_text: "x".to_owned(), reason: None });
         let a = exported(&rewritten, "a", &[decided]);
-        assert_eq!(verified(&[&a, &c]).unwrap_err().status, 1);
+        assert_eq!(verified(&[&a, &c]).unwrap_err().exit_status, 1);
     }
 
     #[test]
@@ -405,13 +415,13 @@ mod tests {
         let mut text = std::fs::read_to_string(&cert).unwrap();
         text = text.replace("power_off", "power_ofF");
         std::fs::write(&cert, text).unwrap();
-        assert_eq!(verified(&[&cert]).unwrap_err().status, 1);
-        assert_eq!(verified(&[&dir.path().join("nowhere")]).unwrap_err().status, 2);
+        assert_eq!(verified(&[&cert]).unwrap_err().exit_status, 1);
+        assert_eq!(verified(&[&dir.path().join("nowhere")]).unwrap_err().exit_status, 2);
         let file = palisade_testing::read_dir(dir.path().join("a")).unwrap().next().unwrap().unwrap().path();
         assert!(verified(&[&file]).unwrap_err().message.contains("the audit log's directory"));
         let mut text = std::fs::read_to_string(&file).unwrap();
         text = text.replace("power_off", "power_ofF");
         std::fs::write(&file, text).unwrap();
-        assert_eq!(verified(&[&dir.path().join("a")]).unwrap_err().status, 1);
+        assert_eq!(verified(&[&dir.path().join("a")]).unwrap_err().exit_status, 1);
     }
 }

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
-use super::Line;
-use crate::command::{Ended, print};
+use super::CommandLine;
+use crate::command::{CommandResult, print};
 
 /// Print the completion script of a shell. In bash, use it with `source <(palisade completions bash)`.
 #[derive(Debug, Args)]
@@ -16,9 +16,9 @@ pub(crate) struct Options {
     shell: Shell,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let mut script = Vec::new();
-    clap_complete::generate(options.shell, &mut Line::command(), "palisade", &mut script);
+    clap_complete::generate(options.shell, &mut CommandLine::command(), "palisade", &mut script);
     print(&String::from_utf8_lossy(&script));
     Ok(ExitCode::SUCCESS)
 }

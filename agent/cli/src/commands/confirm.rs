@@ -12,10 +12,10 @@ use palisade_client::routes::{self, ConfirmOptions};
 use palisade_client::{AGENT_SOCKET, OrderBody, Status};
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, Failure, NO_REASON, print};
-use crate::orders::{known_site, print_how_to_follow, typed, warn};
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, NO_REASON, print};
+use crate::orders::{confirm_by_name, print_progress_hint, require_known_site, warn_of_effects};
 use crate::signature::sign;
-use crate::socket;
 
 /// A host that has said nothing for longer is not asked.
 const HEARD: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub(crate) struct Options {
     key: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     confirm(Path::new(AGENT_SOCKET), options)
 }
 
@@ -64,34 +64,36 @@ fn with_quorum(socket: &Path, status: Status) -> Status {
     let heard = |ms: u64| Duration::from_millis(ms) < HEARD;
     let others =
         status.hosts.iter().filter(|host| host.name != status.host && host.heard_ago_ms.is_some_and(heard));
-    let told = others.filter_map(|host| socket::status_at(socket, &host.name).ok()).find(|told| told.quorate);
+    let told = others
+        .filter_map(|host| agent_socket::status_of_host(socket, &host.name).ok())
+        .find(|told| told.quorate);
     told.unwrap_or(status)
 }
 
-fn confirm(socket: &Path, options: &Options) -> Ended {
+fn confirm(socket: &Path, options: &Options) -> CommandResult {
     let Options { host, site, reason, checked, even_if_on, key, yes } = options;
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let (checked, reason) = (words(checked), words(reason));
     if checked.is_empty() || reason.is_empty() {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "--checked and --reason must not be empty, because they become part of your statement that the host is off",
         ));
     }
     crate::orders::check_reason(&reason)?;
     if let Some(key) = key {
         std::fs::File::open(key).map_err(|error| {
-            Failure::failed(format!(
+            CommandError::failed(format!(
                 "nothing was done, because signing with {} failed: {error}",
                 key.display()
             ))
         })?;
     }
-    let status = socket::status(socket)?;
+    let status = agent_socket::status(socket)?;
     let (what, name, hosts) = match site {
         Some(site) => ("site", site.clone(), unproven_at(&status, site)?),
         None => ("host", host.clone().unwrap_or_default(), Vec::from_iter(host.clone())),
     };
-    hosts.iter().try_for_each(|host| warn(&status, OrderKind::Confirm, host, *yes))?;
+    hosts.iter().try_for_each(|host| warn_of_effects(&status, OrderKind::Confirm, host, *yes))?;
     let status = with_quorum(socket, status);
     let statement = |host: &String| {
         let life = status.host_named(host).and_then(|known| known.incarnation.clone());
@@ -111,7 +113,7 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
     let statements: Vec<String> = hosts.iter().map(statement).collect();
     if !yes && !hosts.is_empty() {
         print(&format!("{SILENCE_WARNING}\n\n{}\n", statements.join("\n")));
-        typed(what, &name)?;
+        confirm_by_name(what, &name)?;
     }
     for (index, (host, text)) in hosts.iter().zip(statements).enumerate() {
         let signature = key.as_deref().map(|key| sign(key, STATEMENT_NAMESPACE, &text)).transpose()?;
@@ -122,18 +124,18 @@ fn confirm(socket: &Path, options: &Options) -> Ended {
             &body,
             &ConfirmOptions { even_if_powered_on: *even_if_on, hosts_confirmed_next: along_with },
         );
-        print(&format!("{}\n", socket::carry_out(socket, &request)?));
-        print_how_to_follow(host);
+        print(&format!("{}\n", agent_socket::execute(socket, &request)?));
+        print_progress_hint(host);
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// The hosts of a site for which a proof is missing.
-fn unproven_at(status: &Status, site: &str) -> Result<Vec<String>, Failure> {
-    known_site(status, site)?;
+fn unproven_at(status: &Status, site: &str) -> Result<Vec<String>, CommandError> {
+    require_known_site(status, site)?;
     let hosts = || status.hosts_at(site).map(|host| &host.name);
     if let Some(member) = hosts().find(|host| **host == status.host || status.view.contains(host)) {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "nothing was done, because {member} at site {site} is running. To confirm a single host, give its name instead of --site"
         )));
     }

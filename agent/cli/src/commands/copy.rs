@@ -4,7 +4,7 @@ mod servers;
 
 use clap::Args;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 
 commands! {
     List(list),
@@ -27,6 +27,6 @@ pub(crate) struct Options {
     command: Command,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     options.command.run()
 }

@@ -14,9 +14,11 @@ use palisade_client::order::is_valid_name;
 use palisade_core::config::quote_toml;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
 
-use crate::command::{Ended, Failure, print};
-use crate::staged::replace;
-use crate::this_host::{BMC_PORT, PORT, addresses, host_name, towards};
+use crate::command::{CommandError, CommandResult, print};
+use crate::staged_files::replace_secret;
+use crate::this_host::{
+    BMC_PORT, DEFAULT_AGENT_PORT, addresses_with_networks, host_name, source_address_for,
+};
 use crate::{bmc_login, draft};
 
 /// Print this host's `[[host]]` and `[[device]]` tables, to copy into cluster.toml.
@@ -35,12 +37,12 @@ pub(crate) struct Options {
     make_login: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let name = match &options.name {
         Some(name) => name.clone(),
         None => host_name()?,
     };
-    let machine = identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?;
+    let machine = identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?;
     let links = links(&options.peers)?;
     let (mut guid, mut lan) = (bmc::read_guid(), bmc::read_lan_config());
     let tested = match options.make_login {
@@ -59,15 +61,15 @@ fn make_login(
     machine: &str,
     guid: &mut Option<DeviceIdentity>,
     lan: Option<&mut BmcLanConfig>,
-) -> Result<String, Failure> {
+) -> Result<String, CommandError> {
     if !is_valid_name(name) {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "`{name}` is not a valid host name. Choose another name with --name NAME"
         )));
     }
     let password = bmc::make_account()?;
     let file = PathBuf::from(draft::password_file(name));
-    replace(&file, password.as_bytes())?;
+    replace_secret(&file, password.as_bytes())?;
     let Some(lan) = lan else { return Ok(String::new()) };
     let login = bmc_login::try_login(name, machine, lan, guid.clone(), password.as_bytes());
     let login = login.map(|(identity, suite)| (*guid, lan.cipher_suites) = (Some(identity), vec![suite]));
@@ -75,7 +77,7 @@ fn make_login(
 }
 
 /// A comment about the login to the new account, whose password is in `file`.
-fn tested(file: &Path, login: Result<(), (DeviceFailure, String)>) -> Result<String, Failure> {
+fn tested(file: &Path, login: Result<(), (DeviceFailure, String)>) -> Result<String, CommandError> {
     let outcome = match login {
         Ok(()) => {
             "The new BMC account was tested over the network and works. The address and the GUID belong to this host's BMC."
@@ -85,7 +87,7 @@ fn tested(file: &Path, login: Result<(), (DeviceFailure, String)>) -> Result<Str
             "The new BMC account was not tested, because this host cannot reach its own BMC over the network. Run `palisade check fences` on another host."
         }
         Err((_, why)) => {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "the new BMC account does not work over the network: {why}"
             )));
         }
@@ -97,14 +99,14 @@ fn tested(file: &Path, login: Result<(), (DeviceFailure, String)>) -> Result<Str
 }
 
 /// The own addresses by which each peer is reached; without peers, all that other machines could reach.
-fn links(peers: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
+fn links(peers: &[IpAddr]) -> Result<Vec<IpAddr>, CommandError> {
     let mut links = Vec::new();
     for peer in peers {
-        let own = towards(*peer);
-        links.push(own.map_err(|error| Failure::failed(format!("{peer} cannot be reached: {error}")))?);
+        let own = source_address_for(*peer);
+        links.push(own.map_err(|error| CommandError::failed(format!("{peer} cannot be reached: {error}")))?);
     }
     if peers.is_empty() {
-        links.extend(addresses()?.into_iter().map(|(address, _)| IpAddr::from(address)));
+        links.extend(addresses_with_networks()?.into_iter().map(|(address, _)| IpAddr::from(address)));
     }
     Ok(links)
 }
@@ -120,7 +122,8 @@ fn tables(
     // Several peers are reached by one address, in any order.
     let mut seen = BTreeSet::new();
     let links = links.iter().filter(|link| seen.insert(**link));
-    let links: Vec<String> = links.map(|link| format!("\"{}\"", SocketAddr::new(*link, PORT))).collect();
+    let links: Vec<String> =
+        links.map(|link| format!("\"{}\"", SocketAddr::new(*link, DEFAULT_AGENT_PORT))).collect();
     // A string of JSON is one of TOML: the name stays text, and `palisade check config` judges it.
     let mut text = format!(
         "[[host]]\nid = {id}                               # a different number for each host. Never change it\nname = {}\n\
@@ -151,7 +154,7 @@ fn tables(
             "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` names the right one\n",
         ),
     }
-    if bmc_login::suite(&lan.cipher_suites) == 3 {
+    if bmc_login::best_cipher_suite(&lan.cipher_suites) == 3 {
         text.push_str("cipher_suite = 3                     # the BMC offers no suite with SHA-256\n");
     }
     text

@@ -16,12 +16,12 @@ use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
 use witness::WitnessHost;
 
-use crate::command::{Ended, Failure, print};
-use crate::effect::{OrderEffect, Waiting};
-use crate::facts::{HostFacts, look_at};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::hosts::{Host, Hosts, of_cluster, root_keys, together};
-use crate::{hand_back, orders, socket, tasks, terminal, this_host};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::host_facts::{HostFacts, gather};
+use crate::hosts::{HostConnections, TargetHost, combine_errors, from_cluster, root_keys};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::{agent_socket, hand_back, orders, remote_tasks, terminal, this_host};
 
 /// For the audit log.
 const REASON: &str = "the cluster is destroyed";
@@ -46,28 +46,28 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let cluster = read_cluster(options.local)?;
     let hosts = reach(cluster.as_ref().filter(|_| !options.local))?;
-    let facts = look_at(&hosts, [])?;
+    let facts = gather(&hosts, [])?;
     let status = if is_agent_absent(Path::new(AGENT_SOCKET)) {
         None
     } else {
-        Some(socket::status(Path::new(AGENT_SOCKET))?)
+        Some(agent_socket::status(Path::new(AGENT_SOCKET))?)
     };
     let mut witness = None;
     if let Some(cluster) = cluster.as_ref().filter(|_| !options.local) {
         refuse_strangers(cluster, &hosts, &facts)?;
-        witness = WitnessHost::reach(&hosts, cluster, options.witness.as_deref())?;
+        witness = WitnessHost::connect(&hosts, cluster, options.witness.as_deref())?;
     } else if let Some(status) = &status {
         refuse_member(status)?;
     }
 
     print(&consequences(cluster.as_ref(), &hosts, status.as_ref()));
-    if !options.yes && !terminal::agrees("Type yes to continue: ")? {
-        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
-    let unfinished = |failure: Failure| Failure {
+    let unfinished = |failure: CommandError| CommandError {
         message: format!(
             "{}\npalisade: the command has not finished, and workloads may be stopped. Correct the cause, then run it again",
             failure.message
@@ -90,22 +90,27 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// `None`: this host has no usable configuration, so only its own leftovers can be removed.
-fn read_cluster(is_local: bool) -> Result<Option<Cluster>, Failure> {
-    match configuration(Path::new(CONFIG_PATH)) {
+fn read_cluster(is_local: bool) -> Result<Option<Cluster>, CommandError> {
+    match load_config(Path::new(CONFIG_PATH)) {
         Ok(cluster) => Ok(Some(cluster)),
         Err(_) if is_local || accepted::is_missing(Path::new(CONFIG_PATH)) => Ok(None),
-        Err(failure) => Err(failure.with(true, "To change only this host, run `palisade destroy --local`")),
+        Err(failure) => {
+            Err(failure.with_hint_if(true, "To change only this host, run `palisade destroy --local`"))
+        }
     }
 }
 
 /// All hosts of the cluster, or only this host. A host that was left out would later miss the others, and fence them.
-fn reach(cluster: Option<&Cluster>) -> Result<Hosts, Failure> {
+fn reach(cluster: Option<&Cluster>) -> Result<HostConnections, CommandError> {
     let Some(cluster) = cluster else {
-        return Hosts::reach(vec![Host { name: this_host::host_name()?, at: None }]);
+        return HostConnections::connect_all(vec![TargetHost {
+            name: this_host::host_name()?,
+            ssh_destination: None,
+        }]);
     };
-    let mut all = of_cluster(cluster)?;
-    all.sort_by_key(|host| host.at.is_none());
-    Hosts::reach(all).map_err(|failure| Failure {
+    let mut all = from_cluster(cluster)?;
+    all.sort_by_key(|host| host.ssh_destination.is_none());
+    HostConnections::connect_all(all).map_err(|failure| CommandError {
         message: format!(
             "{}\npalisade: nothing was done, because a host that keeps its configuration could fence the others later. If a host is gone for \
              good, first run `palisade host remove` for it. Or run `palisade destroy --local` on each host",
@@ -116,16 +121,20 @@ fn reach(cluster: Option<&Cluster>) -> Result<Hosts, Failure> {
 }
 
 /// Fails with each machine that is not in one cluster with this host. The file of a removed host still lists the hosts of a live cluster.
-fn refuse_strangers(cluster: &Cluster, hosts: &Hosts, facts: &[HostFacts]) -> Result<(), Failure> {
+fn refuse_strangers(
+    cluster: &Cluster,
+    hosts: &HostConnections,
+    facts: &[HostFacts],
+) -> Result<(), CommandError> {
     let own_machine = identity::find_local_host(cluster).map(|host| host.machine_id.to_string());
-    let memberships = hosts.ask_all(&tasks::cluster_machines())?;
+    let memberships = hosts.ask_all(&remote_tasks::cluster_machines())?;
     let mut faults = Vec::new();
-    for ((Host { name, .. }, facts), membership) in hosts.all().iter().zip(facts).zip(memberships) {
+    for ((TargetHost { name, .. }, facts), membership) in hosts.all().iter().zip(facts).zip(memberships) {
         let is_foreign = membership.is_some_and(|(its_cluster, machines)| {
             its_cluster != cluster.name
                 || !machines.iter().any(|machine| Some(machine) == own_machine.as_ref())
         });
-        if MachineId::parse(&facts.machine) != cluster.host_named(name).map(|host| host.machine_id) {
+        if MachineId::parse(&facts.machine_uuid) != cluster.host_named(name).map(|host| host.machine_id) {
             faults.push(format!("{name}: ssh reaches another machine than the one in {CONFIG_PATH}"));
         } else if is_foreign {
             faults.push(format!("{name} belongs to a cluster that does not have this host"));
@@ -135,17 +144,17 @@ fn refuse_strangers(cluster: &Cluster, hosts: &Hosts, facts: &[HostFacts]) -> Re
         return Ok(());
     }
     faults.push("nothing was done. To change only this host, run `palisade destroy --local`".to_owned());
-    Err(together(&faults))
+    Err(combine_errors(&faults))
 }
 
 /// Fails if other agents run with this one. After their next boot, they would fence a host that stays silent.
-fn refuse_member(status: &Status) -> Result<(), Failure> {
+fn refuse_member(status: &Status) -> Result<(), CommandError> {
     let others = status.hosts.iter().filter(|host| host.name != status.host && !host.is_out_of_cluster());
     let heard: Vec<&str> = others.filter(|host| host.is_heard()).map(|host| host.name.as_str()).collect();
     if heard.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!(
+    Err(CommandError::failed(format!(
         "nothing was done, because this host is in a running cluster with {}. On another host, run `palisade host remove` for this one, or \
          `palisade destroy` for the whole cluster",
         join_with_and(&heard)
@@ -153,7 +162,7 @@ fn refuse_member(status: &Status) -> Result<(), Failure> {
 }
 
 /// The text before the question.
-fn consequences(cluster: Option<&Cluster>, hosts: &Hosts, status: Option<&Status>) -> String {
+fn consequences(cluster: Option<&Cluster>, hosts: &HostConnections, status: Option<&Status>) -> String {
     let mut names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
     names.sort_unstable();
     let mut text = match cluster {
@@ -188,44 +197,51 @@ fn consequences(cluster: Option<&Cluster>, hosts: &Hosts, status: Option<&Status
 }
 
 /// Stops each workload where it runs. An agent that simply stopped would hand its workloads to the next host.
-fn stop_workloads(status: &Status) -> Result<(), Failure> {
-    let give = |verb, body: &OrderBody| socket::give(Path::new(AGENT_SOCKET), verb, body, orders::unknown);
+fn stop_workloads(status: &Status) -> Result<(), CommandError> {
+    let give = |verb, body: &OrderBody| {
+        agent_socket::give_order(Path::new(AGENT_SOCKET), verb, body, orders::unknown_host_error)
+    };
     give(OrderKind::Disarm, &OrderBody { duration_ms: DISARM_MS, ..OrderBody::new("", REASON) })?;
     let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none());
     for workload in managed().filter(|workload| workload.should_run()) {
         give(OrderKind::Stop, &OrderBody::new(&workload.name, REASON))?;
     }
     for workload in managed() {
-        Waiting::default().until(OrderEffect::Stopped(&workload.name))?;
+        WaitOptions::default().wait_for(OrderEffect::Stopped(&workload.name))?;
     }
     Ok(())
 }
 
 /// Disables all agents first, so that none boots alone after an interruption. Then stops one after the other, so that the remaining ones
 /// hear each host leave.
-fn stop_agents(hosts: &Hosts, facts: &[HostFacts]) -> Result<(), Failure> {
+fn stop_agents(hosts: &HostConnections, facts: &[HostFacts]) -> Result<(), CommandError> {
     for action in ["disable", "stop"] {
-        for (host, _) in hosts.all().iter().zip(facts).filter(|(_, facts)| facts.unit || facts.agent) {
+        for (host, _) in
+            hosts.all().iter().zip(facts).filter(|(_, facts)| facts.has_agent_unit || facts.is_agent_running)
+        {
             let done = hosts.run(host, &systemctl_argv(&[action, "--quiet", "palisade"]), b"");
-            done.map_err(|why| Failure::failed(format!("{}: cannot {action} the agent: {why}", host.name)))?;
+            done.map_err(|why| {
+                CommandError::failed(format!("{}: cannot {action} the agent: {why}", host.name))
+            })?;
         }
     }
-    hosts.ask_all(&tasks::check_agent_has_left()).map(drop)
+    hosts.ask_all(&remote_tasks::check_agent_has_left()).map(drop)
 }
 
 /// Removes the files of the cluster from each host. Returns the workloads that still run, such as those that the cluster never started.
-fn clean_hosts(hosts: &Hosts, cluster: Option<&Cluster>) -> Result<Vec<String>, Failure> {
-    let logins = root_keys::of_all(hosts, cluster)?;
+fn clean_hosts(hosts: &HostConnections, cluster: Option<&Cluster>) -> Result<Vec<String>, CommandError> {
+    let logins = root_keys::revocations_for_all(hosts, cluster)?;
     let mut running = Vec::new();
     for host in hosts.all() {
-        let cleaned = hosts.ask(host, &tasks::clean_host(&logins))?;
-        let kept: Vec<String> = cleaned.set_aside.iter().map(|path| path.display().to_string()).collect();
+        let cleaned = hosts.ask(host, &remote_tasks::clean_host(&logins))?;
+        let kept: Vec<String> =
+            cleaned.set_aside_paths.iter().map(|path| path.display().to_string()).collect();
         if kept.is_empty() {
             print(&format!("{} has no cluster\n", host.name));
         } else {
             print(&format!("{} has no cluster any more, and keeps {}\n", host.name, join_with_and(&kept)));
         }
-        running.extend(cleaned.running);
+        running.extend(cleaned.running_workloads);
     }
     Ok(running)
 }
@@ -241,7 +257,7 @@ fn services_to_start(cluster: &Cluster, status: Option<&Status>, running: &[Stri
         let place = last_host(workload).map(|host| format!(", which ran on {host}")).unwrap_or_default();
         text += &format!("  {}{place}:\n", workload.name);
         for part in &workload.parts {
-            text += &format!("    {}\n", hand_back::command(&part.kind));
+            text += &format!("    {}\n", hand_back::start_command(&part.kind));
         }
     }
     if text.is_empty() {

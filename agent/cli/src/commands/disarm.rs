@@ -10,8 +10,8 @@ use palisade_client::{AGENT_SOCKET, Status};
 use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, NO_REASON, format_duration, print};
-use crate::{orders, socket};
+use crate::command::{CommandError, CommandResult, NO_REASON, format_duration, print};
+use crate::{agent_socket, orders};
 
 /// A host that can be reached acknowledges within a few heartbeats.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,22 +34,22 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    orders::give_for(OrderKind::Disarm, "", &options.length, &options.reason, options.yes)?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    orders::give_with_duration(OrderKind::Disarm, "", &options.length, &options.reason, options.yes)?;
     let socket = Path::new(AGENT_SOCKET);
     wait::until_true(ACKNOWLEDGE_TIMEOUT, POLL_INTERVAL, || {
-        socket::status(socket).is_ok_and(|status| disarm_progress(&status).is_done())
+        agent_socket::status(socket).is_ok_and(|status| disarm_progress(&status).is_done())
     });
     let is_current = |host: &str| {
-        socket::status_at(socket, host)
+        agent_socket::status_of_host(socket, host)
             .is_ok_and(|there| there.outage_tolerance.is_some() || there.hosts.len() == 1)
     };
-    print(&result(&socket::status(socket)?, is_current)?);
+    print(&result(&agent_socket::status(socket)?, is_current)?);
     Ok(ExitCode::SUCCESS)
 }
 
 /// `is_current` asks whether the agent of a host acknowledges. With an earlier release in the cluster, the status awaits no host.
-fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, Failure> {
+fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, CommandError> {
     let Some(left_ms) = status.disarmed_remaining_ms else {
         return Ok(format!("warning: automatic fencing is armed again. {DISARM_PENDING_WARNING}\n"));
     };
@@ -57,7 +57,7 @@ fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, 
         EffectProgress::Done(_) if status.disarm_unacknowledged_by.is_empty() => {}
         EffectProgress::Done(words) => return Ok(format!("warning: {words}\n")),
         EffectProgress::Pending(why) | EffectProgress::Stuck(why) | EffectProgress::Failed(why) => {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "the command was accepted, but {why}. To see the cause, run `palisade status`"
             )));
         }
@@ -99,6 +99,6 @@ mod tests {
         status.disarm_unacknowledged_by.push(b());
         assert!(result(&status, |_| true).unwrap().contains("b is unreachable"));
         status.view.push(b());
-        assert_eq!(result(&status, |_| true).unwrap_err().status, 1);
+        assert_eq!(result(&status, |_| true).unwrap_err().exit_status, 1);
     }
 }

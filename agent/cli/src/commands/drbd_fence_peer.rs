@@ -2,15 +2,15 @@
 
 use clap::Args;
 
-use crate::command::{Ended, Failure};
+use crate::command::{CommandError, CommandResult};
 
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub(crate) struct Options {}
 
-pub(crate) fn run(_: &Options) -> Ended {
+pub(crate) fn run(_: &Options) -> CommandResult {
     let resource = std::env::var("DRBD_RESOURCE").map_err(|_| {
-        Failure::failed(
+        CommandError::failed(
             "DRBD runs this command when it has lost the other host. Write it into the section `handlers` of the DRBD resource: `fence-peer \"/usr/bin/palisade drbd-fence-peer\";`",
         )
     })?;

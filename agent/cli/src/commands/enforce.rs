@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::order::check_reason;
 
-use crate::command::{Ended, Failure, NO_REASON};
-use crate::config_change::outdated;
-use crate::files::written;
-use crate::hosts::{Hosts, Purpose, of_cluster};
-use crate::shadow_mode::enforce;
+use crate::command::{CommandError, CommandResult, NO_REASON};
+use crate::config_change::outdated_hosts;
+use crate::config_files::load_config_with_text;
+use crate::hosts::{ConnectionPurpose, HostConnections, from_cluster};
+use crate::shadow_mode::enforce_fencing;
 
 /// End shadow mode, in which fences are only recorded, on all hosts. From then on, an unreachable host is powered off.
 #[derive(Debug, Args)]
@@ -22,11 +22,14 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let reason = check_reason(&options.reason).map_err(Failure::usage)?;
-    let written = written()?;
-    let hosts = Hosts::reach_living_for(of_cluster(written.cluster())?, Purpose::push(written.cluster()))?;
-    enforce(&hosts, &written, &reason, options.yes)?;
-    outdated::tell(&hosts);
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let reason = check_reason(&options.reason).map_err(CommandError::usage)?;
+    let written = load_config_with_text()?;
+    let hosts = HostConnections::connect_available_for(
+        from_cluster(written.cluster())?,
+        ConnectionPurpose::for_push(written.cluster()),
+    )?;
+    enforce_fencing(&hosts, &written, &reason, options.yes)?;
+    outdated_hosts::report_absent_hosts(&hosts);
     Ok(ExitCode::SUCCESS)
 }

@@ -9,10 +9,10 @@ use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, NO_REASON};
-use crate::effect::Waiting;
-use crate::files::{CONFIG_PATH, JOURNAL};
-use crate::orders::{self, TypedOrder};
+use crate::command::{CommandResult, NO_REASON};
+use crate::config_files::{CONFIG_PATH, JOURNAL_PATH};
+use crate::order_effect::WaitOptions;
+use crate::orders::{self, FenceOrderOptions};
 
 /// Fence a host: power it off, and fail its workloads over. They start only after the host is confirmed off.
 ///
@@ -29,7 +29,7 @@ pub(crate) struct Options {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
     /// Only show the fence devices in their order, when each last worked, and which workloads would stop. Nothing is sent.
     #[arg(long, conflicts_with_all = ["reason", "yes", "no_wait"])]
     dry_run: bool,
@@ -44,14 +44,14 @@ pub(crate) struct Options {
     without_quorum: bool,
     /// The audit log in which --direct records each command before it is sent. While an agent runs on this host, the default is
     /// /var/lib/palisade/journal-by-hand.
-    #[arg(long, value_name = "DIR", default_value = JOURNAL)]
+    #[arg(long, value_name = "DIR", default_value = JOURNAL_PATH)]
     journal: PathBuf,
     /// The configuration, which only --dry-run and --direct read.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     config: PathBuf,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let socket = Path::new(AGENT_SOCKET);
     if options.dry_run {
         return dry_run::run(socket, &options.config, &options.host);
@@ -60,5 +60,9 @@ pub(crate) fn run(options: &Options) -> Ended {
         return direct::run(socket, options);
     }
     let (host, reason) = (options.host.clone(), options.reason.clone());
-    orders::give_typed(OrderKind::Fence, &TypedOrder { host, reason, yes: options.yes }, &options.waiting)
+    orders::give_fence_order(
+        OrderKind::Fence,
+        &FenceOrderOptions { host, reason, yes: options.yes },
+        &options.waiting,
+    )
 }

@@ -10,9 +10,9 @@ use palisade_client::inventory::HostUsage;
 use palisade_client::{AGENT_SOCKET, routes};
 use palisade_core::health::ProbeVerdict;
 
-use crate::command::{Ended, Failure, NO_REASON, print, table};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::{orders, socket, terminal};
+use crate::command::{CommandError, CommandResult, NO_REASON, format_table, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::{agent_socket, orders, terminal};
 
 /// Without --all, so many sound parts of a group are shown.
 const VALUES_SHOWN: usize = 6;
@@ -53,24 +53,24 @@ enum Command {
     },
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (socket, status) = (Path::new(AGENT_SOCKET), socket::status(Path::new(AGENT_SOCKET))?);
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (socket, status) = (Path::new(AGENT_SOCKET), agent_socket::status(Path::new(AGENT_SOCKET))?);
     if let Some(Command::Accept { host, part, reason }) = &options.command {
-        orders::known(&status, host)?;
+        orders::require_known_host(&status, host)?;
         let request =
             routes::accept_finding(&AcceptFindingRequest { id: part.clone(), reason: reason.clone() })
                 .for_host(host);
-        print(&format!("{host}: {}\n", socket::carry_out(socket, &request)?));
+        print(&format!("{host}: {}\n", agent_socket::execute(socket, &request)?));
         return Ok(ExitCode::SUCCESS);
     }
     let host = options.host.as_ref().unwrap_or(&status.host);
-    orders::known(&status, host)?;
-    let usage = socket::send(socket, &routes::host_usage().for_host(host))?;
+    orders::require_known_host(&status, host)?;
+    let usage = agent_socket::send(socket, &routes::host_usage().for_host(host))?;
     if options.json {
         let all = serde_json::json!({ "host": host, "parts": usage.parts, "probes": usage.probes });
         print(&format!("{all}\n"));
     } else if usage.parts.is_empty() {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "{host} has not checked its parts: its agent has just started, or is older than version 0.5"
         )));
     } else {
@@ -87,7 +87,7 @@ fn parts(usage: &HostUsage, shown: usize, width: usize) -> String {
     let mut rows = vec![["PART", "STATE", "READINGS"].map(str::to_owned).to_vec()];
     let mut add = |name: &str, state: &str, lines: Vec<String>| {
         let mut first = [name, state];
-        for line in lines.iter().flat_map(|line| terminal::fold(line, width)) {
+        for line in lines.iter().flat_map(|line| terminal::wrap(line, width)) {
             rows.push(std::mem::take(&mut first).map(str::to_owned).into_iter().chain([line]).collect());
         }
     };
@@ -114,18 +114,18 @@ fn parts(usage: &HostUsage, shown: usize, width: usize) -> String {
             vec![[probe.name.as_str(), &probe.reason].join(if probe.reason.is_empty() { "" } else { ": " })],
         );
     }
-    table(&rows)
+    format_table(&rows)
 }
 
 /// What becomes of the workloads of a host that is about to fail.
-fn moves(host: &str) -> Result<String, Failure> {
-    let (socket, cluster) = (Path::new(AGENT_SOCKET), configuration(Path::new(CONFIG_PATH))?);
+fn moves(host: &str) -> Result<String, CommandError> {
+    let (socket, cluster) = (Path::new(AGENT_SOCKET), load_config(Path::new(CONFIG_PATH))?);
     if !cluster.host_checks.drains_failing_host {
         return Ok(format!(
             "\n{host} is about to fail. To move its workloads away, run `palisade host drain {host}`\n"
         ));
     }
-    let status = socket::status_at(socket, host)?;
+    let status = agent_socket::status_of_host(socket, host)?;
     let line = |EvacuationMove { workload, targets: to }| match to {
         Ok(hosts) => format!(
             "{workload} is to move to {}. `journalctl -u palisade-job@evacuate` on {host} shows each failed attempt\n",

@@ -10,8 +10,8 @@ mod update;
 use clap::{Args, Subcommand};
 use palisade_core::config::OrderKind;
 
-use crate::command::Ended;
-use crate::orders::{self, EndOptions};
+use crate::command::CommandResult;
+use crate::orders::{self, ResumeHostOptions};
 
 /// Manage hosts: rolling updates, drains and membership.
 #[derive(Debug, Args)]
@@ -32,10 +32,10 @@ enum Command {
     Drain(drain::Options),
     /// Let the host run workloads again. `palisade failback` moves its workloads back.
     #[command(after_help = examples!("host undrain b"))]
-    Undrain(EndOptions),
+    Undrain(ResumeHostOptions),
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.command {
         Command::List(options) => list::run(options),
         Command::Update(options) => update::run(options),

@@ -8,9 +8,9 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use palisade_os::secret;
 
-use crate::command::{Ended, Failure, print, write_new};
+use crate::command::{CommandError, CommandResult, print, write_new_file};
 use crate::pacemaker::import::convert;
-use crate::pacemaker::import::input::{self, WAY_OUT};
+use crate::pacemaker::import::input::{self, NOT_A_CIB_HINT};
 
 /// Convert the configuration of another cluster software.
 #[derive(Debug, Args)]
@@ -38,19 +38,19 @@ struct ImportOptions {
     out: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let Command::Pacemaker(options) = &options.command;
     pacemaker(options)
 }
 
-fn pacemaker(options: &ImportOptions) -> Ended {
+fn pacemaker(options: &ImportOptions) -> CommandResult {
     let ImportOptions { file, out } = options;
     let name = if file == Path::new("-") { "standard input".to_owned() } else { file.display().to_string() };
     let text = read(file, &name)?;
-    let imported =
-        convert::imported(&text).map_err(|why| Failure::failed(format!("{name}: {why}. {WAY_OUT}")))?;
+    let imported = convert::import_cib(&text)
+        .map_err(|why| CommandError::failed(format!("{name}: {why}. {NOT_A_CIB_HINT}")))?;
     match out {
-        Some(out) => write_new(out, imported.text.as_bytes())?,
+        Some(out) => write_new_file(out, imported.text.as_bytes())?,
         None => print(&imported.text),
     }
     for message in imported.messages {
@@ -59,17 +59,17 @@ fn pacemaker(options: &ImportOptions) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn read(file: &Path, name: &str) -> Result<String, Failure> {
-    let (mut bytes, most) = (Vec::new(), input::BYTES_MAX as u64 + 1);
+fn read(file: &Path, name: &str) -> Result<String, CommandError> {
+    let (mut bytes, most) = (Vec::new(), input::MAX_BYTES as u64 + 1);
     let read = if file == Path::new("-") {
         std::io::stdin().lock().take(most).read_to_end(&mut bytes)
     } else {
         File::open(file).and_then(|file| file.take(most).read_to_end(&mut bytes))
     };
     read.map_err(|error| {
-        Failure::failed(format!("{name}: {error}. {}", secret::read_error_hint(&error, WAY_OUT)))
+        CommandError::failed(format!("{name}: {error}. {}", secret::read_error_hint(&error, NOT_A_CIB_HINT)))
     })?;
-    input::text(bytes).map_err(|why| Failure::failed(format!("{name}: {why}")))
+    input::extract_xml(bytes).map_err(|why| CommandError::failed(format!("{name}: {why}")))
 }
 
 #[cfg(test)]

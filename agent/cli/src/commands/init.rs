@@ -1,34 +1,34 @@
 //! `palisade init`: from the names of the hosts to a configuration that every host has and has checked. Starts nothing.
 
 mod arguments;
-mod board;
 mod broker;
 mod firewall;
 mod from_pacemaker;
 mod ports;
 mod sites;
+mod witness;
 
 use std::fs;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
 
 use clap::Args;
-use from_pacemaker::Import;
+use from_pacemaker::PacemakerImport;
 use palisade_core::config::Cluster;
-use sites::GivenSite;
+use sites::SiteOption;
 use zeroize::Zeroizing;
 
-use crate::bmc_login::{self, Given};
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{distribute, packed};
-use crate::database_unit::is_database;
-use crate::draft::{self, Draft, DraftHost, DraftWorkload};
-use crate::facts::{HostFacts, look_at};
-use crate::files::CONFIG_PATH;
-use crate::host_names::{host, name};
-use crate::hosts::{Hosts, Purpose, root_keys, together};
-use crate::parcel::{self, Made};
-use crate::{keys, tasks, terminal, this_host};
+use crate::bmc_login::{self, BmcOption};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{bundle_files, distribute};
+use crate::config_files::CONFIG_PATH;
+use crate::database_unit::is_postgres_unit;
+use crate::draft::{self, DraftCluster, DraftHost, DraftWorkload};
+use crate::file_bundle::{self, GeneratedFile};
+use crate::host_facts::{HostFacts, gather};
+use crate::host_names::{configured_name, parse_host};
+use crate::hosts::{ConnectionPurpose, HostConnections, combine_errors, root_keys};
+use crate::{keys, remote_tasks, terminal, this_host};
 
 const KEY: &str = "/etc/palisade/cluster.key";
 const WITNESS_KEY: &str = "/etc/palisade/witness.key";
@@ -70,7 +70,7 @@ pub(crate) struct Options {
     /// host makes an account in its own BMC. Without a terminal, the passwords are read from standard input, one per line, in the order of
     /// the hosts.
     #[arg(long, value_name = "HOST=USER@ADDRESS")]
-    bmc: Vec<Given>,
+    bmc: Vec<BmcOption>,
     /// The hosts have no BMCs. They fail over by their watchdogs, after `palisade watchdog setup`, or by other fence devices.
     #[arg(long, conflicts_with = "bmc")]
     no_bmc: bool,
@@ -79,7 +79,7 @@ pub(crate) struct Options {
     from_pacemaker: bool,
     /// One of two sites and its hosts, such as north=a,b. The site that is named first goes on if only the link between the sites breaks.
     #[arg(long, value_name = "SITE=HOST,...", requires = "witness")]
-    site: Vec<GivenSite>,
+    site: Vec<SiteOption>,
     /// The BMCs can be reached only from their own site. `palisade start` then checks those of the other site.
     #[arg(long, requires = "site")]
     power_from_site: bool,
@@ -101,40 +101,45 @@ fn named_unit(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), unit.to_owned()))
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     // `a, b` has an empty name between the comma and the space.
     let typed = options.hosts.iter().filter(|typed| !typed.is_empty());
-    let hosts = typed.clone().map(|typed| host(typed)).collect::<Result<Vec<_>, _>>()?;
-    if hosts.iter().all(|host| host.at.is_some()) {
+    let hosts = typed.clone().map(|typed| parse_host(typed)).collect::<Result<Vec<_>, _>>()?;
+    if hosts.iter().all(|host| host.ssh_destination.is_some()) {
         let own = this_host::host_name()?;
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "this host, {own}, is missing in the list of hosts: {}. Run `palisade init NAME HOST...` with the cluster's name first, then all hosts",
             options.hosts.join(", ")
         )));
     }
     arguments::check(options, &hosts, &typed.clone().map(String::as_str).collect::<Vec<_>>())?;
-    let hosts = Hosts::reach_but(hosts, Purpose::SetUp { yes: options.yes }, |_| false)?;
-    let mut seen = look_at(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
-    let names: Vec<String> = hosts.all().iter().zip(&seen).map(|(host, seen)| name(host, seen)).collect();
-    let import = if options.from_pacemaker { Some(Import::read(&names, &mut seen)?) } else { None };
+    let hosts = HostConnections::connect_allowing_absent(
+        hosts,
+        ConnectionPurpose::HostSetup { yes: options.yes },
+        |_| false,
+    )?;
+    let mut seen = gather(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
+    let names: Vec<String> =
+        hosts.all().iter().zip(&seen).map(|(host, seen)| configured_name(host, seen)).collect();
+    let import = if options.from_pacemaker { Some(PacemakerImport::read(&names, &mut seen)?) } else { None };
     let known: Vec<(&str, &HostFacts)> = names.iter().map(String::as_str).zip(&seen).collect();
-    let own = hosts.all().iter().zip(&seen).find(|(host, _)| host.at.is_none());
+    let own = hosts.all().iter().zip(&seen).find(|(host, _)| host.ssh_destination.is_none());
     let own = own.and_then(|(_, seen)| seen.configuration.as_deref());
     let mut obstacles = draft::obstacles(&known, own);
     obstacles.extend(known.iter().flat_map(|(name, seen)| {
-        let missing = seen.missing.iter();
+        let missing = seen.missing_units.iter();
         missing.map(move |unit| {
             format!(
                 "{name}: the systemd unit {unit} does not exist on {name}. Install the unit on every host"
             )
         })
     }));
-    obstacles.extend(bmc_login::misnamed(&options.bmc, &names));
+    obstacles.extend(bmc_login::check_host_names(&options.bmc, &names));
     let spellings: Vec<[&str; 2]> =
         names.iter().zip(typed).map(|(name, typed)| [name.as_str(), typed]).collect();
-    let sites = sites::of_hosts(&options.site, &spellings)
-        .map_err(|wrong| Failure::usage(together(&wrong).message))?;
-    let mut links = draft::links(&seen.iter().collect::<Vec<_>>());
+    let sites = sites::assign_sites(&options.site, &spellings)
+        .map_err(|wrong| CommandError::usage(combine_errors(&wrong).message))?;
+    let mut links = draft::addresses_in_shared_networks(&seen.iter().collect::<Vec<_>>());
     if links.is_empty() && !options.site.is_empty() {
         links = sites::routed_links(hosts.all(), &seen, &sites);
     }
@@ -148,54 +153,59 @@ pub(crate) fn run(options: &Options) -> Ended {
         obstacles.push("--independent-links needs two networks that all hosts share, but they have only one. Leave the option out".to_owned());
     }
     if !obstacles.is_empty() {
-        return Err(together(&obstacles));
+        return Err(combine_errors(&obstacles));
     }
-    root_keys::offer(&hosts, &seen, options.yes)?;
+    root_keys::offer_root_logins(&hosts, &seen, options.yes)?;
     offer_links(&names, &mut links, options.yes)?;
     let independent_links = has_second_links(&links) && confirm_independent_links(options)?;
     let user = options.broker_user.as_deref();
     let board = options
         .witness
         .as_deref()
-        .map(|at| board::find(&hosts, at, &options.name, user, options.yes))
+        .map(|at| witness::prepare(&hosts, at, &options.name, user, options.yes))
         .transpose()?;
 
-    let mut made: Vec<Made> = vec![(KEY.into(), parcel::SECRET_MODE, key(KEY)?)];
+    let mut made: Vec<GeneratedFile> = vec![(KEY.into(), file_bundle::SECRET_MODE, key(KEY)?)];
     if let Some(board) = &board {
         let key = key(WITNESS_KEY)?;
-        if let Some(obstacle) = board.obstacle(&key) {
-            return Err(Failure::failed(obstacle));
+        if let Some(obstacle) = board.name_conflict(&key) {
+            return Err(CommandError::failed(obstacle));
         }
-        made.push((WITNESS_KEY.into(), parcel::SECRET_MODE, key));
+        made.push((WITNESS_KEY.into(), file_bundle::SECRET_MODE, key));
     }
-    let mut draft = Draft {
-        cluster: options.name.clone(),
+    let mut draft = DraftCluster {
+        name: options.name.clone(),
         hosts: Vec::new(),
         workloads: options.workload.iter().map(|(name, unit)| workload(name, unit, &known, &sites)).collect(),
-        broker: board.as_ref().map(|board| board.broker.lines()),
-        more_devices: import.as_ref().map(Import::devices).unwrap_or_default(),
+        broker_lines: board.as_ref().map(|board| board.broker.config_lines()),
+        extra_devices: import.as_ref().map(PacemakerImport::devices).unwrap_or_default(),
         preferred_site: options.site.first().map(|site| site.name.clone()),
-        power_from_site: options.power_from_site,
+        bmcs_only_from_own_site: options.power_from_site,
         independent_links,
     };
     for (((name, seen), links), site) in known.iter().zip(links).zip(sites) {
-        let links = links.into_iter().map(|link| (link, this_host::PORT).into()).collect();
-        let host =
-            DraftHost { name: (*name).to_owned(), site, machine: seen.machine.clone(), links, bmc: None };
+        let links = links.into_iter().map(|link| (link, this_host::DEFAULT_AGENT_PORT).into()).collect();
+        let host = DraftHost {
+            name: (*name).to_owned(),
+            site,
+            machine_uuid: seen.machine_uuid.clone(),
+            links,
+            bmc: None,
+        };
         draft.hosts.push(host);
     }
     // The names and addresses that the hosts have reported are checked before the command asks for a password.
-    let sound = |draft: &Draft| {
-        Cluster::parse(&draft.text(), CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))
+    let sound = |draft: &DraftCluster| {
+        Cluster::parse(&draft.to_toml(), CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))
     };
-    sound(&Draft { more_devices: Vec::new(), ..draft.clone() })?;
+    sound(&DraftCluster { extra_devices: Vec::new(), ..draft.clone() })?;
     for ((host, seen), drafted) in hosts.all().iter().zip(&seen).zip(&draft.hosts) {
-        if !seen.agent && names.len() > 1 {
+        if !seen.is_agent_running && names.len() > 1 {
             ports::check_links(&hosts, host, &drafted.links, options.yes)?;
         }
     }
     if let Some(board) = &board {
-        made.extend(board.broker.files(&board.password)?);
+        made.extend(board.broker.files(&board.broker_password)?);
     }
     let mut given = options.bmc.clone();
     if let Some(import) = &import {
@@ -205,19 +215,20 @@ pub(crate) fn run(options: &Options) -> Ended {
     if !options.no_bmc {
         let logins = bmc_login::log_in(&hosts, &given, &known, &draft)?;
         for (host, login) in draft.hosts.iter_mut().zip(logins) {
-            made.extend(host.take_login(login));
+            made.extend(host.set_bmc_login(login));
         }
     }
 
-    let text = draft.text();
+    let text = draft.to_toml();
     let cluster = sound(&draft)?;
-    let in_use = known.iter().filter(|(_, seen)| seen.agent && seen.configuration.as_ref() != Some(&text));
-    let in_use: Vec<String> = in_use.map(|(name, _)| draft::in_use(name)).collect();
+    let in_use =
+        known.iter().filter(|(_, seen)| seen.is_agent_running && seen.configuration.as_ref() != Some(&text));
+    let in_use: Vec<String> = in_use.map(|(name, _)| draft::agent_running_message(name)).collect();
     if !in_use.is_empty() {
-        return Err(together(&in_use));
+        return Err(combine_errors(&in_use));
     }
     // No agent runs yet, so there is nothing to lose.
-    distribute(&hosts, &packed(&made, text.as_bytes()), None, &[], &|_| Ok(()))?;
+    distribute(&hosts, &bundle_files(&made, text.as_bytes()), None, &[], &|_| Ok(()))?;
     if let Some(board) = &board {
         board.set_up(&hosts, &cluster)?;
     }
@@ -233,7 +244,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Lets the operator decline each shared network after the first one. `links` has the addresses of each host.
-fn offer_links(names: &[String], links: &mut [Vec<Ipv4Addr>], yes: bool) -> Result<(), Failure> {
+fn offer_links(names: &[String], links: &mut [Vec<Ipv4Addr>], yes: bool) -> Result<(), CommandError> {
     for network in (1..links.iter().map(Vec::len).min().unwrap_or(0)).rev() {
         let addresses = names
             .iter()
@@ -243,7 +254,7 @@ fn offer_links(names: &[String], links: &mut [Vec<Ipv4Addr>], yes: bool) -> Resu
             "The hosts share another network: {}. It can be a further link between them.\n",
             addresses.collect::<Vec<_>>().join(", ")
         ));
-        if !yes && terminal::is_interactive() && !terminal::agrees("Type yes to use it: ")? {
+        if !yes && terminal::is_interactive() && !terminal::ask_for_yes("Type yes to use it: ")? {
             for links in links.iter_mut() {
                 links.remove(network);
             }
@@ -257,7 +268,7 @@ fn has_second_links(links: &[Vec<Ipv4Addr>]) -> bool {
 }
 
 /// Whether the operator says that no switch carries all links. The hosts cannot find that out, because two VLANs look like two networks.
-fn confirm_independent_links(options: &Options) -> Result<bool, Failure> {
+fn confirm_independent_links(options: &Options) -> Result<bool, CommandError> {
     if options.independent_links {
         return Ok(true);
     }
@@ -268,7 +279,7 @@ fn confirm_independent_links(options: &Options) -> Result<bool, Failure> {
         "Do the hosts stay connected when any one switch fails? With two VLANs of one switch, they do not.\n\
          If they do, a failover by the watchdog can be a minute faster, but an outage of all links then kills the workloads after 3 s.\n",
     );
-    terminal::agrees("Type yes if they do, or press Enter: ")
+    terminal::ask_for_yes("Type yes if they do, or press Enter: ")
 }
 
 fn next_steps(cluster: &Cluster, seen: &[HostFacts]) -> String {
@@ -288,8 +299,9 @@ fn next_steps(cluster: &Cluster, seen: &[HostFacts]) -> String {
 }
 
 /// How to protect the virtual machines that run on the hosts. Only a running cluster takes them over without a restart.
-fn offer_guests(hosts: &Hosts) -> String {
-    let found = hosts.all().iter().filter_map(|host| hosts.ask(host, &tasks::survey_guests()).ok()).flatten();
+fn offer_guests(hosts: &HostConnections) -> String {
+    let found =
+        hosts.all().iter().filter_map(|host| hosts.ask(host, &remote_tasks::survey_guests()).ok()).flatten();
     let names: Vec<String> = found.filter(|guest| guest.is_active).map(|guest| guest.name).collect();
     match names.as_slice() {
         [] => String::new(),
@@ -303,8 +315,9 @@ fn offer_guests(hosts: &Hosts) -> String {
 /// The services that would have other data after a move.
 fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> {
     let told = |(name, unit): &(String, String)| {
-        let (_, folder) = hosts.iter().flat_map(|host| &host.own_data).find(|(other, _)| other == unit)?;
-        if is_database(unit) {
+        let (_, folder) =
+            hosts.iter().flat_map(|host| &host.units_with_local_data).find(|(other, _)| other == unit)?;
+        if is_postgres_unit(unit) {
             return Some(format!(
                 "{unit} keeps its data in {} on the disks of each host. Before `palisade start`, run `palisade replica setup {name}` on the host \
                  that has the data. Then another host keeps a replica of it",
@@ -321,20 +334,20 @@ fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> 
 }
 
 /// An existing key of this host, or a new one.
-fn key(path: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+fn key(path: &str) -> Result<Zeroizing<Vec<u8>>, CommandError> {
     match fs::read(path) {
         Ok(key) => Ok(Zeroizing::new(key)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let key = keys::fresh().map_err(|error| Failure::failed(error.to_string()))?;
+            let key = keys::generate_key().map_err(|error| CommandError::failed(error.to_string()))?;
             Ok(Zeroizing::new(key.as_bytes().to_vec()))
         }
-        Err(error) => Err(Failure::failed(format!("{path}: {error}"))),
+        Err(error) => Err(CommandError::failed(format!("{path}: {error}"))),
     }
 }
 
 /// A workload may run on all hosts. It stays where it runs now, if it can, or else at that site.
 fn workload(name: &str, unit: &str, hosts: &[(&str, &HostFacts)], sites: &[Option<String>]) -> DraftWorkload {
-    let runs = |seen: &HostFacts| seen.running.iter().any(|running| running == unit);
+    let runs = |seen: &HostFacts| seen.running_units.iter().any(|running| running == unit);
     let mut hosts: Vec<_> = hosts.iter().zip(sites).collect();
     hosts.sort_by_key(|((_, seen), _)| !runs(seen));
     let home = hosts.first().map(|(_, site)| *site);
@@ -352,7 +365,7 @@ mod tests {
         let workloads = [("db", "mariadb.service"), ("web", "nginx.service"), ("pg", "postgresql.service")]
             .map(|(name, unit)| (name.to_owned(), unit.to_owned()));
         let has = HostFacts {
-            own_data: vec![
+            units_with_local_data: vec![
                 (workloads[0].1.clone(), "/var/lib/mysql".into()),
                 (workloads[2].1.clone(), "/var/lib/postgresql".into()),
             ],
@@ -371,7 +384,7 @@ mod tests {
     fn a_workload_prefers_the_host_where_it_runs() {
         let (idle, busy) = (
             HostFacts::default(),
-            HostFacts { running: vec!["db.service".to_owned()], ..HostFacts::default() },
+            HostFacts { running_units: vec!["db.service".to_owned()], ..HostFacts::default() },
         );
         let hosts = [("a", &idle), ("b", &busy), ("c", &idle)];
         let sites = ["north", "south", "south"].map(|site| Some(site.to_owned()));

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 
 #[derive(Debug, Args)]
 #[command(hide = true)]
@@ -17,7 +17,7 @@ pub(crate) struct Options {
     socket: PathBuf,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     palisade_copies::keep_drbd(&options.socket, options.background)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -9,10 +9,10 @@ use clap::Args;
 use palisade_core::config::{Cluster, KeyRef, SecretRef, quote_toml};
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{ConfigOption, checked_configuration};
-use crate::keys::{make, set_aside, write};
-use crate::witness_host::board_text;
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{ConfigOption, load_config_without_fallback};
+use crate::keys::{create_key_file, rename_existing_file, write};
+use crate::witness_host::witness_config_text;
 
 /// Which key to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -65,11 +65,11 @@ pub(crate) struct Options {
     config: ConfigOption,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     keygen(options.kind, options.out.as_deref(), &options.config.config)
 }
 
-pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> Ended {
+pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> CommandResult {
     let known = read(config);
     let listed = known.as_ref().map(|cluster| kind.listed(cluster)).unwrap_or_default();
     if let (Kind::Witness, None, Some(SecretRef::SystemdCredential(name)), Ok(cluster)) =
@@ -84,7 +84,7 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> Ended {
         Kind::Cluster => None,
         Kind::Witness => Some(names(config, &known, path)),
     };
-    match (make(path), &board) {
+    match (create_key_file(path), &board) {
         (Ok(()), _) => print(&advice(kind, path, listed)),
         // The files for the board can be made again at any time.
         (Err(error), Some(Ok(_))) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -97,7 +97,7 @@ pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> Ended {
             } else {
                 ""
             };
-            return Err(Failure::failed(format!("{path}: {error}{way_out}")));
+            return Err(CommandError::failed(format!("{path}: {error}{way_out}")));
         }
     }
     match board {
@@ -116,7 +116,7 @@ fn read(config: &Path) -> Result<Cluster, String> {
     if !config.exists() {
         return Err(format!("{shown} does not exist"));
     }
-    checked_configuration(config)
+    load_config_without_fallback(config)
         .map_err(|_| format!("{shown} is not valid (`palisade check config` shows why)"))
 }
 
@@ -129,11 +129,11 @@ fn spoken(kind: Kind, listed: &[KeyRef]) -> Option<&Path> {
 }
 
 /// systemd gives it to the service, and to nobody else.
-fn of_credential(name: &str, failure: Failure) -> Failure {
+fn of_credential(name: &str, failure: CommandError) -> CommandError {
     let way_out = format!(
         ". If the key is in /etc/credstore, run `CREDENTIALS_DIRECTORY=/etc/credstore palisade keygen witness`. If there is no key yet, run `palisade keygen witness --out /etc/credstore/{name}`"
     );
-    Failure { message: failure.message + &way_out, ..failure }
+    CommandError { message: failure.message + &way_out, ..failure }
 }
 
 fn is_at(key: &KeyRef, path: &Path) -> bool {
@@ -151,15 +151,15 @@ fn names<'a>(config: &Path, known: &'a Result<Cluster, String>, path: &Path) -> 
 }
 
 /// Writes the cluster as its witness has to know it, `beside` the key or the configuration; how it gets onto the board.
-fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, Failure> {
+fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, CommandError> {
     let name = &cluster.name;
     let path: PathBuf = beside.with_file_name(format!("{name}.witness.toml"));
-    let text = board_text(cluster).map_err(|error| Failure::failed(error.to_string()))?;
-    let failed = |error: io::Error| Failure::failed(format!("{}: {error}", path.display()));
+    let text = witness_config_text(cluster).map_err(|error| CommandError::failed(error.to_string()))?;
+    let failed = |error: io::Error| CommandError::failed(format!("{}: {error}", path.display()));
     let first_line = text.split_inclusive('\n').next().unwrap_or_default().as_bytes();
     match KnownContent(|earlier: &[u8]| earlier.starts_with(first_line)).claim(&path) {
         Ok(earlier) => earlier.remove().map_err(failed)?,
-        Err(_) => set_aside(&path)?,
+        Err(_) => rename_existing_file(&path)?,
     }
     write(&path, text.as_bytes()).map_err(failed)?;
     let path = path.display();
@@ -240,7 +240,7 @@ mod tests {
 
     const NO_CONFIG: &str = "/nonexistent/cluster.toml";
 
-    fn made(kind: Kind, path: &Path) -> Ended {
+    fn made(kind: Kind, path: &Path) -> CommandResult {
         keygen(kind, Some(path), Path::new(NO_CONFIG))
     }
 
@@ -263,7 +263,11 @@ mod tests {
     fn a_key_needs_its_directory() {
         let dir = TempDir::new();
         let failure = made(Kind::Cluster, &dir.path().join("none/cluster.key")).unwrap_err();
-        assert!(failure.status == 1 && failure.message.contains("none/cluster.key"), "{}", failure.message);
+        assert!(
+            failure.exit_status == 1 && failure.message.contains("none/cluster.key"),
+            "{}",
+            failure.message
+        );
     }
 
     /// The witness's own tests read the same example.

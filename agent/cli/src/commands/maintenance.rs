@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, NO_REASON};
-use crate::effect::{OrderEffect, Waiting};
-use crate::orders::{self, EndOptions};
+use crate::command::{CommandResult, NO_REASON};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::orders::{self, ResumeHostOptions};
 
 /// Take a host out of the cluster while you work on it. Palisade does not fence the host or power it on meanwhile.
 #[derive(Debug, Args)]
@@ -32,17 +32,17 @@ enum Command {
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
     /// End the maintenance. The host rejoins once its agent runs. Palisade does not power it on, and no workload moves back by itself.
-    Off(EndOptions),
+    Off(ResumeHostOptions),
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.command {
         Command::On { host, length, reason, yes, waiting } => {
-            orders::give_for(OrderKind::MaintenanceOn, host, length, reason, *yes)?;
-            waiting.until(OrderEffect::OutOfCluster(host))
+            orders::give_with_duration(OrderKind::MaintenanceOn, host, length, reason, *yes)?;
+            waiting.wait_for(OrderEffect::OutOfCluster(host))
         }
         Command::Off(options) => {
             orders::give(OrderKind::MaintenanceOff, &options.host, &options.reason, true)

@@ -8,8 +8,8 @@ use clap::{Args, Command, CommandFactory};
 use palisade_core::config::reference::{self, Setting};
 use roff::{Roff, bold, italic, roman};
 
-use super::Line;
-use crate::command::{Ended, failed, print};
+use super::CommandLine;
+use crate::command::{CommandResult, io_error, print};
 
 /// Write the manual pages into a directory. To read them, run `man -l DIR/palisade.1`.
 #[derive(Debug, Args)]
@@ -18,14 +18,14 @@ pub(crate) struct Options {
     dir: PathBuf,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     write(&options.dir)
 }
 
 /// One page each for the program and every command of it.
-fn write(dir: &Path) -> Ended {
-    fs::create_dir_all(dir).map_err(|error| failed(dir.display(), &error))?;
-    let mut program = Line::command();
+fn write(dir: &Path) -> CommandResult {
+    fs::create_dir_all(dir).map_err(|error| io_error(dir.display(), &error))?;
+    let mut program = CommandLine::command();
     program.build();
     let mut pages = Vec::new();
     collect(&program, &mut pages);
@@ -35,10 +35,10 @@ fn write(dir: &Path) -> Ended {
         let mut text = Vec::new();
         man.render(&mut text)
             .and_then(|()| fs::write(&path, &text))
-            .map_err(|error| failed(path.display(), &error))?;
+            .map_err(|error| io_error(path.display(), &error))?;
     }
     let path = dir.join("palisade.toml.5");
-    fs::write(&path, settings()).map_err(|error| failed(path.display(), &error))?;
+    fs::write(&path, settings()).map_err(|error| io_error(path.display(), &error))?;
     print(&format!("wrote {} manual pages to {}\n", pages.len() + 1, dir.display()));
     Ok(ExitCode::SUCCESS)
 }

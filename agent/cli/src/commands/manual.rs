@@ -20,8 +20,8 @@ fn page() -> String {
         "# Commands\n\n`palisade help COMMAND` and `man palisade-COMMAND` explain each option.\n\n\
                     | command | subcommands | what it does |\n|---|---|---|\n"
             .to_owned();
-    for command in Line::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-        if let Some((_, task)) = TASKS.iter().find(|(first, _)| *first == command.get_name()) {
+    for command in CommandLine::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+        if let Some((_, task)) = HELP_SECTIONS.iter().find(|(first, _)| *first == command.get_name()) {
             writeln!(page, "| **{task}** | | |").unwrap();
         }
         let own =
@@ -91,7 +91,7 @@ fn each_command_in_a_block_of_the_manual_is_valid() {
                         if is_quoted { vec![part] } else { part.split_whitespace().collect() }
                     },
                 );
-            Line::try_parse_from(words).unwrap_or_else(|error| panic!("{file:?}: {line}: {error}"));
+            CommandLine::try_parse_from(words).unwrap_or_else(|error| panic!("{file:?}: {line}: {error}"));
             found += 1;
         }
     }

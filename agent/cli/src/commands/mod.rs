@@ -52,7 +52,7 @@ commands! {
 }
 
 /// The headings of `--help`, each with the first of its commands.
-pub(super) const TASKS: [(&str, &str); 7] = [
+pub(super) const HELP_SECTIONS: [(&str, &str); 7] = [
     ("status", "Every day"),
     ("host", "Planned work"),
     ("fence", "Incidents"),
@@ -65,7 +65,7 @@ pub(super) const TASKS: [(&str, &str); 7] = [
 /// High availability and disaster recovery for small clusters: failover with fencing, replicated data, backups and drills.
 #[derive(Debug, Parser)]
 #[command(name = "palisade", version, max_term_width = 100)]
-pub(super) struct Line {
+pub(super) struct CommandLine {
     #[command(subcommand)]
     pub(super) command: Command,
 }

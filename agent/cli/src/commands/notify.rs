@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 
 commands! {
     List(list),
@@ -20,6 +20,6 @@ pub(crate) struct Options {
     command: Command,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     options.command.run()
 }

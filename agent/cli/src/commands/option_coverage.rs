@@ -8,7 +8,7 @@ use std::path::Path;
 
 use clap::{Command, CommandFactory};
 
-use super::Line;
+use super::CommandLine;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// The folders with tests that run the real program. `tests/links.py` checks that a test follows each command of the manual's pages.
@@ -26,7 +26,7 @@ const BUILT_IN: [&str; 2] = ["help", "version"];
 
 #[test]
 fn each_option_is_used_by_a_test() {
-    let program = Line::command();
+    let program = CommandLine::command();
     let mut used = BTreeSet::new();
     for folder in TEST_FOLDERS {
         collect_uses(&program, &Path::new(REPOSITORY).join(folder), &mut used);
@@ -38,7 +38,7 @@ fn each_option_is_used_by_a_test() {
 
 #[test]
 fn only_an_option_that_is_passed_to_its_command_counts() {
-    let program = Line::command();
+    let program = CommandLine::command();
     let uses = |file: &str, text: &str| Vec::from_iter(uses_in(&program, Path::new(file), text));
     for (file, text) in [
         ("steps", "on a run \"palisade node drain b --yes && grep --dry-run\""),

@@ -25,11 +25,11 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};
 use tokio::sync::mpsc;
 
-use crate::command::{Ended, Failure, NO_REASON, print, write_new};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::plans::Choice;
+use crate::command::{CommandError, CommandResult, NO_REASON, print, write_new_file};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::plans::RestorePointOption;
 use crate::signature;
-use crate::time::{interval, milliseconds};
+use crate::time::{parse_duration_ms, parse_interval};
 
 /// A broker that takes longer to be noticed is no way for an order.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -72,7 +72,7 @@ enum Command {
         #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
         config: PathBuf,
         /// How long to wait for the answer to the signed order, such as 10s.
-        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = interval)]
+        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_interval)]
         wait: Duration,
     },
 }
@@ -93,7 +93,7 @@ struct MakeOptions {
     #[arg(long = "for", value_name = "TIME")]
     length: Option<String>,
     #[command(flatten)]
-    choice: Choice,
+    choice: RestorePointOption,
     /// For an answer to a plan: the question that you answer, as the plan has named it, such as 4.2.0.
     #[arg(long, value_name = "ID")]
     question: Option<QuestionId>,
@@ -111,7 +111,7 @@ struct MakeOptions {
     out: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.command {
         Command::Make(options) => make(options),
         Command::Sign { file, key } => sign(file, key),
@@ -119,15 +119,15 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
 }
 
-fn make(options: &MakeOptions) -> Ended {
+fn make(options: &MakeOptions) -> CommandResult {
     let MakeOptions { order: name, about, cluster, to, length, choice, question, counts, reason, key, out } =
         options;
     let verb = verb(name)?;
-    let length_ms = length.as_deref().map_or(Ok(0), milliseconds)?;
-    let counts = Duration::from_secs(milliseconds(counts)?.div_ceil(1000));
+    let length_ms = length.as_deref().map_or(Ok(0), parse_duration_ms)?;
+    let counts = Duration::from_secs(parse_duration_ms(counts)?.div_ceil(1000));
     if counts > VALIDITY_MAX {
         let most = VALIDITY_MAX.as_secs() / 60;
-        return Err(Failure::usage(format!("a command cannot be valid for longer than {most} min")));
+        return Err(CommandError::usage(format!("a command cannot be valid for longer than {most} min")));
     }
     let about = about.clone().unwrap_or_default();
     let wanted = UnresolvedOrder {
@@ -135,12 +135,12 @@ fn make(options: &MakeOptions) -> Ended {
         subject: about,
         target_host: String::new(),
         duration_ms: length_ms,
-        restore_point: choice.point()?,
+        restore_point: choice.restore_point()?,
         question: *question,
         reason: reason.clone(),
     };
     let UnresolvedOrder { subject: about, restore_point: at, reason, .. } =
-        wanted.validate().map_err(Failure::usage)?;
+        wanted.validate().map_err(CommandError::usage)?;
     let nonce = random()?;
     let made = truncate_to_seconds(SystemTime::now());
     let written = SignableOrder {
@@ -158,7 +158,7 @@ fn make(options: &MakeOptions) -> Ended {
     };
     let text = written.text();
     if SignableOrder::parse(&text).as_ref() != Ok(&written) {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "a name is empty or has an invalid character. Check the names of the cluster, the host and the workload",
         ));
     }
@@ -166,54 +166,54 @@ fn make(options: &MakeOptions) -> Ended {
     let message = format!("{text}{signature}");
     match out {
         None => print(&message),
-        Some(out) => write_new(out, message.as_bytes())?,
+        Some(out) => write_new_file(out, message.as_bytes())?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Sixteen random bytes, in hexadecimal digits.
-fn random() -> Result<String, Failure> {
+fn random() -> Result<String, CommandError> {
     let mut bytes = [0; 16];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| Failure::failed("the kernel provides no random bytes"))?;
+        .map_err(|_| CommandError::failed("the kernel provides no random bytes"))?;
     Ok(hex::encode(bytes))
 }
 
-fn sign(file: &Path, key: &Path) -> Ended {
+fn sign(file: &Path, key: &Path) -> CommandResult {
     let (message, _) = read(file)?;
     let (text, signatures) = split_signatures(&message);
     // People see the text that they sign.
     eprint!("{text}");
     let signature = signature::sign(key, SIGNATURE_NAMESPACE, text)?;
     if signatures.iter().any(|other| other.trim() == signature.trim()) {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "this key has already signed the command. Use the key of another operator",
         ));
     }
-    let failed = |error| Failure::failed(format!("{}: {error}", file.display()));
+    let failed = |error| CommandError::failed(format!("{}: {error}", file.display()));
     let mut file = OpenOptions::new().append(true).open(file).map_err(failed)?;
     file.write_all(signature.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
+fn send(file: &Path, config: &Path, wait: Duration) -> CommandResult {
     let (message, written) = read(file)?;
-    let cluster = configuration(config)?;
+    let cluster = load_config(config)?;
     if cluster.name != written.cluster {
         let (says, here) = (&written.cluster, &cluster.name);
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "the command is for cluster `{says}`, but {} is the configuration of cluster `{here}`. Use the right configuration with --config",
             config.display()
         )));
     }
     let Some(telemetry) = &cluster.telemetry else {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "{} has no [telemetry] broker, but signed commands are sent through that broker. Add `broker` to [telemetry]",
             config.display()
         )));
     };
-    let settings = || -> Result<SessionSettings, Failure> {
+    let settings = || -> Result<SessionSettings, CommandError> {
         Ok(SessionSettings {
             broker: telemetry.broker.clone(),
             // Not by the order: who sends it again must not be thrown out by a session that is still ending.
@@ -226,7 +226,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
     };
     let (to_send, to_follow) = (settings()?, settings()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::failed(error.to_string()))?;
+    let runtime = runtime.map_err(|error| CommandError::failed(error.to_string()))?;
     let (answers, mut answered) = mpsc::channel(1);
     let sent = Rc::new(Cell::new(0));
     let talk = Sending {
@@ -256,7 +256,7 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
     match answer {
         Some(OrderAnswer { accepted: true, message, .. }) => {
             print(&format!("{}: {message}\n", written.recipient_host));
-            runtime.block_on(follow::to_its_end(&written, to_follow, begun))
+            runtime.block_on(follow::await_order_completion(&written, to_follow, begun))
         }
         Some(OrderAnswer { message, .. }) => {
             let twice = if sent.get() > 1 {
@@ -264,9 +264,12 @@ fn send(file: &Path, config: &Path, wait: Duration) -> Ended {
             } else {
                 ""
             };
-            Err(Failure::failed(format!("{} rejected the command: {message}{twice}", written.recipient_host)))
+            Err(CommandError::failed(format!(
+                "{} rejected the command: {message}{twice}",
+                written.recipient_host
+            )))
         }
-        None => Err(Failure::failed(silence(&written, sent.get() > 0, session.failure(), wait))),
+        None => Err(CommandError::failed(silence(&written, sent.get() > 0, session.failure(), wait))),
     }
 }
 
@@ -293,8 +296,8 @@ fn silence(written: &SignableOrder, sent: bool, trouble: Option<String>, wait: D
     }
 }
 
-fn read(file: &Path) -> Result<(String, SignableOrder), Failure> {
-    let failed = |what: String| Failure::failed(format!("{}: {what}", file.display()));
+fn read(file: &Path) -> Result<(String, SignableOrder), CommandError> {
+    let failed = |what: String| CommandError::failed(format!("{}: {what}", file.display()));
     let message = fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
     let (text, _) = split_signatures(&message);
     let written = SignableOrder::parse(text).map_err(|line| {
@@ -312,10 +315,13 @@ fn known() -> String {
         .join(", ")
 }
 
-fn verb(name: &str) -> Result<OrderKind, Failure> {
+fn verb(name: &str) -> Result<OrderKind, CommandError> {
     let found = OrderKind::available_from(OrderAccess::Broker).into_iter().find(|(known, _)| *known == name);
     found.map(|(_, verb)| verb).ok_or_else(|| {
-        Failure::usage(format!("`{name}` cannot be sent as a signed command. Valid commands: {}", known()))
+        CommandError::usage(format!(
+            "`{name}` cannot be sent as a signed command. Valid commands: {}",
+            known()
+        ))
     })
 }
 
@@ -367,7 +373,7 @@ mod tests {
 
     fn options(dir: &TempDir, order: &str, about: Option<&str>, length: Option<&str>) -> MakeOptions {
         MakeOptions {
-            choice: Choice::default(),
+            choice: RestorePointOption::default(),
             question: None,
             order: order.to_owned(),
             about: about.map(str::to_owned),
@@ -417,7 +423,11 @@ mod tests {
             ("arm", Some("h1"), None, "leave out the name"),
         ] {
             let failure = make(&options(&dir, order, about, length)).unwrap_err();
-            assert!(failure.status == 2 && failure.message.contains(says), "{order}: {}", failure.message);
+            assert!(
+                failure.exit_status == 2 && failure.message.contains(says),
+                "{order}: {}",
+                failure.message
+            );
         }
         let long = MakeOptions { counts: "11min".to_owned(), ..options(&dir, "arm", None, None) };
         assert!(make(&long).unwrap_err().message.contains("longer than 10 min"));

@@ -7,12 +7,12 @@ use clap::Args;
 use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 
-use crate::changed_parts::Running;
-use crate::command::{Ended, print};
-use crate::files::CONFIG_PATH;
+use crate::agent_socket::reload;
+use crate::changed_parts::RunningWorkloads;
+use crate::command::{CommandResult, print};
+use crate::config_files::CONFIG_PATH;
 use crate::hosts::root_keys;
-use crate::socket::reload;
-use crate::{losses, terminal};
+use crate::{protection_losses, terminal};
 
 /// Make this host's agent reload its configuration, and print whether it was accepted.
 ///
@@ -25,14 +25,14 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    terminal::accept(&losses::of_file(Path::new(CONFIG_PATH)), options.yes)?;
-    let running = Running::here();
+pub(crate) fn run(options: &Options) -> CommandResult {
+    terminal::confirm_losses(&protection_losses::for_config_file(Path::new(CONFIG_PATH)), options.yes)?;
+    let running = RunningWorkloads::on_this_host();
     let message = reload(Path::new(AGENT_SOCKET), None)?;
     print(&format!("{message}\n"));
-    if let Some(Err(why)) = active_config().as_ref().map(root_keys::local::follow) {
+    if let Some(Err(why)) = active_config().as_ref().map(root_keys::local_files::revoke_unconfigured) {
         eprintln!("warning: {why}");
     }
-    running.await_parts();
+    running.await_part_changes();
     Ok(ExitCode::SUCCESS)
 }

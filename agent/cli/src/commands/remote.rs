@@ -14,16 +14,18 @@ use palisade_os::systemd::unit_property;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use crate::command::{Ended, Failure, failed, print};
-use crate::config_change::outdated;
-use crate::facts::{BmcFacts, HostFacts};
-use crate::files::{CONFIG_PATH, configuration};
+use crate::agent_socket::reload;
+use crate::command::{CommandError, CommandResult, io_error, print};
+use crate::config_change::outdated_hosts;
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::file_bundle::{self, BundledFile};
+use crate::host_facts::{BmcFacts, HostFacts};
 use crate::hosts::root_keys;
-use crate::parcel::{self, Packed};
-use crate::service_release::release;
-use crate::socket::reload;
-use crate::staged::{self, Staged, arrived, is_missing_unit, stage};
-use crate::{fence_paths, hand_back, losses, own_data, tasks, this_host, witness_host};
+use crate::service_release::stop_and_disable_all;
+use crate::staged_files::{self, StagingResult, is_missing_unit, stage, staged_path};
+use crate::{
+    fence_path_checks, hand_back, local_data, protection_losses, remote_tasks, this_host, witness_host,
+};
 
 /// More than a configuration and its secrets ever have.
 const PARCEL_MAX: u64 = 16 << 20;
@@ -86,11 +88,11 @@ enum Step {
     InUse,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     take_step(&options.step)
 }
 
-fn take_step(step: &Step) -> Ended {
+fn take_step(step: &Step) -> CommandResult {
     match step {
         Step::Look { units } => print(&json(&look(units)?)?),
         Step::Stage => {
@@ -99,10 +101,14 @@ fn take_step(step: &Step) -> Ended {
             let kept = stage(&files, Path::new(CONFIG_PATH))?;
             let text = files.last().map(|config| String::from_utf8_lossy(config.content)).unwrap_or_default();
             let text = text.trim_start_matches('\u{feff}');
-            let losses = losses::of(text, arrived);
+            let losses = protection_losses::for_config_text(text, staged_path);
             let cluster =
-                Cluster::parse(text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
-            print(&json(&Staged { kept, losses, running: running(&cluster)? })?);
+                Cluster::parse(text, CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
+            print(&json(&StagingResult {
+                kept_files: kept,
+                protection_losses: losses,
+                running_without_agent: running(&cluster)?,
+            })?);
         }
         Step::Take { paths } => with_each(paths, StagedFile::commit)?,
         Step::Back { paths } => with_each(paths, StagedFile::roll_back)?,
@@ -111,7 +117,7 @@ fn take_step(step: &Step) -> Ended {
             print(&json(
                 &StagedFile::new(Path::new(CONFIG_PATH))
                     .keep_previous()
-                    .map_err(|error| failed(CONFIG_PATH, &error))?,
+                    .map_err(|error| io_error(CONFIG_PATH, &error))?,
             )?);
         }
         Step::Finish { paths } => {
@@ -124,25 +130,25 @@ fn take_step(step: &Step) -> Ended {
             if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
                 reload(Path::new(palisade_client::AGENT_SOCKET), reason.as_deref())?;
             }
-            print(&json(&losses::not_armed(&configuration(Path::new(CONFIG_PATH))?))?);
+            print(&json(&protection_losses::not_armed_reasons(&load_config(Path::new(CONFIG_PATH))?))?);
         }
-        Step::CatchUp => print(&format!("{}\n", outdated::catch_up()?)),
+        Step::CatchUp => print(&format!("{}\n", outdated_hosts::update_outdated_hosts()?)),
         Step::Login => print(&bmc::make_account()?),
         Step::Unable => {
             let text = std::io::read_to_string(std::io::stdin())
-                .map_err(|error| failed("standard input", &error))?;
+                .map_err(|error| io_error("standard input", &error))?;
             let cluster =
-                Cluster::parse(&text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
-            print(&json(&staged::unable(&cluster)?)?);
+                Cluster::parse(&text, CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
+            print(&json(&staged_files::unrunnable_workloads(&cluster)?)?);
         }
         Step::Fences { host } => {
-            let cluster = configuration(Path::new(CONFIG_PATH))?;
+            let cluster = load_config(Path::new(CONFIG_PATH))?;
             let host = host.as_deref().and_then(|host| cluster.host_named(host)).map(|host| host.id);
             let devices =
                 cluster.devices.iter().filter(|device| host.is_none_or(|host| device.target_host == host));
-            let gaps = fence_paths::gaps_of(&cluster, &devices.cloned().collect::<Vec<_>>())?;
+            let gaps = fence_path_checks::find_fencing_gaps(&cluster, &devices.cloned().collect::<Vec<_>>())?;
             if !gaps.is_empty() {
-                return Err(Failure::failed(gaps.join("\npalisade: ")));
+                return Err(CommandError::failed(gaps.join("\npalisade: ")));
             }
         }
         Step::DatabaseReceive { cluster } => {
@@ -151,32 +157,37 @@ fn take_step(step: &Step) -> Ended {
                 unpacked(&parcel)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
             palisade_copies::setup::install_configuration(cluster, &files)?;
         }
-        Step::Running => print(&json(&running(&configuration(Path::new(CONFIG_PATH))?)?)?),
+        Step::Running => print(&json(&running(&load_config(Path::new(CONFIG_PATH))?)?)?),
         Step::Returned => {
-            let cluster = configuration(Path::new(CONFIG_PATH))?;
+            let cluster = load_config(Path::new(CONFIG_PATH))?;
             let me = identity::find_local_host(&cluster);
-            print(&me.map(|me| hand_back::text(&this_host::parts_here(&cluster), me)).unwrap_or_default());
+            print(
+                &me.map(|me| hand_back::instructions(&this_host::without_other_site_parts(&cluster), me))
+                    .unwrap_or_default(),
+            );
             if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
                 palisade_copies::stop_keepers()?;
             }
         }
-        Step::Task { name } => print(&tasks::carry_out(name, &arrived_parcel()?)?),
+        Step::Task { name } => print(&remote_tasks::carry_out(name, &arrived_parcel()?)?),
         Step::Report => {
-            let files = crate::report::collect();
+            let files = crate::support_report::collect();
             std::io::stdout()
-                .write_all(&crate::report::pack(&files))
-                .map_err(|error| failed("standard output", &error))?;
+                .write_all(&crate::support_report::pack(&files))
+                .map_err(|error| io_error("standard output", &error))?;
         }
         Step::Witness => {
             print(
-                &witness_host::board_text(&configuration(Path::new(CONFIG_PATH))?)
-                    .map_err(|error| Failure::failed(error.to_string()))?,
+                &witness_host::witness_config_text(&load_config(Path::new(CONFIG_PATH))?)
+                    .map_err(|error| CommandError::failed(error.to_string()))?,
             );
         }
         Step::InUse => print(&palisade_agent::run::active_config().map(String::from).unwrap_or_default()),
         Step::Release => {
             if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
-                release(&this_host::parts_here(&configuration(Path::new(CONFIG_PATH))?))?;
+                stop_and_disable_all(&this_host::without_other_site_parts(&load_config(Path::new(
+                    CONFIG_PATH,
+                ))?))?;
             }
         }
     }
@@ -184,41 +195,41 @@ fn take_step(step: &Step) -> Ended {
 }
 
 /// Updates the files that this host derives from its configuration, once all hosts have the new one.
-fn follow_configuration() -> Result<(), Failure> {
-    let written = crate::files::written()?;
+fn follow_configuration() -> Result<(), CommandError> {
+    let written = crate::config_files::load_config_with_text()?;
     // A running agent renews the copy itself. After a failure the host has no copy, until its agent starts and saves one.
     if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         drop(accepted::save(written.text()));
     }
-    Ok(root_keys::local::follow(&written)?)
+    Ok(root_keys::local_files::revoke_unconfigured(&written)?)
 }
 
-fn with_each(paths: &[PathBuf], step: fn(&StagedFile) -> std::io::Result<()>) -> Result<(), Failure> {
+fn with_each(paths: &[PathBuf], step: fn(&StagedFile) -> std::io::Result<()>) -> Result<(), CommandError> {
     paths
         .iter()
-        .try_for_each(|path| step(&StagedFile::new(path)).map_err(|error| failed(path.display(), &error)))
+        .try_for_each(|path| step(&StagedFile::new(path)).map_err(|error| io_error(path.display(), &error)))
 }
 
 /// The files that another host sends.
-fn arrived_parcel() -> Result<Zeroizing<Vec<u8>>, Failure> {
+fn arrived_parcel() -> Result<Zeroizing<Vec<u8>>, CommandError> {
     let mut parcel = Zeroizing::new(Vec::with_capacity(1 << 20));
     let read = std::io::stdin().take(PARCEL_MAX).read_to_end(&mut parcel);
-    read.map_err(|error| failed("standard input", &error))?;
+    read.map_err(|error| io_error("standard input", &error))?;
     Ok(parcel)
 }
 
-fn unpacked(parcel: &[u8]) -> Result<Vec<Packed<'_>>, Failure> {
-    let files = parcel::unpack(parcel).filter(|files| !files.is_empty());
+fn unpacked(parcel: &[u8]) -> Result<Vec<BundledFile<'_>>, CommandError> {
+    let files = file_bundle::unpack(parcel).filter(|files| !files.is_empty());
     files.ok_or_else(|| {
-        Failure::failed("the files from the other host did not arrive completely. Run the command again")
+        CommandError::failed("the files from the other host did not arrive completely. Run the command again")
     })
 }
 
-fn json<T: Serialize>(value: &T) -> Result<String, Failure> {
-    serde_json::to_string(value).map_err(|error| Failure::failed(error.to_string()))
+fn json<T: Serialize>(value: &T) -> Result<String, CommandError> {
+    serde_json::to_string(value).map_err(|error| CommandError::failed(error.to_string()))
 }
 
-fn look(units: &[String]) -> Result<HostFacts, Failure> {
+fn look(units: &[String]) -> Result<HostFacts, CommandError> {
     if bmc::read_lan_config().is_none() {
         // The agent's unit loads them as well. A machine without a BMC has no use for them.
         drop(
@@ -231,27 +242,29 @@ fn look(units: &[String]) -> Result<HostFacts, Failure> {
     let lan = bmc::read_lan_config().map(|lan| BmcFacts {
         address: lan.address,
         guid: bmc::read_guid().map(|guid| guid.0),
-        suites: lan.cipher_suites,
+        cipher_suites: lan.cipher_suites,
     });
     let mut facts = HostFacts {
         name: this_host::host_name()?,
-        machine: identity::machine_uuid().map_err(|error| Failure::failed(error.to_string()))?,
-        addresses: this_host::addresses()?,
+        machine_uuid: identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?,
+        addresses: this_host::addresses_with_networks()?,
         bmc: lan,
         watchdog: watchdog::find_usable(false),
         configuration: written(Path::new(CONFIG_PATH)),
-        keys: configuration(Path::new(CONFIG_PATH))
-            .map(|cluster| crate::parcel::key_files(&cluster))
+        key_file_digests: load_config(Path::new(CONFIG_PATH))
+            .map(|cluster| crate::file_bundle::key_file_digests(&cluster))
             .unwrap_or_default(),
-        agent: !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)),
-        unit: palisade_client::has_agent_unit(),
+        is_agent_running: !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)),
+        has_agent_unit: palisade_client::has_agent_unit(),
         ..HostFacts::default()
     };
     for unit in units {
         let state = unit_property(unit, "ActiveState")?;
-        facts.running.extend((state.as_deref() == Some("active")).then(|| unit.clone()));
-        facts.missing.extend(is_missing_unit(unit)?.then(|| unit.clone()));
-        facts.own_data.extend(own_data::folder(unit)?.map(|folder| (unit.clone(), folder)));
+        facts.running_units.extend((state.as_deref() == Some("active")).then(|| unit.clone()));
+        facts.missing_units.extend(is_missing_unit(unit)?.then(|| unit.clone()));
+        facts
+            .units_with_local_data
+            .extend(local_data::unit_data_folder(unit)?.map(|folder| (unit.clone(), folder)));
     }
     Ok(facts)
 }
@@ -263,12 +276,12 @@ fn written(path: &Path) -> Option<String> {
 }
 
 /// The names of the workloads that run here, unless an agent runs them.
-fn running(cluster: &Cluster) -> Result<Vec<String>, Failure> {
+fn running(cluster: &Cluster) -> Result<Vec<String>, CommandError> {
     if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         return Ok(Vec::new());
     }
-    let cluster = this_host::parts_here(cluster);
-    let running = this_host::running(&cluster)?;
+    let cluster = this_host::without_other_site_parts(cluster);
+    let running = this_host::running_parts(&cluster)?;
     Ok(running.iter().map(|(workload, _)| workload.name.clone()).collect())
 }
 

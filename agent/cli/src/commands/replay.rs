@@ -3,8 +3,8 @@
 //! Prints the time line of decisions as `why` does, and whether they are those recorded, or the first at which they part. A difference
 //! in a recording of an earlier release is not a failure, because the rules may have changed since.
 
-mod find;
-mod tell;
+mod output;
+mod segments;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,9 +15,9 @@ use palisade_agent::recording::{SegmentEnding, SegmentHead, SegmentReader};
 use palisade_core::config::TimingOverride;
 use palisade_core::replay::{self, TimedDecision};
 
-use crate::command::{Ended, Failure, print};
-use crate::files::JOURNAL;
-use find::Record;
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::JOURNAL_PATH;
+use segments::JournalRecord;
 
 /// Repeat an agent's decisions from its recorded inputs, and check that the decisions are the same.
 ///
@@ -27,7 +27,7 @@ use find::Record;
 pub(crate) struct Options {
     /// What to replay: a segment of a recording, a directory of segments, an audit log's directory, or one audit log file with its recording
     /// beside it.
-    #[arg(default_value = JOURNAL)]
+    #[arg(default_value = JOURNAL_PATH)]
     from: PathBuf,
     /// Show which decisions would have been different with another value in `[timing]`, such as suspect=2s. May be repeated.
     ///
@@ -41,17 +41,17 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let set: Result<Vec<TimingOverride>, String> =
         options.set.iter().map(|text| TimingOverride::parse(text)).collect();
-    let set = set.map_err(Failure::usage)?;
-    let found = find::find(&options.from)?;
+    let set = set.map_err(CommandError::usage)?;
+    let found = segments::find_replay_inputs(&options.from)?;
     let (mut inputs, mut decisions, mut well) = (0, 0, true);
     let mut earlier_versions = BTreeSet::new();
-    for path in &found.segments {
-        let told = match one(path, &set, &found.records) {
+    for path in &found.event {
+        let told = match replay_segment(path, &set, &found.records) {
             Ok(told) => told,
-            Err(failure) if found.segments.len() == 1 => return Err(failure),
+            Err(failure) if found.event.len() == 1 => return Err(failure),
             Err(failure) => {
                 // Those of an older version say nothing about the others.
                 well = false;
@@ -59,8 +59,8 @@ pub(crate) fn run(options: &Options) -> Ended {
                 continue;
             }
         };
-        print(&if options.json { tell::as_json(&told) } else { tell::in_words(&told, &set) });
-        inputs += told.inputs;
+        print(&if options.json { output::format_json(&told) } else { output::format_text(&told, &set) });
+        inputs += told.input_count;
         decisions += told.decisions();
         well &= told.is_acceptable();
         if told.differs_from_earlier_release() {
@@ -68,7 +68,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
     }
     if !options.json && set.is_empty() && well {
-        print(&tell::summary(inputs, decisions, &earlier_versions));
+        print(&output::summary(inputs, decisions, &earlier_versions));
     }
     Ok(if well || !set.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -77,35 +77,35 @@ pub(crate) fn run(options: &Options) -> Ended {
 struct SegmentResult {
     path: String,
     head: SegmentHead,
-    inputs: u64,
-    came: Timeline,
-    parting: Option<replay::ReplayDivergence>,
+    input_count: u64,
+    timeline: ReplayedDecisions,
+    divergence: Option<replay::ReplayDivergence>,
     /// A decision that the journal should hold after this record, and does not.
-    not_in_journal: Option<(u64, TimedDecision)>,
+    missing_journal_decision: Option<(u64, TimedDecision)>,
     ending: SegmentEnding,
 }
 
-enum Timeline {
+enum ReplayedDecisions {
     /// Replayed as recorded.
-    Decided(Vec<TimedDecision>),
+    AsRecorded(Vec<TimedDecision>),
     /// Beside what other settings would have decided.
-    Otherwise(Vec<replay::ComparedDecision>),
+    WhatIf(Vec<replay::ComparedDecision>),
 }
 
 impl SegmentResult {
     fn decisions(&self) -> usize {
-        match &self.came {
-            Timeline::Decided(decisions) => decisions.len(),
-            Timeline::Otherwise(lines) => lines.len(),
+        match &self.timeline {
+            ReplayedDecisions::AsRecorded(decisions) => decisions.len(),
+            ReplayedDecisions::WhatIf(lines) => lines.len(),
         }
     }
 
     fn is_as_recorded(&self) -> bool {
-        self.parting.is_none() && self.is_acceptable()
+        self.divergence.is_none() && self.is_acceptable()
     }
 
     fn differs_from_earlier_release(&self) -> bool {
-        self.parting.is_some() && self.head.is_from_earlier_release()
+        self.divergence.is_some() && self.head.is_from_earlier_release()
     }
 
     /// Whether this segment allows the exit status 0.
@@ -118,12 +118,16 @@ impl SegmentResult {
             SegmentEnding::Damaged { .. } => false,
         };
         let may_differ = self.head.is_from_earlier_release();
-        (self.parting.is_none() || may_differ) && self.not_in_journal.is_none() && readable
+        (self.divergence.is_none() || may_differ) && self.missing_journal_decision.is_none() && readable
     }
 }
 
-fn one(path: &Path, set: &[TimingOverride], records: &[Record]) -> Result<SegmentResult, Failure> {
-    let failed = |error: &dyn std::fmt::Display| Failure::failed(format!("{}: {error}", path.display()));
+fn replay_segment(
+    path: &Path,
+    set: &[TimingOverride],
+    records: &[JournalRecord],
+) -> Result<SegmentResult, CommandError> {
+    let failed = |error: &dyn std::fmt::Display| CommandError::failed(format!("{}: {error}", path.display()));
     let mut segment = SegmentReader::open(path).map_err(|error| failed(&error))?;
     let head = segment.head().clone();
     let was = segment.restore_engine(segment.config()).map_err(|error| failed(&error))?;
@@ -132,45 +136,49 @@ fn one(path: &Path, set: &[TimingOverride], records: &[Record]) -> Result<Segmen
     let (inputs, came, parting) = if set.is_empty() {
         let steps = segment.by_ref().inspect(|step| recorded.extend(step.recorded_decisions()));
         let replayed = replay::replay(was, steps);
-        (replayed.input_count, Timeline::Decided(replayed.decisions), replayed.divergence)
+        (replayed.input_count, ReplayedDecisions::AsRecorded(replayed.decisions), replayed.divergence)
     } else {
         let written =
-            segment.config().with_overrides(set).map_err(|error| Failure::usage(error.to_string()))?;
+            segment.config().with_overrides(set).map_err(|error| CommandError::usage(error.to_string()))?;
         let would = segment.restore_engine(&written).map_err(|error| failed(&error))?;
         let told = replay::replay_what_if(was, would, set, &mut segment)
-            .map_err(|error| Failure::usage(error.to_string()))?;
-        (told.input_count, Timeline::Otherwise(told.decisions), told.divergence)
+            .map_err(|error| CommandError::usage(error.to_string()))?;
+        (told.input_count, ReplayedDecisions::WhatIf(told.decisions), told.divergence)
     };
     let not_in_journal = match &came {
-        Timeline::Decided(_) if head.is_from_earlier_release() => {
+        ReplayedDecisions::AsRecorded(_) if head.is_from_earlier_release() => {
             missing(&recorded, &head.incarnation, records)
         }
-        Timeline::Decided(decisions) => missing(decisions, &head.incarnation, records),
-        Timeline::Otherwise(_) => None,
+        ReplayedDecisions::AsRecorded(decisions) => missing(decisions, &head.incarnation, records),
+        ReplayedDecisions::WhatIf(_) => None,
     };
     let ending = segment.ending();
     Ok(SegmentResult {
         path: path.display().to_string(),
         head,
-        inputs,
-        came,
-        parting,
-        not_in_journal,
+        input_count: inputs,
+        timeline: came,
+        divergence: parting,
+        missing_journal_decision: not_in_journal,
         ending,
     })
 }
 
 /// The first decision that does not stand in the journal although a later one of the same segment does, and the record before
 /// it. What comes before the file's first record or after its last one stands in another file, or died with the process.
-fn missing(decisions: &[TimedDecision], life: &str, records: &[Record]) -> Option<(u64, TimedDecision)> {
-    let mut rest = records.iter().filter(|record| record.life == life);
+fn missing(
+    decisions: &[TimedDecision],
+    life: &str,
+    records: &[JournalRecord],
+) -> Option<(u64, TimedDecision)> {
+    let mut rest = records.iter().filter(|record| record.incarnation == life);
     let mut last: Option<u64> = None;
     let mut lacking: Option<(u64, TimedDecision)> = None;
     for decision in decisions {
         let found = rest.clone().position(|record| record.event == decision.event);
         match (found, last, &lacking) {
             (Some(_), _, Some(_)) => return lacking,
-            (Some(at), _, None) => last = rest.nth(at).map(|record| record.n),
+            (Some(at), _, None) => last = rest.nth(at).map(|record| record.number),
             (None, Some(n), None) => lacking = Some((n, decision.clone())),
             (None, Some(_), Some(_)) | (None, None, _) => {}
         }

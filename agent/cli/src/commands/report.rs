@@ -11,11 +11,11 @@ use clap::Args;
 use palisade_client::{AGENT_SOCKET, routes};
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _};
 
-use crate::command::{Ended, Failure, failed, print};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::hosts::{Host, Hosts, of_cluster};
-use crate::report::{self, File};
-use crate::{socket, tasks, this_host};
+use crate::command::{CommandError, CommandResult, io_error, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::hosts::{HostConnections, TargetHost, from_cluster};
+use crate::support_report::{self, ReportFile};
+use crate::{agent_socket, remote_tasks, this_host};
 
 /// Write a support bundle with the logs and the state of all hosts.
 ///
@@ -33,25 +33,28 @@ pub(crate) struct Options {
     local: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let ssh = Hosts::reach(Vec::new())?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let ssh = HostConnections::connect_all(Vec::new())?;
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
     let folder = format!("palisade-report-{time}");
     let path = options.out.clone().unwrap_or_else(|| format!("{folder}.tar.gz").into());
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     let file = file.map_err(|error| {
-        Failure::failed(format!("{}: {error}. Choose another file with --out", path.display()))
+        CommandError::failed(format!("{}: {error}. Choose another file with --out", path.display()))
     })?;
-    let made = CreatedFile::from_path(&path).map_err(|error| failed(path.display(), &error))?;
+    let made = CreatedFile::from_path(&path).map_err(|error| io_error(path.display(), &error))?;
     let mut notes = Vec::new();
     let mut hosts =
-        configuration(Path::new(CONFIG_PATH)).and_then(|cluster| of_cluster(&cluster)).unwrap_or_else(|_| {
+        load_config(Path::new(CONFIG_PATH)).and_then(|cluster| from_cluster(&cluster)).unwrap_or_else(|_| {
             notes.push(
                 "only this host is in the report, because `palisade check config` fails on it".to_owned(),
             );
-            vec![Host { name: this_host::host_name().unwrap_or_else(|_| "host".to_owned()), at: None }]
+            vec![TargetHost {
+                name: this_host::host_name().unwrap_or_else(|_| "host".to_owned()),
+                ssh_destination: None,
+            }]
         });
-    hosts.retain(|host| host.at.is_none() || !options.local);
+    hosts.retain(|host| host.ssh_destination.is_none() || !options.local);
     let written = write(file, |archive| {
         for host in &hosts {
             for (name, content) in files_of(&ssh, host, &mut notes) {
@@ -66,7 +69,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     });
     written.map_err(|error| {
         drop(made.remove(&path));
-        failed(path.display(), &error)
+        io_error(path.display(), &error)
     })?;
     notes.iter().for_each(|note| print(&format!("note: {note}\n")));
     print(&format!(
@@ -76,22 +79,22 @@ pub(crate) fn run(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn files_of(ssh: &Hosts, host: &Host, notes: &mut Vec<String>) -> Vec<File> {
-    if host.at.is_none() {
-        return report::collect();
+fn files_of(ssh: &HostConnections, host: &TargetHost, notes: &mut Vec<String>) -> Vec<ReportFile> {
+    if host.ssh_destination.is_none() {
+        return support_report::collect();
     }
     let name = &host.name;
-    let why = match tasks::report().by(|words, _| ssh.connect(host, words)) {
+    let why = match remote_tasks::collect_report().run_with(|words, _| ssh.open_connection(host, words)) {
         Ok(files) => return files,
         Err(why) => why,
     };
     let socket = Path::new(AGENT_SOCKET);
-    let status =
-        socket::send(socket, &routes::cached_verdict().for_host(name)).map(|(_, json)| ("status.json", json));
+    let status = agent_socket::send(socket, &routes::cached_verdict().for_host(name))
+        .map(|(_, json)| ("status.json", json));
     let records =
-        socket::send(socket, &routes::recent_records::<serde_json::Value>(None, None).for_host(name))
+        agent_socket::send(socket, &routes::recent_records::<serde_json::Value>(None, None).for_host(name))
             .map(|json| ("records.json", json.to_string()));
-    let files: Vec<File> = [status, records]
+    let files: Vec<ReportFile> = [status, records]
         .into_iter()
         .flatten()
         .map(|(name, text)| (name.into(), text.into_bytes()))
@@ -102,7 +105,7 @@ fn files_of(ssh: &Hosts, host: &Host, notes: &mut Vec<String>) -> Vec<File> {
         "has only its status and its newest records in the report"
     };
     notes.push(format!("{name} {has}: {why}. Or run `palisade report --local` on {name}"));
-    report::without_secrets(files)
+    support_report::without_secrets(files)
 }
 
 type Archive = tar::Builder<std::process::ChildStdin>;

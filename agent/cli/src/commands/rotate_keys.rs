@@ -12,10 +12,10 @@ use palisade_core::config::{ConfigWithText, KeyRef, SecretRef, quote_toml};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
 
-use crate::command::{Ended, Failure, NO_REASON, failed, print};
-use crate::config_change::{edited_with_advice, outdated, push};
-use crate::files::{CONFIG_PATH, written};
-use crate::{keys, tasks, witness_host};
+use crate::command::{CommandError, CommandResult, NO_REASON, io_error, print};
+use crate::config_change::{edit_or_advise, outdated_hosts, push};
+use crate::config_files::{CONFIG_PATH, load_config_with_text};
+use crate::{keys, remote_tasks, witness_host};
 
 /// Change the keys of the cluster and the witness while the cluster keeps running.
 ///
@@ -33,30 +33,30 @@ pub(crate) struct Options {
 /// A list of keys: the id and the file of each.
 type Keys = Vec<(u8, PathBuf)>;
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let reason = check_reason(&options.reason).map_err(Failure::usage)?;
-    let mut now = written()?;
-    let (hosts, board) = witness_host::reach(now.cluster(), options.witness.as_deref())?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let reason = check_reason(&options.reason).map_err(CommandError::usage)?;
+    let mut now = load_config_with_text()?;
+    let (hosts, board) = witness_host::connect_all(now.cluster(), options.witness.as_deref())?;
     let witness = now.cluster().witness.as_ref().map(|witness| ("witness", files(&witness.keys)));
     for (table, keys) in [("cluster", files(&now.cluster().keys))].into_iter().chain(witness) {
         let keys = keys?;
-        let (rounds, new) = rounds(&keys, table).map_err(Failure::usage)?;
+        let (rounds, new) = rounds(&keys, table).map_err(CommandError::usage)?;
         if let Some(path) = new {
-            keys::set_aside(&path)?;
-            keys::make(&path).map_err(|error| failed(path.display(), &error))?;
+            keys::rename_existing_file(&path)?;
+            keys::create_key_file(&path).map_err(|error| io_error(path.display(), &error))?;
         }
         for round in &rounds {
             now = with_keys(&now, table, round)?;
             if let Some(board) = board.as_ref().filter(|_| table == "witness") {
                 // The witness has to know a key before a host uses it.
-                witness_host::install_on(&hosts, board, now.cluster())?;
+                witness_host::install_on_witness(&hosts, board, now.cluster())?;
             }
             push(&hosts, now.cluster(), now.text().as_bytes(), Some(&reason), true)?;
         }
         let mut rest = ", and the previous one is deleted";
         for (_, path) in keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key))) {
-            let key = Zeroizing::new(std::fs::read(path).map_err(|error| failed(path.display(), &error))?);
-            let removed = hosts.ask_all(&tasks::remove_key(path, digest(&SHA256, &key).as_ref()))?;
+            let key = Zeroizing::new(std::fs::read(path).map_err(|error| io_error(path.display(), &error))?);
+            let removed = hosts.ask_all(&remote_tasks::remove_key(path, digest(&SHA256, &key).as_ref()))?;
             for (host, _) in hosts.all().iter().zip(removed).filter(|(_, is_removed)| !is_removed) {
                 rest = "";
                 print(&format!(
@@ -68,8 +68,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
         print(&format!("the {table} key was changed{rest}\n"));
     }
-    outdated::tell(&hosts);
-    if !hosts.absent().is_empty() {
+    outdated_hosts::report_absent_hosts(&hosts);
+    if !hosts.absent_hosts().is_empty() {
         print(
             "note: if the disks of such a host may be in other hands, run `palisade host remove` for it, so that it gets no new key\n",
         );
@@ -77,10 +77,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn files(keys: &[KeyRef]) -> Result<Keys, Failure> {
+fn files(keys: &[KeyRef]) -> Result<Keys, CommandError> {
     let file = |key: &KeyRef| match &key.secret {
         SecretRef::File(path) => Ok((key.id, path.clone())),
-        SecretRef::SystemdCredential(name) => Err(Failure::usage(format!(
+        SecretRef::SystemdCredential(name) => Err(CommandError::usage(format!(
             "the key {} is the credential `{name}`, which this command cannot replace. Change it by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes",
             key.id
         ))),
@@ -113,14 +113,14 @@ fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), Stri
     Ok((rounds, made))
 }
 
-fn with_keys(before: &ConfigWithText, table: &str, keys: &Keys) -> Result<ConfigWithText, Failure> {
+fn with_keys(before: &ConfigWithText, table: &str, keys: &Keys) -> Result<ConfigWithText, CommandError> {
     let advice = "Change the keys by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes";
     let entries: Vec<String> = keys
         .iter()
         .map(|(id, path)| format!("{{ id = {id}, file = {} }}", quote_toml(&path.display().to_string())))
         .collect();
     let list = format!("[ {} ]", entries.join(", "));
-    Ok(edited_with_advice(before, advice, |edit| edit.set_keys(table, &list))?.written)
+    Ok(edit_or_advise(before, advice, |edit| edit.set_keys(table, &list))?.config)
 }
 
 #[cfg(test)]

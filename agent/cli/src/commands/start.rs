@@ -18,18 +18,18 @@ use palisade_core::record::AlarmCode;
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};
 
-use crate::command::{Ended, Failure, print};
-use crate::facts::{have_configuration, have_units, look_at};
-use crate::files::written;
-use crate::hosts::{Hosts, of_cluster, together};
-use crate::membership::{QUORUM_LIMIT, wait};
-use crate::shadow_mode::enforce;
-use crate::{fence_paths, pacemaker, socket, status_report, tasks, terminal};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::load_config_with_text;
+use crate::host_facts::{gather, require_agent_units, require_same_config};
+use crate::hosts::{HostConnections, combine_errors, from_cluster};
+use crate::membership::{QUORUM_TIMEOUT, await_status};
+use crate::shadow_mode::enforce_fencing;
+use crate::{agent_socket, fence_path_checks, pacemaker, remote_tasks, status_report, terminal};
 
 /// From the last agent's start to a quorum, and from there to a workload's start. The rest is the workloads' own.
 const ABOUT: &str = "10 s";
 /// How long a workload may take before this command no longer waits for it.
-const WORKLOAD_LIMIT: Duration = Duration::from_secs(60);
+const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a start, the hosts need some seconds to test their fence devices and the witness.
 const SETTLE_LIMIT: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -52,27 +52,27 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     start(options.shadow, options.yes)
 }
 
-fn start(stay_in_shadow: bool, yes: bool) -> Ended {
-    let mut written = written()?;
+fn start(stay_in_shadow: bool, yes: bool) -> CommandResult {
+    let mut written = load_config_with_text()?;
     if stay_in_shadow && written.cluster().fencing.mode == FencingMode::Enforce {
-        return Err(Failure::usage(ENFORCES));
+        return Err(CommandError::usage(ENFORCES));
     }
-    let hosts = Hosts::reach(of_cluster(written.cluster())?)?;
+    let hosts = HostConnections::connect_all(from_cluster(written.cluster())?)?;
     let names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
-    let seen = look_at(&hosts, [])?;
-    have_units(&seen)?;
-    have_configuration(&hosts, &seen, written.text())?;
+    let seen = gather(&hosts, [])?;
+    require_agent_units(&seen)?;
+    require_same_config(&hosts, &seen, written.text())?;
     let mut running = Vec::new();
-    for (name, workloads) in names.iter().zip(hosts.ask_all(&tasks::running())?) {
+    for (name, workloads) in names.iter().zip(hosts.ask_all(&remote_tasks::running_workloads())?) {
         running.extend(workloads.into_iter().map(|workload| ((*name).to_owned(), workload)));
     }
-    let imported = pacemaker::workloads()?;
+    let imported = pacemaker::read_imported_workloads()?;
     if imported.is_none()
-        && let Some(host) = from_pacemaker::hosts_of(&hosts)?.first()
+        && let Some(host) = from_pacemaker::pacemaker_hosts(&hosts)?.first()
     {
         let conflict = format!(
             "Pacemaker runs on {host}, and may start the same services. Run this command where you ran `palisade init` with --from-pacemaker, or stop Pacemaker"
@@ -80,15 +80,15 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
         if !running.is_empty()
             || written.cluster().workloads.iter().any(|workload| workload.addresses().next().is_some())
         {
-            return Err(Failure::failed(conflict));
+            return Err(CommandError::failed(conflict));
         }
-        terminal::accept(&[conflict], yes)?;
+        terminal::confirm_losses(&[conflict], yes)?;
     }
-    pacemaker::refuse_shared(&hosts, written.cluster())?;
+    pacemaker::reject_shared_workloads(&hosts, written.cluster())?;
     if !running.is_empty() {
         print(&interruption(&running));
-        if !yes && !terminal::agrees("Type yes to continue: ")? {
-            return Err(Failure::failed("nothing was done"));
+        if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+            return Err(CommandError::failed("nothing was done"));
         }
     }
     let stopped = Instant::now();
@@ -99,10 +99,10 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
         && !stay_in_shadow
     {
         from_pacemaker::take_over(&hosts, &written, &workloads, yes)?;
-        written = crate::files::written()?;
+        written = crate::config_files::load_config_with_text()?;
     }
     // A workload that does not start is shown by the status below.
-    let up = wait(WORKLOAD_LIMIT, all_answer).is_ok();
+    let up = await_status(WORKLOAD_TIMEOUT, all_workloads_healthy).is_ok();
     if up && !running.is_empty() {
         print(&format!("the workloads are running again after {} s\n", stopped.elapsed().as_secs()));
     }
@@ -114,13 +114,14 @@ fn start(stay_in_shadow: bool, yes: bool) -> Ended {
     print("\n");
     status_report::show(Path::new(palisade_client::AGENT_SOCKET), false)?;
     guarded?;
-    objection
-        .map_or(Ok(ExitCode::SUCCESS), |why| Err(Failure::failed(format!("the cluster runs, but {why}"))))
+    objection.map_or(Ok(ExitCode::SUCCESS), |why| {
+        Err(CommandError::failed(format!("the cluster runs, but {why}")))
+    })
 }
 
 /// Waits until the workloads answer and, if that `is_promised`, until the loss of each host is covered. Returns what is not so.
 fn objection(is_promised: bool) -> Option<String> {
-    let read = || match socket::verdict(Path::new(palisade_client::AGENT_SOCKET)) {
+    let read = || match agent_socket::verdict(Path::new(palisade_client::AGENT_SOCKET)) {
         Ok((StatusWithVerdict { verdict, .. }, _)) => {
             let all = verdict.problems.iter().filter(|problem| !problem.planned);
             let objects = |problem: &&Problem| {
@@ -139,12 +140,12 @@ fn objection(is_promised: bool) -> Option<String> {
 }
 
 /// Stops the workloads, and starts the agents. Ends when the agents form a cluster.
-fn take_over(hosts: &Hosts, written: &ConfigWithText, names: &[&str]) -> Result<(), Failure> {
-    hosts.ask_all(&tasks::release())?;
-    crate::hosts::all_succeed(
-        hosts.each(hosts.all(), &systemctl_argv(&["enable", "--quiet", "--now", "palisade"])),
+fn take_over(hosts: &HostConnections, written: &ConfigWithText, names: &[&str]) -> Result<(), CommandError> {
+    hosts.ask_all(&remote_tasks::release_workloads())?;
+    crate::hosts::require_all_ok(
+        hosts.run_on_each(hosts.all(), &systemctl_argv(&["enable", "--quiet", "--now", "palisade"])),
     )
-    .map_err(|failure| Failure {
+    .map_err(|failure| CommandError {
         message: format!(
             "{}\npalisade: an agent did not start. `journalctl -u palisade` on its host shows why",
             failure.message
@@ -152,16 +153,16 @@ fn take_over(hosts: &Hosts, written: &ConfigWithText, names: &[&str]) -> Result<
         ..failure
     })?;
     print(&format!("the agents are running on {}\n", names.join(", ")));
-    wait(QUORUM_LIMIT, is_whole).map_err(|seen| {
+    await_status(QUORUM_TIMEOUT, is_whole).map_err(|seen| {
         let links = written.cluster().hosts.iter().flat_map(|host| &host.link_addresses);
-        Failure::failed(apart(&seen, &links.map(SocketAddr::port).collect()))
+        CommandError::failed(apart(&seen, &links.map(SocketAddr::port).collect()))
     })?;
     print("all hosts are members of the cluster\n");
     Ok(())
 }
 
 /// The failure, with the workloads that it leaves stopped.
-fn still_stopped(mut failure: Failure, running: &[(String, String)]) -> Failure {
+fn still_stopped(mut failure: CommandError, running: &[(String, String)]) -> CommandError {
     let workloads = running.iter().map(|(host, workload)| format!("{workload} (ran on {host})"));
     let workloads = workloads.collect::<Vec<_>>().join(", ");
     if !workloads.is_empty() {
@@ -173,7 +174,12 @@ fn still_stopped(mut failure: Failure, running: &[(String, String)]) -> Failure 
 }
 
 /// Ends shadow mode, if every host can fence all others.
-fn guard(hosts: &Hosts, written: &ConfigWithText, stay_in_shadow: bool, yes: bool) -> Result<(), Failure> {
+fn guard(
+    hosts: &HostConnections,
+    written: &ConfigWithText,
+    stay_in_shadow: bool,
+    yes: bool,
+) -> Result<(), CommandError> {
     let in_shadow = written.cluster().fencing.mode == FencingMode::Shadow;
     if in_shadow && stay_in_shadow {
         print(
@@ -181,7 +187,7 @@ fn guard(hosts: &Hosts, written: &ConfigWithText, stay_in_shadow: bool, yes: boo
         );
         return Ok(());
     }
-    let unfenced = fence_paths::unprovable(written.cluster());
+    let unfenced = fence_path_checks::hosts_without_off_proof(written.cluster());
     let mut gaps: Vec<String> = unfenced
         .iter()
         .map(|host| {
@@ -190,7 +196,7 @@ fn guard(hosts: &Hosts, written: &ConfigWithText, stay_in_shadow: bool, yes: boo
             )
         })
         .collect();
-    gaps.extend(hosts.ask_all(&tasks::fences(None)).err().map(|failure| failure.message));
+    gaps.extend(hosts.ask_all(&remote_tasks::check_can_fence(None)).err().map(|failure| failure.message));
     if !gaps.is_empty() {
         let effect = if in_shadow {
             "the cluster stays in shadow mode, so no lost host is switched off"
@@ -198,9 +204,13 @@ fn guard(hosts: &Hosts, written: &ConfigWithText, stay_in_shadow: bool, yes: boo
             "some hosts cannot be fenced, for the reasons above"
         };
         gaps.push(format!("{effect}. Correct the causes, then run `palisade start` again"));
-        return Err(together(&gaps));
+        return Err(combine_errors(&gaps));
     }
-    if in_shadow { enforce(hosts, written, "every fence device works from every host", yes) } else { Ok(()) }
+    if in_shadow {
+        enforce_fencing(hosts, written, "every fence device works from every host", yes)
+    } else {
+        Ok(())
+    }
 }
 
 /// The warning before the start: `running` has the host and the name of each workload that the start interrupts.
@@ -223,12 +233,13 @@ fn apart(seen: &str, ports: &BTreeSet<u16>) -> String {
 
 /// Whether a replicated workload is down. Its data may have to be restored first, which needs the running cluster.
 fn awaits_data() -> bool {
-    let status = socket::status(Path::new(palisade_client::AGENT_SOCKET));
+    let status = agent_socket::status(Path::new(palisade_client::AGENT_SOCKET));
     status.is_ok_and(|status| status.workloads.iter().any(|one| one.is_down() && one.replication.is_some()))
 }
 
-fn all_answer(status: &Status) -> bool {
-    let status_at = |host: &str| socket::status_at(Path::new(palisade_client::AGENT_SOCKET), host).ok();
+fn all_workloads_healthy(status: &Status) -> bool {
+    let status_at =
+        |host: &str| agent_socket::status_of_host(Path::new(palisade_client::AGENT_SOCKET), host).ok();
     let mut wanted =
         status.workloads.iter().filter(|one| one.should_run() && one.unmanaged_remaining_ms.is_none());
     wanted.all(|one| OrderEffect::Runs(&one.name).overall_progress(status, status_at).is_done())
@@ -254,12 +265,12 @@ mod tests {
             [("a", "db"), ("b", "web")].map(|(host, workload)| (host.to_owned(), workload.to_owned()));
         let told = interruption(&running);
         assert!(told.contains("\n  db runs on a\n") && told.contains("\n  web runs on b\n"), "{told}");
-        let told = still_stopped(Failure::failed("no quorum"), &running).message;
+        let told = still_stopped(CommandError::failed("no quorum"), &running).message;
         assert!(
             told.starts_with("no quorum\n") && told.ends_with(": db (ran on a), web (ran on b)"),
             "{told}"
         );
-        assert_eq!(still_stopped(Failure::failed("no quorum"), &[]).message, "no quorum");
+        assert_eq!(still_stopped(CommandError::failed("no quorum"), &[]).message, "no quorum");
     }
 
     #[test]

@@ -12,10 +12,10 @@ use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
 use palisade_client::verdict::RebootVerdict;
 
-use crate::command::{Ended, Failure, print};
-use crate::socket;
-use crate::status_report::{show, shown};
-use crate::time::interval;
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, print};
+use crate::status_report::{show, show_and_return_verdict};
+use crate::time::parse_interval;
 
 /// Of `--before-reboot`: the host should stay for now.
 const NOT_SAFE: u8 = 3;
@@ -44,15 +44,15 @@ pub(crate) struct Options {
     #[arg(long)]
     watch: bool,
     /// How often --watch refreshes, such as 500ms or 5s.
-    #[arg(long, value_name = "TIME", default_value = "1s", requires = "watch", value_parser = interval)]
+    #[arg(long, value_name = "TIME", default_value = "1s", requires = "watch", value_parser = parse_interval)]
     interval: Duration,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     run_on(Path::new(AGENT_SOCKET), options)
 }
 
-fn run_on(socket: &Path, options: &Options) -> Ended {
+fn run_on(socket: &Path, options: &Options) -> CommandResult {
     match &options.before_reboot {
         Some(host) => reboot(socket, host, options.json),
         None if options.watch => watch::run(socket, options.interval),
@@ -61,21 +61,22 @@ fn run_on(socket: &Path, options: &Options) -> Ended {
     }
 }
 
-fn check(socket: &Path, json: bool) -> Ended {
-    let verdict = shown(socket, json).map_err(|failure| Failure { status: DOWN, ..failure })?;
+fn check(socket: &Path, json: bool) -> CommandResult {
+    let verdict = show_and_return_verdict(socket, json)
+        .map_err(|failure| CommandError { exit_status: DOWN, ..failure })?;
     Ok(ExitCode::from(verdict.condition.exit_status()))
 }
 
-fn reboot(socket: &Path, host: &str, json: bool) -> Ended {
-    let status = socket::status(socket)?;
+fn reboot(socket: &Path, host: &str, json: bool) -> CommandResult {
+    let status = agent_socket::status(socket)?;
     let host = if host.is_empty() { &status.host } else { host };
-    crate::orders::known(&status, host)?;
+    crate::orders::require_known_host(&status, host)?;
     let answer = RebootVerdict::from_forecast(
         host,
         request_forecast(socket, HostsToLose::Host(host), DepartureKind::Leave),
     );
     let text = match json {
-        true => serde_json::to_string(&answer).map_err(Failure::unreadable)? + "\n",
+        true => serde_json::to_string(&answer).map_err(CommandError::invalid_response)? + "\n",
         false => reboot_in_words(&answer),
     };
     print(&text);
@@ -119,9 +120,9 @@ mod tests {
             ("status --before-reboot q", Err(2)),
         ] {
             let Line { options } = Line::try_parse_from(line.split(' ')).unwrap();
-            let ended = run_on(&socket, &options).map_err(|failure| failure.status);
+            let ended = run_on(&socket, &options).map_err(|failure| failure.exit_status);
             assert_eq!(ended, expected.map(ExitCode::from), "{line}");
-            let nobody = run_on(&dir.path().join("none"), &options).map_err(|failure| failure.status);
+            let nobody = run_on(&dir.path().join("none"), &options).map_err(|failure| failure.exit_status);
             assert_eq!(nobody, Err(if options.check { DOWN } else { 1 }), "{line}");
         }
     }

@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn the_command_line_is_sound() {
-    Line::command().debug_assert();
+    CommandLine::command().debug_assert();
     for line in [
         "palisade agent --config /x",
         "palisade status --json",
@@ -161,7 +161,7 @@ fn the_command_line_is_sound() {
         "palisade man /x",
         "palisade keygen witness --out /x --config /y",
     ] {
-        Line::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{line}: {error}"));
+        CommandLine::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{line}: {error}"));
     }
     for line in [
         "palisade",
@@ -179,10 +179,10 @@ fn the_command_line_is_sound() {
         "palisade backup run shop --anew",
         "palisade restore shop --as /srv/b --replace",
     ] {
-        assert_eq!(Line::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 2, "{line}");
+        assert_eq!(CommandLine::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 2, "{line}");
     }
     for line in ["palisade help", "palisade help fence", "palisade fence --help"] {
-        assert_eq!(Line::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 0, "{line}");
+        assert_eq!(CommandLine::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 0, "{line}");
     }
 }
 
@@ -193,7 +193,7 @@ fn with_inner(command: &clap::Command) -> Vec<&clap::Command> {
 
 #[test]
 fn no_command_requires_a_reason() {
-    for command in with_inner(&Line::command()) {
+    for command in with_inner(&CommandLine::command()) {
         let mut options = command.get_arguments();
         assert!(!options.any(|option| option.get_id() == "reason" && option.is_required_set()), "{command}");
     }
@@ -201,7 +201,7 @@ fn no_command_requires_a_reason() {
 
 #[test]
 fn each_everyday_command_has_an_example_and_each_example_can_be_typed() {
-    let line = Line::command();
+    let line = CommandLine::command();
     for command in line.get_subcommands().take_while(|command| command.get_name() != "address") {
         assert!(command.get_after_help().is_some(), "{command} has no example");
     }
@@ -212,7 +212,7 @@ fn each_everyday_command_has_an_example_and_each_example_can_be_typed() {
                 true => vec![part],
                 false => part.split_whitespace().collect(),
             });
-            Line::try_parse_from(words).unwrap_or_else(|error| panic!("{example}: {error}"));
+            CommandLine::try_parse_from(words).unwrap_or_else(|error| panic!("{example}: {error}"));
         }
     }
 }
@@ -249,11 +249,11 @@ fn named_commands(path: &Path) -> usize {
     for command in &commands {
         let words: Vec<&str> = command.split(' ').collect();
         let group = |line: &clap::Command, word: &str| line.find_subcommand(word).cloned();
-        let named = words.iter().skip(1).try_fold(Line::command(), |line, word| group(&line, word));
+        let named = words.iter().skip(1).try_fold(CommandLine::command(), |line, word| group(&line, word));
         // Its name alone says which one is meant. The keepers have a parser of their own.
         if named.is_none()
             && !matches!(words[..], [_, "keep-copy" | "keep-guests"])
-            && let Err(error) = Line::try_parse_from(&words)
+            && let Err(error) = CommandLine::try_parse_from(&words)
         {
             panic!("{}: `{command}`: {error}", path.display());
         }

@@ -3,9 +3,9 @@
 use clap::Args;
 use palisade_core::config::OrderKind;
 
-use crate::command::Ended;
-use crate::effect::Waiting;
-use crate::orders::{self, TypedOrder};
+use crate::command::CommandResult;
+use crate::order_effect::WaitOptions;
+use crate::orders::{self, FenceOrderOptions};
 
 /// Let a fenced host rejoin the cluster. The command powers it on, and reconnects its storage and network.
 ///
@@ -14,11 +14,11 @@ use crate::orders::{self, TypedOrder};
 #[command(after_help = examples!("unfence b"))]
 pub(crate) struct Options {
     #[command(flatten)]
-    order: TypedOrder,
+    order: FenceOrderOptions,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    orders::give_typed(OrderKind::Unfence, &options.order, &options.waiting)
+pub(crate) fn run(options: &Options) -> CommandResult {
+    orders::give_fence_order(OrderKind::Unfence, &options.order, &options.waiting)
 }

@@ -4,13 +4,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::command::{Ended, print};
+use crate::command::{CommandResult, print};
 
 /// Print the version of this program. `palisade status` names the hosts that run another one.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 
-pub(crate) fn run(_: &Options) -> Ended {
+pub(crate) fn run(_: &Options) -> CommandResult {
     print(concat!("palisade ", env!("CARGO_PKG_VERSION"), "\n"));
     Ok(ExitCode::SUCCESS)
 }

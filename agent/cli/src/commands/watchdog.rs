@@ -1,10 +1,10 @@
 //! `palisade watchdog`.
 
-mod reset;
+mod reset_test;
 
 use clap::Args;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 
 commands! {
     Setup(setup),
@@ -18,6 +18,6 @@ pub(crate) struct Options {
     command: Command,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     options.command.run()
 }

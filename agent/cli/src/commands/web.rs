@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use files::Folder;
+use files::SettingsFolder;
 use palisade_client::tokens::TokenRole;
 use palisade_core::config::WebSettings;
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
@@ -17,7 +17,7 @@ use palisade_web::SETTINGS_PATH;
 use palisade_web::certificate::{self, CERTIFICATE_PATH, KEY_PATH, TlsIdentity};
 use zeroize::Zeroizing;
 
-use crate::command::{Ended, Failure, failed, print};
+use crate::command::{CommandError, CommandResult, io_error, print};
 use crate::this_host;
 
 commands! {
@@ -27,8 +27,8 @@ commands! {
     Off(off),
 }
 
-const BROKER_CA: &str = "/etc/palisade/web/broker-ca.pem";
-const BROKER_PASSWORD: &str = "/etc/palisade/web/broker.pass";
+const BROKER_CA_PATH: &str = "/etc/palisade/web/broker-ca.pem";
+const BROKER_PASSWORD_PATH: &str = "/etc/palisade/web/broker.pass";
 /// The name of the first token.
 const FIRST: &str = "viewer";
 
@@ -74,38 +74,39 @@ pub(crate) struct Options {
     broker_password_file: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     options.command.as_ref().map_or_else(|| set_up(options), Command::run)
 }
 
 /// If the page does not work with the new files, the previous ones come back.
-fn set_up(options: &Options) -> Ended {
-    let folder = Folder::open()?;
+fn set_up(options: &Options) -> CommandResult {
+    let folder = SettingsFolder::open()?;
     let before = Path::new(SETTINGS_PATH)
         .exists()
         .then(|| palisade_os::config_file::read_text(Path::new(SETTINGS_PATH)));
-    let text = settings::changed(before.transpose().map_err(Failure::usage)?.as_deref(), options);
-    let web = WebSettings::parse(&text, SETTINGS_PATH).map_err(|error| Failure::usage(error.to_string()))?;
+    let text = settings::apply_options(before.transpose().map_err(CommandError::usage)?.as_deref(), options);
+    let web =
+        WebSettings::parse(&text, SETTINGS_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
     is_free(web.listen)?;
     let mut names = vec![this_host::host_name()?];
-    names.extend(this_host::addresses()?.iter().map(|(address, _)| address.to_string()));
+    names.extend(this_host::addresses_with_networks()?.iter().map(|(address, _)| address.to_string()));
     names.extend(
         Some(web.listen.ip()).filter(|address| !address.is_unspecified()).map(|address| address.to_string()),
     );
     let identity = identity(options, &names)?;
     let broker_ca = options.broker_ca.as_deref().map(read).transpose()?;
     let password = options.broker_password_file.as_deref().map(read).transpose()?;
-    let tokens = folder.tokens()?;
+    let tokens = folder.read_tokens()?;
 
     let mut new: Vec<(&str, &[u8])> = vec![(SETTINGS_PATH, text.as_bytes())];
     new.extend(identity.iter().flat_map(|TlsIdentity { certificate, key }| {
         [(KEY_PATH, &***key), (CERTIFICATE_PATH, &**certificate)]
     }));
-    new.extend(broker_ca.as_ref().map(|ca| (BROKER_CA, ca.as_slice())));
-    new.extend(password.as_ref().map(|password| (BROKER_PASSWORD, password.as_slice())));
+    new.extend(broker_ca.as_ref().map(|ca| (BROKER_CA_PATH, ca.as_slice())));
+    new.extend(password.as_ref().map(|password| (BROKER_PASSWORD_PATH, password.as_slice())));
     let is_started = start_with(&folder, &new, options.broker.is_some())?;
     if tokens.tokens.is_empty() {
-        token::make(&folder, FIRST, TokenRole::View, token::VALID)?;
+        token::create(&folder, FIRST, TokenRole::View, token::DEFAULT_VALIDITY)?;
         print("For a token that may also give commands, run `palisade web token NAME --role operate`\n");
     }
     let hosts = if web.listen.ip().is_unspecified() { names } else { vec![web.listen.ip().to_string()] };
@@ -124,33 +125,37 @@ fn set_up(options: &Options) -> Ended {
 }
 
 /// The page itself may be using the port that it has had so far.
-fn is_free(listen: SocketAddr) -> Result<(), Failure> {
+fn is_free(listen: SocketAddr) -> Result<(), CommandError> {
     let is_its_own = || {
         palisade_web::load_settings()
             .is_ok_and(|web| web.is_some_and(|web| web.listen.port() == listen.port()))
     };
     match TcpListener::bind(listen) {
-        Err(error) if error.kind() != ErrorKind::AddrInUse || !is_its_own() => Err(Failure::usage(format!(
-            "the web UI cannot listen on {listen}: {error}. Choose another address with --listen"
-        ))),
+        Err(error) if error.kind() != ErrorKind::AddrInUse || !is_its_own() => Err(CommandError::usage(
+            format!("the web UI cannot listen on {listen}: {error}. Choose another address with --listen"),
+        )),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
 /// Writes these files, and starts the page. False: this machine has no systemd.
-fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Result<bool, Failure> {
-    let write = |path: &str, content: &[u8]| match [KEY_PATH, BROKER_PASSWORD].contains(&path) {
+fn start_with(
+    folder: &SettingsFolder,
+    new: &[(&str, &[u8])],
+    needs_broker: bool,
+) -> Result<bool, CommandError> {
+    let write = |path: &str, content: &[u8]| match [KEY_PATH, BROKER_PASSWORD_PATH].contains(&path) {
         true => folder.write_secret(path, content),
         false => folder.write(path, content),
     };
     let old = new
         .iter()
         .map(|(path, _)| Ok((*path, Path::new(path).exists().then(|| read(Path::new(path))).transpose()?)));
-    let old = old.collect::<Result<Vec<_>, Failure>>()?;
+    let old = old.collect::<Result<Vec<_>, CommandError>>()?;
     let is_written = KnownContent(|present: &[u8]| new.iter().any(|(_, content)| *content == present));
     let mut is_restarted = false;
     let written = new.iter().try_for_each(|(path, content)| write(path, content));
-    let started = written.and_then(|()| files::check(needs_broker)).and_then(|()| {
+    let started = written.and_then(|()| files::check_web_settings(needs_broker)).and_then(|()| {
         is_restarted = true;
         Ok(files::systemctl(&["restart"])? && files::systemctl(&["enable"])?)
     });
@@ -165,15 +170,15 @@ fn start_with(folder: &Folder, new: &[(&str, &[u8])], needs_broker: bool) -> Res
         // The first failure is the one to report.
         drop(files::systemctl(&[if Path::new(SETTINGS_PATH).exists() { "restart" } else { "stop" }]));
     }
-    Err(Failure { message: format!("{}. The previous settings stay", failure.message), ..failure })
+    Err(CommandError { message: format!("{}. The previous settings stay", failure.message), ..failure })
 }
 
-fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    std::fs::read(path).map(Zeroizing::new).map_err(|error| failed(path.display(), &error))
+fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, CommandError> {
+    std::fs::read(path).map(Zeroizing::new).map_err(|error| io_error(path.display(), &error))
 }
 
 /// The new certificate. `None`: the present one stays.
-fn identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentity>, Failure> {
+fn identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentity>, CommandError> {
     if let Some(certificate) = &options.certificate {
         let key = options.key.as_ref().unwrap_or(certificate);
         let files = if key == certificate {
@@ -183,7 +188,7 @@ fn identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentit
         };
         return TlsIdentity::import(&read(certificate)?, &read(key)?)
             .map(Some)
-            .map_err(|why| Failure::usage(format!("{files}: {why}")));
+            .map_err(|why| CommandError::usage(format!("{files}: {why}")));
     }
     let present =
         Path::new(CERTIFICATE_PATH).exists().then(|| read(Path::new(CERTIFICATE_PATH))).transpose()?;
@@ -196,7 +201,7 @@ fn identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentit
     }
     let earlier = match present.map(|pem| certificate::self_signed_names(&pem)) {
         Some(None) if !options.new_certificate => {
-            return Err(Failure::usage(
+            return Err(CommandError::usage(
                 "the web UI has your own certificate. To replace it by a self-signed one, add --new-certificate",
             ));
         }
@@ -208,5 +213,5 @@ fn identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentit
             names.push(name);
         }
     }
-    TlsIdentity::self_signed(&names).map(Some).map_err(Failure::usage)
+    TlsIdentity::self_signed(&names).map(Some).map_err(CommandError::usage)
 }

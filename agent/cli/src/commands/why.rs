@@ -1,7 +1,7 @@
 //! `palisade why`: the cause first, then what led to what on one screen, then what was not done.
 
-mod elsewhere;
-mod page;
+mod peer_journals;
+mod wording;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -14,11 +14,11 @@ use palisade_journal::excerpt::{INCIDENTS_MAX, JournalSource as _, NEWEST_RECORD
 use palisade_journal::incident::selection::JournalExcerpt;
 use palisade_journal::incident::{self, ClusterNames, IncidentReport, TimelineStep};
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, JOURNAL};
-use crate::incidents::{About, Records, find, names, read, read_about};
-use crate::records;
-use crate::terminal::{self, clip, fold};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, JOURNAL_PATH};
+use crate::incidents::{IncidentSubject, JournalRecords, find, load_cluster_names, read, read_for_subject};
+use crate::record_listing;
+use crate::terminal::{self, truncate, wrap};
 
 /// The most lines about what was not done, where a screen has to hold everything.
 const NOT_DONE_MAX: usize = 4;
@@ -38,7 +38,7 @@ impl Sheet {
     /// The operator's terminal; a pipe gets as many lines, each whole.
     fn here(all: bool) -> Self {
         let size = terminal::size();
-        let rows = size.map_or(terminal::ROWS, |(_, rows)| rows);
+        let rows = size.map_or(terminal::DEFAULT_ROWS, |(_, rows)| rows);
         Self { columns: size.map(|(columns, _)| columns), rows: (!all).then_some(rows) }
     }
 }
@@ -61,43 +61,44 @@ pub(crate) struct Options {
     json: bool,
     /// The directory of an audit log. May be repeated, for example with copies from other hosts. The records are then sorted by time. Without
     /// this option, the other hosts are asked if the audit log of this host does not say why.
-    #[arg(long, value_name = "DIR", default_value = JOURNAL)]
+    #[arg(long, value_name = "DIR", default_value = JOURNAL_PATH)]
     journal: Vec<PathBuf>,
     /// The configuration, which says which host each fence device fences. Optional.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH)]
     config: PathBuf,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { about, all, json, journal, config } = options;
     if about.is_none() && *all {
         print(&everything(&read(journal, |dir| dir.read_page(None, NEWEST_RECORD_COUNT))?, *json)?);
         return Ok(ExitCode::SUCCESS);
     }
-    let names = names(config);
-    let (mut records, about) = read_about(journal, &names, about.as_deref())?;
+    let names = load_cluster_names(config);
+    let (mut records, about) = read_for_subject(journal, &names, about.as_deref())?;
     let account = match about {
-        About::Everything => {
+        IncidentSubject::Everything => {
             print(&overview(&records, &names, *json)?);
             return Ok(ExitCode::SUCCESS);
         }
         // Journals that are named are told as they are.
-        About::Host(_) if *journal == [Path::new(JOURNAL)] => {
+        IncidentSubject::Named(_) if *journal == [Path::new(JOURNAL_PATH)] => {
             let told;
-            (records, told) = elsewhere::complete(Path::new(AGENT_SOCKET), records, &names, &about);
+            (records, told) =
+                peer_journals::extend_from_peers(Path::new(AGENT_SOCKET), records, &names, &about);
             told?
         }
-        About::Host(_) | About::Record(..) => find(&records, &names, &about)?,
+        IncidentSubject::Named(_) | IncidentSubject::Record(..) => find(&records, &names, &about)?,
     };
     if *json {
         print(&to_json(&account, &records)?);
     } else {
-        print(&render(&account, records.left_out, Sheet::here(*all)));
+        print(&render(&account, records.skipped_older_count, Sheet::here(*all)));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn to_json(account: &IncidentReport, records: &Records) -> Result<String, Failure> {
+fn to_json(account: &IncidentReport, records: &JournalRecords) -> Result<String, CommandError> {
     #[derive(serde::Serialize)]
     struct Incident<'a> {
         #[serde(flatten)]
@@ -106,49 +107,49 @@ fn to_json(account: &IncidentReport, records: &Records) -> Result<String, Failur
         left_out: u64,
     }
     let entries =
-        account.record_indices.iter().filter_map(|at| records.moments.get(*at)).map(|moment| &moment.line);
-    line(&Incident { account, records: entries.collect(), left_out: records.left_out })
+        account.record_indices.iter().filter_map(|at| records.records.get(*at)).map(|moment| &moment.line);
+    line(&Incident { account, records: entries.collect(), left_out: records.skipped_older_count })
 }
 
-fn line(value: &impl serde::Serialize) -> Result<String, Failure> {
+fn line(value: &impl serde::Serialize) -> Result<String, CommandError> {
     serde_json::to_string(value)
         .map(|text| format!("{text}\n"))
-        .map_err(|error| Failure::failed(error.to_string()))
+        .map_err(|error| CommandError::failed(error.to_string()))
 }
 
 /// One line for each thing that happened, the newest last.
-fn overview(records: &Records, names: &ClusterNames, json: bool) -> Result<String, Failure> {
-    let newest = incident::newest_reports(&records.moments, names, INCIDENTS_MAX);
+fn overview(records: &JournalRecords, names: &ClusterNames, json: bool) -> Result<String, CommandError> {
+    let newest = incident::newest_reports(&records.records, names, INCIDENTS_MAX);
     if json {
-        return line(&serde_json::json!({ "incidents": newest, "left_out": records.left_out }));
+        return line(&serde_json::json!({ "incidents": newest, "left_out": records.skipped_older_count }));
     }
-    let Some((first, last)) = records.moments.first().zip(records.moments.last()) else {
-        return Err(Failure::failed(page::empty()));
+    let Some((first, last)) = records.records.first().zip(records.records.last()) else {
+        return Err(CommandError::failed(wording::empty_journal_message()));
     };
     if newest.is_empty() {
         let (first, last) = (&first.line.time, &last.line.time);
-        return Ok(page::nothing_happened(first, last) + "\n");
+        return Ok(wording::no_incident_message(first, last) + "\n");
     }
-    let lines = newest.iter().map(page::dated).chain([page::HINT.to_owned()]);
+    let lines = newest.iter().map(wording::overview_line).chain([wording::USAGE_HINT.to_owned()]);
     Ok(lines.map(|line| line + "\n").collect())
 }
 
 /// Every record as it is.
-fn everything(records: &Records, json: bool) -> Result<String, Failure> {
-    let entries: Vec<JournalLine> = records.moments.iter().map(|moment| moment.line.clone()).collect();
-    let story = JournalExcerpt { entries, omitted_count: records.left_out };
-    if json { line(&story) } else { Ok(records::render(&story)) }
+fn everything(records: &JournalRecords, json: bool) -> Result<String, CommandError> {
+    let entries: Vec<JournalLine> = records.records.iter().map(|moment| moment.line.clone()).collect();
+    let story = JournalExcerpt { entries, omitted_count: records.skipped_older_count };
+    if json { line(&story) } else { Ok(record_listing::render(&story)) }
 }
 
 fn render(account: &IncidentReport, left_out: u64, sheet: Sheet) -> String {
     let mut head = match sheet.columns {
-        Some(columns) => fold(&account.headline, columns),
+        Some(columns) => wrap(&account.headline, columns),
         None => vec![account.headline.clone()],
     };
     if account.timeline.is_empty() {
         return format!("{}\n", head.join("\n"));
     }
-    head.push(clipped(&page::source(account, left_out), sheet));
+    head.push(clipped(&wording::describe_source(account, left_out), sheet));
     head.push(String::new());
     let mut undone = not_done(account, sheet);
     let width = account
@@ -157,8 +158,14 @@ fn render(account: &IncidentReport, left_out: u64, sheet: Sheet) -> String {
         .map(|step| record(step).chars().count())
         .max()
         .unwrap_or(0)
-        .max(page::RECORD.len());
-    let title = format!("{:>9} {:>8}  {:width$}  {}", page::SECONDS, page::LATER, page::RECORD, page::WHAT);
+        .max(wording::RECORD_COLUMN_HEADING.len());
+    let title = format!(
+        "{:>9} {:>8}  {:width$}  {}",
+        wording::SECONDS_COLUMN_HEADING,
+        wording::LATER_COLUMN_HEADING,
+        wording::RECORD_COLUMN_HEADING,
+        wording::WHAT_COLUMN_HEADING
+    );
     // The title, the empty line, the word about what is left out, and the prompt that follows.
     let taken = head.len() + undone.len() + 4;
     let room = sheet.rows.map_or(usize::MAX, |rows| rows.saturating_sub(taken).max(STEPS_MIN));
@@ -166,7 +173,7 @@ fn render(account: &IncidentReport, left_out: u64, sheet: Sheet) -> String {
     let missing = account.timeline.len() - kept.len();
     if missing > 0 {
         undone.push(clipped(
-            &page::steps_left_out(
+            &wording::hidden_steps_note(
                 missing,
                 account.workload.as_ref().or(account.site.as_ref()).unwrap_or(&account.host),
             ),
@@ -181,7 +188,7 @@ fn render(account: &IncidentReport, left_out: u64, sheet: Sheet) -> String {
         let later = before.map_or(0, |at| step.since_start_ms - at);
         before = Some(step.since_start_ms);
         let (at, later) = (seconds(step.since_start_ms), seconds(later));
-        let text = format!("{at:>9} {later:>8}  {:width$}  {}", record(step), page::step(step));
+        let text = format!("{at:>9} {later:>8}  {:width$}  {}", record(step), wording::format_step(step));
         lines.push(clipped(&text, sheet));
     }
     lines.push(String::new());
@@ -196,14 +203,14 @@ fn record(step: &TimelineStep) -> String {
 
 fn not_done(account: &IncidentReport, sheet: Sheet) -> Vec<String> {
     if account.actions_not_taken.is_empty() {
-        return vec![page::NOTHING_HELD_BACK.to_owned()];
+        return vec![wording::NOTHING_WITHHELD_MESSAGE.to_owned()];
     }
     let most = if sheet.rows.is_some() { NOT_DONE_MAX } else { usize::MAX };
-    let mut lines = vec![page::NOT_DONE.to_owned()];
+    let mut lines = vec![wording::WITHHELD_HEADING.to_owned()];
     lines
         .extend(account.actions_not_taken.iter().take(most).map(|text| clipped(&format!("- {text}"), sheet)));
     if account.actions_not_taken.len() > most {
-        lines.push(page::more(account.actions_not_taken.len() - most));
+        lines.push(wording::and_more_line(account.actions_not_taken.len() - most));
     }
     lines
 }
@@ -213,7 +220,7 @@ fn clipped(text: &str, sheet: Sheet) -> String {
     sheet
         .columns
         .filter(|_| sheet.rows.is_some())
-        .map_or_else(|| text.to_owned(), |columns| clip(text, columns))
+        .map_or_else(|| text.to_owned(), |columns| truncate(text, columns))
 }
 
 /// The steps that say most, in their order.
@@ -361,10 +368,10 @@ mod tests {
             .followed_by(fenced)
             .with_idle_records(NEWEST_RECORD_COUNT)
             .write(dir.path(), 5_000);
-        let (here, _) = crate::incidents::account(dir.path(), Path::new("none.toml"), "b").unwrap();
+        let (here, _) = crate::incidents::read_incident(dir.path(), Path::new("none.toml"), "b").unwrap();
         assert_eq!(here.cause, incident::IncidentCause::Fenced, "{}", here.headline);
         let socket = palisade_agent::testing::agent::spawn_fake_agent(&dir);
-        let story = elsewhere::read(&socket, None, "b", &ClusterNames::default()).unwrap();
+        let story = peer_journals::read(&socket, None, "b", &ClusterNames::default()).unwrap();
         let there = incident::report_for_host(
             &incident::merge_journals(vec![story.entries]),
             "b",
@@ -397,7 +404,7 @@ mod tests {
         for about in [None, Some("b"), Some("2"), Some("a:2")] {
             assert_eq!(run(&options(about, dir.path())).unwrap(), ExitCode::SUCCESS, "{about:?}");
         }
-        let records = read_about(&[dir.path().to_owned()], &ClusterNames::default(), None).unwrap().0;
+        let records = read_for_subject(&[dir.path().to_owned()], &ClusterNames::default(), None).unwrap().0;
         let listed = overview(&records, &ClusterNames::default(), false).unwrap();
         assert!(
             listed.contains(
@@ -405,7 +412,7 @@ mod tests {
             ),
             "{listed}"
         );
-        let account = incident::report_for_host(&records.moments, "b", &ClusterNames::default());
+        let account = incident::report_for_host(&records.records, "b", &ClusterNames::default());
         let told: serde_json::Value = serde_json::from_str(&to_json(&account, &records).unwrap()).unwrap();
         assert_eq!(
             (told["cause"].as_str(), told["records"].as_array().map(Vec::len)),

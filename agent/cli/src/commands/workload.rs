@@ -1,9 +1,9 @@
 //! `palisade workload`: the workloads, and orders about one of them.
 
 mod add;
+mod failover_trial;
 mod remove;
 mod restart;
-mod trial;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -15,10 +15,10 @@ use palisade_core::config::{Cluster, OrderKind, Workload};
 use palisade_core::status::{ReplicaRole, Status};
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, print};
-use crate::effect::{OrderEffect, Waiting};
-use crate::orders::{self, Order};
-use crate::{failback, failover, socket, status_report};
+use crate::command::{CommandError, CommandResult, print};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::orders::{self, WorkloadOrderOptions};
+use crate::{agent_socket, failback, failover, status_report};
 
 /// A keeper reads the data of a stopped server within this time.
 const KEEPER_LOOKS: Duration = Duration::from_secs(3);
@@ -40,24 +40,24 @@ enum Command {
         json: bool,
     },
     Add(add::Options),
-    Trial(trial::Options),
+    Trial(failover_trial::Options),
     Remove(remove::Options),
     /// Stop a workload on whichever host runs it. The workload stays stopped, also after reboots, until you run `palisade workload start`.
     #[command(after_help = examples!("workload stop web --reason 'new release'"))]
     Stop {
         #[command(flatten)]
-        on: Order,
+        on: WorkloadOrderOptions,
         /// Do not ask for confirmation if the command takes protection away from workloads.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
     /// Let a stopped workload run again. The cluster chooses the host.
     #[command(after_help = examples!("workload start web"))]
     Start {
         #[command(flatten)]
-        on: Order,
+        on: WorkloadOrderOptions,
         /// Start the workload although its replica may lack acknowledged writes. The command first shows what may be lost. If this
         /// host has a replica, the workload starts with this one.
         #[arg(long)]
@@ -66,7 +66,7 @@ enum Command {
         #[arg(long, requires = "accept_loss")]
         yes: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
     Restart(restart::Options),
     Move(failover::Options),
@@ -77,7 +77,7 @@ enum Command {
     #[command(after_help = examples!("workload unmanage web --for 2h --reason upgrade"))]
     Unmanage {
         #[command(flatten)]
-        on: Order,
+        on: WorkloadOrderOptions,
         /// The planned time, such as 90min. Afterwards, the workload stays unmanaged, and an alarm reminds you of it.
         #[arg(long = "for", value_name = "TIME", default_value = "4h")]
         length: String,
@@ -85,48 +85,52 @@ enum Command {
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
     /// Let the cluster check, restart and move an unmanaged workload again.
     #[command(after_help = examples!("workload manage web"))]
     Manage {
         #[command(flatten)]
-        on: Order,
+        on: WorkloadOrderOptions,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOptions,
     },
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     match &options.command {
         Command::List { json } => list(*json),
         Command::Add(options) => add::run(options),
-        Command::Trial(options) => trial::run(options),
+        Command::Trial(options) => failover_trial::run(options),
         Command::Remove(options) => remove::run(options),
         Command::Home(options) => failback::run(options),
         Command::Stop { on, yes, waiting } => {
             orders::give(OrderKind::Stop, &on.workload, &on.reason, *yes)?;
-            waiting.until(OrderEffect::Stopped(&on.workload))
+            waiting.wait_for(OrderEffect::Stopped(&on.workload))
         }
         Command::Start { on, accept_loss: true, yes, waiting } => {
-            orders::give_agreed(OrderKind::AcceptLoss, &OrderBody::new(&on.workload, &on.reason), *yes)?;
-            waiting.until(OrderEffect::Runs(&on.workload))
+            orders::give_data_loss_order(
+                OrderKind::AcceptLoss,
+                &OrderBody::new(&on.workload, &on.reason),
+                *yes,
+            )?;
+            waiting.wait_for(OrderEffect::Runs(&on.workload))
         }
         Command::Start { on, waiting, .. } => {
             await_replicas(&on.workload);
             orders::give(OrderKind::Start, &on.workload, &on.reason, true)?;
-            waiting.until(OrderEffect::Runs(&on.workload))
+            waiting.wait_for(OrderEffect::Runs(&on.workload))
         }
         Command::Unmanage { on, length, yes, waiting } => {
-            orders::give_for(OrderKind::Unmanage, &on.workload, length, &on.reason, *yes)?;
-            waiting.until(OrderEffect::Unmanaged(&on.workload))
+            orders::give_with_duration(OrderKind::Unmanage, &on.workload, length, &on.reason, *yes)?;
+            waiting.wait_for(OrderEffect::Unmanaged(&on.workload))
         }
         Command::Manage { on, waiting } => {
             orders::give(OrderKind::Manage, &on.workload, &on.reason, true)?;
-            waiting.until(OrderEffect::Managed(&on.workload))?;
-            let status = socket::status(Path::new(AGENT_SOCKET))?;
+            waiting.wait_for(OrderEffect::Managed(&on.workload))?;
+            let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
             match status.workload_named(&on.workload).is_some_and(|workload| workload.should_run()) {
-                true => waiting.until(OrderEffect::Runs(&on.workload)),
+                true => waiting.wait_for(OrderEffect::Runs(&on.workload)),
                 false => Ok(ExitCode::SUCCESS),
             }
         }
@@ -135,9 +139,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
 }
 
-fn named<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Workload, Failure> {
+fn find_workload<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Workload, CommandError> {
     let known: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
-    cluster.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &known))
+    cluster.workload_named(name).ok_or_else(|| orders::unknown_name_error("workload", name, &known))
 }
 
 /// A script may have just put a base backup in place. Until the keeper has seen it, another host would start with its own data.
@@ -150,14 +154,14 @@ fn await_replicas(workload: &str) {
     };
     // The order itself reports an agent that does not answer.
     wait::until_true(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {
-        !socket::status(Path::new(AGENT_SOCKET)).is_ok_and(is_unusable)
+        !agent_socket::status(Path::new(AGENT_SOCKET)).is_ok_and(is_unusable)
     });
 }
 
-fn list(json: bool) -> Ended {
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
-    let text = match status_report::workloads(&status) {
-        _ if json => serde_json::to_string(&status.workloads).map_err(Failure::unreadable)?,
+fn list(json: bool) -> CommandResult {
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+    let text = match status_report::format_workloads(&status) {
+        _ if json => serde_json::to_string(&status.workloads).map_err(CommandError::invalid_response)?,
         text if text.is_empty() => "no workload is configured".to_owned(),
         text => text.trim_end().to_owned(),
     };

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::data::{Mount, Volume};
+use super::local_mounts::{ContainerMount, ContainerVolume};
 
 pub(super) struct ComposeFile(Yaml);
 
@@ -13,9 +13,9 @@ pub(super) struct Service<'a> {
     pub(super) name: &'a str,
     pub(super) image: Option<&'a str>,
     /// The writable mounts.
-    pub(super) mounts: Vec<Mount>,
+    pub(super) mounts: Vec<ContainerMount>,
     /// The paths in the container of all mounts.
-    pub(super) targets: Vec<&'a str>,
+    pub(super) mount_targets: Vec<&'a str>,
 }
 
 /// One entry of a service's `volumes`.
@@ -34,7 +34,7 @@ impl ComposeFile {
     }
 
     /// The name of the project. `environment` is the content of `.env`.
-    pub(super) fn project(&self, folder: &Path, environment: &str) -> String {
+    pub(super) fn project_name(&self, folder: &Path, environment: &str) -> String {
         if let Some(name) = self.0["name"].as_str() {
             return name.to_owned();
         }
@@ -60,21 +60,24 @@ impl ComposeFile {
                 name,
                 image: service["image"].as_str(),
                 mounts: writable.map(|entry| self.mount(entry, name, folder, project)).collect(),
-                targets: entries.iter().map(|entry| entry.target).collect(),
+                mount_targets: entries.iter().map(|entry| entry.target).collect(),
             });
         }
         services
     }
 
-    fn mount(&self, entry: &Entry<'_>, service: &str, folder: &Path, project: &str) -> Mount {
+    fn mount(&self, entry: &Entry<'_>, service: &str, folder: &Path, project: &str) -> ContainerMount {
         let Some(source) = entry.source else {
-            return Mount::Anonymous { container: service.to_owned(), target: entry.target.to_owned() };
+            return ContainerMount::Anonymous {
+                container: service.to_owned(),
+                target: entry.target.to_owned(),
+            };
         };
         if let Some(in_home) = source.strip_prefix("~/") {
-            return Mount::Path(Path::new("/root").join(in_home));
+            return ContainerMount::Path(Path::new("/root").join(in_home));
         }
         if source.starts_with(['/', '.']) {
-            return Mount::Path(folder.join(source).components().collect());
+            return ContainerMount::Path(folder.join(source).components().collect());
         }
         let definition = &self.0["volumes"][source];
         let option = |name: &str| definition["driver_opts"][name].as_str().unwrap_or_default().to_owned();
@@ -83,7 +86,11 @@ impl ComposeFile {
             None if definition["external"].as_bool() == Some(true) => source.to_owned(),
             None => format!("{project}_{source}"),
         };
-        Mount::Volume(Volume { name, file_system: option("type"), device: option("device") })
+        ContainerMount::Volume(ContainerVolume {
+            name,
+            file_system: option("type"),
+            device: option("device"),
+        })
     }
 }
 
@@ -141,25 +148,27 @@ volumes:
     fn both_providers_yield_the_same_writable_mounts() {
         let folder = Path::new("/opt/Wiki");
         let volume = |name: &str, file_system: &str, device: &str| {
-            Mount::Volume(Volume {
+            ContainerMount::Volume(ContainerVolume {
                 name: name.into(),
                 file_system: file_system.into(),
                 device: device.into(),
             })
         };
         let expected = [
-            Mount::Path("/opt/Wiki/data".into()),
+            ContainerMount::Path("/opt/Wiki/data".into()),
             volume("wiki_uploads", "", ""),
             volume("wiki_nas", "nfs", ":/export"),
-            Mount::Anonymous { container: "db".into(), target: "/cache".into() },
+            ContainerMount::Anonymous { container: "db".into(), target: "/cache".into() },
         ];
         for text in [DOCKER, PODMAN] {
             let file = ComposeFile::parse(text).unwrap();
-            assert_eq!(file.project(folder, ""), "wiki");
+            assert_eq!(file.project_name(folder, ""), "wiki");
             assert_eq!(file.services(folder, "wiki")[0].mounts, expected);
         }
         assert_eq!(
-            ComposeFile::parse(PODMAN).unwrap().project(folder, "A=1\r\nCOMPOSE_PROJECT_NAME=\"docs\"\r\n"),
+            ComposeFile::parse(PODMAN)
+                .unwrap()
+                .project_name(folder, "A=1\r\nCOMPOSE_PROJECT_NAME=\"docs\"\r\n"),
             "docs"
         );
         assert!(ComposeFile::parse("volumes: {}").is_err());

@@ -7,7 +7,7 @@ use palisade_core::config::part::ContainerEngine;
 use palisade_os::program::{self, TimeLimit};
 use serde_json::Value;
 
-pub(super) fn ask(engine: ContainerEngine, arguments: &[&str]) -> Result<String, String> {
+pub(super) fn query(engine: ContainerEngine, arguments: &[&str]) -> Result<String, String> {
     let mut command = program::command(engine.command(), arguments);
     // The agent uses the local engine, whatever the administrator's session points to.
     command.env("DOCKER_HOST", "unix:///run/docker.sock").env_remove("DOCKER_CONTEXT");
@@ -15,7 +15,7 @@ pub(super) fn ask(engine: ContainerEngine, arguments: &[&str]) -> Result<String,
     Ok(program::stdout(&mut command, TimeLimit::QUICK_QUERY)?)
 }
 
-pub(super) fn ask_compose(
+pub(super) fn query_compose(
     engine: ContainerEngine,
     file: &Path,
     arguments: &[&str],
@@ -36,23 +36,23 @@ pub(super) fn inspect(engine: ContainerEngine, kind: &str, names: &[&str]) -> Re
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let json = ask(engine, &[&[kind, "inspect", "--"], names].concat())?;
+    let json = query(engine, &[&[kind, "inspect", "--"], names].concat())?;
     serde_json::from_str(&json)
         .map_err(|error| format!("{engine}'s description of a {kind} cannot be read: {error}"))
 }
 
 /// The descriptions of all containers that match this filter of `ps`.
-pub(super) fn containers(engine: ContainerEngine, filter: &str) -> Result<Vec<Value>, String> {
-    let ids = ask(engine, &["ps", "--all", "--quiet", "--no-trunc", "--filter", filter])?;
+pub(super) fn inspect_matching(engine: ContainerEngine, filter: &str) -> Result<Vec<Value>, String> {
+    let ids = query(engine, &["ps", "--all", "--quiet", "--no-trunc", "--filter", filter])?;
     inspect(engine, "container", &ids.lines().collect::<Vec<_>>())
 }
 
 /// The text at this JSON pointer, or an empty one.
-pub(super) fn text<'a>(description: &'a Value, pointer: &str) -> &'a str {
+pub(super) fn string_at<'a>(description: &'a Value, pointer: &str) -> &'a str {
     description.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Whether the value at this JSON pointer is `true`.
-pub(super) fn is_set(description: &Value, pointer: &str) -> bool {
+pub(super) fn is_true_at(description: &Value, pointer: &str) -> bool {
     description.pointer(pointer) == Some(&Value::Bool(true))
 }

@@ -12,22 +12,22 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::compose_file::ComposeFile;
-use super::data::{Mount, Volume};
-use super::engine::{self, is_set, text};
+use super::engine::{self, is_true_at, string_at};
+use super::local_mounts::{ContainerMount, ContainerVolume};
 use super::unit_settings;
-use crate::hand_back::word;
+use crate::hand_back::shell_quote;
 
 /// The length of the name that an engine gives to an anonymous volume.
 const ANONYMOUS_NAME_LENGTH: usize = 64;
 
 /// A value of `--container` or `--compose`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Subject {
+pub(crate) enum ContainerSource {
     Container(String),
     ComposeFile(PathBuf),
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for ContainerSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Container(name) => write!(f, "container {name}"),
@@ -37,25 +37,27 @@ impl fmt::Display for Subject {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Survey {
+pub(crate) struct ContainerSurvey {
     /// One for each subject and each installed engine.
-    pub(crate) findings: Vec<Finding>,
-    pub(crate) wrappers: Vec<WrapperUnit>,
+    pub(crate) findings: Vec<EngineFinding>,
+    #[serde(rename = "wrappers")]
+    pub(crate) wrapper_units: Vec<WrapperUnit>,
 }
 
 /// Whether an engine has containers of a subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Presence {
+pub(crate) enum ContainerPresence {
     NotFound,
     Stopped,
     Running,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Finding {
-    pub(crate) subject: Subject,
+pub(crate) struct EngineFinding {
+    #[serde(rename = "subject")]
+    pub(crate) source: ContainerSource,
     pub(crate) engine: ContainerEngine,
-    pub(crate) presence: Presence,
+    pub(crate) presence: ContainerPresence,
     /// The name of a Compose project.
     pub(crate) project: Option<String>,
     /// Why this engine cannot run the subject as a workload on this host.
@@ -65,7 +67,8 @@ pub(crate) struct Finding {
     /// The images that a start would have to download or build.
     pub(crate) missing_images: BTreeSet<String>,
     /// The units that start the containers.
-    pub(crate) units: BTreeSet<String>,
+    #[serde(rename = "units")]
+    pub(crate) wrapper_units: BTreeSet<String>,
 }
 
 /// A value of `--unit` that starts containers.
@@ -73,14 +76,15 @@ pub(crate) struct Finding {
 pub(crate) struct WrapperUnit {
     pub(crate) unit: String,
     /// The options of `workload add` that protect the containers themselves. `None` if the unit is the better way.
-    pub(crate) better_options: Option<String>,
+    #[serde(rename = "better_options")]
+    pub(crate) suggested_add_options: Option<String>,
 }
 
-pub(crate) fn survey(subjects: &[Subject], units: &[String]) -> Result<Survey, String> {
-    let mut survey = Survey::default();
+pub(crate) fn survey(subjects: &[ContainerSource], units: &[String]) -> Result<ContainerSurvey, String> {
+    let mut survey = ContainerSurvey::default();
     for engine in [ContainerEngine::Docker, ContainerEngine::Podman] {
         if container::is_installed(engine) {
-            survey.findings.extend(subjects.iter().map(|subject| Finding::examine(subject, engine)));
+            survey.findings.extend(subjects.iter().map(|subject| EngineFinding::examine(subject, engine)));
         }
     }
     for unit in units {
@@ -90,7 +94,9 @@ pub(crate) fn survey(subjects: &[Subject], units: &[String]) -> Result<Survey, S
             // Quadlet runs the container inside the unit's own cgroup, where the agent sees and kills it.
             let better_options =
                 if text.contains("--cgroups=split") { None } else { Some(options_for(&wrapped)) };
-            survey.wrappers.push(WrapperUnit { unit: unit.clone(), better_options });
+            survey
+                .wrapper_units
+                .push(WrapperUnit { unit: unit.clone(), suggested_add_options: better_options });
         }
     }
     Ok(survey)
@@ -105,7 +111,7 @@ fn check_unit_settings(unit: &str, file: &Path) -> Result<(), String> {
     {
         project_text += &file::read_text_or_empty(other)?;
     }
-    match unit_settings::first_lost(&unit_text(unit)?, folder, &project_text) {
+    match unit_settings::first_lost_setting(&unit_text(unit)?, folder, &project_text) {
         Some(setting) => Err(format!(
             "{unit} gives Compose {setting}, which the cluster would not. {}",
             env_file_remedy(folder)
@@ -120,9 +126,9 @@ fn check_start_options<'a>(
     folder: &Path,
     mut services: impl Iterator<Item = &'a str>,
 ) -> Result<(), String> {
-    let name = text(container, "/Name").trim_start_matches('/');
-    let service = text(container, "/Config/Labels/com.docker.compose.service");
-    let is_one_off = text(container, "/Config/Labels/com.docker.compose.oneoff") == "True";
+    let name = string_at(container, "/Name").trim_start_matches('/');
+    let service = string_at(container, "/Config/Labels/com.docker.compose.service");
+    let is_one_off = string_at(container, "/Config/Labels/com.docker.compose.oneoff") == "True";
     if !service.is_empty() && !is_one_off && services.all(|known| known != service) {
         return Err(format!(
             "container {name} runs, but Compose would not start its service {service}. Stop it, or set COMPOSE_PROFILES in {}",
@@ -152,7 +158,7 @@ fn options_for(wrapped: &[WrappedContainers]) -> String {
             let file = file.clone().or_else(|| default_file(folder));
             format!(
                 "--compose {}",
-                file.map_or_else(|| "FILE".to_owned(), |file| word(&file.to_string_lossy()))
+                file.map_or_else(|| "FILE".to_owned(), |file| shell_quote(&file.to_string_lossy()))
             )
         }
         WrappedContainers::StartsExisting(_, name) => format!("--container {name}"),
@@ -168,50 +174,50 @@ fn default_file(folder: &Path) -> Option<PathBuf> {
     DEFAULT_FILES.iter().map(|name| folder.join(name)).find(|file| file.exists())
 }
 
-impl Finding {
-    pub(crate) fn new(subject: Subject, engine: ContainerEngine) -> Self {
+impl EngineFinding {
+    pub(crate) fn new(subject: ContainerSource, engine: ContainerEngine) -> Self {
         Self {
-            subject,
+            source: subject,
             engine,
-            presence: Presence::NotFound,
+            presence: ContainerPresence::NotFound,
             project: None,
             obstacle: None,
             local_data: BTreeSet::new(),
             missing_images: BTreeSet::new(),
-            units: BTreeSet::new(),
+            wrapper_units: BTreeSet::new(),
         }
     }
 
-    fn examine(subject: &Subject, engine: ContainerEngine) -> Self {
+    fn examine(subject: &ContainerSource, engine: ContainerEngine) -> Self {
         let mut finding = Self::new(subject.clone(), engine);
         let result = match subject {
-            Subject::Container(name) => finding.examine_container(name),
-            Subject::ComposeFile(file) => finding.examine_project(file),
+            ContainerSource::Container(name) => finding.examine_container(name),
+            ContainerSource::ComposeFile(file) => finding.examine_project(file),
         };
         finding.obstacle = result.err();
         finding
     }
 
     fn examine_container(&mut self, name: &str) -> Result<(), String> {
-        let mut containers = engine::containers(self.engine, &format!("name={name}"))?;
-        containers.retain(|container| text(container, "/Name").trim_start_matches('/') == name);
+        let mut containers = engine::inspect_matching(self.engine, &format!("name={name}"))?;
+        containers.retain(|container| string_at(container, "/Name").trim_start_matches('/') == name);
         self.note_presence(&containers);
         let container =
             containers.first().ok_or_else(|| format!("{} has no container {name}", self.engine))?;
-        if is_set(container, "/HostConfig/AutoRemove") {
+        if is_true_at(container, "/HostConfig/AutoRemove") {
             return Err(format!("container {name} is deleted when it stops. Create it again without `--rm`"));
         }
-        if !["", "no", "never"].contains(&text(container, "/HostConfig/RestartPolicy/Name")) {
+        if !["", "no", "never"].contains(&string_at(container, "/HostConfig/RestartPolicy/Name")) {
             self.check_policy_can_be_removed(&format!("Create container {name} again with `--restart=no`"))?;
         }
-        self.units = container::wrapping_units(&ContainerSet::Single(self.engine, name.to_owned()))?;
+        self.wrapper_units = container::wrapping_units(&ContainerSet::Single(self.engine, name.to_owned()))?;
         let mounts = container.pointer("/Mounts").and_then(Value::as_array).into_iter().flatten();
         self.note_data(mounts.filter_map(|mount| writable_mount(name, mount)).collect())
     }
 
     fn examine_project(&mut self, file: &Path) -> Result<(), String> {
         let folder = file.parent().unwrap_or(file);
-        let all = engine::containers(self.engine, &format!("label={}", Compose::PROJECT_LABEL))?;
+        let all = engine::inspect_matching(self.engine, &format!("label={}", Compose::PROJECT_LABEL))?;
         let from_file: Vec<Value> = all
             .iter()
             .filter(|container| files_of(container).iter().any(|own| own == file))
@@ -219,22 +225,22 @@ impl Finding {
             .collect();
         self.note_presence(&from_file);
         check_file(file)?;
-        let config = ComposeFile::parse(&engine::ask_compose(self.engine, file, &["config"])?)?;
+        let config = ComposeFile::parse(&engine::query_compose(self.engine, file, &["config"])?)?;
         // Unlike `config`, this needs the engine.
-        engine::ask_compose(self.engine, file, &["ps", "-q"])?;
+        engine::query_compose(self.engine, file, &["ps", "-q"])?;
         let environment = file::read_text_or_empty(&folder.join(".env"))?;
-        let project = project_name(&from_file, config.project(folder, &environment), file)?;
+        let project = project_name(&from_file, config.project_name(folder, &environment), file)?;
         for container in all.iter().filter(|container| label(container, "") == project) {
             check_origin(container, file, &environment)?;
         }
         self.check_policy_can_be_removed("Use Docker on these hosts")?;
         let compose = Compose { file: file.to_owned(), project: project.clone(), engine: self.engine };
-        self.units = container::wrapping_units(&ContainerSet::Project(compose))?;
-        for unit in &self.units {
+        self.wrapper_units = container::wrapping_units(&ContainerSet::Project(compose))?;
+        for unit in &self.wrapper_units {
             check_unit_settings(unit, file)?;
         }
         let services = config.services(folder, &project);
-        for container in from_file.iter().filter(|container| is_set(container, "/State/Running")) {
+        for container in from_file.iter().filter(|container| is_true_at(container, "/State/Running")) {
             check_start_options(container, folder, services.iter().map(|service| service.name))?;
         }
         let mut mounts = Vec::new();
@@ -249,8 +255,8 @@ impl Finding {
             let declared =
                 descriptions.iter().filter_map(|image| image.pointer("/Config/Volumes")?.as_object());
             for target in declared.flat_map(serde_json::Map::keys) {
-                if !service.targets.iter().any(|own| Path::new(own) == Path::new(target)) {
-                    mounts.push(Mount::Anonymous {
+                if !service.mount_targets.iter().any(|own| Path::new(own) == Path::new(target)) {
+                    mounts.push(ContainerMount::Anonymous {
                         container: service.name.to_owned(),
                         target: target.clone(),
                     });
@@ -262,15 +268,15 @@ impl Finding {
     }
 
     fn note_presence(&mut self, containers: &[Value]) {
-        if containers.iter().any(|container| is_set(container, "/State/Running")) {
-            self.presence = Presence::Running;
+        if containers.iter().any(|container| is_true_at(container, "/State/Running")) {
+            self.presence = ContainerPresence::Running;
         } else if !containers.is_empty() {
-            self.presence = Presence::Stopped;
+            self.presence = ContainerPresence::Stopped;
         }
     }
 
     fn check_policy_can_be_removed(&self, remedy: &str) -> Result<(), String> {
-        if engine::ask(self.engine, &["update", "--help"])?.contains("--restart") {
+        if engine::query(self.engine, &["update", "--help"])?.contains("--restart") {
             return Ok(());
         }
         Err(format!(
@@ -279,34 +285,38 @@ impl Finding {
     }
 
     /// A volume that exists has the options that it was created with, whatever a file says now.
-    fn note_data(&mut self, mounts: Vec<Mount>) -> Result<(), String> {
-        let existing = engine::ask(self.engine, &["volume", "ls", "--quiet"])?;
+    fn note_data(&mut self, mounts: Vec<ContainerMount>) -> Result<(), String> {
+        let existing = engine::query(self.engine, &["volume", "ls", "--quiet"])?;
         for mut mount in mounts {
-            if let Mount::Volume(volume) = &mut mount
+            if let ContainerMount::Volume(volume) = &mut mount
                 && existing.lines().any(|name| name == volume.name)
                 && let Some(description) = engine::inspect(self.engine, "volume", &[&volume.name])?.first()
             {
-                text(description, "/Options/type").clone_into(&mut volume.file_system);
-                text(description, "/Options/device").clone_into(&mut volume.device);
+                string_at(description, "/Options/type").clone_into(&mut volume.file_system);
+                string_at(description, "/Options/device").clone_into(&mut volume.device);
             }
-            self.local_data.extend(mount.left_behind());
+            self.local_data.extend(mount.local_data_name());
         }
         Ok(())
     }
 }
 
-fn writable_mount(container: &str, mount: &Value) -> Option<Mount> {
-    if !is_set(mount, "/RW") {
+fn writable_mount(container: &str, mount: &Value) -> Option<ContainerMount> {
+    if !is_true_at(mount, "/RW") {
         return None;
     }
-    let name = text(mount, "/Name").to_owned();
-    match text(mount, "/Type") {
-        "bind" => Some(Mount::Path(text(mount, "/Source").into())),
-        "volume" if name.len() == ANONYMOUS_NAME_LENGTH => Some(Mount::Anonymous {
+    let name = string_at(mount, "/Name").to_owned();
+    match string_at(mount, "/Type") {
+        "bind" => Some(ContainerMount::Path(string_at(mount, "/Source").into())),
+        "volume" if name.len() == ANONYMOUS_NAME_LENGTH => Some(ContainerMount::Anonymous {
             container: container.to_owned(),
-            target: text(mount, "/Destination").to_owned(),
+            target: string_at(mount, "/Destination").to_owned(),
         }),
-        "volume" => Some(Mount::Volume(Volume { name, file_system: String::new(), device: String::new() })),
+        "volume" => Some(ContainerMount::Volume(ContainerVolume {
+            name,
+            file_system: String::new(),
+            device: String::new(),
+        })),
         _ => None,
     }
 }
@@ -373,7 +383,7 @@ fn files_of(container: &Value) -> Vec<PathBuf> {
 
 /// The label `com.docker.compose.project` with this suffix.
 fn label<'a>(container: &'a Value, suffix: &str) -> &'a str {
-    text(container, &format!("/Config/Labels/{}{suffix}", Compose::PROJECT_LABEL))
+    string_at(container, &format!("/Config/Labels/{}{suffix}", Compose::PROJECT_LABEL))
 }
 
 #[cfg(test)]

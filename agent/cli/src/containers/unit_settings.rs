@@ -6,7 +6,7 @@ use std::path::Path;
 const COMPOSE_VARIABLES: [&str; 3] = ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_ENV_FILES"];
 
 /// The first setting in the text of a unit that changes the project in `folder`. `project_text` is the text of the project's files.
-pub(super) fn first_lost(unit_text: &str, folder: &Path, project_text: &str) -> Option<String> {
+pub(super) fn first_lost_setting(unit_text: &str, folder: &Path, project_text: &str) -> Option<String> {
     let is_default_file = |path: &str| folder.join(path.trim_start_matches('-')) == folder.join(".env");
     for line in unit_text.replace("\\\n", " ").lines() {
         let Some((key, value)) = line.split_once('=') else { continue };
@@ -68,7 +68,8 @@ mod tests {
             ),
             ("ExecStart=/usr/bin/docker compose \\\n  --profile full up -d", Some("the profile full")),
         ] {
-            let lost = first_lost(unit, Path::new("/opt/wiki"), "volumes: [ '${SITE:-/site}:/data' ]");
+            let lost =
+                first_lost_setting(unit, Path::new("/opt/wiki"), "volumes: [ '${SITE:-/site}:/data' ]");
             assert_eq!(lost.as_deref(), expected, "{unit}");
         }
     }

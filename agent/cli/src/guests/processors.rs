@@ -11,21 +11,21 @@ use palisade_libvirt::SYSTEM_URI;
 const REMEDY: &str = "To migrate live, give such a guest a processor model that all its hosts have, as `virsh hypervisor-cpu-baseline` finds it";
 
 /// What libvirt has answered about the processor of one other host.
-pub(crate) struct Comparison {
-    pub(crate) to: String,
-    pub(crate) misfits: Result<CpuMismatches, String>,
+pub(crate) struct ProcessorComparison {
+    pub(crate) target_host: String,
+    pub(crate) incompatibilities: Result<CpuMismatches, String>,
 }
 
-impl Comparison {
+impl ProcessorComparison {
     /// Whether the processor is known not to fit this guest.
-    pub(crate) fn rules_out(&self, guest: &str) -> bool {
-        self.misfits.as_ref().is_ok_and(|misfits| misfits.contains_key(guest))
+    pub(crate) fn is_incompatible_with(&self, guest: &str) -> bool {
+        self.incompatibilities.as_ref().is_ok_and(|misfits| misfits.contains_key(guest))
     }
 
     /// The sentences about the guests that `is_meant` accepts. Guests that lack the same share one.
     pub(crate) fn warnings(&self, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
-        let to = &self.to;
-        let misfits = match &self.misfits {
+        let to = &self.target_host;
+        let misfits = match &self.incompatibilities {
             Ok(misfits) => misfits,
             Err(why) => {
                 return vec![format!(
@@ -48,16 +48,16 @@ impl Comparison {
 }
 
 /// The warnings about these moves, each of a workload from one host to another. `me` is this host.
-pub(crate) fn misfits(me: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String> {
+pub(crate) fn compatibility_warnings(me: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String> {
     let mut by_hosts: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
     for (workload, from, to) in moves.iter().filter(|(workload, ..)| workload.can_migrate()) {
         by_hosts.entry((from, to)).or_default().extend(workload.guests().map(|guest| guest.domain.clone()));
     }
     let uri = |host: &str| if host == me { SYSTEM_URI.to_owned() } else { libvirt_uri(host) };
     let compare = |((from, to), guests): ((&str, &str), Vec<String>)| {
-        Comparison {
-            to: to.to_owned(),
-            misfits: cpu_compatibility::find_cpu_mismatches(&uri(from), &uri(to), &guests),
+        ProcessorComparison {
+            target_host: to.to_owned(),
+            incompatibilities: cpu_compatibility::find_cpu_mismatches(&uri(from), &uri(to), &guests),
         }
         .warnings(|_| true)
     };
@@ -72,13 +72,17 @@ mod tests {
     fn guests_that_lack_the_same_share_a_warning_and_a_failed_comparison_rules_nothing_out() {
         let lacking = [("erp", "avx2"), ("mail", "avx2"), ("web", "aes")]
             .map(|(guest, why)| (guest.to_owned(), why.to_owned()));
-        let known = Comparison { to: "b".to_owned(), misfits: Ok(lacking.into()) };
+        let known =
+            ProcessorComparison { target_host: "b".to_owned(), incompatibilities: Ok(lacking.into()) };
         let expected = format!(
             "erp and mail cannot migrate live to b, because the processor there does not fit: avx2. {REMEDY}"
         );
         assert_eq!(known.warnings(|guest| guest != "web"), [expected]);
-        assert!(known.rules_out("web") && !known.rules_out("wiki"));
-        let unknown = Comparison { to: "b".to_owned(), misfits: Err("no answer".to_owned()) };
-        assert!(!unknown.rules_out("web") && unknown.warnings(|_| true).len() == 1);
+        assert!(known.is_incompatible_with("web") && !known.is_incompatible_with("wiki"));
+        let unknown = ProcessorComparison {
+            target_host: "b".to_owned(),
+            incompatibilities: Err("no answer".to_owned()),
+        };
+        assert!(!unknown.is_incompatible_with("web") && unknown.warnings(|_| true).len() == 1);
     }
 }

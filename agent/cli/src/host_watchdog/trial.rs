@@ -9,7 +9,7 @@ use palisade_client::format_versions::WATCHDOG_TEST;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::{time, wait};
 
-use crate::command::{Ended, Failure, failed, print};
+use crate::command::{CommandError, CommandResult, io_error, print};
 use crate::terminal;
 
 const NOTE: &str = WatchdogTrial::FILE;
@@ -20,19 +20,23 @@ const MARGIN: Duration = Duration::from_secs(2);
 /// How long the command waits beyond both, before it calls the watchdog useless.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Why there is nothing to test.
-pub(crate) const NONE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the \
+pub(crate) const NO_WATCHDOG_MESSAGE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the \
     drivers, and says how to load them";
 
 /// The id of this boot, and the record of the last test.
-pub(crate) fn last_test() -> Result<(String, Option<WatchdogTrial>), Failure> {
-    let boot = identity::boot_id().map_err(|error| Failure::failed(error.to_string()))?.to_string();
-    let last =
-        WATCHDOG_TEST.read_if_intact(Path::new(NOTE)).map_err(|error| Failure::failed(error.to_string()))?;
+pub(crate) fn last_test() -> Result<(String, Option<WatchdogTrial>), CommandError> {
+    let boot = identity::boot_id().map_err(|error| CommandError::failed(error.to_string()))?.to_string();
+    let last = WATCHDOG_TEST
+        .read_if_intact(Path::new(NOTE))
+        .map_err(|error| CommandError::failed(error.to_string()))?;
     Ok((boot, last))
 }
 
 /// Returns only if the watchdog does not reset this host.
-pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>, yes: bool) -> Ended {
+pub(crate) fn run_reset_test(
+    configured: Option<&palisade_core::config::WatchdogSettings>,
+    yes: bool,
+) -> CommandResult {
     let (boot, last) = last_test()?;
     let (device, timeout, long, margin) = match configured {
         Some(configured) => {
@@ -41,14 +45,14 @@ pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>,
             (configured.device.clone(), ms(timeout), ms(configured.timeout), ms(configured.reset_margin))
         }
         None => (
-            watchdog::find_usable(false).ok_or_else(|| Failure::failed(NONE))?,
+            watchdog::find_usable(false).ok_or_else(|| CommandError::failed(NO_WATCHDOG_MESSAGE))?,
             TIMEOUT,
             LONG_TIMEOUT,
             MARGIN,
         ),
     };
     if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "the agent is running, and it keeps the watchdog from resetting this host. Run `systemctl stop palisade`, which moves the workloads \
              to other hosts, then run this command again",
         ));
@@ -58,8 +62,8 @@ pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>,
         device.display(),
         timeout.as_secs()
     );
-    if !yes && !terminal::agrees(&question)? {
-        return Err(Failure::failed("nothing was done"));
+    if !yes && !terminal::ask_for_yes(&question)? {
+        return Err(CommandError::failed("nothing was done"));
     }
     let (hardware, timeout_ms, margin_ms) =
         (WatchdogTrial::hardware_id(&device), time::duration_ms(timeout), time::duration_ms(margin));
@@ -82,11 +86,11 @@ pub(crate) fn test(configured: Option<&palisade_core::config::WatchdogSettings>,
 
 /// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.
 /// If the device cannot be started, the `last` test stands.
-fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) -> Ended {
+fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) -> CommandResult {
     // A record that an interrupted command has left would pass for a reset in time.
-    let ends = terminal::interrupts();
-    ends.thread_block().map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
-    note(test)?;
+    let ends = terminal::interrupt_signals();
+    ends.thread_block().map_err(|error| CommandError::failed(format!("cannot block signals: {error}")))?;
+    store_test_record(test)?;
     nix::unistd::sync();
     let mut timeout = Duration::from_millis(test.timeout_ms);
     let watchdog = OpenWatchdog::open(&test.device, timeout).or_else(|error| {
@@ -101,7 +105,7 @@ fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) 
     let watchdog = watchdog.map_err(|error: watchdog::WatchdogError| {
         // The record of this test proves nothing either, and has kept a failure.
         drop(last.map_or_else(|| PrivateFiles.remove(NOTE.as_ref()), WatchdogTrial::store));
-        Failure::failed(error.to_string())
+        CommandError::failed(error.to_string())
     })?;
     let start = Instant::now();
     let limit = timeout + Duration::from_millis(test.margin_ms) + PATIENCE;
@@ -111,7 +115,7 @@ fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) 
     while start.elapsed() < limit {
         wait::pause(Duration::from_millis(WatchdogTrial::WRITE_INTERVAL_MS));
         test.ran_after_start_ms = time::duration_ms(start.elapsed());
-        note(test)?;
+        store_test_record(test)?;
     }
     // SAFE-4: the agent reads this. If it cannot be written, the last record shows the failure too.
     drop(WatchdogTrial { has_failed: true, ..test.ended_without_reset() }.store());
@@ -121,7 +125,7 @@ fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) 
             format!(". The watchdog cannot be stopped either ({error}), so it may still reset this host")
         }
     };
-    Err(Failure::failed(format!(
+    Err(CommandError::failed(format!(
         "{} has not reset this host within {} s, so this watchdog does not work, and the agent will not rely on it. Enable it in the firmware's settings, or use another one{stopped}",
         test.device.display(),
         limit.as_secs()
@@ -129,6 +133,6 @@ fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) 
 }
 
 /// Stores the record of a test, so that it survives the reset.
-pub(crate) fn note(test: &WatchdogTrial) -> Result<(), Failure> {
-    test.store().map_err(|error| failed(NOTE, &error))
+pub(crate) fn store_test_record(test: &WatchdogTrial) -> Result<(), CommandError> {
+    test.store().map_err(|error| io_error(NOTE, &error))
 }

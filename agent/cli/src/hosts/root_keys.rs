@@ -3,18 +3,18 @@
 //! Only an operator's yes adds a login. The configuration decides how long it lasts: whenever a host gets a new one, it removes the logins
 //! of the hosts that are gone. No setting of sshd changes.
 
-mod lines;
-pub(crate) mod local;
+mod key_lines;
+pub(crate) mod local_files;
 
-pub(crate) use lines::Revocation;
+pub(crate) use key_lines::KeyRevocation;
 use palisade_client::join_with_and;
 use palisade_core::config::Cluster;
 
-use super::login::Sudo;
-use super::{Host, Hosts, all_succeed, at_once, target};
-use crate::command::{Failure, print};
-use crate::facts::HostFacts;
-use crate::{host_names, tasks, terminal};
+use super::login::SudoMode;
+use super::{HostConnections, TargetHost, require_all_ok, run_in_parallel, ssh_host_name};
+use crate::command::{CommandError, print};
+use crate::host_facts::HostFacts;
+use crate::{host_names, remote_tasks, terminal};
 
 /// Prints root's public key, which it makes if there is none, and then the keys of the host.
 const KEYS: &str = r#"set -e; umask 077; mkdir -p ~root/.ssh; cd ~root/.ssh
@@ -25,8 +25,12 @@ const ADD: &str = r#"set -e; umask 077; cd ~root/.ssh; touch "$1"; [ -z "$(tail 
     while read -r line; do grep -qxF -- "$line" "$1" || printf '%s\n' "$line" >>"$1"; done"#;
 
 /// Makes the offer if a host was reached through sudo. `--yes` skips the question, and gives no login.
-pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), Failure> {
-    let is_root = |host: &Host| matches!(hosts.login(host.destination()).sudo, Sudo::NotNeeded);
+pub(crate) fn offer_root_logins(
+    hosts: &HostConnections,
+    seen: &[HostFacts],
+    yes: bool,
+) -> Result<(), CommandError> {
+    let is_root = |host: &TargetHost| matches!(hosts.login(host.destination()).sudo, SudoMode::NotNeeded);
     if yes || hosts.all().iter().all(is_root) {
         return Ok(());
     }
@@ -35,13 +39,13 @@ pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), 
         "With ssh keys for root, later commands need no passwords, and VMs can migrate live.\nType yes to let root log in between {}: ",
         join_with_and(&names)
     );
-    if !terminal::takes_offer(&question)? {
+    if !terminal::confirm_optional(&question)? {
         return Ok(());
     }
     exchange(hosts, seen)?;
     for host in hosts.all() {
         let others = hosts.all().iter().filter(|other| *other != host);
-        let log_in = |other: &Host| {
+        let log_in = |other: &TargetHost| {
             hosts.run(
                 host,
                 &[
@@ -55,7 +59,7 @@ pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), 
             )
         };
         for (other, why) in
-            at_once(others, log_in).into_iter().filter_map(|(other, done)| Some((other, done.err()?)))
+            run_in_parallel(others, log_in).into_iter().filter_map(|(other, done)| Some((other, done.err()?)))
         {
             print(&format!(
                 "warning: root on {0} still cannot run `ssh {1}` ({why}). Check that {0} knows this name, and `PermitRootLogin` on {1}\n",
@@ -67,12 +71,12 @@ pub(crate) fn offer(hosts: &Hosts, seen: &[HostFacts], yes: bool) -> Result<(), 
 }
 
 /// Takes the login of `host` away on all `hosts`, and names those where a line of an administrator may still let it in.
-pub(crate) fn revoke(hosts: &Hosts, revocation: &Revocation) -> Result<(), Failure> {
-    let remaining = hosts.ask_all(&tasks::revoke_root_logins(std::slice::from_ref(revocation)))?;
+pub(crate) fn revoke(hosts: &HostConnections, revocation: &KeyRevocation) -> Result<(), CommandError> {
+    let remaining = hosts.ask_all(&remote_tasks::revoke_root_logins(std::slice::from_ref(revocation)))?;
     let open = hosts.all().iter().zip(remaining).filter(|(_, remaining)| !remaining.is_empty());
     let open: Vec<&str> = open.map(|(host, _)| host.name.as_str()).collect();
     if !open.is_empty() {
-        let machine = if revocation.is_replaced { "the old machine of " } else { "" };
+        let machine = if revocation.is_host_replaced { "the old machine of " } else { "" };
         print(&format!(
             "warning: {machine}{} may still log in as root on {}, by a line in root's authorized_keys that is not known to be Palisade's. Delete that line by hand\n",
             revocation.host,
@@ -83,46 +87,50 @@ pub(crate) fn revoke(hosts: &Hosts, revocation: &Revocation) -> Result<(), Failu
 }
 
 /// One revocation for each host of a cluster, with the keys of those that are reached.
-pub(crate) fn of_all(hosts: &Hosts, cluster: Option<&Cluster>) -> Result<Vec<Revocation>, Failure> {
-    let keys = hosts.ask_all(&tasks::root_public_key())?;
+pub(crate) fn revocations_for_all(
+    hosts: &HostConnections,
+    cluster: Option<&Cluster>,
+) -> Result<Vec<KeyRevocation>, CommandError> {
+    let keys = hosts.ask_all(&remote_tasks::root_public_key())?;
     let revocation = |name: &String| {
         let reached = hosts.all().iter().zip(&keys).find(|(host, _)| host.name == *name);
-        Revocation {
+        KeyRevocation {
             host: name.clone(),
             public_key: reached.and_then(|(_, key)| key.clone()),
-            is_replaced: false,
+            is_host_replaced: false,
         }
     };
     Ok(cluster.iter().flat_map(|cluster| &cluster.hosts).map(|host| revocation(&host.name)).collect())
 }
 
 /// Has `hosts`, which were off during a `palisade host replace`, drop the keys that this host no longer has.
-pub(crate) fn catch_up(hosts: &Hosts) -> Result<(), Failure> {
-    let current = local::current_keys()?;
+pub(crate) fn drop_stale_keys(hosts: &HostConnections) -> Result<(), CommandError> {
+    let current = local_files::stale_key_revocations()?;
     // The agents pass on only the steps of a push.
-    if current.is_empty() || hosts.uses_agents() {
+    if current.is_empty() || hosts.sends_via_agents() {
         return Ok(());
     }
-    hosts.ask_all(&tasks::revoke_root_logins(&current)).map(drop)
+    hosts.ask_all(&remote_tasks::revoke_root_logins(&current)).map(drop)
 }
 
-fn exchange(hosts: &Hosts, seen: &[HostFacts]) -> Result<(), Failure> {
-    let keys = all_succeed(hosts.each(hosts.all(), &["sh", "-c", KEYS]))?;
+fn exchange(hosts: &HostConnections, seen: &[HostFacts]) -> Result<(), CommandError> {
+    let keys = require_all_ok(hosts.run_on_each(hosts.all(), &["sh", "-c", KEYS]))?;
     let mut authorized = String::new();
     let mut known = String::new();
     for ((host, seen), keys) in hosts.all().iter().zip(seen).zip(keys) {
-        let mut names = vec![host.name.clone(), seen.name.clone(), target(host.destination())];
+        let mut names = vec![host.name.clone(), seen.name.clone(), ssh_host_name(host.destination())];
         names.extend(seen.addresses.iter().map(|(address, _)| address.to_string()));
         names.dedup();
         let keys = String::from_utf8_lossy(&keys);
         let mut keys = keys.lines();
-        let login =
-            keys.next().and_then(|key| lines::tagged(key, &host_names::name(host, seen), &seen.machine));
+        let login = keys.next().and_then(|key| {
+            key_lines::authorized_key_line(key, &host_names::configured_name(host, seen), &seen.machine_uuid)
+        });
         authorized.extend(login.map(|line| line + "\n"));
-        known.extend(keys.filter_map(|key| lines::known_host(&names, key)).map(|line| line + "\n"));
+        known.extend(keys.filter_map(|key| key_lines::known_hosts_line(&names, key)).map(|line| line + "\n"));
     }
     for (file, lines) in [("authorized_keys", authorized), ("known_hosts", known)] {
-        all_succeed(at_once(hosts.all(), |host| {
+        require_all_ok(run_in_parallel(hosts.all(), |host| {
             hosts.run(host, &["sh", "-c", ADD, "sh", file], lines.as_bytes())
         }))?;
     }

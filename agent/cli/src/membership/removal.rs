@@ -12,13 +12,13 @@ use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
 use palisade_proto::HostId;
 
-use super::wait;
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{agree, edited, outdated, push_with};
-use crate::facts::look_at;
-use crate::hosts::root_keys::{self, Revocation};
-use crate::hosts::{Host, Hosts, of_cluster, together};
-use crate::{orders, parcel, socket, tasks};
+use super::await_status;
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{confirm_changes, edit_or_advise_manual_push, outdated_hosts, push_with_files};
+use crate::host_facts::gather;
+use crate::hosts::root_keys::{self, KeyRevocation};
+use crate::hosts::{HostConnections, TargetHost, combine_errors, from_cluster};
+use crate::{agent_socket, file_bundle, orders, remote_tasks};
 
 /// For the journal.
 const REASON: &str = "the host is removed from the cluster";
@@ -33,32 +33,32 @@ pub(crate) fn remove(
     going: HostsToLose<'_>,
     gone: &[&ConfiguredHost],
     yes: bool,
-) -> Ended {
+) -> CommandResult {
     let cluster = before.cluster();
     let names: Vec<&str> = gone.iter().map(|host| host.name.as_str()).collect();
-    let (leaving, others): (Vec<Host>, Vec<Host>) =
-        of_cluster(cluster)?.into_iter().partition(|host| names.contains(&host.name.as_str()));
-    if let Some(own) = leaving.iter().find(|host| host.at.is_none()) {
-        return Err(Failure::usage(format!(
+    let (leaving, others): (Vec<TargetHost>, Vec<TargetHost>) =
+        from_cluster(cluster)?.into_iter().partition(|host| names.contains(&host.name.as_str()));
+    if let Some(own) = leaving.iter().find(|host| host.ssh_destination.is_none()) {
+        return Err(CommandError::usage(format!(
             "{} is this host. Run the same command on another host of the cluster, which stays",
             own.name
         )));
     }
     needed(cluster, gone)?;
-    let hosts = Hosts::reach_living(others)?;
-    let status = super::status(&look_at(&hosts, [])?)?;
-    let see = |host: Host| {
+    let hosts = HostConnections::connect_available(others)?;
+    let status = super::cluster_status(&gather(&hosts, [])?)?;
+    let see = |host: TargetHost| {
         let state =
             status.as_ref().map(|status| may_go(status, &host.name)).transpose()?.unwrap_or(State::Out);
-        match (state, hosts.connect(&host, &["true"]).err()) {
-            (State::Member, Some(why)) => Err(Failure::failed(format!("{}: {why}", host.name))),
+        match (state, hosts.open_connection(&host, &["true"]).err()) {
+            (State::Member, Some(why)) => Err(CommandError::failed(format!("{}: {why}", host.name))),
             (state, unreached) => Ok(Leaving { host, state, unreached }),
         }
     };
     let leaving = leaving.into_iter().map(see).collect::<Result<Vec<_>, _>>()?;
     let is_emptied = |site: &&Site| cluster.hosts_at(site).all(|host| names.contains(&host.name.as_str()));
     let emptied = cluster.sites.iter().find(is_emptied);
-    let changed = edited(before, |edit| {
+    let changed = edit_or_advise_manual_push(before, |edit| {
         edit.remove_hosts(&names);
         emptied.iter().for_each(|site| edit.remove_sites(&site.name));
     })?;
@@ -69,10 +69,10 @@ pub(crate) fn remove(
             format!("Site {} has no host then, so the cluster has no sites any more", site.name)
         }));
     let reason = format!("{} was removed", in_words(going));
-    let text = changed.written.text().as_bytes();
+    let text = changed.config.text().as_bytes();
     let reached = || leaving.iter().filter(|one| one.unreached.is_none());
-    push_with(&hosts, changed.written.cluster(), text, &[], Some(&reason), &|reports| {
-        agree(before, &changed.lines, &effects, reports, yes)?;
+    push_with_files(&hosts, changed.config.cluster(), text, &[], Some(&reason), &|reports| {
+        confirm_changes(before, &changed.diff, &effects, reports, yes)?;
         if let Some(status) = &status {
             drain(&leaving)?;
             reached().try_for_each(|one| stop_agent(&hosts, &one.host))?;
@@ -81,20 +81,20 @@ pub(crate) fn remove(
         leaving.iter().try_for_each(|one| one.lock_out(&hosts))
     })?;
     // This comes last, because a repeated command has to log in to these hosts.
-    let logins = root_keys::of_all(&hosts, Some(cluster))?;
+    let logins = root_keys::revocations_for_all(&hosts, Some(cluster))?;
     for one in reached() {
-        if let Err(failure) = hosts.ask(&one.host, &tasks::revoke_all_root_logins(&logins)) {
+        if let Err(failure) = hosts.ask(&one.host, &remote_tasks::revoke_all_root_logins(&logins)) {
             print(&format!("warning: the cluster may still log in as root on {}\n", failure.message));
         }
     }
     names.iter().for_each(|name| print(&format!("{name} is no longer in the cluster\n")));
     let mut left: Vec<String> = leaving.iter().flat_map(Leaving::left_to_do).collect();
-    let unused = unused(cluster, changed.written.cluster());
+    let unused = unused(cluster, changed.config.cluster());
     if !unused.is_empty() {
         left.push(format!("the other hosts no longer need {}. You can delete this there", unused.join(", ")));
     }
     left.iter().for_each(|left| print(&format!("note: {left}\n")));
-    outdated::tell(&hosts);
+    outdated_hosts::report_absent_hosts(&hosts);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -106,19 +106,19 @@ fn in_words(going: HostsToLose<'_>) -> String {
 }
 
 /// Fails if a workload can run only on these hosts.
-fn needed(cluster: &Cluster, gone: &[&ConfiguredHost]) -> Result<(), Failure> {
+fn needed(cluster: &Cluster, gone: &[&ConfiguredHost]) -> Result<(), CommandError> {
     let goes = |id: &HostId| gone.iter().any(|host| host.id == *id);
     let only = cluster.workloads.iter().filter(|workload| workload.hosts.iter().all(goes));
     let only: Vec<&str> = only.map(|workload| workload.name.as_str()).collect();
     if cluster.hosts.len() == 1 {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "this is the only host of the cluster. To end the cluster, run `palisade destroy`",
         ));
     }
     if only.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!(
+    Err(CommandError::failed(format!(
         "these workloads may run only on {}: {}. Add another host to their `hosts` in cluster.toml, or stop and remove them, and run `palisade push`. Then run the same command again",
         gone.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", "),
         only.join(", ")
@@ -127,7 +127,7 @@ fn needed(cluster: &Cluster, gone: &[&ConfiguredHost]) -> Result<(), Failure> {
 
 /// A host that is being removed.
 struct Leaving {
-    host: Host,
+    host: TargetHost,
     state: State,
     /// Why ssh does not reach it.
     unreached: Option<String>,
@@ -135,13 +135,13 @@ struct Leaving {
 
 impl Leaving {
     /// Takes the host's root login away, and deletes the copy with which it could start after a mistake in its `cluster.toml`.
-    fn lock_out(&self, hosts: &Hosts) -> Result<(), Failure> {
-        let mut revocation = Revocation { host: self.host.name.clone(), ..Revocation::default() };
+    fn lock_out(&self, hosts: &HostConnections) -> Result<(), CommandError> {
+        let mut revocation = KeyRevocation { host: self.host.name.clone(), ..KeyRevocation::default() };
         if self.unreached.is_none() {
             // The host may have another release or a broken disk, which must not keep it in the cluster.
             let asked = hosts
-                .ask(&self.host, &tasks::delete_accepted_configuration())
-                .and_then(|()| hosts.ask(&self.host, &tasks::root_public_key()));
+                .ask(&self.host, &remote_tasks::delete_accepted_configuration())
+                .and_then(|()| hosts.ask(&self.host, &remote_tasks::root_public_key()));
             match asked {
                 Ok(key) => revocation.public_key = key,
                 Err(failure) => print(&format!(
@@ -183,7 +183,7 @@ enum State {
 }
 
 /// Fails if the host may still run workloads unseen, or if the others would have no quorum without it.
-fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
+fn may_go(status: &Status, name: &str) -> Result<State, CommandError> {
     if status.host_named(name).is_none_or(HostStatus::is_out_of_cluster) {
         return Ok(State::Out);
     }
@@ -193,15 +193,15 @@ fn may_go(status: &Status, name: &str) -> Result<State, Failure> {
     told.extend(unseen.map(|why| {
         format!("{why}. Remove the host when its state is `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`")
     }));
-    if told.is_empty() { Ok(State::Member) } else { Err(together(&told)) }
+    if told.is_empty() { Ok(State::Member) } else { Err(combine_errors(&told)) }
 }
 
 /// The workloads that members give away. Fails if no other host can take one of them now.
-fn moving(going: HostsToLose<'_>) -> Result<Vec<String>, Failure> {
+fn moving(going: HostsToLose<'_>) -> Result<Vec<String>, CommandError> {
     let prediction = forecast(going, DepartureKind::Drain)?;
     let staying = prediction.workload_objections();
     if !staying.is_empty() {
-        return Err(together(&staying));
+        return Err(combine_errors(&staying));
     }
     let there: Vec<&str> = prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
     let (HostsToLose::Host(name) | HostsToLose::Site(name)) = going;
@@ -209,25 +209,30 @@ fn moving(going: HostsToLose<'_>) -> Result<Vec<String>, Failure> {
     Ok(Some(moved).filter(|_| !there.is_empty()).into_iter().collect())
 }
 
-fn forecast(going: HostsToLose<'_>, departure: DepartureKind) -> Result<Forecast, Failure> {
+fn forecast(going: HostsToLose<'_>, departure: DepartureKind) -> Result<Forecast, CommandError> {
     Ok(request_forecast(Path::new(AGENT_SOCKET), going, departure)?)
 }
 
-fn order(verb: OrderKind, name: &str) -> Result<String, Failure> {
-    socket::give(Path::new(AGENT_SOCKET), verb, &OrderBody::new(name, REASON), orders::unknown)
+fn order(verb: OrderKind, name: &str) -> Result<String, CommandError> {
+    agent_socket::give_order(
+        Path::new(AGENT_SOCKET),
+        verb,
+        &OrderBody::new(name, REASON),
+        orders::unknown_host_error,
+    )
 }
 
 /// Moves the workloads away from the members.
-fn drain(leaving: &[Leaving]) -> Result<(), Failure> {
+fn drain(leaving: &[Leaving]) -> Result<(), CommandError> {
     let members = leaving.iter().filter(|one| one.state == State::Member);
     let names: Vec<&String> = members.map(|one| &one.host.name).collect();
     let order_all = |verb| names.iter().try_for_each(|name| order(verb, name).map(drop));
     order_all(OrderKind::Drain)?;
     for name in &names {
         let runs = |workload: &WorkloadStatus| workload.busy_hosts.contains(name);
-        if wait(MOVE_LIMIT, |status| !status.workloads.iter().any(runs)).is_err() {
+        if await_status(MOVE_LIMIT, |status| !status.workloads.iter().any(runs)).is_err() {
             order_all(OrderKind::Undrain)?;
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "{name}: its workloads have not moved away. `palisade status` shows why they stay"
             )));
         }
@@ -237,21 +242,21 @@ fn drain(leaving: &[Leaving]) -> Result<(), Failure> {
 }
 
 /// Ends the part that the host takes in the cluster.
-fn stop_agent(hosts: &Hosts, host: &Host) -> Result<(), Failure> {
+fn stop_agent(hosts: &HostConnections, host: &TargetHost) -> Result<(), CommandError> {
     let name = host.name.as_str();
-    let failed = |why: String| Failure::failed(format!("{name}: {why}"));
+    let failed = |why: String| CommandError::failed(format!("{name}: {why}"));
     hosts.run(host, &systemctl_argv(&["disable", "--quiet", "--now", "palisade"]), b"").map_err(failed)?;
     let is_out = |status: &Status| {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
         hosts.any(|host| host.is_out_of_cluster())
     };
-    wait(LEAVE_LIMIT, is_out).map_err(|states| {
+    await_status(LEAVE_LIMIT, is_out).map_err(|states| {
         failed(format!("its agent has stopped, but the other hosts have not heard this: {states}"))
     })
 }
 
 /// Ends the drain and the maintenance of the host, since the agents would remember them for its id.
-fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), Failure> {
+fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), CommandError> {
     let Some(host) = status.hosts.iter().find(|host| host.name == name) else { return Ok(()) };
     if state == State::Member || host.drained {
         order(OrderKind::Undrain, name)?;
@@ -264,8 +269,8 @@ fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), Failur
 
 /// The files that only the removed host's devices needed.
 fn unused(before: &Cluster, after: &Cluster) -> Vec<String> {
-    let needed = parcel::required_files(after);
-    let files = parcel::required_files(before).into_iter().filter(|file| !needed.contains(file));
+    let needed = file_bundle::required_files(after);
+    let files = file_bundle::required_files(before).into_iter().filter(|file| !needed.contains(file));
     files.map(|(path, _)| path.display().to_string()).collect()
 }
 

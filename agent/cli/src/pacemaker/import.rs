@@ -1,25 +1,25 @@
 //! Converts the configuration of a Pacemaker cluster (its CIB) into one of Palisade, and parses the state of its resources.
 
-mod accepted;
 mod cib;
+mod config_file;
 mod constraints;
 pub(crate) mod convert;
 mod devices;
 mod element;
-mod file;
 mod for_init;
 pub(crate) mod input;
-mod leftovers;
 mod messages;
 mod parts;
+mod resource_state;
+mod resource_units;
 mod rules;
 mod settings;
-mod state;
+mod toml_format;
 mod topology;
-mod units;
+mod unconverted;
+mod valid_config;
 mod values;
 mod workloads;
-mod written;
 
-pub(crate) use self::for_init::{BmcLogin, ForInit, for_init, virtual_ips};
-pub(crate) use self::state::{Active, active};
+pub(crate) use self::for_init::{BmcLogin, InitImport, import_for_init, virtual_ips};
+pub(crate) use self::resource_state::{ActiveResource, parse_active_resources};

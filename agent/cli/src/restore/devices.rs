@@ -7,29 +7,29 @@ use palisade_guests::backup::devices::{self, PreservedDevice, StagedVolumeState}
 use palisade_jobs::backup::restore::{PlannedRestore, RestoredPath};
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
 
-use crate::command::{Failure, print};
-use crate::guests::copied;
-use crate::hosts::{Host, Hosts};
+use crate::command::{CommandError, print};
+use crate::guests::replicated;
+use crate::hosts::{HostConnections, TargetHost};
 
 fn of<'a>(restore: &'a PlannedRestore<'_>) -> impl Iterator<Item = &'a RestoredPath> {
     restore.paths.iter().filter(|place| place.is_for_device)
 }
 
 /// Whether the restore may begin. It `starts` the workload if an agent runs, and the operator has not forbidden that.
-pub(super) fn check(restore: &PlannedRestore<'_>, replaces: bool, starts: bool) -> Result<(), Failure> {
+pub(super) fn check(restore: &PlannedRestore<'_>, replaces: bool, starts: bool) -> Result<(), CommandError> {
     let Some(device) = of(restore).next().map(|place| place.backup_path.display()) else { return Ok(()) };
     match (replaces, starts) {
         (true, true) => Ok(()),
-        (false, _) => Err(Failure::failed(format!(
+        (false, _) => Err(CommandError::failed(format!(
             "{device} is a device, and was not changed. To restore onto it, add --replace. To restore to another place, add --as DIR"
         ))),
-        (true, false) => Err(Failure::failed(format!(
+        (true, false) => Err(CommandError::failed(format!(
             "{device} is a device, which gets its data while the guest runs. Start the cluster, and leave out --no-start"
         ))),
     }
 }
 
-pub(super) fn in_words(restore: &PlannedRestore<'_>, folder: &Path) -> String {
+pub(super) fn describe(restore: &PlannedRestore<'_>, folder: &Path) -> String {
     let all: String = of(restore).map(|place| format!("  {}\n", place.backup_path.display())).collect();
     if all.is_empty() {
         return all;
@@ -41,7 +41,7 @@ pub(super) fn in_words(restore: &PlannedRestore<'_>, folder: &Path) -> String {
 }
 
 /// The devices of a restore whose files are in their places.
-pub(super) struct Devices<'a> {
+pub(super) struct DeviceRestore<'a> {
     domain: &'a str,
     /// Each disk, with the identity of its restored image.
     disks: Vec<(&'a RestoredPath, CreatedFile)>,
@@ -50,9 +50,12 @@ pub(super) struct Devices<'a> {
     kept: Vec<PreservedDevice>,
 }
 
-impl<'a> Devices<'a> {
+impl<'a> DeviceRestore<'a> {
     /// Lets the next start use the restored files. The workload must be stopped.
-    pub(super) fn use_next(restore: &'a PlannedRestore<'_>, workload: &'a Workload) -> Result<Self, String> {
+    pub(super) fn use_restored_files(
+        restore: &'a PlannedRestore<'_>,
+        workload: &'a Workload,
+    ) -> Result<Self, String> {
         let guest = workload.guests().next();
         let domain = guest.map_or("", |guest| &guest.domain);
         let (state, disks): (Vec<_>, Vec<_>) = of(restore).partition(|place| {
@@ -76,7 +79,7 @@ impl<'a> Devices<'a> {
     }
 
     /// The guest runs from the images. No device changes.
-    pub(super) fn keep_content(&mut self) -> Result<(), String> {
+    pub(super) fn save_device_content(&mut self) -> Result<(), String> {
         for (place, _) in &self.disks {
             let kept = devices::preserve_device(self.domain, &place.backup_path, &place.target, || {
                 place.spare_bytes()
@@ -92,12 +95,12 @@ impl<'a> Devices<'a> {
     }
 
     /// Lets the next start use the devices again. The workload must be stopped.
-    pub(super) fn take_back(self) -> Result<(), String> {
+    pub(super) fn revert(self) -> Result<(), String> {
         self.state.map_or(Ok(()), |(_, state)| state.roll_back())
     }
 
     /// Moves the running guest to the devices whose content is kept, and removes the images.
-    pub(super) fn overwrite(self, here: &str) -> Result<(), Failure> {
+    pub(super) fn overwrite_devices(self, here: &str) -> Result<(), CommandError> {
         let places: Vec<(String, PathBuf)> = self
             .kept
             .iter()
@@ -105,9 +108,9 @@ impl<'a> Devices<'a> {
             .map(|(kept, (place, _))| (kept.disk.clone(), place.backup_path.clone()))
             .collect();
         if !places.is_empty() {
-            let host = Host { name: here.to_owned(), at: None };
-            copied::move_disks(&Hosts::reach(vec![host.clone()])?, &host, self.domain, &places).map_err(|failure| {
-                Failure::failed(format!(
+            let host = TargetHost { name: here.to_owned(), ssh_destination: None };
+            replicated::move_disks(&HostConnections::connect_all(vec![host.clone()])?, &host, self.domain, &places).map_err(|failure| {
+                CommandError::failed(format!(
                     "{} has the restored data, but only in files on this host: {}. Correct that, and run the restore again",
                     self.domain, failure.message
                 ))

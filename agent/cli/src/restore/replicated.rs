@@ -9,9 +9,9 @@ use palisade_jobs::backup::LocalBackup;
 use palisade_jobs::backup::restore::PlannedRestore;
 use palisade_proto::HostId;
 
-use crate::backups::Backups;
-use crate::command::Failure;
-use crate::guests::copied::resource_of;
+use crate::backups::BackupContext;
+use crate::command::CommandError;
+use crate::guests::replicated::drbd_resource;
 
 /// The replicated part of a workload, on this host.
 pub(super) struct ReplicatedData<'a> {
@@ -21,12 +21,16 @@ pub(super) struct ReplicatedData<'a> {
 
 impl<'a> ReplicatedData<'a> {
     /// `None` if the workload has no replicas, or the backup has only other files of it.
-    pub(super) fn of(backups: &Backups, backup: &LocalBackup, workload: &'a Workload) -> Option<Self> {
+    pub(super) fn for_backup(
+        backups: &BackupContext,
+        backup: &LocalBackup,
+        workload: &'a Workload,
+    ) -> Option<Self> {
         let kind = workload.parts.iter().map(|part| &part.kind).find(|kind| kind.is_replicated())?;
-        let data = Self { kind, me: backups.cluster.host_named(&backups.host)?.id };
+        let data = Self { kind, me: backups.cluster.host_named(&backups.local_host_name)?.id };
         let is_saved = match data.folder() {
             Some(folder) => backup.paths().iter().any(|path| overlaps(path, folder)),
-            None => backup.database_name().is_some() || resource_of(workload).is_some(),
+            None => backup.database_name().is_some() || drbd_resource(workload).is_some(),
         };
         is_saved.then_some(data)
     }
@@ -42,7 +46,7 @@ impl<'a> ReplicatedData<'a> {
     }
 
     /// Call this before the exchange. A restored database gets Palisade's file in its stage, and DRBD keeps it outside of the data.
-    pub(super) fn save_copy_file(&self) -> Result<Option<SavedReplicaFile>, Failure> {
+    pub(super) fn save_replica_file(&self) -> Result<Option<SavedReplicaFile>, CommandError> {
         Ok(self.folder().map(SavedReplicaFile::read).transpose()?)
     }
 

@@ -12,7 +12,7 @@ const STOPS_WITH: [&str; 4] = ["PartOf", "BindsTo", "Requires", "StopPropagatedF
 const NEEDED_BY: [&str; 3] = ["RequiredBy", "WantedBy", "BoundBy"];
 
 /// `in_use`: the mount points about which systemd is asked.
-pub(super) fn of(workload: &Workload, in_use: &[&Path]) -> Vec<PathBuf> {
+pub(super) fn mount_points(workload: &Workload, in_use: &[&Path]) -> Vec<PathBuf> {
     let (mut points, mut units) = (Vec::new(), Vec::new());
     for part in &workload.parts {
         if let PartKind::Ocf(agent) = &part.kind {

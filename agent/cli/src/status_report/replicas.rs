@@ -5,24 +5,24 @@ use std::path::Path;
 use palisade_client::replica_wording;
 use palisade_client::status::{ReplicaRole, ReplicaStatus, ReplicationStatus, Status, WorkloadStatus};
 
-use crate::command::{format_duration, table};
-use crate::socket;
+use crate::agent_socket;
+use crate::command::{format_duration, format_table};
 
 /// Only its own host knows what happens to a copy, and only the primary's host how far the others are behind.
-pub(crate) fn ask_others(socket: &Path, status: &mut Status) {
+pub(crate) fn merge_peer_status(socket: &Path, status: &mut Status) {
     let copies = status.workloads.iter().filter_map(|workload| workload.replication.as_ref());
     let copies = copies.flat_map(|copies| &copies.replicas).filter(|copy| copy.state != ReplicaRole::Unknown);
     let mut hosts: Vec<String> = copies.map(|copy| copy.host.clone()).collect();
     hosts.sort();
     hosts.dedup();
     hosts.retain(|host| *host != status.host);
-    for there in hosts.iter().filter_map(|host| socket::status_at(socket, host).ok()) {
+    for there in hosts.iter().filter_map(|host| agent_socket::status_of_host(socket, host).ok()) {
         status.merge_replicas_from(&there);
     }
 }
 
 /// The copies of all workloads as a table, and what is to be said about them. Empty if there are none.
-pub(crate) fn lines(status: &Status) -> String {
+pub(crate) fn format_replicas(status: &Status) -> String {
     let copied = || status.workloads.iter().filter_map(|one| Some((one, one.replication.as_ref()?)));
     if copied().next().is_none() {
         return String::new();
@@ -48,7 +48,7 @@ pub(crate) fn lines(status: &Status) -> String {
         copied().flat_map(|(workload, copies)| copies.replicas.iter().map(move |copy| row(workload, copy))),
     );
     let notes: String = copied().map(|(workload, copies)| notes(&workload.name, copies)).collect();
-    format!("{}{notes}\n", table(&rows))
+    format!("{}{notes}\n", format_table(&rows))
 }
 
 fn notes(name: &str, copies: &ReplicationStatus) -> String {

@@ -3,11 +3,11 @@
 use palisade_client::status::{SiteStatus, Status};
 use serde::Serialize;
 
-use crate::command::table;
+use crate::command::format_table;
 
 /// A site with its hosts, its members and its workloads.
 #[derive(Serialize)]
-pub(crate) struct Shown<'a> {
+pub(crate) struct SiteRow<'a> {
     #[serde(flatten)]
     site: &'a SiteStatus,
     hosts: Vec<&'a str>,
@@ -15,7 +15,7 @@ pub(crate) struct Shown<'a> {
     workloads: Vec<&'a str>,
 }
 
-impl<'a> Shown<'a> {
+impl<'a> SiteRow<'a> {
     pub(crate) fn new(status: &'a Status, site: &'a SiteStatus) -> Self {
         let hosts = || status.hosts_at(&site.name).map(|host| &host.name);
         Self {
@@ -28,12 +28,12 @@ impl<'a> Shown<'a> {
 }
 
 /// The sites as a table. Empty if there are none.
-pub(crate) fn lines(status: &Status) -> String {
+pub(crate) fn format_sites(status: &Status) -> String {
     if status.sites.is_empty() {
         return String::new();
     }
     let row = |site: &SiteStatus| {
-        let Shown { hosts, members, .. } = Shown::new(status, site);
+        let SiteRow { hosts, members, .. } = SiteRow::new(status, site);
         let runs: Vec<String> =
             status.workloads_at(&site.name).map(|one| one.name_with_foreign_home(&site.name)).collect();
         vec![
@@ -45,5 +45,5 @@ pub(crate) fn lines(status: &Status) -> String {
         ]
     };
     let head = ["SITE", "STATE", "HOSTS", "CONNECTED", "RUNS"].map(str::to_owned).to_vec();
-    format!("{}\n", table(&[head].into_iter().chain(status.sites.iter().map(row)).collect::<Vec<_>>()))
+    format!("{}\n", format_table(&[head].into_iter().chain(status.sites.iter().map(row)).collect::<Vec<_>>()))
 }

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::backups::{Backups, by_operator};
-use crate::command::{Ended, Failure, print};
+use crate::backups::{BackupContext, operator_reason};
+use crate::command::{CommandError, CommandResult, print};
 use crate::terminal;
 
 /// Accept that a backup has become much smaller, so that retention deletes old backups again.
@@ -23,8 +23,8 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(Options { name, reason, yes }: &Options) -> Ended {
-    let all = Backups::of_this_host()?.of_each_host(name)?;
+pub(crate) fn run(Options { name, reason, yes }: &Options) -> CommandResult {
+    let all = BackupContext::load()?.find_for_each_host(name)?;
     let shrunk: Vec<_> = all.iter().filter_map(|backup| Some((backup, backup.pending_shrink()?))).collect();
     if shrunk.is_empty() {
         print(&format!("backup {name} has not shrunk, so there is nothing to accept\n"));
@@ -33,10 +33,10 @@ pub(crate) fn run(Options { name, reason, yes }: &Options) -> Ended {
         print(&format!(
             "No old backups are deleted, because {why}.\nThe size to accept is {size}. `keep` then also deletes larger backups.\n"
         ));
-        if !yes && !terminal::agrees("Type yes to continue: ")? {
-            return Err(Failure::failed("nothing was accepted, because you did not answer yes"));
+        if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+            return Err(CommandError::failed("nothing was accepted, because you did not answer yes"));
         }
-        backup.accept_size(&size, &by_operator(reason.as_deref()))?;
+        backup.accept_size(&size, &operator_reason(reason.as_deref()))?;
         print("the size is accepted. The next backup deletes the old ones\n");
     }
     Ok(ExitCode::SUCCESS)

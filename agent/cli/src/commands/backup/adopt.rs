@@ -6,8 +6,8 @@ use clap::Args;
 use palisade_client::time;
 use palisade_jobs::backup::BackupAdoption;
 
-use crate::backups::{Backups, by_operator};
-use crate::command::{Ended, Failure, print};
+use crate::backups::{BackupContext, operator_reason};
+use crate::command::{CommandError, CommandResult, print};
 use crate::terminal;
 
 /// Declare that earlier backups, or another repository at the same place, belong to this cluster.
@@ -32,8 +32,8 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) -> Ended {
-    let all = Backups::of_this_host()?.of_each_host(name)?;
+pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) -> CommandResult {
+    let all = BackupContext::load()?.find_for_each_host(name)?;
     let (mut wanted, mut failures) = (Vec::new(), Vec::new());
     for adoption in all
         .iter()
@@ -50,8 +50,8 @@ pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) ->
     wanted.iter().for_each(|adoption| print(&in_words(adoption)));
     if !wanted.is_empty() {
         print("Go on only if no other cluster has made these backups, or still uses them.\n");
-        if !yes && !terminal::agrees("Type yes to continue: ")? {
-            return Err(Failure::failed("nothing was adopted, because you did not answer yes"));
+        if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+            return Err(CommandError::failed("nothing was adopted, because you did not answer yes"));
         }
     } else if failures.is_empty() {
         print(&format!(
@@ -59,12 +59,12 @@ pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) ->
         ));
     }
     for adoption in &wanted {
-        match adoption.apply(&by_operator(reason.as_deref())) {
+        match adoption.apply(&operator_reason(reason.as_deref())) {
             Ok(()) => print(&format!("{}: adopted\n", adoption.repository_location())),
             Err(why) => failures.push(format!("{}: {why}", adoption.repository_location())),
         }
     }
-    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(Failure::failed(failures.join(". "))) }
+    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(CommandError::failed(failures.join(". "))) }
 }
 
 fn in_words(adoption: &BackupAdoption<'_>) -> String {

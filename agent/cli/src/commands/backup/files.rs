@@ -9,9 +9,9 @@ use palisade_jobs::JobRun;
 use palisade_jobs::backup::restore::RESTORE_JOB;
 use palisade_jobs::backup::{GuestFiles, LocalBackup};
 
-use crate::backups::choice::Choice;
-use crate::backups::{Backups, by_operator, for_journal};
-use crate::command::{Ended, Failure, failed, print};
+use crate::backups::selection::BackupSelection;
+use crate::backups::{BackupContext, operator_reason, to_reason_line};
+use crate::command::{CommandError, CommandResult, io_error, print};
 
 /// List or fetch files inside the backup of a virtual machine, without restoring its disks. This needs the package guestfish.
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DEVICE")]
     filesystem: Option<String>,
     #[command(flatten)]
-    choice: Choice,
+    choice: BackupSelection,
 }
 
 fn absolute(path: &str) -> Result<String, String> {
@@ -41,10 +41,10 @@ fn absolute(path: &str) -> Result<String, String> {
     Ok(PathBuf::from(path).components().collect::<PathBuf>().display().to_string())
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let backup = Backups::of_this_host()?.named(&options.name)?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let backup = BackupContext::load()?.find(&options.name)?;
     let run = JobRun::begin(RESTORE_JOB)?;
-    let run = run.ok_or_else(|| Failure::failed("another restore is under way on this host"))?;
+    let run = run.ok_or_else(|| CommandError::failed("another restore is under way on this host"))?;
     run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = read(options, &backup, &run);
     let cleaned = run.clean_up();
@@ -57,23 +57,27 @@ fn read(
     Options { name, path, folder, filesystem, choice }: &Options,
     backup: &LocalBackup,
     run: &JobRun<'_>,
-) -> Result<(), Failure> {
-    let (at, which) = choice.of(backup)?;
+) -> Result<(), CommandError> {
+    let (at, which) = choice.resolve(backup)?;
     let files = GuestFiles::open(backup, at, which, filesystem.as_deref(), run)
-        .map_err(|why| Failure::failed(why.to_string()))?;
+        .map_err(|why| CommandError::failed(why.to_string()))?;
     let time = time::format_utc(files.snapshot.time);
     eprintln!("reading the backup of {time} in {}", files.snapshot.repository);
     files.remarks.iter().for_each(|remark| eprintln!("{remark}"));
     let Some(folder) = folder else {
-        print(&files.list(path).map_err(|why| Failure::failed(why.to_string()))?);
+        print(&files.list(path).map_err(|why| CommandError::failed(why.to_string()))?);
         return Ok(());
     };
-    let folder = std::path::absolute(folder).map_err(|error| failed("--as", &error))?;
-    let copy =
-        files.fetch(path, &folder).map_err(|why| Failure::failed(format!("nothing was restored: {why}")))?;
+    let folder = std::path::absolute(folder).map_err(|error| io_error("--as", &error))?;
+    let copy = files
+        .fetch(path, &folder)
+        .map_err(|why| CommandError::failed(format!("nothing was restored: {why}")))?;
     print(&format!("the copy of {path} is {}\n", copy.display()));
-    let record =
-        format!("{} was fetched from the backup {name} of {time}, {}", for_journal(path), by_operator(None));
+    let record = format!(
+        "{} was fetched from the backup {name} of {time}, {}",
+        to_reason_line(path),
+        operator_reason(None)
+    );
     backup
         .write_to_journal(&record)
         .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));

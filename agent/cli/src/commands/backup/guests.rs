@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_core::config::{Cluster, ConfigWithText};
 
-use crate::backups::{Backups, covered_guests, create_repositories};
-use crate::command::{Ended, Failure, failed, print};
-use crate::config_change::{changed, file_to_push, push_confirmed};
-use crate::files::CONFIG_PATH;
-use crate::hosts::{Hosts, of_cluster};
-use crate::terminal::ask;
+use crate::backups::{BackupContext, create_repositories, describe_covered_guests};
+use crate::command::{CommandError, CommandResult, io_error, print};
+use crate::config_change::{edit_config_with_diff, load_config_to_push, push_without_asking};
+use crate::config_files::CONFIG_PATH;
+use crate::hosts::{HostConnections, from_cluster};
+use crate::terminal::require_confirmation;
 use crate::{guests, keys};
 
 /// Back up all protected guests every night, also those that you protect later.
@@ -38,45 +38,45 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (new, lines) = with_table(&file_to_push()?, options)?;
-    let hosts = Hosts::reach_living(of_cluster(new.cluster())?)?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (new, lines) = with_table(&load_config_to_push()?, options)?;
+    let hosts = HostConnections::connect_available(from_cluster(new.cluster())?)?;
     let password = Path::new(&options.password_file);
-    let has_password = password.try_exists().map_err(|error| failed(password.display(), &error))?;
+    let has_password = password.try_exists().map_err(|error| io_error(password.display(), &error))?;
     print(&format!(
         "cluster.toml changes on every host:\n{lines}{}\nThe password is {} {}, which is copied to every host.\n",
-        covered_guests(new.cluster()).join("\n"),
+        describe_covered_guests(new.cluster()).join("\n"),
         if has_password { "the one in" } else { "a new one in" },
         password.display()
     ));
-    ask(options.yes)?;
+    require_confirmation(options.yes)?;
     if !has_password {
-        keys::make(password).map_err(|error| failed(password.display(), &error))?;
+        keys::create_key_file(password).map_err(|error| io_error(password.display(), &error))?;
     }
     // This comes first, because the first backups begin with the push. The table is new, whatever an earlier one had in this place.
-    let backups = Backups { cluster: Cluster::clone(new.cluster()), ..Backups::of_this_host()? };
-    if let Some(table) = backups.table_of_guests() {
+    let backups = BackupContext { cluster: Cluster::clone(new.cluster()), ..BackupContext::load()? };
+    if let Some(table) = backups.guest_backup() {
         create_repositories(&table, true)
-            .map_err(|failure| failure.with(true, "cluster.toml was not changed"))?;
+            .map_err(|failure| failure.with_hint_if(true, "cluster.toml was not changed"))?;
     }
-    push_confirmed(&hosts, &new, "palisade backup guests")?;
+    push_without_asking(&hosts, &new, "palisade backup guests")?;
     print("Each host now saves its running guests in turn. To follow that, run `palisade backup list`\n");
     Ok(ExitCode::SUCCESS)
 }
 
 /// The file with the new table, and the lines that differ.
-fn with_table(before: &ConfigWithText, options: &Options) -> Result<(ConfigWithText, String), Failure> {
+fn with_table(before: &ConfigWithText, options: &Options) -> Result<(ConfigWithText, String), CommandError> {
     if let Some(table) = &before.cluster().guest_backup {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "backup `{}` already saves all guests. To change it, edit its [[backup]] in {CONFIG_PATH}, and run `palisade push`",
             table.settings.name
         )));
     }
-    let except = options.except.iter().map(|name| Ok(guests::named(before.cluster(), name)?.workload));
-    let except = except.collect::<Result<Vec<_>, Failure>>()?;
+    let except = options.except.iter().map(|name| Ok(guests::find_guest(before.cluster(), name)?.workload));
+    let except = except.collect::<Result<Vec<_>, CommandError>>()?;
     let Options { repository, password_file, environment_file, .. } = options;
-    changed(before, |edit| {
+    edit_config_with_diff(before, |edit| {
         edit.add_guest_backup(repository, password_file, environment_file.as_deref(), &except)
     })
-    .map_err(|why| Failure::usage(format!("cluster.toml would not be valid with this backup:\n{why}")))
+    .map_err(|why| CommandError::usage(format!("cluster.toml would not be valid with this backup:\n{why}")))
 }

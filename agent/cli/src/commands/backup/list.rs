@@ -12,8 +12,10 @@ use palisade_jobs::backup::{BackupSnapshot, LocalBackup, SnapshotOwner};
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;
 
-use crate::backups::{Backups, bar};
-use crate::command::{Ended, Failure, ago, failed, format_duration, print, table};
+use crate::backups::{BackupContext, format_progress_bar};
+use crate::command::{
+    CommandError, CommandResult, format_ago, format_duration, format_table, io_error, print,
+};
 
 /// Show each backup with its last result, its last restore test and its progress. With NAME, show the backups in the repository.
 #[derive(Debug, Args)]
@@ -42,10 +44,10 @@ struct Row {
     queued: Vec<String>,
 }
 
-pub(crate) fn run(Options { name, cluster, json }: &Options) -> Ended {
-    let backups = Backups::of_this_host()?;
+pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
+    let backups = BackupContext::load()?;
     let text = match name {
-        Some(name) => stored(&backups.named(name)?, cluster.as_deref(), *json)?,
+        Some(name) => stored(&backups.find(name)?, cluster.as_deref(), *json)?,
         None => {
             let rows = backups
                 .cluster
@@ -54,7 +56,7 @@ pub(crate) fn run(Options { name, cluster, json }: &Options) -> Ended {
                 .map(|backup| row(&backups, backup))
                 .collect::<Result<Vec<_>, _>>()?;
             match rows.as_slice() {
-                _ if *json => serde_json::to_string(&rows).map_err(Failure::unreadable)? + "\n",
+                _ if *json => serde_json::to_string(&rows).map_err(CommandError::invalid_response)? + "\n",
                 [] => "no backup is configured\n".to_owned(),
                 rows => render(rows),
             }
@@ -70,11 +72,11 @@ pub(crate) fn run(Options { name, cluster, json }: &Options) -> Ended {
 }
 
 /// The backups in the repositories that answer.
-fn stored(backup: &LocalBackup, cluster: Option<&str>, json: bool) -> Result<String, Failure> {
+fn stored(backup: &LocalBackup, cluster: Option<&str>, json: bool) -> Result<String, CommandError> {
     let (listed, silent): (Vec<_>, Vec<_>) = backup.snapshots().into_iter().partition(Result::is_ok);
     let silent: Vec<String> = silent.into_iter().filter_map(Result::err).collect();
     if listed.is_empty() {
-        return Err(Failure::failed(silent.join(". ")));
+        return Err(CommandError::failed(silent.join(". ")));
     }
     silent.iter().for_each(|why| eprintln!("warning: {why}"));
     let is_wanted = |one: &BackupSnapshot| match cluster {
@@ -91,14 +93,14 @@ fn stored(backup: &LocalBackup, cluster: Option<&str>, json: bool) -> Result<Str
         );
     }
     if json {
-        return Ok(serde_json::to_string(&snapshots).map_err(Failure::unreadable)? + "\n");
+        return Ok(serde_json::to_string(&snapshots).map_err(CommandError::invalid_response)? + "\n");
     }
     let name = &backup.settings.name;
     if snapshots.is_empty() {
         return Ok(format!("the repository has no backup `{name}` yet\n"));
     }
     let with_heads = |heads: &[&str], rows: Vec<Vec<String>>| {
-        table(&[vec![heads.iter().map(|head| (*head).to_owned()).collect()], rows].concat())
+        format_table(&[vec![heads.iter().map(|head| (*head).to_owned()).collect()], rows].concat())
     };
     let cells = |one: &BackupSnapshot| {
         let bytes = one.bytes.map_or_else(|| "-".to_owned(), format_size);
@@ -160,8 +162,8 @@ fn marks(one: &BackupSnapshot) -> String {
         .join(", ")
 }
 
-fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
-    let here = backups.here(backup);
+fn row(backups: &BackupContext, backup: &Backup) -> Result<Row, CommandError> {
+    let here = backups.local_backup(backup);
     // The scheduler keeps these records current. To ask every member about each of hundreds of guests would take long.
     if !backup.is_guest_backup() || !has_scheduler() {
         here.sync_job_records();
@@ -169,7 +171,7 @@ fn row(backups: &Backups, backup: &Backup) -> Result<Row, Failure> {
     let status = |task: BackupTask| {
         JobFiles(&task.job_name(&backup.name))
             .status()
-            .map_err(|error| failed("the result of the last run", &error))
+            .map_err(|error| io_error("the result of the last run", &error))
     };
     let save = JobStatus {
         name: backup.name.clone(),
@@ -199,8 +201,8 @@ fn render(rows: &[Row]) -> String {
             save.name.clone(),
             saves,
             format_duration(save.interval_ms),
-            ago(save.last_success_ago_ms),
-            ago(proven_ms),
+            format_ago(save.last_success_ago_ms),
+            format_ago(proven_ms),
             state(save, queued.contains(&BackupTask::Save.job_name(&save.name))),
         ]
     };
@@ -214,12 +216,13 @@ fn render(rows: &[Row]) -> String {
         .map(|(job, is_queued)| {
             // "never" would read as a failure.
             let is_new = job.last_success_ago_ms.is_none() && job.failure.is_none();
-            let success = if is_new { "-".to_owned() } else { ago(job.last_success_ago_ms) };
+            let success = if is_new { "-".to_owned() } else { format_ago(job.last_success_ago_ms) };
             vec![job.name.clone(), success, state(job, is_queued)]
         })
         .collect();
     let heads = ["JOB", "LAST SUCCESS", "STATE"].map(str::to_owned).to_vec();
-    table(&lines) + &if others.is_empty() { String::new() } else { table(&[vec![heads], others].concat()) }
+    format_table(&lines)
+        + &if others.is_empty() { String::new() } else { format_table(&[vec![heads], others].concat()) }
 }
 
 fn state(job: &JobStatus, is_queued: bool) -> String {
@@ -227,7 +230,7 @@ fn state(job: &JobStatus, is_queued: bool) -> String {
     let failure = failure.as_ref().map(|why| format!("FAILED: {why}"));
     let told = progress
         .as_ref()
-        .map(bar)
+        .map(format_progress_bar)
         .or_else(|| not_here.clone())
         .or(failure)
         .or_else(|| is_queued.then(|| "waits for its turn".to_owned()))

@@ -2,8 +2,8 @@
 
 use clap::Args;
 
-use crate::backups::{Backups, set_pin};
-use crate::command::Ended;
+use crate::backups::{BackupContext, set_pin};
+use crate::command::CommandResult;
 
 /// Keep a backup until it is unpinned, whatever `keep` says.
 #[derive(Debug, Args)]
@@ -18,6 +18,6 @@ pub(crate) struct Options {
     note: Option<String>,
 }
 
-pub(crate) fn run(Options { name, id, note }: &Options) -> Ended {
-    set_pin(&Backups::of_this_host()?.named(name)?, id.as_deref(), Some(note.as_deref().unwrap_or_default()))
+pub(crate) fn run(Options { name, id, note }: &Options) -> CommandResult {
+    set_pin(&BackupContext::load()?.find(name)?, id.as_deref(), Some(note.as_deref().unwrap_or_default()))
 }

@@ -7,8 +7,8 @@ use palisade_client::join_with_and;
 use palisade_core::config::BackupTask;
 use palisade_jobs::backup::LocalBackup;
 
-use crate::backups::{Backups, create_repositories, set_pin, warn_of_older_hosts};
-use crate::command::{Ended, Failure, print};
+use crate::backups::{BackupContext, create_repositories, set_pin, warn_of_older_releases};
+use crate::command::{CommandError, CommandResult, print};
 
 /// Make a backup now, and wait for its result. Run this command on the host that runs the workload.
 ///
@@ -32,28 +32,30 @@ pub(crate) struct Options {
     routine: bool,
 }
 
-pub(crate) fn run(options @ Options { name, init, anew, .. }: &Options) -> Ended {
-    let backups = Backups::of_this_host()?;
-    if let Some(table) = backups.table_of_guests().filter(|table| table.settings.name == *name) {
+pub(crate) fn run(options @ Options { name, init, anew, .. }: &Options) -> CommandResult {
+    let backups = BackupContext::load()?;
+    if let Some(table) = backups.guest_backup().filter(|table| table.settings.name == *name) {
         if *init {
             create_repositories(&table, *anew)?;
         }
         return save_guests(&backups, options);
     }
-    let backup = backups.named(name)?;
+    let backup = backups.find(name)?;
     if *init {
-        backups.check_saves_here(&backup)?;
+        backups.check_can_save(&backup)?;
         create_repositories(&backup, *anew)?;
     }
     save_one(&backups, &backup, options)
 }
 
-fn save_one(backups: &Backups, backup: &LocalBackup, options: &Options) -> Ended {
+fn save_one(backups: &BackupContext, backup: &LocalBackup, options: &Options) -> CommandResult {
     match (backups.save_now(backup, options.routine), &options.pin) {
         (Ok(_), Some(note)) => set_pin(backup, None, Some(note)),
-        (Err(failure), Some(_)) => Err(Failure::failed(format!("nothing was pinned: {}", failure.message))),
+        (Err(failure), Some(_)) => {
+            Err(CommandError::failed(format!("nothing was pinned: {}", failure.message)))
+        }
         (Ok(saved), None) if !options.routine => {
-            warn_of_older_hosts(backup);
+            warn_of_older_releases(backup);
             Ok(saved)
         }
         (ended, None) => ended,
@@ -61,15 +63,15 @@ fn save_one(backups: &Backups, backup: &LocalBackup, options: &Options) -> Ended
 }
 
 /// Saves the guests of this host in turn, also after a failure.
-fn save_guests(backups: &Backups, options: &Options) -> Ended {
+fn save_guests(backups: &BackupContext, options: &Options) -> CommandResult {
     let mut failed = Vec::new();
     for backup in backups.cluster.backups.iter().filter(|backup| backup.is_guest_backup()) {
-        let (name, backup) = (&backup.name, backups.here(backup));
+        let (name, backup) = (&backup.name, backups.local_backup(backup));
         let save = || {
             if options.anew {
                 create_repositories(&backup, true)?;
             }
-            if let Err(elsewhere) = backups.check_here(&backup.job(BackupTask::Save)) {
+            if let Err(elsewhere) = backups.check_runs_locally(&backup.job(BackupTask::Save)) {
                 print(&format!("{name} is left out: {}\n", elsewhere.message));
                 return Ok(ExitCode::SUCCESS);
             }
@@ -83,6 +85,6 @@ fn save_guests(backups: &Backups, options: &Options) -> Ended {
     }
     match failed.as_slice() {
         [] => Ok(ExitCode::SUCCESS),
-        failed => Err(Failure::failed(format!("the backup of {} has failed", join_with_and(failed)))),
+        failed => Err(CommandError::failed(format!("the backup of {} has failed", join_with_and(failed)))),
     }
 }

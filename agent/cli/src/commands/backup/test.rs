@@ -3,8 +3,8 @@
 use clap::Args;
 use palisade_core::config::BackupTask;
 
-use crate::backups::Backups;
-use crate::command::Ended;
+use crate::backups::BackupContext;
+use crate::command::CommandResult;
 
 /// Run a restore test: restore the newest backup into a scratch directory, start it, check it, and remove it again.
 ///
@@ -17,7 +17,7 @@ pub(crate) struct Options {
     name: String,
 }
 
-pub(crate) fn run(Options { name }: &Options) -> Ended {
-    let backups = Backups::of_this_host()?;
-    backups.run_now(&backups.named(name)?, BackupTask::RestoreTest)
+pub(crate) fn run(Options { name }: &Options) -> CommandResult {
+    let backups = BackupContext::load()?;
+    backups.run_now(&backups.find(name)?, BackupTask::RestoreTest)
 }

@@ -2,8 +2,8 @@
 
 use clap::Args;
 
-use crate::backups::{Backups, set_pin};
-use crate::command::Ended;
+use crate::backups::{BackupContext, set_pin};
+use crate::command::CommandResult;
 
 /// Let retention delete a backup that is pinned, or that was made by hand less than a week ago.
 #[derive(Debug, Args)]
@@ -15,6 +15,6 @@ pub(crate) struct Options {
     id: String,
 }
 
-pub(crate) fn run(Options { name, id }: &Options) -> Ended {
-    set_pin(&Backups::of_this_host()?.named(name)?, Some(id), None)
+pub(crate) fn run(Options { name, id }: &Options) -> CommandResult {
+    set_pin(&BackupContext::load()?.find(name)?, Some(id), None)
 }

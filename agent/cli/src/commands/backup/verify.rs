@@ -3,8 +3,8 @@
 use clap::Args;
 use palisade_core::config::BackupTask;
 
-use crate::backups::Backups;
-use crate::command::Ended;
+use crate::backups::BackupContext;
+use crate::command::CommandResult;
 
 /// Read all data in the repository of a backup, and look for damage. Run this command on the host that runs the workload.
 #[derive(Debug, Args)]
@@ -16,8 +16,8 @@ pub(crate) struct Options {
     live: bool,
 }
 
-pub(crate) fn run(Options { name, live }: &Options) -> Ended {
-    let backups = Backups::of_this_host()?;
+pub(crate) fn run(Options { name, live }: &Options) -> CommandResult {
+    let backups = BackupContext::load()?;
     backups
-        .run_now(&backups.named(name)?, if *live { BackupTask::Scrub } else { BackupTask::VerifyRepository })
+        .run_now(&backups.find(name)?, if *live { BackupTask::Scrub } else { BackupTask::VerifyRepository })
 }

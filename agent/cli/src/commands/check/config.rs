@@ -1,7 +1,7 @@
 //! `palisade check config`: everything that can be said about a configuration on the host that will run it.
 
 mod guests;
-mod here;
+mod local_host;
 mod schedules;
 
 use std::os::unix::net::UnixStream;
@@ -17,10 +17,10 @@ use palisade_core::config::{Cluster, FailurePolicy, OnQuorumLoss, Part, PartKind
 use palisade_jobs::secrets::SecretFiles;
 use palisade_proto::Duration;
 
-use crate::command::{Ended, Failure, print, table};
-use crate::files::{Checked, checked_configuration};
-use crate::this_host::{parts_here, running};
-use crate::{objections, starts};
+use crate::command::{CommandError, CommandResult, format_table, print};
+use crate::config_files::{ConfigFileArgument, load_config_without_fallback};
+use crate::this_host::{running_parts, without_other_site_parts};
+use crate::{config_checks, start_checks};
 
 /// The configuration is valid, and this host cannot start one of its workloads.
 const CANNOT_START: u8 = 3;
@@ -31,35 +31,37 @@ const CANNOT_START: u8 = 3;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    checked: Checked,
+    checked: ConfigFileArgument,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     check(options.checked.path())
 }
 
-fn check(file: &Path) -> Ended {
-    let cluster = checked_configuration(file)?;
+fn check(file: &Path) -> CommandResult {
+    let cluster = load_config_without_fallback(file)?;
     print(&summary(&cluster));
-    let (lines, warnings) = here::told(&cluster);
+    let (lines, warnings) = local_host::report(&cluster);
     lines.iter().for_each(|line| print(&format!("{line}\n")));
     for warning in cluster.warnings() {
         print(&format!("warning: {warning}\n"));
     }
-    let readings = starts::read(&cluster)?;
+    let readings = start_checks::read(&cluster)?;
     let unfit = readings.iter().filter_map(|reading| reading.must_not_start_reason.clone());
     let warnings = warnings.into_iter().chain(runs_unguarded(&cluster)).chain(unfit);
-    let warnings = warnings.chain(readings.iter().filter_map(starts::in_words));
-    let warnings = warnings.chain(objections::elsewhere(&cluster)).chain(misplaced(&cluster));
-    for warning in warnings.chain(guests::told(&cluster)) {
+    let warnings = warnings.chain(readings.iter().filter_map(start_checks::describe_obstacle));
+    let warnings =
+        warnings.chain(config_checks::unknown_machine_message(&cluster)).chain(misplaced(&cluster));
+    for warning in warnings.chain(guests::migration_warnings(&cluster)) {
         print(&format!("warning: {warning}\n"));
     }
-    let objections::Judged { notes, doubts, faults } = objections::judge(&cluster, SecretFiles::CURRENT);
+    let config_checks::ConfigFindings { skipped: notes, warnings: doubts, errors: faults } =
+        config_checks::check_config(&cluster, SecretFiles::CURRENT);
     for note in notes.iter().chain(&doubts) {
         print(&format!("note: {note}\n"));
     }
     if !faults.is_empty() {
-        return Err(Failure::usage(faults.join("\npalisade: ")));
+        return Err(CommandError::usage(faults.join("\npalisade: ")));
     }
     let (but, status) = result(&readings);
     print(&format!("the configuration is valid{but}\n"));
@@ -82,7 +84,8 @@ fn result(readings: &[WorkloadReadiness]) -> (String, u8) {
 
 /// Addresses that clients may not reach. Interfaces change, so the configuration may be right.
 fn misplaced(cluster: &Cluster) -> Vec<String> {
-    let (me, cluster) = (identity::find_local_host(cluster).map(|host| host.id), parts_here(cluster));
+    let (me, cluster) =
+        (identity::find_local_host(cluster).map(|host| host.id), without_other_site_parts(cluster));
     let here = cluster.workloads.iter().filter(|workload| me.is_some_and(|me| workload.hosts.contains(&me)));
     let wrong = |workload: &Workload, part: &Part| {
         let PartKind::Address(address) = &part.kind else { return None };
@@ -98,8 +101,8 @@ fn runs_unguarded(cluster: &Cluster) -> Vec<String> {
     if UnixStream::connect(palisade_client::AGENT_SOCKET).is_ok() {
         return Vec::new();
     }
-    let cluster = parts_here(cluster);
-    let running = match running(&cluster) {
+    let cluster = without_other_site_parts(cluster);
+    let running = match running_parts(&cluster) {
         Ok(running) => running,
         Err(why) => return vec![why],
     };
@@ -130,7 +133,7 @@ fn summary(cluster: &Cluster) -> String {
         vec![host.id.to_string(), host.name.clone(), host.machine_id.to_string(), links.join(", "), devices]
     });
     let head = ["ID", "HOST", "MACHINE", "LINKS", "FENCED BY"].map(str::to_owned).to_vec();
-    text.push_str(&table(&std::iter::once(head).chain(hosts).collect::<Vec<_>>()));
+    text.push_str(&format_table(&std::iter::once(head).chain(hosts).collect::<Vec<_>>()));
     text.push('\n');
     for site in &cluster.sites {
         let hosts: Vec<&str> = cluster.hosts_at(site).map(|host| host.name.as_str()).collect();
@@ -149,7 +152,7 @@ fn summary(cluster: &Cluster) -> String {
     text.push('\n');
     text.push_str(&probes(cluster));
     text.push('\n');
-    text.push_str(&schedules::in_words(cluster));
+    text.push_str(&schedules::describe(cluster));
     text
 }
 
@@ -175,7 +178,7 @@ fn probes(cluster: &Cluster) -> String {
                 .map_or_else(|| policy.to_owned(), |cause| format!("{policy} (cause {cause})")),
         ]
     });
-    table(&std::iter::once(head).chain(rows).collect::<Vec<_>>())
+    format_table(&std::iter::once(head).chain(rows).collect::<Vec<_>>())
 }
 
 fn timing(cluster: &Cluster) -> String {
@@ -274,10 +277,10 @@ fn timing(cluster: &Cluster) -> String {
         }
         None => rows.push(["  watchdog".to_owned(), "none".to_owned(), String::new()]),
     }
-    table(&rows.map_to_vecs())
+    format_table(&rows.map_to_vecs())
 }
 
-/// Rows as [`table`] takes them.
+/// Rows as [`format_table`] takes them.
 trait MapToVecs {
     fn map_to_vecs(self) -> Vec<Vec<String>>;
 }

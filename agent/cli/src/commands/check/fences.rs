@@ -6,36 +6,38 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_core::config::{Cluster, Device};
 
-use crate::command::{Ended, Failure, print, table};
-use crate::fence_paths::{Verdict, power, reached, unprovable, verdicts};
-use crate::files::{Checked, checked_configuration};
+use crate::command::{CommandError, CommandResult, format_table, print};
+use crate::config_files::{ConfigFileArgument, load_config_without_fallback};
+use crate::fence_path_checks::{
+    DeviceCheckResult, check_devices, hosts_without_off_proof, power_state_name, reachable_devices,
+};
 
 /// Log in to every fence device and read its permissions, identity and power state. Switches nothing.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    checked: Checked,
+    checked: ConfigFileArgument,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     check(options.checked.path())
 }
 
-fn check(config: &Path) -> Ended {
-    let cluster = checked_configuration(config)?;
-    if cluster.devices.is_empty() && unprovable(&cluster).is_empty() {
+fn check(config: &Path) -> CommandResult {
+    let cluster = load_config_without_fallback(config)?;
+    if cluster.devices.is_empty() && hosts_without_off_proof(&cluster).is_empty() {
         print(
             "no fence device is configured. The cluster relies on its watchdogs, and `palisade status` shows whether they cover each loss\n",
         );
         return Ok(ExitCode::SUCCESS);
     }
     if cluster.devices.is_empty() {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml",
         ));
     }
-    let devices: Vec<Device> = reached(&cluster, &cluster.devices).cloned().collect();
-    let verdicts = verdicts(&cluster, &devices)?;
+    let devices: Vec<Device> = reachable_devices(&cluster, &cluster.devices).cloned().collect();
+    let verdicts = check_devices(&cluster, &devices)?;
     print(&report(&cluster, &devices, &verdicts));
     let is_all = devices.len() == cluster.devices.len();
     if !is_all {
@@ -44,15 +46,15 @@ fn check(config: &Path) -> Ended {
         );
     }
     let unproven = verdicts.iter().filter(|verdict| verdict.is_err()).count();
-    let unfenced = unprovable(&cluster);
+    let unfenced = hosts_without_off_proof(&cluster);
     if unproven > 0 {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "{unproven} of {} fence devices do not work. The table above shows why",
             verdicts.len()
         )));
     }
     if !unfenced.is_empty() {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "these hosts have no fence device: {}. Add a [[device]] for each of them to cluster.toml",
             unfenced.join(", ")
         )));
@@ -61,13 +63,13 @@ fn check(config: &Path) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn report(cluster: &Cluster, devices: &[Device], verdicts: &[Verdict]) -> String {
+fn report(cluster: &Cluster, devices: &[Device], verdicts: &[DeviceCheckResult]) -> String {
     let mut rows = vec![["DEVICE", "FENCES", "ADDRESS", "STATE", "RESULT"].map(str::to_owned).to_vec()];
     for (device, verdict) in devices.iter().zip(verdicts) {
         let host = cluster.host(device.target_host).map_or("?", |host| &host.name);
         let (power, verdict) = match verdict {
             Ok(proven) => (
-                power(proven.reading),
+                power_state_name(proven.reading),
                 format!("works: {} {}", device.kind.hints().success_message, proven.identity),
             ),
             Err(error) => ("-", format!("NOT working: {error}")),
@@ -80,5 +82,5 @@ fn report(cluster: &Cluster, devices: &[Device], verdicts: &[Verdict]) -> String
             verdict,
         ]);
     }
-    table(&rows)
+    format_table(&rows)
 }

@@ -1,6 +1,6 @@
 //! `palisade check hardware`: reads the fence devices and the watchdogs, and writes a report that names no machine.
 
-mod makers;
+mod vendors;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,9 +12,9 @@ use palisade_core::config::{Cluster, Device};
 use palisade_devices::survey::{DeviceSurvey, SurveyTranscript, survey_device};
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceResponse};
 
-use crate::command::{Ended, Failure, failed, print, write_new};
-use crate::fence_paths::{power, reached, verdict};
-use crate::files::{CONFIG_PATH, Checked, checked_configuration};
+use crate::command::{CommandError, CommandResult, io_error, print, write_new_file};
+use crate::config_files::{CONFIG_PATH, ConfigFileArgument, load_config_without_fallback};
+use crate::fence_path_checks::{evaluate_response, power_state_name, reachable_devices};
 use crate::host_watchdog::trial;
 
 /// Read each fence device and watchdog, say what is known of its model, and print a report that you can pass on. Switches nothing.
@@ -23,7 +23,7 @@ use crate::host_watchdog::trial;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    checked: Checked,
+    checked: ConfigFileArgument,
     /// Also write the report into this file.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -32,15 +32,15 @@ pub(crate) struct Options {
     record: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let path = options.checked.path();
     let cluster = (path != Path::new(CONFIG_PATH) || palisade_client::is_set_up())
-        .then(|| checked_configuration(path))
+        .then(|| load_config_without_fallback(path))
         .transpose()?;
     let (mut rows, mut faults) = (Vec::new(), 0);
-    let devices = cluster
-        .iter()
-        .flat_map(|cluster| reached(cluster, &cluster.devices).map(move |device| (cluster, device)));
+    let devices = cluster.iter().flat_map(|cluster| {
+        reachable_devices(cluster, &cluster.devices).map(move |device| (cluster, device))
+    });
     for (number, (cluster, device)) in (1..).zip(devices) {
         let read = read(cluster, device).and_then(|survey| {
             rows.push(row(device, &survey));
@@ -64,10 +64,10 @@ pub(crate) fn run(options: &Options) -> Ended {
     print(&format!(
         "\nNothing was switched. The following report has no addresses and no serial numbers.\n\n{report}"
     ));
-    options.out.iter().try_for_each(|out| write_new(out, report.as_bytes()))?;
+    options.out.iter().try_for_each(|out| write_new_file(out, report.as_bytes()))?;
     match faults {
         0 => Ok(ExitCode::SUCCESS),
-        _ => Err(Failure::failed(format!(
+        _ => Err(CommandError::failed(format!(
             "{faults} of the fence devices do not work. The first lines show why"
         ))),
     }
@@ -88,7 +88,7 @@ fn record(folder: Option<&Path>, number: u32, transcript: Option<&SurveyTranscri
     let path = folder.join(format!("bmc-{number}.json"));
     let text = serde_json::to_string_pretty(transcript).map_err(|error| error.to_string())?;
     let written = std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&path, text + "\n"));
-    written.map_err(|error| failed(path.display(), &error).message)
+    written.map_err(|error| io_error(path.display(), &error).message)
 }
 
 /// The lines for the administrator, which may name the machine.
@@ -97,18 +97,19 @@ fn tell(
     host: &str,
     DeviceSurvey { answer, duration: took, transcript }: DeviceSurvey,
 ) -> Result<(), String> {
-    let proven = verdict(device, answer)?;
+    let proven = evaluate_response(device, answer)?;
     let findings = transcript.map(|transcript| transcript.description);
-    let model =
-        findings.as_ref().map_or_else(|| format!("a device of kind `{}`", device.kind.name()), makers::model);
-    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power(proven.reading)));
+    let model = findings
+        .as_ref()
+        .map_or_else(|| format!("a device of kind `{}`", device.kind.name()), vendors::describe_model);
+    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power_state_name(proven.reading)));
     // A proof takes up to six answers, and a fence needs three of them for one command if it has to log in.
     let slow = (took > Duration::from_millis(device.answer_timeout.0)).then(|| {
         format!("it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting", took.as_millis())
     });
     let known = findings
         .iter()
-        .flat_map(|findings| findings.notes.iter().cloned().chain(makers::known(findings, host)));
+        .flat_map(|findings| findings.notes.iter().cloned().chain(vendors::vendor_notes(findings, host)));
     slow.into_iter().chain(known).for_each(|note| print(&format!("  {note}\n")));
     Ok(())
 }
@@ -117,7 +118,11 @@ fn tell(
 fn row(device: &Device, DeviceSurvey { answer, duration: took, transcript }: &DeviceSurvey) -> String {
     let result = match answer {
         Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => {
-            format!("login, identity and the reading `{}` in {} ms", power(proven.reading), took.as_millis())
+            format!(
+                "login, identity and the reading `{}` in {} ms",
+                power_state_name(proven.reading),
+                took.as_millis()
+            )
         }
         Ok(_) | Err(DeviceFailure::PrivilegeTooLow { .. }) => "FAILED: the account may not switch".to_owned(),
         Err(DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. }) => {
@@ -137,7 +142,7 @@ fn row(device: &Device, DeviceSurvey { answer, duration: took, transcript }: &De
     };
     let model = transcript
         .as_ref()
-        .map(|transcript| format!("{}: ", makers::model(&transcript.description)))
+        .map(|transcript| format!("{}: ", vendors::describe_model(&transcript.description)))
         .unwrap_or_default();
     format!("| `{}` | {}{result} | switching |\n", device.kind.name(), model.replace('|', " "))
 }

@@ -7,9 +7,9 @@ use clap::Args;
 use palisade_agent::watchdog::{ResetTiming, WatchdogTrial};
 use palisade_client::duration::seconds_with_tenths;
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, Checked, checked_configuration};
-use crate::host_watchdog::trial::{last_test, note, test};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, ConfigFileArgument, load_config_without_fallback};
+use crate::host_watchdog::trial::{last_test, run_reset_test, store_test_record};
 
 /// Let the hardware watchdog reset this host, to prove that the watchdog works. The command asks first, and the agent must be stopped.
 ///
@@ -19,16 +19,16 @@ use crate::host_watchdog::trial::{last_test, note, test};
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    checked: Checked,
+    checked: ConfigFileArgument,
     /// Skip the confirmation.
     #[arg(long)]
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let (boot, last) = last_test()?;
     if let Some(last) = last.as_ref().filter(|last| last.boot_id != boot && !last.was_shown_to_operator) {
-        note(&WatchdogTrial { was_shown_to_operator: true, ..last.clone() })?;
+        store_test_record(&WatchdogTrial { was_shown_to_operator: true, ..last.clone() })?;
         return result(last).map(|result| {
             print(&format!("{result}\nTo test the watchdog again, run the same command again\n"));
             ExitCode::SUCCESS
@@ -37,12 +37,12 @@ pub(crate) fn run(options: &Options) -> Ended {
     // The watchdog is tested before the cluster is set up.
     let path = options.checked.path();
     let has_cluster = path != Path::new(CONFIG_PATH) || palisade_client::is_set_up();
-    let cluster = has_cluster.then(|| checked_configuration(path)).transpose()?;
-    test(cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()), options.yes)
+    let cluster = has_cluster.then(|| load_config_without_fallback(path)).transpose()?;
+    run_reset_test(cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()), options.yes)
 }
 
 /// The result of a test, which is read after the reset.
-fn result(test: &WatchdogTrial) -> Result<String, Failure> {
+fn result(test: &WatchdogTrial) -> Result<String, CommandError> {
     let (device, ran, timeout) = (
         test.device.display(),
         seconds_with_tenths(test.ran_after_start_ms),
@@ -52,10 +52,10 @@ fn result(test: &WatchdogTrial) -> Result<String, Failure> {
         ResetTiming::InTime => Ok(format!(
             "{device} works: it reset this host {ran} after its last feed, with a time-out of {timeout}"
         )),
-        ResetTiming::Early => Err(Failure::failed(format!(
+        ResetTiming::Early => Err(CommandError::failed(format!(
             "the test of {device} ended after {ran}, before the time-out of {timeout}, and proves nothing. Run the same command again"
         ))),
-        ResetTiming::NeedsMarginSecs(margin) => Err(Failure::failed(format!(
+        ResetTiming::NeedsMarginSecs(margin) => Err(CommandError::failed(format!(
             "{device} reset this host {ran} after its last feed. That is later than its time-out of {timeout} and the `margin` allow. \
              Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`. Until then, the agent does not arm this watchdog"
         ))),
@@ -82,7 +82,7 @@ mod tests {
         let good = result(&test(10_190)).unwrap();
         assert!(good.starts_with("/dev/watchdog0 works: it reset this host 10.1 s after"), "{good}");
         let late = result(&test(14_300)).unwrap_err();
-        assert!(late.status == 1 && late.message.contains("`margin = \"14s\"`"), "{late:?}");
+        assert!(late.exit_status == 1 && late.message.contains("`margin = \"14s\"`"), "{late:?}");
         assert!(result(&test(400)).unwrap_err().message.contains("proves nothing"));
     }
 }

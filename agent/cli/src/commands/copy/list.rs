@@ -8,9 +8,9 @@ use palisade_client::AGENT_SOCKET;
 use palisade_client::status::ReplicationStatus;
 use serde::Serialize;
 
-use crate::command::{Ended, Failure, print};
-use crate::socket;
-use crate::status_report::replicas::{ask_others, lines};
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, print};
+use crate::status_report::replicas::{format_replicas, merge_peer_status};
 
 /// Show each replica: its role, whether it is in sync, its lag, and what it is doing. This host asks the other hosts.
 #[derive(Debug, Args)]
@@ -30,28 +30,28 @@ struct Copied<'a> {
     copies: &'a ReplicationStatus,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let socket = Path::new(AGENT_SOCKET);
-    let mut status = socket::status(socket)?;
+    let mut status = agent_socket::status(socket)?;
     if let Some(name) = &options.workload {
         let names: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
         if !names.contains(name) {
-            return Err(crate::orders::unknown_name("workload", name, &names));
+            return Err(crate::orders::unknown_name_error("workload", name, &names));
         }
         status.workloads.retain(|workload| workload.name == *name);
     }
     status.workloads.retain(|workload| workload.replication.is_some());
-    ask_others(socket, &mut status);
+    merge_peer_status(socket, &mut status);
     let text = if options.json {
         let copied = status.workloads.iter().filter_map(|workload| {
             Some(Copied { workload: &workload.name, copies: workload.replication.as_ref()? })
         });
-        serde_json::to_string(&copied.collect::<Vec<_>>()).map_err(Failure::unreadable)?
+        serde_json::to_string(&copied.collect::<Vec<_>>()).map_err(CommandError::invalid_response)?
     } else if status.workloads.is_empty() {
         "no workload's data is replicated. `palisade replica setup` gives a PostgreSQL database a replica"
             .to_owned()
     } else {
-        lines(&status).trim_end().to_owned()
+        format_replicas(&status).trim_end().to_owned()
     };
     print(&format!("{text}\n"));
     Ok(ExitCode::SUCCESS)

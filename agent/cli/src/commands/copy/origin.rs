@@ -11,9 +11,9 @@ use palisade_client::replication::data_locator;
 use palisade_client::status::{ReplicaRole, Status};
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::{generation, socket};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::{agent_socket, data_generation};
 
 /// After the push of a new workload, its keepers have so long to look at their data.
 const KEEPERS_START: Duration = Duration::from_secs(30);
@@ -26,22 +26,24 @@ pub(crate) struct Options {
     workload: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let name = &options.workload;
-    let read = || socket::status(Path::new(AGENT_SOCKET));
+    let read = || agent_socket::status(Path::new(AGENT_SOCKET));
     wait::until_true(KEEPERS_START, POLL_INTERVAL, || {
         !read().is_ok_and(|status| awaits_keeper(&status, name))
     });
     let status = read()?;
-    let cluster = configuration(Path::new(CONFIG_PATH))?;
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
     let names: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
     let workload = cluster.workloads.iter().find(|workload| workload.name == *name);
-    let workload = workload.ok_or_else(|| crate::orders::unknown_name("workload", name, &names))?;
+    let workload = workload.ok_or_else(|| crate::orders::unknown_name_error("workload", name, &names))?;
     let me = identity::find_local_host(&cluster).filter(|me| workload.hosts.contains(&me.id));
-    let me = me.ok_or_else(|| Failure::failed(format!("this host is not in `hosts` of workload {name}")))?;
+    let me =
+        me.ok_or_else(|| CommandError::failed(format!("this host is not in `hosts` of workload {name}")))?;
     let part = workload.parts.iter().find(|part| part.kind.is_replicated());
-    let part = part
-        .ok_or_else(|| Failure::failed(format!("the hosts do not replicate the data of workload {name}")))?;
+    let part = part.ok_or_else(|| {
+        CommandError::failed(format!("the hosts do not replicate the data of workload {name}"))
+    })?;
     // Two first copies would be two different histories, and each of them could start.
     let copies = status
         .workloads
@@ -49,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         .find(|there| there.name == *name)
         .and_then(|there| there.replication.as_ref());
     let copies = copies.ok_or_else(|| {
-        Failure::failed("the agent does not know these replicas yet. Run `palisade reload` first")
+        CommandError::failed("the agent does not know these replicas yet. Run `palisade reload` first")
     })?;
     for copy in &copies.replicas {
         let why = match copy.state {
@@ -61,10 +63,10 @@ pub(crate) fn run(options: &Options) -> Ended {
             }
             ReplicaRole::Partial | ReplicaRole::Absent => continue,
         };
-        return Err(Failure::failed(why));
+        return Err(CommandError::failed(why));
     }
     palisade_copies::declare_origin(part.kind.name(), &data_locator(&part.kind), me.id)?;
-    generation::await_origin(name, &me.name, copies.data_generation)?;
+    data_generation::await_origin_generation(name, &me.name, copies.data_generation)?;
     print(&format!(
         "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",
         me.name

@@ -4,7 +4,7 @@ use clap::Args;
 use palisade_client::OrderBody;
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, NO_REASON};
+use crate::command::{CommandResult, NO_REASON};
 use crate::orders;
 
 /// Rebuild a replica: remove a workload's data on a host, and copy it again from the primary.
@@ -26,8 +26,8 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { workload, host, reason, yes } = options;
     let body = OrderBody { target_host: host.clone(), ..OrderBody::new(workload, reason) };
-    orders::give_agreed(OrderKind::RebuildReplica, &body, *yes)
+    orders::give_data_loss_order(OrderKind::RebuildReplica, &body, *yes)
 }

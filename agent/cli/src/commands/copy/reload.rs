@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::servers::Servers;
-use crate::command::{Ended, Failure, print};
+use super::servers::DatabaseServers;
+use crate::command::{CommandError, CommandResult, print};
 
 /// Have PostgreSQL read its configuration files on every host with a replica.
 ///
@@ -20,14 +20,14 @@ pub(crate) struct Options {
     reason: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let name = &options.workload;
-    let servers = Servers { name, reason: &options.reason };
+    let servers = DatabaseServers { workload: name, reason: &options.reason };
     let mut faults = Vec::new();
-    for copy in servers.read_anew()?.copies() {
+    for copy in servers.read_fresh()?.replicas() {
         let host = &copy.host;
-        let reloaded =
-            Servers::out_of_reach(copy).map_or_else(|| servers.reload(host), |why| Err(Failure::failed(why)));
+        let reloaded = DatabaseServers::unreachable_reason(copy)
+            .map_or_else(|| servers.reload(host), |why| Err(CommandError::failed(why)));
         let errors = match reloaded {
             Ok(server) => server.config_file_errors.into_iter().chain(server.task_error).collect(),
             Err(failure) => vec![failure.message],
@@ -37,7 +37,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
         faults.extend(errors.iter().map(|error| format!("\n  {host}: {error}")));
     }
-    for copy in servers.read()?.copies().into_iter().filter(|copy| !copy.restart_pending.is_empty()) {
+    for copy in servers.read()?.replicas().into_iter().filter(|copy| !copy.restart_pending.is_empty()) {
         let reasons = copy.restart_pending.join(", ");
         print(&format!(
             "restart pending on {}: {reasons}. Run `palisade replica restart {name}`\n",
@@ -46,7 +46,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     match faults.is_empty() {
         true => Ok(ExitCode::SUCCESS),
-        false => Err(Failure::failed(format!(
+        false => Err(CommandError::failed(format!(
             "the reload of {name} is not complete. Repair these causes, and repeat the command:{}",
             faults.concat()
         ))),

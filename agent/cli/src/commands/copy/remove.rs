@@ -8,12 +8,12 @@ use palisade_client::AGENT_SOCKET;
 use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
 use palisade_postgres::PgCluster as Database;
 
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{changed, file_to_push, push_confirmed};
-use crate::effect::{OrderEffect, Waiting};
-use crate::hosts::{Host, Hosts, of_cluster};
-use crate::terminal::ask;
-use crate::{hand_back, orders, socket, tasks};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{edit_config_with_diff, load_config_to_push, push_without_asking};
+use crate::hosts::{HostConnections, TargetHost, from_cluster};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::terminal::require_confirmation;
+use crate::{agent_socket, hand_back, orders, remote_tasks};
 
 const REASON: &str = "palisade replica remove";
 
@@ -31,20 +31,21 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (name, before) = (&options.workload, file_to_push()?);
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (name, before) = (&options.workload, load_config_to_push()?);
     let cluster = before.cluster();
     let names: Vec<String> = cluster.workloads.iter().map(|one| one.name.clone()).collect();
     let workload =
-        cluster.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &names))?;
+        cluster.workload_named(name).ok_or_else(|| orders::unknown_name_error("workload", name, &names))?;
     let (part, database) = database_of(cluster, workload)?;
-    let (new, lines) = changed(&before, |edit| edit.remove_workload(name)).map_err(|why| {
-        Failure::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
+    let (new, lines) = edit_config_with_diff(&before, |edit| edit.remove_workload(name)).map_err(|why| {
+        CommandError::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
     })?;
-    let hosts = Hosts::reach_living(of_cluster(cluster)?)?;
-    let has_replica =
-        |host: &&Host| cluster.host_named(&host.name).is_some_and(|one| workload.hosts.contains(&one.id));
-    let replicas: Vec<&Host> = hosts.all().iter().filter(has_replica).collect();
+    let hosts = HostConnections::connect_available(from_cluster(cluster)?)?;
+    let has_replica = |host: &&TargetHost| {
+        cluster.host_named(&host.name).is_some_and(|one| workload.hosts.contains(&one.id))
+    };
+    let replicas: Vec<&TargetHost> = hosts.all().iter().filter(has_replica).collect();
     // Only the primary of a running workload is known to have every write.
     let primary = replica_on(&replicas, name, true)?;
     print(&format!(
@@ -52,20 +53,20 @@ pub(crate) fn run(options: &Options) -> Ended {
          use an address of {0}.\ncluster.toml changes on every host:\n{lines}",
         primary.name
     ));
-    ask(options.yes)?;
+    require_confirmation(options.yes)?;
     orders::give(OrderKind::Stop, name, REASON, true)?;
-    Waiting::default().until(OrderEffect::Stopped(name))?;
+    WaitOptions::default().wait_for(OrderEffect::Stopped(name))?;
     let pushed = replica_on(&replicas, name, false)
-        .and_then(|primary| push_confirmed(&hosts, &new, REASON).map(|()| primary));
+        .and_then(|primary| push_without_asking(&hosts, &new, REASON).map(|()| primary));
     let primary = pushed.map_err(|failure| {
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "{}\npalisade: {name} is stopped. To go on as before, run `palisade workload start {name}`",
             failure.message
         ))
     })?;
     start(&hosts, primary, &database).map_err(|failure| {
-        let command = hand_back::command(part);
-        Failure::failed(format!(
+        let command = hand_back::start_command(part);
+        CommandError::failed(format!(
             "{}\npalisade: to start the database by hand, run `{command}` on {}",
             failure.message, primary.name
         ))
@@ -75,7 +76,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         primary.name
     ));
     for host in replicas.iter().filter(|host| **host != primary) {
-        hosts.ask(host, &tasks::remove_database_settings(&database, &false))?;
+        hosts.ask(host, &remote_tasks::remove_database_settings(&database, &false))?;
         let Database { version, name } = &database;
         print(&format!(
             "{} keeps its data, stopped. To delete it, run `pg_dropcluster {version} {name}` there\n",
@@ -86,7 +87,10 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Fails if the workload has more than a database and virtual IPs.
-fn database_of<'a>(cluster: &Cluster, workload: &'a Workload) -> Result<(&'a PartKind, Database), Failure> {
+fn database_of<'a>(
+    cluster: &Cluster,
+    workload: &'a Workload,
+) -> Result<(&'a PartKind, Database), CommandError> {
     let name = &workload.name;
     let kinds = || workload.parts.iter().map(|part| &part.kind);
     let found = kinds().find_map(|kind| {
@@ -94,17 +98,17 @@ fn database_of<'a>(cluster: &Cluster, workload: &'a Workload) -> Result<(&'a Par
         Some((kind, Database { version: part.version, name: part.name.clone() }))
     });
     let found = found.ok_or_else(|| {
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "workload {name} has no part `postgres`. For a VM, run `palisade guest remove`"
         ))
     })?;
     if !kinds().all(|kind| matches!(kind, PartKind::Postgres(_) | PartKind::Address(_))) {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "workload {name} has other parts besides its database. Remove them from cluster.toml first, and run `palisade push`"
         )));
     }
     if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == Some(workload.id)) {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "backup {} saves {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
             backup.name
         )));
@@ -113,8 +117,12 @@ fn database_of<'a>(cluster: &Cluster, workload: &'a Workload) -> Result<(&'a Par
 }
 
 /// The host of the last primary. With `must_run`, it has to be the primary now.
-fn replica_on<'a>(replicas: &[&'a Host], name: &str, must_run: bool) -> Result<&'a Host, Failure> {
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
+fn replica_on<'a>(
+    replicas: &[&'a TargetHost],
+    name: &str,
+    must_run: bool,
+) -> Result<&'a TargetHost, CommandError> {
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     let copies =
         status.workloads.iter().find(|one| one.name == name).and_then(|one| one.replication.as_ref());
     let runs =
@@ -123,17 +131,17 @@ fn replica_on<'a>(replicas: &[&'a Host], name: &str, must_run: bool) -> Result<&
         copies.and_then(|copies| copies.last_primary.as_deref()).filter(|host| !must_run || runs(host));
     let host = replicas.iter().copied().find(|host| Some(host.name.as_str()) == last);
     host.ok_or_else(|| {
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "no reachable host is the primary of {name}. Run `palisade workload start {name}` first"
         ))
     })
 }
 
-fn start(hosts: &Hosts, primary: &Host, database: &Database) -> Result<(), Failure> {
-    hosts.ask(primary, &tasks::remove_database_settings(database, &true))?;
-    hosts.ask(primary, &tasks::enable_database(database))?;
-    hosts.ask(primary, &tasks::start_database(database))?;
-    if let Some(why) = hosts.ask(primary, &tasks::prove_database_writes(database))? {
+fn start(hosts: &HostConnections, primary: &TargetHost, database: &Database) -> Result<(), CommandError> {
+    hosts.ask(primary, &remote_tasks::remove_database_settings(database, &true))?;
+    hosts.ask(primary, &remote_tasks::enable_database(database))?;
+    hosts.ask(primary, &remote_tasks::start_database(database))?;
+    if let Some(why) = hosts.ask(primary, &remote_tasks::prove_database_writes(database))? {
         print(&format!("warning: the role palisade was not dropped: {why}\n"));
     }
     Ok(())

@@ -9,9 +9,9 @@ use clap::Args;
 use palisade_client::status::{ReplicaRole, ReplicaStatus};
 use palisade_client::{AGENT_SOCKET, join_with_and};
 
-use super::servers::{Reading, Servers};
-use crate::command::{Ended, Failure, print};
-use crate::{socket, terminal};
+use super::servers::{DatabaseServers, DatabaseWorkloadStatus};
+use crate::command::{CommandError, CommandResult, print};
+use crate::{agent_socket, terminal};
 
 /// Restart PostgreSQL on every host with a replica, for a new program or a setting that needs a restart.
 ///
@@ -37,40 +37,40 @@ pub(crate) struct Options {
 }
 
 /// What the command is going to do.
-struct Plan {
+struct RestartPlan {
     primary: String,
     standbys: Vec<String>,
-    way: Way,
+    method: RestartMethod,
 }
 
 /// How the primary restarts.
-enum Way {
+enum RestartMethod {
     /// The standby on this host takes over.
     Switchover(String),
     /// With the reason.
     InPlace(String),
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     crate::orders::check_reason(&options.reason)?;
     let name = &options.workload;
-    let servers = Servers { name, reason: &options.reason };
-    let before = servers.read_anew()?;
+    let servers = DatabaseServers { workload: name, reason: &options.reason };
+    let before = servers.read_fresh()?;
     if let Some(host) = &options.standby {
-        return steps::only_standby(&servers, &before, host).map(|()| ExitCode::SUCCESS);
+        return steps::restart_standby_only(&servers, &before, host).map(|()| ExitCode::SUCCESS);
     }
     let plan = plan(&before, options.in_place)
-        .map_err(|why| Failure::failed(format!("nothing was restarted, because {why}")))?;
+        .map_err(|why| CommandError::failed(format!("nothing was restarted, because {why}")))?;
     print(&plan.words());
-    terminal::accept(&plan.warnings(&before), options.yes)?;
+    terminal::confirm_losses(&plan.warnings(&before), options.yes)?;
     crate::backups::wait_for_backups(name);
-    steps::carry_out(&servers, &plan).map_err(|failure| {
+    steps::restart_all(&servers, &plan).map_err(|failure| {
         let runs = servers.read().ok().and_then(|now| Some(now.primary()?.host.clone()));
         let runs = runs.map_or_else(
             || format!("`palisade status` shows whether {name} runs"),
             |host| format!("{name} runs on {host}"),
         );
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "{}. The restart ends here, and {runs}. Repair the cause, and repeat the command",
             failure.message
         ))
@@ -78,15 +78,16 @@ pub(crate) fn run(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn plan(now: &Reading, in_place: bool) -> Result<Plan, String> {
+fn plan(now: &DatabaseWorkloadStatus, in_place: bool) -> Result<RestartPlan, String> {
     let name = &now.0.name;
     let primary =
         now.primary().ok_or_else(|| format!("workload {name} is not running. See `palisade status`"))?;
-    if let Some(why) = now.copies().into_iter().find_map(obstacle) {
+    if let Some(why) = now.replicas().into_iter().find_map(restart_obstacle) {
         return Err(why);
     }
-    let standbys: Vec<&ReplicaStatus> = now.copies().into_iter().filter(|copy| !copy.is_primary()).collect();
-    let status = socket::status(Path::new(AGENT_SOCKET)).map_err(|failure| failure.message)?;
+    let standbys: Vec<&ReplicaStatus> =
+        now.replicas().into_iter().filter(|copy| !copy.is_primary()).collect();
+    let status = agent_socket::status(Path::new(AGENT_SOCKET)).map_err(|failure| failure.message)?;
     let can_run = |copy: &&&ReplicaStatus| {
         copy.is_in_sync && now.0.takeover_candidates.iter().flatten().any(|host| *host == copy.host)
     };
@@ -94,25 +95,27 @@ fn plan(now: &Reading, in_place: bool) -> Result<Plan, String> {
     let lowered =
         primary.server.as_ref().map(|server| server.lowered_settings.as_slice()).unwrap_or_default();
     let way = match standbys.iter().filter(can_run).find(is_near) {
-        _ if in_place => Way::InPlace("of --in-place".to_owned()),
+        _ if in_place => RestartMethod::InPlace("of --in-place".to_owned()),
         _ if !lowered.is_empty() => {
-            Way::InPlace(format!("a switchover cannot lower {}", join_with_and(lowered)))
+            RestartMethod::InPlace(format!("a switchover cannot lower {}", join_with_and(lowered)))
         }
-        Some(successor) => Way::Switchover(successor.host.clone()),
-        None if status.sites.is_empty() => Way::InPlace("no other host can take over now".to_owned()),
-        None => Way::InPlace("no other host at its site can take over now".to_owned()),
+        Some(successor) => RestartMethod::Switchover(successor.host.clone()),
+        None if status.sites.is_empty() => {
+            RestartMethod::InPlace("no other host can take over now".to_owned())
+        }
+        None => RestartMethod::InPlace("no other host at its site can take over now".to_owned()),
     };
-    Ok(Plan {
+    Ok(RestartPlan {
         primary: primary.host.clone(),
         standbys: standbys.iter().map(|copy| copy.host.clone()).collect(),
-        way,
+        method: way,
     })
 }
 
 /// Why this copy must not be restarted, or could not confirm it.
-fn obstacle(copy: &ReplicaStatus) -> Option<String> {
+fn restart_obstacle(copy: &ReplicaStatus) -> Option<String> {
     let host = &copy.host;
-    let Some(server) = &copy.server else { return Servers::out_of_reach(copy) };
+    let Some(server) = &copy.server else { return DatabaseServers::unreachable_reason(copy) };
     if !copy.is_primary() && copy.state != ReplicaRole::Standby {
         return Some(format!(
             "the replica on {host} is not usable yet. `palisade replica list` shows what it does"
@@ -128,28 +131,30 @@ fn obstacle(copy: &ReplicaStatus) -> Option<String> {
     silent.map(|why| format!("the primary on {host} does not answer: {why}"))
 }
 
-impl Plan {
+impl RestartPlan {
     fn words(&self) -> String {
         let primary = &self.primary;
         let standbys = self.standbys.iter().map(|host| format!("the standby on {host} restarts"));
-        let last = match &self.way {
-            Way::Switchover(host) => format!("{host} takes over, and {primary} restarts as a standby"),
-            Way::InPlace(why) => format!("the primary restarts on {primary}, because {why}"),
+        let last = match &self.method {
+            RestartMethod::Switchover(host) => {
+                format!("{host} takes over, and {primary} restarts as a standby")
+            }
+            RestartMethod::InPlace(why) => format!("the primary restarts on {primary}, because {why}"),
         };
         standbys.chain([last]).zip(1..).map(|(step, number)| format!("{number}. {step}\n")).collect()
     }
 
-    fn warnings(&self, now: &Reading) -> Vec<String> {
+    fn warnings(&self, now: &DatabaseWorkloadStatus) -> Vec<String> {
         let name = &now.0.name;
         let mut warnings =
             vec![format!("the clients of {name} lose their connections and their open transactions once")];
         if self.standbys.len() == 1 {
-            warnings.push(match is_strict(now) {
+            warnings.push(match is_synchronous_strict(now) {
                 true => "while a standby restarts, writes wait, because of `synchronous_strict`".to_owned(),
                 false => "while a standby restarts, no other host can take over".to_owned(),
             });
         }
-        if let Way::Switchover(_) = self.way {
+        if let RestartMethod::Switchover(_) = self.method {
             warnings.push(
                 "unlogged tables are empty after the switchover. To keep their rows, add --in-place"
                     .to_owned(),
@@ -159,6 +164,6 @@ impl Plan {
     }
 }
 
-fn is_strict(now: &Reading) -> bool {
+fn is_synchronous_strict(now: &DatabaseWorkloadStatus) -> bool {
     now.0.replication.as_ref().is_some_and(|copies| copies.synchronous_strict)
 }

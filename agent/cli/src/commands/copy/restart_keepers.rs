@@ -12,8 +12,8 @@ use palisade_client::versions::{VERSION, describe_version, outdated_keepers};
 use palisade_client::{AGENT_SOCKET, join_with_and};
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, print};
-use crate::socket;
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, print};
 
 /// An agent that has just restarted needs a few seconds for its quorum, and a keeper starts again within a second.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,14 +26,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 
-pub(crate) fn run(_: &Options) -> Ended {
+pub(crate) fn run(_: &Options) -> CommandResult {
     let deadline = Instant::now() + TIMEOUT;
     let mut ended = Vec::new();
     let mut restarted: Vec<String> = Vec::new();
     loop {
-        let status = socket::status(Path::new(AGENT_SOCKET))?;
+        let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
         if status.version.as_deref() != Some(VERSION) {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "the agent runs {}, and version {VERSION} is installed. Run `systemctl restart palisade` first",
                 describe_version(status.version.as_deref())
             )));
@@ -60,7 +60,7 @@ pub(crate) fn run(_: &Options) -> Ended {
         }
         if Instant::now() > deadline {
             let remaining = remaining.join(". ");
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "{remaining}. Run `palisade replica restart-keepers` later"
             )));
         }
@@ -78,10 +78,10 @@ fn unreported(status: &Status) -> Vec<String> {
 }
 
 /// Its supervisor or the agent then starts the installed program.
-fn end(pid: i32) -> Result<(), Failure> {
+fn end(pid: i32) -> Result<(), CommandError> {
     let signal = |signal| {
         kill(Pid::from_raw(pid), signal).map_err(|error| {
-            Failure::failed(format!(
+            CommandError::failed(format!(
                 "cannot end the keeper with the process id {pid}: {error}. Run this command as root"
             ))
         })
@@ -94,7 +94,7 @@ fn end(pid: i32) -> Result<(), Failure> {
             let list = format!("/proc/{pid}/task/{pid}/children");
             let children = std::fs::read_to_string(&list).or_else(|error| {
                 signal(Signal::SIGCONT)?;
-                Err(Failure::failed(format!(
+                Err(CommandError::failed(format!(
                     "cannot read {list}: {error}. A program of this keeper could outlive it, so the keeper goes on until this host reboots"
                 )))
             })?;

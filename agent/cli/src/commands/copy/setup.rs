@@ -1,8 +1,8 @@
 //! `palisade copy setup`: turns a single PostgreSQL database into one with a copy on each host of its workload.
 
 mod checks;
+mod handover;
 mod plan;
-mod switch;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -12,12 +12,12 @@ use clap::Args;
 use palisade_client::{AGENT_SOCKET, format_size, is_agent_absent};
 use palisade_copies::setup::{DatabaseFacts, OriginDatabase};
 use palisade_os::time;
-use plan::Plan;
+use plan::SetupPlan;
 
-use crate::command::{Ended, Failure, format_duration, print};
-use crate::files::written;
-use crate::hosts::{Host, Hosts, of_cluster};
-use crate::{socket, tasks, terminal};
+use crate::command::{CommandError, CommandResult, format_duration, print};
+use crate::config_files::load_config_with_text;
+use crate::hosts::{HostConnections, TargetHost, from_cluster};
+use crate::{agent_socket, remote_tasks, terminal};
 
 /// Sent to the other host to see how fast the network is.
 const SAMPLE: usize = 32 << 20;
@@ -49,62 +49,66 @@ pub(crate) struct Options {
 }
 
 /// The hosts that are to have a copy.
-struct Copies<'a> {
-    hosts: &'a Hosts,
-    here: &'a Host,
-    others: Vec<&'a Host>,
+struct ReplicaHosts<'a> {
+    connections: &'a HostConnections,
+    local: &'a TargetHost,
+    others: Vec<&'a TargetHost>,
 }
 
 /// Their clusters before anything changes.
-struct InitialState<'a> {
-    own: DatabaseFacts,
-    others: Vec<(&'a Host, DatabaseFacts)>,
+struct DatabasesBeforeSetup<'a> {
+    local: DatabaseFacts,
+    others: Vec<(&'a TargetHost, DatabaseFacts)>,
 }
 
-impl<'a> InitialState<'a> {
+impl<'a> DatabasesBeforeSetup<'a> {
     /// The other hosts that still have an earlier replica of this database.
-    fn earlier_replicas(&self) -> impl Iterator<Item = &'a Host> {
-        self.others.iter().filter(|(_, facts)| facts.is_earlier_replica_of(&self.own)).map(|(host, _)| *host)
+    fn earlier_replicas(&self) -> impl Iterator<Item = &'a TargetHost> {
+        self.others
+            .iter()
+            .filter(|(_, facts)| facts.is_earlier_replica_of(&self.local))
+            .map(|(host, _)| *host)
     }
 }
 
-impl<'a> Copies<'a> {
-    fn all(&self) -> impl Iterator<Item = &'a Host> {
-        [self.here].into_iter().chain(self.others.iter().copied())
+impl<'a> ReplicaHosts<'a> {
+    fn all(&self) -> impl Iterator<Item = &'a TargetHost> {
+        [self.local].into_iter().chain(self.others.iter().copied())
     }
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let before = written()?;
-    let all = of_cluster(before.cluster())?;
-    let here = all.iter().find(|host| host.at.is_none()).cloned();
-    let here = here.ok_or_else(|| Failure::failed("this host is not in the configuration"))?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let before = load_config_with_text()?;
+    let all = from_cluster(before.cluster())?;
+    let here = all.iter().find(|host| host.ssh_destination.is_none()).cloned();
+    let here = here.ok_or_else(|| CommandError::failed("this host is not in the configuration"))?;
     let status = if is_agent_absent(Path::new(AGENT_SOCKET)) {
         None
     } else {
-        Some(socket::status(Path::new(AGENT_SOCKET))?)
+        Some(agent_socket::status(Path::new(AGENT_SOCKET))?)
     };
-    let plan = plan::plan(options, before, &here.name, status.as_ref())?;
+    let plan = plan::plan_setup(options, before, &here.name, status.as_ref())?;
     if status.is_some_and(|status| !status.quorate) {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "this host has no quorum, so it could not start the database. To see the cause, run `palisade status`",
         ));
     }
-    let (hosts, cluster) = (Hosts::reach(all)?, plan.new.cluster());
+    let (hosts, cluster) = (HostConnections::connect_all(all)?, plan.new_config.cluster());
     let ids = cluster.workload_named(&plan.workload).map(|one| one.hosts.as_slice()).unwrap_or_default();
-    let has_copy = |host: &&Host| cluster.host_named(&host.name).is_some_and(|host| ids.contains(&host.id));
+    let has_copy =
+        |host: &&TargetHost| cluster.host_named(&host.name).is_some_and(|host| ids.contains(&host.id));
     let others = hosts.all().iter().filter(|host| **host != here).filter(has_copy).collect();
-    let copies = Copies { hosts: &hosts, here: &here, others };
+    let copies = ReplicaHosts { connections: &hosts, local: &here, others };
 
     let others = copies
         .others
         .iter()
-        .map(|host| Ok((*host, hosts.ask(host, &tasks::database_facts(&plan.database))?)));
-    let seen = InitialState {
-        own: DatabaseFacts::read(&plan.database)?,
-        others: others.collect::<Result<_, Failure>>()?,
+        .map(|host| Ok((*host, hosts.ask(host, &remote_tasks::database_facts(&plan.database))?)));
+    let seen = DatabasesBeforeSetup {
+        local: DatabaseFacts::read(&plan.database)?,
+        others: others.collect::<Result<_, CommandError>>()?,
     };
-    let origin = checks::check(&copies, &plan, &seen)?;
+    let origin = checks::check_prerequisites(&copies, &plan, &seen)?;
     let speed = copies.others.first().map(|host| bytes_per_second(&hosts, host)).transpose()?.unwrap_or(1);
     print(&in_words(&plan, &copies, &origin, speed));
     for host in seen.earlier_replicas() {
@@ -113,11 +117,11 @@ pub(crate) fn run(options: &Options) -> Ended {
             host.name
         ));
     }
-    if !options.yes && !terminal::agrees("Type yes to continue: ")? {
-        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
-    switch::switch(&copies, &plan, &seen, &origin.peer_requirements)?;
-    print(&match plan.is_live {
+    handover::hand_over_to_agents(&copies, &plan, &seen, &origin.peer_requirements)?;
+    print(&match plan.agents_running {
         true => format!(
             "The other replicas are being built. `palisade replica list {}` shows when they are in sync\n",
             plan.workload
@@ -130,19 +134,19 @@ pub(crate) fn run(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn bytes_per_second(hosts: &Hosts, host: &Host) -> Result<u64, Failure> {
+fn bytes_per_second(hosts: &HostConnections, host: &TargetHost) -> Result<u64, CommandError> {
     let begun = Instant::now();
     let sent = hosts.run(host, &["sh", "-c", "cat >/dev/null"], &vec![0; SAMPLE]);
-    sent.map_err(|why| Failure::failed(format!("{}: {why}", host.name)))?;
+    sent.map_err(|why| CommandError::failed(format!("{}: {why}", host.name)))?;
     let ms = time::duration_ms(begun.elapsed()).max(1);
     Ok((SAMPLE as u64 * 1000 / ms).max(1))
 }
 
-fn in_words(plan: &Plan, copies: &Copies<'_>, origin: &OriginDatabase, speed: u64) -> String {
+fn in_words(plan: &SetupPlan, copies: &ReplicaHosts<'_>, origin: &OriginDatabase, speed: u64) -> String {
     let (name, title, here, bytes) =
-        (&plan.workload, &plan.database, &copies.here.name, origin.local_requirements.total_bytes());
+        (&plan.workload, &plan.database, &copies.local.name, origin.local_requirements.total_bytes());
     let others = copies.others.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(" and ");
-    let when = match plan.is_live {
+    let when = match plan.agents_running {
         true => format!("PostgreSQL is stopped on {here} for some seconds. Then it runs as workload {name}"),
         false => format!("PostgreSQL runs as before until `palisade start`. Then it runs as workload {name}"),
     };
@@ -157,8 +161,8 @@ fn in_words(plan: &Plan, copies: &Copies<'_>, origin: &OriginDatabase, speed: u6
         format_size(speed),
         format_duration(bytes.saturating_mul(1000) / speed)
     );
-    if !plan.lines.is_empty() {
-        text += &format!("cluster.toml changes on every host:\n{}", plan.lines);
+    if !plan.diff.is_empty() {
+        text += &format!("cluster.toml changes on every host:\n{}", plan.diff);
     }
     for warning in &origin.findings.warnings {
         // The names of tables and roles are the users' own.

@@ -6,9 +6,9 @@ mod steps;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use database::Database;
+use database::DatabaseToUpgrade;
 
-use crate::command::{Ended, print};
+use crate::command::{CommandResult, print};
 
 /// The steps of a major upgrade of PostgreSQL. `palisade plan run upgrade-WORKLOAD` runs them in their order.
 ///
@@ -64,15 +64,15 @@ enum Step {
     },
 }
 
-pub(crate) fn run(Options { step }: &Options) -> Ended {
+pub(crate) fn run(Options { step }: &Options) -> CommandResult {
     let done = match step {
-        Step::Prepare { workload, to } => Database::find(workload)?.prepare(*to),
-        Step::Switch { workload } => Database::find(workload)?.switch(),
-        Step::Convert { workload } => Database::find(workload)?.convert(),
-        Step::Stanza { workload } => Database::find(workload)?.stanza(),
-        Step::Finish { workload } => Database::find(workload)?.finish(),
-        Step::Back { workload, accept_loss } => Database::find(workload)?.back(*accept_loss),
-        Step::Discard { workload } => Database::find(workload)?.discard(),
+        Step::Prepare { workload, to } => DatabaseToUpgrade::find(workload)?.prepare(*to),
+        Step::Switch { workload } => DatabaseToUpgrade::find(workload)?.switch(),
+        Step::Convert { workload } => DatabaseToUpgrade::find(workload)?.convert(),
+        Step::Stanza { workload } => DatabaseToUpgrade::find(workload)?.upgrade_stanza(),
+        Step::Finish { workload } => DatabaseToUpgrade::find(workload)?.finish(),
+        Step::Back { workload, accept_loss } => DatabaseToUpgrade::find(workload)?.roll_back(*accept_loss),
+        Step::Discard { workload } => DatabaseToUpgrade::find(workload)?.discard(),
     };
     print(&format!("{}\n", done?));
     Ok(ExitCode::SUCCESS)

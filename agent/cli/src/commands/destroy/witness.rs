@@ -4,8 +4,8 @@ use palisade_core::config::Cluster;
 use palisade_os::secret;
 use zeroize::Zeroizing;
 
-use crate::command::{Failure, print};
-use crate::hosts::{Host, Hosts};
+use crate::command::{CommandError, print};
+use crate::hosts::{HostConnections, TargetHost};
 use crate::witness_host;
 
 /// Removes the file `$1` if it has the key on standard input (SAFE-14), and prints `foreign` if it has another one. A witness without any
@@ -22,7 +22,7 @@ const FORGET: &str = r#"set -e
     systemctl disable -q --now palisade-witness"#;
 
 pub(super) struct WitnessHost {
-    host: Host,
+    host: TargetHost,
     file: String,
     /// The cluster's witness keys, one on each line.
     keys: Zeroizing<String>,
@@ -31,25 +31,25 @@ pub(super) struct WitnessHost {
 impl WitnessHost {
     /// Logs in. `None`: the cluster has no witness, or the operator has been told to remove its file by hand. The broker's machine need not
     /// be that of the witness, so only a `machine` that the operator has named must be reachable.
-    pub(super) fn reach(
-        hosts: &Hosts,
+    pub(super) fn connect(
+        hosts: &HostConnections,
         cluster: &Cluster,
         machine: Option<&str>,
-    ) -> Result<Option<Self>, Failure> {
+    ) -> Result<Option<Self>, CommandError> {
         let Some(witness) = &cluster.witness else {
             return match machine {
-                Some(_) => Err(Failure::usage("the cluster has no witness. Leave --witness out")),
+                Some(_) => Err(CommandError::usage("the cluster has no witness. Leave --witness out")),
                 None => Ok(None),
             };
         };
         let at = machine.unwrap_or(&witness.broker.host);
-        let host = Host { name: at.to_owned(), at: Some(at.to_owned()) };
-        let file = witness_host::file_on_board(&cluster.name);
+        let host = TargetHost { name: at.to_owned(), ssh_destination: Some(at.to_owned()) };
+        let file = witness_host::witness_config_path(&cluster.name);
         let has_witness =
             "test -d /etc/palisade-witness || { echo 'the witness is not installed there' >&2; exit 1; }";
-        if let Err(why) = hosts.connect(&host, &["sh", "-c", has_witness]) {
+        if let Err(why) = hosts.open_connection(&host, &["sh", "-c", has_witness]) {
             if machine.is_some() {
-                return Err(Failure::failed(format!("witness {at}: {why}")));
+                return Err(CommandError::failed(format!("witness {at}: {why}")));
             }
             print(&format!(
                 "warning: witness {at}: {why}\nName its machine with --witness, or delete {file} there and restart palisade-witness\n"
@@ -66,10 +66,10 @@ impl WitnessHost {
         Ok(Some(Self { host, file, keys }))
     }
 
-    pub(super) fn forget_cluster(&self, hosts: &Hosts) -> Result<(), Failure> {
+    pub(super) fn forget_cluster(&self, hosts: &HostConnections) -> Result<(), CommandError> {
         let Self { host, file, keys } = self;
         let answer = hosts.run(host, &["sh", "-c", FORGET, "sh", file], keys.as_bytes());
-        let answer = answer.map_err(|why| Failure::failed(format!("witness {}: {why}", host.name)))?;
+        let answer = answer.map_err(|why| CommandError::failed(format!("witness {}: {why}", host.name)))?;
         if !answer.is_empty() {
             print(&format!(
                 "warning: {file} stays on {}, because it is not known to have the key of this cluster\n",

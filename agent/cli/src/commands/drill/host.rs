@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_client::drills::DrillKind;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
 /// Silence a host, so that the cluster fences it, starts its workloads elsewhere and powers it on again.
@@ -17,6 +17,6 @@ pub(crate) struct Options {
     drill: DrillOptions,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    drills::begin(DrillKind::Host, &options.host, &options.drill)
+pub(crate) fn run(options: &Options) -> CommandResult {
+    drills::begin_drill(DrillKind::Host, &options.host, &options.drill)
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_client::drills::DrillKind;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
 /// Drop the heartbeats on each link of a host in turn. Nothing else should happen.
@@ -15,6 +15,6 @@ pub(crate) struct Options {
     drill: DrillOptions,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    drills::begin(DrillKind::Link, &options.host, &options.drill)
+pub(crate) fn run(options: &Options) -> CommandResult {
+    drills::begin_drill(DrillKind::Link, &options.host, &options.drill)
 }

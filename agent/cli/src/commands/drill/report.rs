@@ -10,9 +10,9 @@ use palisade_client::notes::NoteHead;
 use palisade_client::time::{format_utc_ms, now_ms};
 use palisade_jobs::{drill, notes};
 
-use crate::command::{Ended, Failure, print, table, write_new};
-use crate::time::milliseconds;
-use crate::{certificates, drills, socket};
+use crate::command::{CommandError, CommandResult, format_table, print, write_new_file};
+use crate::time::parse_duration_ms;
+use crate::{agent_socket, certificates, drills};
 
 /// Show the report of a drill, or list the drills.
 #[derive(Debug, Args)]
@@ -34,14 +34,14 @@ pub(crate) struct Options {
     certificate: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { number, since, json, html, certificate } = options;
     let from_ms = since
         .as_deref()
-        .map(milliseconds)
+        .map(parse_duration_ms)
         .transpose()?
         .map_or(0, |length_ms| now_ms().saturating_sub(length_ms));
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     let mut numbers: Vec<u32> = notes::read_heads()?.iter().filter_map(NoteHead::drill_number).collect();
     numbers.retain(|one| number.is_none_or(|number| number == *one));
     numbers.sort_unstable();
@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         all.extend(notes::read::<Drill>(&drill::note_name(one))?.filter(|drill| drill.began_ms >= from_ms));
     }
     if let (Some(number), []) = (number, all.as_slice()) {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "there is no drill {number}. `palisade drill report` lists the drills"
         )));
     }
@@ -63,16 +63,18 @@ pub(crate) fn run(options: &Options) -> Ended {
             &all.iter().rev().collect::<Vec<_>>(),
             &format_utc_ms(now_ms()),
         );
-        write_new(path, page.as_bytes())?;
+        write_new_file(path, page.as_bytes())?;
         print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
     }
     match (number, all.first()) {
         _ if html.is_some() || certificate.is_some() => {}
         (Some(_), Some(one)) if *json => {
-            print(&format!("{}\n", serde_json::to_string(one).map_err(Failure::unreadable)?))
+            print(&format!("{}\n", serde_json::to_string(one).map_err(CommandError::invalid_response)?))
         }
-        _ if *json => print(&format!("{}\n", serde_json::to_string(&all).map_err(Failure::unreadable)?)),
-        (Some(_), Some(one)) => print(&drills::report(one)),
+        _ if *json => {
+            print(&format!("{}\n", serde_json::to_string(&all).map_err(CommandError::invalid_response)?))
+        }
+        (Some(_), Some(one)) => print(&drills::format_report(one)),
         _ => {
             let schedule = status
                 .notes
@@ -100,5 +102,5 @@ fn list(drills: &[Drill]) -> String {
         ]
     };
     let head = ["DRILL", "BEGAN", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
-    table(&[head].into_iter().chain(drills.iter().map(row)).collect::<Vec<_>>())
+    format_table(&[head].into_iter().chain(drills.iter().map(row)).collect::<Vec<_>>())
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_client::drills::DrillKind;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
 /// Move the workloads of a site to the other site and back, or cut the site off. The failover and the failback are measured.
@@ -18,8 +18,8 @@ pub(crate) struct Options {
     drill: DrillOptions,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    drills::begin(
+pub(crate) fn run(options: &Options) -> CommandResult {
+    drills::begin_drill(
         if options.cut { DrillKind::SiteCut } else { DrillKind::Site },
         &options.site,
         &options.drill,

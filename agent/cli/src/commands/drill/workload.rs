@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_client::drills::DrillKind;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 use crate::drills::{self, DrillOptions};
 
 /// Kill a workload without a shutdown, so that the cluster starts it again.
@@ -15,6 +15,6 @@ pub(crate) struct Options {
     drill: DrillOptions,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    drills::begin(DrillKind::Workload, &options.workload, &options.drill)
+pub(crate) fn run(options: &Options) -> CommandResult {
+    drills::begin_drill(DrillKind::Workload, &options.workload, &options.drill)
 }

@@ -16,48 +16,54 @@ use palisade_ladder::{DeviceId, FenceEffect};
 use palisade_proto::HostId;
 
 use super::Options;
-use crate::command::{Ended, Failure, print, table};
-use crate::files::{JOURNAL, configuration};
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, format_table, print};
+use crate::config_files::{JOURNAL_PATH, load_config};
 use crate::orders;
-use crate::socket;
-use fence::Direct;
+use fence::DirectFence;
 
 /// Beside the journal of an agent that runs, which no second one may write.
 const JOURNAL_BY_HAND: &str = "/var/lib/palisade/journal-by-hand";
 
-pub(super) fn run(socket: &Path, options: &Options) -> Ended {
+pub(super) fn run(socket: &Path, options: &Options) -> CommandResult {
     let Options { host: name, reason, yes, without_quorum, config, journal, .. } = options;
     let agent = agent_without_quorum(socket)?;
-    let journal =
-        if agent && journal == Path::new(JOURNAL) { PathBuf::from(JOURNAL_BY_HAND) } else { journal.clone() };
+    let journal = if agent && journal == Path::new(JOURNAL_PATH) {
+        PathBuf::from(JOURNAL_BY_HAND)
+    } else {
+        journal.clone()
+    };
     let quorum = match agent {
         true => "this host's agent has no quorum",
         false => "no agent is running on this host, so it is unknown whether the other hosts have a quorum",
     };
     let reason = reason.trim();
     if reason.is_empty() {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "--reason must not be empty, because the reason is written to the audit log",
         ));
     }
-    let cluster = configuration(config)?;
+    let cluster = load_config(config)?;
     let host = cluster.host_named(name).ok_or_else(|| {
-        orders::unknown(name, &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>())
+        orders::unknown_host_error(
+            name,
+            &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>(),
+        )
     })?;
     let me = identity::find_local_host(&cluster);
     if me.is_some_and(|me| me.id == host.id) {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "a host cannot fence itself. Run this command on a host other than `{name}`"
         )));
     }
     if cluster.fencing.mode == FencingMode::Shadow {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "no host was fenced, because fencing is in shadow mode. Set `mode = \"enforce\"` under [fencing] in cluster.toml",
         ));
     }
     let (chains, left_out) = chains(&cluster, host.id);
     if chains.is_empty() {
-        return Err(Failure::failed(match left_out.is_empty() {
+        return Err(CommandError::failed(match left_out.is_empty() {
             true => format!("host `{name}` has no fence device. Add a [[device]] to cluster.toml"),
             false => format!(
                 "no fence device of host `{name}` can be used without an agent: {}. Run this command without --direct",
@@ -67,23 +73,23 @@ pub(super) fn run(socket: &Path, options: &Options) -> Ended {
     }
     print(&risk(&cluster, host, &chains, &left_out, quorum));
     if !without_quorum {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "nothing was done: {quorum}. To fence the host without a quorum, add --without-quorum"
         )));
     }
     if !yes {
-        orders::typed("host", name)?;
+        orders::confirm_by_name("host", name)?;
         // That may have taken a while.
         agent_without_quorum(socket)?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::failed(format!("cannot start: {error}")))?;
+    let runtime = runtime.map_err(|error| CommandError::failed(format!("cannot start: {error}")))?;
     let teller = me.map_or("operator", |host| host.name.as_str()).to_owned();
-    let by = orders::caller();
+    let by = orders::operator_name();
     runtime.block_on(async {
-        let mut direct = Direct::begin(&cluster, host, me.map(|host| host.id), &journal, &teller)?;
+        let mut direct = DirectFence::begin(&cluster, host, me.map(|host| host.id), &journal, &teller)?;
         let ended = direct.fence(&by, reason, chains).await;
-        direct.end().await;
+        direct.finish().await;
         if agent {
             print(&format!(
                 "To see the records of this fence, run `palisade why {name} --journal {}`\n",
@@ -95,12 +101,12 @@ pub(super) fn run(socket: &Path, options: &Options) -> Ended {
 }
 
 /// Whether an agent runs here. One that has a quorum is nobody's to pass.
-fn agent_without_quorum(socket: &Path) -> Result<bool, Failure> {
+fn agent_without_quorum(socket: &Path) -> Result<bool, CommandError> {
     if UnixStream::connect(socket).is_err() {
         return Ok(false);
     }
     if has_quorum(socket)? {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "this host's agent ({}) runs and has a quorum. Run the command without --direct",
             socket.display()
         )));
@@ -108,8 +114,8 @@ fn agent_without_quorum(socket: &Path) -> Result<bool, Failure> {
     Ok(true)
 }
 
-fn has_quorum(socket: &Path) -> Result<bool, Failure> {
-    let status = socket::status(socket).map_err(|failure| Failure {
+fn has_quorum(socket: &Path) -> Result<bool, CommandError> {
+    let status = agent_socket::status(socket).map_err(|failure| CommandError {
         message: format!(
             "an agent runs on this host, but does not report whether it has a quorum: {}. Run `systemctl stop palisade`, then try again",
             failure.message
@@ -120,11 +126,11 @@ fn has_quorum(socket: &Path) -> Result<bool, Failure> {
 }
 
 /// One thing to take from the host, and the levels that do.
-type Chain = (FenceEffect, BTreeMap<u8, Vec<DeviceId>>);
+type FenceChain = (FenceEffect, BTreeMap<u8, Vec<DeviceId>>);
 
 /// Power first, then whatever else cuts it off; without the levels that cannot be used from here, each with its reason. A level
 /// proves with all of its devices or not at all.
-fn chains(cluster: &Cluster, host: HostId) -> (Vec<Chain>, Vec<String>) {
+fn chains(cluster: &Cluster, host: HostId) -> (Vec<FenceChain>, Vec<String>) {
     let (mut chains, mut left_out) = (Vec::new(), Vec::new());
     for effect in [FenceEffect::Power, FenceEffect::Storage, FenceEffect::Network] {
         let mut levels: BTreeMap<u8, Vec<DeviceId>> = BTreeMap::new();
@@ -148,13 +154,17 @@ fn chains(cluster: &Cluster, host: HostId) -> (Vec<Chain>, Vec<String>) {
 }
 
 /// The warning that the operator has to confirm before the fence.
-fn risk(cluster: &Cluster, host: &Host, chains: &[Chain], left_out: &[String], quorum: &str) -> String {
+fn risk(cluster: &Cluster, host: &Host, chains: &[FenceChain], left_out: &[String], quorum: &str) -> String {
     let name = &host.name;
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE"].map(str::to_owned).to_vec()];
     for (effect, levels) in chains {
         for (level, devices) in levels {
             for device in devices {
-                rows.push(vec![level.to_string(), takes(*effect).to_owned(), device_name(cluster, *device)]);
+                rows.push(vec![
+                    level.to_string(),
+                    effect_name(*effect).to_owned(),
+                    device_name(cluster, *device),
+                ]);
             }
         }
     }
@@ -173,7 +183,7 @@ fn risk(cluster: &Cluster, host: &Host, chains: &[Chain], left_out: &[String], q
          The other hosts may be a working cluster that needs `{name}`, or that is about to\n\
          fence this host. Do not start workloads of `{name}` elsewhere before this command\n\
          prints PROVEN. Otherwise, two hosts could write to the same data.\n",
-        table(&rows),
+        format_table(&rows),
         if left_out.is_empty() {
             String::new()
         } else {
@@ -182,7 +192,7 @@ fn risk(cluster: &Cluster, host: &Host, chains: &[Chain], left_out: &[String], q
     )
 }
 
-fn takes(effect: FenceEffect) -> &'static str {
+fn effect_name(effect: FenceEffect) -> &'static str {
     match effect {
         FenceEffect::Power => "power",
         FenceEffect::Storage => "storage",
@@ -207,7 +217,7 @@ mod tests {
             host: "b".to_owned(),
             reason: "x".to_owned(),
             yes: true,
-            waiting: crate::effect::Waiting::default(),
+            waiting: crate::order_effect::WaitOptions::default(),
             dry_run: false,
             direct: true,
             without_quorum: true,
@@ -216,14 +226,14 @@ mod tests {
         };
         let failure = run(&spawn_fake_agent(&dir), &options).unwrap_err();
         assert!(
-            failure.status == 1 && failure.message.contains("runs and has a quorum"),
+            failure.exit_status == 1 && failure.message.contains("runs and has a quorum"),
             "{}",
             failure.message
         );
         assert!(!options.journal.exists());
         let failure = run(&dir.path().join("nobody.sock"), &options).unwrap_err();
         assert!(
-            failure.status == 2
+            failure.exit_status == 2
                 && failure.message.contains("Give the path of the cluster's configuration file"),
             "{}",
             failure.message

@@ -11,16 +11,16 @@ use palisade_client::status::{
 use palisade_core::config::{Cluster, Device, FencingMode, Host};
 use palisade_ladder::FenceEffect;
 
-use crate::command::{Ended, Failure, ago, print, table};
-use crate::files::configuration;
-use crate::{orders, socket};
+use crate::command::{CommandError, CommandResult, format_ago, format_table, print};
+use crate::config_files::load_config;
+use crate::{agent_socket, orders};
 
-pub(super) fn run(socket: &Path, config: &Path, name: &str) -> Ended {
-    let cluster = configuration(config)?;
-    let status = socket::status(socket)?;
-    orders::known(&status, name)?;
+pub(super) fn run(socket: &Path, config: &Path, name: &str) -> CommandResult {
+    let cluster = load_config(config)?;
+    let status = agent_socket::status(socket)?;
+    orders::require_known_host(&status, name)?;
     let host = cluster.host_named(name).ok_or_else(|| {
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "{} has no host `{name}`, but the agent still uses an older configuration that has it. Run `systemctl reload palisade`",
             config.display()
         ))
@@ -79,12 +79,14 @@ fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bo
                 "checked at its own site".to_owned()
             }
             None | Some((None, None)) => "not checked yet".to_owned(),
-            Some((proven, Some(error))) => format!("NOT working: {error} (last worked {})", ago(proven)),
-            Some((proven, None)) => format!("worked {}", ago(proven)),
+            Some((proven, Some(error))) => {
+                format!("NOT working: {error} (last worked {})", format_ago(proven))
+            }
+            Some((proven, None)) => format!("worked {}", format_ago(proven)),
         };
         rows.push(vec![device.level.to_string(), takes, device.name.clone(), begins.to_owned(), path]);
     }
-    table(&rows)
+    format_table(&rows)
 }
 
 fn begins(devices: &[&Device], device: &Device) -> &'static str {
@@ -113,7 +115,7 @@ fn outcome(cluster: &Cluster, prediction: Result<Forecast, String>) -> String {
     let rows = findings.map(|finding| {
         vec![finding.topic.to_string(), if finding.is_met { "yes" } else { "NO" }.to_owned(), finding.detail]
     });
-    let conditions = format!("If the host were lost now:\n{}", table(&rows.collect::<Vec<_>>()));
+    let conditions = format!("If the host were lost now:\n{}", format_table(&rows.collect::<Vec<_>>()));
     if matches!(prediction.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_)) {
         return conditions;
     }
@@ -137,7 +139,7 @@ fn workloads(cluster: &Cluster, there: Vec<WorkloadForecast>) -> String {
         let proofs = ["death"].into_iter().chain(isolation).collect::<Vec<_>>().join(", ");
         rows.push(vec![name, on, proofs]);
     }
-    table(&rows)
+    format_table(&rows)
 }
 
 #[cfg(test)]

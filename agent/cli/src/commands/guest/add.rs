@@ -1,7 +1,7 @@
 //! `palisade guest add`: brings running virtual machines under protection.
 
-mod copy;
 mod plan;
+mod replication;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -17,15 +17,15 @@ use palisade_core::config::ConfigWithText;
 use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{AdoptionCandidate, HostFitness};
 use palisade_os::wait;
-use plan::{Plan, SurveyedGuest};
+use plan::{GuestAddPlan, SurveyedGuest};
 
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{file_to_push, push_confirmed};
-use crate::guests::processors::Comparison;
-use crate::guests::{configured, copied};
-use crate::hosts::{Host, Hosts, of_cluster};
-use crate::terminal::ask;
-use crate::{socket, tasks};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{load_config_to_push, push_without_asking};
+use crate::guests::processors::ProcessorComparison;
+use crate::guests::{configured_guests, replicated};
+use crate::hosts::{HostConnections, TargetHost, from_cluster};
+use crate::terminal::require_confirmation;
+use crate::{agent_socket, remote_tasks};
 
 /// For so long the command waits until the hosts have checked the new guests.
 const CHECKED_WITHIN: Duration = Duration::from_secs(60);
@@ -68,175 +68,195 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     if let Some(folder) = options.state.as_ref().filter(|folder| !folder.starts_with('/')) {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "--state {folder}: write the whole path, which begins with a slash"
         )));
     }
-    let before = file_to_push()?;
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
+    let before = load_config_to_push()?;
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate {
-        return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
+        return Err(CommandError::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
-    let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
+    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
     complete_push(&hosts, &before, &status, options)?;
-    let found = hosts.all().iter().map(|host| Ok((host, hosts.ask(host, &tasks::survey_guests())?)));
-    let found = found.collect::<Result<Vec<_>, Failure>>()?;
+    let found = hosts.all().iter().map(|host| Ok((host, hosts.ask(host, &remote_tasks::survey_guests())?)));
+    let found = found.collect::<Result<Vec<_>, CommandError>>()?;
     vouch(&hosts, &before, &status, options)?;
     // A host that is down may have an earlier release, which rejects the new settings.
-    let mut plan = Plan::new(before, hosts.absent().is_empty() && is_upgraded(&status));
-    let chosen = plan.choose(&found, &options.names, options.state.as_deref())?;
+    let mut plan = GuestAddPlan::new(before, hosts.absent_hosts().is_empty() && is_upgraded(&status));
+    let chosen = plan.select_guests(&found, &options.names, options.state.as_deref())?;
     if options.copy {
-        return copy::add(&hosts, &plan, &chosen, options);
+        return replication::add(&hosts, &plan, &chosen, options);
     }
     for host in hosts.all() {
         let guests: Vec<_> =
             chosen.iter().filter(|(on, _)| *on == host).map(|(_, guest)| guest.clone()).collect();
         if !guests.is_empty() {
-            let candidates = hosts.ask(host, &tasks::examine_guests(&guests))?;
+            let candidates = hosts.ask(host, &remote_tasks::examine_guests(&guests))?;
             let judged = judge(&hosts, host, &candidates, &options.same_disk);
-            hosts.ask(host, &tasks::unmark_guests(&candidates))?;
+            hosts.ask(host, &remote_tasks::unmark_guests(&candidates))?;
             let names: Vec<String> = guests.iter().map(|guest| guest.domain.clone()).collect();
             let others = hosts.all().iter().filter(|other| *other != host);
-            let processors: Rc<[_]> =
-                others.map(|other| compare(&hosts, host, &names, other)).collect::<Result<_, _>>()?;
+            let processors: Rc<[_]> = others
+                .map(|other| compare_processors(&hosts, host, &names, other))
+                .collect::<Result<_, _>>()?;
             for ((guest, candidate), others) in guests.into_iter().zip(candidates).zip(judged?) {
-                let absent = hosts.absent().iter().map(|(name, _)| name.clone()).collect();
+                let absent = hosts.absent_hosts().iter().map(|(name, _)| name.clone()).collect();
                 plan.add(SurveyedGuest {
                     guest,
                     candidate,
-                    on: host,
-                    others,
-                    absent,
-                    processors: Rc::clone(&processors),
+                    host,
+                    other_hosts: others,
+                    absent_hosts: absent,
+                    processor_comparisons: Rc::clone(&processors),
                 });
             }
         }
     }
-    print(&plan.in_words());
+    print(&plan.describe());
     // A guest that was named must not be left out silently in a script.
     if !plan.objections.is_empty() && (!options.all || plan.guests.is_empty()) {
-        return Err(Failure::failed("nothing was changed"));
+        return Err(CommandError::failed("nothing was changed"));
     }
     if plan.guests.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    ask(options.yes)?;
+    require_confirmation(options.yes)?;
     adopt(&hosts, &plan, &options.same_disk).inspect_err(|_| undo(&hosts, &plan))?;
-    let is_fit =
-        |seen: &SurveyedGuest<'_>| seen.others.iter().any(|(_, fitness)| *fitness == HostFitness::CanStart);
-    let added = plan.guests.iter().map(|seen| Added {
+    let is_fit = |seen: &SurveyedGuest<'_>| {
+        seen.other_hosts.iter().any(|(_, fitness)| *fitness == HostFitness::CanStart)
+    };
+    let added = plan.guests.iter().map(|seen| AddedGuest {
         workload: seen.guest.workload.clone(),
-        on: seen.on,
-        has_fit_host: is_fit(seen),
+        host: seen.host,
+        has_failover_host: is_fit(seen),
     });
     await_protection(&added.collect::<Vec<_>>())
 }
 
 /// Whether all members run the agent of this version. An earlier one may go on running after the package is installed.
 fn is_upgraded(status: &Status) -> bool {
-    let version = |host: &String| socket::status_at(Path::new(AGENT_SOCKET), host).ok()?.version;
+    let version = |host: &String| agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok()?.version;
     status.view.iter().all(|host| version(host).as_deref() == Some(VERSION))
 }
 
 /// Whether the processor of the host `to` fits these guests of the host `on`.
-fn compare(hosts: &Hosts, on: &Host, guests: &[String], to: &Host) -> Result<Comparison, Failure> {
-    Ok(Comparison {
-        to: to.name.clone(),
-        misfits: hosts.ask(on, &tasks::compare_processors(guests, &to.name))?,
+fn compare_processors(
+    hosts: &HostConnections,
+    on: &TargetHost,
+    guests: &[String],
+    to: &TargetHost,
+) -> Result<ProcessorComparison, CommandError> {
+    Ok(ProcessorComparison {
+        target_host: to.name.clone(),
+        incompatibilities: hosts.ask(on, &remote_tasks::compare_processors(guests, &to.name))?,
     })
 }
 
 /// An earlier run may have been interrupted after it has written cluster.toml. The agent of this host is the last one to reload.
 fn complete_push(
-    hosts: &Hosts,
+    hosts: &HostConnections,
     file: &ConfigWithText,
     status: &Status,
     options: &Options,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let is_unknown = |guest: &GuestSpec| {
         (options.all || options.names.contains(&guest.domain))
             && status.workload_named(&guest.workload).is_none_or(|workload| workload.guest.is_none())
     };
-    let Some(guest) = configured(file.cluster()).into_iter().find(is_unknown) else { return Ok(()) };
+    let Some(guest) = configured_guests(file.cluster()).into_iter().find(is_unknown) else { return Ok(()) };
     print(&format!(
         "{} is in cluster.toml, but the agent does not use that file yet. The file is copied to every host first.\n",
         guest.domain
     ));
-    ask(options.yes)?;
+    require_confirmation(options.yes)?;
     push(hosts, file)
 }
 
 /// Notes the disks of `--same-disk` for the guests that are protected already.
-fn vouch(hosts: &Hosts, file: &ConfigWithText, status: &Status, options: &Options) -> Result<(), Failure> {
+fn vouch(
+    hosts: &HostConnections,
+    file: &ConfigWithText,
+    status: &Status,
+    options: &Options,
+) -> Result<(), CommandError> {
     let is_meant = |guest: &GuestSpec| {
         !options.same_disk.is_empty() && guest.xml.is_none() && options.names.contains(&guest.domain)
     };
-    for guest in configured(file.cluster()).into_iter().filter(is_meant) {
+    for guest in configured_guests(file.cluster()).into_iter().filter(is_meant) {
         let name = &guest.workload;
         let on = status.workload_named(name).and_then(|workload| workload.running_host());
-        let on = on.ok_or_else(|| Failure::failed(format!("{name} does not run. Start it, or run `palisade guest define {name}` on the host that has its disks")))?;
+        let on = on.ok_or_else(|| CommandError::failed(format!("{name} does not run. Start it, or run `palisade guest define {name}` on the host that has its disks")))?;
         print(&format!(
             "The other hosts will start {name} from the disks that they have under these paths.\n"
         ));
-        ask(options.yes)?;
+        require_confirmation(options.yes)?;
         hosts.ask(
-            copied::host(hosts, on)?,
-            &tasks::adopt_guests(on, std::slice::from_ref(&guest), &options.same_disk),
+            replicated::find_host(hosts, on)?,
+            &remote_tasks::adopt_guests(on, std::slice::from_ref(&guest), &options.same_disk),
         )?;
     }
     Ok(())
 }
 
-fn push(hosts: &Hosts, new: &ConfigWithText) -> Result<(), Failure> {
-    push_confirmed(hosts, new, "palisade guest add")
+fn push(hosts: &HostConnections, new: &ConfigWithText) -> Result<(), CommandError> {
+    push_without_asking(hosts, new, "palisade guest add")
 }
 
 /// For each candidate, what each other host makes of it.
 fn judge<'a>(
-    hosts: &'a Hosts,
-    on: &Host,
+    hosts: &'a HostConnections,
+    on: &TargetHost,
     candidates: &[AdoptionCandidate],
     same_disks: &[PathBuf],
-) -> Result<Vec<Vec<(&'a Host, HostFitness)>>, Failure> {
+) -> Result<Vec<Vec<(&'a TargetHost, HostFitness)>>, CommandError> {
     let mut judged = vec![Vec::new(); candidates.len()];
     for other in hosts.all().iter().filter(|other| *other != on) {
-        let fitness = hosts.ask(other, &tasks::judge_guests(&on.name, candidates, same_disks))?;
+        let fitness = hosts.ask(other, &remote_tasks::judge_guests(&on.name, candidates, same_disks))?;
         judged.iter_mut().zip(fitness).for_each(|(all, one)| all.push((other, one)));
     }
     Ok(judged)
 }
 
-fn adopt(hosts: &Hosts, plan: &Plan<'_>, same_disks: &[PathBuf]) -> Result<(), Failure> {
+fn adopt(
+    hosts: &HostConnections,
+    plan: &GuestAddPlan<'_>,
+    same_disks: &[PathBuf],
+) -> Result<(), CommandError> {
     let mut places: Vec<(&SurveyedGuest<'_>, GuestStateLocation)> = Vec::new();
     for host in hosts.all() {
-        let its = || plan.guests.iter().filter(|seen| seen.on == host);
+        let its = || plan.guests.iter().filter(|seen| seen.host == host);
         let guests: Vec<_> = its().map(|seen| seen.guest.clone()).collect();
         // An absent host has seen no mark.
-        let marked =
-            its().filter(|seen| seen.absent.is_empty()).flat_map(|seen| seen.candidate.marked_folders());
+        let marked = its()
+            .filter(|seen| seen.absent_hosts.is_empty())
+            .flat_map(|seen| seen.candidate.marked_folders());
         let same: Vec<PathBuf> = marked.chain(same_disks.iter().cloned()).collect();
-        let saved = hosts.ask(host, &tasks::adopt_guests(&host.name, &guests, &same))?;
+        let saved = hosts.ask(host, &remote_tasks::adopt_guests(&host.name, &guests, &same))?;
         places.extend(its().zip(saved));
     }
     for host in hosts.all() {
-        let shared = places.iter().filter(|(seen, _)| seen.sharing().any(|other| other == host));
-        hosts.ask(host, &tasks::learn_places(&shared.map(|(_, place)| place.clone()).collect::<Vec<_>>()))?;
+        let shared = places.iter().filter(|(seen, _)| seen.hosts_sharing_disks().any(|other| other == host));
+        hosts.ask(
+            host,
+            &remote_tasks::learn_places(&shared.map(|(_, place)| place.clone()).collect::<Vec<_>>()),
+        )?;
     }
-    push(hosts, &plan.new)
+    push(hosts, &plan.new_config)
 }
 
 /// Without a workload, a guest needs its autostart again.
-fn undo(hosts: &Hosts, plan: &Plan<'_>) {
+fn undo(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
     let new: Vec<_> = plan
         .guests
         .iter()
-        .filter(|seen| !plan.had(&seen.guest.domain))
+        .filter(|seen| !plan.was_configured(&seen.guest.domain))
         .map(|seen| seen.guest.clone())
         .collect();
     for host in hosts.all() {
-        if let Err(failure) = hosts.ask(host, &tasks::hand_guests_back(&host.name, &new)) {
+        if let Err(failure) = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &new)) {
             eprintln!(
                 "warning: {}. Check the autostart of the guests there with `virsh list --all --autostart`",
                 failure.message
@@ -246,21 +266,21 @@ fn undo(hosts: &Hosts, plan: &Plan<'_>) {
 }
 
 /// A guest that has got its workload.
-struct Added<'a> {
+struct AddedGuest<'a> {
     workload: String,
-    on: &'a Host,
-    has_fit_host: bool,
+    host: &'a TargetHost,
+    has_failover_host: bool,
 }
 
 /// Reads from the agents that each guest runs as before, and that the hosts which were fit could start it.
-fn await_protection(guests: &[Added<'_>]) -> Ended {
-    let is_protected = |status: &Status, seen: &Added<'_>| {
+fn await_protection(guests: &[AddedGuest<'_>]) -> CommandResult {
+    let is_protected = |status: &Status, seen: &AddedGuest<'_>| {
         status.workload_named(&seen.workload).is_some_and(|one| {
-            one.running_host() == Some(&seen.on.name)
-                && (!seen.has_fit_host || one.takeover_candidates.iter().flatten().next().is_some())
+            one.running_host() == Some(&seen.host.name)
+                && (!seen.has_failover_host || one.takeover_candidates.iter().flatten().next().is_some())
         })
     };
-    let read = || socket::status(Path::new(AGENT_SOCKET));
+    let read = || agent_socket::status(Path::new(AGENT_SOCKET));
     wait::until_true(CHECKED_WITHIN, POLL_INTERVAL, || {
         read().is_ok_and(|status| guests.iter().all(|seen| is_protected(&status, seen)))
     });
@@ -281,7 +301,7 @@ fn await_protection(guests: &[Added<'_>]) -> Ended {
     }
     match guests.iter().all(|seen| is_protected(&status, seen)) {
         true => Ok(ExitCode::SUCCESS),
-        false => Err(Failure::failed(
+        false => Err(CommandError::failed(
             "the guests were added, but not all are protected. To see the cause, run `palisade guest list`",
         )),
     }

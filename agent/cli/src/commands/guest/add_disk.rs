@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::format_size;
 
-use crate::command::{Ended, Failure, print};
-use crate::files::written;
-use crate::guests::copied::{Copied, parse_size};
-use crate::hosts::{Hosts, of_cluster};
-use crate::terminal::ask;
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::load_config_with_text;
+use crate::guests::replicated::{ReplicatedGuest, parse_size};
+use crate::hosts::{HostConnections, from_cluster};
+use crate::terminal::require_confirmation;
 
 /// Give a guest that was added with --copy another empty disk, while the guest runs.
 #[derive(Debug, Args)]
@@ -24,12 +24,12 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (Options { name, size: bytes, yes }, written) = (options, written()?);
-    crate::guests::named(written.cluster(), name)?;
-    let hosts = Hosts::reach(of_cluster(written.cluster())?)?;
-    let mut copied = Copied::read(&hosts, written.cluster(), name)?;
-    let guest = copied.running(&hosts)?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (Options { name, size: bytes, yes }, written) = (options, load_config_with_text()?);
+    crate::guests::find_guest(written.cluster(), name)?;
+    let hosts = HostConnections::connect_all(from_cluster(written.cluster())?)?;
+    let mut copied = ReplicatedGuest::read(&hosts, written.cluster(), name)?;
+    let guest = copied.require_running(&hosts)?;
     let is_free = |disk: &String| {
         !guest.all_drive_names.contains(disk)
             && copied.layout.volumes.iter().all(|volume| volume.disk != *disk)
@@ -40,7 +40,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         None => ('a'..='z')
             .map(|letter| format!("vd{letter}"))
             .find(is_free)
-            .ok_or_else(|| Failure::failed("the guest has no free name for a disk"))?,
+            .ok_or_else(|| CommandError::failed("the guest has no free name for a disk"))?,
     };
     let mut layout = copied.layout.clone();
     match layout.volumes.iter_mut().find(|volume| volume.disk == disk) {
@@ -51,9 +51,9 @@ pub(crate) fn run(options: &Options) -> Ended {
     let bytes = layout.volumes.last().map_or(*bytes, |volume| volume.bytes);
     copied.layout = layout;
     print(&format!("{name} gets the empty disk {disk} with {}.\n", format_size(bytes)));
-    let disk = copied.offer(&hosts, &disk, || ask(*yes))?;
+    let disk = copied.attach_disk_after_confirmation(&hosts, &disk, || require_confirmation(*yes))?;
     (copied.layout.unattached_disk, copied.layout.zeroed_bytes) = (None, None);
-    crate::guests::copied::configure(&hosts, &copied.layout)?;
+    crate::guests::replicated::configure_volumes(&hosts, &copied.layout)?;
     print(&format!("{name} has the disk {disk} now\n"));
     Ok(ExitCode::SUCCESS)
 }

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::{guests, socket};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::{agent_socket, guests};
 
 /// Define a stopped guest in this host's libvirt, so that you can edit it here.
 ///
@@ -22,11 +22,11 @@ pub(crate) struct Options {
     trust: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let guest = guests::named(&configuration(Path::new(CONFIG_PATH))?, &options.guest)?;
-    let (status, name) = (socket::status(Path::new(AGENT_SOCKET))?, &guest.workload);
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let guest = guests::find_guest(&load_config(Path::new(CONFIG_PATH))?, &options.guest)?;
+    let (status, name) = (agent_socket::status(Path::new(AGENT_SOCKET))?, &guest.workload);
     if let Some(xml) = &guest.xml {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "guest {} starts from {}. Edit that file on every host",
             guest.domain,
             xml.display()
@@ -36,7 +36,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         one.should_run() || !one.busy_hosts.is_empty() || !one.awaits_fencing_of.is_empty()
     });
     if may_run || !status.quorate {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "workload {name} may be running. Run `palisade workload stop {name}` first"
         )));
     }

@@ -7,10 +7,10 @@ use clap::Args;
 use palisade_client::guests::guests_of;
 use palisade_core::config::Cluster;
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::hosts::{Host, Hosts, of_cluster};
-use crate::tasks;
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::hosts::{HostConnections, TargetHost, from_cluster};
+use crate::remote_tasks;
 
 /// Mark guests as meant to be unprotected.
 ///
@@ -27,18 +27,20 @@ pub(crate) struct Options {
     undo: bool,
 }
 
-pub(crate) fn run(Options { names, undo }: &Options) -> Ended {
-    let cluster = configuration(Path::new(CONFIG_PATH))?;
-    let all = of_cluster(&cluster)?;
+pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
+    let all = from_cluster(&cluster)?;
     // The guests of this host need no other host, which may have another version during an update.
-    let mut hosts = Hosts::reach(all.iter().filter(|host| host.at.is_none()).cloned().collect())?;
-    let mut found = hosts.ask_all(&tasks::survey_guests())?;
+    let mut hosts = HostConnections::connect_all(
+        all.iter().filter(|host| host.ssh_destination.is_none()).cloned().collect(),
+    )?;
+    let mut found = hosts.ask_all(&remote_tasks::survey_guests())?;
     if !names.iter().all(|name| found.iter().flatten().any(|guest| guest.is_active && guest.name == *name)) {
         drop(hosts);
-        hosts = Hosts::reach_living(all)?;
-        found = hosts.ask_all(&tasks::survey_guests())?;
+        hosts = HostConnections::connect_available(all)?;
+        found = hosts.ask_all(&remote_tasks::survey_guests())?;
     }
-    let mut marks: Vec<(&String, &Host)> = Vec::new();
+    let mut marks: Vec<(&String, &TargetHost)> = Vec::new();
     for name in names {
         let with_it = hosts
             .all()
@@ -49,10 +51,10 @@ pub(crate) fn run(Options { names, undo }: &Options) -> Ended {
             with_it.map(|(host, _)| host).partition(|host| protects(&cluster, host, name));
         if others.is_empty() {
             return Err(match protecting.is_empty() {
-                true => Failure::usage(format!(
+                true => CommandError::usage(format!(
                     "no host has a guest `{name}`. `palisade guest list` shows the guests that run"
                 )),
-                false => Failure::failed(format!(
+                false => CommandError::failed(format!(
                     "guest {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
                 )),
             });
@@ -60,7 +62,7 @@ pub(crate) fn run(Options { names, undo }: &Options) -> Ended {
         marks.extend(others.into_iter().map(|host| (name, host)));
     }
     for (name, host) in marks {
-        hosts.ask(host, &tasks::ignore_guest(name, &!undo))?;
+        hosts.ask(host, &remote_tasks::ignore_guest(name, &!undo))?;
         let result = if *undo {
             "is no longer ignored"
         } else {
@@ -71,7 +73,7 @@ pub(crate) fn run(Options { names, undo }: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn protects(cluster: &Cluster, host: &Host, name: &str) -> bool {
+fn protects(cluster: &Cluster, host: &TargetHost, name: &str) -> bool {
     cluster
         .host_named(&host.name)
         .is_some_and(|host| guests_of(cluster, host.id).iter().any(|guest| guest.domain == name))

@@ -10,9 +10,9 @@ use palisade_client::status::{Status, WorkloadStatus};
 use palisade_core::config::{BackupTask, Cluster};
 use serde::Serialize;
 
-use crate::command::{Ended, Failure, ago, print, table};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::socket;
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, format_ago, format_table, print};
+use crate::config_files::{CONFIG_PATH, load_config};
 
 /// Show for each guest where it runs, where else it could run, and its last tested backup. This host asks the other hosts.
 ///
@@ -38,14 +38,14 @@ struct Listed<'a> {
     proven_ms: Option<u64>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (cluster, socket) = (configuration(Path::new(CONFIG_PATH))?, Path::new(AGENT_SOCKET));
-    let mut status = socket::status(socket)?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (cluster, socket) = (load_config(Path::new(CONFIG_PATH))?, Path::new(AGENT_SOCKET));
+    let mut status = agent_socket::status(socket)?;
     let others = status
         .view
         .iter()
         .filter(|host| **host != status.host)
-        .filter_map(|host| socket::status_at(socket, host).ok());
+        .filter_map(|host| agent_socket::status_of_host(socket, host).ok());
     let all: Vec<Status> = others.chain([status.clone()]).collect();
     for there in &all {
         status.merge_guests_from(there);
@@ -54,7 +54,7 @@ pub(crate) fn run(options: &Options) -> Ended {
     let guests = status.workloads.iter().filter(|workload| workload.guest.is_some());
     let guests: Vec<Listed<'_>> = guests.map(|workload| listed(workload, &all, &cluster)).collect();
     print(&match options.json {
-        true => serde_json::to_string(&guests).map_err(Failure::unreadable)? + "\n",
+        true => serde_json::to_string(&guests).map_err(CommandError::invalid_response)? + "\n",
         false => in_words(&guests, &status),
     });
     Ok(ExitCode::SUCCESS)
@@ -101,7 +101,7 @@ fn in_words(guests: &[Listed<'_>], status: &Status) -> String {
             Some([]) => "no other host".to_owned(),
             Some(hosts) => hosts.join(", "),
         };
-        let proven = if guest.has_backup { ago(guest.proven_ms) } else { "no backup".to_owned() };
+        let proven = if guest.has_backup { format_ago(guest.proven_ms) } else { "no backup".to_owned() };
         rows.push(vec![
             guest.workload.to_owned(),
             guest.state.to_owned(),
@@ -138,6 +138,6 @@ fn in_words(guests: &[Listed<'_>], status: &Status) -> String {
                 .to_owned()
                 + &notes
         }
-        _ => table(&rows) + &notes,
+        _ => format_table(&rows) + &notes,
     }
 }

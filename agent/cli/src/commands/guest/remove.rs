@@ -1,6 +1,6 @@
 //! `palisade guest remove`.
 
-mod copy;
+mod replication;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,14 +11,14 @@ use palisade_core::config::{OrderKind, Workload};
 use palisade_guests::adoption::DiscoveredGuest;
 use palisade_guests::deletion::DeletedGuest;
 
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{changed, file_to_push, push_confirmed};
-use crate::effect::{OrderEffect, Waiting};
-use crate::hosts::{Hosts, of_cluster};
-use crate::terminal::ask;
-use crate::{guests, orders, tasks};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{edit_config_with_diff, load_config_to_push, push_without_asking};
+use crate::hosts::{HostConnections, from_cluster};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::terminal::require_confirmation;
+use crate::{guests, orders, remote_tasks};
 
-const REASON: &str = "palisade guest remove";
+const AUDIT_REASON: &str = "palisade guest remove";
 
 /// Hand guests back to libvirt, without a restart.
 ///
@@ -41,14 +41,14 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (before, mut removed, mut lines) = (file_to_push()?, Vec::new(), String::new());
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (before, mut removed, mut lines) = (load_config_to_push()?, Vec::new(), String::new());
     let mut new = before.clone();
     for name in &options.names {
-        let guest = guests::named(before.cluster(), name)?;
+        let guest = guests::find_guest(before.cluster(), name)?;
         let workload = &guest.workload;
         if guest.xml.is_some() {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "guest {name} starts from a file, so libvirt has no lasting definition of it. Run `palisade guest add {}` first",
                 guest.domain
             )));
@@ -56,28 +56,29 @@ pub(crate) fn run(options: &Options) -> Ended {
         let is_copied = guest.state_setting.as_deref().is_some_and(is_drbd_volume);
         let is_alone = |one: &Workload| one.is_plain_libvirt_guest() || (is_copied && one.parts.len() == 2);
         if !before.cluster().workload_named(workload).is_some_and(is_alone) {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
             )));
         }
         let id = before.cluster().workload_named(workload).map(|workload| workload.id);
         if let Some(backup) = before.cluster().backup_tables().find(|backup| backup.workload == id) {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "backup {} saves guest {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
                 backup.name
             )));
         }
         if !removed.contains(&guest) {
-            let (after, differing) = changed(&new, |edit| edit.remove_workload(workload)).map_err(|why| {
-                Failure::failed(format!(
-                    "cluster.toml would not be valid without workload {workload}:\n{why}"
-                ))
-            })?;
+            let (after, differing) = edit_config_with_diff(&new, |edit| edit.remove_workload(workload))
+                .map_err(|why| {
+                    CommandError::failed(format!(
+                        "cluster.toml would not be valid without workload {workload}:\n{why}"
+                    ))
+                })?;
             (new, lines) = (after, lines + &differing);
             removed.push(guest);
         }
     }
-    let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
+    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
     let deleted = deleted(&hosts, &removed)?;
     removed.retain(|guest| deleted.iter().all(|one| one.guest != *guest));
     check_defined(&hosts, &removed)?;
@@ -89,27 +90,27 @@ pub(crate) fn run(options: &Options) -> Ended {
     }
     let copied = removed.iter().filter(|guest| guest.state_setting.as_deref().is_some_and(is_drbd_volume));
     let copied = copied
-        .map(|guest| copy::Leaving::read(&hosts, before.cluster(), guest, &options.to))
+        .map(|guest| replication::ReplicatedGuestRemoval::read(&hosts, before.cluster(), guest, &options.to))
         .collect::<Result<Vec<_>, _>>()?;
-    let restarts: String = copied.iter().map(copy::Leaving::in_words).collect();
+    let restarts: String = copied.iter().map(replication::ReplicatedGuestRemoval::describe).collect();
     print(&format!(
         "No host starts {} any more when a host is lost, and no backup is made. {}\ncluster.toml changes on every host:\n{lines}",
         options.names.join(", "),
         if restarts.is_empty() { "No guest is restarted." } else { &restarts }
     ));
-    ask(options.yes)?;
+    require_confirmation(options.yes)?;
     deleted.iter().try_for_each(|one| end_starts(&one.guest.workload))?;
-    copied.iter().try_for_each(|leaving| leaving.leave_volumes(&hosts))?;
-    push_confirmed(&hosts, &new, REASON)?;
-    copied.iter().try_for_each(|leaving| leaving.start(&hosts))?;
+    copied.iter().try_for_each(|leaving| leaving.move_off_volumes(&hosts))?;
+    push_without_asking(&hosts, &new, AUDIT_REASON)?;
+    copied.iter().try_for_each(|leaving| leaving.start_guest(&hosts))?;
     for one in &deleted {
-        hosts.all().iter().try_for_each(|host| hosts.ask(host, &tasks::discard_guest(one)))?;
+        hosts.all().iter().try_for_each(|host| hosts.ask(host, &remote_tasks::discard_guest(one)))?;
         print(&format!("guest {} is removed\n", one.guest.domain));
     }
     let mut kept = Vec::new();
     for host in hosts.all() {
-        let held = hosts.ask(host, &tasks::hand_guests_back(&host.name, &removed))?;
-        let found = hosts.ask(host, &tasks::survey_guests())?;
+        let held = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &removed))?;
+        let found = hosts.ask(host, &remote_tasks::survey_guests())?;
         let is_held = |one: &&DiscoveredGuest| {
             removed.iter().zip(&held).any(|(guest, held)| guest.domain == one.name && held.is_some())
         };
@@ -123,10 +124,10 @@ pub(crate) fn run(options: &Options) -> Ended {
             kept.push(name.clone());
         }
     }
-    copied.iter().try_for_each(|leaving| leaving.retire(&hosts))?;
+    copied.iter().try_for_each(|leaving| leaving.retire_volumes(&hosts))?;
     match removed.iter().find(|guest| !kept.contains(&guest.domain)) {
         None => Ok(ExitCode::SUCCESS),
-        Some(guest) => Err(Failure::failed(format!(
+        Some(guest) => Err(CommandError::failed(format!(
             "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
             guest.domain
         ))),
@@ -134,32 +135,33 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Those of the guests that were deleted with their disks.
-fn deleted(hosts: &Hosts, guests: &[GuestSpec]) -> Result<Vec<DeletedGuest>, Failure> {
-    let remains = hosts.ask_all(&tasks::remains_of_guests(guests))?;
+fn deleted(hosts: &HostConnections, guests: &[GuestSpec]) -> Result<Vec<DeletedGuest>, CommandError> {
+    let remains = hosts.ask_all(&remote_tasks::remains_of_guests(guests))?;
     let check = |(at, guest)| {
         let its: Vec<_> = remains.iter().filter_map(|of_host| of_host.get(at)).collect();
-        DeletedGuest::check(guest, &its, hosts.absent().is_empty())
+        DeletedGuest::check(guest, &its, hosts.absent_hosts().is_empty())
     };
     Ok(guests.iter().enumerate().filter_map(check).collect())
 }
 
 /// The hosts try to start a deleted guest in turn, and an agent rejects the removal of a workload that it is starting.
-fn end_starts(workload: &str) -> Result<(), Failure> {
+fn end_starts(workload: &str) -> Result<(), CommandError> {
     // A cluster that takes no such order, as for an unmanaged workload, does not start it either.
-    if orders::give(OrderKind::Stop, workload, REASON, true).is_ok() {
-        Waiting::default().until(OrderEffect::Stopped(workload))?;
+    if orders::give(OrderKind::Stop, workload, AUDIT_REASON, true).is_ok() {
+        WaitOptions::default().wait_for(OrderEffect::Stopped(workload))?;
     }
     Ok(())
 }
 
 /// A stopped guest is defined only on its last host. After the removal, no command would define it on another one.
-fn check_defined(hosts: &Hosts, guests: &[GuestSpec]) -> Result<(), Failure> {
-    if hosts.absent().is_empty() {
+fn check_defined(hosts: &HostConnections, guests: &[GuestSpec]) -> Result<(), CommandError> {
+    if hosts.absent_hosts().is_empty() {
         return Ok(());
     }
-    let found: Vec<DiscoveredGuest> = hosts.ask_all(&tasks::survey_guests())?.into_iter().flatten().collect();
+    let found: Vec<DiscoveredGuest> =
+        hosts.ask_all(&remote_tasks::survey_guests())?.into_iter().flatten().collect();
     guests.iter().find(|guest| found.iter().all(|one| one.name != guest.domain)).map_or(Ok(()), |guest| {
-        Err(Failure::failed(format!(
+        Err(CommandError::failed(format!(
             "only a host that is away has guest {0} in libvirt. Run `palisade guest define {0}` first",
             guest.workload
         )))

@@ -6,15 +6,17 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_core::config::{Cluster, ConfigWithText, MachineId};
 
-use crate::bmc_login::{Target, misnamed};
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{Changed, agree, edited, outdated, push_with};
+use crate::bmc_login::{BmcTarget, check_host_names};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{
+    ConfigChange, confirm_changes, edit_or_advise_manual_push, outdated_hosts, push_with_files,
+};
+use crate::config_files::load_config_with_text;
 use crate::draft::DraftHost;
-use crate::facts::{HostFacts, have_units, look_at};
-use crate::files::written;
-use crate::hosts::{Host, Hosts, Purpose, of_cluster, root_keys, together};
-use crate::parcel::Made;
-use crate::{host_names, membership, orders, tasks, this_host};
+use crate::file_bundle::GeneratedFile;
+use crate::host_facts::{HostFacts, gather, require_agent_units};
+use crate::hosts::{ConnectionPurpose, HostConnections, TargetHost, combine_errors, from_cluster, root_keys};
+use crate::{host_names, membership, orders, remote_tasks, this_host};
 
 /// The witness has memory for so many hosts, and for more once it gets the new number.
 const WITNESS_SIZES: [usize; 2] = [4, 8];
@@ -42,13 +44,13 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let before = written()?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let before = load_config_with_text()?;
     let cluster = before.cluster();
-    let typed = host_names::host(&options.host)?;
-    let mut all = of_cluster(cluster)?;
-    if typed.at.is_none() {
-        return Err(Failure::usage(format!(
+    let typed = host_names::parse_host(&options.host)?;
+    let mut all = from_cluster(cluster)?;
+    if typed.ssh_destination.is_none() {
+        return Err(CommandError::usage(format!(
             "{} is this host, which is in the cluster already. Name the new host",
             typed.name
         )));
@@ -58,33 +60,43 @@ pub(crate) fn run(options: &Options) -> Ended {
     check_arguments(&before, &typed, site.as_deref(), options.bmc.as_deref())?;
     all.retain(|host| host.name != typed.name);
     all.push(typed.clone());
-    let hosts = Hosts::reach_living_for(all, Purpose::SetUp { yes: options.yes })?;
-    hosts.needs(&typed.name)?;
-    let seen = look_at(&hosts, [])?;
-    have_units(&seen)?;
-    let status = membership::status(&seen)?;
+    let hosts =
+        HostConnections::connect_available_for(all, ConnectionPurpose::HostSetup { yes: options.yes })?;
+    hosts.require_host(&typed.name)?;
+    let seen = gather(&hosts, [])?;
+    require_agent_units(&seen)?;
+    let status = membership::cluster_status(&seen)?;
     let (Some(host), Some(facts)) = (hosts.all().last(), seen.last()) else {
-        return Err(membership::unseen(&options.host));
+        return Err(membership::missing_facts_error(&options.host));
     };
-    let name = host_names::name(host, facts);
+    let name = host_names::configured_name(host, facts);
     let new = New { hosts: &hosts, host, facts, name: &name, site, bmc: options.bmc.as_deref() };
-    let plan = match is_known(cluster, &name, &facts.machine)? {
+    let plan = match is_known(cluster, &name, &facts.machine_uuid)? {
         // An earlier run was interrupted.
-        true => Plan { changed: edited(&before, |_| {})?, made: Vec::new(), effects: Vec::new() },
+        true => Plan {
+            changed: edit_or_advise_manual_push(&before, |_| {})?,
+            made: Vec::new(),
+            effects: Vec::new(),
+        },
         false => new.plan(&before, &seen)?,
     };
-    let Plan { changed: Changed { written, lines }, made, effects } = plan;
+    let Plan { changed: ConfigChange { config: written, diff: lines }, made, effects } = plan;
     let reason = format!("host {name} was added");
-    push_with(&hosts, written.cluster(), written.text().as_bytes(), &made, Some(&reason), &|reports| {
-        agree(&before, &lines, &effects, reports, options.yes)
-    })?;
-    root_keys::offer(&hosts, &seen, options.yes)?;
-    outdated::tell(&hosts);
+    push_with_files(
+        &hosts,
+        written.cluster(),
+        written.text().as_bytes(),
+        &made,
+        Some(&reason),
+        &|reports| confirm_changes(&before, &lines, &effects, reports, options.yes),
+    )?;
+    root_keys::offer_root_logins(&hosts, &seen, options.yes)?;
+    outdated_hosts::report_absent_hosts(&hosts);
     if status.is_none() {
         print("the cluster has not been started yet. To start it, run `palisade start`\n");
         return Ok(ExitCode::SUCCESS);
     }
-    membership::join(&hosts, host, &name)?;
+    membership::join_cluster(&hosts, host, &name)?;
     let count = written.cluster().hosts.len();
     if written.cluster().witness.is_some() && WITNESS_SIZES.contains(&(count - 1)) {
         print(&format!(
@@ -97,25 +109,25 @@ pub(crate) fn run(options: &Options) -> Ended {
 /// Finds mistakes in the arguments before the command logs in, asks a question or installs the package.
 fn check_arguments(
     before: &ConfigWithText,
-    typed: &Host,
+    typed: &TargetHost,
     site: Option<&str>,
     bmc: Option<&str>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let cluster = before.cluster();
     // A host that is typed as an address reports its name later.
     let is_named = typed.name.parse::<IpAddr>().is_err();
     let name = if is_named { typed.name.as_str() } else { "unnamed" };
-    let given = membership::given_bmc(name, bmc)?;
-    let wrong = misnamed(given.as_slice(), &[name.to_owned()]);
+    let given = membership::parse_bmc_option(name, bmc)?;
+    let wrong = check_host_names(given.as_slice(), &[name.to_owned()]);
     if is_named && !wrong.is_empty() {
-        return Err(together(&wrong));
+        return Err(combine_errors(&wrong));
     }
     if let Some(site) = site.filter(|site| cluster.site_named(site).is_none()) {
         let sites: Vec<String> = cluster.sites.iter().map(|site| site.name.clone()).collect();
         return Err(if sites.is_empty() {
-            orders::no_sites()
+            orders::no_sites_error()
         } else {
-            orders::unknown_name("site", site, &sites)
+            orders::unknown_name_error("site", site, &sites)
         });
     }
     if cluster.host_named(name).is_some() {
@@ -129,24 +141,24 @@ fn check_arguments(
     let draft = DraftHost {
         name: name.to_owned(),
         site: site.map(str::to_owned),
-        machine: "000000fe-0000-0000-0000-0000000000fe".to_owned(),
-        links: vec![SocketAddr::new(address, this_host::PORT)],
+        machine_uuid: "000000fe-0000-0000-0000-0000000000fe".to_owned(),
+        links: vec![SocketAddr::new(address, this_host::DEFAULT_AGENT_PORT)],
         bmc: None,
     };
     with(before, &draft, &[]).map(drop)
 }
 
 /// Whether this machine is in the configuration already, under this name.
-fn is_known(cluster: &Cluster, name: &str, machine: &str) -> Result<bool, Failure> {
+fn is_known(cluster: &Cluster, name: &str, machine: &str) -> Result<bool, CommandError> {
     let its = MachineId::parse(machine).and_then(|machine| cluster.host_of_machine(machine));
     match (cluster.host_named(name), its) {
         (None, None) => Ok(false),
         (Some(same), Some(its)) if same.id == its.id => Ok(true),
-        (Some(_), _) => Err(Failure::usage(format!(
+        (Some(_), _) => Err(CommandError::usage(format!(
             "the cluster already has another machine with the name {name}. If the new machine takes its place, run `palisade host replace {name}`. \
              Otherwise give the new machine another name"
         ))),
-        (None, Some(other)) => Err(Failure::usage(format!(
+        (None, Some(other)) => Err(CommandError::usage(format!(
             "{name} has the same machine UUID as host {} of the cluster, {machine}. If these are two machines, change the UUID in the firmware of {name}",
             other.name
         ))),
@@ -155,14 +167,14 @@ fn is_known(cluster: &Cluster, name: &str, machine: &str) -> Result<bool, Failur
 
 /// The changes, and the files that come with them.
 struct Plan {
-    changed: Changed,
-    made: Vec<Made>,
+    changed: ConfigChange,
+    made: Vec<GeneratedFile>,
     effects: Vec<String>,
 }
 
 struct New<'a> {
-    hosts: &'a Hosts,
-    host: &'a Host,
+    hosts: &'a HostConnections,
+    host: &'a TargetHost,
     facts: &'a HostFacts,
     name: &'a str,
     site: Option<String>,
@@ -170,21 +182,21 @@ struct New<'a> {
 }
 
 impl New<'_> {
-    fn plan(&self, before: &ConfigWithText, seen: &[HostFacts]) -> Result<Plan, Failure> {
+    fn plan(&self, before: &ConfigWithText, seen: &[HostFacts]) -> Result<Plan, CommandError> {
         let (name, cluster) = (self.name, before.cluster());
-        let given = membership::given_bmc(name, self.bmc)?;
+        let given = membership::parse_bmc_option(name, self.bmc)?;
         let mut obstacles: Vec<String> =
-            membership::obstacle(cluster, name, self.facts).into_iter().collect();
-        obstacles.extend(misnamed(given.as_slice(), &[name.to_owned()]));
-        obstacles.extend(membership::far_bmc(cluster, name, self.site.as_deref()));
+            membership::foreign_cluster_error(cluster, name, self.facts).into_iter().collect();
+        obstacles.extend(check_host_names(given.as_slice(), &[name.to_owned()]));
+        obstacles.extend(membership::remote_site_bmc_error(cluster, name, self.site.as_deref()));
         if !obstacles.is_empty() {
-            return Err(together(&obstacles));
+            return Err(combine_errors(&obstacles));
         }
         let (links, mut effects) = self.links(cluster)?;
         let mut draft = DraftHost {
             name: name.to_owned(),
             site: self.site.clone(),
-            machine: self.facts.machine.clone(),
+            machine_uuid: self.facts.machine_uuid.clone(),
             links,
             bmc: None,
         };
@@ -193,7 +205,7 @@ impl New<'_> {
         let mut workloads: Vec<&str> = on_all.map(|workload| workload.name.as_str()).collect();
         // Mistakes in the arguments show before the command asks for a password.
         let first = with(before, &draft, &workloads)?;
-        let unable = self.hosts.ask(self.host, &tasks::unable(first.written.text()))?;
+        let unable = self.hosts.ask(self.host, &remote_tasks::unrunnable_workloads(first.config.text()))?;
         workloads.retain(|workload| unable.iter().all(|(other, _)| other != workload));
         effects.extend(unable.iter().map(|(workload, why)| {
             format!(
@@ -206,18 +218,19 @@ impl New<'_> {
         // The last one is the new host, which may have been typed as an address.
         let others = self.hosts.all().iter().filter(|host| *host != self.host).map(|host| host.name.as_str());
         let known: Vec<(&str, &HostFacts)> = others.chain([name]).zip(seen).collect();
-        let target = Target {
+        let target = BmcTarget {
             hosts: self.hosts,
             host: self.host,
             draft: &draft,
-            seen: self.facts,
-            known: &known,
-            is_far: false,
+            host_facts: self.facts,
+            all_hosts: &known,
+            is_at_other_site: false,
         };
-        let login = target.log_in(given.as_ref()).map_err(|why| Failure::failed(format!("{name}: {why}")))?;
-        let made = draft.take_login(login);
+        let login =
+            target.log_in(given.as_ref()).map_err(|why| CommandError::failed(format!("{name}: {why}")))?;
+        let made = draft.set_bmc_login(login);
         let changed = with(before, &draft, &workloads)?;
-        let warnings = changed.written.cluster().warnings().into_iter();
+        let warnings = changed.config.cluster().warnings().into_iter();
         let old = cluster.warnings();
         effects.extend(
             warnings.filter(|warning| !old.contains(warning)).map(|warning| format!("warning: {warning}")),
@@ -227,12 +240,12 @@ impl New<'_> {
 
     /// Its addresses, one for each link of this host: hosts send from the first link to the first, from the second to the second. And what it
     /// lacks.
-    fn links(&self, cluster: &Cluster) -> Result<(Vec<SocketAddr>, Vec<String>), Failure> {
+    fn links(&self, cluster: &Cluster) -> Result<(Vec<SocketAddr>, Vec<String>), CommandError> {
         let me = palisade_agent::identity::find_local_host(cluster)
             .map(|host| host.link_addresses.as_slice())
             .unwrap_or_default();
         let peers: Vec<_> = me.iter().map(SocketAddr::ip).collect();
-        let own = self.hosts.ask(self.host, &tasks::links(&peers))?;
+        let own = self.hosts.ask(self.host, &remote_tasks::links(&peers))?;
         let mut links: Vec<SocketAddr> = Vec::new();
         for (peer, own) in me.iter().zip(own) {
             let link = own.map(|own| SocketAddr::new(own, peer.port()));
@@ -242,7 +255,7 @@ impl New<'_> {
         }
         let (name, count) = (self.name, links.len());
         match me.get(count) {
-            Some(peer) if links.is_empty() => Err(Failure::failed(format!(
+            Some(peer) if links.is_empty() => Err(CommandError::failed(format!(
                 "{name} has no route to {}, the address of this host's agent. Give {name} an address in the same network",
                 peer.ip()
             ))),
@@ -260,10 +273,10 @@ impl New<'_> {
 }
 
 /// The configuration with the new host, on which these workloads may run.
-fn with(before: &ConfigWithText, host: &DraftHost, workloads: &[&str]) -> Result<Changed, Failure> {
-    edited(before, |edit| {
+fn with(before: &ConfigWithText, host: &DraftHost, workloads: &[&str]) -> Result<ConfigChange, CommandError> {
+    edit_or_advise_manual_push(before, |edit| {
         let id = edit.free_host_id().unwrap_or_default();
-        edit.add_host(&host.table(id.into()), &host.device());
+        edit.add_host(&host.host_table(id.into()), &host.device_table());
         workloads.iter().for_each(|workload| edit.allow_on_host(workload, &host.name));
     })
 }

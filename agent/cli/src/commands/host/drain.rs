@@ -3,8 +3,8 @@
 use clap::Args;
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, NO_REASON};
-use crate::effect::{OrderEffect, Waiting};
+use crate::command::{CommandResult, NO_REASON};
+use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::orders;
 
 /// Move the host's workloads to other hosts, and start no workload on this host. The host stays a member of the cluster.
@@ -23,10 +23,10 @@ pub(crate) struct Options {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
-pub(super) fn run(Options { host, reason, yes, waiting }: &Options) -> Ended {
+pub(super) fn run(Options { host, reason, yes, waiting }: &Options) -> CommandResult {
     orders::give(OrderKind::Drain, host, reason, *yes)?;
-    waiting.until(OrderEffect::Drained(host))
+    waiting.wait_for(OrderEffect::Drained(host))
 }

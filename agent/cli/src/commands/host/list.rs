@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 
-use crate::command::{Ended, Failure, print};
-use crate::{socket, status_report};
+use crate::command::{CommandError, CommandResult, print};
+use crate::{agent_socket, status_report};
 
 /// Show each host with its state and its health.
 #[derive(Debug, Args)]
@@ -17,11 +17,11 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(super) fn run(options: &Options) -> Ended {
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
+pub(super) fn run(options: &Options) -> CommandResult {
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     let text = match options.json {
-        true => serde_json::to_string(&status.hosts).map_err(Failure::unreadable)?,
-        false => status_report::hosts(&status),
+        true => serde_json::to_string(&status.hosts).map_err(CommandError::invalid_response)?,
+        false => status_report::format_hosts(&status),
     };
     print(&format!("{}\n", text.trim_end()));
     Ok(ExitCode::SUCCESS)

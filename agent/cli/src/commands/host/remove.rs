@@ -7,8 +7,8 @@ use palisade_agent::run::active_config;
 use palisade_client::forecast::HostsToLose;
 use palisade_core::config::ConfigEditor;
 
-use crate::command::{Ended, print};
-use crate::files::written;
+use crate::command::{CommandResult, print};
+use crate::config_files::load_config_with_text;
 use crate::membership::removal::remove;
 use crate::orders;
 
@@ -25,8 +25,8 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (before, name) = (written()?, options.host.as_str());
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (before, name) = (load_config_with_text()?, options.host.as_str());
     if let Some(gone) = before.cluster().host_named(name) {
         return remove(&before, HostsToLose::Host(name), &[gone], options.yes);
     }
@@ -36,5 +36,6 @@ pub(crate) fn run(options: &Options) -> Ended {
         return Ok(ExitCode::SUCCESS);
     }
     let known: Vec<String> = before.cluster().hosts.iter().map(|host| host.name.clone()).collect();
-    Err(orders::unknown(name, &known).with(true, "If an earlier run was interrupted, run `palisade push`"))
+    Err(orders::unknown_host_error(name, &known)
+        .with_hint_if(true, "If an earlier run was interrupted, run `palisade push`"))
 }

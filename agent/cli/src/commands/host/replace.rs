@@ -8,18 +8,18 @@ use palisade_core::config::{
     ConfigWithText, Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, quote_toml,
 };
 
-use crate::bmc_login::{Given, Target, misnamed};
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{agree, edited, outdated, push_with};
-use crate::draft::{Bmc, DraftHost, certificate_file, password_file};
-use crate::facts::{HostFacts, have_units, look_at};
-use crate::fence_paths::gaps_of;
-use crate::files::written;
-use crate::guests::refill::Refill;
-use crate::hosts::root_keys::{self, Revocation};
-use crate::hosts::{Host, Hosts, Purpose, of_cluster, together};
-use crate::parcel::Made;
-use crate::{membership, orders, tasks};
+use crate::bmc_login::{BmcOption, BmcTarget, check_host_names};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{confirm_changes, edit_or_advise_manual_push, outdated_hosts, push_with_files};
+use crate::config_files::load_config_with_text;
+use crate::draft::{BmcAccess, DraftHost, certificate_file, password_file};
+use crate::fence_path_checks::find_fencing_gaps;
+use crate::file_bundle::GeneratedFile;
+use crate::guests::rebuild::ReplicaRebuild;
+use crate::host_facts::{HostFacts, gather, require_agent_units};
+use crate::hosts::root_keys::{self, KeyRevocation};
+use crate::hosts::{ConnectionPurpose, HostConnections, TargetHost, combine_errors, from_cluster};
+use crate::{membership, orders, remote_tasks};
 
 /// Take a host back whose mainboard, disk or BMC was exchanged, or a new machine with the name and the addresses of an old one.
 ///
@@ -45,67 +45,69 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (before, name) = (written()?, options.host.as_str());
-    let all = of_cluster(before.cluster())?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (before, name) = (load_config_with_text()?, options.host.as_str());
+    let all = from_cluster(before.cluster())?;
     let Some(old) = before.cluster().host_named(name) else {
         let known: Vec<String> = all.into_iter().map(|host| host.name).collect();
-        return Err(orders::unknown(name, &known).with(true, "To add a new host, run `palisade host add`"));
+        return Err(orders::unknown_host_error(name, &known)
+            .with_hint_if(true, "To add a new host, run `palisade host add`"));
     };
-    if all.iter().any(|host| host.name == name && host.at.is_none()) {
-        return Err(Failure::usage(format!(
+    if all.iter().any(|host| host.name == name && host.ssh_destination.is_none()) {
+        return Err(CommandError::usage(format!(
             "{name} is this host. Run the same command on another host of the cluster"
         )));
     }
     if let Some(disk) = options.disk.as_ref().filter(|disk| !disk.starts_with('/')) {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "--disk {disk}: write the whole path of the device, such as /dev/sdb"
         )));
     }
-    let given = membership::given_bmc(name, options.bmc.as_deref())?;
-    let mut wrong = misnamed(given.as_slice(), &[name.to_owned()]);
+    let given = membership::parse_bmc_option(name, options.bmc.as_deref())?;
+    let mut wrong = check_host_names(given.as_slice(), &[name.to_owned()]);
     if given.is_some() {
-        wrong.extend(membership::far_bmc(before.cluster(), name, old.site.as_deref()));
+        wrong.extend(membership::remote_site_bmc_error(before.cluster(), name, old.site.as_deref()));
     }
     if !wrong.is_empty() {
-        return Err(together(&wrong));
+        return Err(combine_errors(&wrong));
     }
-    let hosts = Hosts::reach_living_for(all, Purpose::SetUp { yes: options.yes })?;
-    hosts.needs(name)?;
-    let seen = look_at(&hosts, [])?;
-    have_units(&seen)?;
-    let status = membership::status(&seen)?;
+    let hosts =
+        HostConnections::connect_available_for(all, ConnectionPurpose::HostSetup { yes: options.yes })?;
+    hosts.require_host(name)?;
+    let seen = gather(&hosts, [])?;
+    require_agent_units(&seen)?;
+    let status = membership::cluster_status(&seen)?;
     let found = hosts.all().iter().zip(&seen).find(|(host, _)| host.name == name);
-    let Some((host, facts)) = found else { return Err(membership::unseen(name)) };
+    let Some((host, facts)) = found else { return Err(membership::missing_facts_error(name)) };
     let obstacles = obstacles(&before, old, facts, status.as_ref());
     if !obstacles.is_empty() {
-        return Err(together(&obstacles));
+        return Err(combine_errors(&obstacles));
     }
 
-    let refill = Refill::read(&hosts, before.cluster(), host, options.disk.as_deref())?;
-    let machine =
-        (MachineId::parse(&facts.machine) != Some(old.machine_id)).then(|| quote_toml(&facts.machine));
-    let new = edited(&before, |edit| {
+    let refill = ReplicaRebuild::read(&hosts, before.cluster(), host, options.disk.as_deref())?;
+    let machine = (MachineId::parse(&facts.machine_uuid) != Some(old.machine_id))
+        .then(|| quote_toml(&facts.machine_uuid));
+    let new = edit_or_advise_manual_push(&before, |edit| {
         machine.iter().for_each(|machine| edit.set_value("host", name, "machine", machine));
     })?;
     let exchanged = Exchanged { hosts: &hosts, host, facts, seen: &seen };
-    let (settings, made) = exchanged.bmc(&new.written, old, given.as_ref())?;
-    let new = edited(&before, |edit| {
+    let (settings, made) = exchanged.bmc(&new.config, old, given.as_ref())?;
+    let new = edit_or_advise_manual_push(&before, |edit| {
         machine.iter().for_each(|machine| edit.set_value("host", name, "machine", machine));
         settings.iter().for_each(|(device, key, value)| edit.set_value("device", device, key, value));
     })?;
-    let text = new.written.text().as_bytes();
+    let text = new.config.text().as_bytes();
     let reason = format!("host {name} was replaced");
-    let mut effects = refill.in_words();
-    effects.extend(unable(&hosts, host, &new.written)?.into_iter().map(|why| format!("warning: {why}")));
-    push_with(&hosts, new.written.cluster(), text, &made, Some(&reason), &|reports| {
-        agree(&before, &new.lines, &effects, reports, options.yes)
+    let mut effects = refill.describe();
+    effects.extend(unable(&hosts, host, &new.config)?.into_iter().map(|why| format!("warning: {why}")));
+    push_with_files(&hosts, new.config.cluster(), text, &made, Some(&reason), &|reports| {
+        confirm_changes(&before, &new.diff, &effects, reports, options.yes)
     })?;
-    let public_key = hosts.ask(host, &tasks::root_public_key())?;
-    root_keys::revoke(&hosts, &Revocation { host: name.to_owned(), public_key, is_replaced: true })?;
-    root_keys::offer(&hosts, &seen, options.yes)?;
-    outdated::tell(&hosts);
-    for (absent, _) in hosts.absent() {
+    let public_key = hosts.ask(host, &remote_tasks::root_public_key())?;
+    root_keys::revoke(&hosts, &KeyRevocation { host: name.to_owned(), public_key, is_host_replaced: true })?;
+    root_keys::offer_root_logins(&hosts, &seen, options.yes)?;
+    outdated_hosts::report_absent_hosts(&hosts);
+    for (absent, _) in hosts.absent_hosts() {
         print(&format!(
             "note: the old machine of {name} may still log in as root on {absent}. When {absent} is back, run the same command again\n"
         ));
@@ -114,8 +116,8 @@ pub(crate) fn run(options: &Options) -> Ended {
         print("the cluster has not been started yet. To start it, run `palisade start`\n");
         return Ok(ExitCode::SUCCESS);
     }
-    membership::join(&hosts, host, name)?;
-    refill.carry_out()?;
+    membership::join_cluster(&hosts, host, name)?;
+    refill.run()?;
     if status.is_some_and(|status| {
         status.hosts.iter().any(|host| host.name == name && host.maintenance_remaining_ms.is_some())
     }) {
@@ -123,17 +125,21 @@ pub(crate) fn run(options: &Options) -> Ended {
             "{name} is still in maintenance. To end the maintenance, run `palisade maintenance off {name}`\n"
         ));
     }
-    let mut unable = unable(&hosts, host, &new.written)?;
+    let mut unable = unable(&hosts, host, &new.config)?;
     if unable.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
     unable.push(format!("{name} is a member, but cannot take these workloads over. Install what it lacks"));
-    Err(together(&unable))
+    Err(combine_errors(&unable))
 }
 
 /// The workloads that the new machine cannot run, a sentence each.
-fn unable(hosts: &Hosts, host: &Host, written: &ConfigWithText) -> Result<Vec<String>, Failure> {
-    let unable = hosts.ask(host, &tasks::unable(written.text()))?;
+fn unable(
+    hosts: &HostConnections,
+    host: &TargetHost,
+    written: &ConfigWithText,
+) -> Result<Vec<String>, CommandError> {
+    let unable = hosts.ask(host, &remote_tasks::unrunnable_workloads(written.text()))?;
     Ok(unable
         .iter()
         .map(|(workload, why)| format!("{workload} cannot run on {}: {why}", host.name))
@@ -148,8 +154,9 @@ fn obstacles(
     status: Option<&Status>,
 ) -> Vec<String> {
     let (cluster, name) = (before.cluster(), &old.name);
-    let mut obstacles: Vec<String> = membership::obstacle(cluster, name, facts).into_iter().collect();
-    let machine = MachineId::parse(&facts.machine);
+    let mut obstacles: Vec<String> =
+        membership::foreign_cluster_error(cluster, name, facts).into_iter().collect();
+    let machine = MachineId::parse(&facts.machine_uuid);
     if let Some(other) =
         machine.and_then(|machine| cluster.host_of_machine(machine)).filter(|other| other.id != old.id)
     {
@@ -179,8 +186,8 @@ fn obstacles(
 type Setting = (String, &'static str, String);
 
 struct Exchanged<'a> {
-    hosts: &'a Hosts,
-    host: &'a Host,
+    hosts: &'a HostConnections,
+    host: &'a TargetHost,
     facts: &'a HostFacts,
     seen: &'a [HostFacts],
 }
@@ -191,12 +198,13 @@ impl Exchanged<'_> {
         &self,
         new: &ConfigWithText,
         old: &ConfiguredHost,
-        given: Option<&Given>,
-    ) -> Result<(Vec<Setting>, Vec<Made>), Failure> {
+        given: Option<&BmcOption>,
+    ) -> Result<(Vec<Setting>, Vec<GeneratedFile>), CommandError> {
         let is_bmc = |device: &&Device| matches!(device.kind, DeviceKind::Ipmi(_) | DeviceKind::Redfish(_));
         let bmc = new.cluster().devices_of(old.id).find(is_bmc);
         let Some(bmc) = bmc.filter(|bmc| {
-            given.is_some() || gaps_of(new.cluster(), &[(*bmc).clone()]).is_ok_and(|gaps| !gaps.is_empty())
+            given.is_some()
+                || find_fencing_gaps(new.cluster(), &[(*bmc).clone()]).is_ok_and(|gaps| !gaps.is_empty())
         }) else {
             return Ok((Vec::new(), Vec::new()));
         };
@@ -206,24 +214,24 @@ impl Exchanged<'_> {
         let mut draft = DraftHost {
             name: name.clone(),
             site: old.site.clone(),
-            machine: self.facts.machine.clone(),
+            machine_uuid: self.facts.machine_uuid.clone(),
             links: old.link_addresses.clone(),
             bmc: None,
         };
-        let target = Target {
+        let target = BmcTarget {
             hosts: self.hosts,
             host: self.host,
             draft: &draft,
-            seen: self.facts,
-            known: &known,
-            is_far: false,
+            host_facts: self.facts,
+            all_hosts: &known,
+            is_at_other_site: false,
         };
-        let login = target.log_in(given).map_err(|why| Failure::failed(format!("{name}: {why}")))?;
-        let mut made = draft.take_login(login);
+        let login = target.log_in(given).map_err(|why| CommandError::failed(format!("{name}: {why}")))?;
+        let mut made = draft.set_bmc_login(login);
         let settings = match (&draft.bmc, &bmc.kind) {
             (None, _) => Vec::new(),
-            (Some(Bmc::Ipmi(login)), DeviceKind::Ipmi(ipmi)) => {
-                let suite = Some(login.suite).filter(|suite| *suite != ipmi.cipher_suite.number());
+            (Some(BmcAccess::Ipmi(login)), DeviceKind::Ipmi(ipmi)) => {
+                let suite = Some(login.cipher_suite).filter(|suite| *suite != ipmi.cipher_suite.number());
                 [
                     ("address", quote_toml(&login.address.to_string())),
                     ("user", quote_toml(&login.user)),
@@ -233,13 +241,13 @@ impl Exchanged<'_> {
                 .chain(suite.map(|suite| ("cipher_suite", suite.to_string())))
                 .collect()
             }
-            (Some(Bmc::Redfish(service)), DeviceKind::Redfish(_)) => vec![
+            (Some(BmcAccess::Redfish(service)), DeviceKind::Redfish(_)) => vec![
                 ("address", quote_toml(&service.address.to_string())),
                 ("user", quote_toml(&service.user)),
                 ("ca", quote_toml(&certificate_file(name))),
             ],
             (Some(_), _) => {
-                return Err(Failure::failed(format!(
+                return Err(CommandError::failed(format!(
                     "device `{}` in cluster.toml has another kind than the new BMC. Write its new settings by hand (`man 5 palisade.toml`), then run the same command again",
                     bmc.name
                 )));

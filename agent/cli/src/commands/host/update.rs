@@ -11,9 +11,9 @@ use palisade_client::verdict::RebootVerdict;
 use palisade_core::config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
 use palisade_jobs::plan::describe_obstacles;
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::plans::{self, Following};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::plans::{self, FollowOptions};
 use crate::{orders, terminal};
 
 /// Install the updates of one host after the other, while the workloads run on the other hosts (a rolling update).
@@ -36,20 +36,20 @@ pub(crate) struct Options {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    following: Following,
+    following: FollowOptions,
 }
 
-pub(super) fn run(options: &Options) -> Ended {
+pub(super) fn run(options: &Options) -> CommandResult {
     orders::check_reason(&options.reason)?;
-    let cluster = configuration(Path::new(CONFIG_PATH))?;
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
     if let Some(name) = options.host.as_ref().filter(|name| cluster.host_named(name).is_none()) {
-        return Err(orders::unknown_name(
+        return Err(orders::unknown_name_error(
             "host",
             name,
             &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>(),
         ));
     }
-    let (_, plan) = plans::named(&update_plan_name(options.host.as_deref()))?;
+    let (_, plan) = plans::find_plan(&update_plan_name(options.host.as_deref()))?;
     let mut is_safe = true;
     for step in &plan.steps {
         let PlanStep::UpdateHost(host, UpdateStep::Check) = step else { continue };
@@ -70,7 +70,7 @@ pub(super) fn run(options: &Options) -> Ended {
         is_safe &= against.is_empty();
     }
     if !is_safe {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "nothing was done, for the reasons above. Correct them, then run the same command again",
         ));
     }
@@ -88,9 +88,9 @@ pub(super) fn run(options: &Options) -> Ended {
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    if !options.yes && !terminal::agrees("Type yes to continue: ")? {
-        return Err(Failure::failed("nothing was done, because you did not answer yes"));
+    if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
-    plans::give(OrderKind::PlanRun, name, None, None, &options.reason)?;
+    plans::give_order(OrderKind::PlanRun, name, None, None, &options.reason)?;
     options.following.follow(name)
 }

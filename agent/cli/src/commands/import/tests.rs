@@ -14,7 +14,7 @@ const PCS: &str = include_str!("golden/pcs.xml");
 const CRMSH: &str = include_str!("golden/crmsh.xml");
 
 fn imported(xml: &str) -> (String, Vec<String>) {
-    let imported = convert::imported(xml).unwrap_or_else(|why| panic!("{why}"));
+    let imported = convert::import_cib(xml).unwrap_or_else(|why| panic!("{why}"));
     (imported.text, imported.messages)
 }
 
@@ -435,9 +435,9 @@ fn a_file_that_is_not_a_cib_is_refused_with_the_way_out() {
     ] {
         let failure = run(bytes, None).unwrap_err();
         let message = failure.message;
-        assert_eq!(failure.status, 1);
+        assert_eq!(failure.exit_status, 1);
         assert!(
-            message.contains(about) && message.ends_with(WAY_OUT) && message.len() < 500,
+            message.contains(about) && message.ends_with(NOT_A_CIB_HINT) && message.len() < 500,
             "{about}: {message}"
         );
     }

@@ -13,11 +13,11 @@ use rustls::CertificateError;
 use zeroize::Zeroizing;
 
 use crate::command::print;
-use crate::draft::{Draft, DraftHost};
-use crate::files::{BROKER_CA, BROKER_PASSWORD};
-use crate::parcel::{self, Made};
+use crate::config_files::{BROKER_CA_PATH, BROKER_PASSWORD_PATH};
+use crate::draft::{DraftCluster, DraftHost};
+use crate::file_bundle::{self, GeneratedFile};
 use crate::terminal;
-use crate::this_host::PORT;
+use crate::this_host::DEFAULT_AGENT_PORT;
 
 /// The hosts' name at the broker, as the manual has it.
 const USER: &str = "palisade";
@@ -27,7 +27,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Broker {
+pub(super) struct WitnessBroker {
     /// As `[witness]` has it.
     url: String,
     /// In PEM form, if the broker has TLS.
@@ -39,15 +39,15 @@ pub(super) struct Broker {
 /// The facts about the machine on which the witness runs.
 pub(super) struct WitnessMachine<'a> {
     /// The text of `witness.toml`.
-    pub(super) witness: &'a str,
-    /// The lines of mosquitto's configuration there that [`SETTINGS`] names.
-    pub(super) mosquitto: &'a str,
+    pub(super) witness_config: &'a str,
+    /// The lines of mosquitto's configuration there that [`MOSQUITTO_SETTINGS`] names.
+    pub(super) mosquitto_config: &'a str,
     /// The machine's address.
     pub(super) address: IpAddr,
     /// Its name or address, as ssh finds it.
     pub(super) name: &'a str,
     /// Reads the certificates of a file there.
-    pub(super) certificates: &'a dyn Fn(&str) -> Result<Vec<u8>, String>,
+    pub(super) read_certificates: &'a dyn Fn(&str) -> Result<Vec<u8>, String>,
 }
 
 /// Why a broker does not let a host in.
@@ -60,23 +60,23 @@ enum Refusal {
 }
 
 /// Finds the broker that the witness uses, and connects to it as the hosts will. `user` is the name that the administrator has given.
-pub(super) fn find(told: &WitnessMachine<'_>, user: Option<&str>) -> Result<Broker, String> {
+pub(super) fn find(told: &WitnessMachine<'_>, user: Option<&str>) -> Result<WitnessBroker, String> {
     let (urls, ca) = places(told)?;
-    let ca = ca.map(|path| (told.certificates)(&path)).transpose()?;
+    let ca = ca.map(|path| (told.read_certificates)(&path)).transpose()?;
     let mut misnamed = Vec::new();
     for url in urls {
-        let mut broker = Broker { url, ca: ca.clone(), user: None };
+        let mut broker = WitnessBroker { url, ca: ca.clone(), user: None };
         match broker.log_in(None) {
             Ok(()) => return Ok(broker),
             Err(Refusal::Login) => {
-                let its = setting(told.witness, "username").filter(|name| !name.is_empty());
+                let its = setting(told.witness_config, "username").filter(|name| !name.is_empty());
                 broker.user = Some(user.or(its).unwrap_or(USER).to_owned());
                 return Ok(broker);
             }
             Err(Refusal::Name(why)) => misnamed.push(format!("{}: {why}", broker.url)),
             Err(Refusal::Other(why)) => {
                 let is_here = broker.url.contains(&told.address.to_string());
-                let is_closed = is_here && ca.is_none() && requires_certificates(told.mosquitto);
+                let is_closed = is_here && ca.is_none() && requires_certificates(told.mosquitto_config);
                 return Err(if is_closed { BY_HAND.to_owned() } else { why });
             }
         }
@@ -88,10 +88,13 @@ pub(super) fn find(told: &WitnessMachine<'_>, user: Option<&str>) -> Result<Brok
 }
 
 /// Where the hosts reach the broker, if it is a mosquitto on the witness's machine that listens to the network.
-pub(super) fn on_machine(machine: &WitnessMachine<'_>) -> Result<Option<SocketAddr>, String> {
+pub(super) fn mosquitto_address(machine: &WitnessMachine<'_>) -> Result<Option<SocketAddr>, String> {
     let (urls, _) = places(machine)?;
     let listens = |port: u16| {
-        machine.mosquitto.lines().any(|line| line.split_whitespace().eq(["listener", &port.to_string()]))
+        machine
+            .mosquitto_config
+            .lines()
+            .any(|line| line.split_whitespace().eq(["listener", &port.to_string()]))
     };
     let mut addresses = urls.iter().filter_map(|url| url.split_once("://")?.1.parse::<SocketAddr>().ok());
     Ok(addresses.find(|address| address.ip() == machine.address && listens(address.port())))
@@ -106,22 +109,22 @@ fn requires_certificates(mosquitto: &str) -> bool {
 
 /// The addresses at which the hosts may reach the broker, the best one first, and the file of its CA on the witness's machine.
 fn places(told: &WitnessMachine<'_>) -> Result<(Vec<String>, Option<String>), String> {
-    let url = setting(told.witness, "broker").unwrap_or_default();
+    let url = setting(told.witness_config, "broker").unwrap_or_default();
     let is_secure = url.starts_with("mqtts://");
-    let own = understood(&lines(url, is_secure, None)).map_err(|_| {
+    let own = understood(&config_lines(url, is_secure, None)).map_err(|_| {
         format!("`broker` in /etc/palisade-witness/witness.toml is not valid: `{url}`. Correct `broker` on the witness's machine")
     })?;
     let is_here =
         own.host == "localhost" || own.host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
     if !is_here {
-        let ca = setting(told.witness, "ca").filter(|_| is_secure);
+        let ca = setting(told.witness_config, "ca").filter(|_| is_secure);
         return Ok((vec![url.to_owned()], ca.map(str::to_owned)));
     }
     // The witness needs no TLS to a broker on its own machine. The hosts use it if the broker has it.
-    let listener = if is_secure { None } else { listener(told.mosquitto) };
+    let listener = if is_secure { None } else { listener(told.mosquitto_config) };
     let (port, ca) = match listener {
         Some((port, ca)) => (port, Some(ca)),
-        None => (own.port, setting(told.witness, "ca").filter(|_| is_secure).map(str::to_owned)),
+        None => (own.port, setting(told.witness_config, "ca").filter(|_| is_secure).map(str::to_owned)),
     };
     let name = Some(told.name).filter(|name| ca.is_some() && name.parse::<IpAddr>().is_err());
     let address = match told.address {
@@ -144,7 +147,7 @@ fn setting<'a>(config: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// The settings of mosquitto that [`listener`] reads: no others leave the broker's machine, as some are passwords.
-pub(super) const SETTINGS: &str = "listener|port|protocol|cafile|certfile|require_certificate";
+pub(super) const MOSQUITTO_SETTINGS: &str = "listener|port|protocol|cafile|certfile|require_certificate";
 
 /// The first listener of mosquitto that lets other machines in with TLS and without certificates of their own: its port, and the file with
 /// its CA.
@@ -181,17 +184,17 @@ fn listener(config: &str) -> Option<(u16, String)> {
 }
 
 /// Lines of `[witness]`.
-pub(super) fn lines(url: &str, has_ca: bool, user: Option<&str>) -> String {
+pub(super) fn config_lines(url: &str, has_ca: bool, user: Option<&str>) -> String {
     // A string of JSON is one of TOML.
     let mut lines = format!("broker = {}\n", quote_toml(url));
     if has_ca {
-        lines += &format!("ca = {}\n", quote_toml(BROKER_CA));
+        lines += &format!("ca = {}\n", quote_toml(BROKER_CA_PATH));
     }
     if let Some(user) = user {
         lines += &format!(
             "username = {}\npassword = {{ file = {} }}\n",
             quote_toml(user),
-            quote_toml(BROKER_PASSWORD)
+            quote_toml(BROKER_PASSWORD_PATH)
         );
     }
     lines
@@ -202,18 +205,18 @@ fn understood(lines: &str) -> Result<config::Broker, String> {
     let host = DraftHost {
         name: "x".to_owned(),
         site: None,
-        machine: "00000001-0000-0000-0000-000000000001".to_owned(),
-        links: vec![(Ipv4Addr::LOCALHOST, PORT).into()],
+        machine_uuid: "00000001-0000-0000-0000-000000000001".to_owned(),
+        links: vec![(Ipv4Addr::LOCALHOST, DEFAULT_AGENT_PORT).into()],
         bmc: None,
     };
-    let alone = Draft {
-        cluster: "x".to_owned(),
+    let alone = DraftCluster {
+        name: "x".to_owned(),
         hosts: vec![host],
-        broker: Some(lines.to_owned()),
-        ..Draft::default()
+        broker_lines: Some(lines.to_owned()),
+        ..DraftCluster::default()
     };
     let cluster =
-        Cluster::parse(&alone.text(), "the broker's settings").map_err(|error| error.to_string())?;
+        Cluster::parse(&alone.to_toml(), "the broker's settings").map_err(|error| error.to_string())?;
     cluster
         .witness
         .as_ref()
@@ -221,24 +224,31 @@ fn understood(lines: &str) -> Result<config::Broker, String> {
         .ok_or_else(|| "internal error: the settings contain no broker".to_owned())
 }
 
-impl Broker {
+impl WitnessBroker {
     /// The lines of `[witness]` about it.
-    pub(super) fn lines(&self) -> String {
-        lines(&self.url, self.ca.is_some(), self.user.as_deref())
+    pub(super) fn config_lines(&self) -> String {
+        config_lines(&self.url, self.ca.is_some(), self.user.as_deref())
     }
 
     /// Its name, if the hosts reach it by one and not by an address.
-    pub(super) fn name(&self) -> Option<String> {
-        let broker = understood(&self.lines()).ok()?;
+    pub(super) fn host_name(&self) -> Option<String> {
+        let broker = understood(&self.config_lines()).ok()?;
         Some(broker.host.clone()).filter(|host| host.parse::<IpAddr>().is_err())
     }
 
-    /// The files that [`Broker::lines`] name. Asks for the password, if the broker requires another one than that of the witness.
-    pub(super) fn files(&self, of_witness: &[u8]) -> Result<Vec<Made>, String> {
-        let ca = self.ca.iter().map(|ca| (BROKER_CA.into(), parcel::PUBLIC_MODE, Zeroizing::new(ca.clone())));
-        let mut files: Vec<Made> = ca.collect();
+    /// The files that [`WitnessBroker::config_lines`] name. Asks for the password, if the broker requires another one than that of the witness.
+    pub(super) fn files(&self, of_witness: &[u8]) -> Result<Vec<GeneratedFile>, String> {
+        let ca = self
+            .ca
+            .iter()
+            .map(|ca| (BROKER_CA_PATH.into(), file_bundle::PUBLIC_MODE, Zeroizing::new(ca.clone())));
+        let mut files: Vec<GeneratedFile> = ca.collect();
         if let Some(user) = &self.user {
-            files.push((BROKER_PASSWORD.into(), parcel::SECRET_MODE, self.password(user, of_witness)?));
+            files.push((
+                BROKER_PASSWORD_PATH.into(),
+                file_bundle::SECRET_MODE,
+                self.password(user, of_witness)?,
+            ));
         }
         Ok(files)
     }
@@ -246,7 +256,7 @@ impl Broker {
     /// That of an earlier run or of the witness, or as the operator types it.
     fn password(&self, user: &str, of_witness: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
         let earlier =
-            secret::load(&SecretRef::File(BROKER_PASSWORD.into())).map(|password| password.into_bytes());
+            secret::load(&SecretRef::File(BROKER_PASSWORD_PATH.into())).map(|password| password.into_bytes());
         let known: Vec<_> =
             earlier.into_iter().chain([of_witness.trim_ascii().to_vec()]).map(Zeroizing::new).collect();
         for password in known.into_iter().filter(|password| !password.is_empty()) {
@@ -257,7 +267,7 @@ impl Broker {
         let question = format!("Password of {user} at the witness's MQTT broker ({}): ", self.url);
         let mut tries = TRIES;
         loop {
-            let password = terminal::secret(&question).map_err(|failure| {
+            let password = terminal::prompt_secret(&question).map_err(|failure| {
                 format!(
                     "the MQTT broker {} requires a login, but the password cannot be read: {}",
                     self.url, failure.message
@@ -283,7 +293,7 @@ impl Broker {
     /// Connects as an agent does.
     fn log_in(&self, login: Option<(&str, &[u8])>) -> Result<(), Refusal> {
         let other = |why: String| Refusal::Other(format!("the MQTT broker {}: {why}", self.url));
-        let broker = understood(&self.lines()).map_err(other)?;
+        let broker = understood(&self.config_lines()).map_err(other)?;
         reach(&broker.host, broker.port).map_err(|error| {
             let default = if self.ca.is_none() {
                 ". By default, mosquitto accepts only connections from its own machine. To have it set up, add --yes. If it is set up \
@@ -357,11 +367,11 @@ mod tests {
     fn told<'a>(witness: &'a str, mosquitto: &'a str) -> WitnessMachine<'a> {
         let certificates = &|path: &str| std::fs::read(path).map_err(|error| error.to_string());
         WitnessMachine {
-            witness,
-            mosquitto,
+            witness_config: witness,
+            mosquitto_config: mosquitto,
             address: IpAddr::from([127, 0, 0, 1]),
             name: "localhost",
-            certificates,
+            read_certificates: certificates,
         }
     }
 
@@ -438,7 +448,7 @@ mod tests {
         let witness = "broker = \"mqtt://127.0.0.1\"";
         let (closed, config) = start("broker", &format!("password_file {}", passwords.display()));
         let broker = find(&told(witness, &config), None).unwrap();
-        assert_eq!((broker.user.as_deref(), broker.name()), (Some(USER), None));
+        assert_eq!((broker.user.as_deref(), broker.host_name()), (Some(USER), None));
         assert!(matches!(broker.log_in(Some((USER, b"sesame"))), Ok(())));
         assert!(matches!(broker.log_in(Some((USER, b"other"))), Err(Refusal::Login)));
         closed.stop();

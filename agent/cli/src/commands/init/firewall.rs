@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::hand_back::word;
+use crate::hand_back::shell_quote;
 use crate::port_probe::Protocol;
 
-/// Prints what [`Firewall::of`] reads. ufw and firewalld make rules of nftables themselves, so they come first.
-pub(super) const SURVEY: &str = "export LC_ALL=C; if ufw status | grep -qx 'Status: active'; then echo ufw; \
+/// Prints what [`Firewall::parse`] reads. ufw and firewalld make rules of nftables themselves, so they come first.
+pub(super) const DETECT_SCRIPT: &str = "export LC_ALL=C; if ufw status | grep -qx 'Status: active'; then echo ufw; \
     elif firewall-cmd --quiet --state; then echo firewalld; else nft list chains || true; fi";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(super) enum Firewall {
 
 impl Firewall {
     /// `None`: no firewall was found.
-    pub(super) fn of(survey: &str) -> Option<Self> {
+    pub(super) fn parse(survey: &str) -> Option<Self> {
         let mut chains = Vec::new();
         let mut table = String::new();
         let mut chain = String::new();
@@ -27,8 +27,10 @@ impl Firewall {
             match line.split_whitespace().collect::<Vec<_>>().as_slice() {
                 ["ufw"] => return Some(Self::Ufw),
                 ["firewalld"] => return Some(Self::Firewalld),
-                ["table", family, name, ..] => table = format!("{} {}", word(family), word(name)),
-                ["chain", name, ..] => chain = word(name),
+                ["table", family, name, ..] => {
+                    table = format!("{} {}", shell_quote(family), shell_quote(name))
+                }
+                ["chain", name, ..] => chain = shell_quote(name),
                 ["type", "filter", "hook", "input", ..] => chains.push(format!("{table} {chain}")),
                 _ => {}
             }
@@ -36,15 +38,15 @@ impl Firewall {
         if chains.is_empty() { None } else { Some(Self::Nftables(chains)) }
     }
 
-    /// Whether the effect of [`Self::command`] outlasts a reboot.
-    pub(super) fn keeps_rules(&self) -> bool {
+    /// Whether the effect of [`Self::open_ports_command`] outlasts a reboot.
+    pub(super) fn is_persistent(&self) -> bool {
         match self {
             Self::Ufw | Self::Firewalld => true,
             Self::Nftables(_) => false,
         }
     }
 
-    pub(super) fn command(&self, ports: &BTreeSet<(u16, Protocol)>) -> String {
+    pub(super) fn open_ports_command(&self, ports: &BTreeSet<(u16, Protocol)>) -> String {
         let commands = ports.iter().flat_map(|(port, protocol)| match self {
             Self::Ufw => vec![format!("ufw allow {port}/{protocol}")],
             // A reload would drop the rules that are not permanent.
@@ -71,7 +73,8 @@ mod tests {
                 "table inet filter {{\n\tchain {hook} {{\n\t\ttype filter hook {hook} priority filter; policy drop;\n\t}}\n}}\n"
             )
         };
-        let command = |survey: &str| Some(Firewall::of(survey)?.command(&[(7411, Protocol::Udp)].into()));
+        let command =
+            |survey: &str| Some(Firewall::parse(survey)?.open_ports_command(&[(7411, Protocol::Udp)].into()));
         assert_eq!(command("ufw\n").unwrap(), "ufw allow 7411/udp");
         assert_eq!(
             command("firewalld\n").unwrap(),

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use palisade_client::join_with_and;
 
-use super::firewall::{Firewall, SURVEY};
-use crate::command::{Failure, print};
-use crate::hosts::{Host, Hosts};
-use crate::port_probe::{Port, Protocol};
-use crate::{tasks, terminal};
+use super::firewall::{DETECT_SCRIPT, Firewall};
+use crate::command::{CommandError, print};
+use crate::hosts::{HostConnections, TargetHost};
+use crate::port_probe::{ProbeTarget, Protocol};
+use crate::{remote_tasks, terminal};
 
 /// A busy host has started a program within this time.
 const LISTEN_LIMIT: Duration = Duration::from_secs(10);
@@ -19,18 +19,18 @@ const REACH_LIMIT: Duration = Duration::from_secs(2);
 
 /// Checks the links of a host whose agent does not run.
 pub(super) fn check_links(
-    hosts: &Hosts,
-    host: &Host,
+    hosts: &HostConnections,
+    host: &TargetHost,
     links: &[SocketAddr],
     yes: bool,
-) -> Result<(), Failure> {
-    let ports: Vec<Port> =
+) -> Result<(), CommandError> {
+    let ports: Vec<ProbeTarget> =
         links.iter().flat_map(|link| [(*link, Protocol::Tcp), (*link, Protocol::Udp)]).collect();
     check(hosts, host, yes, || {
         std::thread::scope(|scope| {
-            let stand_in = scope.spawn(|| hosts.ask(host, &tasks::stand_in_for_agent(links)));
+            let stand_in = scope.spawn(|| hosts.ask(host, &remote_tasks::stand_in_for_agent(links)));
             let closed = closed(hosts, host, &ports);
-            hosts.ask(host, &tasks::end_stand_in(links))?;
+            hosts.ask(host, &remote_tasks::end_stand_in(links))?;
             if let Ok(Err(failure)) = stand_in.join() {
                 print(&format!("warning: {}. The agent needs this port\n", failure.message));
             }
@@ -40,35 +40,44 @@ pub(super) fn check_links(
 }
 
 pub(super) fn check_broker(
-    hosts: &Hosts,
-    machine: &Host,
+    hosts: &HostConnections,
+    machine: &TargetHost,
     address: SocketAddr,
     yes: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     check(hosts, machine, yes, || silent(hosts, machine, &[(address, Protocol::Tcp)]))
 }
 
 /// The ports that answer their own host, but not every other one.
-fn closed(hosts: &Hosts, host: &Host, ports: &[Port]) -> Result<BTreeSet<Port>, Failure> {
-    let unserved = hosts.ask(host, &tasks::silent_ports(ports, &LISTEN_LIMIT))?;
-    let served: Vec<Port> = ports.iter().filter(|port| !unserved.contains(port)).copied().collect();
+fn closed(
+    hosts: &HostConnections,
+    host: &TargetHost,
+    ports: &[ProbeTarget],
+) -> Result<BTreeSet<ProbeTarget>, CommandError> {
+    let unserved = hosts.ask(host, &remote_tasks::silent_ports(ports, &LISTEN_LIMIT))?;
+    let served: Vec<ProbeTarget> = ports.iter().filter(|port| !unserved.contains(port)).copied().collect();
     silent(hosts, host, &served)
 }
 
-fn silent(hosts: &Hosts, machine: &Host, ports: &[Port]) -> Result<BTreeSet<Port>, Failure> {
+fn silent(
+    hosts: &HostConnections,
+    machine: &TargetHost,
+    ports: &[ProbeTarget],
+) -> Result<BTreeSet<ProbeTarget>, CommandError> {
     let others = hosts.all().iter().filter(|other| *other != machine);
-    let answers =
-        crate::hosts::all_succeed(hosts.ask_each(others, &tasks::silent_ports(ports, &REACH_LIMIT)))?;
+    let answers = crate::hosts::require_all_ok(
+        hosts.ask_each(others, &remote_tasks::silent_ports(ports, &REACH_LIMIT)),
+    )?;
     Ok(answers.into_iter().flatten().collect())
 }
 
 /// A closed port is only a warning, because a script may open it before `palisade start`.
 fn check(
-    hosts: &Hosts,
-    machine: &Host,
+    hosts: &HostConnections,
+    machine: &TargetHost,
     yes: bool,
-    read: impl Fn() -> Result<BTreeSet<Port>, Failure>,
-) -> Result<(), Failure> {
+    read: impl Fn() -> Result<BTreeSet<ProbeTarget>, CommandError>,
+) -> Result<(), CommandError> {
     let mut closed = read()?;
     if closed.is_empty() {
         return Ok(());
@@ -77,22 +86,22 @@ fn check(
     let shell = |script: &str| {
         hosts
             .run(machine, &["sh", "-c", script], b"")
-            .map_err(|why| Failure::failed(format!("{name}: {why}")))
+            .map_err(|why| CommandError::failed(format!("{name}: {why}")))
     };
-    if let Some(firewall) = Firewall::of(&String::from_utf8_lossy(&shell(SURVEY)?)) {
+    if let Some(firewall) = Firewall::parse(&String::from_utf8_lossy(&shell(DETECT_SCRIPT)?)) {
         let ports: BTreeSet<_> =
             closed.iter().map(|(address, protocol)| (address.port(), *protocol)).collect();
-        let command = firewall.command(&ports);
+        let command = firewall.open_ports_command(&ports);
         let ports: Vec<String> = ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")).collect();
         print(&format!(
             "warning: {name} cannot be reached at port {}. Its firewall needs:\n  {command}\n",
             join_with_and(&ports)
         ));
-        if !firewall.keeps_rules() {
+        if !firewall.is_persistent() {
             print("Also add these rules to the file that is loaded at boot, such as /etc/nftables.conf\n");
             return Ok(());
         }
-        if yes || !terminal::takes_offer(&format!("Type yes to run this on {name}: "))? {
+        if yes || !terminal::confirm_optional(&format!("Type yes to run this on {name}: "))? {
             return Ok(());
         }
         shell(&command)?;

@@ -3,18 +3,18 @@
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::str::FromStr;
 
-use crate::facts::HostFacts;
-use crate::hosts::{Host, target};
+use crate::host_facts::HostFacts;
+use crate::hosts::{TargetHost, ssh_host_name};
 use crate::this_host;
 
 /// `--site NAME=HOST,HOST`.
 #[derive(Clone, Debug)]
-pub(super) struct GivenSite {
+pub(super) struct SiteOption {
     pub(super) name: String,
     hosts: Vec<String>,
 }
 
-impl FromStr for GivenSite {
+impl FromStr for SiteOption {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -29,7 +29,10 @@ impl FromStr for GivenSite {
 }
 
 /// The site of each host, or all that is wrong. Each host comes with its name, and as it was typed.
-pub(super) fn of_hosts(given: &[GivenSite], hosts: &[[&str; 2]]) -> Result<Vec<Option<String>>, Vec<String>> {
+pub(super) fn assign_sites(
+    given: &[SiteOption],
+    hosts: &[[&str; 2]],
+) -> Result<Vec<Option<String>>, Vec<String>> {
     if given.is_empty() {
         return Ok(vec![None; hosts.len()]);
     }
@@ -57,25 +60,25 @@ pub(super) fn of_hosts(given: &[GivenSite], hosts: &[[&str; 2]]) -> Result<Vec<O
 /// One link for each host, if the hosts share no network: the address at which ssh reaches it. For this host, it is the address from which
 /// it reaches the other site. Empty: ssh reaches a host by an address that is not its own.
 pub(super) fn routed_links(
-    hosts: &[Host],
+    hosts: &[TargetHost],
     seen: &[HostFacts],
     sites: &[Option<String>],
 ) -> Vec<Vec<Ipv4Addr>> {
     let own_of = |facts: &HostFacts, address: IpAddr| {
         facts.addresses.iter().map(|(own, _)| *own).find(|own| address == *own)
     };
-    let reached = |host: &Host, facts: &HostFacts| {
-        let name = target(host.at.as_deref()?);
+    let reached = |host: &TargetHost, facts: &HostFacts| {
+        let name = ssh_host_name(host.ssh_destination.as_deref()?);
         (name.as_str(), 0).to_socket_addrs().ok()?.find_map(|address| own_of(facts, address.ip()))
     };
     let all = || hosts.iter().zip(seen).zip(sites);
-    let link = |((host, facts), site): ((&Host, &HostFacts), &Option<String>)| {
-        if host.at.is_some() {
+    let link = |((host, facts), site): ((&TargetHost, &HostFacts), &Option<String>)| {
+        if host.ssh_destination.is_some() {
             return reached(host, facts);
         }
         let far =
             all().find(|(_, other)| *other != site).and_then(|((host, facts), _)| reached(host, facts))?;
-        own_of(facts, this_host::towards(far.into()).ok()?)
+        own_of(facts, this_host::source_address_for(far.into()).ok()?)
     };
     all().map(|host| link(host).map(|address| vec![address])).collect::<Option<_>>().unwrap_or_default()
 }
@@ -86,7 +89,8 @@ mod tests {
 
     #[test]
     fn hosts_in_two_networks_get_the_addresses_at_which_they_are_reached() {
-        let host = |at: Option<&str>| Host { name: String::new(), at: at.map(str::to_owned) };
+        let host =
+            |at: Option<&str>| TargetHost { name: String::new(), ssh_destination: at.map(str::to_owned) };
         let (own, far, other) = ([127, 0, 0, 1].into(), [127, 0, 0, 2].into(), [192, 0, 2, 1].into());
         let facts = |all: &[Ipv4Addr]| HostFacts {
             addresses: all.iter().map(|ip| (*ip, *ip)).collect(),
@@ -114,8 +118,8 @@ mod tests {
             ("north=a,b south=b,c", Err("name b in exactly one")),
             ("north=a,b south=c,d", Err("names d, which is not")),
         ] {
-            let given: Vec<GivenSite> = typed.split_whitespace().map(|site| site.parse().unwrap()).collect();
-            match (of_hosts(&given, &hosts), expected) {
+            let given: Vec<SiteOption> = typed.split_whitespace().map(|site| site.parse().unwrap()).collect();
+            match (assign_sites(&given, &hosts), expected) {
                 (Ok(sites), Ok(expected)) => {
                     assert_eq!(
                         sites.iter().map(|site| site.as_deref().unwrap_or("-")).collect::<Vec<_>>().join(" "),
@@ -126,6 +130,6 @@ mod tests {
                 (found, _) => panic!("{typed}: {found:?}"),
             }
         }
-        assert!(["north", "north=", "=a"].iter().all(|typed| typed.parse::<GivenSite>().is_err()));
+        assert!(["north", "north=", "=a"].iter().all(|typed| typed.parse::<SiteOption>().is_err()));
     }
 }

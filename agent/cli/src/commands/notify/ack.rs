@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_core::config::OrderKind;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 use crate::orders;
 
 /// Acknowledge all incidents that were sent so far. They are no longer repeated, unless another workload or host goes down.
@@ -14,6 +14,6 @@ pub(crate) struct Options {
     reason: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     orders::give(OrderKind::Acknowledge, "", &options.reason, true)
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use palisade_client::time::{format_utc_ms, now_ms};
 use palisade_jobs::notify;
 
-use crate::command::{Ended, Failure, print};
+use crate::command::{CommandError, CommandResult, print};
 
 /// Show the newest notifications, and what each channel has answered.
 #[derive(Debug, Args)]
@@ -16,10 +16,10 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let notices = notify::read_all_notices()?;
     if options.json {
-        print(&format!("{}\n", serde_json::to_string(&notices.all).map_err(Failure::unreadable)?));
+        print(&format!("{}\n", serde_json::to_string(&notices.all).map_err(CommandError::invalid_response)?));
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(mute) = notices.mute_at(now_ms()) {

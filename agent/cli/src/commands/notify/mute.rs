@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, NO_REASON};
+use crate::command::{CommandResult, NO_REASON};
 use crate::orders;
 
 /// Send no notification for a time, not even about an outage. Incidents that are still open at its end are sent then.
@@ -17,6 +17,6 @@ pub(crate) struct Options {
     reason: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    orders::give_for(OrderKind::Mute, "", &options.length, &options.reason, true)
+pub(crate) fn run(options: &Options) -> CommandResult {
+    orders::give_with_duration(OrderKind::Mute, "", &options.length, &options.reason, true)
 }

@@ -7,10 +7,10 @@ use clap::Args;
 use palisade_jobs::notify::request_test;
 
 use crate::backups::run_job;
-use crate::command::{Ended, Failure};
-use crate::files::{CONFIG_PATH, checked_configuration};
-use crate::hosts::together;
-use crate::orders::unknown_name;
+use crate::command::{CommandError, CommandResult};
+use crate::config_files::{CONFIG_PATH, load_config_without_fallback};
+use crate::hosts::combine_errors;
+use crate::orders::unknown_name_error;
 
 /// Send a test that reads like a real outage from this host, and show what the server answers. Run it on every host.
 #[derive(Debug, Args)]
@@ -19,20 +19,20 @@ pub(crate) struct Options {
     channel: Option<String>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let mut channels = checked_configuration(Path::new(CONFIG_PATH))?.notify_channels;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let mut channels = load_config_without_fallback(Path::new(CONFIG_PATH))?.notify_channels;
     let known: Vec<String> = channels.iter().map(|channel| channel.name.clone()).collect();
     if known.is_empty() {
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "there is no channel. To add one, write a [[notify]] into {CONFIG_PATH}"
         )));
     }
     if let Some(name) = &options.channel {
         channels.retain(|channel| channel.name == *name);
-        channels.first().ok_or_else(|| unknown_name("channel", name, &known))?;
+        channels.first().ok_or_else(|| unknown_name_error("channel", name, &known))?;
     }
     let failures =
         channels.iter().filter_map(|channel| run_job(&channel.job_name(), || request_test(channel)).err());
     let failures: Vec<String> = failures.map(|failure| failure.message).collect();
-    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(together(&failures)) }
+    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(combine_errors(&failures)) }
 }

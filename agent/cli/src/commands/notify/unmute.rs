@@ -3,7 +3,7 @@
 use clap::Args;
 use palisade_core::config::OrderKind;
 
-use crate::command::Ended;
+use crate::command::CommandResult;
 use crate::orders;
 
 /// End a mute early.
@@ -14,6 +14,6 @@ pub(crate) struct Options {
     reason: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     orders::give(OrderKind::Unmute, "", &options.reason, true)
 }

@@ -11,13 +11,17 @@ use palisade_core::config::OrderKind;
 use rumqttc::{AsyncClient, Publish};
 use tokio::sync::{mpsc, watch};
 
-use crate::command::{Ended, Failure, print};
+use crate::command::{CommandError, CommandResult, print};
 
 /// A host publishes its state every 10 s. After this time, the account may not read it, or the host does not report the order.
 const UNREPORTED: Duration = Duration::from_secs(25);
 
 /// `sent`: when the order was first sent.
-pub(super) async fn to_its_end(written: &SignableOrder, settings: SessionSettings, sent: Instant) -> Ended {
+pub(super) async fn await_order_completion(
+    written: &SignableOrder,
+    settings: SessionSettings,
+    sent: Instant,
+) -> CommandResult {
     let order = AcceptedFenceOrder::new(&written.subject, None);
     let effect = match () {
         () if written.kind == OrderKind::Fence => OrderEffect::Fenced(order),
@@ -46,7 +50,7 @@ async fn result(
     mut effect: OrderEffect<'_>,
     mut states: watch::Receiver<Option<Status>>,
     sent: Instant,
-) -> Option<Ended> {
+) -> Option<CommandResult> {
     let accepted = tokio::time::Instant::now();
     let mut pending = None;
     loop {
@@ -54,7 +58,9 @@ async fn result(
         if !matches!(tokio::time::timeout_at(accepted + limit, states.changed()).await, Ok(Ok(()))) {
             let minutes = EFFECT_TIMEOUT.as_secs() / 60;
             return pending.map(|state| {
-                Err(Failure::failed(format!("the command was accepted, but after {minutes} min {state}")))
+                Err(CommandError::failed(format!(
+                    "the command was accepted, but after {minutes} min {state}"
+                )))
             });
         }
         effect.set_age(sent.elapsed());
@@ -69,7 +75,7 @@ async fn result(
                 print(&format!("{done}\n"));
                 return Some(Ok(ExitCode::SUCCESS));
             }
-            EffectProgress::Failed(why) => return Some(Err(Failure::failed(why))),
+            EffectProgress::Failed(why) => return Some(Err(CommandError::failed(why))),
             EffectProgress::Pending(state) | EffectProgress::Stuck(state) => pending = Some(state),
         }
     }

@@ -5,8 +5,8 @@ use palisade_client::plans::{PlanRun, PlanRunState, QuestionId};
 use palisade_core::config::OrderKind;
 use palisade_jobs::{notes, plan};
 
-use crate::command::{Ended, Failure};
-use crate::plans::{self, Choice, Following};
+use crate::command::{CommandError, CommandResult};
+use crate::plans::{self, FollowOptions, RestorePointOption};
 
 /// Answer a plan that waits: at a question, or after a step that has failed or was interrupted.
 #[derive(Debug, Args)]
@@ -21,12 +21,12 @@ pub(crate) struct Options {
     #[arg(long, value_name = "ID")]
     question: Option<QuestionId>,
     #[command(flatten)]
-    choice: Choice,
+    choice: RestorePointOption,
     /// The reason, for the audit log.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
-    following: Following,
+    following: FollowOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,10 +43,10 @@ enum Answer {
     Undo,
 }
 
-pub(crate) fn run(Options { name, answer, question, choice, reason, following }: &Options) -> Ended {
-    let point = choice.point()?;
+pub(crate) fn run(Options { name, answer, question, choice, reason, following }: &Options) -> CommandResult {
+    let point = choice.restore_point()?;
     if point.is_some() && matches!(answer, Some(Answer::No | Answer::Skip | Answer::Undo)) {
-        return Err(Failure::usage("only the answers yes and again accept --at and --snapshot"));
+        return Err(CommandError::usage("only the answers yes and again accept --at and --snapshot"));
     }
     let run = notes::read::<PlanRun>(&plan::note_name(name))?;
     let asks = run.as_ref().is_some_and(|run| matches!(run.state, PlanRunState::AwaitsAnswer(_)));
@@ -54,7 +54,10 @@ pub(crate) fn run(Options { name, answer, question, choice, reason, following }:
     let answer = answer.unwrap_or(if asks { Answer::Yes } else { Answer::Again });
     // Yes and skip are one order, and the question tells which one is meant. So this host has to know that question.
     if let Some(run) = run.filter(|run| answer == Answer::Yes && (!asks || question != run.question())) {
-        return Err(Failure::failed(format!("the plan does not ask this question now: {}", run.summary())));
+        return Err(CommandError::failed(format!(
+            "the plan does not ask this question now: {}",
+            run.summary()
+        )));
     }
     let (verb, words) = match answer {
         Answer::Yes => (OrderKind::PlanNext, "yes"),
@@ -67,6 +70,6 @@ pub(crate) fn run(Options { name, answer, question, choice, reason, following }:
     if answer == Answer::No {
         return plans::stop(name, question, reason);
     }
-    plans::give(verb, name, point, question, reason)?;
+    plans::give_order(verb, name, point, question, reason)?;
     following.follow(name)
 }

@@ -10,10 +10,10 @@ use palisade_core::config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, UpgradeSte
 use palisade_jobs::JobRun;
 use palisade_jobs::plan::preflight::{local_restore_problems, missing_on_members};
 
-use crate::command::{Ended, Failure, print};
-use crate::files::{CONFIG_PATH, checked_configuration};
-use crate::hosts::{Hosts, of_cluster};
-use crate::{plans, socket, witness_host};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config_without_fallback};
+use crate::hosts::{HostConnections, from_cluster};
+use crate::{agent_socket, plans, witness_host};
 
 /// Check whether plans could run: their programs on every member, and their logins and room on this host. Nothing is changed.
 #[derive(Debug, Args)]
@@ -22,18 +22,18 @@ pub(crate) struct Options {
     name: Option<String>,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let cluster = checked_configuration(Path::new(CONFIG_PATH))?;
-    let plans = options
-        .name
-        .as_deref()
-        .map_or_else(|| Ok(cluster.plans.clone()), |name| plans::named(name).map(|(_, plan)| vec![plan]))?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let cluster = load_config_without_fallback(Path::new(CONFIG_PATH))?;
+    let plans = options.name.as_deref().map_or_else(
+        || Ok(cluster.plans.clone()),
+        |name| plans::find_plan(name).map(|(_, plan)| vec![plan]),
+    )?;
     if plans.is_empty() {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "the configuration has no [[plan]]. To check a shipped plan, add its name from `palisade plan list`",
         ));
     }
-    let (status, mut has_fault) = (socket::status(Path::new(AGENT_SOCKET))?, false);
+    let (status, mut has_fault) = (agent_socket::status(Path::new(AGENT_SOCKET))?, false);
     for plan in &plans {
         let faults = [
             missing_on_members(&status, &plan.name),
@@ -60,15 +60,19 @@ pub(crate) fn run(options: &Options) -> Ended {
 fn logins(cluster: &Cluster, plan: &Plan) -> Vec<String> {
     let reach = |step: &PlanStep| {
         if let PlanStep::ReplaceHost(name) = step {
-            return Hosts::reach_living(
-                of_cluster(cluster)?.into_iter().filter(|host| host.name != *name).collect(),
+            return HostConnections::connect_available(
+                from_cluster(cluster)?.into_iter().filter(|host| host.name != *name).collect(),
             )
             .map(drop);
         }
         if matches!(step, PlanStep::UpgradePostgres(_, UpgradeStep::Prepare)) {
-            return Hosts::reach(of_cluster(cluster)?).map(drop);
+            return HostConnections::connect_all(from_cluster(cluster)?).map(drop);
         }
-        if *step == PlanStep::RotateKeys { witness_host::reach(cluster, None).map(drop) } else { Ok(()) }
+        if *step == PlanStep::RotateKeys {
+            witness_host::connect_all(cluster, None).map(drop)
+        } else {
+            Ok(())
+        }
     };
     plan.steps.iter().filter_map(|step| reach(step).err()).map(|failure| failure.message).collect()
 }

@@ -10,9 +10,9 @@ use palisade_core::config::{OrderKind, PlanStep};
 use palisade_jobs::plan::check_accepts_restore_point;
 use palisade_jobs::plan::power_off::shut_down_for_ups;
 
-use crate::command::{Ended, Failure, NO_REASON, print};
-use crate::plans::{self, Choice, Following};
-use crate::{socket, terminal};
+use crate::command::{CommandError, CommandResult, NO_REASON, print};
+use crate::plans::{self, FollowOptions, RestorePointOption};
+use crate::{agent_socket, terminal};
 
 /// Run a plan, and show its steps until it ends or waits for an operator. Exit status 1: it has not come to its end.
 #[derive(Debug, Args)]
@@ -23,7 +23,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TEXT", default_value = NO_REASON)]
     reason: String,
     #[command(flatten)]
-    choice: Choice,
+    choice: RestorePointOption,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -32,34 +32,34 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["at", "snapshot"])]
     join: bool,
     #[command(flatten)]
-    following: Following,
+    following: FollowOptions,
 }
 
-pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Options) -> Ended {
-    let (socket, (cluster, plan)) = (Path::new(AGENT_SOCKET), plans::named(name)?);
-    let point = choice.point()?;
+pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Options) -> CommandResult {
+    let (socket, (cluster, plan)) = (Path::new(AGENT_SOCKET), plans::find_plan(name)?);
+    let point = choice.restore_point()?;
     crate::orders::check_reason(reason)?;
     if point.is_some() {
-        check_accepts_restore_point(&plan).map_err(Failure::usage)?;
+        check_accepts_restore_point(&plan).map_err(CommandError::usage)?;
     }
     if !yes {
         (1..).zip(&plan.steps).for_each(|(number, step)| print(&format!("{number:>3}. {step}\n")));
         point.iter().for_each(|point| print(&format!("The plan restores {}\n", point.describe())));
-        if !terminal::agrees("Type yes to run the plan: ")? {
-            return Err(Failure::failed("nothing was done, because you did not answer yes"));
+        if !terminal::ask_for_yes("Type yes to run the plan: ")? {
+            return Err(CommandError::failed("nothing was done, because you did not answer yes"));
         }
     }
     if *join && plan.steps.first() == Some(&PlanStep::PowerOff) {
-        let reason = check_reason(reason).map_err(Failure::usage)?;
+        let reason = check_reason(reason).map_err(CommandError::usage)?;
         print(&format!("{}\n", shut_down_for_ups(&cluster, &reason)?));
         return Ok(ExitCode::SUCCESS);
     }
     let is_running = || {
-        socket::status(socket).is_ok_and(|status| {
+        agent_socket::status(socket).is_ok_and(|status| {
             status.notes.iter().any(|head| head.plan_name() == Some(name) && head.runs_on.is_some())
         })
     };
-    match plans::give(OrderKind::PlanRun, name, point, None, reason) {
+    match plans::give_order(OrderKind::PlanRun, name, point, None, reason) {
         Err(failure) if !join || !is_running() => Err(failure),
         Ok(_) | Err(_) => following.follow(name),
     }

@@ -8,7 +8,7 @@ use palisade_client::plans::{PlanRun, PrintablePlan};
 use palisade_client::time::{format_utc_ms, now_ms};
 use palisade_jobs::{notes, plan};
 
-use crate::command::{Ended, print, write_new};
+use crate::command::{CommandResult, print, write_new_file};
 use crate::plans;
 
 /// Show the steps of a plan with the commands that do them by hand, and its last run.
@@ -24,11 +24,11 @@ pub(crate) struct Options {
     html: Option<PathBuf>,
 }
 
-pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
-    let (cluster, plan) = plans::named(name)?;
+pub(crate) fn run(Options { name, json, html }: &Options) -> CommandResult {
+    let (cluster, plan) = plans::find_plan(name)?;
     let text = PrintablePlan::from(&plan);
     if let Some(path) = html {
-        write_new(
+        write_new_file(
             path,
             palisade_web::printable::render_plan(&cluster.name, &text, &format_utc_ms(now_ms())).as_bytes(),
         )?;
@@ -62,7 +62,7 @@ pub(crate) fn run(Options { name, json, html }: &Options) -> Ended {
                 run.ordered_by,
                 run.reason
             ));
-            run.steps.iter().enumerate().for_each(|(at, step)| print(&plans::step(at, step)));
+            run.steps.iter().enumerate().for_each(|(at, step)| print(&plans::format_step(at, step)));
             print(&format!("{}\n", run.summary()));
         }
     }

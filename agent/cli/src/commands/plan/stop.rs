@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::command::{Ended, NO_REASON};
+use crate::command::{CommandResult, NO_REASON};
 use crate::plans;
 
 /// End a plan where it is. The command waits until the program of its step has ended. Nothing is taken back.
@@ -15,6 +15,6 @@ pub(crate) struct Options {
     reason: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     plans::stop(&options.name, None, &options.reason)
 }

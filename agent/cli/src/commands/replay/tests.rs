@@ -31,7 +31,7 @@ fn segment(dir: &TempDir) -> PathBuf {
     recording::list(&dir.path().join(DIR)).unwrap()[0].1.clone()
 }
 
-fn code(ended: Ended) -> String {
+fn code(ended: CommandResult) -> String {
     format!("{:?}", ended.unwrap())
 }
 
@@ -66,13 +66,13 @@ fn a_parting_is_an_exit_code_and_a_place() {
     let path = segment(&dir);
     fs::write(&path, with_wrong_digest(&fs::read(&path).unwrap())).unwrap();
     assert_ne!(code(run(&options(path.clone(), &[]))), good());
-    let told = one(&path, &[], &[]).unwrap();
-    let words = tell::in_words(&told, &[]);
+    let told = replay_segment(&path, &[], &[]).unwrap();
+    let words = output::format_text(&told, &[]);
     assert!(
         words.contains("FIRST DIFFERENCE from the recording at ") && words.contains("the actions differ"),
         "{words}"
     );
-    let value: serde_json::Value = serde_json::from_str(&tell::as_json(&told)).unwrap();
+    let value: serde_json::Value = serde_json::from_str(&output::format_json(&told)).unwrap();
     assert_eq!(value["as_recorded"], false);
     // Never one fewer: programs read them.
     for field in ["segment", "host", "life", "program", "begun", "inputs", "ending", "decisions", "parting"] {
@@ -91,13 +91,13 @@ fn only_a_recording_of_an_earlier_release_may_differ() {
         for from in [path.clone(), dir.path().join("journal-000000000001.jsonl")] {
             assert_eq!(code(run(&options(from, &[]))) == good(), is_earlier, "{program}");
         }
-        let result = one(&path, &[], &[]).unwrap();
-        let text = tell::in_words(&result, &[]);
+        let result = replay_segment(&path, &[], &[]).unwrap();
+        let text = output::format_text(&result, &[]);
         assert!(text.contains("FIRST DIFFERENCE"), "{text}");
         let remaining = text.split_once(&format!("version {program} made this recording"));
         assert_eq!(remaining.is_some_and(|(_, rest)| rest.contains("must be fenced")), is_earlier, "{text}");
 
-        let json: serde_json::Value = serde_json::from_str(&tell::as_json(&result)).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&output::format_json(&result)).unwrap();
         assert_eq!(json["as_recorded"], false);
         assert_eq!(json["earlier_release"], is_earlier);
         assert_eq!(json["remaining_as_recorded"][0].is_object(), is_earlier);
@@ -109,10 +109,10 @@ fn a_journal_that_lacks_a_decision_is_told_after_which_record() {
     let dir = journal(Some(2));
     let file = dir.path().join("journal-000000000001.jsonl");
     assert_ne!(code(run(&options(file.clone(), &[]))), good());
-    let found = find::find(&file).unwrap();
-    let told = one(&found.segments[0], &[], &found.records).unwrap();
-    assert_eq!(told.not_in_journal.as_ref().map(|(n, _)| *n), Some(2));
-    let words = tell::in_words(&told, &[]);
+    let found = segments::find_replay_inputs(&file).unwrap();
+    let told = replay_segment(&found.event[0], &[], &found.records).unwrap();
+    assert_eq!(told.missing_journal_decision.as_ref().map(|(n, _)| *n), Some(2));
+    let words = output::format_text(&told, &[]);
     assert!(words.contains("the decision that should follow record 2"), "{words}");
 }
 
@@ -122,12 +122,12 @@ fn other_settings_are_told_beside_what_was() {
     let path = segment(&dir);
     assert_eq!(code(run(&options(path.clone(), &["suspect=3s"]))), good());
     let set = [TimingOverride::parse("suspect=3s").unwrap()];
-    let words = tell::in_words(&one(&path, &set, &[]).unwrap(), &set);
+    let words = output::format_text(&replay_segment(&path, &set, &[]).unwrap(), &set);
     assert!(words.lines().any(|line| line.starts_with("- ") && line.contains("must be fenced")), "{words}");
     assert!(words.contains("with suspect = 3 s, ") && words.contains("recorded answers of hosts"), "{words}");
     let refused = |set: &str| run(&options(path.clone(), &[set])).unwrap_err();
     let (unknown, contradictory) = (refused("suspekt=3s"), refused("suspect=100ms"));
-    assert_eq!((unknown.status, contradictory.status), (2, 2));
+    assert_eq!((unknown.exit_status, contradictory.exit_status), (2, 2));
     assert!(contradictory.message.contains("must be at least"), "{}", contradictory.message);
 }
 

@@ -6,9 +6,9 @@ use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_core::config::OrderKind;
 
-use crate::command::{Ended, NO_REASON};
-use crate::effect::{OrderEffect, Waiting};
-use crate::{orders, socket};
+use crate::command::{CommandResult, NO_REASON};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::{agent_socket, orders};
 
 /// Move all workloads away from a site. Its hosts stay members, and take no workloads until `palisade site back`.
 ///
@@ -25,12 +25,12 @@ pub(crate) struct Options {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { site, reason, yes, waiting } = options;
-    orders::known_site(&socket::status(Path::new(AGENT_SOCKET))?, site)?;
+    orders::require_known_site(&agent_socket::status(Path::new(AGENT_SOCKET))?, site)?;
     orders::give(OrderKind::SiteAway, site, reason, *yes)?;
-    waiting.until(OrderEffect::SiteDrained(site))
+    waiting.wait_for(OrderEffect::SiteDrained(site))
 }

@@ -8,10 +8,10 @@ use palisade_client::status::Status;
 use palisade_client::{AGENT_SOCKET, join_with_and};
 use palisade_core::config::{Cluster, OrderKind, Workload};
 
-use crate::command::{Ended, Failure, print};
-use crate::effect::{self, OrderEffect, Waiting};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::{backups, orders, socket};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::order_effect::{self, OrderEffect, WaitOptions};
+use crate::{agent_socket, backups, orders};
 
 /// Let a site run workloads again, and fail back those whose first host is there, the highest priority first.
 ///
@@ -25,10 +25,10 @@ pub(crate) struct Options {
     reason: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { site, reason } = options;
-    orders::known_site(&socket::status(Path::new(AGENT_SOCKET))?, site)?;
-    let cluster = configuration(Path::new(CONFIG_PATH))?;
+    orders::require_known_site(&agent_socket::status(Path::new(AGENT_SOCKET))?, site)?;
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
     orders::give(OrderKind::SiteBack, site, reason, true)?;
     let is_its = |workload: &&Workload| cluster.home_site(workload).is_some_and(|home| home.name == *site);
     let mut workloads: Vec<&Workload> = cluster.workloads.iter().filter(is_its).collect();
@@ -41,7 +41,7 @@ pub(crate) fn run(options: &Options) -> Ended {
         }
     }
     if !abroad.is_empty() {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "not at home: {}. Correct the causes above, then run this command again",
             join_with_and(&abroad)
         )));
@@ -50,27 +50,33 @@ pub(crate) fn run(options: &Options) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Result<(), Failure> {
+fn bring_home(cluster: &Cluster, workload: &Workload, options: &Options) -> Result<(), CommandError> {
     let (Options { site, reason }, name, socket) = (options, &workload.name, Path::new(AGENT_SOCKET));
-    let mut status = socket::status(socket)?;
+    let mut status = agent_socket::status(socket)?;
     let left_alone = status.workload_named(name).and_then(palisade_client::verdict::unmanaged_message);
     if left_alone.is_none() && status.workload_named(name).is_some_and(|workload| workload.is_down()) {
         // It may be starting, at either site.
-        Waiting::default().until(OrderEffect::Runs(name))?;
-        status = socket::status(socket)?;
+        WaitOptions::default().wait_for(OrderEffect::Runs(name))?;
+        status = agent_socket::status(socket)?;
     }
     let runs_on = status.workload_named(name).and_then(|workload| workload.running_host());
     let Some(from) = runs_on.filter(|host| status.site_of(host) != Some(site)) else { return Ok(()) };
     if let Some(why) = left_alone {
-        return Err(Failure::failed(why));
+        return Err(CommandError::failed(why));
     }
     backups::wait_for_backups(name);
-    Waiting::default().until(OrderEffect::SiteCanTakeOver { workload: name, site, current_host: from })?;
-    let to = host_at_home(cluster, workload, &socket::status_at(socket, from)?)
-        .ok_or_else(|| Failure::failed(format!("no host of site {site} can run workload {name} any more")))?;
-    let moved = effect::moved(name, Some(&to));
-    orders::give_to(OrderKind::Move, name, &to, reason)?;
-    Waiting::default().until(moved).map(drop)
+    WaitOptions::default().wait_for(OrderEffect::SiteCanTakeOver {
+        workload: name,
+        site,
+        current_host: from,
+    })?;
+    let to =
+        host_at_home(cluster, workload, &agent_socket::status_of_host(socket, from)?).ok_or_else(|| {
+            CommandError::failed(format!("no host of site {site} can run workload {name} any more"))
+        })?;
+    let moved = order_effect::move_effect(name, Some(&to));
+    orders::give_with_target(OrderKind::Move, name, &to, reason)?;
+    WaitOptions::default().wait_for(moved).map(drop)
 }
 
 /// The first of its hosts at its home that can run it now.

@@ -12,9 +12,9 @@ use palisade_client::status::{self, DepartureKind};
 use palisade_core::config::WitnessSharedFate;
 use serde::Serialize;
 
-use crate::command::{Ended, print, table};
-use crate::files::written;
-use crate::{orders, socket};
+use crate::command::{CommandResult, format_table, print};
+use crate::config_files::load_config_with_text;
+use crate::{agent_socket, orders};
 
 /// Show what would happen if a site lost its power now, with its BMCs. Changes nothing.
 ///
@@ -36,10 +36,10 @@ struct Finding {
     detail: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
+pub(crate) fn run(options: &Options) -> CommandResult {
     let (socket, name) = (Path::new(AGENT_SOCKET), &options.site);
-    let status = socket::status(socket)?;
-    orders::known_site(&status, name)?;
+    let status = agent_socket::status(socket)?;
+    orders::require_known_site(&status, name)?;
     let finding = |status::ForecastFinding { topic: about, is_met: holds, detail }| Finding {
         about: about.to_string(),
         holds,
@@ -69,7 +69,7 @@ pub(crate) fn run(options: &Options) -> Ended {
 
 /// A witness that would be lost together with the site. The other site then has no quorum, and stops its own workloads too.
 fn shared_fate(site: &str) -> Option<Finding> {
-    let used = active_config().or_else(|| written().ok())?;
+    let used = active_config().or_else(|| load_config_with_text().ok())?;
     let (cluster, site) = (used.cluster(), used.cluster().site_named(site)?);
     let broker = &cluster.witness.as_ref()?.broker;
     let addresses = (broker.host.as_str(), broker.port).to_socket_addrs().into_iter().flatten();
@@ -97,5 +97,5 @@ fn report(site: &str, holds: bool, findings: &[Finding]) -> String {
     let outcome =
         if holds { "would take over by itself" } else { "would NOT take over everything by itself" };
     let rows: Vec<Vec<String>> = findings.iter().map(row).collect();
-    format!("If site {site} were lost now, the other site {outcome}.\n\n{}", table(&rows))
+    format!("If site {site} were lost now, the other site {outcome}.\n\n{}", format_table(&rows))
 }

@@ -3,8 +3,8 @@
 use clap::Args;
 use palisade_client::forecast::HostsToLose;
 
-use crate::command::{Ended, Failure};
-use crate::files::written;
+use crate::command::{CommandError, CommandResult};
+use crate::config_files::load_config_with_text;
 use crate::membership::removal::remove;
 
 /// Remove all hosts of a site from the cluster, which has no sites afterwards.
@@ -20,11 +20,11 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let (before, name) = (written()?, options.site.as_str());
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let (before, name) = (load_config_with_text()?, options.site.as_str());
     let cluster = before.cluster();
     let Some(site) = cluster.site_named(name) else {
-        return Err(Failure::usage(match cluster.sites.as_slice() {
+        return Err(CommandError::usage(match cluster.sites.as_slice() {
             [one, other] => {
                 format!("there is no site `{name}`. The sites are {} and {}", one.name, other.name)
             }

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 
-use crate::command::{Ended, Failure, print};
-use crate::status_report::sites::{Shown, lines};
-use crate::{orders, socket};
+use crate::command::{CommandError, CommandResult, print};
+use crate::status_report::sites::{SiteRow, format_sites};
+use crate::{agent_socket, orders};
 
 /// Show for each site its state, its hosts, and the workloads that run there.
 #[derive(Debug, Args)]
@@ -18,17 +18,17 @@ pub(crate) struct Options {
     json: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if status.sites.is_empty() {
-        return Err(orders::no_sites());
+        return Err(orders::no_sites_error());
     }
     if options.json {
-        let shown: Vec<Shown<'_>> = status.sites.iter().map(|site| Shown::new(&status, site)).collect();
-        print(&format!("{}\n", serde_json::to_string(&shown).map_err(Failure::unreadable)?));
+        let shown: Vec<SiteRow<'_>> = status.sites.iter().map(|site| SiteRow::new(&status, site)).collect();
+        print(&format!("{}\n", serde_json::to_string(&shown).map_err(CommandError::invalid_response)?));
         return Ok(ExitCode::SUCCESS);
     }
-    print(&format!("{}\n", lines(&status).trim_end()));
+    print(&format!("{}\n", format_sites(&status).trim_end()));
     for site in status.sites.iter().filter(|site| site.survives_partition == Some(true)) {
         print(&format!("\nIf the link between the sites broke now, {} would go on.\n", site.name));
     }

@@ -9,13 +9,13 @@ use palisade_core::config::{Cluster, ConfigWithText};
 use palisade_os::destroy;
 use palisade_os::wait::{PollResult, WaitError, until};
 
-use crate::command::{Failure, failed, print};
-use crate::config_change::{Reports, push_with};
-use crate::files::CONFIG_PATH;
-use crate::hosts::{Hosts, all_succeed};
-use crate::pacemaker::import::Active;
-use crate::pacemaker::{self, RESUME, WORKLOADS};
-use crate::{fence_paths, tasks, terminal};
+use crate::command::{CommandError, io_error, print};
+use crate::config_change::{StagingReports, push_with_files};
+use crate::config_files::CONFIG_PATH;
+use crate::hosts::{HostConnections, require_all_ok};
+use crate::pacemaker::import::ActiveResource;
+use crate::pacemaker::{self, IMPORTED_WORKLOADS_PATH, RESUME_COMMAND};
+use crate::{fence_path_checks, remote_tasks, terminal};
 
 /// Pacemaker has its own limit for each resource. This one only ends the wait for a Pacemaker that hangs.
 const STOP_LIMIT: Duration = Duration::from_secs(1800);
@@ -23,79 +23,90 @@ const STOP_LIMIT: Duration = Duration::from_secs(1800);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// The names of the hosts on which Pacemaker runs.
-pub(super) fn hosts_of(hosts: &Hosts) -> Result<Vec<&str>, Failure> {
-    let runs = hosts.ask_all(&tasks::runs_pacemaker())?;
+pub(super) fn pacemaker_hosts(hosts: &HostConnections) -> Result<Vec<&str>, CommandError> {
+    let runs = hosts.ask_all(&remote_tasks::runs_pacemaker())?;
     Ok(hosts.all().iter().zip(runs).filter(|(_, runs)| *runs).map(|(host, _)| host.name.as_str()).collect())
 }
 
 /// Adds the `workloads` to the configuration of a running cluster, and ends Pacemaker.
 pub(super) fn take_over(
-    hosts: &Hosts,
+    hosts: &HostConnections,
     before: &ConfigWithText,
     workloads: &str,
     yes: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     if workloads.trim().is_empty() || !before.text().contains(workloads) {
         switch(hosts, before, workloads, yes)?;
         // To disable a unit reloads systemd, which would delay the starts. The caller reports a workload that does not answer.
-        drop(super::wait(super::WORKLOAD_LIMIT, super::all_answer));
+        drop(super::await_status(super::WORKLOAD_TIMEOUT, super::all_workloads_healthy));
     }
-    all_succeed(hosts.each(
+    require_all_ok(hosts.run_on_each(
         hosts.all(),
         &["sh", "-c", "! command -v pacemakerd || systemctl disable --quiet --now pacemaker corosync"],
     ))?;
-    if let Some(host) = hosts_of(hosts)?.first() {
-        return Err(Failure::failed(format!(
+    if let Some(host) = pacemaker_hosts(hosts)?.first() {
+        return Err(CommandError::failed(format!(
             "Pacemaker still runs on {host}. Stop it there, then run `palisade start` again"
         )));
     }
     print("Pacemaker is stopped, and no longer starts at boot\n");
-    destroy::set_aside(Path::new(WORKLOADS)).map(drop).map_err(|error| failed(WORKLOADS, &error))
+    destroy::set_aside(Path::new(IMPORTED_WORKLOADS_PATH))
+        .map(drop)
+        .map_err(|error| io_error(IMPORTED_WORKLOADS_PATH, &error))
 }
 
-fn switch(hosts: &Hosts, before: &ConfigWithText, workloads: &str, yes: bool) -> Result<(), Failure> {
+fn switch(
+    hosts: &HostConnections,
+    before: &ConfigWithText,
+    workloads: &str,
+    yes: bool,
+) -> Result<(), CommandError> {
     // In this order, an error has the number of its line in the file that the operator has edited.
-    Cluster::parse(&format!("{workloads}\n{}", before.text()), WORKLOADS)
-        .map_err(|error| Failure::usage(error.to_string()))?;
+    Cluster::parse(&format!("{workloads}\n{}", before.text()), IMPORTED_WORKLOADS_PATH)
+        .map_err(|error| CommandError::usage(error.to_string()))?;
     let text = format!("{}\n{workloads}", before.text());
-    let cluster = Cluster::parse(&text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
+    let cluster =
+        Cluster::parse(&text, CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
     let has_stopped = Cell::new(false);
     // SAFE-1: every host has accepted the workloads by now, and no agent knows them before Pacemaker has stopped them.
-    let stop = |reports: &Reports| {
-        if !pacemaker::runs()? {
-            return Err(Failure::failed(
+    let stop = |reports: &StagingReports| {
+        if !pacemaker::is_running()? {
+            return Err(CommandError::failed(
                 "Pacemaker does not run on this host, so it cannot tell that its resources are stopped. Start it",
             ));
         }
-        hosts.ask_all(&tasks::fences(None))?;
-        hosts.ask_all(&tasks::check_armed(&text))?;
-        let active = pacemaker::active()?;
-        print(&effects(&active, workloads, &cluster, &reports.losses));
-        if let Some(Active { id, .. }) = active.iter().find(|resource| yes && !resource.is_in(workloads)) {
-            return Err(Failure::failed(format!(
+        hosts.ask_all(&remote_tasks::check_can_fence(None))?;
+        hosts.ask_all(&remote_tasks::check_armed(&text))?;
+        let active = pacemaker::active_resources()?;
+        print(&effects(&active, workloads, &cluster, &reports.protection_losses));
+        if let Some(ActiveResource { id, .. }) =
+            active.iter().find(|resource| yes && !resource.is_imported_in(workloads))
+        {
+            return Err(CommandError::failed(format!(
                 "{id} would stay stopped. Stop it in Pacemaker first, or leave out --yes"
             )));
         }
-        if !yes && !terminal::agrees("Type yes to continue: ")? {
-            return Err(Failure::failed("you did not answer yes"));
+        if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+            return Err(CommandError::failed("you did not answer yes"));
         }
         has_stopped.set(true);
         Ok(stop_resources()?)
     };
-    let pushed = push_with(hosts, &cluster, text.as_bytes(), &[], Some("taken over from Pacemaker"), &stop);
+    let pushed =
+        push_with_files(hosts, &cluster, text.as_bytes(), &[], Some("taken over from Pacemaker"), &stop);
     pushed.map_err(|failure| match has_stopped.get() {
-        false => failure.with(true, "Pacemaker was not changed"),
-        true => failure.with(true, &format!(
-            "Pacemaker was told to stop its resources. To go on, run `palisade start` again. To go back, stop palisade on all hosts, then run `{RESUME}`"
+        false => failure.with_hint_if(true, "Pacemaker was not changed"),
+        true => failure.with_hint_if(true, &format!(
+            "Pacemaker was told to stop its resources. To go on, run `palisade start` again. To go back, stop palisade on all hosts, then run `{RESUME_COMMAND}`"
         )),
     })
 }
 
 fn stop_resources() -> Result<(), String> {
     pacemaker::stop_resources()?;
-    let read = || match pacemaker::active().as_deref() {
+    let read = || match pacemaker::active_resources().as_deref() {
         Ok([]) => PollResult::Done(()),
-        Ok([Active { id, node, .. }, ..]) => {
+        Ok([ActiveResource { id, node, .. }, ..]) => {
             PollResult::Pending(format!("Pacemaker still runs {id} on {node}"))
         }
         Err(why) => PollResult::Failed(why.clone()),
@@ -104,11 +115,11 @@ fn stop_resources() -> Result<(), String> {
 }
 
 /// What the operator agrees to.
-fn effects(active: &[Active], workloads: &str, cluster: &Cluster, losses: &[String]) -> String {
+fn effects(active: &[ActiveResource], workloads: &str, cluster: &Cluster, losses: &[String]) -> String {
     let mut text = "Pacemaker stops all its resources, and is then disabled:\n".to_owned();
     for resource in active {
         let role = if resource.is_promoted { ", the primary" } else { "" };
-        let fate = if resource.is_in(workloads) {
+        let fate = if resource.is_imported_in(workloads) {
             "Palisade starts it again"
         } else {
             "NOT IMPORTED, so it stays stopped"
@@ -121,7 +132,7 @@ fn effects(active: &[Active], workloads: &str, cluster: &Cluster, losses: &[Stri
             workload.name
         );
     }
-    for host in fence_paths::unprovable(cluster) {
+    for host in fence_path_checks::hosts_without_off_proof(cluster) {
         text += &format!(
             "warning: {host} has no fence device, so its workloads fail over only after `palisade watchdog setup`\n"
         );

@@ -18,10 +18,10 @@ use palisade_client::{routes, sanitize_line};
 use palisade_os::time::duration_ms;
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, ago, format_duration, table};
-use crate::socket;
-use crate::status_report::{self, desired, here, on};
-use crate::terminal::{self, clip};
+use crate::agent_socket;
+use crate::command::{CommandError, CommandResult, format_ago, format_duration, format_table};
+use crate::status_report::{self, describe_desired_state, describe_local_state, describe_placement};
+use crate::terminal::{self, truncate};
 
 /// Another screen, so that the operator's own comes back as it was; no cursor to flicker.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
@@ -39,15 +39,15 @@ const VERDICT_MIN: usize = 2;
 /// The answer of the agent, which a thread of its own asks.
 type Asked = Result<Box<StatusWithVerdict>, String>;
 
-pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
+pub(super) fn run(socket: &Path, interval: Duration) -> CommandResult {
     if !std::io::stdout().is_terminal() {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "--watch needs a terminal. Without one, run `palisade status` or `palisade status --json`",
         ));
     }
     let failed = |what: &str| {
         let what = what.to_owned();
-        move |error: nix::Error| Failure::failed(format!("{what}: {error}"))
+        move |error: nix::Error| CommandError::failed(format!("{what}: {error}"))
     };
     // Taken as words, before anything is drawn: whichever comes, the terminal is given back first.
     let mut signals = SigSet::empty();
@@ -62,7 +62,7 @@ pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
     let mut watch = Watch { interval, answered: None, silent: None };
     loop {
         draw(&watch.frame(
-            terminal::size().unwrap_or((terminal::COLUMNS, terminal::ROWS)),
+            terminal::size().unwrap_or((terminal::DEFAULT_COLUMNS, terminal::DEFAULT_ROWS)),
             Instant::now(),
             SystemTime::now(),
         ));
@@ -99,9 +99,9 @@ pub(super) fn run(socket: &Path, interval: Duration) -> Ended {
 struct Asking;
 
 impl Asking {
-    fn begin(socket: &Path, interval: Duration) -> Result<(OwnedFd, mpsc::Receiver<Asked>), Failure> {
+    fn begin(socket: &Path, interval: Duration) -> Result<(OwnedFd, mpsc::Receiver<Asked>), CommandError> {
         use nix::fcntl::OFlag;
-        let no_thread = |error: String| Failure::failed(format!("cannot start: {error}"));
+        let no_thread = |error: String| CommandError::failed(format!("cannot start: {error}"));
         let (news, tell) = nix::unistd::pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC)
             .map_err(|error| no_thread(error.to_string()))?;
         let (answer, answers) = mpsc::sync_channel(2);
@@ -121,7 +121,7 @@ impl Asking {
 }
 
 fn status(socket: &Path) -> Asked {
-    socket::send(socket, &routes::cached_verdict())
+    agent_socket::send(socket, &routes::cached_verdict())
         .map(|(judged, _)| Box::new(judged))
         .map_err(|failure| failure.message)
 }
@@ -223,7 +223,7 @@ impl Watch {
         lines.truncate(rows.saturating_sub(foot.len()));
         lines.resize(rows.saturating_sub(foot.len()), String::new());
         lines.extend(foot);
-        lines.iter().map(|line| clip(&sanitize_line(line), columns)).collect()
+        lines.iter().map(|line| truncate(&sanitize_line(line), columns)).collect()
     }
 
     fn foot(&self, now: Instant, wall: SystemTime) -> Vec<String> {
@@ -308,16 +308,17 @@ fn shortened(mut lines: Vec<String>, most: usize, what: &str) -> Vec<String> {
 }
 
 fn rows(rows: &[Vec<String>]) -> Vec<String> {
-    table(rows).lines().map(str::to_owned).collect()
+    format_table(rows).lines().map(str::to_owned).collect()
 }
 
 fn hosts(status: &Status) -> Vec<String> {
     let mut all = vec![["HOST", "STATE", "LAST SEEN", "HEALTH"].map(str::to_owned).to_vec()];
     all.extend(status.hosts.iter().map(|host| {
-        let heard = if host.name == status.host { "this host".to_owned() } else { ago(host.heard_ago_ms) };
+        let heard =
+            if host.name == status.host { "this host".to_owned() } else { format_ago(host.heard_ago_ms) };
         vec![
             host.name.clone(),
-            status_report::state(host),
+            status_report::describe_host_state(host),
             heard,
             host.health.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
         ]
@@ -328,7 +329,12 @@ fn hosts(status: &Status) -> Vec<String> {
 fn workloads(status: &Status) -> Vec<String> {
     let mut all = vec![["WORKLOAD", "DESIRED", "RUNS ON", "THIS HOST"].map(str::to_owned).to_vec()];
     all.extend(status.workloads.iter().map(|workload| {
-        vec![workload.name.clone(), desired(workload), on(status, workload), here(workload)]
+        vec![
+            workload.name.clone(),
+            describe_desired_state(workload),
+            describe_placement(status, workload),
+            describe_local_state(workload),
+        ]
     }));
     rows(&all)
 }
@@ -338,7 +344,7 @@ fn paths(status: &Status) -> Vec<String> {
     let mut all = vec![["DEVICE", "FENCES", "LAST WORKED", "ERROR"].map(str::to_owned).to_vec()];
     let mut paths: Vec<_> = status.fence_paths.iter().collect();
     paths.sort_by_key(|path| (path.error.is_none(), path.verified_ago_ms.is_some()));
-    all.extend(paths.into_iter().map(status_report::path));
+    all.extend(paths.into_iter().map(status_report::fence_path_row));
     rows(&all)
 }
 

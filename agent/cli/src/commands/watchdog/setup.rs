@@ -8,14 +8,14 @@ use clap::Args;
 use palisade_client::join_with_and;
 use palisade_core::config::{Cluster, ConfigEditor, ConfigWithText, FencingMode, quote_toml};
 
-use super::reset::Reset;
-use crate::command::{Ended, Failure, format_duration, print, table};
+use super::reset_test::WatchdogResetTest;
+use crate::command::{CommandError, CommandResult, format_duration, format_table, print};
 use crate::config_change::push;
-use crate::facts::{HostFacts, have_configuration, look_at};
-use crate::files::{CONFIG_PATH, written};
-use crate::host_watchdog::{PARAMETER, Test, UNIT, WatchdogFacts};
-use crate::hosts::{Host, Hosts, PALISADE, of_cluster};
-use crate::{tasks, terminal};
+use crate::config_files::{CONFIG_PATH, load_config_with_text};
+use crate::host_facts::{HostFacts, gather, require_same_config};
+use crate::host_watchdog::{CONTINUATION_UNIT, KERNEL_PARAMETER, WatchdogFacts, WatchdogTestResult};
+use crate::hosts::{HostConnections, PROGRAM_NAME, TargetHost, from_cluster};
+use crate::{remote_tasks, terminal};
 
 /// Test the watchdog of each host in turn, which resets the host. Then add the watchdogs to the configuration.
 ///
@@ -31,30 +31,30 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    let before = written()?;
-    let hosts = Hosts::reach(of_cluster(before.cluster())?)?;
-    let seen = look_at(&hosts, [])?;
-    have_configuration(&hosts, &seen, before.text())?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let before = load_config_with_text()?;
+    let hosts = HostConnections::connect_all(from_cluster(before.cluster())?)?;
+    let seen = gather(&hosts, [])?;
+    require_same_config(&hosts, &seen, before.text())?;
     let is_running = is_running(&hosts, &seen)?;
     let mut text = with_watchdog(&hosts, &before, options.never_paused)?;
     if let Some(own) = test_others(&hosts, &text, is_running, options.yes)? {
         return hand_over(&hosts, own, options);
     }
-    let facts = hosts.ask_all(&tasks::watchdog_facts(&text))?;
+    let facts = hosts.ask_all(&remote_tasks::watchdog_facts(&text))?;
     print(&results(hosts.all(), &facts));
-    if let Some(margin_s) = facts.iter().filter_map(|facts| needed_margin_s(facts.test)).max() {
+    if let Some(margin_s) = facts.iter().filter_map(|facts| needed_margin_s(facts.last_test)).max() {
         let line = format!("margin = \"{margin_s}s\"");
         if text == before.text() {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "a watchdog resets its host late. Write `{line}` under [watchdog], and run `palisade push`"
             )));
         }
         text = appended(&text, &format!("{line}\n"));
     }
     if text != before.text() {
-        let new =
-            ConfigWithText::parse(&text, CONFIG_PATH).map_err(|error| Failure::usage(error.to_string()))?;
+        let new = ConfigWithText::parse(&text, CONFIG_PATH)
+            .map_err(|error| CommandError::usage(error.to_string()))?;
         push(
             &hosts,
             new.cluster(),
@@ -74,15 +74,15 @@ pub(crate) fn run(options: &Options) -> Ended {
 }
 
 /// Whether the cluster runs. Fails if it cannot give up one host after the other.
-fn is_running(hosts: &Hosts, seen: &[HostFacts]) -> Result<bool, Failure> {
-    if hosts.ask_all(&tasks::runs_pacemaker())?.contains(&true) {
-        return Err(Failure::failed(
+fn is_running(hosts: &HostConnections, seen: &[HostFacts]) -> Result<bool, CommandError> {
+    if hosts.ask_all(&remote_tasks::runs_pacemaker())?.contains(&true) {
+        return Err(CommandError::failed(
             "Pacemaker still runs on the hosts, and a reset would crash its resources. Run `palisade start` first",
         ));
     }
-    let is_running = seen.iter().any(|host| host.agent);
-    match seen.iter().find(|host| host.agent != is_running) {
-        Some(host) => Err(Failure::failed(format!(
+    let is_running = seen.iter().any(|host| host.is_agent_running);
+    match seen.iter().find(|host| host.is_agent_running != is_running) {
+        Some(host) => Err(CommandError::failed(format!(
             "the agent of {} does not run. Run `systemctl start palisade` there first",
             host.name
         ))),
@@ -91,17 +91,21 @@ fn is_running(hosts: &Hosts, seen: &[HostFacts]) -> Result<bool, Failure> {
 }
 
 /// The configuration with a `[watchdog]`. A new one is its last table.
-fn with_watchdog(hosts: &Hosts, before: &ConfigWithText, never_paused: bool) -> Result<String, Failure> {
+fn with_watchdog(
+    hosts: &HostConnections,
+    before: &ConfigWithText,
+    never_paused: bool,
+) -> Result<String, CommandError> {
     match &before.cluster().watchdog {
         Some(watchdog) if watchdog.runs_while_frozen => return Ok(before.text().to_owned()),
         Some(_) => {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "[watchdog] in {CONFIG_PATH} has `runs_while_frozen = false`, so no failover relies on it. Remove that table, and run `palisade push` first"
             )));
         }
         None => {}
     }
-    let devices = hosts.ask_all(&tasks::find_watchdog(&never_paused))?;
+    let devices = hosts.ask_all(&remote_tasks::find_watchdog(&never_paused))?;
     let Some(device) = devices.first().filter(|first| devices.iter().all(|device| device == *first)) else {
         let each: Vec<String> = hosts
             .all()
@@ -109,7 +113,7 @@ fn with_watchdog(hosts: &Hosts, before: &ConfigWithText, never_paused: bool) -> 
             .zip(&devices)
             .map(|(host, device)| format!("{} on {}", device.display(), host.name))
             .collect();
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "the watchdog needs the same name on all hosts, but is {}. Keep the drivers of the other watchdogs from loading",
             join_with_and(&each)
         )));
@@ -143,37 +147,39 @@ fn appended(text: &str, lines: &str) -> String {
 
 /// Tests the other hosts that need it. Returns this host if it needs a test too.
 fn test_others<'a>(
-    hosts: &'a Hosts,
+    hosts: &'a HostConnections,
     configuration: &str,
     is_running: bool,
     yes: bool,
-) -> Result<Option<&'a Host>, Failure> {
-    let facts = hosts.ask_all(&tasks::watchdog_facts(configuration))?;
-    let mut due: Vec<(&Host, &WatchdogFacts)> = hosts.all().iter().zip(&facts).collect();
-    if let Some((host, _)) = due.iter().find(|(host, facts)| facts.is_setting_up && host.at.is_some()) {
-        return Err(Failure::failed(format!(
-            "{} is still setting up the watchdogs. `journalctl -fu {UNIT}` there shows how far it is",
+) -> Result<Option<&'a TargetHost>, CommandError> {
+    let facts = hosts.ask_all(&remote_tasks::watchdog_facts(configuration))?;
+    let mut due: Vec<(&TargetHost, &WatchdogFacts)> = hosts.all().iter().zip(&facts).collect();
+    if let Some((host, _)) =
+        due.iter().find(|(host, facts)| facts.is_setting_up && host.ssh_destination.is_some())
+    {
+        return Err(CommandError::failed(format!(
+            "{} is still setting up the watchdogs. `journalctl -fu {CONTINUATION_UNIT}` there shows how far it is",
             host.name
         )));
     }
     due.retain(|(_, facts)| !facts.is_ready());
-    due.sort_by_key(|(host, _)| host.at.is_none());
+    due.sort_by_key(|(host, _)| host.ssh_destination.is_none());
     if due.is_empty() {
         return Ok(None);
     }
     print(&(results(hosts.all(), &facts) + &effects(&due, is_running)));
-    if !yes && !terminal::agrees("Type yes to continue: ")? {
-        return Err(Failure::failed("nothing was done"));
+    if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was done"));
     }
     for (host, before) in due {
-        if before.obstacle.is_some() {
-            hosts.ask(host, &tasks::keep_watchdog_on_reboot())?;
+        if before.kernel_obstacle.is_some() {
+            hosts.ask(host, &remote_tasks::keep_watchdog_on_reboot())?;
         }
-        let reset = Reset { hosts, host, before, configuration };
-        match host.at {
+        let reset = WatchdogResetTest { hosts, host, facts_before: before, configuration };
+        match host.ssh_destination {
             None => return Ok(Some(host)),
-            Some(_) if is_running => reset.of_member()?,
-            Some(_) => reset.of_idle_host()?,
+            Some(_) if is_running => reset.run_on_member()?,
+            Some(_) => reset.run_on_host_without_agent()?,
         }
         print(&format!("{}: the watchdog has passed\n", host.name));
     }
@@ -181,17 +187,26 @@ fn test_others<'a>(
 }
 
 /// This command would not survive the reset of its own host, so another host runs it.
-fn hand_over(hosts: &Hosts, own: &Host, options: &Options) -> Ended {
+fn hand_over(hosts: &HostConnections, own: &TargetHost, options: &Options) -> CommandResult {
     let own = &own.name;
-    let other = hosts.all().iter().find(|host| host.at.is_some());
+    let other = hosts.all().iter().find(|host| host.ssh_destination.is_some());
     let other = other.ok_or_else(|| {
-        Failure::failed(
+        CommandError::failed(
             "the cluster has no other host to watch the test. Run `palisade check watchdog` first",
         )
     })?;
     let name = &other.name;
-    let mut words =
-        vec!["systemd-run", "--quiet", "--collect", "--unit", UNIT, PALISADE, "watchdog", "setup", "--yes"];
+    let mut words = vec![
+        "systemd-run",
+        "--quiet",
+        "--collect",
+        "--unit",
+        CONTINUATION_UNIT,
+        PROGRAM_NAME,
+        "watchdog",
+        "setup",
+        "--yes",
+    ];
     if options.never_paused {
         words.push("--never-paused");
     }
@@ -199,48 +214,50 @@ fn hand_over(hosts: &Hosts, own: &Host, options: &Options) -> Ended {
     let as_unit = |words: &[&str], input: &[u8]| {
         hosts.run(other, &[&["env", "-u", "SUDO_USER", "-u", "SSH_AUTH_SOCK"], words].concat(), input)
     };
-    tasks::reach_hosts().by(as_unit).and_then(|()| hosts.run(other, &words, b"")).map_err(|why| {
-        Failure::failed(format!("only {own} is left, but {name} cannot test it by itself ({why}). Log in to {name}, and run the same command there"))
+    remote_tasks::reach_hosts().run_with(as_unit).and_then(|()| hosts.run(other, &words, b"")).map_err(|why| {
+        CommandError::failed(format!("only {own} is left, but {name} cannot test it by itself ({why}). Log in to {name}, and run the same command there"))
     })?;
     print(&format!(
         "{name} now tests {own}, which ends your session. When {own} is back, run the same command again to see the result\n\
-         If nothing happens, see `journalctl -u {UNIT}` on {name}\n"
+         If nothing happens, see `journalctl -u {CONTINUATION_UNIT}` on {name}\n"
     ));
     Ok(ExitCode::SUCCESS)
 }
 
 /// What the operator agrees to.
-fn effects(due: &[(&Host, &WatchdogFacts)], is_running: bool) -> String {
+fn effects(due: &[(&TargetHost, &WatchdogFacts)], is_running: bool) -> String {
     let names: Vec<&str> = due.iter().map(|(host, _)| host.name.as_str()).collect();
     let mut text =
         format!("One after the other, these hosts are reset without a shutdown: {}\n", names.join(", "));
     if is_running {
         text += "The workloads of each host move away first.\n";
     }
-    if due.iter().any(|(_, facts)| facts.obstacle.is_some()) {
-        text += &format!("{PARAMETER} is added to the kernel's command line.\n");
+    if due.iter().any(|(_, facts)| facts.kernel_obstacle.is_some()) {
+        text += &format!("{KERNEL_PARAMETER} is added to the kernel's command line.\n");
     }
     text
 }
 
-fn needed_margin_s(test: Test) -> Option<u64> {
+fn needed_margin_s(test: WatchdogTestResult) -> Option<u64> {
     match test {
-        Test::Reset { needs_margin_s, .. } => needs_margin_s,
-        Test::Missing | Test::Failed => None,
+        WatchdogTestResult::HostWasReset { needs_margin_s, .. } => needs_margin_s,
+        WatchdogTestResult::NotTested | WatchdogTestResult::Failed => None,
     }
 }
 
-fn results(hosts: &[Host], facts: &[WatchdogFacts]) -> String {
+fn results(hosts: &[TargetHost], facts: &[WatchdogFacts]) -> String {
     let mut rows = vec![vec!["HOST".to_owned(), "WATCHDOG".to_owned()]];
     for (host, facts) in hosts.iter().zip(facts) {
-        let result = match facts.test {
-            Test::Missing => "not tested".to_owned(),
-            Test::Failed => "FAILED its last test".to_owned(),
-            Test::Reset { after_ms, .. } => format!("reset the host after {}", format_duration(after_ms)),
+        let result = match facts.last_test {
+            WatchdogTestResult::NotTested => "not tested".to_owned(),
+            WatchdogTestResult::Failed => "FAILED its last test".to_owned(),
+            WatchdogTestResult::HostWasReset { after_ms, .. } => {
+                format!("reset the host after {}", format_duration(after_ms))
+            }
         };
         rows.push(vec![host.name.clone(), result]);
     }
-    table(&rows)
+    format_table(&rows)
 }
 
 #[cfg(test)]

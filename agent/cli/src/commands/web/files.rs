@@ -11,21 +11,21 @@ use palisade_client::tokens::{self, TokenStore};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::systemd::{self, SYSTEMCTL};
 
-use crate::command::{Failure, failed};
+use crate::command::{CommandError, io_error};
 
 const FOLDER: &str = "/etc/palisade/web";
 const UNIT: &str = "palisade-web.service";
 
 /// The folder. It is locked, so that two commands do not lose each other's changes.
-pub(super) struct Folder {
+pub(super) struct SettingsFolder {
     user: User,
     _lock: File,
 }
 
-impl Folder {
-    pub(super) fn open() -> Result<Self, Failure> {
+impl SettingsFolder {
+    pub(super) fn open() -> Result<Self, CommandError> {
         if !geteuid().is_root() {
-            return Err(Failure::failed("only root may set up the web UI and its tokens. Use sudo"));
+            return Err(CommandError::failed("only root may set up the web UI and its tokens. Use sudo"));
         }
         let user = palisade_web::service_user()?;
         let open = || -> io::Result<File> {
@@ -35,26 +35,26 @@ impl Folder {
             folder.set_permissions(fs::Permissions::from_mode(0o750))?;
             folder.lock().map(|()| folder)
         };
-        Ok(Self { _lock: open().map_err(|error| failed(FOLDER, &error))?, user })
+        Ok(Self { _lock: open().map_err(|error| io_error(FOLDER, &error))?, user })
     }
 
-    pub(super) fn tokens(&self) -> Result<TokenStore, Failure> {
+    pub(super) fn read_tokens(&self) -> Result<TokenStore, CommandError> {
         Ok(TokenStore::read(Path::new(tokens::TOKENS_FILE))?)
     }
 
-    pub(super) fn write_tokens(&self, tokens: &TokenStore) -> Result<(), Failure> {
-        let text = tokens.to_json().map_err(|error| Failure::failed(error.to_string()))?;
+    pub(super) fn write_tokens(&self, tokens: &TokenStore) -> Result<(), CommandError> {
+        let text = tokens.to_json().map_err(|error| CommandError::failed(error.to_string()))?;
         self.write(tokens::TOKENS_FILE, format!("{text}\n").as_bytes())
     }
 
-    pub(super) fn write(&self, path: &str, content: &[u8]) -> Result<(), Failure> {
-        self.replace(Path::new(path), content, 0, 0o640).map_err(|error| failed(path, &error))
+    pub(super) fn write(&self, path: &str, content: &[u8]) -> Result<(), CommandError> {
+        self.replace(Path::new(path), content, 0, 0o640).map_err(|error| io_error(path, &error))
     }
 
     /// Palisade reads a secret only from a file that no other user can read.
-    pub(super) fn write_secret(&self, path: &str, content: &[u8]) -> Result<(), Failure> {
+    pub(super) fn write_secret(&self, path: &str, content: &[u8]) -> Result<(), CommandError> {
         self.replace(Path::new(path), content, self.user.uid.as_raw(), 0o400)
-            .map_err(|error| failed(path, &error))
+            .map_err(|error| io_error(path, &error))
     }
 
     /// A revoked token must stay revoked after a power failure.
@@ -65,25 +65,25 @@ impl Folder {
 }
 
 /// Runs `systemctl` for the page's unit. False: this machine has no systemd.
-pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, Failure> {
+pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, CommandError> {
     if !systemd::is_booted() {
         return Ok(false);
     }
     let status = systemd::systemctl(&["--quiet"]).args(arguments).arg(UNIT).status();
-    if status.map_err(|error| failed(SYSTEMCTL, &error))?.success() {
+    if status.map_err(|error| io_error(SYSTEMCTL, &error))?.success() {
         return Ok(true);
     }
-    Err(Failure::failed(format!(
+    Err(CommandError::failed(format!(
         "`systemctl {} {UNIT}` has failed. `journalctl -u {UNIT}` shows why",
         arguments.join(" ")
     )))
 }
 
 /// Has the page's own program try its files. A broker that is down only fails a command that names it.
-pub(super) fn check(needs_broker: bool) -> Result<(), Failure> {
+pub(super) fn check_web_settings(needs_broker: bool) -> Result<(), CommandError> {
     let program = std::env::current_exe().map(|own| own.with_file_name("palisade-web"));
     let output = program.and_then(|program| Command::new(program).arg(palisade_web::CHECK_OPTION).output());
-    let output = output.map_err(|error| failed("palisade-web", &error))?;
+    let output = output.map_err(|error| io_error("palisade-web", &error))?;
     let said = String::from_utf8_lossy(&output.stderr);
     let said = said.trim().trim_start_matches("palisade-web: ");
     match output.status.code() {
@@ -91,7 +91,7 @@ pub(super) fn check(needs_broker: bool) -> Result<(), Failure> {
         Some(code) if code == i32::from(palisade_web::EXIT_NO_BROKER) && !needs_broker => {
             eprintln!("warning: {said}")
         }
-        Some(_) | None => return Err(Failure::failed(format!("the web UI would not work: {said}"))),
+        Some(_) | None => return Err(CommandError::failed(format!("the web UI would not work: {said}"))),
     }
     Ok(())
 }

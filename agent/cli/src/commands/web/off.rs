@@ -5,15 +5,15 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::files::systemctl;
-use crate::command::{Ended, Failure, print};
+use crate::command::{CommandError, CommandResult, print};
 
 /// Stop the web UI and the HTTP API, also after a reboot. The settings and the tokens stay.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 
-pub(crate) fn run(_: &Options) -> Ended {
+pub(crate) fn run(_: &Options) -> CommandResult {
     if !systemctl(&["disable", "--now"])? {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             "this machine has no systemd, so stop `palisade-web` by your service manager",
         ));
     }

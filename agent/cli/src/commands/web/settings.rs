@@ -2,13 +2,13 @@
 
 use palisade_core::config::quote_toml;
 
-use super::{BROKER_CA, BROKER_PASSWORD, Options};
+use super::{BROKER_CA_PATH, BROKER_PASSWORD_PATH, Options};
 
 const LISTEN: &str = "0.0.0.0:9754";
 const TELEMETRY: &str = "[telemetry]";
 
 /// The text of the settings, with the lines of the old one that no option replaces.
-pub(super) fn changed(before: Option<&str>, options: &Options) -> String {
+pub(super) fn apply_options(before: Option<&str>, options: &Options) -> String {
     // A JSON string is a TOML string too.
     let mut lines: Vec<String> = before.unwrap_or_default().lines().map(str::to_owned).collect();
     let listen = options
@@ -26,9 +26,9 @@ pub(super) fn changed(before: Option<&str>, options: &Options) -> String {
         });
         let user = options.broker_user.as_deref();
         for (key, value) in [
-            ("password", user.map(|_| format!("{{ file = {} }}", quote_toml(BROKER_PASSWORD)))),
+            ("password", user.map(|_| format!("{{ file = {} }}", quote_toml(BROKER_PASSWORD_PATH)))),
             ("username", user.map(quote_toml)),
-            ("ca", options.broker_ca.as_ref().map(|_| quote_toml(BROKER_CA))),
+            ("ca", options.broker_ca.as_ref().map(|_| quote_toml(BROKER_CA_PATH))),
             ("broker", Some(quote_toml(broker))),
         ] {
             value.iter().for_each(|value| set(&mut lines, head + 1, key, value));
@@ -73,7 +73,7 @@ mod tests {
                 Some("mqtt://new:1883"),
             ),
         ] {
-            let text = changed(before, &Line::parse_from(line.split(' ')).options);
+            let text = apply_options(before, &Line::parse_from(line.split(' ')).options);
             let web = WebSettings::parse(&text, line).unwrap_or_else(|error| panic!("{error}"));
             let found = web.telemetry.map(|telemetry| telemetry.broker.to_string());
             assert_eq!((&*web.listen.to_string(), found.as_deref()), (listen, broker), "{line}");

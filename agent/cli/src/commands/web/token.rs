@@ -7,11 +7,11 @@ use palisade_client::order::is_valid_name;
 use palisade_client::tokens::{TOKENS_MAX, Token, TokenRole, hash_secret, new_secret};
 use palisade_os::time::unix_now;
 
-use super::files::Folder;
-use crate::command::{Ended, Failure, print};
-use crate::time::milliseconds;
+use super::files::SettingsFolder;
+use crate::command::{CommandError, CommandResult, print};
+use crate::time::parse_duration_ms;
 
-pub(super) const VALID: &str = "365days";
+pub(super) const DEFAULT_VALIDITY: &str = "365days";
 
 /// Make a token for a person or a program, and print it once. An older token of this name is revoked.
 #[derive(Debug, Args)]
@@ -22,32 +22,37 @@ pub(crate) struct Options {
     #[arg(long, default_value = "view")]
     role: TokenRole,
     /// How long the token is valid.
-    #[arg(long, value_name = "TIME", default_value = VALID)]
+    #[arg(long, value_name = "TIME", default_value = DEFAULT_VALIDITY)]
     valid: String,
 }
 
-pub(crate) fn run(options: &Options) -> Ended {
-    make(&Folder::open()?, &options.name, options.role, &options.valid).map(|()| ExitCode::SUCCESS)
+pub(crate) fn run(options: &Options) -> CommandResult {
+    create(&SettingsFolder::open()?, &options.name, options.role, &options.valid).map(|()| ExitCode::SUCCESS)
 }
 
 /// Only the token goes to standard output, so that a script can take it from there.
-pub(super) fn make(folder: &Folder, name: &str, role: TokenRole, valid: &str) -> Result<(), Failure> {
+pub(super) fn create(
+    folder: &SettingsFolder,
+    name: &str,
+    role: TokenRole,
+    valid: &str,
+) -> Result<(), CommandError> {
     if !is_valid_name(name) {
-        return Err(Failure::usage(
+        return Err(CommandError::usage(
             "the name of a token must be 1 to 64 letters, digits, dots, underscores and hyphens",
         ));
     }
     let now = unix_now();
-    let expires_s = now.as_secs().saturating_add(milliseconds(valid)?.div_ceil(1000));
-    let mut all = folder.tokens()?;
+    let expires_s = now.as_secs().saturating_add(parse_duration_ms(valid)?.div_ceil(1000));
+    let mut all = folder.read_tokens()?;
     // Two operators must be two people, so `anna` and `Anna` are one.
     all.tokens.retain(|token| !token.name.eq_ignore_ascii_case(name));
     if all.tokens.len() >= TOKENS_MAX {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "there are {TOKENS_MAX} tokens already. Run `palisade web revoke NAME` first"
         )));
     }
-    let secret = new_secret().ok_or_else(|| Failure::failed("the kernel gives no random numbers"))?;
+    let secret = new_secret().ok_or_else(|| CommandError::failed("the kernel gives no random numbers"))?;
     let token =
         Token { name: name.to_owned(), role, sha256: hash_secret(&secret), expires_at_unix_s: expires_s };
     let until = humantime::format_rfc3339_seconds(token.expires_at());

@@ -5,20 +5,20 @@ use std::time::SystemTime;
 
 use clap::Args;
 
-use super::files::Folder;
-use crate::command::{Ended, print, table};
+use super::files::SettingsFolder;
+use crate::command::{CommandResult, format_table, print};
 
 /// List the tokens, without their secrets.
 #[derive(Debug, Args)]
 pub(crate) struct Options {}
 
-pub(crate) fn run(_: &Options) -> Ended {
+pub(crate) fn run(_: &Options) -> CommandResult {
     let mut rows = vec![["NAME", "ROLE", "VALID UNTIL"].map(str::to_owned).to_vec()];
-    for token in Folder::open()?.tokens()?.tokens {
+    for token in SettingsFolder::open()?.read_tokens()?.tokens {
         let expired = if token.expires_at() <= SystemTime::now() { " (expired)" } else { "" };
         let until = format!("{}{expired}", humantime::format_rfc3339_seconds(token.expires_at()));
         rows.push(vec![token.name, token.role.to_string(), until]);
     }
-    print(&table(&rows));
+    print(&format_table(&rows));
     Ok(ExitCode::SUCCESS)
 }

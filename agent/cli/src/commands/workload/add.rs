@@ -10,18 +10,18 @@ use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
 use palisade_client::AGENT_SOCKET;
-use plan::{Check, Plan};
-use trial::Trial;
+use plan::{HealthCheckOption, WorkloadAddPlan};
+use trial::FailoverTrial;
 
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{file_to_push, outdated, push_with};
-use crate::containers::{Presence, Subject};
-use crate::effect::{OrderEffect, Waiting};
-use crate::facts::{HostFacts, look_at};
-use crate::files::CONFIG_PATH;
-use crate::hosts::{Host, Hosts, all_succeed, of_cluster, together};
-use crate::terminal::ask;
-use crate::{socket, tasks};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{load_config_to_push, outdated_hosts, push_with_files};
+use crate::config_files::CONFIG_PATH;
+use crate::containers::{ContainerPresence, ContainerSource};
+use crate::host_facts::{HostFacts, gather};
+use crate::hosts::{HostConnections, TargetHost, combine_errors, from_cluster, require_all_ok};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::terminal::require_confirmation;
+use crate::{agent_socket, remote_tasks};
 
 /// Protect a service, a container or a Compose project, with its virtual IP and its health check.
 ///
@@ -39,7 +39,7 @@ pub(crate) struct Options {
     /// A name for the new workload.
     name: String,
     /// A systemd unit, such as nginx. May be repeated: the units start in this order.
-    #[arg(long, group = "parts", value_parser = |name: &str| Ok::<_, String>(plan::unit(name)))]
+    #[arg(long, group = "parts", value_parser = |name: &str| Ok::<_, String>(plan::full_unit_name(name)))]
     unit: Vec<String>,
     /// A Docker or Podman container that exists on each host. It starts after the units. May be repeated.
     #[arg(long, group = "parts", value_name = "NAME")]
@@ -52,7 +52,7 @@ pub(crate) struct Options {
     address: Vec<String>,
     /// The health check: a URL that must answer with a status of 2xx or 3xx, or a TCP port that must accept connections.
     #[arg(long, value_name = "URL|IP:PORT")]
-    check: Option<Check>,
+    check: Option<HealthCheckOption>,
     /// The hosts that may run the workload, the preferred one first. By default all, beginning with one that runs the service now.
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     hosts: Vec<String>,
@@ -63,49 +63,50 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "no_wait")]
     trial: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOptions,
 }
 
 impl Options {
     /// The containers and the Compose project, in the order of their start.
-    fn container_subjects(&self) -> Vec<Subject> {
-        let containers = self.container.iter().cloned().map(Subject::Container);
-        containers.chain(self.compose.clone().map(Subject::ComposeFile)).collect()
+    fn container_sources(&self) -> Vec<ContainerSource> {
+        let containers = self.container.iter().cloned().map(ContainerSource::Container);
+        containers.chain(self.compose.clone().map(ContainerSource::ComposeFile)).collect()
     }
 }
 
-pub(super) fn run(options: &Options) -> Ended {
+pub(super) fn run(options: &Options) -> CommandResult {
     let name = &options.name;
-    let before = file_to_push()?;
+    let before = load_config_to_push()?;
     // A mistyped option is found before any host gets it.
-    Plan::new(options, &before, &[])?;
-    let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
+    WorkloadAddPlan::new(options, &before, &[])?;
+    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
     let facts = look_at_services(&hosts, options)?;
-    let is_started = facts.iter().any(|host| host.agent);
-    if is_started && !socket::status(Path::new(AGENT_SOCKET))?.quorate {
-        return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
+    let is_started = facts.iter().any(|host| host.is_agent_running);
+    if is_started && !agent_socket::status(Path::new(AGENT_SOCKET))?.quorate {
+        return Err(CommandError::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
     let facts: Vec<_> = hosts.all().iter().map(|host| host.name.as_str()).zip(&facts).collect();
-    let plan = Plan::new(options, &before, &facts)?;
-    let chosen: Vec<&Host> = hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
+    let plan = WorkloadAddPlan::new(options, &before, &facts)?;
+    let chosen: Vec<&TargetHost> =
+        hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
     for host in &plan.hosts {
         let way_out = "The service may start there at boot. Start that host first. Only if it lacks the service, leave it out with --hosts";
-        hosts.needs(host).map_err(|failure| failure.with(true, way_out))?;
+        hosts.require_host(host).map_err(|failure| failure.with_hint_if(true, way_out))?;
     }
-    crate::pacemaker::refuse_shared(&hosts, plan.new.cluster())?;
+    crate::pacemaker::reject_shared_workloads(&hosts, plan.new_config.cluster())?;
     let mut others = facts.iter().filter(|(host, _)| chosen.iter().all(|one| one.name != *host));
-    if let Some((host, unit)) = others.find_map(|(host, facts)| Some((host, facts.running.first()?))) {
-        return Err(Failure::failed(format!(
+    if let Some((host, unit)) = others.find_map(|(host, facts)| Some((host, facts.running_units.first()?))) {
+        return Err(CommandError::failed(format!(
             "{unit} runs on {host}, which --hosts leaves out. Stop and disable it there, or add that host"
         )));
     }
     check_hosts(&hosts, &chosen, &plan, name)?;
-    print(&plan.in_words(is_started));
-    ask(options.yes)?;
-    let trial = if is_started { Trial::prepare(options, &plan, &hosts, &chosen)? } else { None };
+    print(&plan.describe(is_started));
+    require_confirmation(options.yes)?;
+    let trial = if is_started { FailoverTrial::prepare(options, &plan, &hosts, &chosen)? } else { None };
     // `palisade start` takes the service over by itself.
     push(&hosts, if is_started { &chosen } else { &[] }, &plan, name)?;
-    outdated::tell(&hosts);
+    outdated_hosts::report_absent_hosts(&hosts);
     if !is_started {
         print(&format!("To start the cluster with {name}, run `palisade start`\n"));
         if options.trial {
@@ -122,53 +123,76 @@ pub(super) fn run(options: &Options) -> Ended {
         "The workload stays in {CONFIG_PATH}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \
          `palisade workload start {name}`"
     );
-    options.waiting.until(OrderEffect::Runs(name)).map_err(|failure| failure.with(true, &way_out))
+    options.waiting.wait_for(OrderEffect::Runs(name)).map_err(|failure| failure.with_hint_if(true, &way_out))
 }
 
 /// Asks each host about the units and the containers of the new workload.
-fn look_at_services(hosts: &Hosts, options: &Options) -> Result<Vec<HostFacts>, Failure> {
-    let mut facts = look_at(hosts, options.unit.iter().map(String::as_str))?;
-    let surveys = hosts.ask_all(&tasks::survey_containers(&options.container_subjects(), &options.unit))?;
+fn look_at_services(hosts: &HostConnections, options: &Options) -> Result<Vec<HostFacts>, CommandError> {
+    let mut facts = gather(hosts, options.unit.iter().map(String::as_str))?;
+    let surveys =
+        hosts.ask_all(&remote_tasks::survey_containers(&options.container_sources(), &options.unit))?;
     for (host, survey) in facts.iter_mut().zip(surveys) {
-        let running = survey.findings.iter().filter(|finding| finding.presence == Presence::Running);
-        host.running.extend(running.map(|finding| finding.subject.to_string()));
+        let running = survey.findings.iter().filter(|finding| finding.presence == ContainerPresence::Running);
+        host.running_units.extend(running.map(|finding| finding.source.to_string()));
         host.containers = survey;
     }
     Ok(facts)
 }
 
 /// Fails with each chosen host that could not start the workload.
-fn check_hosts(hosts: &Hosts, chosen: &[&Host], plan: &Plan, name: &str) -> Result<(), Failure> {
-    let answers = all_succeed(hosts.ask_each(chosen.iter().copied(), &tasks::unable(plan.new.text())))?;
+fn check_hosts(
+    hosts: &HostConnections,
+    chosen: &[&TargetHost],
+    plan: &WorkloadAddPlan,
+    name: &str,
+) -> Result<(), CommandError> {
+    let answers = require_all_ok(
+        hosts.ask_each(chosen.iter().copied(), &remote_tasks::unrunnable_workloads(plan.new_config.text())),
+    )?;
     let mut faults = Vec::new();
     for (host, unable) in chosen.iter().zip(answers) {
         let reasons = unable.iter().filter(|(workload, _)| workload == name);
         faults.extend(reasons.map(|(_, why)| format!("{name} cannot run on {}: {why}", host.name)));
     }
-    refuse_if_any(faults)
+    fail_on_obstacles(faults)
 }
 
 /// Fails with these reasons why hosts cannot run the workload, if there are any.
-fn refuse_if_any(mut faults: Vec<String>) -> Result<(), Failure> {
+fn fail_on_obstacles(mut faults: Vec<String>) -> Result<(), CommandError> {
     if faults.is_empty() {
         return Ok(());
     }
     faults.push("nothing was changed. Correct the causes, or choose other hosts with --hosts".to_owned());
-    Err(together(&faults))
+    Err(combine_errors(&faults))
 }
 
 /// The service stops on the `releasing` hosts after all have accepted the file, and before an agent reads it, which would kill the service.
-fn push(hosts: &Hosts, releasing: &[&Host], plan: &Plan, name: &str) -> Result<(), Failure> {
-    let text = plan.new.text();
+fn push(
+    hosts: &HostConnections,
+    releasing: &[&TargetHost],
+    plan: &WorkloadAddPlan,
+    name: &str,
+) -> Result<(), CommandError> {
+    let text = plan.new_config.text();
     let may_be_stopped = Cell::new(false);
-    let pushed =
-        push_with(hosts, plan.new.cluster(), text.as_bytes(), &[], Some("palisade workload add"), &|_| {
+    let pushed = push_with_files(
+        hosts,
+        plan.new_config.cluster(),
+        text.as_bytes(),
+        &[],
+        Some("palisade workload add"),
+        &|_| {
             may_be_stopped.set(!releasing.is_empty());
-            all_succeed(hosts.ask_each(releasing.iter().copied(), &tasks::release_workload(text, name)))
-                .map(drop)
-        });
+            require_all_ok(
+                hosts.ask_each(releasing.iter().copied(), &remote_tasks::release_workload(text, name)),
+            )
+            .map(drop)
+        },
+    );
     pushed.map_err(|failure| {
-        failure
-            .with(may_be_stopped.get(), "The service may be stopped and disabled until this command succeeds")
+        failure.with_hint_if(
+            may_be_stopped.get(),
+            "The service may be stopped and disabled until this command succeeds",
+        )
     })
 }

@@ -8,14 +8,14 @@ use palisade_client::verdict::StatusWithVerdict;
 use palisade_client::{AGENT_SOCKET, OrderBody, join_with_and};
 use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
 
-use crate::command::{Ended, Failure, print};
-use crate::config_change::{changed, file_to_push, outdated, push_confirmed};
-use crate::effect::{OrderEffect, Waiting};
-use crate::facts::look_at;
-use crate::hosts::{Hosts, of_cluster};
-use crate::services::ServiceStates;
-use crate::terminal::ask;
-use crate::{hand_back, orders, socket, tasks};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_change::{edit_config_with_diff, load_config_to_push, outdated_hosts, push_without_asking};
+use crate::host_facts::gather;
+use crate::hosts::{HostConnections, from_cluster};
+use crate::order_effect::{OrderEffect, WaitOptions};
+use crate::service_hand_back::ServiceStates;
+use crate::terminal::require_confirmation;
+use crate::{agent_socket, hand_back, orders, remote_tasks};
 
 const REASON: &str = "palisade workload remove";
 
@@ -33,27 +33,28 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(super) fn run(options: &Options) -> Ended {
-    let before = file_to_push()?;
-    let workload = super::named(before.cluster(), &options.workload)?;
+pub(super) fn run(options: &Options) -> CommandResult {
+    let before = load_config_to_push()?;
+    let workload = super::find_workload(before.cluster(), &options.workload)?;
     let name = &workload.name;
     check_removable(before.cluster(), workload)?;
-    let (after, lines) = changed(&before, |edit| edit.remove_workload(name)).map_err(|why| {
-        Failure::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
-    })?;
-    let hosts = Hosts::reach_living(of_cluster(before.cluster())?)?;
-    let is_started = look_at(&hosts, [])?.iter().any(|host| host.agent);
+    let (after, lines) =
+        edit_config_with_diff(&before, |edit| edit.remove_workload(name)).map_err(|why| {
+            CommandError::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
+        })?;
+    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
+    let is_started = gather(&hosts, [])?.iter().any(|host| host.is_agent_running);
     let runs_on = if is_started { current_host(name)? } else { None };
     let new_owner =
         hosts.all().iter().find(|host| Some(&host.name) == runs_on.as_ref() && can_run_alone(workload));
 
     print(&format!("cluster.toml changes on every host:\n{lines}"));
     print(&consequences(workload, new_owner.map(|host| host.name.as_str())));
-    ask(options.yes)?;
+    require_confirmation(options.yes)?;
     let last_host = runs_on.clone().or_else(|| last_host(name));
     if let Some(host) = new_owner {
-        hosts.ask(host, &tasks::prepare_containers(before.text(), name)).map_err(|failure| {
-            failure.with(
+        hosts.ask(host, &remote_tasks::prepare_containers(before.text(), name)).map_err(|failure| {
+            failure.with_hint_if(
                 true,
                 &format!(
                     "Nothing was changed. Correct the cause, or run `palisade workload stop {name}` first"
@@ -69,13 +70,13 @@ pub(super) fn run(options: &Options) -> Ended {
     if is_started {
         stop(name, REASON)?;
     }
-    push_confirmed(&hosts, &after, REASON).map_err(|failure| {
-        failure.with(
+    push_without_asking(&hosts, &after, REASON).map_err(|failure| {
+        failure.with_hint_if(
             runs_on.is_some(),
             &format!("{name} is stopped. Run this command again, or `palisade workload start {name}`"),
         )
     })?;
-    outdated::tell(&hosts);
+    outdated_hosts::report_absent_hosts(&hosts);
     let Some(host) = new_owner else {
         let host = last_host.as_deref().unwrap_or("the host that has run it last");
         print(&format!(
@@ -85,15 +86,15 @@ pub(super) fn run(options: &Options) -> Ended {
         return Ok(ExitCode::SUCCESS);
     };
     let services = ServiceStates::all_running(workload);
-    hosts.ask(host, &tasks::return_services(before.text(), name, &services)).map_err(|failure| {
+    hosts.ask(host, &remote_tasks::return_services(before.text(), name, &services)).map_err(|failure| {
         let remedy = format!(
             "Workload {name} is removed. Correct the cause, and run on {}:\n{}",
             host.name,
             start_commands(workload)
         );
-        failure.with(true, remedy.trim_end())
+        failure.with_hint_if(true, remedy.trim_end())
     })?;
-    for (_, result) in hosts.ask_each(hosts.all(), &tasks::forget_containers(before.text(), name)) {
+    for (_, result) in hosts.ask_each(hosts.all(), &remote_tasks::forget_containers(before.text(), name)) {
         if let Err(why) = result {
             eprintln!("warning: {why}");
         }
@@ -106,29 +107,29 @@ pub(super) fn run(options: &Options) -> Ended {
 }
 
 /// Stops a workload, and waits until no host can be running it. An agent rejects the removal of a workload that it runs.
-pub(super) fn stop(name: &str, reason: &str) -> Result<(), Failure> {
+pub(super) fn stop(name: &str, reason: &str) -> Result<(), CommandError> {
     let order = OrderBody::new(name, reason);
-    socket::give(Path::new(AGENT_SOCKET), OrderKind::Stop, &order, |name, known| {
-        orders::unknown_name("workload", name, known)
+    agent_socket::give_order(Path::new(AGENT_SOCKET), OrderKind::Stop, &order, |name, known| {
+        orders::unknown_name_error("workload", name, known)
     })?;
-    Waiting::default().until(OrderEffect::Stopped(name)).map(drop)
+    WaitOptions::default().wait_for(OrderEffect::Stopped(name)).map(drop)
 }
 
 /// Guests and databases have commands of their own, which keep their state.
-fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Failure> {
+fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), CommandError> {
     let name = &workload.name;
     if workload.has_guest() {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "{name} is a virtual machine. Run `palisade guest remove {name}`"
         )));
     }
     if workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "{name} is a replicated database. Run `palisade replica remove {name}`"
         )));
     }
     if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == Some(workload.id)) {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "backup {} saves {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
             backup.name
         )));
@@ -137,23 +138,23 @@ fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Failure
 }
 
 /// The host that runs the workload, or is starting it.
-fn current_host(name: &str) -> Result<Option<String>, Failure> {
-    let status = socket::status(Path::new(AGENT_SOCKET))?;
+fn current_host(name: &str) -> Result<Option<String>, CommandError> {
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate {
-        return Err(Failure::failed("this host has no quorum. To see the cause, run `palisade status`"));
+        return Err(CommandError::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
     let known: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
     let workload =
-        status.workload_named(name).ok_or_else(|| orders::unknown_name("workload", name, &known))?;
+        status.workload_named(name).ok_or_else(|| orders::unknown_name_error("workload", name, &known))?;
     if let Some(why) = palisade_client::verdict::unmanaged_message(workload) {
-        return Err(Failure::failed(why));
+        return Err(CommandError::failed(why));
     }
     Ok(workload.running_host().filter(|_| workload.should_run()).map(str::to_owned))
 }
 
 /// The member on which a stopped workload has run last. `None` if a host is absent, because that host may have run it later.
 fn last_host(name: &str) -> Option<String> {
-    let (StatusWithVerdict { status, .. }, _) = socket::verdict(Path::new(AGENT_SOCKET)).ok()?;
+    let (StatusWithVerdict { status, .. }, _) = agent_socket::verdict(Path::new(AGENT_SOCKET)).ok()?;
     if status.view.len() < status.hosts.len() {
         return None;
     }
@@ -190,5 +191,5 @@ fn consequences(workload: &Workload, new_owner: Option<&str>) -> String {
 }
 
 fn start_commands(workload: &Workload) -> String {
-    workload.parts.iter().map(|part| format!("  {}\n", hand_back::command(&part.kind))).collect()
+    workload.parts.iter().map(|part| format!("  {}\n", hand_back::start_command(&part.kind))).collect()
 }

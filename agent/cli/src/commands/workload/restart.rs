@@ -10,11 +10,11 @@ use palisade_client::{AGENT_SOCKET, OrderBody, home_host};
 use palisade_core::config::OrderKind;
 use palisade_os::wait;
 
-use crate::command::{Ended, Failure, print};
-use crate::effect::{OrderEffect, Waiting, warn_of_kills};
-use crate::files::{CONFIG_PATH, configuration};
-use crate::orders::{self, Order};
-use crate::{socket, terminal};
+use crate::command::{CommandError, CommandResult, print};
+use crate::config_files::{CONFIG_PATH, load_config};
+use crate::order_effect::{OrderEffect, WaitOptions, warn_of_kills};
+use crate::orders::{self, WorkloadOrderOptions};
+use crate::{agent_socket, terminal};
 
 /// The workload is down for up to this time longer than it has to be.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -27,29 +27,33 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[command(after_help = examples!("workload restart web"))]
 pub(crate) struct Options {
     #[command(flatten)]
-    on: Order,
+    on: WorkloadOrderOptions,
     /// Do not ask for confirmation if other workloads depend on this one, or if it may change its host.
     #[arg(long)]
     yes: bool,
 }
 
-pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Options) -> Ended {
+pub(super) fn run(
+    Options { on: WorkloadOrderOptions { workload: name, reason }, yes }: &Options,
+) -> CommandResult {
     orders::check_reason(reason)?;
     let socket = Path::new(AGENT_SOCKET);
-    let (cluster, status) = (configuration(Path::new(CONFIG_PATH))?, socket::status(socket)?);
+    let (cluster, status) = (load_config(Path::new(CONFIG_PATH))?, agent_socket::status(socket)?);
     let Some(workload) = status.workload_named(name) else {
         let names: Vec<String> = status.workloads.iter().map(|one| one.name.clone()).collect();
-        return Err(orders::unknown_name("workload", name, &names));
+        return Err(orders::unknown_name_error("workload", name, &names));
     };
     let start = format!("run `palisade workload start {name}`");
     if !workload.should_run() {
-        return Err(Failure::failed(format!("workload {name} is stopped. To start it, {start}")));
+        return Err(CommandError::failed(format!("workload {name} is stopped. To start it, {start}")));
     }
     let host = workload.running_host().ok_or_else(|| {
-        Failure::failed(format!("workload {name} is not known to run. To see why, run `palisade status`"))
+        CommandError::failed(format!(
+            "workload {name} is not known to run. To see why, run `palisade status`"
+        ))
     })?;
     let body = OrderBody::new(name, reason);
-    let mut warnings = orders::losses(socket, OrderKind::Stop, &body);
+    let mut warnings = orders::protection_losses(socket, OrderKind::Stop, &body);
     // Replicated data keeps its primary.
     let away = home_host::away_workloads(&cluster, &status)
         .into_iter()
@@ -57,36 +61,40 @@ pub(super) fn run(Options { on: Order { workload: name, reason }, yes }: &Option
     warnings.extend(away.map(|away| {
         format!("workload {name} runs on {host}, and may start on {}, its preferred host", away.home)
     }));
-    terminal::accept(&warnings, *yes)?;
-    let give =
-        |verb| socket::give(socket, verb, &body, |_, known| orders::unknown_name("workload", name, known));
+    terminal::confirm_losses(&warnings, *yes)?;
+    let give = |verb| {
+        agent_socket::give_order(socket, verb, &body, |_, known| {
+            orders::unknown_name_error("workload", name, known)
+        })
+    };
 
     print(&format!(
         "stopping {name} on {host}. If this command is killed and {name} stays stopped, {start}\n"
     ));
-    let ends = terminal::interrupts();
+    let ends = terminal::interrupt_signals();
     let signals = ends
         .thread_block()
         .and_then(|()| SignalFd::with_flags(&ends, SfdFlags::SFD_NONBLOCK))
-        .map_err(|error| Failure::failed(format!("cannot block signals: {error}")))?;
+        .map_err(|error| CommandError::failed(format!("cannot block signals: {error}")))?;
     let sent = Instant::now();
     give(OrderKind::Stop)?;
     // Nothing is printed before the start, because the terminal may be gone or blocked.
     let mut has_stopped = false;
     wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || {
         has_stopped =
-            socket::status(socket).is_ok_and(|now| OrderEffect::Stopped(name).progress(&now).is_done());
+            agent_socket::status(socket).is_ok_and(|now| OrderEffect::Stopped(name).progress(&now).is_done());
         has_stopped || matches!(signals.read_signal(), Ok(Some(_)))
     });
-    give(OrderKind::Start)
-        .map_err(|failure| failure.with(true, &format!("Workload {name} stays stopped until you {start}")))?;
+    give(OrderKind::Start).map_err(|failure| {
+        failure.with_hint_if(true, &format!("Workload {name} stays stopped until you {start}"))
+    })?;
     let _ = ends.thread_unblock();
     warn_of_kills(&OrderEffect::Stopped(name), sent);
     if !has_stopped {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "workload {name} had not stopped yet, so it may not be restarted. It is set to run again. See `palisade status`"
         )));
     }
 
-    Waiting::default().until(OrderEffect::Runs(name))
+    WaitOptions::default().wait_for(OrderEffect::Runs(name))
 }

@@ -4,27 +4,27 @@
 
 use std::collections::BTreeMap;
 
-use super::cib::{Member, Reader, Resource};
-use super::element::Element;
-use super::messages::{Messages, Weight};
+use super::cib::{CibNode, CibReader, Resource};
+use super::element::CibElement;
+use super::messages::{ImportMessages, Severity};
 use super::rules;
-use super::values::{Pattern, is_false, is_true, score};
+use super::values::{NamePattern, is_false, is_true, parse_score};
 
 /// The most pairs of resources that all constraints may name together.
 const PAIRS_MAX: usize = 50_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Constraints<'a> {
-    pub(super) locations: Vec<Location<'a>>,
-    pub(super) orders: Vec<Order<'a>>,
-    pub(super) colocations: Vec<Colocation<'a>>,
+    pub(super) locations: Vec<LocationConstraint<'a>>,
+    pub(super) orderings: Vec<Order<'a>>,
+    pub(super) colocations: Vec<ColocationConstraint<'a>>,
     /// The resources that run only while the site holds a ticket.
-    pub(super) tickets: Vec<(Element<'a>, Vec<&'a str>)>,
+    pub(super) tickets: Vec<(CibElement<'a>, Vec<&'a str>)>,
 }
 
 #[derive(Debug)]
-pub(super) struct Location<'a> {
-    pub(super) constraint: Element<'a>,
+pub(super) struct LocationConstraint<'a> {
+    pub(super) constraint: CibElement<'a>,
     pub(super) resources: Vec<&'a str>,
     pub(super) nodes: Vec<&'a str>,
     pub(super) score: i64,
@@ -35,27 +35,27 @@ pub(super) struct Location<'a> {
 /// The first has to run before the second can start.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Order<'a> {
-    pub(super) constraint: Element<'a>,
+    pub(super) constraint: CibElement<'a>,
     pub(super) first: &'a str,
     pub(super) then: &'a str,
 }
 
 /// Pacemaker places the resource where the other one runs, or elsewhere if the score is negative.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Colocation<'a> {
-    pub(super) constraint: Element<'a>,
+pub(super) struct ColocationConstraint<'a> {
+    pub(super) constraint: CibElement<'a>,
     pub(super) resource: &'a str,
-    pub(super) with: &'a str,
+    pub(super) with_resource: &'a str,
     pub(super) score: i64,
     /// The other one has to be in this role: promoted, for example.
-    pub(super) role: Option<&'a str>,
+    pub(super) with_role: Option<&'a str>,
 }
 
 /// Resources that a constraint names together.
 #[derive(Debug)]
 struct Set<'a> {
     /// The `resource_set`, or the constraint if it names the resource itself.
-    element: Element<'a>,
+    element: CibElement<'a>,
     members: Vec<&'a str>,
     is_sequential: bool,
 }
@@ -78,10 +78,10 @@ const UNKNOWN: Refusal =
 
 impl<'a> Constraints<'a> {
     pub(super) fn read(
-        reader: &Reader<'a>,
+        reader: &CibReader<'a>,
         resources: &[Resource<'a>],
-        nodes: &[Member<'a>],
-        messages: &mut Messages,
+        nodes: &[CibNode<'a>],
+        messages: &mut ImportMessages,
     ) -> Result<Self, String> {
         let mut constraints = Self::default();
         let names = Names::new(reader, resources, nodes);
@@ -99,10 +99,10 @@ impl<'a> Constraints<'a> {
                 _ => Err(UNKNOWN),
             };
             if let Err(why) = refused {
-                messages.add(Weight::Placement, why, constraint.id());
-                constraint.settle();
+                messages.add(Severity::PlacementDiffers, why, constraint.id());
+                constraint.mark_reported();
             }
-            if constraints.orders.len() + constraints.colocations.len() > PAIRS_MAX {
+            if constraints.orderings.len() + constraints.colocations.len() > PAIRS_MAX {
                 return Err(format!(
                     "the constraints name more than {PAIRS_MAX} pairs of resources, which is the limit for an import"
                 ));
@@ -113,14 +113,14 @@ impl<'a> Constraints<'a> {
 
     fn location(
         &mut self,
-        constraint: Element<'a>,
+        constraint: CibElement<'a>,
         names: &Names<'_, 'a>,
-        messages: &mut Messages,
+        messages: &mut ImportMessages,
     ) -> Result<(), Refusal> {
         let mut places = Vec::new();
-        for rule in constraint.children("rule").map(|rule| names.reader.resolved(rule)) {
+        for rule in constraint.children("rule").map(|rule| names.reader.resolve(rule)) {
             let points = rule.attribute("score").ok_or(RULE)?;
-            places.push((rules::members(rule, names.nodes).ok_or(RULE)?, Some(points)));
+            places.push((rules::matching_nodes(rule, names.nodes).ok_or(RULE)?, Some(points)));
         }
         if places.is_empty() {
             // Very old configurations have their rules in a <lifetime>.
@@ -129,27 +129,28 @@ impl<'a> Constraints<'a> {
             }
             places.push((vec![constraint.attribute("node").ok_or(NO_NODE)?], constraint.attribute("score")));
         }
-        constraint.children("rule").for_each(Element::settle);
+        constraint.children("rule").for_each(CibElement::mark_reported);
         if ["cli-ban-", "cli-prefer-"].iter().any(|start| constraint.id().starts_with(start)) {
-            messages.add(Weight::Placement, MOVED, constraint.id());
+            messages.add(Severity::PlacementDiffers, MOVED, constraint.id());
         }
         let own = match constraint.attribute("rsc-pattern") {
-            Some(pattern) => names.matching(&Pattern::new(pattern).ok_or(PATTERN)?),
+            Some(pattern) => names.matching(&NamePattern::new(pattern).ok_or(PATTERN)?),
             None => constraint.attribute("rsc").map(|id| names.meant(id)).unwrap_or_default(),
         };
         let sets = names.sets(constraint);
         let sets = sets.into_iter().map(|set| (set.element.attribute("score"), set.members));
-        let is_exclusive = constraint.says("resource-discovery", "exclusive");
+        let is_exclusive = constraint.has_attribute_value("resource-discovery", "exclusive");
         for (own, resources) in [(None, own)].into_iter().chain(sets) {
             for (nodes, points) in &places {
-                let (resources, nodes, score) = (resources.clone(), nodes.clone(), score(own.or(*points)));
-                self.locations.push(Location { constraint, resources, nodes, score, is_exclusive });
+                let (resources, nodes, score) =
+                    (resources.clone(), nodes.clone(), parse_score(own.or(*points)));
+                self.locations.push(LocationConstraint { constraint, resources, nodes, score, is_exclusive });
             }
         }
         Ok(())
     }
 
-    fn order(&mut self, constraint: Element<'a>, names: &Names<'_, 'a>) -> Result<(), Refusal> {
+    fn order(&mut self, constraint: CibElement<'a>, names: &Names<'_, 'a>) -> Result<(), Refusal> {
         let mut sets = names.sets(constraint);
         sets.extend(["first", "then"].into_iter().filter_map(|name| names.single(constraint, name)));
         let says = |names: &[&str], unusual: &dyn Fn(&str) -> bool| {
@@ -160,7 +161,7 @@ impl<'a> Constraints<'a> {
         };
         // Older configurations have a score instead of a kind.
         if says(&["kind"], &|kind| kind != "Mandatory")
-            || says(&["score"], &|points| score(Some(points)) == 0)
+            || says(&["score"], &|points| parse_score(Some(points)) == 0)
         {
             return Err(OPTIONAL);
         }
@@ -182,8 +183,8 @@ impl<'a> Constraints<'a> {
         // `start_after` says nothing of stops: a message tells so of each workload that has it.
         says(&["symmetrical"], &|_| false);
         let mut add = |first: &'a str, then: &'a str| {
-            if self.orders.len() <= PAIRS_MAX {
-                self.orders.push(Order { constraint, first, then });
+            if self.orderings.len() <= PAIRS_MAX {
+                self.orderings.push(Order { constraint, first, then });
             }
         };
         if sets.iter().zip(sets.iter().skip(1)).any(|(one, other)| are_too_many(one, other)) {
@@ -204,7 +205,7 @@ impl<'a> Constraints<'a> {
         Ok(())
     }
 
-    fn colocation(&mut self, constraint: Element<'a>, names: &Names<'_, 'a>) -> Result<(), Refusal> {
+    fn colocation(&mut self, constraint: CibElement<'a>, names: &Names<'_, 'a>) -> Result<(), Refusal> {
         if constraint.attribute("node-attribute").is_some_and(|name| name != "#uname") {
             return Err(NODE_ATTRIBUTE);
         }
@@ -218,14 +219,20 @@ impl<'a> Constraints<'a> {
         let mut add = |resource: &'a str, with: &'a str, points: Option<&str>, set: &Set<'a>| {
             if self.colocations.len() <= PAIRS_MAX {
                 let role = set.element.attribute("role").or(role);
-                self.colocations.push(Colocation { constraint, resource, with, score: score(points), role });
+                self.colocations.push(ColocationConstraint {
+                    constraint,
+                    resource,
+                    with_resource: with,
+                    score: parse_score(points),
+                    with_role: role,
+                });
             }
         };
         for set in sets.iter().filter(|set| set.is_sequential) {
             let points = set.element.attribute("score").or(whole);
             for (at, resource) in set.members.iter().enumerate() {
                 // Each keeps away from all others, but goes where the one before it is.
-                let nearest = if score(points) < 0 { 0 } else { at.saturating_sub(1) };
+                let nearest = if parse_score(points) < 0 { 0 } else { at.saturating_sub(1) };
                 let others = set.members.iter().take(at).skip(nearest);
                 others.for_each(|with| add(resource, with, points, set));
             }
@@ -243,18 +250,18 @@ impl<'a> Constraints<'a> {
 
 /// What the names in constraints stand for.
 struct Names<'r, 'a> {
-    reader: &'r Reader<'a>,
+    reader: &'r CibReader<'a>,
     /// Each resource stands for itself, and a template for those that are made from it.
     resources: BTreeMap<&'a str, Vec<&'a str>>,
     /// The resources that are not part of another one.
     outer: Vec<&'a str>,
     /// Those of them that become a part `drbd`.
     drbd: Vec<&'a str>,
-    nodes: &'r [Member<'a>],
+    nodes: &'r [CibNode<'a>],
 }
 
 impl<'r, 'a> Names<'r, 'a> {
-    fn new(reader: &'r Reader<'a>, resources: &[Resource<'a>], nodes: &'r [Member<'a>]) -> Self {
+    fn new(reader: &'r CibReader<'a>, resources: &[Resource<'a>], nodes: &'r [CibNode<'a>]) -> Self {
         let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for primitive in resources.iter().flat_map(|resource| &resource.primitives) {
             let template = primitive.template.into_iter();
@@ -270,7 +277,7 @@ impl<'r, 'a> Names<'r, 'a> {
     }
 
     /// Pacemaker does not look for resources inside of others.
-    fn matching(&self, pattern: &Pattern) -> Vec<&'a str> {
+    fn matching(&self, pattern: &NamePattern) -> Vec<&'a str> {
         self.outer.iter().copied().filter(|id| pattern.matches(id)).collect()
     }
 
@@ -280,21 +287,21 @@ impl<'r, 'a> Names<'r, 'a> {
             return known.clone();
         }
         let Some(tag) = self.reader.element("tag", id) else { return vec![id] };
-        tag.keep();
-        tag.children("obj_ref").map(Element::id).collect()
+        tag.mark_used();
+        tag.children("obj_ref").map(CibElement::id).collect()
     }
 
-    fn sets(&self, constraint: Element<'a>) -> Vec<Set<'a>> {
-        let set = |element: Element<'a>| Set {
+    fn sets(&self, constraint: CibElement<'a>) -> Vec<Set<'a>> {
+        let set = |element: CibElement<'a>| Set {
             element,
             members: element.children("resource_ref").flat_map(|named| self.meant(named.id())).collect(),
             is_sequential: element.attribute("sequential").is_none_or(|value| is_true(Some(value))),
         };
-        constraint.children("resource_set").map(|element| set(self.reader.resolved(element))).collect()
+        constraint.children("resource_set").map(|element| set(self.reader.resolve(element))).collect()
     }
 
     /// The resource that an attribute of the constraint names. Those of a tag do not depend on each other.
-    fn single(&self, constraint: Element<'a>, name: &str) -> Option<Set<'a>> {
+    fn single(&self, constraint: CibElement<'a>, name: &str) -> Option<Set<'a>> {
         let members = self.meant(constraint.attribute(name)?);
         Some(Set { element: constraint, is_sequential: members.len() < 2, members })
     }

@@ -4,12 +4,12 @@ use palisade_proto::MAX_HOSTS;
 use roxmltree::{Document, Node, ParsingOptions};
 
 use super::cib::{self, Cib};
-use super::element::{Account, Element};
-use super::file::Draft;
-use super::messages::{Messages, Weight};
+use super::config_file::ImportedConfig;
+use super::element::{CibElement, ReadTracker};
+use super::messages::{ImportMessages, Severity};
+use super::toml_format::sanitize_name;
 use super::values::{is_false, is_true};
-use super::written::label;
-use super::{accepted, devices, leftovers, workloads};
+use super::{devices, unconverted, valid_config, workloads};
 
 /// The most elements of a CIB: some hundred times those of a large cluster, in 100 MB of memory.
 const ELEMENTS_MAX: u32 = 1_000_000;
@@ -28,8 +28,14 @@ const ONLY_AT_START: &str = "workload<|s> {} <waits|wait> for the workloads in b
 const EXAMPLE: &str = "the values marked EXAMPLE in the new file are not real. `palisade init NAME HOST... --from-pacemaker` finds the real ones, and takes the passwords and certificates along";
 
 /// The messages about steps that `palisade init` takes, or names by itself.
-pub(super) const DONE_BY_INIT: [&str; 6] =
-    [EXAMPLE, WITNESS, NO_DEVICE, devices::SECRET, devices::NO_ADDRESS, devices::CERTIFICATE];
+pub(super) const MESSAGES_HANDLED_BY_INIT: [&str; 6] = [
+    EXAMPLE,
+    WITNESS,
+    NO_DEVICE,
+    devices::SECRETS_MESSAGE,
+    devices::NO_ADDRESS_MESSAGE,
+    devices::CERTIFICATE_MESSAGE,
+];
 
 #[derive(Debug)]
 pub(crate) struct Imported {
@@ -39,10 +45,10 @@ pub(crate) struct Imported {
 }
 
 /// Makes a configuration of a CIB, or of its `configuration` alone.
-pub(crate) fn imported(xml: &str) -> Result<Imported, String> {
+pub(crate) fn import_cib(xml: &str) -> Result<Imported, String> {
     let document = parse(xml)?;
-    let account = Account::default();
-    let (_, text, messages) = converted(&document, &account)?;
+    let account = ReadTracker::default();
+    let (_, text, messages) = convert_document(&document, &account)?;
     Ok(Imported { text, messages: messages.lines() })
 }
 
@@ -52,22 +58,28 @@ pub(super) fn parse(xml: &str) -> Result<Document<'_>, String> {
 }
 
 /// The new file in its parts and as text, and what is to be said of it.
-pub(super) fn converted<'a>(
+pub(super) fn convert_document<'a>(
     document: &'a Document<'a>,
-    account: &'a Account,
-) -> Result<(Draft<'a>, String, Messages), String> {
-    let mut messages = Messages::default();
-    let cib = cib::read(Element::new(configuration(document)?, account), &mut messages)?;
+    account: &'a ReadTracker,
+) -> Result<(ImportedConfig<'a>, String, ImportMessages), String> {
+    let mut messages = ImportMessages::default();
+    let cib = cib::read(CibElement::new(configuration(document)?, account), &mut messages)?;
     let hosts = hosts(&cib, &mut messages)?;
-    let workloads = workloads::workloads(&cib, &hosts, &mut messages)?;
-    let devices = devices::devices(&cib, &hosts, &mut messages);
-    let uses_watchdog = devices.uses_watchdog || cib.properties.says("have-watchdog", is_true);
-    let name = cib.properties.get("cluster-name").unwrap_or_default();
-    let mut draft =
-        Draft { name, hosts, uses_watchdog, devices: devices.devices, secrets: devices.secrets, workloads };
-    let text = accepted::text(&mut draft, &mut messages);
+    let workloads = workloads::convert_workloads(&cib, &hosts, &mut messages)?;
+    let devices = devices::convert_devices(&cib, &hosts, &mut messages);
+    let uses_watchdog = devices.uses_watchdog || cib.properties.mark_used_if("have-watchdog", is_true);
+    let name = cib.properties.get_and_mark_used("cluster-name").unwrap_or_default();
+    let mut draft = ImportedConfig {
+        name,
+        hosts,
+        uses_watchdog,
+        devices: devices.devices,
+        secrets: devices.secrets,
+        workloads,
+    };
+    let text = valid_config::render_valid_config(&mut draft, &mut messages);
     tell(&cib, &draft, &mut messages);
-    leftovers::tell(&cib, &mut messages);
+    unconverted::report(&cib, &mut messages);
     Ok((draft, text, messages))
 }
 
@@ -88,17 +100,17 @@ fn configuration<'a>(document: &'a Document<'a>) -> Result<Node<'a, 'a>, String>
 }
 
 /// The names of the members.
-fn hosts<'a>(cib: &Cib<'a>, messages: &mut Messages) -> Result<Vec<&'a str>, String> {
+fn hosts<'a>(cib: &Cib<'a>, messages: &mut ImportMessages) -> Result<Vec<&'a str>, String> {
     let mut hosts: Vec<&str> = Vec::new();
     for node in &cib.nodes {
-        node.element.keep();
+        node.element.mark_used();
         if !node.is_member {
-            messages.add(Weight::Placement, NO_MEMBER, node.name);
-            node.element.settle();
+            messages.add(Severity::PlacementDiffers, NO_MEMBER, node.name);
+            node.element.mark_reported();
         } else if hosts.iter().any(|host| host.eq_ignore_ascii_case(node.name)) {
             // A host that was installed anew leaves its former entry behind.
-            messages.detail(Weight::Unneeded, TWICE, node.name, node.element.id());
-            node.element.settle();
+            messages.add_with_detail(Severity::UnneededSetting, TWICE, node.name, node.element.id());
+            node.element.mark_reported();
         } else {
             hosts.push(node.name);
         }
@@ -116,42 +128,42 @@ fn hosts<'a>(cib: &Cib<'a>, messages: &mut Messages) -> Result<Vec<&'a str>, Str
 }
 
 /// The notes about the whole cluster, and about the relations of what was written.
-fn tell(cib: &Cib<'_>, draft: &Draft<'_>, messages: &mut Messages) {
+fn tell(cib: &Cib<'_>, draft: &ImportedConfig<'_>, messages: &mut ImportMessages) {
     let is_set = |policy: Option<&str>| policy.is_some();
     for (weight, name, calls, text) in [
-        (Weight::Fencing, "stonith-enabled", is_false as fn(Option<&str>) -> bool, NO_FENCING),
-        (Weight::Fencing, "fencing-enabled", is_false, NO_FENCING),
-        (Weight::Service, "maintenance-mode", is_true, ASLEEP),
-        (Weight::Service, "stop-all-resources", is_true, ASLEEP),
-        (Weight::Placement, "no-quorum-policy", is_set, NO_QUORUM),
-        (Weight::Step, "have-watchdog", is_true, devices::WATCHDOG_USED),
+        (Severity::FencingMissing, "stonith-enabled", is_false as fn(Option<&str>) -> bool, NO_FENCING),
+        (Severity::FencingMissing, "fencing-enabled", is_false, NO_FENCING),
+        (Severity::ServiceNotImported, "maintenance-mode", is_true, ASLEEP),
+        (Severity::ServiceNotImported, "stop-all-resources", is_true, ASLEEP),
+        (Severity::PlacementDiffers, "no-quorum-policy", is_set, NO_QUORUM),
+        (Severity::ManualStep, "have-watchdog", is_true, devices::WATCHDOG_USED_MESSAGE),
     ] {
-        if cib.properties.says(name, calls) {
+        if cib.properties.mark_used_if(name, calls) {
             messages.add(weight, text, name);
         }
     }
     if draft.hosts.len() == 2 {
-        messages.add(Weight::Step, WITNESS, "");
+        messages.add(Severity::ManualStep, WITNESS, "");
     }
     for node in cib.nodes.iter().filter(|node| node.is_member) {
         for (name, text) in [("standby", STANDBY), ("maintenance", MAINTENANCE)] {
-            if node.attributes.says(name, is_true) {
-                messages.add(Weight::Step, text, node.name);
+            if node.attributes.mark_used_if(name, is_true) {
+                messages.add(Severity::ManualStep, text, node.name);
             }
         }
     }
     for host in &draft.hosts {
-        let mut devices = draft.devices.iter().filter(|device| device.held.is_empty());
-        if !devices.any(|device| device.fences == label(host)) {
-            messages.add(Weight::Fencing, NO_DEVICE, host);
+        let mut devices = draft.devices.iter().filter(|device| device.disabled_reasons.is_empty());
+        if !devices.any(|device| device.target_host == sanitize_name(host)) {
+            messages.add(Severity::FencingMissing, NO_DEVICE, host);
         }
     }
     for workload in &draft.workloads {
         for first in workload.start_after.iter().filter_map(|first| draft.workloads.get(*first)) {
-            let waits = first.held.is_empty() || !workload.held.is_empty();
+            let waits = first.disabled_reasons.is_empty() || !workload.disabled_reasons.is_empty();
             let text = if waits { ONLY_AT_START } else { NOT_YET };
-            messages.detail(Weight::Placement, text, &workload.name, &first.name);
+            messages.add_with_detail(Severity::PlacementDiffers, text, &workload.name, &first.name);
         }
     }
-    messages.add(Weight::Step, EXAMPLE, "");
+    messages.add(Severity::ManualStep, EXAMPLE, "");
 }

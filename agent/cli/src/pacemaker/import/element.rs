@@ -9,13 +9,13 @@ use roxmltree::{Node, NodeId};
 
 /// The elements and attributes that were read, or that a message covers. An element counts as attribute 0, and its attributes from 1.
 #[derive(Debug, Default)]
-pub(super) struct Account(RefCell<HashSet<(NodeId, usize)>>);
+pub(super) struct ReadTracker(RefCell<HashSet<(NodeId, usize)>>);
 
 /// An element, which notes what is read of it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Element<'a> {
+pub(super) struct CibElement<'a> {
     node: Node<'a, 'a>,
-    account: &'a Account,
+    account: &'a ReadTracker,
 }
 
 /// Something that was never read.
@@ -24,11 +24,11 @@ pub(super) struct Unread<'a> {
     /// The name of the attribute, or of the element.
     pub(super) name: &'a str,
     /// The id of the element, or of the nearest one around it that has an id.
-    pub(super) owner: &'a str,
+    pub(super) owner_id: &'a str,
 }
 
-impl<'a> Element<'a> {
-    pub(super) fn new(node: Node<'a, 'a>, account: &'a Account) -> Self {
+impl<'a> CibElement<'a> {
+    pub(super) fn new(node: Node<'a, 'a>, account: &'a ReadTracker) -> Self {
         Self { node, account }
     }
 
@@ -57,7 +57,7 @@ impl<'a> Element<'a> {
     }
 
     /// Whether the attribute has this value. Only then does it count as read.
-    pub(super) fn says(self, name: &str, value: &str) -> bool {
+    pub(super) fn has_attribute_value(self, name: &str, value: &str) -> bool {
         self.node.attribute(name) == Some(value) && self.attribute(name).is_some()
     }
 
@@ -71,14 +71,14 @@ impl<'a> Element<'a> {
     }
 
     /// The elements inside, which are not noted yet.
-    pub(super) fn inner(self) -> impl Iterator<Item = Self> {
+    pub(super) fn untracked_children(self) -> impl Iterator<Item = Self> {
         let account = self.account;
         self.node.children().filter(Node::is_element).map(move |node| Self { node, account })
     }
 
     /// The elements inside with this tag.
     pub(super) fn children(self, tag: &'static str) -> impl Iterator<Item = Self> {
-        self.inner().filter(move |inner| inner.tag() == tag).inspect(|inner| inner.note(0))
+        self.untracked_children().filter(move |inner| inner.tag() == tag).inspect(|inner| inner.note(0))
     }
 
     pub(super) fn child(self, tag: &'static str) -> Option<Self> {
@@ -91,32 +91,32 @@ impl<'a> Element<'a> {
     }
 
     /// The element has its effect in the new file.
-    pub(super) fn keep(self) {
+    pub(super) fn mark_used(self) {
         self.note(0);
     }
 
     /// A message speaks of the element and of everything in it.
-    pub(super) fn settle(self) {
+    pub(super) fn mark_reported(self) {
         for element in self.descendants() {
             (0..=element.node.attributes().len()).for_each(|attribute| element.note(attribute));
         }
     }
 
     /// What was never read in this element.
-    pub(super) fn unread(self) -> Vec<Unread<'a>> {
+    pub(super) fn unread_items(self) -> Vec<Unread<'a>> {
         let (mut unread, mut open) = (Vec::new(), vec![(self, "")]);
         while let Some((element, around)) = open.pop() {
             let owner = if element.id().is_empty() { around } else { element.id() };
             if !element.is_noted(0) {
-                unread.push(Unread { name: element.tag(), owner });
+                unread.push(Unread { name: element.tag(), owner_id: owner });
                 continue;
             }
             let attributes = element.node.attributes().enumerate();
             let missed = attributes.filter(|(at, attribute)| {
                 !["id", "id-ref"].contains(&attribute.name()) && !element.is_noted(at + 1)
             });
-            unread.extend(missed.map(|(_, attribute)| Unread { name: attribute.name(), owner }));
-            open.extend(element.inner().map(|inner| (inner, owner)));
+            unread.extend(missed.map(|(_, attribute)| Unread { name: attribute.name(), owner_id: owner }));
+            open.extend(element.untracked_children().map(|inner| (inner, owner)));
         }
         unread.reverse();
         unread
@@ -132,14 +132,14 @@ mod tests {
         let document = roxmltree::Document::parse(
             "<c><a id=\"1\" x=\"5\" y=\"6\"><b/><b z=\"7\"/></a><d id=\"2\" x=\"8\"><b/></d><e id=\"3\"><b/></e></c>",
         );
-        let (document, account) = (document.unwrap(), Account::default());
-        let root = Element::new(document.root_element(), &account);
+        let (document, account) = (document.unwrap(), ReadTracker::default());
+        let root = CibElement::new(document.root_element(), &account);
         root.note(0);
         let a = root.child("a").unwrap();
         assert_eq!((a.attribute("x"), a.children("b").count()), (Some("5"), 2));
-        root.child("e").unwrap().settle();
+        root.child("e").unwrap().mark_reported();
         let unread: Vec<(&str, &str)> =
-            root.unread().iter().map(|unread| (unread.name, unread.owner)).collect();
+            root.unread_items().iter().map(|unread| (unread.name, unread.owner_id)).collect();
         assert_eq!(unread, [("z", "1"), ("y", "1"), ("d", "2")]);
     }
 }

@@ -5,21 +5,21 @@ use std::net::IpAddr;
 
 use zeroize::Zeroizing;
 
-use super::convert::{DONE_BY_INIT, converted, parse};
-use super::devices::{Device, Secrets};
-use super::element::Account;
-use super::file::written_device;
-use super::messages::{Messages, Weight};
-use super::written::label;
+use super::config_file::format_device;
+use super::convert::{MESSAGES_HANDLED_BY_INIT, convert_document, parse};
+use super::devices::{ImportedDevice, SecretsByPath};
+use super::element::ReadTracker;
+use super::messages::{ImportMessages, Severity};
+use super::toml_format::sanitize_name;
 
 const SECOND_BMC: &str = "fence device<|s> {} <was|were> left out, because <its host has|their hosts have> another BMC. To use both, add a [[device]] to cluster.toml";
 
-pub(crate) struct ForInit {
+pub(crate) struct InitImport {
     /// In the order of the hosts of `palisade init`.
     pub(crate) hosts: Vec<HostFencing>,
-    pub(crate) secrets: Secrets,
+    pub(crate) secrets: SecretsByPath,
     /// The tables `[[workload]]`.
-    pub(crate) workloads: String,
+    pub(crate) workload_tables: String,
     pub(crate) messages: Vec<String>,
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct HostFencing {
     /// A BMC that Pacemaker does not use comes after the other devices.
     pub(crate) bmc_level: u8,
     /// The tables of the other devices.
-    pub(crate) devices: String,
+    pub(crate) device_tables: String,
 }
 
 #[derive(Clone)]
@@ -44,38 +44,38 @@ pub(crate) struct BmcLogin {
 }
 
 /// `subject_host` finds the one of the `hosts` that a node of Pacemaker is.
-pub(crate) fn for_init(
+pub(crate) fn import_for_init(
     xml: &str,
     hosts: &[String],
     host_of: impl Fn(&str) -> Option<String>,
-) -> Result<ForInit, String> {
+) -> Result<InitImport, String> {
     let document = parse(xml)?;
-    let account = Account::default();
-    let (mut draft, _, mut messages) = converted(&document, &account)?;
+    let account = ReadTracker::default();
+    let (mut draft, _, mut messages) = convert_document(&document, &account)?;
     let mut names = BTreeMap::new();
     for node in &draft.hosts {
         let host = host_of(node).ok_or_else(|| {
             format!(
                 "Pacemaker has the node {}, but the hosts are {}. Name every node as a host",
-                label(node),
+                sanitize_name(node),
                 hosts.join(", ")
             )
         })?;
-        names.insert(label(node), host);
+        names.insert(sanitize_name(node), host);
     }
     let of_workloads = draft.workloads.iter_mut().flat_map(|workload| &mut workload.hosts);
-    for node in of_workloads.chain(draft.devices.iter_mut().map(|device| &mut device.fences)) {
+    for node in of_workloads.chain(draft.devices.iter_mut().map(|device| &mut device.target_host)) {
         if let Some(host) = names.get(node) {
             node.clone_from(host);
         }
     }
     let hosts = hosts.iter().map(|host| fencing(host, &draft.devices, &mut messages)).collect();
-    let workloads: String = (0..draft.workloads.len()).map(|index| draft.workload(index)).collect();
-    messages.shorten(&DONE_BY_INIT);
-    Ok(ForInit {
+    let workloads: String = (0..draft.workloads.len()).map(|index| draft.format_workload(index)).collect();
+    messages.prune(&MESSAGES_HANDLED_BY_INIT);
+    Ok(InitImport {
         hosts,
         secrets: draft.secrets,
-        workloads: workloads.trim_start().to_owned(),
+        workload_tables: workloads.trim_start().to_owned(),
         messages: messages.lines(),
     })
 }
@@ -92,16 +92,16 @@ pub(crate) fn virtual_ips(xml: &str) -> Result<Vec<IpAddr>, String> {
     Ok(options.filter_map(|pair| pair.attribute("value")?.trim().parse().ok()).collect())
 }
 
-fn fencing(host: &str, devices: &[Device], messages: &mut Messages) -> HostFencing {
-    let (bmcs, others): (Vec<&Device>, Vec<&Device>) =
-        devices.iter().filter(|device| device.fences == host).partition(|device| device.bmc.is_some());
-    bmcs.iter().skip(1).for_each(|device| messages.add(Weight::Fencing, SECOND_BMC, &device.name));
+fn fencing(host: &str, devices: &[ImportedDevice], messages: &mut ImportMessages) -> HostFencing {
+    let (bmcs, others): (Vec<&ImportedDevice>, Vec<&ImportedDevice>) =
+        devices.iter().filter(|device| device.target_host == host).partition(|device| device.bmc.is_some());
+    bmcs.iter().skip(1).for_each(|device| messages.add(Severity::FencingMissing, SECOND_BMC, &device.name));
     let last_level = others.iter().map(|device| device.level).max().unwrap_or(0);
     HostFencing {
         name: host.to_owned(),
         bmc: bmcs.first().and_then(|device| device.bmc.clone()),
         bmc_level: bmcs.first().map_or(last_level.saturating_add(1), |device| device.level),
-        devices: others.into_iter().map(written_device).collect(),
+        device_tables: others.into_iter().map(format_device).collect(),
     }
 }
 
@@ -113,15 +113,19 @@ mod tests {
     fn init_gets_its_own_names_and_the_secrets_apart_from_the_text() {
         let cib = include_str!("../../commands/import/golden/crmsh.xml");
         let hosts = ["host3", "host2", "host1"].map(str::to_owned);
-        let import = for_init(cib, &hosts, |node| Some(node.replace('n', "host"))).unwrap();
+        let import = import_for_init(cib, &hosts, |node| Some(node.replace('n', "host"))).unwrap();
         let last = &import.hosts[2];
         let bmc = last.bmc.as_ref().unwrap();
         assert_eq!((bmc.address.as_str(), bmc.port, last.bmc_level), ("bmc-n1.lan", 623, 1));
-        assert!(last.devices.contains("fences = \"host1\"") && import.workloads.contains("\"host2\""));
-        assert!(bmc.password.is_some() && import.secrets.keys().any(|file| last.devices.contains(file)));
-        let text = format!("{}{}{:?}", last.devices, import.workloads, import.messages);
+        assert!(
+            last.device_tables.contains("fences = \"host1\"") && import.workload_tables.contains("\"host2\"")
+        );
+        assert!(
+            bmc.password.is_some() && import.secrets.keys().any(|file| last.device_tables.contains(file))
+        );
+        let text = format!("{}{}{:?}", last.device_tables, import.workload_tables, import.messages);
         assert!(!text.contains("Tulip") && !text.contains("EXAMPLE"), "{text}");
-        assert!(for_init(cib, &hosts, |_| None).err().unwrap().contains("the node n1"));
+        assert!(import_for_init(cib, &hosts, |_| None).err().unwrap().contains("the node n1"));
     }
 
     #[test]

@@ -4,14 +4,14 @@ use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 
 /// The most bytes that are read: ten times the CIB of a large cluster with its whole status.
-pub(crate) const BYTES_MAX: usize = 32 << 20;
+pub(crate) const MAX_BYTES: usize = 32 << 20;
 
 /// The first bytes of compressed files, and the program that unpacks them.
 const PACKED: [(&[u8], &str); 4] =
     [(b"\x1f\x8b", "gzip"), (b"BZh", "bzip2"), (b"\xfd7zXZ\0", "xz"), (b"\x28\xb5\x2f\xfd", "zstd")];
 
 /// The way out for whatever is not a CIB.
-pub(crate) const WAY_OUT: &str = "Save the configuration on a host of the Pacemaker cluster with `cibadmin --query >cib.xml`, and import cib.xml";
+pub(crate) const NOT_A_CIB_HINT: &str = "Save the configuration on a host of the Pacemaker cluster with `cibadmin --query >cib.xml`, and import cib.xml";
 
 /// What other outputs and files begin with in small letters, what they are, and how the same tool saves a CIB.
 const OTHERS: [(&[&str], &str, &str); 5] = [
@@ -31,14 +31,14 @@ const OTHERS: [(&[&str], &str, &str); 5] = [
 ];
 
 /// The XML in what was read, or why there is none and the way out.
-pub(crate) fn text(bytes: Vec<u8>) -> Result<String, String> {
-    let refused = |why: String| format!("{why}. {WAY_OUT}");
+pub(crate) fn extract_xml(bytes: Vec<u8>) -> Result<String, String> {
+    let refused = |why: String| format!("{why}. {NOT_A_CIB_HINT}");
     let bytes = match PACKED.iter().find(|(start, _)| bytes.starts_with(start)) {
         Some((_, program)) => unpacked(&bytes, program).map_err(refused)?,
         None => bytes,
     };
-    if bytes.len() > BYTES_MAX {
-        return Err(refused(format!("the input is larger than {} MiB", BYTES_MAX >> 20)));
+    if bytes.len() > MAX_BYTES {
+        return Err(refused(format!("the input is larger than {} MiB", MAX_BYTES >> 20)));
     }
     if bytes.get(257..262) == Some(b"ustar") {
         return Err(
@@ -89,10 +89,10 @@ fn unpacked(bytes: &[u8], program: &str) -> Result<Vec<u8>, String> {
     std::thread::scope(|scope| {
         // The program ends early if it cannot use its input, or if its output is too long.
         scope.spawn(|| stdin.map(|mut stdin| stdin.write_all(bytes)));
-        stdout.map(|stdout| stdout.take(BYTES_MAX as u64 + 1).read_to_end(&mut plain))
+        stdout.map(|stdout| stdout.take(MAX_BYTES as u64 + 1).read_to_end(&mut plain))
     });
     let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
-    if !output.status.success() && plain.len() <= BYTES_MAX {
+    if !output.status.success() && plain.len() <= MAX_BYTES {
         return Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
     Ok(plain)
@@ -121,7 +121,7 @@ mod tests {
             wide(u16::to_le_bytes),
             packed("gzip"),
         ] {
-            assert_eq!(text(bytes).as_deref(), Ok(XML));
+            assert_eq!(extract_xml(bytes).as_deref(), Ok(XML));
         }
     }
 }

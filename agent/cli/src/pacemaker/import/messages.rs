@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What a message is about, in the order in which it is read: the first can cost a service, and the last needs nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Weight {
+pub(super) enum Severity {
     /// A service that does not run in the new cluster yet.
-    Service,
+    ServiceNotImported,
     /// A host that no other host can switch off.
-    Fencing,
+    FencingMissing,
     /// Where, when and with what a service runs.
-    Placement,
+    PlacementDiffers,
     /// A step that is left to the administrator.
-    Step,
+    ManualStep,
     /// A setting that Pacemaker obeys, and that Palisade does not have.
-    Setting,
+    UnsupportedSetting,
     /// A setting that is not needed.
-    Unneeded,
+    UnneededSetting,
 }
 
 /// The things that one message names, each with details.
@@ -47,18 +47,18 @@ impl Kind {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Messages {
-    kinds: BTreeMap<(Weight, &'static str), Kind>,
+pub(super) struct ImportMessages {
+    kinds: BTreeMap<(Severity, &'static str), Kind>,
 }
 
-impl Messages {
+impl ImportMessages {
     /// Adds a thing to the message `text`, in which `{}` stands for all names, and `<is|are>` for the word that fits one or several.
-    pub(super) fn add(&mut self, weight: Weight, text: &'static str, name: &str) {
-        self.detail(weight, text, name, "");
+    pub(super) fn add(&mut self, weight: Severity, text: &'static str, name: &str) {
+        self.add_with_detail(weight, text, name, "");
     }
 
     /// Adds a thing to a message together with what it concerns, such as a setting with its resources.
-    pub(super) fn detail(&mut self, weight: Weight, text: &'static str, name: &str, detail: &str) {
+    pub(super) fn add_with_detail(&mut self, weight: Severity, text: &'static str, name: &str, detail: &str) {
         let order = self.kinds.len();
         let kind = self.kinds.entry((weight, text)).or_insert_with(|| Kind { order, ..Kind::default() });
         let (details, known) = kind.details.entry(name.to_owned()).or_insert_with(|| {
@@ -71,15 +71,15 @@ impl Messages {
     }
 
     /// Drops these messages, and those that need no attention.
-    pub(super) fn shorten(&mut self, texts: &[&str]) {
-        self.kinds.retain(|(weight, text), _| *weight != Weight::Unneeded && !texts.contains(text));
+    pub(super) fn prune(&mut self, texts: &[&str]) {
+        self.kinds.retain(|(weight, text), _| *weight != Severity::UnneededSetting && !texts.contains(text));
     }
 
     /// The messages, the weightiest first.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut kinds: Vec<_> = self.kinds.iter().collect();
         kinds.sort_by_key(|((weight, _), kind)| (*weight, kind.order));
-        let line = |((_, text), kind): (&(Weight, &str), &Kind)| {
+        let line = |((_, text), kind): (&(Severity, &str), &Kind)| {
             shown(&phrase(text, kind.names.len()).replacen("{}", &kind.named(), 1))
         };
         kinds.into_iter().map(line).collect()
@@ -87,7 +87,7 @@ impl Messages {
 }
 
 /// The message about a single thing.
-pub(super) fn sentence(text: &str, name: &str, detail: &str) -> String {
+pub(super) fn format_single(text: &str, name: &str, detail: &str) -> String {
     let name = if detail.is_empty() { format!("`{name}`") } else { format!("`{name}` ({detail})") };
     shown(&phrase(text, 1).replacen("{}", &name, 1))
 }
@@ -119,11 +119,11 @@ mod tests {
 
     #[test]
     fn things_of_one_kind_share_a_message() {
-        let mut messages = Messages::default();
-        messages.detail(Weight::Setting, "{} <was|were> left out", "on-fail", "db");
-        messages.add(Weight::Service, "resource<|s> {} <is|are> here", "<a|b>\u{1b}[2J{}");
+        let mut messages = ImportMessages::default();
+        messages.add_with_detail(Severity::UnsupportedSetting, "{} <was|were> left out", "on-fail", "db");
+        messages.add(Severity::ServiceNotImported, "resource<|s> {} <is|are> here", "<a|b>\u{1b}[2J{}");
         for (name, owner) in [("role", "web"), ("on-fail", "web"), ("timeout", "web"), ("on-fail", "db")] {
-            messages.detail(Weight::Setting, "{} <was|were> left out", name, owner);
+            messages.add_with_detail(Severity::UnsupportedSetting, "{} <was|were> left out", name, owner);
         }
         assert_eq!(
             messages.lines(),

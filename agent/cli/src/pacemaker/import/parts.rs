@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use palisade_core::config::{is_secret_name, is_secret_option, quote_toml};
 
 use super::cib::Primitive;
-use super::messages::Weight;
+use super::messages::Severity;
+use super::toml_format::{format_duration, inline_table};
 use super::values::is_true;
-use super::written::{table, time};
 
 /// Options that only say which address it is, how it is announced, or how it is labelled.
-pub(super) const ANNOUNCING: [&str; 11] = [
+pub(super) const IP_ADDRESS_OPTIONS: [&str; 11] = [
     "ip",
     "cidr_netmask",
     "nic",
@@ -27,7 +27,7 @@ pub(super) const ANNOUNCING: [&str; 11] = [
     "run_arping",
 ];
 /// Options that only matter to a migration, or to Pacemaker's own accounts.
-pub(super) const MIGRATING: [&str; 8] = [
+pub(super) const MIGRATION_OPTIONS: [&str; 8] = [
     "config",
     "hypervisor",
     "migration_transport",
@@ -53,15 +53,15 @@ const UNREADABLE: &str =
 
 /// A part as it is written, and what is to be said of it.
 #[derive(Debug, Default)]
-pub(super) struct Part {
+pub(super) struct ImportedPart {
     /// A table, or `None` if the part is to be written by hand.
-    pub(super) text: Option<String>,
+    pub(super) table: Option<String>,
     /// What the part was in Pacemaker.
     pub(super) comment: String,
     /// Why it cannot run as it stands, each with the detail that is at fault.
-    pub(super) faults: Vec<(&'static str, String)>,
+    pub(super) blocking_faults: Vec<(&'static str, String)>,
     /// What needs a look.
-    pub(super) remarks: Vec<(Weight, &'static str, String)>,
+    pub(super) remarks: Vec<(Severity, &'static str, String)>,
 }
 
 type Settings = Vec<(&'static str, String)>;
@@ -72,74 +72,80 @@ pub(super) fn is_secret(name: &str, value: &str) -> bool {
 }
 
 /// The primitive as a part.
-pub(super) fn part(primitive: &Primitive<'_>) -> Part {
+pub(super) fn convert_primitive(primitive: &Primitive<'_>) -> ImportedPart {
     let Primitive { id, agent, .. } = primitive;
-    let mut part = Part { comment: (*id).to_owned(), ..Part::default() };
+    let mut part = ImportedPart { comment: (*id).to_owned(), ..ImportedPart::default() };
     if let Some(description) = primitive.description {
         part.comment = format!("{id}: {description}");
     }
-    let rules = primitive.options.ruled.iter().map(|(name, _)| (RULE, (*name).to_owned()));
-    part.faults.extend(rules);
+    let rules = primitive.options.rule_dependent.iter().map(|(name, _)| (RULE, (*name).to_owned()));
+    part.blocking_faults.extend(rules);
     let kind = match (primitive.class, primitive.provider, *agent) {
         ("systemd" | "service", _, name) if !name.starts_with('/') => part.unit(name),
         ("lsb" | "service", _, path) if path.starts_with('/') => {
             let command = |action: &str| format!("[{}, {}]", quote_toml(path), quote_toml(action));
             let actions = ["start", "stop", "status"].map(|action| (action, command(action)));
-            Some(vec![("command", table(&actions))])
+            Some(vec![("command", inline_table(&actions))])
         }
         ("lsb", _, name) => {
-            part.remarks.push((Weight::Step, INIT_SCRIPT, String::new()));
+            part.remarks.push((Severity::ManualStep, INIT_SCRIPT, String::new()));
             part.unit(name)
         }
         ("ocf", "heartbeat", "IPaddr2") => address(primitive).or_else(|| Some(part.ocf(primitive))),
         ("ocf", "heartbeat", "VirtualDomain") => match domain(primitive) {
             Some(kind) => {
-                part.remarks.push((Weight::Step, DOMAIN, String::new()));
+                part.remarks.push((Severity::ManualStep, DOMAIN, String::new()));
                 Some(kind)
             }
             None => Some(part.ocf(primitive)),
         },
         _ if primitive.is_drbd() => {
-            part.remarks.push((Weight::Step, DRBD, String::new()));
+            part.remarks.push((Severity::ManualStep, DRBD, String::new()));
             // A part of this kind is promoted on one host, whatever these say.
             for name in
                 ["promotable", "promoted-max", "promoted-node-max", "master-max", "master-node-max", "notify"]
             {
-                primitive.meta.get(name);
+                primitive.meta.get_and_mark_used(name);
             }
-            primitive.options.get("drbd_resource").map(|resource| vec![("drbd", quote_toml(resource))])
+            primitive
+                .options
+                .get_and_mark_used("drbd_resource")
+                .map(|resource| vec![("drbd", quote_toml(resource))])
         }
         ("ocf", _, _) => Some(part.ocf(primitive)),
         ("", _, _) => {
-            part.faults.push((NO_TEMPLATE, primitive.template.unwrap_or_default().to_owned()));
+            part.blocking_faults.push((NO_TEMPLATE, primitive.template.unwrap_or_default().to_owned()));
             None
         }
         (class, _, _) => {
-            part.faults.push((CLASS, class.to_owned()));
+            part.blocking_faults.push((CLASS, class.to_owned()));
             None
         }
     };
     let Some(mut kind) = kind else {
         let options = part.options(&primitive.options);
-        let options =
-            if options.is_empty() { String::new() } else { format!(", options = {}", table(&options)) };
+        let options = if options.is_empty() {
+            String::new()
+        } else {
+            format!(", options = {}", inline_table(&options))
+        };
         part.comment =
             format!("{}: write this part by hand ({}{options})", part.comment, primitive.agent_name());
         return part;
     };
-    let limits = ["start", "stop"].map(|action| primitive.time_out(action).and_then(time));
+    let limits = ["start", "stop"].map(|action| primitive.timeout_ms(action).and_then(format_duration));
     let limits = ["start_timeout", "stop_timeout"].into_iter().zip(limits);
     kind.extend(limits.filter_map(|(name, limit)| Some((name, limit?))));
-    part.text = Some(table(&kind));
+    part.table = Some(inline_table(&kind));
     part
 }
 
-impl Part {
+impl ImportedPart {
     fn unit(&mut self, agent: &str) -> Option<Settings> {
         // Any other end belongs to the name, as in php8.2-fpm.
         let other = [".socket", ".mount", ".timer", ".path"].into_iter().find(|end| agent.ends_with(end));
         if let Some(end) = other {
-            self.faults.push((if end == ".mount" { MOUNT } else { NO_SERVICE }, agent.to_owned()));
+            self.blocking_faults.push((if end == ".mount" { MOUNT } else { NO_SERVICE }, agent.to_owned()));
             return None;
         }
         let end = if agent.ends_with(".service") { "" } else { ".service" };
@@ -152,21 +158,21 @@ impl Part {
         let mut settings = vec![("ocf", quote_toml(&format!("{provider}:{agent}")))];
         let options = self.options(options);
         if !options.is_empty() {
-            settings.push(("options", table(&options)));
+            settings.push(("options", inline_table(&options)));
         }
         settings
     }
 
-    fn options<'a>(&mut self, options: &super::settings::Settings<'a>) -> Vec<(&'a str, String)> {
+    fn options<'a>(&mut self, options: &super::settings::CibSettings<'a>) -> Vec<(&'a str, String)> {
         let mut written = Vec::new();
         for name in options.names() {
-            let value = options.get(name).unwrap_or_default();
+            let value = options.get_and_mark_used(name).unwrap_or_default();
             if !is_readable(name) {
-                self.remarks.push((Weight::Setting, UNREADABLE, name.to_owned()));
+                self.remarks.push((Severity::UnsupportedSetting, UNREADABLE, name.to_owned()));
             } else if value == "lrm://" {
-                self.faults.push((CIBSECRET, name.to_owned()));
+                self.blocking_faults.push((CIBSECRET, name.to_owned()));
             } else if is_secret(name, value) {
-                self.faults.push((SECRET, name.to_owned()));
+                self.blocking_faults.push((SECRET, name.to_owned()));
             } else {
                 written.push((name, quote_toml(value)));
             }
@@ -178,10 +184,11 @@ impl Part {
 /// `None`: the agent does more than to add an address, or finds the network by itself.
 fn address(primitive: &Primitive<'_>) -> Option<Settings> {
     let options = &primitive.options;
-    if options.names().any(|name| !ANNOUNCING.contains(&name)) {
+    if options.names().any(|name| !IP_ADDRESS_OPTIONS.contains(&name)) {
         return None;
     }
-    let option = |name: &str| options.get(name).map(str::trim).filter(|value| !value.is_empty());
+    let option =
+        |name: &str| options.get_and_mark_used(name).map(str::trim).filter(|value| !value.is_empty());
     let ip: IpAddr = option("ip")?.parse().ok()?;
     let prefix: u8 = option("cidr_netmask")?.parse().ok()?;
     let (bits, nic) = (if ip.is_ipv4() { 32 } else { 128 }, option("nic"));
@@ -197,17 +204,18 @@ fn address(primitive: &Primitive<'_>) -> Option<Settings> {
 /// `None`: the agent does more than to start a guest of QEMU from its file.
 fn domain(primitive: &Primitive<'_>) -> Option<Settings> {
     let options = &primitive.options;
-    let here = options.get("hypervisor").is_none_or(|uri| uri.is_empty() || uri == "qemu:///system");
-    if !here || options.names().any(|name| !MIGRATING.contains(&name)) {
+    let here =
+        options.get_and_mark_used("hypervisor").is_none_or(|uri| uri.is_empty() || uri == "qemu:///system");
+    if !here || options.names().any(|name| !MIGRATION_OPTIONS.contains(&name)) {
         return None;
     }
-    let file = options.get("config").filter(|file| file.starts_with('/'))?;
+    let file = options.get_and_mark_used("config").filter(|file| file.starts_with('/'))?;
     let name = std::path::Path::new(file).file_stem()?.to_str()?;
     let mut settings = vec![("domain", quote_toml(name)), ("xml", quote_toml(file))];
-    if is_true(primitive.meta.get("allow-migrate")) {
+    if is_true(primitive.meta.get_and_mark_used("allow-migrate")) {
         settings.push(("migrate", "true".to_owned()));
     }
-    Some(vec![("libvirt", table(&settings))])
+    Some(vec![("libvirt", inline_table(&settings))])
 }
 
 /// Agents are shell scripts, and get their options as variables.

@@ -2,11 +2,11 @@
 
 use std::cmp::Ordering;
 
-use super::cib::Member;
-use super::element::Element;
+use super::cib::CibNode;
+use super::element::CibElement;
 
 /// The members to which a rule applies. `None`: this depends on the time, or on what happens in the cluster.
-pub(super) fn members<'a>(rule: Element<'a>, nodes: &[Member<'a>]) -> Option<Vec<&'a str>> {
+pub(super) fn matching_nodes<'a>(rule: CibElement<'a>, nodes: &[CibNode<'a>]) -> Option<Vec<&'a str>> {
     let mut named = Vec::new();
     for node in nodes.iter().filter(|node| node.is_member) {
         if applies(rule, node, nodes)? {
@@ -16,9 +16,9 @@ pub(super) fn members<'a>(rule: Element<'a>, nodes: &[Member<'a>]) -> Option<Vec
     Some(named)
 }
 
-fn applies(rule: Element<'_>, node: &Member<'_>, nodes: &[Member<'_>]) -> Option<bool> {
+fn applies(rule: CibElement<'_>, node: &CibNode<'_>, nodes: &[CibNode<'_>]) -> Option<bool> {
     let (mut all, mut any) = (true, false);
-    for inner in rule.inner() {
+    for inner in rule.untracked_children() {
         let applies = match inner.tag() {
             "rule" => applies(inner, node, nodes)?,
             "expression" => is_true_of(inner, node, nodes)?,
@@ -30,7 +30,7 @@ fn applies(rule: Element<'_>, node: &Member<'_>, nodes: &[Member<'_>]) -> Option
     Some(if rule.attribute("boolean-op") == Some("or") { any } else { all })
 }
 
-fn is_true_of(expression: Element<'_>, node: &Member<'_>, nodes: &[Member<'_>]) -> Option<bool> {
+fn is_true_of(expression: CibElement<'_>, node: &CibNode<'_>, nodes: &[CibNode<'_>]) -> Option<bool> {
     if expression.attribute("value-source").is_some_and(|source| source != "literal") {
         return None;
     }

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::element::Element;
-use super::values::score;
+use super::element::CibElement;
+use super::values::parse_score;
 
 #[derive(Debug)]
 struct Setting<'a> {
@@ -17,18 +17,20 @@ struct Setting<'a> {
 
 /// The settings of one thing.
 #[derive(Debug, Default)]
-pub(super) struct Settings<'a> {
+pub(super) struct CibSettings<'a> {
     settings: BTreeMap<&'a str, Setting<'a>>,
     /// The settings of all things of this kind, which count where the thing has none of its own.
-    pub(super) defaults: Option<Rc<Settings<'a>>>,
+    pub(super) defaults: Option<Rc<CibSettings<'a>>>,
     /// Those that only apply under a rule, each with its owner.
-    pub(super) ruled: Vec<(&'a str, &'a str)>,
+    pub(super) rule_dependent: Vec<(&'a str, &'a str)>,
 }
 
-impl<'a> Settings<'a> {
+impl<'a> CibSettings<'a> {
     /// The value, which the new file obeys.
-    pub(super) fn get(&self, name: &str) -> Option<&'a str> {
-        let Some(setting) = self.settings.get(name) else { return self.defaults.as_ref()?.get(name) };
+    pub(super) fn get_and_mark_used(&self, name: &str) -> Option<&'a str> {
+        let Some(setting) = self.settings.get(name) else {
+            return self.defaults.as_ref()?.get_and_mark_used(name);
+        };
         setting.is_used.set(true);
         Some(setting.value)
     }
@@ -39,16 +41,16 @@ impl<'a> Settings<'a> {
     }
 
     /// Whether the value calls for something. Only then does the setting count as obeyed.
-    pub(super) fn says(&self, name: &str, calls: impl Fn(Option<&str>) -> bool) -> bool {
+    pub(super) fn mark_used_if(&self, name: &str, calls: impl Fn(Option<&str>) -> bool) -> bool {
         match self.settings.get(name) {
-            Some(setting) => calls(Some(setting.value)) && self.get(name).is_some(),
-            None => self.defaults.as_ref().is_some_and(|defaults| defaults.says(name, calls)),
+            Some(setting) => calls(Some(setting.value)) && self.get_and_mark_used(name).is_some(),
+            None => self.defaults.as_ref().is_some_and(|defaults| defaults.mark_used_if(name, calls)),
         }
     }
 
     /// The first that is set of a setting's names.
-    pub(super) fn either(&self, names: &[&str]) -> Option<&'a str> {
-        names.iter().find_map(|name| self.get(name)).filter(|value| !value.is_empty())
+    pub(super) fn first_of(&self, names: &[&str]) -> Option<&'a str> {
+        names.iter().find_map(|name| self.get_and_mark_used(name)).filter(|value| !value.is_empty())
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &'a str> {
@@ -67,25 +69,30 @@ impl<'a> Settings<'a> {
     }
 
     /// Adds those of an owner's sets. The set with the highest score comes first, and the first value counts.
-    pub(super) fn add_sets(&mut self, mut sets: Vec<Element<'a>>, owner: &'a str, resolve: Resolve<'_, 'a>) {
-        sets.sort_by_key(|set| Reverse(score(set.attribute("score"))));
+    pub(super) fn add_sets(
+        &mut self,
+        mut sets: Vec<CibElement<'a>>,
+        owner: &'a str,
+        resolve: Resolve<'_, 'a>,
+    ) {
+        sets.sort_by_key(|set| Reverse(parse_score(set.attribute("score"))));
         for set in sets {
-            let is_ruled = set.inner().any(|inner| inner.tag() == "rule");
+            let is_ruled = set.untracked_children().any(|inner| inner.tag() == "rule");
             for written in set.children("nvpair") {
                 let pair = resolve(written);
                 let name = written.attribute("name").or_else(|| pair.attribute("name")).unwrap_or_default();
                 match pair.attribute("value") {
-                    Some(_) if is_ruled => self.ruled.push((name, owner)),
+                    Some(_) if is_ruled => self.rule_dependent.push((name, owner)),
                     Some(value) => self.add(name, value, owner),
                     // Without a value, Pacemaker ignores it.
                     None => {}
                 }
             }
             // The message about the settings tells of the rule.
-            set.children("rule").for_each(Element::settle);
+            set.children("rule").for_each(CibElement::mark_reported);
         }
     }
 }
 
 /// Finds the element that another one refers to.
-pub(super) type Resolve<'f, 'a> = &'f dyn Fn(Element<'a>) -> Element<'a>;
+pub(super) type Resolve<'f, 'a> = &'f dyn Fn(CibElement<'a>) -> CibElement<'a>;

@@ -1,15 +1,15 @@
 //! The fencing topology of Pacemaker: which devices switch a host, and in which order. Pure.
 
 use super::cib::Cib;
-use super::element::Element;
-use super::messages::{Messages, Weight};
-use super::values::{Pattern, names};
+use super::element::CibElement;
+use super::messages::{ImportMessages, Severity};
+use super::values::{NamePattern, parse_list};
 
 const LEFT_OUT: &str = "fencing level<|s> {} <was|were> left out, because <it names|they name> no host of the new cluster, or no level from 1 to 9. Write `level` into the [[device]] tables of <this level|these levels> by hand";
 
 /// The levels of the hosts.
 #[derive(Debug, Default)]
-pub(super) struct Topology<'a> {
+pub(super) struct FencingTopology<'a> {
     levels: Vec<Level<'a>>,
 }
 
@@ -21,19 +21,19 @@ struct Level<'a> {
     devices: Vec<String>,
 }
 
-impl<'a> Topology<'a> {
+impl<'a> FencingTopology<'a> {
     /// Levels name their hosts, or a pattern of the hosts' names, or an attribute of the hosts. The name comes before the others.
-    pub(super) fn read(cib: &Cib<'a>, hosts: &[&'a str], messages: &mut Messages) -> Self {
+    pub(super) fn read(cib: &Cib<'a>, hosts: &[&'a str], messages: &mut ImportMessages) -> Self {
         let mut topology = Self::default();
-        let (named, others): (Vec<Element<'_>>, Vec<Element<'_>>) =
-            cib.levels.iter().copied().partition(|level| level.attribute("target").is_some());
+        let (named, others): (Vec<CibElement<'_>>, Vec<CibElement<'_>>) =
+            cib.fencing_levels.iter().copied().partition(|level| level.attribute("target").is_some());
         for levels in [named, others] {
             let known: Vec<&str> = topology.levels.iter().map(|level| level.host).collect();
             for level in levels {
-                level.keep();
+                level.mark_used();
                 let index = level.attribute("index").and_then(|index| index.parse().ok());
-                let devices = names(level.attribute("devices").unwrap_or_default());
-                let pattern = level.attribute("target-pattern").and_then(Pattern::new);
+                let devices = parse_list(level.attribute("devices").unwrap_or_default());
+                let pattern = level.attribute("target-pattern").and_then(NamePattern::new);
                 let attribute = level.attribute("target-attribute").zip(level.attribute("target-value"));
                 let has = |host: &str| {
                     let mut members = cib.nodes.iter().filter(|node| node.name == host);
@@ -53,7 +53,7 @@ impl<'a> Topology<'a> {
                         let level = |host| Level { id: level.id(), host, index, devices: devices.clone() };
                         topology.levels.extend(targets.into_iter().map(level));
                     }
-                    _ => messages.add(Weight::Fencing, LEFT_OUT, level.id()),
+                    _ => messages.add(Severity::FencingMissing, LEFT_OUT, level.id()),
                 }
             }
         }

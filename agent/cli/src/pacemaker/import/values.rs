@@ -4,10 +4,10 @@ use palisade_agent::workload::ocf;
 use regex_lite::Regex;
 
 /// The score that stands for "must", and its negative for "must not".
-pub(super) const INFINITY: i64 = 1_000_000;
+pub(super) const SCORE_INFINITY: i64 = 1_000_000;
 
 /// A time, which Pacemaker also takes as a duration of ISO 8601.
-pub(super) fn milliseconds(text: &str) -> Option<u64> {
+pub(super) fn parse_duration_ms(text: &str) -> Option<u64> {
     let Some(duration) = text.trim().strip_prefix('P') else { return ocf::parse_duration_ms(text) };
     let (mut ms, mut number, mut is_time) = (0u64, 0u64, false);
     for letter in duration.chars() {
@@ -34,7 +34,7 @@ pub(super) fn milliseconds(text: &str) -> Option<u64> {
 }
 
 /// A list as Pacemaker takes it.
-pub(super) fn names(text: &str) -> Vec<String> {
+pub(super) fn parse_list(text: &str) -> Vec<String> {
     let names = text.split([',', ';', ' ', '\t', '\n']).filter(|name| !name.is_empty());
     names.map(str::to_owned).collect()
 }
@@ -52,22 +52,22 @@ pub(super) fn is_false(value: Option<&str>) -> bool {
 }
 
 /// A score. An invalid one counts as zero.
-pub(super) fn score(text: Option<&str>) -> i64 {
+pub(super) fn parse_score(text: Option<&str>) -> i64 {
     match text.unwrap_or_default().trim() {
-        "INFINITY" | "+INFINITY" | "infinity" | "+infinity" => INFINITY,
-        "-INFINITY" | "-infinity" => -INFINITY,
-        number => number.parse().unwrap_or(0).clamp(-INFINITY, INFINITY),
+        "INFINITY" | "+INFINITY" | "infinity" | "+infinity" => SCORE_INFINITY,
+        "-INFINITY" | "-infinity" => -SCORE_INFINITY,
+        number => number.parse().unwrap_or(0).clamp(-SCORE_INFINITY, SCORE_INFINITY),
     }
 }
 
 /// An extended regular expression, as Pacemaker takes it for names. One that begins with `!` matches all other names.
 #[derive(Debug)]
-pub(super) struct Pattern {
+pub(super) struct NamePattern {
     names: Regex,
     is_inverted: bool,
 }
 
-impl Pattern {
+impl NamePattern {
     pub(super) fn new(text: &str) -> Option<Self> {
         let names = Regex::new(text.strip_prefix('!').unwrap_or(text)).ok()?;
         Some(Self { names, is_inverted: text.starts_with('!') })
@@ -96,9 +96,10 @@ mod tests {
             ("", None),
             ("99999999999999999999", None),
         ] {
-            assert_eq!(milliseconds(text), ms, "{text}");
+            assert_eq!(parse_duration_ms(text), ms, "{text}");
         }
-        let scores = ["INFINITY", "-INFINITY", "50", "-9999999", "red", ""].map(|text| score(Some(text)));
-        assert_eq!(scores, [INFINITY, -INFINITY, 50, -INFINITY, 0, 0]);
+        let scores =
+            ["INFINITY", "-INFINITY", "50", "-9999999", "red", ""].map(|text| parse_score(Some(text)));
+        assert_eq!(scores, [SCORE_INFINITY, -SCORE_INFINITY, 50, -SCORE_INFINITY, 0, 0]);
     }
 }

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cib::{Cib, Primitive};
-use super::constraints::Location;
-use super::messages::{Messages, Weight};
-use super::parts::{self, Part};
-use super::units::{PARTS_MAX, Place, Sources, Units};
-use super::values::{INFINITY, is_false, is_true, score};
-use super::written::label;
+use super::constraints::LocationConstraint;
+use super::messages::{ImportMessages, Severity};
+use super::parts::{self, ImportedPart};
+use super::resource_units::{MAX_PARTS, ResourceMapping, SourceConstraints, WorkloadUnits};
+use super::toml_format::sanitize_name;
+use super::values::{SCORE_INFINITY, is_false, is_true, parse_score};
 
 const STOPPED: &str = "workload<|s> {} <is|are> commented out, because Pacemaker has stopped <it|them> (target-role=Stopped), and Palisade would start <it|them>. To start <it|them>, remove the # before the lines";
 const UNMANAGED: &str = "workload<|s> {} <is|are> commented out, because <it is|they are> unmanaged in Pacemaker (is-managed=false), and Palisade would start <it|them>. To start <it|them>, remove the # before the lines";
@@ -24,31 +24,31 @@ const FENCE_HOST: &str =
     "constraint<|s> {} <was|were> left out, because every host with a quorum can use all fence devices";
 
 #[derive(Debug, Default)]
-pub(super) struct Workload {
+pub(super) struct ImportedWorkload {
     pub(super) name: String,
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<ImportedPart>,
     pub(super) hosts: Vec<String>,
     /// The workloads that have to run before this one can start, by their place in the list.
     pub(super) start_after: BTreeSet<usize>,
     pub(super) anti_affinity: Option<String>,
     pub(super) priority: i64,
     /// The constraints that its settings come from.
-    pub(super) sources: Sources,
+    pub(super) source_constraints: SourceConstraints,
     /// Why it is written as a comment.
-    pub(super) held: Vec<String>,
+    pub(super) disabled_reasons: Vec<String>,
 }
 
 /// The workloads, and what is to be said of them.
-pub(super) fn workloads<'a>(
+pub(super) fn convert_workloads<'a>(
     cib: &'a Cib<'a>,
     hosts: &[&str],
-    messages: &mut Messages,
-) -> Result<Vec<Workload>, String> {
-    let mut units = Units::new(cib, messages)?;
+    messages: &mut ImportMessages,
+) -> Result<Vec<ImportedWorkload>, String> {
+    let mut units = WorkloadUnits::new(cib, messages)?;
     let mut apart = units.apart(cib);
     let mut preferences = units.preferences(cib, hosts);
     let mut orders = units.orders(cib);
-    let opt_in = is_false(cib.properties.get("symmetric-cluster"));
+    let opt_in = is_false(cib.properties.get_and_mark_used("symmetric-cluster"));
     let mut workloads = Vec::new();
     for index in 0..units.units.len() {
         let allowed = preferences.remove(&index).unwrap_or_default().allowed(hosts, opt_in);
@@ -61,12 +61,12 @@ pub(super) fn workloads<'a>(
 }
 
 /// Without those whose parts are in another one.
-fn without_empty(workloads: Vec<Workload>) -> Vec<Workload> {
+fn without_empty(workloads: Vec<ImportedWorkload>) -> Vec<ImportedWorkload> {
     let mut places = BTreeMap::new();
     for (index, _) in workloads.iter().enumerate().filter(|(_, workload)| !workload.parts.is_empty()) {
         places.insert(index, places.len());
     }
-    let moved = |mut workload: Workload| {
+    let moved = |mut workload: ImportedWorkload| {
         workload.start_after =
             workload.start_after.iter().filter_map(|first| places.get(first)).copied().collect();
         workload
@@ -74,7 +74,7 @@ fn without_empty(workloads: Vec<Workload>) -> Vec<Workload> {
     workloads.into_iter().filter(|workload| !workload.parts.is_empty()).map(moved).collect()
 }
 
-impl<'a> Units<'a, '_> {
+impl<'a> WorkloadUnits<'a, '_> {
     /// The names in `anti_affinity`, by unit: all units with one name are to be kept apart from each other.
     fn apart(&mut self, cib: &Cib<'a>) -> BTreeMap<usize, String> {
         let pair = |one: usize, other: usize| (one.min(other), one.max(other));
@@ -82,18 +82,19 @@ impl<'a> Units<'a, '_> {
         let mut found = Vec::new();
         for colocation in &cib.constraints.colocations {
             let (id, score) = (colocation.constraint.id(), colocation.score);
-            let (Some(one), Some(other)) = (self.unit(colocation.resource), self.unit(colocation.with))
+            let (Some(one), Some(other)) =
+                (self.unit_index(colocation.resource), self.unit_index(colocation.with_resource))
             else {
                 continue;
             };
             if score >= 0 {
-                if score >= INFINITY || (one == other && score > 0) {
-                    self.credit(one, "parts", colocation.constraint);
+                if score >= SCORE_INFINITY || (one == other && score > 0) {
+                    self.add_source(one, "parts", colocation.constraint);
                 }
-            } else if score > -INFINITY {
-                self.messages.add(Weight::Placement, AVOIDS, id);
+            } else if score > -SCORE_INFINITY {
+                self.messages.add(Severity::PlacementDiffers, AVOIDS, id);
             } else if one == other {
-                self.messages.add(Weight::Placement, ONE_UNIT, id);
+                self.messages.add(Severity::PlacementDiffers, ONE_UNIT, id);
             } else {
                 never.insert(pair(one, other));
                 found.push((colocation.constraint, one, other));
@@ -105,7 +106,7 @@ impl<'a> Units<'a, '_> {
                 members.all(|(member, _)| never.contains(&pair(new, *member)))
             };
             let name = match (names.get(&one), names.get(&other)) {
-                (None, None) => self.units.get(other).map(|unit| label(unit.name)),
+                (None, None) => self.units.get(other).map(|unit| sanitize_name(unit.name)),
                 (Some(a), Some(b)) if a == b => Some(a.clone()),
                 (Some(name), None) if joins(other, name) => Some(name.clone()),
                 (None, Some(name)) if joins(one, name) => Some(name.clone()),
@@ -114,9 +115,9 @@ impl<'a> Units<'a, '_> {
             match name {
                 Some(name) => {
                     names.extend([(one, name.clone()), (other, name)]);
-                    self.credit(one, "anti_affinity", constraint);
+                    self.add_source(one, "anti_affinity", constraint);
                 }
-                None => self.messages.add(Weight::Placement, TOO_MANY_APART, constraint.id()),
+                None => self.messages.add(Severity::PlacementDiffers, TOO_MANY_APART, constraint.id()),
             }
         }
         names
@@ -125,20 +126,31 @@ impl<'a> Units<'a, '_> {
     /// The units that each one waits for.
     fn orders(&mut self, cib: &Cib<'a>) -> BTreeMap<usize, BTreeSet<usize>> {
         let mut orders: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
-        for order in &cib.constraints.orders {
-            order.constraint.keep();
-            match (self.unit(order.first), self.place(order.first), self.unit(order.then)) {
-                (Some(first), _, Some(then)) if first == then => self.credit(then, "parts", order.constraint),
+        for order in &cib.constraints.orderings {
+            order.constraint.mark_used();
+            match (self.unit_index(order.first), self.mapping(order.first), self.unit_index(order.then)) {
+                (Some(first), _, Some(then)) if first == then => {
+                    self.add_source(then, "parts", order.constraint)
+                }
                 (Some(first), _, Some(then)) => {
                     orders.entry(then).or_default().insert(first);
-                    self.credit(then, "start_after", order.constraint);
+                    self.add_source(then, "start_after", order.constraint);
                 }
-                (None, Some(Place::Clone | Place::Promotable | Place::Other), Some(then)) => {
-                    let name = self.units.get(then).map(|unit| label(unit.name)).unwrap_or_default();
-                    self.messages.detail(Weight::Placement, DOES_NOT_WAIT, &name, order.first);
-                    self.lose(order.constraint);
+                (
+                    None,
+                    Some(ResourceMapping::Clone | ResourceMapping::Promotable | ResourceMapping::Other),
+                    Some(then),
+                ) => {
+                    let name = self.units.get(then).map(|unit| sanitize_name(unit.name)).unwrap_or_default();
+                    self.messages.add_with_detail(
+                        Severity::PlacementDiffers,
+                        DOES_NOT_WAIT,
+                        &name,
+                        order.first,
+                    );
+                    self.report_dropped_constraint(order.constraint);
                 }
-                _ => self.lose(order.constraint),
+                _ => self.report_dropped_constraint(order.constraint),
             }
         }
         orders
@@ -148,61 +160,62 @@ impl<'a> Units<'a, '_> {
     fn preferences(&mut self, cib: &'a Cib<'a>, hosts: &[&str]) -> BTreeMap<usize, Preferences<'a>> {
         let mut preferences: BTreeMap<usize, Preferences<'_>> = BTreeMap::new();
         for location in &cib.constraints.locations {
-            location.constraint.keep();
+            location.constraint.mark_used();
             if !location.nodes.is_empty() && !location.nodes.iter().any(|node| hosts.contains(node)) {
-                self.messages.add(Weight::Setting, NO_MEMBER, location.constraint.id());
-                location.constraint.settle();
+                self.messages.add(Severity::UnsupportedSetting, NO_MEMBER, location.constraint.id());
+                location.constraint.mark_reported();
                 continue;
             }
             let mut named = BTreeSet::new();
             for resource in &location.resources {
-                match (self.unit(resource), self.place(resource)) {
+                match (self.unit_index(resource), self.mapping(resource)) {
                     (Some(unit), _) => {
                         named.insert(unit);
                     }
-                    (None, Some(Place::FenceDevice)) => {
-                        self.messages.add(Weight::Unneeded, FENCE_HOST, location.constraint.id());
-                        location.constraint.settle();
+                    (None, Some(ResourceMapping::FenceDevice)) => {
+                        self.messages.add(Severity::UnneededSetting, FENCE_HOST, location.constraint.id());
+                        location.constraint.mark_reported();
                     }
-                    _ => self.lose(location.constraint),
+                    _ => self.report_dropped_constraint(location.constraint),
                 }
             }
             for unit in named {
-                self.credit(unit, "hosts", location.constraint);
+                self.add_source(unit, "hosts", location.constraint);
                 preferences.entry(unit).or_default().add(location);
             }
         }
         preferences
     }
 
-    fn workload(&mut self, index: usize, hosts: Vec<String>) -> Workload {
-        let Some(unit) = self.units.get_mut(index) else { return Workload::default() };
-        let (primitives, name) = (std::mem::take(&mut unit.primitives), label(unit.name));
-        let priorities = primitives.iter().filter_map(|primitive| primitive.meta.get("priority"));
-        let priority = priorities.map(|text| score(Some(text)).clamp(-1000, 1000)).max().unwrap_or(0);
-        let mut workload = Workload { name, hosts, priority, ..Workload::default() };
+    fn workload(&mut self, index: usize, hosts: Vec<String>) -> ImportedWorkload {
+        let Some(unit) = self.units.get_mut(index) else { return ImportedWorkload::default() };
+        let (primitives, name) = (std::mem::take(&mut unit.primitives), sanitize_name(unit.name));
+        let priorities =
+            primitives.iter().filter_map(|primitive| primitive.meta.get_and_mark_used("priority"));
+        let priority = priorities.map(|text| parse_score(Some(text)).clamp(-1000, 1000)).max().unwrap_or(0);
+        let mut workload = ImportedWorkload { name, hosts, priority, ..ImportedWorkload::default() };
         for primitive in primitives.iter().copied() {
-            let part = parts::part(primitive);
+            let part = parts::convert_primitive(primitive);
             for (weight, text, detail) in &part.remarks {
-                self.messages.detail(*weight, text, primitive.id, detail);
+                self.messages.add_with_detail(*weight, text, primitive.id, detail);
             }
-            for (why, detail) in &part.faults {
-                self.hold(index, why, &detail_of(primitive.id, detail));
+            for (why, detail) in &part.blocking_faults {
+                self.disable_unit(index, why, &detail_of(primitive.id, detail));
             }
             for why in asleep(primitive) {
-                self.hold(index, why, primitive.id);
+                self.disable_unit(index, why, primitive.id);
             }
             workload.parts.push(part);
         }
-        if workload.parts.len() > PARTS_MAX {
-            self.hold(index, TOO_MANY_PARTS, "");
+        if workload.parts.len() > MAX_PARTS {
+            self.disable_unit(index, TOO_MANY_PARTS, "");
         }
         if workload.hosts.is_empty() && !workload.parts.is_empty() {
-            self.hold(index, NO_HOST, "");
+            self.disable_unit(index, NO_HOST, "");
         }
         if let Some(unit) = self.units.get_mut(index) {
-            workload.held = std::mem::take(&mut unit.held);
-            workload.sources = std::mem::take(&mut unit.sources);
+            workload.disabled_reasons = std::mem::take(&mut unit.disabled_reasons);
+            workload.source_constraints = std::mem::take(&mut unit.source_constraints);
         }
         workload
     }
@@ -221,14 +234,14 @@ struct Preferences<'a> {
 }
 
 impl<'a> Preferences<'a> {
-    fn add(&mut self, location: &Location<'a>) {
+    fn add(&mut self, location: &LocationConstraint<'a>) {
         for node in &location.nodes {
             let score = self.scores.entry(node).or_default();
             // "Must not" outweighs all else.
-            *score = if *score <= -INFINITY || location.score <= -INFINITY {
-                -INFINITY
+            *score = if *score <= -SCORE_INFINITY || location.score <= -SCORE_INFINITY {
+                -SCORE_INFINITY
             } else {
-                (*score + location.score).clamp(1 - INFINITY, INFINITY)
+                (*score + location.score).clamp(1 - SCORE_INFINITY, SCORE_INFINITY)
             };
             if location.is_exclusive {
                 self.only.insert(node);
@@ -243,7 +256,7 @@ impl<'a> Preferences<'a> {
         let scores = hosts.iter().filter(can_run).filter_map(|host| Some((score(host)?, *host)));
         let mut allowed: Vec<(i64, &str)> = scores.filter(|(score, _)| *score >= 0).collect();
         allowed.sort_by_key(|(score, _)| std::cmp::Reverse(*score));
-        allowed.into_iter().map(|(_, host)| label(host)).collect()
+        allowed.into_iter().map(|(_, host)| sanitize_name(host)).collect()
     }
 }
 
@@ -251,8 +264,8 @@ impl<'a> Preferences<'a> {
 fn asleep(primitive: &Primitive<'_>) -> impl Iterator<Item = &'static str> {
     let is_stopped = |role: Option<&str>| role.is_some_and(|role| role.eq_ignore_ascii_case("stopped"));
     let (meta, mut why) = (&primitive.meta, Vec::new());
-    why.extend(meta.says("target-role", is_stopped).then_some(STOPPED));
-    why.extend(meta.says("is-managed", is_false).then_some(UNMANAGED));
-    why.extend(meta.says("maintenance", is_true).then_some(MAINTENANCE));
+    why.extend(meta.mark_used_if("target-role", is_stopped).then_some(STOPPED));
+    why.extend(meta.mark_used_if("is-managed", is_false).then_some(UNMANAGED));
+    why.extend(meta.mark_used_if("maintenance", is_true).then_some(MAINTENANCE));
     why.into_iter()
 }

@@ -11,7 +11,7 @@ use palisade_core::config::{Cluster, Host, Workload};
 use palisade_guests::cpu_compatibility::libvirt_uri;
 use palisade_os::program::{self, TimeLimit};
 
-use crate::guests::processors::misfits;
+use crate::guests::processors::compatibility_warnings;
 
 /// The settings of libvirt's QEMU driver.
 const SETTINGS: &str = "/etc/libvirt/qemu.conf";
@@ -20,7 +20,7 @@ const PORT: u16 = 49152;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Warnings. None, if no workload that this host may run is migrated live.
-pub(super) fn told(cluster: &Cluster) -> Vec<String> {
+pub(super) fn migration_warnings(cluster: &Cluster) -> Vec<String> {
     let Some(me) = identity::find_local_host(cluster) else { return Vec::new() };
     let guests: Vec<&Workload> = cluster
         .workloads
@@ -32,7 +32,7 @@ pub(super) fn told(cluster: &Cluster) -> Vec<String> {
     let of_host = |other: &Host| {
         let shared = guests.iter().filter(|guest| guest.hosts.contains(&other.id));
         let moves: Vec<_> = shared.map(|guest| (*guest, me.name.as_str(), other.name.as_str())).collect();
-        unreachable(&other.name).map_or_else(|| misfits(&me.name, &moves), |why| vec![why])
+        unreachable(&other.name).map_or_else(|| compatibility_warnings(&me.name, &moves), |why| vec![why])
     };
     let unlocked = guests.first().and_then(|_| {
         let settings = std::fs::read_to_string(SETTINGS).ok()?;

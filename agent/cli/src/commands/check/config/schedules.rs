@@ -8,9 +8,9 @@ use palisade_core::config::{
 use palisade_proto::Duration;
 
 /// One line for each. Empty if the configuration has none.
-pub(super) fn in_words(cluster: &Cluster) -> String {
+pub(super) fn describe(cluster: &Cluster) -> String {
     let mut lines: Vec<String> = cluster.backup_tables().map(backup).collect();
-    lines.extend(crate::backups::covered_guests(cluster));
+    lines.extend(crate::backups::describe_covered_guests(cluster));
     lines.extend(cluster.notify_channels.iter().map(channel));
     lines.extend(cluster.workloads.iter().filter_map(|workload| {
         let (name, failback) = (&workload.name, workload.failback.as_ref()?);

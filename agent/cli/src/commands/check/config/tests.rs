@@ -28,7 +28,7 @@ fn file(dir: &TempDir, key: &str) -> std::path::PathBuf {
 }
 
 fn write_key(path: &Path) {
-    std::fs::write(path, keys::fresh().unwrap().as_bytes()).unwrap();
+    std::fs::write(path, keys::generate_key().unwrap().as_bytes()).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
 }
 
@@ -39,7 +39,7 @@ fn a_sound_configuration_is_summed_up() {
     write_key(&key);
     let file = file(&dir, &format!("file = {key:?}"));
     assert_eq!(check(&file).unwrap(), ExitCode::SUCCESS);
-    let text = summary(&checked_configuration(&file).unwrap());
+    let text = summary(&load_config_without_fallback(&file).unwrap());
     assert!(
         text.starts_with("cluster `x`: 2 hosts, no witness, 0 fence devices, 0 workloads; digest "),
         "{text}"
@@ -118,7 +118,7 @@ fn without_root_it_says_that_it_needs_root() {
     let file = file(&dir, &format!("file = {key:?}"));
     let failure = palisade_agent::testing::agent::run_unprivileged(move || check(&file)).unwrap_err();
     assert_eq!(
-        (failure.status, failure.message.as_str()),
+        (failure.exit_status, failure.message.as_str()),
         (
             2,
             "only root can read 1 of the keys and passwords that the configuration names. Run the same command with sudo"
@@ -135,9 +135,9 @@ fn a_missing_key_and_a_missing_file_are_each_one_message_and_status_2() {
         "cluster key 1: secret /nonexistent/key: No such file or directory (os error 2). Write the secret into this file, or \
              correct the path"
     );
-    assert_eq!(failure.status, 2);
+    assert_eq!(failure.exit_status, 2);
     let failure = check(&dir.path().join("none.toml")).unwrap_err();
-    assert!(failure.status == 2 && failure.message.contains("none.toml"), "{}", failure.message);
+    assert!(failure.exit_status == 2 && failure.message.contains("none.toml"), "{}", failure.message);
 }
 
 /// A configuration whose host `a` is this machine, with a workload and more tables. `DIR` stands for the directory.
@@ -183,7 +183,7 @@ fn write_secret(path: &Path, text: &str) {
 #[test]
 #[ignore = "needs root"]
 fn schedules_are_said_back_in_words() {
-    let text = summary(&checked_configuration(&with_jobs(&TempDir::new(), JOBS)).unwrap());
+    let text = summary(&load_config_without_fallback(&with_jobs(&TempDir::new(), JOBS)).unwrap());
     let schedules: Vec<&str> =
         text.lines().skip_while(|line| !line.starts_with("SCHEDULES")).skip(1).collect();
     assert_eq!(
@@ -202,15 +202,15 @@ fn schedules_are_said_back_in_words() {
 #[ignore = "needs root"]
 fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
     let dir = TempDir::new();
-    let cluster = checked_configuration(&with_jobs(&dir, JOBS)).unwrap();
+    let cluster = load_config_without_fallback(&with_jobs(&dir, JOBS)).unwrap();
     let judged = |environment: &str, url: &str| {
         write_secret(&dir.path().join("env"), environment);
         write_secret(&dir.path().join("url"), url);
-        objections::judge(&cluster, SecretFiles::CURRENT)
+        config_checks::check_config(&cluster, SecretFiles::CURRENT)
     };
     let sound = judged("\u{feff}export A=\"b\" # id\r\nB=c\r\n", "\u{feff}# chat\r\nhttps://chat.lan/x\r\n");
-    assert_eq!((sound.notes, sound.faults), (vec![], vec![]));
-    let [before, check] = sound.doubts.as_slice() else { panic!("{:?}", sound.doubts) };
+    assert_eq!((sound.skipped, sound.errors), (vec![], vec![]));
+    let [before, check] = sound.warnings.as_slice() else { panic!("{:?}", sound.warnings) };
     assert!(
         before.starts_with("`before` of backup `shop`") && before.contains("/dump is missing"),
         "{before}"
@@ -221,7 +221,7 @@ fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
         ("RESTIC_REPOSITORY=/mnt/old", "https://chat.lan/x", "made with this line are in /mnt/old"),
         ("", "URL=https://chat.lan/x", "url does not contain one URL"),
     ] {
-        let faults = judged(environment, url).faults;
+        let faults = judged(environment, url).errors;
         assert!(matches!(faults.as_slice(), [fault] if fault.contains(why)), "{faults:?}");
     }
 }
@@ -238,11 +238,11 @@ fn a_push_is_judged_by_the_new_environment() {
     write_secret(&dir.path().join("url"), "https://chat.lan/x");
     for (present, new) in [(wrong, "A=b"), ("A=b", wrong)] {
         write_secret(&path, present);
-        let sent = [(&path, new), (&config, &text)].map(|(path, content)| crate::parcel::Packed {
+        let sent = [(&path, new), (&config, &text)].map(|(path, content)| crate::file_bundle::BundledFile {
             path,
             mode: 0o600,
             content: content.as_bytes(),
         });
-        assert_eq!(crate::staged::stage(&sent, &config).is_err(), new == wrong, "{new}");
+        assert_eq!(crate::staged_files::stage(&sent, &config).is_err(), new == wrong, "{new}");
     }
 }

@@ -6,51 +6,54 @@ use palisade_client::status::TakeoverReadiness;
 use palisade_core::config::OrderKind;
 use palisade_os::wait::PollResult;
 
-use super::super::servers::{Reading, STEP_TIMEOUT, Servers};
-use super::{Plan, Way, is_strict, obstacle};
-use crate::command::{Failure, print};
+use super::super::servers::{DatabaseServers, DatabaseWorkloadStatus, STEP_TIMEOUT};
+use super::{RestartMethod, RestartPlan, is_synchronous_strict, restart_obstacle};
+use crate::command::{CommandError, print};
 
 /// A server that stays down for so long with an error does not start. The error of an earlier run is in its log for a shorter time.
 const FAILED_START: Duration = Duration::from_secs(10);
 /// A primary goes on without a standby within a few heartbeats.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn carry_out(
-    servers: &Servers<'_>,
-    Plan { primary, standbys, way }: &Plan,
-) -> Result<(), Failure> {
+pub(super) fn restart_all(
+    servers: &DatabaseServers<'_>,
+    RestartPlan { primary, standbys, method: way }: &RestartPlan,
+) -> Result<(), CommandError> {
     for host in standbys {
         restart_standby(servers, host, primary)?;
     }
     servers.checkpoint(primary)?;
-    if let Way::Switchover(host) = way {
+    if let RestartMethod::Switchover(host) = way {
         await_standby(servers, &Before { started_ms: None, ..Before::of(&servers.read()?, host) })?;
     }
     // Minutes may have passed since the plan.
     let now = servers.read()?;
     still_runs_on(&now, primary)?;
-    if let Some(why) = now.copies().into_iter().find_map(obstacle) {
-        return Err(Failure::failed(why));
+    if let Some(why) = now.replicas().into_iter().find_map(restart_obstacle) {
+        return Err(CommandError::failed(why));
     }
     let before = Before::of(&now, primary);
     match way {
-        Way::Switchover(host) => {
-            servers.order(OrderKind::Move, host)?;
-            if !is_strict(&now) && servers.takes_over(host) {
+        RestartMethod::Switchover(host) => {
+            servers.send_order(OrderKind::Move, host)?;
+            if !is_synchronous_strict(&now) && servers.await_takeover(host) {
                 // Otherwise the clients would also wait for the start of the previous primary. If this fails, they do.
-                drop(servers.order(OrderKind::ReleaseReplica, primary));
+                drop(servers.send_order(OrderKind::ReleaseReplica, primary));
             }
             await_primary(servers, host, &before)?;
             print(&await_standby(servers, &before)?);
         }
-        Way::InPlace(_) => {
-            servers.order(OrderKind::RestartReplica, primary)?;
+        RestartMethod::InPlace(_) => {
+            servers.send_order(OrderKind::RestartReplica, primary)?;
             await_primary(servers, primary, &before)?;
-            servers.read_anew()?;
+            servers.read_fresh()?;
             for host in standbys {
                 await_standby(servers, &Before { started_ms: None, ..Before::of(&now, host) })?;
                 // Only now may the standby have the lower values.
-                if servers.read_anew()?.server(host).is_some_and(|server| !server.lowered_settings.is_empty())
+                if servers
+                    .read_fresh()?
+                    .server(host)
+                    .is_some_and(|server| !server.lowered_settings.is_empty())
                 {
                     servers.checkpoint(primary)?;
                     restart_standby(servers, host, primary)?;
@@ -59,14 +62,15 @@ pub(super) fn carry_out(
         }
     }
     // A standby may have paused or restarted since its own step, because of the primary's new values.
-    servers.read_anew()?;
-    for host in
-        standbys.iter().filter(|host| !matches!(way, Way::Switchover(successor) if successor == *host))
+    servers.read_fresh()?;
+    for host in standbys
+        .iter()
+        .filter(|host| !matches!(way, RestartMethod::Switchover(successor) if successor == *host))
     {
         await_standby(servers, &Before { started_ms: None, ..Before::of(&now, host) })?;
     }
-    match servers.read()?.copies().into_iter().find(|copy| !copy.restart_pending.is_empty()) {
-        Some(copy) => Err(Failure::failed(format!(
+    match servers.read()?.replicas().into_iter().find(|copy| !copy.restart_pending.is_empty()) {
+        Some(copy) => Err(CommandError::failed(format!(
             "a restart is still pending on {}: {}",
             copy.host,
             copy.restart_pending.join(", ")
@@ -76,16 +80,20 @@ pub(super) fn carry_out(
 }
 
 /// For `--standby`.
-pub(super) fn only_standby(servers: &Servers<'_>, now: &Reading, host: &str) -> Result<(), Failure> {
-    let name = servers.name;
-    let (Some(copy), Some(primary)) = (now.copy(host).filter(|copy| !copy.is_primary()), now.primary())
+pub(super) fn restart_standby_only(
+    servers: &DatabaseServers<'_>,
+    now: &DatabaseWorkloadStatus,
+    host: &str,
+) -> Result<(), CommandError> {
+    let name = servers.workload;
+    let (Some(copy), Some(primary)) = (now.replica(host).filter(|copy| !copy.is_primary()), now.primary())
     else {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "{host} has no standby that follows a primary of {name}. See `palisade replica list`"
         )));
     };
-    match obstacle(copy) {
-        Some(why) => Err(Failure::failed(format!("nothing was restarted, because {why}"))),
+    match restart_obstacle(copy) {
+        Some(why) => Err(CommandError::failed(format!("nothing was restarted, because {why}"))),
         None if copy.restart_pending.is_empty() => {
             print(&format!("no restart is pending on {host}\n"));
             Ok(())
@@ -104,46 +112,47 @@ struct Before<'a> {
 }
 
 impl<'a> Before<'a> {
-    fn of(now: &Reading, host: &'a str) -> Self {
+    fn of(now: &DatabaseWorkloadStatus, host: &'a str) -> Self {
         let started_ms = now.server(host).and_then(|server| server.started_at_ms);
-        Self { host, started_ms, counted: now.copy(host).is_some_and(|copy| copy.is_in_sync) }
+        Self { host, started_ms, counted: now.replica(host).is_some_and(|copy| copy.is_in_sync) }
     }
 }
 
-fn still_runs_on(now: &Reading, primary: &str) -> Result<(), Failure> {
+fn still_runs_on(now: &DatabaseWorkloadStatus, primary: &str) -> Result<(), CommandError> {
     match now.primary().is_some_and(|copy| copy.host == primary) {
         true => Ok(()),
-        false => Err(Failure::failed(format!("{primary} is not the primary any more"))),
+        false => Err(CommandError::failed(format!("{primary} is not the primary any more"))),
     }
 }
 
-fn restart_standby(servers: &Servers<'_>, host: &str, primary: &str) -> Result<(), Failure> {
+fn restart_standby(servers: &DatabaseServers<'_>, host: &str, primary: &str) -> Result<(), CommandError> {
     // The standby is away for a shorter time then. One that cannot do it may need the restart all the more.
     drop(servers.checkpoint(host));
     let now = servers.read()?;
     still_runs_on(&now, primary)?;
     let before = Before::of(&now, host);
-    if before.counted && !is_strict(&now) {
+    if before.counted && !is_synchronous_strict(&now) {
         // Otherwise the clients would wait until the primary has noticed that the standby is gone.
-        servers.order(OrderKind::ReleaseReplica, host)?;
-        let released =
-            servers.until(RELEASE_TIMEOUT, |now| match now.copy(host).is_some_and(|copy| copy.is_in_sync) {
+        servers.send_order(OrderKind::ReleaseReplica, host)?;
+        let released = servers.poll_until(RELEASE_TIMEOUT, |now| {
+            match now.replica(host).is_some_and(|copy| copy.is_in_sync) {
                 true => PollResult::Pending(format!("{primary} still waits for the replica on {host}")),
                 false => PollResult::Done(()),
-            });
+            }
+        });
         // The restart is as safe without it.
         drop(released);
     }
-    servers.order(OrderKind::RestartReplica, host)?;
+    servers.send_order(OrderKind::RestartReplica, host)?;
     print(&await_standby(servers, &before)?);
     Ok(())
 }
 
 /// Waits until a server has started again, follows the primary, and can take over if it has counted before. Returns that as a line.
-fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, Failure> {
+fn await_standby(servers: &DatabaseServers<'_>, before: &Before<'_>) -> Result<String, CommandError> {
     let (host, mut down_since) = (before.host, None);
-    servers.until(STEP_TIMEOUT, |now| {
-        let Some((copy, server)) = now.copy(host).zip(now.server(host)) else {
+    servers.poll_until(STEP_TIMEOUT, |now| {
+        let Some((copy, server)) = now.replica(host).zip(now.server(host)) else {
             return PollResult::Pending(format!("{host} does not report its replica"));
         };
         down_since = server.exit_error.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
@@ -176,9 +185,9 @@ fn await_standby(servers: &Servers<'_>, before: &Before<'_>) -> Result<String, F
 }
 
 /// Waits until `host` accepts the writes, and the server that was the primary `before` does not.
-fn await_primary(servers: &Servers<'_>, host: &str, before: &Before<'_>) -> Result<(), Failure> {
-    let name = servers.name;
-    let version = servers.until(STEP_TIMEOUT, |now| {
+fn await_primary(servers: &DatabaseServers<'_>, host: &str, before: &Before<'_>) -> Result<(), CommandError> {
+    let name = servers.workload;
+    let version = servers.poll_until(STEP_TIMEOUT, |now| {
         let Some((copy, server)) = now.primary().and_then(|copy| Some((copy, copy.server.as_ref()?))) else {
             return PollResult::Pending(format!("workload {name} does not run"));
         };

@@ -5,25 +5,25 @@ use std::net::SocketAddr;
 use palisade_copies::setup::{self, DatabaseFacts, OriginDatabase, ReplicationRoute};
 use palisade_postgres::PgCluster as Database;
 
-use super::plan::Plan;
-use super::{Copies, InitialState};
-use crate::command::Failure;
-use crate::hosts::{Host, together};
-use crate::tasks;
+use super::plan::SetupPlan;
+use super::{DatabasesBeforeSetup, ReplicaHosts};
+use crate::command::CommandError;
+use crate::hosts::{TargetHost, combine_errors};
+use crate::remote_tasks;
 
 /// Earlier minor versions can acknowledge a commit, right after a start, that only one copy has.
 const OLDEST_MINORS: [(u32, u32); 5] = [(13, 21), (14, 18), (15, 13), (16, 9), (17, 5)];
 
 /// Returns the database with the warnings of all hosts, or all objections.
-pub(super) fn check(
-    copies: &Copies<'_>,
-    plan: &Plan,
-    seen: &InitialState<'_>,
-) -> Result<OriginDatabase, Failure> {
-    let (here, database) = (&copies.here.name, &plan.database);
+pub(super) fn check_prerequisites(
+    copies: &ReplicaHosts<'_>,
+    plan: &SetupPlan,
+    seen: &DatabasesBeforeSetup<'_>,
+) -> Result<OriginDatabase, CommandError> {
+    let (here, database) = (&copies.local.name, &plan.database);
     let others: Vec<_> = seen.others.iter().map(|(host, facts)| (host.name.as_str(), facts)).collect();
-    let mut objections = objections(database, (here, &seen.own), &others);
-    if objections.is_empty() && !plan.discards_replicas {
+    let mut objections = objections(database, (here, &seen.local), &others);
+    if objections.is_empty() && !plan.discards_earlier_replicas {
         objections.extend(seen.earlier_replicas().map(|host| {
             format!(
                 "{0} still has an earlier replica of {database}, which may be newer than the data on {here}. If {0} has the right data, run this command there. To keep the data of {here} and set that replica aside, add --discard-replicas",
@@ -33,14 +33,14 @@ pub(super) fn check(
     }
     // The other checks need PostgreSQL's programs and its user.
     if !objections.is_empty() {
-        return Err(together(&objections));
+        return Err(combine_errors(&objections));
     }
     let examined = setup::examine(database, others.len());
-    let mut origin = examined.map_err(|why| Failure::failed(format!("{here}: {why}")))?;
+    let mut origin = examined.map_err(|why| CommandError::failed(format!("{here}: {why}")))?;
     objections.extend(origin.findings.objections.iter().map(|why| format!("{here}: {why}")));
     let is_recovering = |name| origin.local_requirements.data.path.join(name).exists();
-    if !seen.own.is_running
-        && !plan.was_copied
+    if !seen.local.is_running
+        && !plan.was_replicated
         && ["standby.signal", "recovery.signal"].into_iter().any(is_recovering)
     {
         objections.push(format!("{here}: PostgreSQL {database} is a standby, or in the middle of a restore. Start it, and promote it first"));
@@ -48,8 +48,8 @@ pub(super) fn check(
     objections
         .extend(others.iter().filter_map(|(name, there)| missing_locales(&origin.locales, name, there)));
     for host in copies.all() {
-        let needs = if host == copies.here { &origin.local_requirements } else { &origin.peer_requirements };
-        let found = copies.hosts.ask(host, &tasks::check_database_needs(database, needs))?;
+        let needs = if host == copies.local { &origin.local_requirements } else { &origin.peer_requirements };
+        let found = copies.connections.ask(host, &remote_tasks::check_database_needs(database, needs))?;
         let named = |text: &String| format!("{}: {text}", host.name);
         objections.extend(found.objections.iter().map(named));
         origin.findings.warnings.extend(found.warnings.iter().map(named));
@@ -61,17 +61,24 @@ pub(super) fn check(
             .map(|pair| reach(copies, plan, pair, origin.local_requirements.port));
         objections.extend(tried.filter_map(Result::err).map(|failure| failure.message));
     }
-    if objections.is_empty() { Ok(origin) } else { Err(together(&objections)) }
+    if objections.is_empty() { Ok(origin) } else { Err(combine_errors(&objections)) }
 }
 
 /// Whether a standby on one host would reach a primary on the other one.
-fn reach(copies: &Copies<'_>, plan: &Plan, (from, to): (&Host, &Host), port: u16) -> Result<(), Failure> {
-    let address = |host: &Host| Some(plan.new.cluster().host_named(&host.name)?.link_addresses.first()?.ip());
+fn reach(
+    copies: &ReplicaHosts<'_>,
+    plan: &SetupPlan,
+    (from, to): (&TargetHost, &TargetHost),
+    port: u16,
+) -> Result<(), CommandError> {
+    let address = |host: &TargetHost| {
+        Some(plan.new_config.cluster().host_named(&host.name)?.link_addresses.first()?.ip())
+    };
     let Some((own, other)) = address(from).zip(address(to)) else { return Ok(()) };
     let route = ReplicationRoute { from: own, to: SocketAddr::new(other, port) };
     std::thread::scope(|scope| {
-        let listened = scope.spawn(|| copies.hosts.ask(to, &tasks::listen(&route)));
-        let connected = copies.hosts.ask(from, &tasks::connect(&route));
+        let listened = scope.spawn(|| copies.connections.ask(to, &remote_tasks::listen(&route)));
+        let connected = copies.connections.ask(from, &remote_tasks::connect(&route));
         listened.join().ok().and_then(Result::err).map_or(connected, Err)
     })
 }

@@ -7,8 +7,8 @@ use palisade_core::config::{Cluster, ConfigWithText, PartKind, Workload};
 use palisade_postgres::PgCluster as Database;
 
 use super::Options;
-use crate::command::Failure;
-use crate::config_change::edited;
+use crate::command::CommandError;
+use crate::config_change::edit_or_advise_manual_push;
 use crate::database_unit::DatabaseUnit;
 use crate::orders;
 
@@ -16,48 +16,48 @@ use crate::orders;
 const STANDBY_TIMEOUT: &str = "30s";
 
 /// Everything that is known before anything changes.
-pub(super) struct Plan {
+pub(super) struct SetupPlan {
     pub(super) workload: String,
     pub(super) database: Database,
     /// The previous configuration, the new one, and the lines that differ.
-    pub(super) before: ConfigWithText,
-    pub(super) new: ConfigWithText,
-    pub(super) lines: String,
+    pub(super) old_config: ConfigWithText,
+    pub(super) new_config: ConfigWithText,
+    pub(super) diff: String,
     /// Whether the agents run, so that they take over the database at once.
-    pub(super) is_live: bool,
+    pub(super) agents_running: bool,
     /// Whether they have the workload already, and whether it is to run.
-    pub(super) is_guarded: bool,
-    pub(super) was_wanted: bool,
+    pub(super) is_already_managed: bool,
+    pub(super) should_run: bool,
     /// Whether the previous configuration has the part `postgres`.
-    pub(super) was_copied: bool,
+    pub(super) was_replicated: bool,
     /// Whether the operator gives up the earlier replicas on the other hosts.
-    pub(super) discards_replicas: bool,
+    pub(super) discards_earlier_replicas: bool,
 }
 
 /// Which data, on which hosts, and the new configuration.
-pub(super) fn plan(
+pub(super) fn plan_setup(
     options: &Options,
     before: ConfigWithText,
     here: &str,
     status: Option<&Status>,
-) -> Result<Plan, Failure> {
+) -> Result<SetupPlan, CommandError> {
     let (name, cluster) = (&options.workload, before.cluster());
     let workload = cluster.workload_named(name);
     if let Some(with) = options.with.as_deref().filter(|with| cluster.host_named(with).is_none()) {
         let known: Vec<String> = cluster.hosts.iter().map(|host| host.name.clone()).collect();
-        return Err(orders::unknown(with, &known));
+        return Err(orders::unknown_host_error(with, &known));
     }
     let part = workload.map(database_of).transpose()?;
     let database = match (&part, &options.cluster) {
         (Some(Part::Copied(database)), _) => database.clone(),
-        (_, Some(cluster)) => cluster.parse().map_err(Failure::usage)?,
+        (_, Some(cluster)) => cluster.parse().map_err(CommandError::usage)?,
         (Some(Part::Unit { database: Some(database), .. }), None) => database.clone(),
         (_, None) => only_database()?,
     };
     if let Some(Part::Unit { unit, database: started }) = &part {
         let started = started.clone().map_or_else(all_databases, |one| Ok(vec![one]))?;
         if let Some(other) = started.iter().find(|other| **other != database) {
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "{unit} of workload {name} starts PostgreSQL cluster {other}, which would stop for good. Give each cluster a workload of its own, with a unit such as postgresql@{}-{}.service",
                 other.version, other.name
             )));
@@ -69,12 +69,12 @@ pub(super) fn plan(
         let is_kept = |copy: &ReplicaStatus| copy.is_in_sync || copy.state.is_usable();
         let has_copy = state.replication.as_ref().is_some_and(|copies| copies.replicas.iter().any(is_kept));
         if has_copy {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "the data of {name} is replicated already: see `palisade replica list {name}`"
             )));
         }
         if let Some(other) = state.busy_hosts.iter().find(|host| *host != here) {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "{name} runs on {other}, so the data is there. Run this command on {other}"
             )));
         }
@@ -84,7 +84,7 @@ pub(super) fn plan(
     let postgres =
         format!("postgres = {{ cluster = \"{database}\", standby_timeout = \"{STANDBY_TIMEOUT}\" }}");
     let mut is_written = true;
-    let changed = edited(&before, |edit| {
+    let changed = edit_or_advise_manual_push(&before, |edit| {
         let Some(part) = &part else {
             let hosts =
                 second.iter().fold(format!("\"{here}\""), |hosts, host| format!("{hosts}, \"{host}\""));
@@ -104,29 +104,29 @@ pub(super) fn plan(
     })?;
     if !is_written {
         let address = address.map(|address| format!(", add the part `{address}`")).unwrap_or_default();
-        return Err(Failure::usage(format!(
+        return Err(CommandError::usage(format!(
             "this command cannot change the part of workload {name} that starts PostgreSQL in cluster.toml. Write `{postgres}` in its place{address}, then run the same command again"
         )));
     }
-    Ok(Plan {
+    Ok(SetupPlan {
         workload: name.clone(),
         database,
-        before,
-        new: changed.written,
-        lines: changed.lines,
-        is_live: status.is_some(),
-        is_guarded: state.is_some(),
-        was_wanted: state.is_some_and(|state| state.should_run()),
-        was_copied: matches!(part, Some(Part::Copied(_))),
-        discards_replicas: options.discard_replicas,
+        old_config: before,
+        new_config: changed.config,
+        diff: changed.diff,
+        agents_running: status.is_some(),
+        is_already_managed: state.is_some(),
+        should_run: state.is_some_and(|state| state.should_run()),
+        was_replicated: matches!(part, Some(Part::Copied(_))),
+        discards_earlier_replicas: options.discard_replicas,
     })
 }
 
 /// The part for the option `--address`, unless the workload has this address.
-fn address(text: &str, workload: Option<&Workload>) -> Result<Option<String>, Failure> {
+fn address(text: &str, workload: Option<&Workload>) -> Result<Option<String>, CommandError> {
     let read = |(ip, prefix): (&str, &str)| Some((ip.parse::<IpAddr>().ok()?, prefix.parse::<u8>().ok()?));
     let (ip, prefix) = text.split_once('/').and_then(read).ok_or_else(|| {
-        Failure::usage(format!(
+        CommandError::usage(format!(
             "{text:?} is not a valid address. Write it with the prefix length of its network, such as --address 10.0.0.50/24"
         ))
     })?;
@@ -142,7 +142,7 @@ enum Part {
     Copied(Database),
 }
 
-fn database_of(workload: &Workload) -> Result<Part, Failure> {
+fn database_of(workload: &Workload) -> Result<Part, CommandError> {
     let found = workload.parts.iter().find_map(|part| {
         if let PartKind::Postgres(own) = &part.kind {
             return Some(Part::Copied(Database { version: own.version, name: own.name.clone() }));
@@ -150,7 +150,7 @@ fn database_of(workload: &Workload) -> Result<Part, Failure> {
         if let PartKind::Systemd(systemd) = &part.kind { of_unit(&systemd.unit) } else { None }
     });
     found.ok_or_else(|| {
-        Failure::usage(format!(
+        CommandError::usage(format!(
             "workload {} has no part that starts PostgreSQL, such as `systemd = \"postgresql@15-main.service\"`",
             workload.name
         ))
@@ -163,14 +163,14 @@ fn of_unit(unit: &str) -> Option<Part> {
     Some(Part::Unit { unit: unit.to_owned(), database })
 }
 
-fn all_databases() -> Result<Vec<Database>, Failure> {
-    Database::list().map_err(|error| Failure::failed(error.to_string()))
+fn all_databases() -> Result<Vec<Database>, CommandError> {
+    Database::list().map_err(|error| CommandError::failed(error.to_string()))
 }
 
-fn only_database() -> Result<Database, Failure> {
+fn only_database() -> Result<Database, CommandError> {
     let all = all_databases()?;
     match all.as_slice() {
-        [] => Err(Failure::failed(
+        [] => Err(CommandError::failed(
             "this host has no PostgreSQL cluster of Debian (`pg_lsclusters` lists none). Run this command on the host that has the data",
         )),
         [one] => Ok(one.clone()),
@@ -180,7 +180,7 @@ fn only_database() -> Result<Database, Failure> {
                 "this host has several PostgreSQL clusters. Name one: --cluster {}",
                 titles.join(" or ")
             );
-            Err(Failure::usage(what))
+            Err(CommandError::usage(what))
         }
     }
 }
@@ -191,7 +191,7 @@ fn second(
     cluster: &Cluster,
     workload: Option<&Workload>,
     here: &str,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>, CommandError> {
     let name = |id| cluster.host(id).map(|host| host.name.clone());
     let listed: Vec<String> = workload
         .map(|workload| workload.hosts.iter().filter_map(|host| name(*host)).collect())
@@ -201,7 +201,7 @@ fn second(
             "`hosts` of workload {} does not contain {here}. Run this command on the host that has the data",
             options.workload
         );
-        return Err(Failure::usage(what));
+        return Err(CommandError::usage(what));
     }
     if let Some(with) = &options.with {
         return Ok(Some(with.clone()).filter(|with| !listed.contains(with)));
@@ -213,8 +213,8 @@ fn second(
         cluster.hosts.iter().map(|host| host.name.as_str()).filter(|host| *host != here).collect();
     match others.as_slice() {
         [one] => Ok(Some((*one).to_owned())),
-        [] => Err(Failure::usage("the cluster has no other host. Add one with `palisade host add`")),
-        several => Err(Failure::usage(format!(
+        [] => Err(CommandError::usage("the cluster has no other host. Add one with `palisade host add`")),
+        several => Err(CommandError::usage(format!(
             "name the host that gets the replica: --with {}",
             several.join(" or ")
         ))),

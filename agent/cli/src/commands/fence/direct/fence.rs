@@ -26,8 +26,8 @@ use palisade_proto::{HostId, Incarnation, Time};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::{Chain, device_name, takes};
-use crate::command::{Ended, Failure, print};
+use super::{FenceChain, device_name, effect_name};
+use crate::command::{CommandError, CommandResult, print};
 
 /// A disk that has not taken an intent after so long takes none: nothing is sent.
 const DURABLE_WAIT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ const DURABLE_WAIT: Duration = Duration::from_secs(5);
 const NO_LIFE: [u8; 8] = [0; 8];
 
 /// One fence by hand.
-pub(super) struct Direct<'a> {
+pub(super) struct DirectFence<'a> {
     cluster: &'a Cluster,
     victim: Incarnation,
     who: NamedIncarnation,
@@ -54,20 +54,20 @@ struct Answered {
     took: Duration,
 }
 
-impl<'a> Direct<'a> {
+impl<'a> DirectFence<'a> {
     pub(super) fn begin(
         cluster: &'a Cluster,
         host: &Host,
         me: Option<HostId>,
         journal: &Path,
         teller: &str,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CommandError> {
         let mut life = NO_LIFE;
         ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut life)
-            .map_err(|_| Failure::failed("the kernel provides no random bytes"))?;
+            .map_err(|_| CommandError::failed("the kernel provides no random bytes"))?;
         let (journal, durable) =
             Journal::open(JournalWriterOptions::new(journal.to_owned(), teller, life)).map_err(|error| {
-                Failure::failed(format!(
+                CommandError::failed(format!(
                     "the host was not fenced, because the audit log cannot be opened: {error}. Choose another directory with --journal"
                 ))
             })?;
@@ -96,7 +96,7 @@ impl<'a> Direct<'a> {
         })
     }
 
-    pub(super) async fn fence(&mut self, by: &str, reason: &str, chains: Vec<Chain>) -> Ended {
+    pub(super) async fn fence(&mut self, by: &str, reason: &str, chains: Vec<FenceChain>) -> CommandResult {
         let name = self.who.host.clone();
         let asked = format!("fence {name} ({reason})");
         let outcome = "fenced by this command itself, without an agent and without a quorum".to_owned();
@@ -131,7 +131,7 @@ impl<'a> Direct<'a> {
             reason_code: Some(FenceFailure::NotConfirmed),
             device_answers: why.clone(),
         });
-        Err(Failure::failed(format!(
+        Err(CommandError::failed(format!(
             "host `{name}` is NOT proven to be off: {why}. The host may still be running, so do not start its workloads on other hosts. Make sure \
              yourself that the host has no power, then run `palisade confirm {name} --checked TEXT`"
         )))
@@ -142,7 +142,7 @@ impl<'a> Direct<'a> {
         &mut self,
         effect: FenceEffect,
         levels: &BTreeMap<u8, Vec<DeviceId>>,
-    ) -> Result<Result<FenceProof, String>, Failure> {
+    ) -> Result<Result<FenceProof, String>, CommandError> {
         let mut fence = Fence::new(self.victim, self.plan(effect, levels), self.now());
         let mut setbacks = Vec::new();
         loop {
@@ -164,7 +164,7 @@ impl<'a> Direct<'a> {
                         } else {
                             setbacks.join("; ")
                         };
-                        return Ok(Err(format!("{}: {why}", takes(effect))));
+                        return Ok(Err(format!("{}: {why}", effect_name(effect))));
                     }
                     FenceOutcome::LevelFailed { failures: found, .. } => {
                         let told = found
@@ -233,7 +233,7 @@ impl<'a> Direct<'a> {
         }
     }
 
-    async fn send(&mut self, fence: &mut Fence, order: LadderOrder) -> Result<(), Failure> {
+    async fn send(&mut self, fence: &mut Fence, order: LadderOrder) -> Result<(), CommandError> {
         let name = device_name(self.cluster, order.device);
         let handle = match self.handles.get(&order.device) {
             Some(Ok(handle)) => handle.clone(),
@@ -373,10 +373,10 @@ impl<'a> Direct<'a> {
     }
 
     /// SAFE-5: durable, or nothing is sent.
-    async fn intend(&mut self, event: impl Into<Event>) -> Result<(), Failure> {
+    async fn intend(&mut self, event: impl Into<Event>) -> Result<(), CommandError> {
         self.token += 1;
         let lost = |what: String| {
-            Failure::failed(format!(
+            CommandError::failed(format!(
                 "nothing more was sent to a fence device, because the audit log cannot be written: {what}. Choose another directory with --journal"
             ))
         };
@@ -401,7 +401,7 @@ impl<'a> Direct<'a> {
         }
     }
 
-    pub(super) async fn end(self) {
+    pub(super) async fn finish(self) {
         drop(self.handles);
         if tokio::time::timeout(DURABLE_WAIT, self.journal.close()).await.is_err() {
             print("the audit log's disk does not respond. The last records may be lost\n");

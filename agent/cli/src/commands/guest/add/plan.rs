@@ -7,52 +7,54 @@ use palisade_client::guests::GuestSpec;
 use palisade_core::config::{ConfigWithText, quote_toml};
 use palisade_guests::adoption::{AdoptionCandidate, DiscoveredGuest, HostFitness};
 
-use crate::command::Failure;
-use crate::config_change::changed;
-use crate::guests::configured;
-use crate::guests::processors::Comparison;
-use crate::hosts::Host;
+use crate::command::CommandError;
+use crate::config_change::edit_config_with_diff;
+use crate::guests::configured_guests;
+use crate::guests::processors::ProcessorComparison;
+use crate::hosts::TargetHost;
 
 /// The reasons for which a guest does not get `migrate = true`.
-pub(super) const TIED: &str = "it has a device of its host, so a move restarts it";
-pub(super) const FITS_NOWHERE: &str = "no other host has a processor that fits it, so a move restarts it";
+pub(super) const HOST_DEVICE_REASON: &str = "it has a device of its host, so a move restarts it";
+pub(super) const INCOMPATIBLE_CPU_REASON: &str =
+    "no other host has a processor that fits it, so a move restarts it";
 
 /// A running guest, as all hosts see it.
 pub(super) struct SurveyedGuest<'a> {
     pub(super) guest: GuestSpec,
     pub(super) candidate: AdoptionCandidate,
-    pub(super) on: &'a Host,
-    pub(super) others: Vec<(&'a Host, HostFitness)>,
+    pub(super) host: &'a TargetHost,
+    pub(super) other_hosts: Vec<(&'a TargetHost, HostFitness)>,
     /// The hosts that are out of the cluster. Each checks the guest when it is back.
-    pub(super) absent: Vec<String>,
+    pub(super) absent_hosts: Vec<String>,
     /// Of each other host.
-    pub(super) processors: Rc<[Comparison]>,
+    pub(super) processor_comparisons: Rc<[ProcessorComparison]>,
 }
 
 impl<'a> SurveyedGuest<'a> {
     /// The other hosts that have its disks.
-    pub(super) fn sharing(&self) -> impl Iterator<Item = &'a Host> {
-        self.others
+    pub(super) fn hosts_sharing_disks(&self) -> impl Iterator<Item = &'a TargetHost> {
+        self.other_hosts
             .iter()
             .filter(|(_, fitness)| !matches!(fitness, HostFitness::DisksNotShared(_)))
             .map(|(host, _)| *host)
     }
 
     /// The processors of the hosts to which it could migrate.
-    fn targets(&self) -> impl Iterator<Item = &Comparison> {
-        self.processors.iter().filter(|other| {
-            !self.candidate.has_passthrough_devices && self.sharing().any(|host| host.name == other.to)
+    fn targets(&self) -> impl Iterator<Item = &ProcessorComparison> {
+        self.processor_comparisons.iter().filter(|other| {
+            !self.candidate.has_passthrough_devices
+                && self.hosts_sharing_disks().any(|host| host.name == other.target_host)
         })
     }
 
     /// Why it can migrate live to no host.
     fn restart_cause(&self) -> Option<&'static str> {
         if self.candidate.has_passthrough_devices {
-            return Some(TIED);
+            return Some(HOST_DEVICE_REASON);
         }
         let fits_nowhere = self.targets().next().is_some()
-            && self.targets().all(|other| other.rules_out(&self.guest.domain));
-        (fits_nowhere && self.absent.is_empty()).then_some(FITS_NOWHERE)
+            && self.targets().all(|other| other.is_incompatible_with(&self.guest.domain));
+        (fits_nowhere && self.absent_hosts.is_empty()).then_some(INCOMPATIBLE_CPU_REASON)
     }
 
     fn objection(&self) -> Option<String> {
@@ -67,39 +69,40 @@ impl<'a> SurveyedGuest<'a> {
                 "its state cannot be saved in {why}. Name a shared directory that root may write with --state DIR"
             ));
         }
-        let apart = self.others.iter().filter_map(|(host, fitness)| match fitness {
+        let apart = self.other_hosts.iter().filter_map(|(host, fitness)| match fitness {
             HostFitness::DisksNotShared(why) => Some(format!(" {}: {why}.", host.name)),
             HostFitness::CanStart | HostFitness::MissingRequirement(_) => None,
         });
         // Such a guest has no disks on the other hosts while it runs here.
-        (self.sharing().next().is_none() && self.absent.is_empty() && !self.guest.gets_disks_later).then(
-            || {
+        (self.hosts_sharing_disks().next().is_none()
+            && self.absent_hosts.is_empty()
+            && !self.guest.gets_disks_later)
+            .then(|| {
                 format!(
                     "no other host has its disks.{} Add --copy, or move the disks to shared storage first",
                     apart.collect::<String>()
                 )
-            },
-        )
+            })
     }
 
     fn warnings(&self) -> Vec<String> {
-        let of_hosts = self.others.iter().filter_map(|(host, fitness)| match fitness {
+        let of_hosts = self.other_hosts.iter().filter_map(|(host, fitness)| match fitness {
             HostFitness::CanStart => None,
             HostFitness::MissingRequirement(why) => Some(format!("{} cannot start it yet: {why}", host.name)),
             HostFitness::DisksNotShared(why) => Some(format!("it will not run on {}: {why}", host.name)),
         });
         let processors = self.targets().flat_map(|other| other.warnings(|guest| guest == self.guest.domain));
-        let absent = self.absent.iter().map(|host| format!("{host} was not asked. When it is back, `palisade guest list` says whether it can start the guest"));
+        let absent = self.absent_hosts.iter().map(|host| format!("{host} was not asked. When it is back, `palisade guest list` says whether it can start the guest"));
         of_hosts.chain(absent).chain(processors).chain(self.restart_cause().map(str::to_owned)).collect()
     }
 
     /// The lines of its new workload.
     fn workload(&self, may_spread: bool) -> String {
-        let hosts: Vec<String> = [self.on]
+        let hosts: Vec<String> = [self.host]
             .into_iter()
-            .chain(self.sharing())
+            .chain(self.hosts_sharing_disks())
             .map(|host| &host.name)
-            .chain(&self.absent)
+            .chain(&self.absent_hosts)
             .map(|name| quote_toml(name))
             .collect();
         let state = self
@@ -131,10 +134,10 @@ fn workload_name(domain: &str) -> String {
     if name.is_empty() { "guest".to_owned() } else { name }
 }
 
-pub(super) struct Plan<'a> {
+pub(super) struct GuestAddPlan<'a> {
     /// The guests of the configuration before the command.
     configured: Vec<GuestSpec>,
-    pub(super) new: ConfigWithText,
+    pub(super) new_config: ConfigWithText,
     /// Whether all members know the setting `spread`.
     may_spread: bool,
     lines: String,
@@ -144,12 +147,12 @@ pub(super) struct Plan<'a> {
     pub(super) notes: Vec<String>,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> GuestAddPlan<'a> {
     pub(super) fn new(before: ConfigWithText, may_spread: bool) -> Self {
-        let configured = configured(before.cluster());
+        let configured = configured_guests(before.cluster());
         Self {
             configured,
-            new: before,
+            new_config: before,
             may_spread,
             lines: String::new(),
             guests: Vec::new(),
@@ -158,23 +161,23 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(super) fn had(&self, domain: &str) -> bool {
+    pub(super) fn was_configured(&self, domain: &str) -> bool {
         self.configured.iter().any(|guest| guest.domain == domain)
     }
 
     /// The running guests with these names, each with its host. Without names: all that the configuration lacks, and that are not ignored.
-    pub(super) fn choose(
+    pub(super) fn select_guests(
         &mut self,
-        found: &[(&'a Host, Vec<DiscoveredGuest>)],
+        found: &[(&'a TargetHost, Vec<DiscoveredGuest>)],
         names: &[String],
         state: Option<&str>,
-    ) -> Result<Vec<(&'a Host, GuestSpec)>, Failure> {
+    ) -> Result<Vec<(&'a TargetHost, GuestSpec)>, CommandError> {
         let all = || found.iter().flat_map(|(host, guests)| guests.iter().map(move |guest| (*host, guest)));
         let known: BTreeSet<&String> = all().map(|(_, guest)| &guest.name).collect();
         if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
             let known: Vec<&str> = known.iter().map(|name| name.as_str()).collect();
             let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "no host has a guest `{unknown}`. The guests in libvirt: {known}"
             )));
         }
@@ -182,7 +185,7 @@ impl<'a> Plan<'a> {
         for name in known.into_iter().filter(|name| names.is_empty() || names.contains(name)) {
             let configured = self.configured.iter().find(|guest| guest.domain == *name);
             let same = || all().filter(|(_, guest)| guest.name == *name);
-            let running: Vec<(&Host, &DiscoveredGuest)> =
+            let running: Vec<(&TargetHost, &DiscoveredGuest)> =
                 same().filter(|(_, guest)| guest.is_active).collect();
             let objection = match (configured, running.as_slice()) {
                 (Some(guest), _) if guest.xml.is_none() || names.is_empty() => {
@@ -240,7 +243,7 @@ impl<'a> Plan<'a> {
     pub(super) fn add(&mut self, seen: SurveyedGuest<'a>) {
         let name = &seen.guest.domain;
         let changed = seen.objection().map_or(Ok(()), Err).and_then(|()| {
-            let changed = changed(&self.new, |edit| match self.had(name) {
+            let changed = edit_config_with_diff(&self.new_config, |edit| match self.was_configured(name) {
                 true => edit.remove_xml(&seen.guest.workload, name),
                 false => edit.add_workload(&seen.workload(self.may_spread)),
             });
@@ -248,7 +251,7 @@ impl<'a> Plan<'a> {
         });
         match changed {
             Ok((new, lines)) => {
-                self.new = new;
+                self.new_config = new;
                 self.lines += &lines;
                 self.guests.push(seen);
             }
@@ -256,7 +259,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let mut lines = self.notes.clone();
         for seen in &self.guests {
             let what = match seen.candidate.has_uefi_and_tpm {
@@ -269,7 +272,7 @@ impl<'a> Plan<'a> {
             lines.push(format!(
                 "{} runs on {}. Its {what} and list of snapshots are saved in {}",
                 seen.guest.domain,
-                seen.on.name,
+                seen.host.name,
                 folder.display()
             ));
             lines.extend(seen.warnings().iter().map(|warning| format!("  warning: {warning}")));

@@ -6,35 +6,35 @@ use palisade_client::join_with_and;
 use palisade_core::config::part::ContainerEngine;
 use palisade_core::config::quote_toml;
 
-use crate::containers::{Finding, Subject, Survey};
+use crate::containers::{ContainerSource, ContainerSurvey, EngineFinding};
 
 /// The surveys of the hosts that may run the workload, by the names of the hosts.
-pub(super) type Surveys<'a> = [(&'a str, &'a Survey)];
+pub(super) type HostSurveys<'a> = [(&'a str, &'a ContainerSurvey)];
 
 /// A container or a Compose project, with the engine that will run it.
 pub(super) struct ContainerPart<'a> {
-    subject: Subject,
+    subject: ContainerSource,
     engine: ContainerEngine,
     /// For each host. `None` if the engine is not installed there.
-    findings: Vec<(&'a str, Option<&'a Finding>)>,
+    findings: Vec<(&'a str, Option<&'a EngineFinding>)>,
 }
 
 impl<'a> ContainerPart<'a> {
     /// Chooses the engine that already has the containers, and otherwise the one that more hosts have. If that does not decide, a project
     /// gets Docker, and a container gets Podman.
-    pub(super) fn new(subject: Subject, surveys: &Surveys<'a>) -> Self {
-        let findings_of = |engine: ContainerEngine| -> Vec<(&'a str, Option<&'a Finding>)> {
-            let is_wanted = |finding: &&Finding| finding.subject == subject && finding.engine == engine;
+    pub(super) fn new(subject: ContainerSource, surveys: &HostSurveys<'a>) -> Self {
+        let findings_of = |engine: ContainerEngine| -> Vec<(&'a str, Option<&'a EngineFinding>)> {
+            let is_wanted = |finding: &&EngineFinding| finding.source == subject && finding.engine == engine;
             surveys.iter().map(|(host, survey)| (*host, survey.findings.iter().find(is_wanted))).collect()
         };
         let rank = |engine: ContainerEngine| {
-            let findings: Vec<&Finding> =
+            let findings: Vec<&EngineFinding> =
                 findings_of(engine).into_iter().filter_map(|(_, finding)| finding).collect();
             (findings.iter().map(|finding| finding.presence).max(), findings.len())
         };
         let (preferred, other) = match subject {
-            Subject::Container(_) => (ContainerEngine::Podman, ContainerEngine::Docker),
-            Subject::ComposeFile(_) => (ContainerEngine::Docker, ContainerEngine::Podman),
+            ContainerSource::Container(_) => (ContainerEngine::Podman, ContainerEngine::Docker),
+            ContainerSource::ComposeFile(_) => (ContainerEngine::Docker, ContainerEngine::Podman),
         };
         let engine = if rank(other) > rank(preferred) { other } else { preferred };
         Self { findings: findings_of(engine), engine, subject }
@@ -65,11 +65,11 @@ impl<'a> ContainerPart<'a> {
     }
 
     /// The entry in the workload's `parts`.
-    pub(super) fn entry(&self) -> String {
+    pub(super) fn config_entry(&self) -> String {
         let engine = self.engine.command();
         match &self.subject {
-            Subject::Container(name) => format!("{engine} = {}", quote_toml(name)),
-            Subject::ComposeFile(file) => format!(
+            ContainerSource::Container(name) => format!("{engine} = {}", quote_toml(name)),
+            ContainerSource::ComposeFile(file) => format!(
                 "compose = {{ file = {}, project = {}, engine = \"{engine}\" }}",
                 quote_toml(&file.to_string_lossy()),
                 quote_toml(self.project())
@@ -79,17 +79,17 @@ impl<'a> ContainerPart<'a> {
 
     pub(super) fn title(&self) -> String {
         match &self.subject {
-            Subject::Container(name) => format!("container {name}"),
-            Subject::ComposeFile(_) => format!("Compose project {}", self.project()),
+            ContainerSource::Container(name) => format!("container {name}"),
+            ContainerSource::ComposeFile(_) => format!("Compose project {}", self.project()),
         }
     }
 
     /// The units that start the containers now.
-    pub(super) fn units(&self) -> BTreeSet<String> {
-        self.found().flat_map(|finding| finding.units.clone()).collect()
+    pub(super) fn wrapper_units(&self) -> BTreeSet<String> {
+        self.found().flat_map(|finding| finding.wrapper_units.clone()).collect()
     }
 
-    pub(super) fn local_data(&self) -> BTreeSet<String> {
+    pub(super) fn host_local_data(&self) -> BTreeSet<String> {
         self.found().flat_map(|finding| finding.local_data.clone()).collect()
     }
 
@@ -115,7 +115,7 @@ impl<'a> ContainerPart<'a> {
         self.found().find_map(|finding| finding.project.as_deref()).unwrap_or("not-known-yet")
     }
 
-    fn found(&self) -> impl Iterator<Item = &Finding> {
+    fn found(&self) -> impl Iterator<Item = &EngineFinding> {
         self.findings.iter().filter_map(|(_, finding)| *finding)
     }
 }
@@ -123,14 +123,14 @@ impl<'a> ContainerPart<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::containers::Presence;
+    use crate::containers::ContainerPresence;
 
     #[test]
     fn the_engine_that_has_the_containers_is_chosen() {
         use ContainerEngine::{Docker, Podman};
-        use Presence::{NotFound, Running, Stopped};
-        let container = Subject::Container("web".to_owned());
-        let project = Subject::ComposeFile("/opt/wiki/compose.yaml".into());
+        use ContainerPresence::{NotFound, Running, Stopped};
+        let container = ContainerSource::Container("web".to_owned());
+        let project = ContainerSource::ComposeFile("/opt/wiki/compose.yaml".into());
         for (subject, found, expected) in [
             (&container, &[(Docker, Stopped), (Podman, NotFound)][..], Docker),
             (&container, &[(Docker, Stopped), (Podman, Stopped)], Podman),
@@ -139,12 +139,15 @@ mod tests {
             (&project, &[(Docker, NotFound), (Podman, Stopped)], Podman),
             (&project, &[(Podman, NotFound)], Podman),
         ] {
-            let finding = |(engine, presence): &(_, _)| Finding {
+            let finding = |(engine, presence): &(_, _)| EngineFinding {
                 presence: *presence,
-                ..Finding::new(subject.clone(), *engine)
+                ..EngineFinding::new(subject.clone(), *engine)
             };
-            let survey = Survey { findings: found.iter().map(finding).collect(), ..Survey::default() };
-            let bare = Survey::default();
+            let survey = ContainerSurvey {
+                findings: found.iter().map(finding).collect(),
+                ..ContainerSurvey::default()
+            };
+            let bare = ContainerSurvey::default();
             let part = ContainerPart::new(subject.clone(), &[("a", &survey), ("b", &bare)]);
             assert_eq!(part.engine, expected, "{subject}: {found:?}");
             assert_eq!(part.obstacles("w"), [format!("w cannot run on b: {expected} is not installed")]);

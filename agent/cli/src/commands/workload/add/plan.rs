@@ -6,14 +6,14 @@ use std::str::FromStr;
 use palisade_client::join_with_and;
 use palisade_core::config::{Cluster, ConfigError, ConfigWithText, Workload, quote_toml};
 
-use super::containers::{ContainerPart, Surveys};
-use super::{Options, refuse_if_any};
-use crate::command::Failure;
-use crate::config_change::{Changed, EditError, apply_edit};
+use super::containers::{ContainerPart, HostSurveys};
+use super::{Options, fail_on_obstacles};
+use crate::command::CommandError;
+use crate::config_change::{ConfigChange, EditError, apply_edit};
+use crate::config_files::CONFIG_PATH;
 use crate::containers::WrapperUnit;
-use crate::database_unit::is_database;
-use crate::facts::HostFacts;
-use crate::files::CONFIG_PATH;
+use crate::database_unit::is_postgres_unit;
+use crate::host_facts::HostFacts;
 use crate::orders;
 
 /// `systemd.unit(5)`.
@@ -34,12 +34,12 @@ const UNIT_TYPES: [&str; 11] = [
 /// The hosts that have answered, by their names in the configuration.
 type Facts<'a> = [(&'a str, &'a HostFacts)];
 
-pub(super) struct Plan {
-    pub(super) new: ConfigWithText,
+pub(super) struct WorkloadAddPlan {
+    pub(super) new_config: ConfigWithText,
     /// The preferred one first.
     pub(super) hosts: Vec<String>,
     /// The folders and volumes whose data would not move with the workload, each as an operator would name it.
-    pub(super) data_left_behind: Vec<String>,
+    pub(super) host_local_data: Vec<String>,
     lines: String,
     /// The units and containers.
     services: Vec<String>,
@@ -47,15 +47,15 @@ pub(super) struct Plan {
     warnings: Vec<String>,
 }
 
-impl Plan {
+impl WorkloadAddPlan {
     pub(super) fn new(
         options: &Options,
         before: &ConfigWithText,
         facts: &Facts<'_>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CommandError> {
         let name = &options.name;
         if before.cluster().workload_named(name).is_some() {
-            return Err(Failure::usage(format!(
+            return Err(CommandError::usage(format!(
                 "{CONFIG_PATH} has a workload {name} already. Choose another name, or edit the workload there and run `palisade push`"
             )));
         }
@@ -64,14 +64,14 @@ impl Plan {
             facts.iter().copied().filter(|(host, _)| hosts.iter().any(|one| one == host)).collect();
         let surveys: Vec<_> = chosen.iter().map(|(host, facts)| (*host, &facts.containers)).collect();
         let containers: Vec<ContainerPart<'_>> = options
-            .container_subjects()
+            .container_sources()
             .into_iter()
             .map(|subject| ContainerPart::new(subject, &surveys))
             .collect();
-        refuse_if_any(containers.iter().flat_map(|part| part.obstacles(name)).collect())?;
+        fail_on_obstacles(containers.iter().flat_map(|part| part.obstacles(name)).collect())?;
         // The place of a mistake would be a line of a file that the operator has never seen.
         let refusal = |error: &ConfigError| {
-            Failure::usage(format!(
+            CommandError::usage(format!(
                 "the workload cannot be added: {}\n  fix: {}",
                 error.message(),
                 error.help()
@@ -79,9 +79,9 @@ impl Plan {
         };
         let edited =
             apply_edit(before, CONFIG_PATH, |edit| edit.add_workload(&table(options, &hosts, &containers)));
-        let Changed { written: new, lines } = edited.map_err(|error| match error {
+        let ConfigChange { config: new, diff: lines } = edited.map_err(|error| match error {
             EditError::InvalidToml => {
-                Failure::usage(format!("{CONFIG_PATH} is not valid TOML. Run `palisade check config`"))
+                CommandError::usage(format!("{CONFIG_PATH} is not valid TOML. Run `palisade check config`"))
             }
             EditError::InvalidResult(error) => refusal(&error),
         })?;
@@ -93,7 +93,7 @@ impl Plan {
         }
         let mut services = options.unit.clone();
         for part in &containers {
-            services.extend(part.units());
+            services.extend(part.wrapper_units());
             services.push(part.title());
         }
         let data = local_data(options, &chosen, &containers);
@@ -105,9 +105,9 @@ impl Plan {
             warnings.extend(data.iter().map(|data| data.warning(name)));
         }
         Ok(Self {
-            new,
+            new_config: new,
             hosts,
-            data_left_behind: data.into_iter().flat_map(|data| data.places).collect(),
+            host_local_data: data.into_iter().flat_map(|data| data.places).collect(),
             lines,
             services,
             has_containers: !containers.is_empty(),
@@ -115,7 +115,7 @@ impl Plan {
         })
     }
 
-    pub(super) fn in_words(&self, is_started: bool) -> String {
+    pub(super) fn describe(&self, is_started: bool) -> String {
         let mut text = format!("{CONFIG_PATH} gets these lines on every host:\n{}", self.lines);
         if is_started && !self.services.is_empty() {
             text += &format!(
@@ -128,7 +128,7 @@ impl Plan {
             text += "The restart policies of the containers will be turned off, so that only the cluster starts them.\n";
         }
         text.extend(self.warnings.iter().map(|warning| format!("warning: {warning}\n")));
-        if !self.data_left_behind.is_empty() && self.hosts.len() > 1 {
+        if !self.host_local_data.is_empty() && self.hosts.len() > 1 {
             text += "To share or replicate data, see /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives\n";
         }
         text
@@ -137,12 +137,12 @@ impl Plan {
 
 /// The value of `--check`.
 #[derive(Clone, Debug)]
-pub(super) enum Check {
+pub(super) enum HealthCheckOption {
     Http(String),
     Tcp(SocketAddr),
 }
 
-impl FromStr for Check {
+impl FromStr for HealthCheckOption {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -156,20 +156,22 @@ impl FromStr for Check {
 }
 
 /// The full name of a unit, as `systemctl` completes it.
-pub(super) fn unit(name: &str) -> String {
+pub(super) fn full_unit_name(name: &str) -> String {
     let has_type = name.rsplit_once('.').is_some_and(|(_, suffix)| UNIT_TYPES.contains(&suffix));
     if has_type { name.to_owned() } else { format!("{name}.service") }
 }
 
 /// By default, a service stays where it runs now, or else at that site.
-fn hosts(options: &Options, cluster: &Cluster, facts: &Facts<'_>) -> Result<Vec<String>, Failure> {
+fn hosts(options: &Options, cluster: &Cluster, facts: &Facts<'_>) -> Result<Vec<String>, CommandError> {
     let mut all: Vec<_> = cluster.hosts.iter().collect();
-    all.sort_by_key(|host| !facts.iter().any(|(name, its)| *name == host.name && !its.running.is_empty()));
+    all.sort_by_key(|host| {
+        !facts.iter().any(|(name, its)| *name == host.name && !its.running_units.is_empty())
+    });
     let home = all.first().and_then(|host| host.site.clone());
     all.sort_by_key(|host| host.site != home);
     let all: Vec<String> = all.iter().map(|host| host.name.clone()).collect();
     if let Some(unknown) = options.hosts.iter().find(|host| !all.contains(host)) {
-        return Err(orders::unknown_name("host", unknown, &all));
+        return Err(orders::unknown_name_error("host", unknown, &all));
     }
     Ok(if options.hosts.is_empty() { all } else { options.hosts.clone() })
 }
@@ -178,15 +180,15 @@ fn hosts(options: &Options, cluster: &Cluster, facts: &Facts<'_>) -> Result<Vec<
 fn table(options: &Options, hosts: &[String], containers: &[ContainerPart<'_>]) -> String {
     let hosts: Vec<String> = hosts.iter().map(|host| quote_toml(host)).collect();
     let check = match &options.check {
-        Some(Check::Http(url)) => format!("check = {{ http = {} }}\n", quote_toml(url)),
-        Some(Check::Tcp(address)) => format!("check = {{ tcp = \"{address}\" }}\n"),
+        Some(HealthCheckOption::Http(url)) => format!("check = {{ http = {} }}\n", quote_toml(url)),
+        Some(HealthCheckOption::Tcp(address)) => format!("check = {{ tcp = \"{address}\" }}\n"),
         None => String::new(),
     };
     let mut parts = String::new();
     for (kind, values) in [("address", &options.address), ("systemd", &options.unit)] {
         parts.extend(values.iter().map(|value| format!("  {{ {kind} = {} }},\n", quote_toml(value))));
     }
-    parts.extend(containers.iter().map(|part| format!("  {{ {} }},\n", part.entry())));
+    parts.extend(containers.iter().map(|part| format!("  {{ {} }},\n", part.config_entry())));
     format!(
         "name = {}\nhosts = [{}]\n{check}parts = [\n{parts}]\n",
         quote_toml(&options.name),
@@ -195,9 +197,9 @@ fn table(options: &Options, hosts: &[String], containers: &[ContainerPart<'_>]) 
 }
 
 /// The configuration knows only the addresses of the hosts' links.
-fn refuse_taken(address: IpAddr, facts: &Facts<'_>) -> Result<(), Failure> {
+fn refuse_taken(address: IpAddr, facts: &Facts<'_>) -> Result<(), CommandError> {
     match facts.iter().find(|(_, its)| its.addresses.iter().any(|(own, _)| address == *own)) {
-        Some((host, _)) => Err(Failure::failed(format!(
+        Some((host, _)) => Err(CommandError::failed(format!(
             "{host} has the address {address} already. Choose an unused one, or remove it from the network configuration of {host}"
         ))),
         None => Ok(()),
@@ -230,22 +232,25 @@ impl LocalData {
 fn local_data(options: &Options, chosen: &Facts<'_>, containers: &[ContainerPart<'_>]) -> Vec<LocalData> {
     let mut data = Vec::new();
     for unit in &options.unit {
-        let folder = chosen.iter().flat_map(|(_, facts)| &facts.own_data).find(|(other, _)| other == unit);
+        let folder = chosen
+            .iter()
+            .flat_map(|(_, facts)| &facts.units_with_local_data)
+            .find(|(other, _)| other == unit);
         let mut places = Vec::from_iter(folder.map(|(_, folder)| folder.display().to_string()));
         // The volumes behind a unit are not known.
         if chosen
             .iter()
-            .flat_map(|(_, facts)| &facts.containers.wrappers)
+            .flat_map(|(_, facts)| &facts.containers.wrapper_units)
             .any(|wrapper| wrapper.unit == *unit)
         {
-            places.push(crate::own_data::UNKNOWN_VOLUMES.to_owned());
+            places.push(crate::local_data::UNKNOWN_VOLUMES_LABEL.to_owned());
         }
-        data.push(LocalData { owner: unit.clone(), places, is_database: is_database(unit) });
+        data.push(LocalData { owner: unit.clone(), places, is_database: is_postgres_unit(unit) });
     }
     for part in containers {
         data.push(LocalData {
             owner: part.title(),
-            places: Vec::from_iter(part.local_data()),
+            places: Vec::from_iter(part.host_local_data()),
             is_database: false,
         });
     }
@@ -254,9 +259,11 @@ fn local_data(options: &Options, chosen: &Facts<'_>, containers: &[ContainerPart
 }
 
 /// A warning for each unit that only has an engine start containers.
-fn wrapper_warnings(surveys: &Surveys<'_>) -> Vec<String> {
+fn wrapper_warnings(surveys: &HostSurveys<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
-    for WrapperUnit { unit, better_options } in surveys.iter().flat_map(|(_, survey)| &survey.wrappers) {
+    for WrapperUnit { unit, suggested_add_options: better_options } in
+        surveys.iter().flat_map(|(_, survey)| &survey.wrapper_units)
+    {
         let Some(better_options) = better_options else { continue };
         let warning = format!(
             "{unit} only starts containers, which the cluster cannot see through the unit. A container with a restart policy would run on \
@@ -276,10 +283,10 @@ mod tests {
     use palisade_core::config::part::ContainerEngine;
 
     use super::*;
-    use crate::containers::{Finding, Subject, Survey};
+    use crate::containers::{ContainerSource, ContainerSurvey, EngineFinding};
 
     /// `b` has these facts. The file has the line ends of Windows.
-    fn plan(line: &str, b: &HostFacts) -> Result<Plan, String> {
+    fn plan(line: &str, b: &HostFacts) -> Result<WorkloadAddPlan, String> {
         let mut text = "[cluster]\nname = 'x'\nkeys = [ { id = 1, file = '/k' } ]\n".to_owned();
         for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
             text += &format!(
@@ -290,29 +297,32 @@ mod tests {
         let before = ConfigWithText::parse(&text.replace('\n', "\r\n"), "x").unwrap();
         let command = Options::augment_args(Command::new("add").no_binary_name(true));
         let matches = command.try_get_matches_from(line.split(' ')).map_err(|error| error.to_string())?;
-        Plan::new(&Options::from_arg_matches(&matches).unwrap(), &before, &[("b", b)])
+        WorkloadAddPlan::new(&Options::from_arg_matches(&matches).unwrap(), &before, &[("b", b)])
             .map_err(|failure| failure.message)
     }
 
-    fn with_finding(finding: Finding) -> HostFacts {
+    fn with_finding(finding: EngineFinding) -> HostFacts {
         HostFacts {
-            containers: Survey { findings: vec![finding], ..Survey::default() },
+            containers: ContainerSurvey { findings: vec![finding], ..ContainerSurvey::default() },
             ..HostFacts::default()
         }
     }
 
     #[test]
     fn a_project_is_planned_with_its_data_and_its_unit() {
-        let b = with_finding(Finding {
+        let b = with_finding(EngineFinding {
             project: Some("docs".to_owned()),
             local_data: ["/opt/wiki/data".to_owned(), "volume docs_db".to_owned()].into(),
-            units: ["wiki.service".to_owned()].into(),
+            wrapper_units: ["wiki.service".to_owned()].into(),
             missing_images: ["wiki:1".to_owned()].into(),
-            ..Finding::new(Subject::ComposeFile("/opt/wiki/compose.yaml".into()), ContainerEngine::Docker)
+            ..EngineFinding::new(
+                ContainerSource::ComposeFile("/opt/wiki/compose.yaml".into()),
+                ContainerEngine::Docker,
+            )
         });
         let plan = plan("wiki --compose /opt/wiki/compose.yaml", &b).unwrap();
-        assert_eq!(plan.data_left_behind, ["/opt/wiki/data", "volume docs_db"]);
-        let shown = plan.in_words(true);
+        assert_eq!(plan.host_local_data, ["/opt/wiki/data", "volume docs_db"]);
+        let shown = plan.describe(true);
         for expected in [
             r#"{ compose = { file = "/opt/wiki/compose.yaml", project = "docs", engine = "docker" } },"#,
             "wiki.service and Compose project docs will be stopped",
@@ -327,21 +337,21 @@ mod tests {
     fn a_unit_that_only_starts_containers_is_warned_of() {
         let wrapper = WrapperUnit {
             unit: "wiki.service".to_owned(),
-            better_options: Some("--compose /c.yaml".to_owned()),
+            suggested_add_options: Some("--compose /c.yaml".to_owned()),
         };
         let b = HostFacts {
-            containers: Survey { wrappers: vec![wrapper], ..Survey::default() },
+            containers: ContainerSurvey { wrapper_units: vec![wrapper], ..ContainerSurvey::default() },
             ..HostFacts::default()
         };
         let plan = plan("wiki --unit wiki", &b).unwrap();
-        assert!(plan.in_words(true).contains("Use `--compose /c.yaml` instead"));
-        assert_eq!(plan.data_left_behind.len(), 1);
+        assert!(plan.describe(true).contains("Use `--compose /c.yaml` instead"));
+        assert_eq!(plan.host_local_data.len(), 1);
     }
 
     #[test]
     fn a_service_follows_its_address_and_stays_where_it_runs() {
-        let wiki = Finding::new(Subject::Container("wiki".to_owned()), ContainerEngine::Podman);
-        let b = HostFacts { running: vec!["php8.4-fpm.service".to_owned()], ..with_finding(wiki) };
+        let wiki = EngineFinding::new(ContainerSource::Container("wiki".to_owned()), ContainerEngine::Podman);
+        let b = HostFacts { running_units: vec!["php8.4-fpm.service".to_owned()], ..with_finding(wiki) };
         let line = "web --container wiki --unit php8.4-fpm --unit web.service --address fd00::50/64 --check [fd00::50]:80";
         let lines = r#"+ [[workload]]
 + id = 2
@@ -386,11 +396,11 @@ mod tests {
     #[test]
     fn data_that_would_stay_behind_is_warned_of() {
         let b = HostFacts {
-            own_data: vec![("mariadb.service".to_owned(), "/var/lib/mysql".into())],
+            units_with_local_data: vec![("mariadb.service".to_owned(), "/var/lib/mysql".into())],
             ..HostFacts::default()
         };
-        assert!(plan("sql --unit mariadb", &b).unwrap().in_words(true).contains("/var/lib/mysql"));
-        assert_eq!(plan("sql --unit mariadb", &b).unwrap().data_left_behind, ["/var/lib/mysql"]);
+        assert!(plan("sql --unit mariadb", &b).unwrap().describe(true).contains("/var/lib/mysql"));
+        assert_eq!(plan("sql --unit mariadb", &b).unwrap().host_local_data, ["/var/lib/mysql"]);
         assert!(plan("sql --unit mariadb --hosts a,c", &b).unwrap().warnings.is_empty());
     }
 }

@@ -1,0 +1,96 @@
+//! The part of a configuration that is about the machine on which it is checked: which host that is, its fence devices, and its links.
+
+use std::net::{IpAddr, SocketAddr};
+
+use nix::ifaddrs::getifaddrs;
+use palisade_agent::identity;
+use palisade_core::config::{Cluster, Host};
+
+/// Lines for the operator, and warnings. Both are empty if this machine is not a host of the cluster.
+pub(super) fn report(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
+    let Some(me) = identity::find_local_host(cluster) else { return Default::default() };
+    let interfaces: Vec<(String, IpAddr)> = getifaddrs().into_iter().flatten().filter_map(named).collect();
+    of_host(cluster, me, &interfaces)
+}
+
+/// An interface's name, and one of its addresses.
+fn named(interface: nix::ifaddrs::InterfaceAddress) -> Option<(String, IpAddr)> {
+    let address = interface.address.as_ref()?;
+    let four = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
+    let address = four.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))?;
+    Some((interface.interface_name, address))
+}
+
+fn of_host(cluster: &Cluster, me: &Host, interfaces: &[(String, IpAddr)]) -> (Vec<String>, Vec<String>) {
+    let devices: Vec<String> = cluster.devices_of(me.id).map(|device| format!("`{}`", device.name)).collect();
+    let devices = if devices.is_empty() { "no device".to_owned() } else { devices.join(", ") };
+    let mut lines = vec![format!("this host is `{}`, and {devices} can fence it", me.name)];
+    let mut warnings = Vec::new();
+    for link in &me.link_addresses {
+        match interface_of(link, interfaces) {
+            Some(name) => lines.push(format!("link {link} uses interface {name}")),
+            None => warnings.push(format!(
+                "link {link} cannot be used, because no interface of this host has the address {}. Add the address, or correct `links`",
+                link.ip()
+            )),
+        }
+    }
+    (lines, warnings)
+}
+
+fn interface_of<'a>(link: &SocketAddr, interfaces: &'a [(String, IpAddr)]) -> Option<&'a str> {
+    let (name, _) = interfaces.iter().find(|(_, address)| *address == link.ip())?;
+    Some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_told_its_device_and_the_interfaces_of_its_links() {
+        let text = r#"
+[cluster]
+name = "x"
+keys = [ { id = 1, file = "/k" } ]
+[[host]]
+id = 0
+name = "a"
+machine = "4c4c4544-0051-3510-8052-b4c04f4d3130"
+links = ["10.77.1.1:7411", "[fd00::1]:7411", "10.77.2.1:7411"]
+[[host]]
+id = 1
+name = "b"
+machine = "4c4c4544-0051-3510-8052-b4c04f4d3131"
+links = ["10.77.1.2:7411", "[fd00::2]:7411", "10.77.2.2:7411"]
+[[device]]
+name = "bmc-a"
+kind = "ipmi"
+fences = "a"
+address = "10.0.1.1:623"
+user = "u"
+password = { file = "/p" }
+guid = "a123456789abcdefa123456789abcd01"
+"#;
+        let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}"));
+        let interfaces = [("eth0", "10.77.1.1"), ("eth1", "fd00::1"), ("eth1", "10.77.1.2")]
+            .map(|(name, address)| (name.to_owned(), address.parse().unwrap()));
+        let of = |name: &str| of_host(&cluster, cluster.host_named(name).unwrap(), &interfaces);
+        let (lines, warnings) = of("a");
+        assert_eq!(
+            lines,
+            [
+                "this host is `a`, and `bmc-a` can fence it",
+                "link 10.77.1.1:7411 uses interface eth0",
+                "link [fd00::1]:7411 uses interface eth1",
+            ]
+        );
+        assert_eq!(
+            warnings,
+            [
+                "link 10.77.2.1:7411 cannot be used, because no interface of this host has the address 10.77.2.1. Add the address, or correct `links`"
+            ]
+        );
+        assert_eq!(of("b").0[0], "this host is `b`, and no device can fence it");
+    }
+}

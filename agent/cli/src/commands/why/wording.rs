@@ -1,0 +1,60 @@
+//! The words that `palisade why` prints around an incident, and its answers if there is none.
+
+use palisade_journal::incident::{IncidentReport, TimelineStep};
+
+/// The columns of the time line, the record as wide as the widest.
+pub(super) const SECONDS_COLUMN_HEADING: &str = "SECONDS";
+pub(super) const LATER_COLUMN_HEADING: &str = "LATER";
+pub(super) const RECORD_COLUMN_HEADING: &str = "RECORD";
+pub(super) const WHAT_COLUMN_HEADING: &str = "WHAT";
+
+pub(super) const NOTHING_WITHHELD_MESSAGE: &str = "No action was skipped, according to the audit log.";
+pub(super) const WITHHELD_HEADING: &str = "Actions that were not done, and why:";
+pub(super) const USAGE_HINT: &str = "`palisade why NAME` shows the last incident of a host or workload, and `palisade why --all` shows every record";
+
+/// Where the story comes from. Clocks of several hosts may differ.
+pub(super) fn describe_source(account: &IncidentReport, left_out: u64) -> String {
+    let date = date(account).unwrap_or_default();
+    let journals =
+        if account.source_hosts.len() > 1 { "audit logs (whose clocks may differ)" } else { "audit log" };
+    let older =
+        if left_out > 0 { format!("; {left_out} older records were not read") } else { String::new() };
+    format!("{date}, UTC; from the {journals} of {}{older}", account.source_hosts.join(", "))
+}
+
+fn date(account: &IncidentReport) -> Option<&str> {
+    account.started_at.as_deref().and_then(|time| time.get(..10))
+}
+
+/// An incident as one line of the overview.
+pub(super) fn overview_line(account: &IncidentReport) -> String {
+    format!("{}  {}", date(account).unwrap_or("-"), account.headline)
+}
+
+pub(super) fn format_step(step: &TimelineStep) -> String {
+    if step.repeat_count > 1 {
+        format!("{} ({} times)", step.text, step.repeat_count)
+    } else {
+        step.text.clone()
+    }
+}
+
+pub(super) fn hidden_steps_note(count: usize, host: &str) -> String {
+    format!("({count} minor lines are hidden. To see them, run `palisade why {host} --all`)")
+}
+
+pub(super) fn and_more_line(count: usize) -> String {
+    format!("- and {count} more (--all)")
+}
+
+pub(super) fn no_incident_message(first: &str, last: &str) -> String {
+    format!("nothing happened to any host or workload from {first} to {last}")
+}
+
+pub(super) fn empty_journal_message() -> String {
+    "the audit log is empty: no agent has written to it yet".to_owned()
+}
+
+pub(super) fn peer_query_failed_message(host: &str, about: &str, why: &str) -> String {
+    format!("{why}. To see what its audit log says, run `palisade why {about}` on {host}")
+}

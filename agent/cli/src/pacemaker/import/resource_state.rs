@@ -1,0 +1,87 @@
+//! What a Pacemaker cluster runs now, by `crm_mon --output-as=xml`. Pure.
+
+use super::convert::parse;
+use super::toml_format::sanitize_comment;
+
+/// A resource that is not stopped.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ActiveResource {
+    pub(crate) id: String,
+    pub(crate) node: String,
+    pub(crate) is_promoted: bool,
+}
+
+impl ActiveResource {
+    /// Whether a part in these imported tables comes from this resource, by the comment that the import gives each part.
+    pub(crate) fn is_imported_in(&self, workloads: &str) -> bool {
+        let parts = workloads.lines().filter(|line| line.trim_start().starts_with('{'));
+        parts
+            .flat_map(|line| line.split("# ").skip(1))
+            .any(|comment| comment.trim().split(':').next() == self.id.split(':').next())
+    }
+}
+
+/// The active resources, without the fence devices. SAFE-1: fails if Pacemaker cannot tell them all, or would not stop them.
+pub(crate) fn parse_active_resources(xml: &str) -> Result<Vec<ActiveResource>, String> {
+    let document = parse(xml)?;
+    let section = |name: &str| {
+        let section = document.root_element().children().find(|section| section.has_tag_name(name));
+        section.ok_or_else(|| format!("the answer of crm_mon has no <{name}>"))
+    };
+    let text = |element: roxmltree::Node<'_, '_>, name: &str| {
+        sanitize_comment(element.attribute(name).unwrap_or_default())
+    };
+    for node in section("nodes")?.children().filter(|node| node.attribute("type") == Some("member")) {
+        if text(node, "online") != "true" || text(node, "unclean") == "true" {
+            return Err(format!(
+                "node {} is not online in Pacemaker, and may run resources. Start Pacemaker there",
+                text(node, "name")
+            ));
+        }
+    }
+    let mut active = Vec::new();
+    for resource in section("resources")?.descendants().filter(|element| element.has_tag_name("resource")) {
+        if text(resource, "active") == "false" || text(resource, "resource_agent").starts_with("stonith:") {
+            continue;
+        }
+        let id = text(resource, "id");
+        if text(resource, "managed") == "false" || text(resource, "blocked") == "true" {
+            return Err(format!(
+                "Pacemaker will not stop {id}, which is unmanaged, blocked or in maintenance. `crm_mon -1` shows why"
+            ));
+        }
+        let nodes: Vec<String> = resource
+            .children()
+            .filter(|node| node.has_tag_name("node"))
+            .map(|node| text(node, "name"))
+            .collect();
+        active.push(ActiveResource {
+            id,
+            node: nodes.join(", "),
+            is_promoted: matches!(resource.attribute("role"), Some("Promoted" | "Master")),
+        });
+    }
+    Ok(active)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_1_only_a_complete_answer_shows_that_nothing_runs() {
+        let xml = r#"<pacemaker-result><nodes><node name="a" online="true" type="member"/></nodes><resources><group>
+            <resource id="ip" active="true" managed="true"><node name="a"/></resource></group></resources></pacemaker-result>"#;
+        let ip = parse_active_resources(xml).unwrap().remove(0);
+        assert!(ip.node == "a" && ip.is_imported_in("  { address = 1 },   # ip: ours\r\n"));
+        assert!(!ip.is_imported_in("#  { address = 1 },   # ip\n  { address = 2 },   # ip2\n"));
+        assert_eq!(parse_active_resources(&xml.replace("active=\"true", "active=\"false")).unwrap(), []);
+        for (sound, faulty) in [
+            ("online=\"true", "online=\"false"),
+            ("managed=\"true", "managed=\"false"),
+            ("resources", "status"),
+        ] {
+            assert!(parse_active_resources(&xml.replace(sound, faulty)).is_err(), "{faulty}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Returns the units and containers of a workload to this host, after a failed trial or the removal of the workload.
+
+use std::process::Command;
+use std::time::Duration;
+
+use palisade_agent::workload::container::{OriginalSettings, wrapping_units};
+use palisade_core::config::part::Systemd;
+use palisade_core::config::{Cluster, PartKind, Workload};
+use palisade_os::program::{self, TimeLimit};
+use palisade_os::systemd::{systemctl, unit_property};
+use palisade_os::wait;
+use serde::{Deserialize, Serialize};
+
+use crate::config_files::CONFIG_PATH;
+use crate::{containers, hand_back, local_data, this_host};
+
+/// systemd and the container engines have limits of their own. This one only ends a command that hangs.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A unit has to stay active for this long after its start.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Which services of a workload run on a host without the cluster, and which of them start at boot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServiceStates {
+    /// These units, and the sockets and timers that trigger them, start at boot.
+    enabled_units: Vec<String>,
+    /// In the order in which they start.
+    active_units: Vec<String>,
+    /// The positions of the other parts that run.
+    running_parts: Vec<usize>,
+}
+
+impl ServiceStates {
+    /// Every service runs, and every unit starts at boot.
+    pub(crate) fn all_running(workload: &Workload) -> Self {
+        let mut states = Self::default();
+        for (position, part) in workload.parts.iter().enumerate() {
+            if let PartKind::Systemd(Systemd { unit }) = &part.kind {
+                states.enabled_units.push(unit.clone());
+                states.active_units.push(unit.clone());
+            } else if part.kind.containers().is_some() {
+                states.running_parts.push(position);
+            }
+        }
+        states
+    }
+
+    /// Reads the states on this host.
+    pub(crate) fn read(configuration: &str, name: &str) -> Result<Self, String> {
+        let mut states = Self::default();
+        for (position, part) in workload_in(configuration, name)?.parts.iter().enumerate() {
+            if let PartKind::Systemd(Systemd { unit }) = &part.kind {
+                let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
+                for unit in triggers.split_whitespace().chain([unit.as_str()]) {
+                    states.read_unit(unit)?;
+                }
+            } else if let Some(set) = part.kind.containers() {
+                for unit in wrapping_units(&set)? {
+                    if is_enabled(&unit)? {
+                        states.enabled_units.push(unit);
+                    }
+                }
+                if is_running(&part.kind)? {
+                    states.running_parts.push(position);
+                }
+            }
+        }
+        Ok(states)
+    }
+
+    fn read_unit(&mut self, unit: &str) -> Result<(), String> {
+        if is_enabled(unit)? {
+            self.enabled_units.push(unit.to_owned());
+        }
+        if is_active(unit)? {
+            self.active_units.push(unit.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Enables and starts the services on this host, and checks that they run. The cluster must no longer have the workload.
+    pub(crate) fn apply(&self, configuration: &str, name: &str) -> Result<(), String> {
+        let workload = workload_in(configuration, name)?;
+        for unit in &self.enabled_units {
+            run(&mut systemctl(&["enable", "--", unit]))?;
+        }
+        for unit in &self.active_units {
+            // Failed starts during a trial may have used up the unit's start limit. This fails for a unit that is not loaded.
+            drop(run(&mut systemctl(&["reset-failed", "--", unit])));
+            run(&mut systemctl(&["start", "--", unit]))?;
+        }
+        self.check_units_stay_active()?;
+        for part in self.running_parts.iter().filter_map(|position| workload.parts.get(*position)) {
+            let start = hand_back::start_command(&part.kind);
+            run(Command::new("sh").args(["-c", &start]))?;
+            if !is_running(&part.kind)? {
+                return Err(format!("nothing runs after `{start}`"));
+            }
+        }
+        Ok(())
+    }
+
+    /// systemd calls a simple service active before it has read its configuration, or bound to its address.
+    fn check_units_stay_active(&self) -> Result<(), String> {
+        let check = || {
+            for unit in &self.active_units {
+                if unit_property(unit, "ActiveState")?.as_deref() != Some("active") {
+                    return Err(format!("{unit} does not keep running. `systemctl status {unit}` shows why"));
+                }
+            }
+            Ok(())
+        };
+        let mut result = Ok(());
+        if !self.active_units.is_empty() {
+            wait::until_true(SETTLE_TIME, SETTLE_TIME / 20, || {
+                result = check();
+                result.is_err()
+            });
+        }
+        result
+    }
+}
+
+/// Prepares this host to run the containers of a workload without the cluster. Fails if their files or their engine would not start them.
+pub(crate) fn prepare_containers(configuration: &str, name: &str) -> Result<(), String> {
+    for set in workload_in(configuration, name)?.parts.iter().filter_map(|part| part.kind.containers()) {
+        local_data::container_volumes(&set)?;
+        containers::enable_wrapper_units(&set)?;
+    }
+    Ok(())
+}
+
+/// Forgets the settings that the containers of a removed workload had, so that a later workload does not restore them.
+pub(crate) fn forget_container_settings(configuration: &str, name: &str) -> Result<(), String> {
+    for set in workload_in(configuration, name)?.parts.iter().filter_map(|part| part.kind.containers()) {
+        OriginalSettings::update(&set, |settings| *settings = OriginalSettings::default())?;
+    }
+    Ok(())
+}
+
+fn is_enabled(unit: &str) -> Result<bool, String> {
+    Ok(unit_property(unit, "UnitFileState")?.as_deref() == Some("enabled"))
+}
+
+fn is_active(unit: &str) -> Result<bool, String> {
+    Ok(matches!(unit_property(unit, "ActiveState")?.as_deref(), Some("active" | "activating" | "reloading")))
+}
+
+fn is_running(part: &PartKind) -> Result<bool, String> {
+    part.hand_over_instructions().map_or(Ok(false), |hand_over| this_host::is_part_running(&hand_over))
+}
+
+pub(crate) fn workload_in(configuration: &str, name: &str) -> Result<Workload, String> {
+    let cluster = Cluster::parse(configuration, CONFIG_PATH).map_err(|error| error.to_string())?;
+    cluster.workload_named(name).cloned().ok_or_else(|| format!("the configuration has no workload {name}"))
+}
+
+fn run(command: &mut Command) -> Result<(), String> {
+    program::stdout(command, TimeLimit::After(START_TIMEOUT)).map(drop).map_err(Into::into)
+}
