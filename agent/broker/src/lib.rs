@@ -359,7 +359,7 @@ mod tests {
     use std::net::TcpListener;
 
     use palisade_core::config::Cluster;
-    use palisade_testing::run;
+    use palisade_testing::run_async;
 
     use super::*;
 
@@ -404,8 +404,8 @@ mod tests {
     #[test]
     #[ignore = "needs mosquitto"]
     fn two_clients_of_one_name_are_told_of_each_other() {
-        run(async {
-            let broker = palisade_testing::broker::Broker::start(None);
+        run_async(async {
+            let broker = palisade_testing::broker::TestBroker::start(None);
             let cluster = cluster_at(broker.port);
             let (one, other) = (SessionStatus::default(), SessionStatus::default());
             let rivals = [&one, &other].map(|session| {
@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn a_replaced_session_never_marks_the_new_one_closed() {
-        run(async {
+        run_async(async {
             // Nobody listens there any more: the session fails, and waits.
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             let cluster = cluster_at(port);

@@ -130,8 +130,8 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use palisade_core::config::Cluster;
-    use palisade_testing::broker::{Broker, Ca, free_port};
-    use palisade_testing::run;
+    use palisade_testing::broker::{TestBroker, TestCa, free_port};
+    use palisade_testing::run_async;
     use rumqttc::{AsyncClient, Publish};
     use tokio::sync::mpsc;
 
@@ -166,14 +166,15 @@ mod tests {
         Cluster::parse(&text, "t").unwrap_or_else(|error| panic!("{error}"))
     }
 
-    fn secret(ca: &Ca, name: &str) {
-        std::fs::set_permissions(ca.file(name), std::fs::Permissions::from_mode(0o600)).unwrap();
+    fn secret(ca: &TestCa, name: &str) {
+        std::fs::set_permissions(ca.file_path(name), std::fs::Permissions::from_mode(0o600)).unwrap();
     }
 
-    fn names(ca: &Ca, client: Option<&str>) -> String {
-        let mut text = format!("ca = \"{}\"\n", ca.file("ca.pem").display());
+    fn names(ca: &TestCa, client: Option<&str>) -> String {
+        let mut text = format!("ca = \"{}\"\n", ca.file_path("ca.pem").display());
         if let Some(client) = client {
-            let (certificate, key) = (ca.file(&format!("{client}.pem")), ca.file(&format!("{client}.key")));
+            let (certificate, key) =
+                (ca.file_path(&format!("{client}.pem")), ca.file_path(&format!("{client}.key")));
             text += &format!(
                 "certificate = \"{}\"\nkey = {{ file = \"{}\" }}\n",
                 certificate.display(),
@@ -199,7 +200,7 @@ mod tests {
             last_will: None,
             queue_capacity: 1,
         };
-        run(async {
+        run_async(async {
             let session = SessionStatus::default();
             let (out, outbox) = mpsc::channel(1);
             let watch = async {
@@ -223,14 +224,14 @@ mod tests {
     #[test]
     #[ignore = "needs openssl and mosquitto"]
     fn only_the_broker_of_the_ca_is_believed_and_only_a_host_of_the_ca_is_let_in() {
-        let (ours, others) = (Ca::new(), Ca::new());
+        let (ours, others) = (TestCa::new(), TestCa::new());
         for ca in [&ours, &others] {
             ca.sign("a", "DNS:a");
             secret(ca, "a.key");
         }
         ours.sign("broker", "IP:127.0.0.1");
-        ours.sign_old("old");
-        let file = |name: &str| ours.file(name).display().to_string();
+        ours.sign_v1("old");
+        let file = |name: &str| ours.file_path(name).display().to_string();
         let broker = |name: &str| {
             let port = free_port();
             let config = format!(
@@ -240,7 +241,7 @@ mod tests {
                 file(&format!("{name}.pem")),
                 file(&format!("{name}.key"))
             );
-            (Broker::start_as(&config, port), port)
+            (TestBroker::start_with_config(&config, port), port)
         };
         let ((_broker, port), (_old, old)) = (broker("broker"), broker("old"));
         let address = format!("mqtts://127.0.0.1:{port}");
@@ -261,7 +262,7 @@ mod tests {
     #[test]
     #[ignore = "needs openssl and mosquitto"]
     fn safe_6_what_cannot_be_used_is_named_and_no_key_is_shown() {
-        let ca = Ca::new();
+        let ca = TestCa::new();
         ca.sign("a", "DNS:a");
         ca.sign("b", "DNS:b");
         ["a.key", "b.key"].iter().for_each(|name| secret(&ca, name));
@@ -276,14 +277,14 @@ mod tests {
             load(&tls, &mut digest::Context::new(&digest::SHA256)).unwrap_err().to_string()
         };
         assert!(fails("a", "b.pem").contains("`key` does not belong to"), "{}", fails("a", "b.pem"));
-        ca.sign_old("old");
+        ca.sign_v1("old");
         assert!(fails("a", "old.pem").contains("`certificate` is X.509"), "{}", fails("a", "old.pem"));
         assert!(fails("a", "none.pem").contains("none.pem: No such file"), "{}", fails("a", "none.pem"));
         assert!(fails("a", "a.key").contains("0 certificates"), "{}", fails("a", "a.key"));
-        std::fs::write(ca.file("a.key"), "hunter2 is not a key").unwrap();
+        std::fs::write(ca.file_path("a.key"), "hunter2 is not a key").unwrap();
         let error = fails("a", "a.pem");
         assert!(error.contains("no private key in PEM format") && !error.contains("hunter2"), "{error}");
-        std::fs::set_permissions(ca.file("a.key"), std::fs::Permissions::from_mode(0o644)).unwrap();
+        std::fs::set_permissions(ca.file_path("a.key"), std::fs::Permissions::from_mode(0o644)).unwrap();
         assert!(fails("a", "a.pem").contains("a.key"), "readable by all");
     }
 }

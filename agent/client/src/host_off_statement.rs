@@ -309,7 +309,7 @@ mod tests {
     }
 
     fn operators(keys: &[(&str, &str)]) -> Vec<Operator> {
-        Cluster::parse(&configuration(keys), "test").unwrap().operators.clone()
+        Cluster::parse(&config_with_operators(keys), "test").unwrap().operators.clone()
     }
 
     /// SAFE-7
@@ -317,9 +317,9 @@ mod tests {
     #[ignore = "needs openssh-client"]
     fn a_signature_of_ssh_keygen_names_its_operator_and_no_other_does() {
         let dir = TempDir::new();
-        let (anna, bert) = (key(&dir, "anna", "ed25519"), key(&dir, "bert", "ed25519"));
-        key(&dir, "mallory", "ed25519");
-        key(&dir, "old", "rsa");
+        let (anna, bert) = (generate_key(&dir, "anna", "ed25519"), generate_key(&dir, "bert", "ed25519"));
+        generate_key(&dir, "mallory", "ed25519");
+        generate_key(&dir, "old", "rsa");
         let known = operators(&[("anna", &anna), ("bert", &bert)]);
         let by = |name: &str| sign(&dir, name, STATEMENT_NAMESPACE, TEXT);
         for name in ["anna", "bert"] {
@@ -376,7 +376,7 @@ mod tests {
     #[ignore = "needs openssh-client"]
     fn a_signature_cut_short_or_changed_anywhere_is_refused() {
         let dir = TempDir::new();
-        let anna = key(&dir, "anna", "ed25519");
+        let anna = generate_key(&dir, "anna", "ed25519");
         let known = operators(&[("anna", &anna)]);
         let armoured = sign(&dir, "anna", STATEMENT_NAMESPACE, TEXT);
         let body: String = armoured

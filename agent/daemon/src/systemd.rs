@@ -193,7 +193,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::testing::{TempDir, run};
+    use crate::testing::{TempDir, run_async};
 
     #[test]
     fn without_systemd_nothing_is_said_and_an_end_is_a_stop() {
@@ -201,7 +201,7 @@ mod tests {
         notify_status("serving");
         notify_stopping("leaving");
         assert_eq!(watchdog_interval(), None);
-        assert_eq!(run(query_stop_kind()), StopKind::Stop);
+        assert_eq!(run_async(query_stop_kind()), StopKind::Stop);
     }
 
     #[test]

@@ -163,8 +163,8 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
 /// The scenarios of the page have neither copies nor backups.
 #[test]
 fn copies_and_backups_are_shown() {
-    palisade_testing::run(async {
-        let mut status = palisade_testing::status();
+    palisade_testing::run_async(async {
+        let mut status = palisade_testing::sample_status();
         status.jobs[0].workload = Some("db".into());
         let server = Server::with(status).await;
         let page = server.ask("GET /workloads/db", &[&server.log_in("viewer").await], "").await.text;

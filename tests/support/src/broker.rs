@@ -11,11 +11,11 @@ pub fn free_port() -> u16 {
 }
 
 /// A CA of this test alone, and what it signs, as an operator makes them.
-pub struct Ca {
+pub struct TestCa {
     dir: TempDir,
 }
 
-impl Ca {
+impl TestCa {
     pub fn new() -> Self {
         let ca = Self { dir: TempDir::new() };
         ca.openssl("req -x509 -nodes -days 2 -subj /CN=ca -keyout ca.key -out ca.pem");
@@ -34,7 +34,7 @@ impl Ca {
     }
 
     /// Signs a certificate of version 1, without extensions, as the commands of mosquitto's own manual do before OpenSSL 3.2.
-    pub fn sign_old(&self, name: &str) {
+    pub fn sign_v1(&self, name: &str) {
         self.openssl(&format!("req -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"));
         let sign = format!("-in {name}.csr -CA ca.pem -CAkey ca.key -days 2 -out {name}.pem");
         let script = format!("openssl req -config /dev/null -x509v1 {sign} || openssl x509 -req {sign}");
@@ -43,7 +43,7 @@ impl Ca {
     }
 
     /// The path of a file of it.
-    pub fn file(&self, name: &str) -> std::path::PathBuf {
+    pub fn file_path(&self, name: &str) -> std::path::PathBuf {
         self.dir.path().join(name)
     }
 
@@ -59,22 +59,22 @@ impl Ca {
 }
 
 /// A broker of this test alone.
-pub struct Broker {
+pub struct TestBroker {
     process: Child,
     /// Where it listens.
     pub port: u16,
     dir: TempDir,
 }
 
-impl Broker {
+impl TestBroker {
     /// On `port`, or on any free one.
     pub fn start(port: Option<u16>) -> Self {
         let port = port.unwrap_or_else(free_port);
-        Self::start_as(&format!("listener {port} 127.0.0.1\nallow_anonymous true\n"), port)
+        Self::start_with_config(&format!("listener {port} 127.0.0.1\nallow_anonymous true\n"), port)
     }
 
     /// As `config` says, which names `port`.
-    pub fn start_as(config: &str, port: u16) -> Self {
+    pub fn start_with_config(config: &str, port: u16) -> Self {
         let dir = TempDir::new();
         let path = dir.path().join("mosquitto.conf");
         std::fs::write(&path, config).unwrap();
@@ -93,13 +93,13 @@ impl Broker {
     }
 
     /// Ends it as `systemctl stop` does, after it has written down what it holds.
-    pub fn end(mut self) {
+    pub fn stop_gracefully(mut self) {
         nix::sys::signal::kill(self.pid(), nix::sys::signal::Signal::SIGTERM).unwrap();
         self.process.wait().unwrap();
     }
 
     /// Kills it; its port, to start again there.
-    pub fn stop(mut self) -> u16 {
+    pub fn kill(mut self) -> u16 {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
         let _ = &self.dir;
@@ -107,7 +107,7 @@ impl Broker {
     }
 }
 
-impl Drop for Broker {
+impl Drop for TestBroker {
     fn drop(&mut self) {
         drop(self.process.kill());
         drop(self.process.wait());

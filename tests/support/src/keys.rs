@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use super::TempDir;
 
 /// A key of this kind in `dir`, and the line of its public part.
-pub fn key(dir: &TempDir, name: &str, kind: &str) -> String {
+pub fn generate_key(dir: &TempDir, name: &str, kind: &str) -> String {
     let file = dir.path().join(name);
     let made =
         Command::new("ssh-keygen").args(["-q", "-N", "", "-C", name, "-t", kind, "-f"]).arg(&file).status();
@@ -29,7 +29,7 @@ pub fn sign(dir: &TempDir, name: &str, namespace: &str, text: &str) -> String {
 }
 
 /// Two hosts, and these operators.
-pub fn configuration(keys: &[(&str, &str)]) -> String {
+pub fn config_with_operators(keys: &[(&str, &str)]) -> String {
     let mut file = String::from(
         "[cluster]\nname = \"edge-7\"\nkeys = [ { id = 1, file = \"/etc/palisade/cluster.key\" } ]\n",
     );

@@ -17,7 +17,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-pub use status::status;
+pub use status::sample_status;
 
 /// Clippy forbids these four in the crates of the product, and so in their tests too.
 pub fn remove_file(path: impl AsRef<Path>) -> std::io::Result<()> {
@@ -54,7 +54,7 @@ impl TempDir {
 }
 
 /// Runs one test's future, and gives up after five minutes.
-pub fn run<T>(future: impl Future<Output = T>) -> T {
+pub fn run_async<T>(future: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().expect("cannot make a runtime");
     runtime.block_on(async {

@@ -7,7 +7,7 @@ use palisade_core::status::{
 };
 
 /// Host a of three, after b has died. It runs a workload with copies and backups.
-pub fn status() -> Status {
+pub fn sample_status() -> Status {
     Status {
         cluster: "edge-a".into(),
         host: "a".into(),

@@ -151,7 +151,7 @@ mod tests {
 
     /// The address of each workload, the hosts that are busy with it, and for how long this host has had it.
     fn status(workloads: &[(&str, &str, &[&str], Option<u64>)]) -> Status {
-        let mut status = palisade_agent::testing::agent::status();
+        let mut status = palisade_agent::testing::agent::sample_status();
         let first = status.workloads.remove(0);
         status.workloads = workloads
             .iter()

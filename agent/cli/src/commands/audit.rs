@@ -347,7 +347,7 @@ mod tests {
         let opened = Journal::open(JournalOptions::new(dir.to_owned(), host, [1; 8]));
         let (mut journal, _durable) = opened.unwrap();
         events.iter().for_each(|event| journal.try_append(event, None).unwrap());
-        palisade_agent::testing::run(async { journal.close().await.unwrap() });
+        palisade_agent::testing::run_async(async { journal.close().await.unwrap() });
     }
 
     fn dead(proof: &str, evidence: &str) -> Event {

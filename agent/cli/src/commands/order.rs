@@ -365,7 +365,7 @@ impl SessionHandler for Sending {
 #[cfg(test)]
 mod tests {
     use palisade_agent::testing::TempDir;
-    use palisade_agent::testing::broker::Broker;
+    use palisade_agent::testing::broker::TestBroker;
     use palisade_agent::testing::keys;
     use rumqttc::{Event, Outgoing, Packet};
 
@@ -392,7 +392,7 @@ mod tests {
     fn an_order_is_made_and_signed_by_two() {
         let dir = TempDir::new();
         for name in ["anna", "bert"] {
-            keys::key(&dir, name, "ed25519");
+            keys::generate_key(&dir, name, "ed25519");
         }
         let file = dir.path().join("order");
         make(&options(&dir, "maintenance-on", Some("h1"), Some("2h"))).unwrap();
@@ -470,12 +470,12 @@ mod tests {
     #[test]
     #[ignore = "needs mosquitto"]
     fn an_order_that_nobody_answers_is_sent_again() {
-        let (dir, broker) = (TempDir::new(), Broker::start(None));
-        let key = keys::key(&dir, "anna", "ed25519");
+        let (dir, broker) = (TempDir::new(), TestBroker::start(None));
+        let key = keys::generate_key(&dir, "anna", "ed25519");
         let (file, config) = (dir.path().join("order"), dir.path().join("cluster.toml"));
         make(&options(&dir, "fence", Some("h1"), None)).unwrap();
         let telemetry = format!("[telemetry]\nbroker = \"mqtt://127.0.0.1:{}\"\n", broker.port);
-        fs::write(&config, keys::configuration(&[("anna", &key)]) + &telemetry).unwrap();
+        fs::write(&config, keys::config_with_operators(&[("anna", &key)]) + &telemetry).unwrap();
         let (port, (listens, listening)) = (broker.port, std::sync::mpsc::channel());
         let agent = std::thread::spawn(move || answers_the_second(port, listens));
         listening.recv_timeout(Duration::from_secs(30)).unwrap();
@@ -488,15 +488,15 @@ mod tests {
     #[ignore = "needs openssh-client"]
     fn an_order_that_does_not_go_out_is_said_to_be_none() {
         let dir = TempDir::new();
-        let key = keys::key(&dir, "anna", "ed25519");
+        let key = keys::generate_key(&dir, "anna", "ed25519");
         make(&options(&dir, "fence", Some("h1"), None)).unwrap();
         let (file, config) = (dir.path().join("order"), dir.path().join("cluster.toml"));
         let wait = Duration::from_millis(300);
-        fs::write(&config, keys::configuration(&[("anna", &key)])).unwrap();
+        fs::write(&config, keys::config_with_operators(&[("anna", &key)])).unwrap();
         let failure = send(&file, &config, wait).unwrap_err();
         assert!(failure.message.contains("has no [telemetry] broker"), "{}", failure.message);
         let broker = "[telemetry]\nbroker = \"mqtt://127.0.0.1:1\"\n";
-        fs::write(&config, keys::configuration(&[("anna", &key)]) + broker).unwrap();
+        fs::write(&config, keys::config_with_operators(&[("anna", &key)]) + broker).unwrap();
         let failure = send(&file, &config, wait).unwrap_err();
         assert!(failure.message.starts_with("the command was not sent: "), "{}", failure.message);
         fs::write(&file, "fence h1, please").unwrap();

@@ -400,7 +400,7 @@ mod tests {
         });
         journal.try_append(&decided, None).unwrap();
         journal.try_append(&json!({ "kind": "of_a_later_version" }), None).unwrap();
-        palisade_agent::testing::run(async { journal.close().await.unwrap() });
+        palisade_agent::testing::run_async(async { journal.close().await.unwrap() });
         for about in [None, Some("b"), Some("2"), Some("a:2")] {
             assert_eq!(run(&options(about, dir.path())).unwrap(), ExitCode::SUCCESS, "{about:?}");
         }

@@ -44,7 +44,7 @@ mod tests {
 
     use super::*;
     use crate::journal::{Journal, JournalWriterOptions};
-    use crate::testing::{TempDir, run};
+    use crate::testing::{TempDir, run_async};
 
     fn who(host: &str) -> NamedIncarnation {
         NamedIncarnation { host: host.to_owned(), life: "0123456789abcdef".to_owned() }
@@ -58,7 +58,7 @@ mod tests {
         for event in events {
             journal.try_append(event, None).unwrap();
         }
-        run(async { journal.close().await.unwrap() });
+        run_async(async { journal.close().await.unwrap() });
         dir
     }
 

@@ -16,8 +16,8 @@ use tokio::sync::mpsc;
 use super::routes::{ApiState, respond};
 use super::*;
 use crate::counters::Counters;
-use crate::testing::agent::{run_unprivileged, spawn_fake_agent, spawn_fake_run_loop, status};
-use crate::testing::{TempDir, run};
+use crate::testing::agent::{run_unprivileged, sample_status, spawn_fake_agent, spawn_fake_run_loop};
+use crate::testing::{TempDir, run_async};
 
 mod monitoring;
 
@@ -44,12 +44,12 @@ async fn call(
 
 #[test]
 fn an_operator_orders_and_a_reader_reads() {
-    run(async {
+    run_async(async {
         let (shared, receiver) = shared();
         let mut told = spawn_fake_run_loop(receiver);
         let (code, body) = call(&shared, ApiCaller::local(1000, None), Method::GET, "/v1/status", "").await;
         assert_eq!(code, StatusCode::OK);
-        assert_eq!(serde_json::from_str::<Status>(&body).unwrap(), status());
+        assert_eq!(serde_json::from_str::<Status>(&body).unwrap(), sample_status());
         let order = r#"{"host":"b","reason":" disk on fire "}"#;
         let (code, body) = call(&shared, ROOT, Method::POST, "/v1/fence", order).await;
         assert_eq!(
@@ -80,7 +80,7 @@ fn an_operator_orders_and_a_reader_reads() {
 /// SAFE-7: who may not order changes nothing; the run loop does not even hear of it.
 #[test]
 fn only_root_orders() {
-    run(async {
+    run_async(async {
         let (shared, mut receiver) = shared();
         let order = r#"{"host":"b","reason":"x"}"#;
         for path in [
@@ -111,7 +111,7 @@ fn only_root_orders() {
 
 #[test]
 fn what_makes_no_sense_is_refused_before_the_run_loop() {
-    run(async {
+    run_async(async {
         let (shared, mut receiver) = shared();
         let long = format!(r#"{{"host":"b","reason":"{}"}}"#, "x".repeat(501));
         let huge = format!(r#"{{"host":"b","reason":"{}"}}"#, "x".repeat(5000));
@@ -169,7 +169,7 @@ fn what_makes_no_sense_is_refused_before_the_run_loop() {
 
 #[test]
 fn a_busy_agent_says_so() {
-    run(async {
+    run_async(async {
         let (shared, _receiver) = shared();
         for _ in 0..MAX_QUEUED_REQUESTS {
             let (reply, _) = tokio::sync::oneshot::channel();
@@ -185,7 +185,7 @@ fn a_busy_agent_says_so() {
 
 #[test]
 fn monitoring_gets_health_readiness_and_metrics() {
-    run(async {
+    run_async(async {
         let (shared, receiver) = shared();
         let _told = spawn_fake_run_loop(receiver);
         assert_eq!(call(&shared, ROOT, Method::GET, "/healthz", "").await, (StatusCode::OK, "ok\n".into()));
@@ -217,7 +217,7 @@ fn monitoring_gets_health_readiness_and_metrics() {
 fn the_socket_serves_and_outlives_garbage() {
     let dir = TempDir::new();
     let path = dir.path().join("agent.sock");
-    run(async {
+    run_async(async {
         // The socket of a dead agent is replaced.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         let listener = bind(&path).unwrap();
@@ -248,7 +248,7 @@ fn the_socket_serves_and_outlives_garbage() {
             )
         });
         let (seen, fenced) = answers.await.unwrap();
-        assert_eq!(serde_json::from_slice::<Status>(&seen.body).unwrap(), status());
+        assert_eq!(serde_json::from_slice::<Status>(&seen.body).unwrap(), sample_status());
         assert_eq!(fenced.status, 202, "this test needs root");
         let expected = format!("Fence b for 0 because x by root (process {})", std::process::id());
         assert_eq!(told.recv().await.unwrap(), expected);
@@ -286,7 +286,7 @@ fn a_disk_that_hangs_takes_one_thread_of_those_who_ask_why() {
     let journal = dir.path().join("journal-000000000001.jsonl");
     // Reading it blocks for as long as somebody could write.
     nix::unistd::mkfifo(&journal, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    run(async {
+    run_async(async {
         let (requests, _receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let shared = ApiState::new(Default::default(), Default::default(), requests, dir.path().to_owned());
         let why = || call(&shared, ROOT, Method::GET, "/v1/why", "");
@@ -314,7 +314,7 @@ fn a_disk_that_hangs_takes_one_thread_of_those_who_ask_why() {
 #[test]
 #[ignore = "needs curl"]
 fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
-    run(async {
+    run_async(async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
@@ -353,7 +353,7 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
 #[test]
 #[ignore = "needs prometheus"]
 fn promtool_finds_nothing_to_say_about_the_metrics() {
-    let mut status = status();
+    let mut status = sample_status();
     let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     status.add_alarm_about(AlarmCode::RunsNowhere, about, "db runs nowhere".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());

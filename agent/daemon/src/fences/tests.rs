@@ -7,7 +7,7 @@ use palisade_proto::Incarnation;
 use tokio::time::Instant;
 
 use super::*;
-use crate::testing::{TempDir, run};
+use crate::testing::{TempDir, run_async};
 
 /// A cluster whose one device fences host 1 and lies at `bmc`.
 fn cluster(dir: &TempDir, bmc: &UdpSocket) -> Cluster {
@@ -50,7 +50,7 @@ fn order(id: u64, device: u16, host: HostId) -> FenceWork {
 
 #[test]
 fn each_order_is_answered_exactly_once_unless_cancelled() {
-    run(async {
+    run_async(async {
         let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let known = load_devices(&cluster(&dir, &bmc), host(0)).unwrap();
         let (work, inbox) = mpsc::channel(MAX_QUEUED_WORK);
@@ -85,7 +85,7 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
 
 #[test]
 fn an_order_is_not_sent_if_the_login_gets_no_answer() {
-    run(async {
+    run_async(async {
         let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let known = load_devices(&cluster(&dir, &bmc), host(0)).unwrap();
         let (work, inbox) = mpsc::channel(MAX_QUEUED_WORK);
@@ -114,7 +114,7 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
 
 #[test]
 fn a_fence_path_that_does_not_answer_is_told_and_only_others_are_kept_warm() {
-    run(async {
+    run_async(async {
         let (dir, bmc) = (TempDir::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let cluster = cluster(&dir, &bmc);
         let (_work, inbox) = mpsc::channel(MAX_QUEUED_WORK);

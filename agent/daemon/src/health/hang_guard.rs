@@ -91,13 +91,13 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
-    use crate::testing::run;
+    use crate::testing::run_async;
 
     #[test]
     fn a_hung_look_is_told_and_does_not_pile_up() {
         let guard = HangGuard::default();
         let (let_go, hangs) = mpsc::channel::<()>();
-        run(async {
+        run_async(async {
             let short = Duration::from_millis(20);
             let first = guard.sample(short, move || {
                 let _ = hangs.recv();

@@ -295,7 +295,7 @@ mod tests {
     use tokio::task::LocalSet;
 
     use super::*;
-    use crate::testing::{TempDir, run as block_on};
+    use crate::testing::{TempDir, run_async as block_on};
 
     /// The engine may hold another state, of the configuration before: what is seen first is told, whatever it is.
     #[test]

@@ -177,7 +177,7 @@ mod tests {
     use palisade_core::health::ProbeVerdict;
 
     use super::*;
-    use crate::testing::{TempDir, run};
+    use crate::testing::{TempDir, run_async};
 
     /// A cluster with this probe.
     fn cluster(kind: &str) -> Cluster {
@@ -200,7 +200,7 @@ mod tests {
     /// The measurement of a probe of this kind on this machine.
     fn seen(kind: &str) -> ProbeSample {
         let cluster = cluster(kind);
-        run(async { ProbeContext::default().sample(&cluster.probes[0]).await })
+        run_async(async { ProbeContext::default().sample(&cluster.probes[0]).await })
     }
 
     #[test]
@@ -292,9 +292,9 @@ mod tests {
             assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "this test needs root");
             let cluster = cluster("kind = \"http\"\nurl = \"http://shop.invalid:1/\"");
             let mut context = ProbeContext::default();
-            let unknown = run(context.sample(&cluster.probes[0]));
+            let unknown = run_async(context.sample(&cluster.probes[0]));
             context.cached_addresses.lock().unwrap().push("127.0.0.1:1".parse().unwrap());
-            [unknown, run(context.sample(&cluster.probes[0]))]
+            [unknown, run_async(context.sample(&cluster.probes[0]))]
         });
         let samples = alone.join().unwrap();
         assert!(matches!(samples, [ProbeSample::NotMeasurable(_), ProbeSample::Refused(_)]), "{samples:?}");
@@ -333,7 +333,7 @@ mod tests {
         let (patient, hasty) = (within("20s"), within("50ms"));
         let guard = HangGuard::default();
         let context = || ProbeContext { guard: guard.clone(), ..ProbeContext::default() };
-        run(async {
+        run_async(async {
             let waits = gate.clone();
             // Open once the program has opened its end.
             let gate = tokio::task::spawn_blocking(move || std::fs::File::options().write(true).open(waits));

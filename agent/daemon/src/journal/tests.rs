@@ -16,7 +16,7 @@ use tokio::sync::mpsc::Receiver;
 
 use super::file::{JournalDisk, JournalStorage};
 use super::*;
-use crate::testing::{TempDir, run};
+use crate::testing::{TempDir, run_async};
 
 #[derive(Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
@@ -35,7 +35,7 @@ fn options(dir: &Path) -> JournalWriterOptions {
 
 /// Waits until every one of `tokens` is durable, in this order.
 fn durable(answers: &mut Receiver<DurableRecord>, tokens: impl IntoIterator<Item = u64>) {
-    run(async {
+    run_async(async {
         for token in tokens {
             assert_eq!(answers.recv().await.expect("the writer ended").token, token);
         }
@@ -43,7 +43,7 @@ fn durable(answers: &mut Receiver<DurableRecord>, tokens: impl IntoIterator<Item
 }
 
 fn close(journal: Journal) {
-    run(async { journal.close().await.expect("the writer ended without a word") });
+    run_async(async { journal.close().await.expect("the writer ended without a word") });
 }
 
 /// Writes `count` records and waits for the last.
@@ -69,7 +69,7 @@ fn events(dir: &Path) -> Vec<serde_json::Value> {
 
 /// Waits for a state that the writer's thread brings about; bounded by the test's minute.
 fn until(mut reached: impl FnMut() -> bool) {
-    run(async {
+    run_async(async {
         while !reached() {
             tokio::task::yield_now().await;
         }

@@ -7,7 +7,7 @@ use palisade_core::config::OrderKind;
 
 use super::*;
 use crate::remote_orders::verification::VerifiedOrder;
-use crate::testing::{TempDir, keys, run};
+use crate::testing::{TempDir, keys, run_async};
 
 const TEXT: &str = "palisade order, version 1\ncluster: edge-7\nto: h0\norder: fence\nabout: h1\nlength: -\nreason: its BMC burnt\n\
                     nonce: 000102030405060708090a0b0c0d0e0f\nmade: 2026-11-01T07:00:00Z\nexpires: 2026-11-01T07:05:00Z\n";
@@ -44,9 +44,10 @@ struct People {
 impl People {
     fn new(two_operators: &str) -> Self {
         let dir = TempDir::new();
-        let known = ["anna", "bert"].map(|name| (name, keys::key(&dir, name, "ed25519")));
-        keys::key(&dir, "mallory", "ed25519");
-        let mut file = keys::configuration(&known.each_ref().map(|(name, key)| (*name, key.as_str())));
+        let known = ["anna", "bert"].map(|name| (name, keys::generate_key(&dir, name, "ed25519")));
+        keys::generate_key(&dir, "mallory", "ed25519");
+        let mut file =
+            keys::config_with_operators(&known.each_ref().map(|(name, key)| (*name, key.as_str())));
         file.push_str(&format!(
             "[telemetry]\nbroker = \"mqtt://127.0.0.1:1\"\n[orders]\ntwo_operators = [{two_operators}]\n"
         ));
@@ -335,7 +336,7 @@ type Handed = mpsc::UnboundedReceiver<(Result<UnresolvedOrder, String>, String, 
 
 /// Takes these messages; what was handed to the run loop, what was said back, and the counters.
 fn take(people: &People, messages: Vec<String>) -> (Handed, Vec<OrderAnswer>, Arc<Counters>) {
-    run(async {
+    run_async(async {
         let (requests, mut asked) = mpsc::channel(4);
         let (out, mut said) = mpsc::channel(256);
         let (hand, handed) = mpsc::unbounded_channel();

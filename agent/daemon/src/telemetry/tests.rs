@@ -4,8 +4,8 @@ use rumqttc::{Event as Mqtt, MqttOptions, Packet};
 use super::spool_index::SpoolLimits;
 use super::store::SpoolDisk;
 use super::*;
-use crate::testing::broker::Broker;
-use crate::testing::{TempDir, run};
+use crate::testing::broker::TestBroker;
+use crate::testing::{TempDir, run_async};
 
 mod central;
 mod examples;
@@ -117,8 +117,8 @@ fn event(n: u32) -> Box<Event> {
 #[test]
 #[ignore = "needs mosquitto"]
 fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
-    run(async {
-        let broker = Broker::start(None);
+    run_async(async {
+        let broker = TestBroker::start(None);
         let dir = TempDir::new();
         let (mut agent, session) = agent(broker.port, &dir);
         let central = async {
@@ -157,8 +157,8 @@ fn monitoring_hears_events_and_the_state_and_that_the_agent_is_gone() {
 #[test]
 #[ignore = "needs mosquitto"]
 fn the_last_events_before_the_end_are_handed_over() {
-    run(async {
-        let broker = Broker::start(None);
+    run_async(async {
+        let broker = TestBroker::start(None);
         let dir = TempDir::new();
         let (mut agent, session) = agent(broker.port, &dir);
         let central = async {
@@ -188,8 +188,8 @@ fn the_last_events_before_the_end_are_handed_over() {
 #[test]
 #[ignore = "needs mosquitto"]
 fn events_outlast_the_broker_and_the_agent() {
-    run(async {
-        let broker = Broker::start(None);
+    run_async(async {
+        let broker = TestBroker::start(None);
         let dir = TempDir::new();
         let port = broker.port;
         let (mut first, session) = agent(port, &dir);
@@ -198,7 +198,7 @@ fn events_outlast_the_broker_and_the_agent() {
             while first.counters.telemetry_acknowledged.value() == 0 {
                 tokio::task::yield_now().await;
             }
-            broker.stop();
+            broker.kill();
             while first.counters.telemetry_connected.value() == 1 {
                 tokio::task::yield_now().await;
             }
@@ -217,7 +217,7 @@ fn events_outlast_the_broker_and_the_agent() {
                 second.event(event(n));
             }
             // The consumer is there before the first of them is sent.
-            let _broker = Broker::start(Some(port));
+            let _broker = TestBroker::start(Some(port));
             let mut central = Central::new(port);
             let (mut heard, mut ids) = (Vec::new(), std::collections::BTreeSet::new());
             while heard.last() != Some(&199) {

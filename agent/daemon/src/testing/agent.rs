@@ -7,7 +7,7 @@ use palisade_client::OrderResponse;
 use palisade_client::order::UnresolvedOrder;
 use palisade_core::config::OrderKind;
 use palisade_core::status::{ClusterConcern, Forecast, QuorumForecast, VoteSufficiency};
-pub use palisade_testing::status;
+pub use palisade_testing::sample_status;
 use tokio::sync::mpsc;
 
 use super::TempDir;
@@ -42,7 +42,7 @@ pub(crate) fn spawn_fake_run_loop(
     tokio::spawn(async move {
         while let Some(request) = requests.recv().await {
             match request {
-                ApiRequest::Status { reply } => drop(reply.send(status())),
+                ApiRequest::Status { reply } => drop(reply.send(sample_status())),
                 ApiRequest::Forecast { query: question, reply, .. } => {
                     drop(reply.send(predictions(question)))
                 }

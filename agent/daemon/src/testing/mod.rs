@@ -3,7 +3,7 @@
 pub mod agent;
 pub mod recorded_host;
 
-pub use palisade_testing::{TempDir, broker, keys, run};
+pub use palisade_testing::{TempDir, broker, keys, run_async};
 
 /// Keeps a test that would reset a machine, or kill its guests, from running on one that matters. The lab installs the tests as `/opt/unit`.
 #[cfg(test)]

@@ -198,12 +198,12 @@ impl RecordedHost {
                 journal.try_append_at(event, None, *boot_ms).unwrap();
             }
         }
-        crate::testing::run(async { journal.close().await.unwrap() });
+        crate::testing::run_async(async { journal.close().await.unwrap() });
     }
 
     /// Lands: what waits is written.
     pub fn finish(self) {
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             self.engine.close().await.expect("the thread that writes the recording ended too early")
         });
     }

@@ -6,8 +6,8 @@ use palisade_proto::{ClockDrift, HostId, IncarnationSet, WitnessVerdict};
 use rumqttc::{Event, MqttOptions, Packet};
 
 use super::*;
-use crate::testing::broker::Broker;
-use crate::testing::run;
+use crate::testing::broker::TestBroker;
+use crate::testing::run_async;
 
 fn cluster(port: u16) -> Cluster {
     let host = |id: u8| {
@@ -96,8 +96,8 @@ async fn witness(port: u16) {
 #[test]
 #[ignore = "needs mosquitto"]
 fn asks_are_answered_again_after_the_broker_was_away() {
-    run(async {
-        let broker = Broker::start(None);
+    run_async(async {
+        let broker = TestBroker::start(None);
         let port = broker.port;
         let (way, counters) = (Arc::new(WitnessConnectionState::default()), Arc::new(Counters::default()));
         let (asks, outbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
@@ -133,7 +133,7 @@ fn asks_are_answered_again_after_the_broker_was_away() {
             assert!(way.is_connected() && way.round_trip().is_some());
             assert!(counters.witness_answers_dropped.value() >= 1, "SAFE-7: the forged answer is dropped");
 
-            let port = broker.stop();
+            let port = broker.kill();
             while heard.try_recv().is_ok() {}
             while way.is_connected() {
                 tokio::task::yield_now().await;
@@ -142,7 +142,7 @@ fn asks_are_answered_again_after_the_broker_was_away() {
             assert_eq!(code, AlarmCode::WitnessBrokerFailed);
             assert!(alarm.starts_with("no connection to the witness's broker"), "{alarm}");
 
-            let _broker = Broker::start(Some(port));
+            let _broker = TestBroker::start(Some(port));
             let again = answered(&mut heard).await;
             assert!(
                 again.request_seq > first.request_seq,

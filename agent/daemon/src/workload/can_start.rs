@@ -171,7 +171,7 @@ impl CanStartCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{TempDir, run};
+    use crate::testing::{TempDir, run_async};
     use crate::workload::WorkloadOptions;
     use crate::workload::driver::ProcessTracking;
 
@@ -192,7 +192,7 @@ mod tests {
             WorkloadOptions::new(dir.path().to_owned()),
             ProcessTracking::Sessions,
         );
-        let answer = |settings: &str| run(check_environment(&workload(settings), &host, true));
+        let answer = |settings: &str| run_async(check_environment(&workload(settings), &host, true));
         let doubt = |why: &str| CanStart::Doubtful(why.to_owned());
         let mount = |device: &str| {
             format!(

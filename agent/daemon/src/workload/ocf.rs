@@ -222,7 +222,7 @@ mod tests {
     use super::super::driver::{ProcessTracking, SharedDriverState};
     use super::super::{WorkloadOptions, WorkloadSpec};
     use super::*;
-    use crate::testing::{TempDir, run};
+    use crate::testing::{TempDir, run_async};
 
     pub(super) fn ocf(agent: &str, options: &[(&str, &str)]) -> part::Ocf {
         let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -264,7 +264,7 @@ mod tests {
                 PartDriver::new(&WorkloadSpec { id: WorkloadId(1), name: "x".to_owned(), parts }, 0, &host)
                     .unwrap();
             let resource = driver.downcast::<Resource>();
-            run(resource.status());
+            run_async(resource.status());
             let limits = resource.command.timeouts();
             [limits.start, limits.stop, limits.status].map(|limit| limit.as_secs())
         };

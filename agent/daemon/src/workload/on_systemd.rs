@@ -18,7 +18,7 @@ use super::ocf::OCF;
 use super::parts::WorkloadParts;
 use super::tests::start;
 use super::*;
-use crate::testing::{TempDir, run};
+use crate::testing::{TempDir, run_async};
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 const ID: WorkloadId = WorkloadId(7);
@@ -52,7 +52,7 @@ fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
     let text = "[Service]\nExecStart=/bin/sh -c 'trap \"\" TERM; while :; do sleep 1; done'\nRestart=always\nRestartSec=0\nTimeoutStopSec=60\n[Install]\nWantedBy=multi-user.target\n";
     write_unit(unit, text);
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(workload.autostart().await.0, Autostart::Off);
@@ -98,7 +98,7 @@ fn on_systemd_a_unit_that_only_starts_others_runs_and_ends_with_them() {
         &format!("[Unit]\nWants={part}\n[Service]\nType=oneshot\nExecStart=/bin/true\nRemainAfterExit=yes\n"),
     );
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -134,7 +134,7 @@ fn on_systemd_what_outlives_its_processes_is_ended_by_its_own_stop() {
          ExecStop=/bin/sh -c 'sleep 0.3; rm /run/palisade-test-export'\n",
     );
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -158,7 +158,7 @@ fn on_systemd_a_start_may_extend_the_time_out_of_its_unit_and_can_be_stopped() {
     let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
     let parts = vec![PartSpec { kind, start_timeout: None, stop_timeout: None }];
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let workload =
             WorkloadParts::new(&WorkloadSpec { id: ID, name: "db".to_owned(), parts }, &driver_host(&dir));
         write_unit(unit, &text("sleep 6"));
@@ -197,7 +197,7 @@ fn on_systemd_a_mount_that_a_command_made_ends_with_a_kill() {
         stop: shell(&format!("umount {place}")),
         status: shell(&format!("grep -q ' {place} ' /proc/self/mounts || exit 3")),
     });
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         for _ in 0..2 {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -214,7 +214,7 @@ fn on_systemd_a_mount_that_a_unit_pulls_in_ends_with_it() {
     write_unit("run-palisadedata.mount", "[Mount]\nWhat=tmpfs\nWhere=/run/palisadedata\nType=tmpfs\n");
     write_unit(unit, "[Unit]\nRequiresMountsFor=/run/palisadedata\n[Service]\nExecStart=/bin/sleep 1000\n");
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         for is_killed in [false, true] {
@@ -241,7 +241,7 @@ fn on_systemd_a_unit_between_two_restarts_has_ended() {
     let unit = "palisade-test-crash.service";
     write_unit(unit, "[Service]\nExecStart=/bin/sleep 0.1\nRestart=always\nRestartSec=1000\n");
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         drop(start(&workload).await);
@@ -267,7 +267,7 @@ fn on_systemd_a_kill_leaves_a_units_own_stop_some_time() {
          ExecStop=/bin/sh -c 'sleep 0.3; rm /run/palisade-test-outside'\n",
     );
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -286,7 +286,7 @@ fn on_systemd_a_container_is_not_called_stopped_before_its_own_stop_has_ended() 
     fs::copy("/bin/sleep", &docker).unwrap();
     let stop = format!("/bin/sh -c 'until [ -e {} ]; do sleep 0.05; done'", go.display());
     write_unit(unit, &format!("[Service]\nExecStart={} 1000\nExecStop={stop}\n", docker.display()));
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind.clone()), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -309,7 +309,7 @@ fn on_systemd_a_socket_ends_with_its_unit_and_counts_as_autostart_without_it() {
     write_unit(socket, "[Socket]\nListenStream=/run/palisade-test-served\n");
     write_unit(unit, "[Unit]\nRequires=palisade-test-served.socket\n[Service]\nExecStart=/bin/sleep 1000\n");
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(workload.autostart().await.0, Autostart::Off);
@@ -329,7 +329,7 @@ fn on_systemd_a_socket_ends_with_its_unit_and_counts_as_autostart_without_it() {
 fn on_systemd_a_unit_that_is_missing_or_fails_is_an_error_and_stopped() {
     write_unit("palisade-test-bad.service", "[Service]\nType=oneshot\nExecStart=/bin/false\n");
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let absent = Autostart::NotInstalled { missing: "palisade-test-none.service".into() };
         for (unit, said, autostart) in [
             ("palisade-test-none.service", "NoSuchUnit", absent),
@@ -351,7 +351,7 @@ fn on_systemd_a_kill_does_not_need_d_bus() {
     let unit = "palisade-test-nobus.service";
     write_unit(unit, "[Service]\nExecStart=/bin/sleep 1000\n");
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
         let workload = WorkloadParts::new(&spec(kind.clone()), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -390,7 +390,7 @@ esac
 fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
     let dir = TempDir::new();
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&spec(programs(&dir, SERVICE)), &driver_host(&dir));
         assert_eq!(workload.status().await, ObservedState::Stopped);
         for _ in 0..2 {
@@ -417,7 +417,7 @@ fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_programs_that_fail_or_hang_are_told_as_they_are() {
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let failing = programs(&dir, &SERVICE.replace("env > environment", "exit 1"));
         let workload = WorkloadParts::new(&spec(failing), &driver_host(&dir));
         let error = start(&workload).await.unwrap_err();
@@ -490,7 +490,7 @@ fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
         ))
     };
     let file = |name: &str| dir.path().join(name);
-    run(async {
+    run_async(async {
         let resource = driver();
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         assert_eq!(driver().status().await, ObservedState::Running, "also for the next agent");
@@ -535,7 +535,7 @@ fn on_systemd_a_part_that_has_ended_starts_again_in_place() {
         let shown = Process::new("systemctl").args(["show", "--property=MainPID", unit]).output().unwrap();
         String::from_utf8(shown.stdout).unwrap()
     };
-    run(async {
+    run_async(async {
         let mut both = spec(PartKind::Systemd(part::Systemd { unit: unit.into() }));
         both.parts.extend(spec(programs(&dir, SERVICE)).parts);
         let workload = WorkloadParts::new(&both, &driver_host(&dir));

@@ -14,7 +14,7 @@ use palisade_core::config::part;
 use super::driver::{ProcessTracking, SharedDriverState, StopSignal};
 use super::parts::WorkloadParts;
 use super::*;
-use crate::testing::{TempDir, run};
+use crate::testing::{TempDir, run_async};
 
 const LONG: Duration = Duration::from_secs(20);
 /// Until a program that is to hang has come to it, on a machine that is busy too.
@@ -141,7 +141,7 @@ pub(super) async fn start(workload: &WorkloadParts) -> Result<ObservedState, Tas
 #[ignore = "needs root"]
 fn a_workload_starts_runs_and_stops() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
-        run(async {
+        run_async(async {
             let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
             assert_eq!(workload.status().await, ObservedState::Stopped);
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -175,7 +175,7 @@ fn several_parts_start_in_order_and_end_together() {
         parts: [dummy.parts.clone(), second.parts].concat(),
         ..dummy.clone()
     };
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&both(bench.spec(SERVICE)), &bench.host());
         assert_eq!(workload.status().await, ObservedState::Stopped);
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -201,7 +201,7 @@ fn safe_6_a_workload_sees_nothing_of_the_agents_environment_nor_its_protection()
     let bench = Bench::in_cgroup();
     // The agent's value is another one than the workload's; raised, because that takes no privilege.
     fs::write("/proc/self/oom_score_adj", "500").unwrap();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
     });
@@ -235,7 +235,7 @@ fn a_start_that_fails_or_hangs_leaves_nothing_running() {
         ("exec sleep 1000", ENOUGH, "ran longer than 2000 ms and was killed"),
     ] {
         for bench in [Bench::in_cgroup(), Bench::in_session()] {
-            run(async {
+            run_async(async {
                 let mut spec = bench.spec(&SERVICE.replace("> oom\n", &format!("> oom\n{end}\n")));
                 spec.parts[0].start_timeout = Some(start_timeout);
                 let workload = WorkloadParts::new(&spec, &bench.host());
@@ -255,7 +255,7 @@ fn a_start_reads_as_running_once_it_does_and_as_it_reads_if_it_never_does() {
     let never = SERVICE.replace("    echo $! > pid\n", "");
     for (script, read) in [(late, ObservedState::Running), (never, ObservedState::Stopped)] {
         let bench = Bench::in_cgroup();
-        run(async {
+        run_async(async {
             let workload = WorkloadParts::new(&bench.spec(&script), &bench.host());
             assert_eq!(start(&workload).await, Ok(read));
         });
@@ -267,7 +267,7 @@ fn a_start_program_that_is_not_executable_cannot_start() {
     use std::os::unix::fs::PermissionsExt;
     let bench = Bench::in_session();
     let spec = bench.spec(SERVICE);
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&spec, &bench.host());
         assert_eq!(workload.autostart().await.1, CanStart::Yes);
         fs::set_permissions(bench.dir.path().join("service"), fs::Permissions::from_mode(0o644)).unwrap();
@@ -285,7 +285,7 @@ fn a_program_that_is_missing_is_named() {
         start[0] = "/nonexistent/db".into();
         status[0] = "/nonexistent/db".into();
     }
-    run(async {
+    run_async(async {
         // An earlier part may mount it.
         let mut mounted = spec.clone();
         mounted.parts.insert(0, parts::resource("Dummy", &[]));
@@ -312,7 +312,7 @@ fn a_program_that_is_missing_is_named() {
 #[ignore = "needs root"]
 fn safe_12_what_a_workload_says_while_it_runs_is_bounded() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let output = bench.dir.path().join("workload-7.out");
@@ -338,7 +338,7 @@ fn safe_12_what_a_start_program_says_is_bounded() {
     let talks = "head -c 5000000 /dev/zero\n\
         while [ \"$(stat -c %s workload-7.out)\" -ge 5000000 ]; do sleep 0.01; done";
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let spec = bench.spec(&SERVICE.replace("> oom\n", &format!("> oom\n{talks}\n")));
         let workload = WorkloadParts::new(&spec, &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -350,7 +350,7 @@ fn safe_12_what_a_start_program_says_is_bounded() {
 #[ignore = "needs root"]
 fn the_parts_of_a_workload_start_and_end_together() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let mut spec = bench.spec(SERVICE);
         let dir = bench.dir.path().join("second");
         fs::create_dir(&dir).unwrap();

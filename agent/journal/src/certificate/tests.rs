@@ -236,7 +236,7 @@ fn an_operators_signature_is_held_against_the_words_and_the_keys() {
 fn a_remote_order_is_held_against_its_signatures() {
     let dir = TempDir::new();
     let operators = ["anna", "bert"]
-        .map(|name| Operator::from_public_key(name, &keys::key(&dir, name, "ed25519")).unwrap());
+        .map(|name| Operator::from_public_key(name, &keys::generate_key(&dir, name, "ed25519")).unwrap());
     let made = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
     let [cluster, to, about, reason] = ["edge", "a", "b", "hangs"].map(str::to_owned);
     let written = SignableOrder {

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use palisade_broker::SessionHandler as _;
 use palisade_os::sync::lock;
-use palisade_testing::run;
+use palisade_testing::run_async;
 use rumqttc::{Publish, QoS};
 use serde_json::json;
 
@@ -80,7 +80,7 @@ fn a_cluster_that_reports_no_more_is_unknown_after_a_restart_until_it_is_removed
 
 #[test]
 fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
-    run(async {
+    run_async(async {
         let server = Server::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
         let viewer = server.log_in("viewer").await;
         let mut listener = BrokerListener::new(&server.app, "/nonexistent".as_ref());
@@ -104,7 +104,7 @@ fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
 
 #[test]
 fn a_fleet_beyond_the_limit_says_so_and_a_known_cluster_can_still_go_down() {
-    run(async {
+    run_async(async {
         let server = Server::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
         let (viewer, mut listener) =
             (server.log_in("viewer").await, BrokerListener::new(&server.app, "/nonexistent".as_ref()));

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use palisade_os::sync::lock;
-use palisade_testing::run;
+use palisade_testing::run_async;
 
 use super::*;
 use crate::access::{AUTH_FAILURE_PERIOD, Authenticator, MAX_AUTH_FAILURES};
@@ -15,7 +15,7 @@ const FENCE: &str = r#"{"order":"fence","about":"b","reason":"x"}"#;
 
 #[test]
 fn what_may_not_be_is_refused_and_counted_and_a_stranger_learns_nothing() {
-    run(async {
+    run_async(async {
         let server = Server::with(well("secret-name", "a")).await;
         let (viewer, anna) = (server.log_in("viewer").await, server.log_in("+AN-NA%0D%0A").await);
         let page = server.ask("GET /orders/new?order=fence+b", &[&anna], "").await.text;
@@ -136,7 +136,7 @@ fn logins_are_limited_and_sessions_end() {
 
 #[test]
 fn a_login_leads_to_the_link_that_was_asked_for_and_to_no_other_server() {
-    run(async {
+    run_async(async {
         let server = Server::with(well("edge", "a")).await;
         let form = server.ask("GET /orders/7?cluster=edge", &[], "").await.text;
         assert_eq!(between(&form, "action=\"", "\""), "../login?next=%2Forders%2F7%3Fcluster%3Dedge");
@@ -155,7 +155,7 @@ fn a_login_leads_to_the_link_that_was_asked_for_and_to_no_other_server() {
 
 #[test]
 fn a_hundred_slow_clients_keep_no_other_client_out() {
-    run(async {
+    run_async(async {
         let server = Server::with(well("edge", "a")).await;
         let mut silent = Vec::new();
         let mut tls = server
@@ -185,7 +185,7 @@ fn a_hundred_slow_clients_keep_no_other_client_out() {
 
 #[test]
 fn names_and_the_texts_of_devices_stay_text() {
-    run(async {
+    run_async(async {
         let mut status = serde_json::to_string(&well("edge", "a")).unwrap();
         for name in ["db", "bmc-b", "c", "member", "healthy"] {
             status = status.replace(&format!("\"{name}\""), &format!(r#""{name}\"><x-bad>""#));

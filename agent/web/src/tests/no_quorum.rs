@@ -13,7 +13,7 @@ fn only_the_silent_host_is_missing_and_it_may_still_run_the_workload() {
     status.hosts[2].same_configuration = Some(true);
     status.workloads[0].busy_hosts.clear();
     status.workloads[0].possibly_running_on = vec!["b".to_owned()];
-    palisade_testing::run(async {
+    palisade_testing::run_async(async {
         let server = Server::with(status).await;
         let login = server.log_in("viewer").await;
         let page = server.ask("GET /", &[&login], "").await.text;

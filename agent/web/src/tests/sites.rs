@@ -38,7 +38,7 @@ fn a_lost_site_is_told_once_and_not_host_by_host() {
     (taken_over.workloads[0].busy_hosts, taken_over.workloads[0].awaits_fencing_of) =
         (vec!["a".to_owned()], Vec::new());
     for (status, says) in [(south_is_lost(), "db is down"), (taken_over, "from site south")] {
-        palisade_testing::run(async {
+        palisade_testing::run_async(async {
             let server = Server::with(status).await;
             let page = server.ask("GET /", &[&server.log_in("viewer").await], "").await.text;
             assert!(

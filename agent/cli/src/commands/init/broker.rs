@@ -360,7 +360,7 @@ fn misnamed(error: &ConnectionError) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_agent::testing::broker::{Broker as Mosquitto, Ca, free_port};
+    use palisade_agent::testing::broker::{TestBroker as Mosquitto, TestCa, free_port};
 
     use super::*;
 
@@ -415,10 +415,10 @@ mod tests {
     #[test]
     #[ignore = "needs openssl and mosquitto"]
     fn a_broker_lets_the_hosts_in_or_says_why_not() {
-        let ca = Ca::new();
+        let ca = TestCa::new();
         ca.sign("broker", "IP:127.0.0.1");
         ca.sign("other", "IP:127.0.0.2");
-        let passwords = ca.file("passwords");
+        let passwords = ca.file_path("passwords");
         // The password is `sesame`.
         let made = std::process::Command::new("mosquitto_passwd")
             .args(["-b", "-c"])
@@ -428,15 +428,17 @@ mod tests {
         assert!(made.unwrap().status.success());
         let start = |name: &str, more: &str| {
             let port = free_port();
-            let file = |name: String| ca.file(&name).display().to_string();
+            let file = |name: String| ca.file_path(&name).display().to_string();
             let tls = format!(
                 "cafile {}\ncertfile {}\nkeyfile {}\n",
                 file("ca.pem".to_owned()),
                 file(format!("{name}.pem")),
                 file(format!("{name}.key"))
             );
-            let broker =
-                Mosquitto::start_as(&format!("user root\nlistener {port} 127.0.0.1\n{tls}{more}\n"), port);
+            let broker = Mosquitto::start_with_config(
+                &format!("user root\nlistener {port} 127.0.0.1\n{tls}{more}\n"),
+                port,
+            );
             let began = std::time::Instant::now();
             while reach("127.0.0.1", port).is_err() {
                 assert!(began.elapsed() < CONNECT_LIMIT * 6, "mosquitto does not start");
@@ -451,7 +453,7 @@ mod tests {
         assert_eq!((broker.user.as_deref(), broker.host_name()), (Some(USER), None));
         assert!(matches!(broker.log_in(Some((USER, b"sesame"))), Ok(())));
         assert!(matches!(broker.log_in(Some((USER, b"other"))), Err(Refusal::Login)));
-        closed.stop();
+        closed.kill();
         let gone = find(&told(witness, &config), None).unwrap_err();
         assert!(gone.contains("cannot be reached from this host: Connection refused"), "{gone}");
 

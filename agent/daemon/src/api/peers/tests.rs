@@ -18,7 +18,7 @@ use crate::api::routes::{ApiState, respond};
 use crate::api::{ApiRequest, MAX_QUEUED_REQUESTS};
 use crate::counters::Counters;
 use crate::testing::agent::spawn_fake_run_loop;
-use crate::testing::run;
+use crate::testing::run_async;
 
 const ORDER: &str = r#"{"host":"b","reason":"a new board"}"#;
 
@@ -87,7 +87,7 @@ async fn ask(shared: &ApiState, path: &str, body: &str) -> (u16, String) {
 
 #[test]
 fn another_host_answers_and_its_journal_says_who_asked_where() {
-    run(async {
+    run_async(async {
         let (cluster, held) = cluster();
         drop(held);
         let a = first(&cluster);
@@ -123,7 +123,7 @@ fn another_host_answers_and_its_journal_says_who_asked_where() {
 
 #[test]
 fn a_host_that_cannot_be_reached_is_named_with_the_reason() {
-    run(async {
+    run_async(async {
         let (cluster, held) = cluster();
         drop(held);
         let a = first(&cluster);
@@ -149,7 +149,7 @@ fn a_host_that_cannot_be_reached_is_named_with_the_reason() {
 /// An order whose answer is lost is not given again on the second link.
 #[test]
 fn safe_7_an_order_is_sent_once_and_a_lost_answer_is_said_to_be_lost() {
-    run(async {
+    run_async(async {
         let (cluster, mut held) = cluster();
         let second = TcpListener::from_std(nonblocking(held.pop().unwrap())).unwrap();
         let first_link = TcpListener::from_std(nonblocking(held.pop().unwrap())).unwrap();
@@ -175,7 +175,7 @@ fn nonblocking(socket: std::net::TcpListener) -> std::net::TcpListener {
 
 #[test]
 fn safe_12_silent_connections_take_a_limited_number_of_places() {
-    run(async {
+    run_async(async {
         let (cluster, held) = cluster();
         drop(held);
         let a = first(&cluster);
@@ -246,7 +246,7 @@ async fn recorded(cluster: &Arc<Cluster>, shared: &ApiState) -> Vec<u8> {
 /// SAFE-7: a recorded order, repeated as it was or with any change, is carried out by no host.
 #[test]
 fn safe_7_a_recorded_order_cannot_be_repeated() {
-    run(async {
+    run_async(async {
         let (cluster, _held) = cluster();
         let (requests, asked) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let (mut told, shared) = (spawn_fake_run_loop(asked), shared(requests));

@@ -27,7 +27,7 @@ fn series() -> BTreeSet<String> {
     };
     let drill = NoteHead { name: "drill-1".into(), state: "passed".into(), ..NoteHead::default() };
     let coverage = Some(palisade_core::status::FailoverCoverage::default());
-    let mut status = Status { fence_paths: vec![path], notes: vec![drill], coverage, ..status() };
+    let mut status = Status { fence_paths: vec![path], notes: vec![drill], coverage, ..sample_status() };
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     let text = super::super::metrics::format_prometheus(
         &super::MemberStatuses::default().with_verdict(status),

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use palisade_broker::tls;
 
 use super::*;
-use crate::testing::broker::{Ca, free_port};
+use crate::testing::broker::{TestCa, free_port};
 
 /// Ten events a second and host, each with a long text: an incident that does not end.
 const TWO_MINUTES: u64 = 120 * 10;
@@ -17,27 +17,27 @@ const AFTER: u64 = 500;
 const TEXT_BYTES: usize = 1000;
 
 struct Site {
-    ca: Ca,
+    ca: TestCa,
     kept: TempDir,
     port: u16,
 }
 
 impl Site {
     fn new() -> Self {
-        let ca = Ca::new();
+        let ca = TestCa::new();
         ca.sign("broker", "IP:127.0.0.1");
         ["a", "b", "monitoring"].iter().for_each(|name| ca.sign(name, &format!("DNS:{name}")));
         for name in ["a.key", "b.key"] {
             use std::os::unix::fs::PermissionsExt;
-            std::fs::set_permissions(ca.file(name), std::fs::Permissions::from_mode(0o600)).unwrap();
+            std::fs::set_permissions(ca.file_path(name), std::fs::Permissions::from_mode(0o600)).unwrap();
         }
         Self { ca, kept: TempDir::new(), port: free_port() }
     }
 
-    fn broker(&self) -> Broker {
+    fn broker(&self) -> TestBroker {
         let (doc, kept) = (concat!(env!("CARGO_MANIFEST_DIR"), "/doc/"), self.kept.path());
         let config = std::fs::read_to_string(format!("{doc}mosquitto.conf")).unwrap();
-        let certs = self.ca.file("");
+        let certs = self.ca.file_path("");
         let mut config = config
             .replace("listener 8883\n", &format!("listener {} 127.0.0.1\nuser root\n", self.port))
             .replace("/etc/mosquitto/certs/palisade-ca.pem", &format!("{}ca.pem", certs.display()))
@@ -47,15 +47,17 @@ impl Site {
         config.insert_str(0, &format!("persistence true\npersistence_location {}/\n", kept.display()));
         // Whatever is said is said here.
         config.push_str("log_dest none\n");
-        Broker::start_as(&config, self.port)
+        TestBroker::start_with_config(&config, self.port)
     }
 
     fn client(&self, program: &str, user: &str) -> Command {
         let mut command = Command::new(program);
         let port = self.port.to_string();
-        command.args(["-h", "127.0.0.1", "-p", &port, "-q", "1", "--cafile"]).arg(self.ca.file("ca.pem"));
-        command.arg("--cert").arg(self.ca.file(&format!("{user}.pem")));
-        command.arg("--key").arg(self.ca.file(&format!("{user}.key")));
+        command
+            .args(["-h", "127.0.0.1", "-p", &port, "-q", "1", "--cafile"])
+            .arg(self.ca.file_path("ca.pem"));
+        command.arg("--cert").arg(self.ca.file_path(&format!("{user}.pem")));
+        command.arg("--key").arg(self.ca.file_path(&format!("{user}.key")));
         command
     }
 
@@ -69,7 +71,7 @@ impl Site {
                 7411 + u16::from(id)
             )
         };
-        let file = |name: &str| self.ca.file(name).display().to_string();
+        let file = |name: &str| self.ca.file_path(name).display().to_string();
         let text = format!(
             "[cluster]\nname = \"edge-a\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
              [telemetry]\nbroker = \"mqtts://127.0.0.1:{}\"\nca = \"{}\"\ncertificate = \"{}\"\n\
@@ -204,7 +206,7 @@ fn resident_bytes() -> u64 {
 #[ignore = "needs openssl and mosquitto"]
 fn two_minutes_of_load_without_a_broker_cost_nothing() {
     let site = Site::new();
-    run(async {
+    run_async(async {
         let broker = site.broker();
         while std::net::TcpStream::connect(("127.0.0.1", site.port)).is_err() {
             tokio::task::yield_now().await;
@@ -246,7 +248,7 @@ fn two_minutes_of_load_without_a_broker_cost_nothing() {
             while !std::fs::read(&kept).is_ok_and(|kept| kept.windows(7).any(|part| part == b"central")) {
                 tokio::task::yield_now().await;
             }
-            broker.stop();
+            broker.kill();
 
             let up_to = BEFORE + TWO_MINUTES;
             load(&mut a, BEFORE..up_to / 2).await;
@@ -265,7 +267,7 @@ fn two_minutes_of_load_without_a_broker_cost_nothing() {
                     None => tokio::task::yield_now().await,
                 }
             }
-            broker.end();
+            broker.stop_gracefully();
             let _broker = site.broker();
             let all = up_to + AFTER;
             for n in up_to..all {

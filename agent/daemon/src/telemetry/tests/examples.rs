@@ -59,7 +59,7 @@ fn status() -> Status {
             subject: about,
             active_for_ms: Some(305_000),
         }],
-        ..crate::testing::agent::status()
+        ..crate::testing::agent::sample_status()
     }
 }
 
@@ -104,7 +104,7 @@ fn the_examples_are_what_is_written() {
 #[test]
 fn every_field_of_a_message_is_documented() {
     let text = std::fs::read_to_string(doc("../manual/reference/metrics.md")).unwrap();
-    let own = serde_json::to_value(crate::testing::agent::status()).unwrap();
+    let own = serde_json::to_value(crate::testing::agent::sample_status()).unwrap();
     for name in ["event.json", "gap.json", "gone.json", "order.json", "state.json"] {
         let example = std::fs::read(doc("doc/examples").join(name)).unwrap();
         let example: serde_json::Value = serde_json::from_slice(&example).unwrap();
@@ -113,7 +113,8 @@ fn every_field_of_a_message_is_documented() {
             assert!(text.contains(&format!("`{field}`")), "{name}: `{field}` is not documented");
         }
     }
-    let readiness = palisade_client::readiness::Readiness::from_status(&crate::testing::agent::status());
+    let readiness =
+        palisade_client::readiness::Readiness::from_status(&crate::testing::agent::sample_status());
     for part in readiness.parts {
         let line = format!("| `{}` | {} |", part.name, part.weight);
         assert!(text.contains(&line), "no {line} in manual/reference/metrics.md");

@@ -68,7 +68,7 @@ fn address_until(quorum_us: u64, dir: &TempDir, text: &str, prefix: u8, interfac
 fn an_address_is_taken_announced_and_given_up() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 // The neighbour believes that another machine has it.
                 ip(&format!(
@@ -94,7 +94,7 @@ fn an_address_is_taken_announced_and_given_up() {
 
 /// The address in `palisade status`.
 fn described(dir: &TempDir, text: &str) -> AddressStatus {
-    let mut status = crate::testing::agent::status();
+    let mut status = crate::testing::agent::sample_status();
     let address =
         AddressStatus { ip: text.parse().unwrap(), site: None, held_for_ms: None, announced_ago_ms: None };
     status.workloads[0].addresses = vec![address];
@@ -108,7 +108,7 @@ fn described(dir: &TempDir, text: &str) -> AddressStatus {
 fn safe_1_a_host_without_a_quorum_takes_no_address() {
     on_a_cable(|_| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             let own = address_until(0, &dir, "10.0.0.50", 24, None);
             assert!(
                 matches!(own.start().await, Err(StartError::NotBegun(why)) if why.contains("lost its quorum"))
@@ -123,7 +123,7 @@ fn safe_1_a_host_without_a_quorum_takes_no_address() {
 fn an_address_that_another_machine_has_is_not_taken() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 ip(&format!("-n {neighbour} address add {text}/{prefix} dev other nodad"));
                 let own = address(&dir, text, prefix, None);
@@ -167,7 +167,7 @@ fn an_address_that_another_machine_has_is_not_taken() {
 fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             let own = address(&dir, "10.0.0.50", 24, Some("own"));
             assert!(own.start().await.is_ok());
             for change in ["own down", "own name new", "new up"] {
@@ -206,7 +206,7 @@ fn another_machine_that_takes_the_address_later_is_an_alarm() {
         ip(&format!("-n {neighbour} link set switch up"));
         // The kernel may take a second to see that the cable is plugged in.
         while !ip(&format!("-n {neighbour} link show another")).contains("state UP") {}
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 let own = address(&dir, text, prefix, Some("own"));
                 let troubles = own.host.options.addresses.problems.clone();
@@ -236,7 +236,7 @@ fn another_machine_that_takes_the_address_later_is_an_alarm() {
 fn an_address_that_the_agent_has_not_added_is_never_removed() {
     on_a_cable(|_| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             for (text, prefix) in [("10.0.0.1", 24), ("fd00::1", 64)] {
                 let own = address(&dir, text, prefix, Some("own"));
                 assert!(
@@ -259,7 +259,7 @@ fn an_address_that_the_agent_has_not_added_is_never_removed() {
 fn an_address_that_another_program_removes_is_back_at_once() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 let own = address(&dir, text, prefix, None);
                 assert!(own.start().await.is_ok());
@@ -312,7 +312,7 @@ fn an_address_that_another_program_removes_is_back_at_once() {
 fn safe_1_an_address_is_added_again_only_with_a_quorum_and_never_after_a_stop() {
     on_a_cable(|_| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             let own = address(&dir, "10.0.0.50", 24, None);
             assert!(own.start().await.is_ok());
             own.host.options.quorum_deadline.set(0);
@@ -342,7 +342,7 @@ fn safe_1_an_address_is_added_again_only_with_a_quorum_and_never_after_a_stop() 
 fn a_host_does_not_speak_as_its_workload() {
     on_a_cable(|_| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             let source = || {
                 ip("route get fd00::2").split("src ").nth(1).unwrap().split(' ').next().unwrap().to_owned()
             };
@@ -380,7 +380,7 @@ fn the_interface_that_works_is_taken() {
 fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             for (text, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 ip(&format!("-n {neighbour} address add {text}/{prefix} dev other nodad"));
                 let own = address(&dir, text, prefix, None);
@@ -431,7 +431,7 @@ fn what_a_switch_says_of_a_host_that_does_not_have_the_address_is_no_obstacle() 
 fn an_address_is_announced_by_the_mac_address_that_its_interface_has_now() {
     on_a_cable(|neighbour| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             for (text, prefix, mac) in
                 [("10.0.0.50", 24, "02:00:00:00:00:77"), ("fd00::50", 64, "02:00:00:00:00:78")]
             {
@@ -456,7 +456,7 @@ fn an_address_is_announced_by_the_mac_address_that_its_interface_has_now() {
 fn an_address_goes_without_the_others_of_its_network() {
     on_a_cable(|_| {
         let dir = TempDir::new();
-        crate::testing::run(async {
+        crate::testing::run_async(async {
             let [one, two] = ["10.1.0.50", "10.1.0.51"].map(|text| address(&dir, text, 24, Some("own")));
             assert!(one.start().await.is_ok() && two.start().await.is_ok());
             one.stop().await.unwrap();

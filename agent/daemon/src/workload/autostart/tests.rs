@@ -1,7 +1,7 @@
 //! The obstacles that autostart settings of workloads cause.
 
 use super::*;
-use crate::testing::{TempDir, run};
+use crate::testing::{TempDir, run_async};
 
 /// A missing unit cannot start. An enabled unit can, also on a host where the workload may not run.
 #[test]
@@ -39,8 +39,11 @@ fn on_systemd_an_enabled_unit_is_told_before_the_agent_starts() {
     for (verb, count) in [("enable", 1), ("disable", 0)] {
         let status = std::process::Command::new("systemctl").args([verb, unit]).status().unwrap();
         assert!(status.success());
-        let told =
-            run(read_readiness(&cluster, cluster.hosts[0].id, WorkloadOptions::new(dir.path().to_owned())));
+        let told = run_async(read_readiness(
+            &cluster,
+            cluster.hosts[0].id,
+            WorkloadOptions::new(dir.path().to_owned()),
+        ));
         let told: Vec<String> =
             told.into_iter().filter_map(|reading| reading.must_not_start_reason).collect();
         assert_eq!(told.len(), count, "{told:?}");

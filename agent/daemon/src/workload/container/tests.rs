@@ -12,7 +12,7 @@ use super::super::{PartKind, TaskError, WorkloadSpec};
 use super::engine::CLEANUP_TIMEOUT;
 use super::podman::PODMAN;
 use super::*;
-use crate::testing::run;
+use crate::testing::run_async;
 
 /// The settings that Podman needs in a machine that is a container itself.
 const NESTED: [(&str, &str); 2] = [
@@ -77,7 +77,7 @@ fn says(file: &str) -> bool {
 #[test]
 #[ignore = "needs systemd as PID 1, and Podman"]
 fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
-    run(async {
+    run_async(async {
         let web = driver("web");
         assert_eq!(web.status().await, ObservedState::Stopped);
         assert_eq!(web.autostart().await, Autostart::NotInstalled { missing: "container web".into() });
@@ -143,7 +143,7 @@ fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
 #[test]
 #[ignore = "needs systemd as PID 1, and Podman"]
 fn on_systemd_safe_9_a_container_that_starts_by_itself_is_found() {
-    run(async {
+    run_async(async {
         let web = driver("web");
         let policy =
             || podman(&["container", "inspect", "--format", "{{.HostConfig.RestartPolicy.Name}}", "web"]);

@@ -10,7 +10,7 @@ use super::super::Autostart;
 use super::super::driver::{PartBackend, StartError};
 use super::super::tests::{Bench, SERVICE, STUBBORN, alive};
 use super::*;
-use crate::testing::run;
+use crate::testing::run_async;
 use crate::workload::ObservedState;
 
 const W: WorkloadId = WorkloadId(1);
@@ -109,7 +109,7 @@ impl Test {
 #[ignore = "needs root"]
 fn safe_3_a_kill_waits_for_no_other_task_and_reports_alone() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
-        run(async {
+        run_async(async {
             let slow = SERVICE.replace("> oom\n", "> oom\necho x > begun\nsleep 1000\n");
             let mut test = Test::of(&bench, &slow).idle().await;
             test.order(WorkloadAction::Start);
@@ -130,7 +130,7 @@ fn safe_3_a_kill_waits_for_no_other_task_and_reports_alone() {
 #[ignore = "needs root"]
 fn a_look_that_a_kill_interrupts_reports_nothing() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         test.executor.poll_workloads();
         assert_eq!(test.task(), Some(WorkloadTask::Order(WorkloadAction::PollState)));
@@ -154,7 +154,7 @@ fn a_look_that_hangs_delays_no_start_or_stop() {
         "status) if [ -e hang ]; then rm hang; sh -c 'echo $$ > looking; exec sleep 1000'; fi; ",
     );
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
-        run(async {
+        run_async(async {
             let mut test = Test::of(&bench, &slow).idle().await;
             for (act, report) in [
                 (WorkloadAction::Start, WorkloadReport::Started),
@@ -183,7 +183,7 @@ fn a_look_that_is_ordered_does_not_report_what_an_earlier_one_has_seen() {
     let slow = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n[ -e runs ]; stopped=$?\necho x > looking\n\
         while [ -e hang ]; do sleep 0.01; done\n[ $stopped = 0 ] || exit 3\n";
     let path = |name: &str| bench.dir.path().join("1").join(name);
-    run(async {
+    run_async(async {
         let mut test = Test::of(&bench, slow).idle().await;
         palisade_testing::remove_file(path("looking")).unwrap();
         fs::write(path("hang"), "").unwrap();
@@ -201,7 +201,7 @@ fn a_look_that_is_ordered_does_not_report_what_an_earlier_one_has_seen() {
 #[ignore = "needs root"]
 fn a_stop_that_waits_for_a_start_reports_for_both() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         test.order(WorkloadAction::Start);
         test.order(WorkloadAction::Stop);
@@ -219,7 +219,7 @@ fn a_start_has_failed_when_nothing_is_left_of_it() {
     let remote = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase \"$1\" in\nstart) echo x >> starts; touch runs; exit 1 ;;\n\
         stop) [ -e works ] || exit 5; rm -f runs ;;\nstatus) [ -e runs ] || exit 3 ;;\nesac\n";
     let works = bench.dir.path().join("1/works");
-    run(async {
+    run_async(async {
         let mut test = Test::of(&bench, remote).idle().await;
         test.order(WorkloadAction::Start);
         test.order(WorkloadAction::Restart { first_part: 0 });
@@ -256,7 +256,7 @@ fn a_start_has_failed_when_nothing_is_left_of_it() {
 #[ignore = "needs root"]
 fn safe_9_an_autostart_setting_is_read_again_if_a_kill_has_interrupted_that() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let mut test = Test::of(&bench, SERVICE);
         assert_eq!(test.task(), Some(WorkloadTask::ReadAutostart));
         test.order(WorkloadAction::Kill);
@@ -284,7 +284,7 @@ fn a_look_at_the_parts_of_an_earlier_configuration_reports_nothing() {
     let hangs =
         SERVICE.replace("status) ", "status) echo x > looking; while [ ! -e go ]; do sleep 0.01; done; ");
     let go = bench.dir.path().join("1/go");
-    run(async {
+    run_async(async {
         fs::create_dir(go.parent().unwrap()).unwrap();
         fs::write(&go, "").unwrap();
         let mut test = Test::of(&bench, &hangs).idle().await;
@@ -306,7 +306,7 @@ fn a_look_at_the_parts_of_an_earlier_configuration_reports_nothing() {
 fn each_part_is_reported_when_it_begins_to_start() {
     let bench = Bench::in_cgroup();
     let [disk, db] = ["disk", "db"].map(|name| command(&bench, name, SERVICE));
-    run(async {
+    run_async(async {
         let mut test = Test::new(&bench, &[format!("parts = [ {{ {disk} }}, {{ {db} }} ]")]).idle().await;
         test.order(WorkloadAction::Start);
         assert_eq!(test.all().await, [WorkloadReport::Started]);
@@ -324,7 +324,7 @@ fn each_part_is_reported_when_it_begins_to_start() {
 #[ignore = "needs root"]
 fn a_reload_keeps_what_is_under_way() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         test.order(WorkloadAction::Start);
         let changed = format!("{}\nstop_timeout = \"40s\"", command(&bench, "1", SERVICE));
@@ -346,7 +346,7 @@ fn safe_3_all_workloads_are_killed_at_the_same_time() {
     const COUNT: u8 = 20;
     let bench = Bench::in_cgroup();
     let workloads: Vec<_> = (1..=COUNT).map(|id| command(&bench, &id.to_string(), STUBBORN)).collect();
-    run(async {
+    run_async(async {
         let mut test = Test::new(&bench, &workloads).idle().await;
         for (act, report) in [
             (WorkloadAction::Start, WorkloadReport::Started),
@@ -379,7 +379,7 @@ fn a_reload_adds_and_removes_parts_while_the_first_one_goes_on() {
     let [db, web] = ["db", "web"].map(|name| command(&bench, name, SERVICE));
     let broken = command(&bench, "broken", "#!/bin/sh\n[ $1 = stop ] || exit 3\n");
     let running = [W].into_iter().collect();
-    run(async {
+    run_async(async {
         let mut test = Test::new(&bench, std::slice::from_ref(&db)).idle().await;
         test.order(WorkloadAction::Start);
         test.all().await;
@@ -414,7 +414,7 @@ fn safe_1_a_kill_ends_a_removed_part_that_still_stops() {
     let bench = Bench::in_cgroup();
     let slow = SERVICE.replace("stop) ", "stop) [ -e stopping ] || { echo x > stopping; sleep 1000; }; ");
     let [db, web] = [("db", SERVICE), ("web", &slow)].map(|(name, script)| command(&bench, name, script));
-    run(async {
+    run_async(async {
         let mut test = Test::new(&bench, &[format!("parts = [ {{ {db} }}, {{ {web} }} ]")]).idle().await;
         test.order(WorkloadAction::Start);
         test.all().await;
@@ -459,7 +459,7 @@ impl PartBackend for Restless {
 #[ignore = "needs root"]
 fn safe_1_each_migration_is_reported_and_only_once() {
     let bench = Bench::in_session();
-    run(async {
+    run_async(async {
         let mut test = Test::of(&bench, SERVICE).idle().await;
         let can_start = Arc::new(Mutex::new(false));
         let entry = test.executor.entries.get_mut(&W).unwrap();

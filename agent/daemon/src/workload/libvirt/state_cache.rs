@@ -111,7 +111,7 @@ pub(super) fn starts_at_next_boot(folder: &Path, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{TempDir, run};
+    use crate::testing::{TempDir, run_async};
 
     #[test]
     fn safe_9_only_a_folder_without_a_link_spares_the_question_about_autostart() {
@@ -137,7 +137,7 @@ mod tests {
         };
         let has_left = std::cell::Cell::new(false);
         let look = |answer| {
-            run(last.cached_or_query(
+            run_async(last.cached_or_query(
                 dir.path(),
                 "erp",
                 async { true },
@@ -162,7 +162,7 @@ mod tests {
             [DomainState::Crashed, DomainState::Active]
         );
         assert!(
-            run(last.cached_or_query(
+            run_async(last.cached_or_query(
                 dir.path(),
                 "erp",
                 async { false },

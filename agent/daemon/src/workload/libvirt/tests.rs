@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use super::super::driver::{PartDriver, ProcessTracking, SharedDriverState};
 use super::super::{PartKind, TaskError, WorkloadOptions, WorkloadSpec};
 use super::*;
-use crate::testing::{TempDir, run};
+use crate::testing::{TempDir, run_async};
 
 const LONG: Duration = Duration::from_secs(20);
 const XML: &str = "<domain type='test'>\n  <name>db</name>\n  <memory>1024</memory>\n  <os><type>hvm</type></os>\n</domain>\n";
@@ -35,7 +35,7 @@ impl Libvirt {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", script, path]).stdin(Stdio::null()).stderr(log);
         let mut daemon = command.spawn().expect("no unshare program");
-        run(async {
+        run_async(async {
             while !dir.path().join("libvirt-sock").exists() {
                 if let Some(status) = daemon.try_wait().unwrap() {
                     let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
@@ -123,7 +123,7 @@ fn driver(uri: &str, xml: PathBuf) -> PartDriver {
 fn a_domain_is_created_read_shut_down_and_destroyed() {
     let libvirt = Libvirt::new();
     let driver = libvirt.driver(XML);
-    run(async {
+    run_async(async {
         assert_eq!(driver.status().await, ObservedState::Stopped);
         assert_eq!(
             driver.stop().await,
@@ -175,7 +175,7 @@ fn safe_1_a_start_that_libvirt_has_yet_to_do_has_not_failed() {
     let mut limited = spec(xml.clone());
     limited.parts[0].start_timeout = Some(Duration::from_millis(500));
     let limited = PartDriver::new(&limited, 0, &host).unwrap();
-    run(async {
+    run_async(async {
         // Opened for writing only once the worker reads, which it does until this is closed.
         let busy = loop {
             let mut options = std::fs::File::options();
@@ -218,7 +218,7 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
     let path = dir.path().join("db.xml");
     std::fs::write(&path, "<domain type='qemu'><name>db</name><memory unit='MiB'>64</memory><os><type arch='x86_64' machine='pc'>hvm</type></os><devices><emulator>/usr/bin/qemu-system-x86_64</emulator></devices></domain>").unwrap();
     let driver = driver("qemu:///system", path);
-    run(async {
+    run_async(async {
         assert_eq!(driver.status().await, ObservedState::Stopped);
         assert_eq!(driver.start().await, Ok(ObservedState::Running));
         assert_eq!(driver.autostart().await, Autostart::Off);
@@ -254,7 +254,7 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
 fn safe_9_a_domain_on_autostart_is_found() {
     let libvirt = Libvirt::new();
     let driver = libvirt.driver(XML);
-    run(async {
+    run_async(async {
         assert_eq!(driver.autostart().await, Autostart::Off, "libvirt knows no such domain");
         libvirt.virsh(&["define", &libvirt.dir.path().join("db.xml").to_string_lossy()]);
         assert_eq!(driver.autostart().await, Autostart::Off);
@@ -269,7 +269,7 @@ fn safe_9_a_domain_on_autostart_is_found() {
 #[ignore = "needs libvirt-clients"]
 fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
     let nowhere = driver("test+unix:///default?socket=/nonexistent/sock", "/nonexistent/db.xml".into());
-    run(async {
+    run_async(async {
         let observed = nowhere.status().await;
         assert!(
             matches!(&observed, ObservedState::Unknown { reason: why } if why.contains("failed to connect")),
@@ -314,7 +314,7 @@ fn a_domain_whose_name_could_be_an_id_a_uuid_or_an_option_is_still_the_right_one
         let host = host(&Libvirt::uri_in(path));
         fake_keeper(&host, xml);
         let driver = PartDriver::new(&spec, 0, &host).unwrap();
-        run(async {
+        run_async(async {
             assert_eq!(driver.status().await, ObservedState::Stopped, "{name}");
             assert_eq!(driver.start().await, Ok(ObservedState::Running), "{name}");
             assert_eq!(driver.stop().await, Ok(ObservedState::Stopped), "{name}");
@@ -340,7 +340,7 @@ fn safe_3_a_guest_is_killed_by_its_process_without_libvirt() {
         .spawn()
         .unwrap();
     std::fs::write(dir.path().join("db.pid"), guest.id().to_string()).unwrap();
-    run(async {
+    run_async(async {
         // Until the exec, the process has our own command line.
         while kill_process(dir.path(), "db").is_none() {
             tokio::task::yield_now().await;

@@ -15,7 +15,7 @@ fn on_systemd_the_end_of_a_unit_is_announced_but_not_a_restart_by_systemd() {
     );
     systemctl(&["enable", unit]);
     let dir = TempDir::new();
-    run(async {
+    run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: "palisade-test-alias.service".into() });
         let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -63,7 +63,7 @@ fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long(
             unit,
             &format!("[Service]\nExecStart={} 1000\nExecStop={flush}\n{more}\n", program.display()),
         );
-        run(async {
+        run_async(async {
             let workload = WorkloadParts::new(
                 &spec(PartKind::Systemd(part::Systemd { unit: unit.into() })),
                 &driver_host(&dir),

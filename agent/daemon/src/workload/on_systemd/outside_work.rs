@@ -66,7 +66,7 @@ impl Project {
 fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_outside_work_finish() {
     for program in ["docker", "wrapper"] {
         let project = Project::new("slow-stop", program);
-        run(async {
+        run_async(async {
             let workload = project.workload();
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert!(workload.kill().await.is_err(), "{program}");
@@ -88,7 +88,7 @@ fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_outside_work_finish() {
 fn on_systemd_safe_1_a_stop_that_was_killed_is_repeated_until_it_succeeds() {
     for program in ["docker", "wrapper"] {
         let project = Project::new("killed-stop", program);
-        run(async {
+        run_async(async {
             assert_eq!(start(&project.workload()).await, Ok(ObservedState::Running));
             systemctl(&["stop", "--no-block", &project.unit]);
             while !project.file("stopping").exists() {
@@ -120,7 +120,7 @@ fn on_systemd_safe_1_the_containers_of_a_failed_start_are_stopped() {
     let project = Project::new("failed-start", "docker");
     project.touch("broken");
     project.touch("go");
-    run(async {
+    run_async(async {
         let workload = project.workload();
         assert_eq!(workload.status().await, ObservedState::Stopped);
         assert_eq!(start(&workload).await.unwrap_err().state_after, ObservedState::Stopped);

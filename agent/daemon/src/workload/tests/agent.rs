@@ -16,7 +16,7 @@ fn a_workload_outlives_its_agent_and_the_next_agent_finds_and_kills_it() {
             agent.env("PALISADE_TEST_CGROUP", &cgroup.0);
         }
         let mut agent = agent.process_group(0).spawn().unwrap();
-        run(async {
+        run_async(async {
             bench.line_in("started").await;
             // All of the agent's process group, as hard as can be.
             let group = nix::unistd::Pid::from_raw(i32::try_from(agent.id()).unwrap());
@@ -50,7 +50,7 @@ fn an_agent_to_be_killed() {
     let kind =
         PartKind::Command(part::Command { start: argv("start"), stop: argv("stop"), status: argv("status") });
     let spec = WorkloadSpec::with_single_part(ID, "db", kind, LONG);
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(
             &spec,
             &Arc::new(SharedDriverState::with_process_tracking(WorkloadOptions::new(dir.clone()), place)),

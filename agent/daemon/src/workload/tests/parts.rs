@@ -40,7 +40,7 @@ fn kill(pid: &str) {
 #[ignore = "needs root"]
 fn what_has_ended_starts_again_with_what_comes_after_it() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let spec = parts(&bench, &[("disk", SERVICE), ("db", SERVICE), ("web", SERVICE)]);
         let workload = WorkloadParts::new(&spec.clone(), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -77,7 +77,7 @@ fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
     let bench = Bench::in_cgroup();
     let fails = SERVICE.replace("stop) ", "stop) exit 5; ");
     let immortal = "#!/bin/sh\ncase \"$1\" in\nstop) exit 5 ;;\nesac\n";
-    run(async {
+    run_async(async {
         // It is killed, and the part before it is stopped all the same.
         let workload = WorkloadParts::new(&parts(&bench, &[("db", SERVICE), ("web", &fails)]), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -126,7 +126,7 @@ fn a_resource_that_every_host_sees_runs_where_it_was_started() {
             Vec::new(),
         ))
     };
-    run(async {
+    run_async(async {
         let one = driver();
         assert_eq!(one.start().await, Ok(ObservedState::Running));
         assert_eq!(bench.read("told"), "start 21000\nmonitor 23000", "agents count on their time-outs");
@@ -145,7 +145,7 @@ fn a_resource_that_every_host_sees_runs_where_it_was_started() {
 fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
     let bench = Bench::in_cgroup();
     let path = |name: &str| bench.dir.path().join(name).display().to_string();
-    run(async {
+    run_async(async {
         let serves = format!("test -e {}", path("serves"));
         let (pid_file, program) = (path("pid"), ("binfile", "/bin/sleep"));
         let options =
@@ -193,7 +193,7 @@ fn a_resource_whose_monitor_hangs_twice_has_failed() {
     let resource =
         PartDriver::from(CommandDriver::new(host, "7".to_owned(), "www", argv, limits, OCF, Vec::new()));
     let hangs = || fs::write(bench.dir.path().join("hangs"), "").unwrap();
-    run(async {
+    run_async(async {
         hangs();
         for _ in 0..2 {
             let seen = resource.status().await;
@@ -217,7 +217,7 @@ fn a_stop_ends_a_start_between_two_parts() {
     let bench = Bench::in_cgroup();
     let slow =
         SERVICE.replace("env > environment\n", "echo > begun; while [ ! -e go ]; do sleep 0.01; done\n");
-    run(async {
+    run_async(async {
         let spec = parts(&bench, &[("disk", &slow), ("db", SERVICE)]);
         let workload = WorkloadParts::new(&spec, &bench.host());
         let (stops, awaits) = StopSignal::new();
@@ -252,7 +252,7 @@ fn an_unmount_spares_what_does_not_use_the_mount() {
     ["disk/data", "disk/other", "mounted"].iter().for_each(|name| fs::create_dir(path(name)).unwrap());
     let (device, directory) = (path("disk/data"), path("mounted"));
     let options = [("device", &*device), ("directory", &directory), ("fstype", "none"), ("options", "bind")];
-    run(async {
+    run_async(async {
         let spec =
             WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![resource("Filesystem", &options)] };
         let workload = WorkloadParts::new(&spec, &bench.host());
@@ -275,7 +275,7 @@ fn an_unmount_spares_what_does_not_use_the_mount() {
 fn a_part_that_may_run_keeps_those_before_it_until_it_is_stopped() {
     let bench = Bench::in_cgroup();
     let untold = SERVICE.replace("status) ", "status) [ ! -e pid ] || exit 1; exit 3; ");
-    run(async {
+    run_async(async {
         let spec = parts(&bench, &[("disk", SERVICE), ("db", &untold)]);
         let workload = WorkloadParts::new(&spec, &bench.host());
         let TaskError { reason: why, state_after: after } = start(&workload).await.unwrap_err();

@@ -14,7 +14,7 @@ fn an_exit_status_is_read_as_the_lsb_says() {
         ("kill -9 $$", None),
     ] {
         let bench = Bench::in_cgroup();
-        run(async {
+        run_async(async {
             let spec = bench.spec(&format!("#!/bin/sh\n{status}\n"));
             let observed = PartDriver::new(&spec, 0, &bench.host()).unwrap().status().await;
             match read {
@@ -29,7 +29,7 @@ fn an_exit_status_is_read_as_the_lsb_says() {
 #[ignore = "needs root"]
 fn a_status_program_that_talks_without_end_is_bounded() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let path = bench.script("yes", "#!/bin/sh\nyes | head -c 10000000\nexit 3\n");
         let program = process::ProgramSpec {
             argv: &[path],
@@ -47,7 +47,7 @@ fn a_status_program_that_talks_without_end_is_bounded() {
 #[ignore = "needs root"]
 fn a_status_program_that_hangs_is_unknown_and_killed() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let spec = bench.spec("#!/bin/sh\ncd \"$(dirname \"$0\")\"; sleep 1000 &\necho $! > sleeper; wait\n");
         let driver = PartDriver::new(&spec, 0, &bench.host()).unwrap();
         let command = driver.downcast::<CommandDriver>();
@@ -76,7 +76,7 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
     let freezer = hierarchy.join(format!("palisade-test-{}", std::process::id()));
     fs::create_dir(&freezer).unwrap();
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let path = freezer.display();
         let spec = bench.spec(&format!(
             "#!/bin/sh\ncd \"$(dirname \"$0\")\"; echo x >> runs\necho $$ > {path}/cgroup.procs\necho FROZEN > {path}/freezer.state\nexit 3\n"
@@ -115,7 +115,7 @@ fn a_status_program_that_not_even_sigkill_ends_is_not_started_again() {
 #[ignore = "needs root"]
 fn while_a_look_for_a_program_hangs_no_other_one_is_begun() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let host = bench.host();
         let missing = || host.is_program_missing("/nonexistent/db".into());
         assert!(missing().await);
@@ -141,7 +141,7 @@ fn init_script() -> String {
 #[ignore = "needs root"]
 fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
-        run(async {
+        run_async(async {
             let spec = bench.spec(&init_script());
             let workload = WorkloadParts::new(&spec, &bench.host());
             for _ in 0..2 {
@@ -162,7 +162,7 @@ fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
 fn safe_1_exit_status_1_proves_nothing_while_processes_may_exist() {
     let bench = Bench::in_cgroup();
     let is_unknown = |observed: ObservedState| matches!(observed, ObservedState::Unknown { .. });
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(&init_script()), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         fs::write(bench.dir.path().join("pid"), "none").unwrap();
@@ -185,7 +185,7 @@ fn safe_1_a_start_that_only_ever_reads_as_dead_is_ended_by_its_stop_program() {
     let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) [ -e go ] && rm work ;;\n\
                   status) exit 1 ;;\nesac\n";
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
         assert!(matches!(start(&workload).await, Ok(ObservedState::Unknown { .. })));
         assert!(workload.kill().await.is_err());

@@ -10,7 +10,7 @@ use super::*;
 #[ignore = "needs root"]
 fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
     for bench in [Bench::in_cgroup(), Bench::in_session()] {
-        run(async {
+        run_async(async {
             let workload = WorkloadParts::new(&bench.spec(STUBBORN), &bench.host());
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let (pid, grandchild) = (bench.read("pid"), bench.read("grandchild"));
@@ -25,7 +25,7 @@ fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
 #[ignore = "needs root"]
 fn what_a_graceful_stop_leaves_behind_is_swept_up() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(STUBBORN), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let grandchild = bench.read("grandchild");
@@ -43,7 +43,7 @@ fn a_stop_that_fails_or_hangs_becomes_a_kill_and_says_so() {
         ("exec sleep 1000", short, "ran longer than 200 ms and was killed"),
     ] {
         let bench = Bench::in_cgroup();
-        run(async {
+        run_async(async {
             let mut spec = bench.spec(&STUBBORN.replace(r#"exit "${STOP_EXIT:-0}""#, stop));
             spec.parts[0].stop_timeout = Some(stop_timeout);
             let workload = WorkloadParts::new(&spec, &bench.host());
@@ -68,7 +68,7 @@ fn patient_service() -> String {
 #[ignore = "needs root"]
 fn a_stopped_process_is_continued_for_its_stop_program() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(&patient_service()), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         signal(&bench, Signal::SIGSTOP);
@@ -86,7 +86,7 @@ fn a_stopped_process_is_continued_for_its_stop_program() {
 #[ignore = "needs root"]
 fn a_service_that_hangs_is_killed_at_its_limit_and_started_again() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let mut spec = bench.spec(&patient_service().replace("(while :", "(trap '' TERM; while :"));
         spec.parts[0].stop_timeout = Some(Duration::from_hours(1));
         let workload = WorkloadParts::new(&spec, &bench.host());
@@ -102,7 +102,7 @@ fn a_service_that_hangs_is_killed_at_its_limit_and_started_again() {
 #[ignore = "needs root"]
 fn the_end_of_the_last_process_is_announced() {
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(SERVICE), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let ended = tokio::sync::Notify::new();
@@ -135,7 +135,7 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
         })
         .into();
     let cgroup = Cgroup::new(parent.0.clone());
-    run(async {
+    run_async(async {
         while !Cgroup::new(below.clone()).is_populated().unwrap()
             || fs::read(parent.0.join("cgroup.procs")).unwrap().is_empty()
         {
@@ -155,7 +155,7 @@ fn without_cgroup_kill_every_process_is_met_one_by_one() {
 fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
     let parent = TestCgroup::new();
     let cgroup = Cgroup::new(parent.0.join("w"));
-    run(async {
+    run_async(async {
         assert!(!cgroup.is_populated().unwrap());
         assert!(cgroup.kill(LONG).await.unwrap());
         drop(cgroup.open_procs_file().unwrap());
@@ -173,7 +173,7 @@ fn a_stop_program_that_is_too_slow_for_a_kill_gets_its_full_time_afterwards() {
     let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) sleep 3; rm work ;;\n\
                   status) [ -e work ] || exit 3 ;;\nesac\n";
     let bench = Bench::in_cgroup();
-    run(async {
+    run_async(async {
         let workload = WorkloadParts::new(&bench.spec(script), &bench.host());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(workload.kill().await.is_err());
