@@ -2,18 +2,18 @@
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test may panic")]
 
-use palisade_simulation::explore::{Bounds, Failure, run, scenes};
+use palisade_simulation::explore::{Counterexample, SearchBounds, run, scenes};
 
 /// Every history of a scene with at most so many deviations keeps the invariants; there are at least so many states.
 fn holds(name: &str, deviations: u8, least: u64) {
     let scenes = scenes();
     let scene = scenes.iter().find(|scene| scene.name == name).expect("a scene of this name");
-    let outcome = run(scene, Bounds { deviations, states: 200_000, threads: 2 });
-    if let Some(Failure { what, path }) = outcome.failure {
+    let outcome = run(scene, SearchBounds { max_deviations: deviations, max_states: 200_000, threads: 2 });
+    if let Some(Counterexample { violation: what, deviations: path }) = outcome.failure {
         let path: Vec<String> = path.iter().map(|(at, index)| format!("{at}:{index}")).collect();
         panic!("{what}; whole: explore {name} --path {}", path.join(","));
     }
-    assert!(outcome.exhausted, "{name} was not gone through to its end");
+    assert!(outcome.is_exhaustive, "{name} was not gone through to its end");
     assert!(outcome.states >= least, "{name} has {} states only", outcome.states);
 }
 
@@ -69,6 +69,7 @@ scenes! {
 fn one_thread_finds_what_two_find() {
     let scenes = scenes();
     let scene = scenes.iter().find(|scene| scene.name == "three").expect("a scene of this name");
-    let states = |threads| run(scene, Bounds { deviations: 1, states: 200_000, threads }).states;
+    let states =
+        |threads| run(scene, SearchBounds { max_deviations: 1, max_states: 200_000, threads }).states;
     assert_eq!(states(1), states(2));
 }

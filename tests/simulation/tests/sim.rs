@@ -45,7 +45,7 @@ fn seeds_of_harmless_histories_fence_nobody() {
 /// I6: what the settings promise to bear does no harm. All other invariants hold with these settings too.
 #[test]
 fn seeds_with_a_delay_bear_what_is_promised() {
-    passes(sim::Plot::Borne, 0..40);
+    passes(sim::Plot::ToleratedFaults, 0..40);
     let rare = [
         // The only host that knows of an isolation reloads its configuration before it has told the victim.
         212_355_151,
@@ -54,7 +54,7 @@ fn seeds_with_a_delay_bear_what_is_promised() {
         // An isolated host thaws after a reload, while fencing is disarmed. Its workload runs elsewhere.
         84_817_357,
     ];
-    passes(sim::Plot::Delayed, (0..40).chain(rare));
+    passes(sim::Plot::FenceDelay, (0..40).chain(rare));
 }
 
 /// I7: an order is repeated, its sender reboots, leaves or stands still, or no quorum is left.
@@ -89,13 +89,13 @@ fn seeds_with_a_power_dip_recover() {
 #[test]
 fn seeds_with_a_single_failure_recover_in_time() {
     // In the last two, the BMC stalls just between the reading and the order.
-    passes(sim::Plot::Single, (0..60).chain([98_544_849, 98_550_192]));
+    passes(sim::Plot::SingleFailure, (0..60).chain([98_544_849, 98_550_192]));
 }
 
 /// I0, I2, P: an operator at the part of a cluster that is cut off takes the other part for dead.
 #[test]
 fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
-    passes(sim::Plot::Misjudged, 0..20);
+    passes(sim::Plot::WrongConfirmations, 0..20);
 }
 
 /// SAFE-4: a BMC reads `off` for a moment. It has not answered the look, it was read ahead late, or that reading was for an earlier fence.
@@ -103,7 +103,7 @@ fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
 fn seeds_with_a_bmc_that_restarts_prove_nothing_too_early() {
     assert_eq!([562, 2507, 4209].map(|seed| sim::run(seed, false).failure), [None, None, None]);
     // It has read `on` between two wrong readings, and has lost the first order.
-    passes(sim::Plot::Single, [669_644, 699_154].into_iter());
+    passes(sim::Plot::SingleFailure, [669_644, 699_154].into_iter());
     // The reading of a silent host follows that of an order under way at once, and one wrong moment gives both.
     assert_eq!(sim::run(86_894_365, false).failure, None);
 }
@@ -111,13 +111,13 @@ fn seeds_with_a_bmc_that_restarts_prove_nothing_too_early() {
 /// I5: hosts that lose each other by turns never power each other off.
 #[test]
 fn seeds_with_orders_under_way_leave_a_host_on() {
-    passes(sim::Plot::ByTurns, 0..40);
+    passes(sim::Plot::AlternatingSilence, 0..40);
 }
 
 /// PROTOCOL, "Split brain": what a lying BMC causes is reported, and ends.
 #[test]
 fn seeds_with_a_lying_bmc_end_the_split_brain() {
-    passes(sim::Plot::Deceit, 0..20);
+    passes(sim::Plot::LyingBmc, 0..20);
 }
 
 /// SAFE-13, D1, D2: a database that several hosts copy loses no acknowledged write.
@@ -137,8 +137,8 @@ fn seeds_with_copies_lose_nothing() {
         // A question whether a copy has caught up is open when the primary loses its power. The next agent uses the same number.
         1_367_187,
     ];
-    passes(sim::Plot::Copies, (0..40).chain(rare));
-    passes(sim::Plot::Disks, 0..30);
+    passes(sim::Plot::Replicas, (0..40).chain(rare));
+    passes(sim::Plot::DiskFailures, 0..30);
 }
 
 /// SAFE-13, D5: older data never undoes a restore, and a standby that was left out by its timeout never takes over.
@@ -151,7 +151,7 @@ fn seeds_with_generations_and_silent_standbys_lose_nothing() {
     // 21301: a rebuild has been ordered, and has not begun when all seems well.
     // 65638: the agent leaves the cluster during a restore, and forgets the generation before it has stored it.
     let rare = [534, 2980, 16_261, 20_460, 21_301, 65_638];
-    passes(sim::Plot::Generations, (0..25).chain(rare));
+    passes(sim::Plot::DataGenerations, (0..25).chain(rare));
     passes(sim::Plot::SilentStandby, 0..15);
 }
 
@@ -175,7 +175,7 @@ fn seeds_with_sites_pass() {
         38_765_928,
     ];
     passes(sim::Plot::LargeSites, (0..8).chain(rare));
-    passes(sim::Plot::SiteStories, 0..36);
+    passes(sim::Plot::SiteScenarios, 0..36);
 }
 
 /// SAFE-1, I2: a guest that migrates runs once, and no two hosts answer each other's looks for ever.
@@ -197,16 +197,16 @@ fn seeds_with_guests_run_each_once_and_come_to_rest() {
         // A guest is migrated to a host that has just become a member, after a long wait.
         84_799_915,
     ];
-    passes(sim::Plot::CopiedGuests, (0..30).chain(rare));
+    passes(sim::Plot::ReplicatedGuests, (0..30).chain(rare));
 }
 
 /// No "yes" of the forecast turns out wrong, all members give the same answer, and the comparison is not empty.
 #[test]
 fn seeds_keep_the_forecast() {
     let tally = sim::sweep::sweep(0..300, Some(sim::Plot::Forecast), &|_| true, &mut std::io::sink());
-    assert!(tally.failed.is_empty(), "{:?}", tally.failed);
+    assert!(tally.failed_seeds.is_empty(), "{:?}", tally.failed_seeds);
     let counts = tally.forecasts;
-    assert!(counts.kept >= 100 && counts.hosts_compared >= 40 && counts.disputed <= 3, "{counts:?}");
+    assert!(counts.fulfilled >= 100 && counts.new_host_compared >= 40 && counts.disputed <= 3, "{counts:?}");
     // A workload that stops frees a better host, and a fenced host returns before the start.
     passes(sim::Plot::Forecast, [29_806, 79_434].into_iter());
     // A host with a failed probe is drained while fencing is disarmed.
@@ -218,7 +218,7 @@ fn seeds_keep_the_forecast() {
 }
 
 fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
-    let run = |seed| sim::run(sim::History { seed, plot: Some(plot) }, false).failure;
+    let run = |seed| sim::run(sim::HistorySpec { seed, plot: Some(plot) }, false).failure;
     let failed = seeds.filter_map(|seed| Some(format!("{} seed {seed}: {}", plot.name(), run(seed)?)));
     let failed: Vec<String> = failed.collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
@@ -243,8 +243,8 @@ fn a_snapshot_goes_on_as_the_engine_it_was_taken_of() {
 /// The budgets of ARCHITECTURE.md, in virtual time; the benchmark measures them in real time.
 #[test]
 fn recovery_is_within_its_budget() {
-    for (subject, budget) in measure::SUBJECTS.into_iter().zip([1500, 1800, 500, 700]) {
-        let took = (0..40).map(|seed| measure::recovery(subject, seed).map_err(|report| report.failure));
+    for (subject, budget) in measure::MEASURED_CLUSTERS.into_iter().zip([1500, 1800, 500, 700]) {
+        let took = (0..40).map(|seed| measure::recovery_time(subject, seed).map_err(|report| report.failure));
         let took: Vec<u64> = took.collect::<Result<_, _>>().expect("a recovery");
         let [median, ..] = measure::percentiles(took).expect("some");
         assert!(median / 1000 <= budget, "{}: {} ms", subject.name, median / 1000);
@@ -255,11 +255,11 @@ fn recovery_is_within_its_budget() {
 #[test]
 fn a_slow_bmc_gets_one_order_and_adds_only_its_own_time() {
     for (subject, off_takes) in
-        measure::SUBJECTS.into_iter().flat_map(|subject| [(subject, 7000), (subject, 20_000)])
+        measure::MEASURED_CLUSTERS.into_iter().flat_map(|subject| [(subject, 7000), (subject, 20_000)])
     {
         for seed in 0..5 {
-            let report = measure::with_slow_bmc(subject, seed, off_takes);
-            let took = report.recovery.expect("a recovery") / 1000;
+            let report = measure::run_with_slow_bmc(subject, seed, off_takes);
+            let took = report.recovery_time.expect("a recovery") / 1000;
             assert!((off_takes..=off_takes + 2000).contains(&took), "{}: {took} ms", subject.name);
             let lines = |word| report.trace.iter().filter(|line| line.contains(word)).collect::<Vec<_>>();
             assert_eq!((lines("orders Off").len(), lines("confirm ")), (1, vec![]), "{}", subject.name);

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use palisade_simulation::explore::{Bounds, Outcome, Scene, replay, run, scenes};
+use palisade_simulation::explore::{Scene, SearchBounds, SearchResult, replay, run, scenes};
 
 /// Explores scenes exhaustively within stated bounds.
 #[derive(Parser)]
@@ -73,13 +73,13 @@ fn main() -> ExitCode {
 fn explore(scene: &Scene, arguments: &Arguments) -> bool {
     let began = Instant::now();
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let bounds = Bounds {
-        deviations: arguments.deviations.unwrap_or(scene.deviations),
-        states: arguments.states,
+    let bounds = SearchBounds {
+        max_deviations: arguments.deviations.unwrap_or(scene.max_deviations),
+        max_states: arguments.states,
         threads: arguments.threads.unwrap_or(cores),
     };
     let outcome = run(scene, bounds);
-    let Outcome { states, transitions, deepest, exhausted, failure } = outcome;
+    let SearchResult { states, transitions, max_depth: deepest, is_exhaustive: exhausted, failure } = outcome;
     let how = match (&failure, exhausted) {
         (Some(_), _) => "FAILED".to_owned(),
         (None, true) => "exhausted".to_owned(),
@@ -88,20 +88,20 @@ fn explore(scene: &Scene, arguments: &Arguments) -> bool {
     println!(
         "{}: {} ({} kinds of deviation, at most {} in a history): {states} states, {transitions} transitions, {deepest} steps deep, {:.1} s, {how}",
         scene.name,
-        scene.words,
-        scene.kinds.len(),
-        bounds.deviations,
+        scene.description,
+        scene.allowed_deviations.len(),
+        bounds.max_deviations,
         began.elapsed().as_secs_f64()
     );
     let Some(failure) = failure else { return true };
-    println!("  {}", failure.what);
-    for (at, index) in &failure.path {
-        let deviation = scene.kinds.get(*index).map_or_else(String::new, ToString::to_string);
+    println!("  {}", failure.violation);
+    for (at, index) in &failure.deviations {
+        let deviation = scene.allowed_deviations.get(*index).map_or_else(String::new, ToString::to_string);
         println!("  step {at}: {deviation}");
     }
-    let path: Vec<String> = failure.path.iter().map(|(at, index)| format!("{at}:{index}")).collect();
+    let path: Vec<String> = failure.deviations.iter().map(|(at, index)| format!("{at}:{index}")).collect();
     println!("  whole: explore {} --path {}", scene.name, path.join(","));
-    let _ = tell(scene, &failure.path, arguments.tail);
+    let _ = tell(scene, &failure.deviations, arguments.tail);
     false
 }
 

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use clap::Parser;
 use palisade_proto::mutant::{Mutant, break_rule};
-use palisade_simulation::explore::{self, Bounds, SEEN, Scene, scenes};
-use palisade_simulation::sim::hunt::{Hunt, hunts};
+use palisade_simulation::explore::{self, DETECTED_MUTANTS, Scene, SearchBounds, scenes};
+use palisade_simulation::sim::mutant_search::{MutantSearch, all_searches};
 use palisade_simulation::sim::{self, Plot};
 
 /// Where the exploration of a broken rule gives up.
@@ -23,7 +23,7 @@ struct Arguments {
     /// These only.
     names: Vec<String>,
     /// Look for the first history that sees each, instead of the one that saw it last. After a change of the core: what this prints
-    /// belongs into `src/sim/hunt.rs`.
+    /// belongs into `src/sim/mutant_search.rs`.
     #[arg(long)]
     search: bool,
     /// With `--search`: look this many times as far as the stated number of seeds.
@@ -57,7 +57,7 @@ fn main() -> ExitCode {
     let (mut caught, mut survived) = (0, 0);
     println!("| mutant | what is broken | caught by | plot | seed | within |");
     println!("|---|---|---|---|---|---|");
-    for hunt in hunts().iter().filter(|hunt| chosen(hunt.mutant)) {
+    for hunt in all_searches().iter().filter(|hunt| chosen(hunt.mutant)) {
         if by_a_history(hunt, arguments.search.then_some(arguments.times)) {
             caught += 1
         } else {
@@ -66,7 +66,7 @@ fn main() -> ExitCode {
     }
     println!("\n| mutant | what is broken | caught by | scene | states until then |");
     println!("|---|---|---|---|---|");
-    for (mutant, scene) in SEEN.into_iter().filter(|(mutant, _)| chosen(*mutant)) {
+    for (mutant, scene) in DETECTED_MUTANTS.into_iter().filter(|(mutant, _)| chosen(*mutant)) {
         if by_a_scene(mutant, scene) { caught += 1 } else { survived += 1 }
     }
     println!("{caught} passed, {survived} failed");
@@ -78,7 +78,10 @@ fn everywhere(mutant: Mutant, within: u64, wanted: impl Fn(&str) -> bool) {
     break_rule(Some(mutant));
     let plots = Plot::NAMES.iter().map(|(name, plot)| (*name, Some(*plot)));
     for (name, plot) in std::iter::once(("any", None)).chain(plots).filter(|(name, _)| wanted(name)) {
-        let found = sim::hunt::first(&Hunt { mutant, plot, seen: 0, within }, 1);
+        let found = sim::mutant_search::first_failing_seed(
+            &MutantSearch { mutant, plot, known_seed: 0, max_seeds: within },
+            1,
+        );
         if let Some(found) = found {
             println!("  {name}, seed {}: {}", found.seed, found.invariant);
         }
@@ -95,22 +98,25 @@ fn everywhere(mutant: Mutant, within: u64, wanted: impl Fn(&str) -> bool) {
 fn explore_broken(mutant: Mutant, scene: &Scene) -> Option<(String, u64)> {
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     break_rule(Some(mutant));
-    let outcome = explore::run(scene, Bounds { deviations: scene.deviations, states: MOST_STATES, threads });
+    let outcome = explore::run(
+        scene,
+        SearchBounds { max_deviations: scene.max_deviations, max_states: MOST_STATES, threads },
+    );
     break_rule(None);
-    let invariant = outcome.failure?.what.split(':').next().unwrap_or_default().to_owned();
+    let invariant = outcome.failure?.violation.split(':').next().unwrap_or_default().to_owned();
     Some((invariant, outcome.states))
 }
 
-fn by_a_history(hunt: &Hunt, search: Option<u64>) -> bool {
+fn by_a_history(hunt: &MutantSearch, search: Option<u64>) -> bool {
     let began = Instant::now();
     break_rule(Some(hunt.mutant));
     let found = match search {
-        Some(times) => sim::hunt::first(hunt, times),
-        None => sim::hunt::hunt(hunt),
+        Some(times) => sim::mutant_search::first_failing_seed(hunt, times),
+        None => sim::mutant_search::detect(hunt),
     };
     break_rule(None);
     let (name, words) = (hunt.mutant.name(), hunt.mutant.words().trim());
-    let (plot, within) = (hunt.plot.map_or("any", Plot::name), hunt.within);
+    let (plot, within) = (hunt.plot.map_or("any", Plot::name), hunt.max_seeds);
     match &found {
         Some(found) => {
             println!("| {name} | {words} | {} | {plot} | {} | {within} |", found.invariant, found.seed);

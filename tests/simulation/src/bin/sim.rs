@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use palisade_simulation::sim::{self, History, Plot, Report, Setup, measure, shrink::shrink, sweep::sweep};
+use palisade_simulation::sim::{
+    self, ClusterSetup, HistorySpec, Plot, SimReport, measure, shrink::shrink, sweep::sweep,
+};
 
 /// The most failing seeds that are shrunk and printed with their trace.
 const MAX_TOLD: usize = 5;
@@ -61,13 +63,13 @@ fn plot(name: &str) -> Result<Plot, String> {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let (plot, most_hosts) = (arguments.plot, arguments.most_hosts.unwrap_or(usize::MAX));
-    let wanted = |setup: &Setup| {
-        let is_short = setup.watchdog.and(setup.device_timeout).is_some();
-        setup.hosts <= most_hosts && (is_short || !arguments.short_watchdogs)
+    let wanted = |setup: &ClusterSetup| {
+        let is_short = setup.watchdog_timeout_s.and(setup.short_watchdog_timeout_s).is_some();
+        setup.host_count <= most_hosts && (is_short || !arguments.short_watchdogs)
     };
     let well = match (arguments.seed, arguments.seeds, arguments.recovery) {
         _ if arguments.stories.is_some() => arguments.stories.is_some_and(stories),
-        (Some(seed), _, _) => one(History { seed, plot }, arguments.only, arguments.trace),
+        (Some(seed), _, _) => one(HistorySpec { seed, plot }, arguments.only, arguments.trace),
         (None, _, Some(count)) => recovery(count),
         (None, Some((from, to)), None) => many(from, to, plot, &wanted),
         (None, None, None) => many(0, 1000, plot, &wanted),
@@ -75,9 +77,9 @@ fn main() -> ExitCode {
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn one(history: History, only: Option<Vec<usize>>, whole: bool) -> bool {
+fn one(history: HistorySpec, only: Option<Vec<usize>>, whole: bool) -> bool {
     let report = match &only {
-        Some(only) => sim::run_with(history, |at| only.contains(&at), true),
+        Some(only) => sim::run_with_faults(history, |at| only.contains(&at), true),
         None => sim::run(history, true),
     };
     let seed = history.seed;
@@ -91,12 +93,12 @@ fn one(history: History, only: Option<Vec<usize>>, whole: bool) -> bool {
                 tell_shrunk(history);
             }
         }
-        None => println!("seed {seed}: no failure in {} events", report.events),
+        None => println!("seed {seed}: no failure in {} events", report.event_count),
     }
     report.failure.is_none()
 }
 
-fn many(from: u64, to: u64, plot: Option<Plot>, wanted: &(impl Fn(&Setup) -> bool + Sync)) -> bool {
+fn many(from: u64, to: u64, plot: Option<Plot>, wanted: &(impl Fn(&ClusterSetup) -> bool + Sync)) -> bool {
     let began = Instant::now();
     let mut told = std::io::stderr();
     let tally = sweep(from..to, plot, wanted, &mut told);
@@ -104,26 +106,32 @@ fn many(from: u64, to: u64, plot: Option<Plot>, wanted: &(impl Fn(&Setup) -> boo
         "{} histories, {} events, {} power cuts, {} without a failure, {:.1} s",
         tally.histories,
         tally.events,
-        tally.cuts,
-        tally.histories - tally.failed.len() as u64,
+        tally.power_cuts,
+        tally.histories - tally.failed_seeds.len() as u64,
         began.elapsed().as_secs_f64()
     );
     println!("{:?}", tally.forecasts);
     if matches!(
         plot,
-        Some(Plot::Copies | Plot::Disks | Plot::CopiedGuests | Plot::Generations | Plot::SilentStandby)
+        Some(
+            Plot::Replicas
+                | Plot::DiskFailures
+                | Plot::ReplicatedGuests
+                | Plot::DataGenerations
+                | Plot::SilentStandby
+        )
     ) {
-        println!("{:?}", tally.copies);
+        println!("{:?}", tally.replication);
     }
-    tally.failed.keys().take(MAX_TOLD).for_each(|seed| tell_shrunk(History { seed: *seed, plot }));
-    tally.failed.iter().for_each(|(seed, failure)| println!("failing seed {seed}: {failure}"));
-    tally.failed.is_empty()
+    tally.failed_seeds.keys().take(MAX_TOLD).for_each(|seed| tell_shrunk(HistorySpec { seed: *seed, plot }));
+    tally.failed_seeds.iter().for_each(|(seed, failure)| println!("failing seed {seed}: {failure}"));
+    tally.failed_seeds.is_empty()
 }
 
-fn tell_shrunk(history: History) {
+fn tell_shrunk(history: HistorySpec) {
     let seed = history.seed;
     let Some((kept, report)) = shrink(history) else { return };
-    let Report { trace, failure, .. } = report;
+    let SimReport { trace, failure, .. } = report;
     println!("seed {seed}, shrunk to {} faults: {}", kept.len(), failure.unwrap_or_default());
     trace.iter().skip(trace.len().saturating_sub(TRACE_TAIL)).for_each(|line| println!("  {line}"));
     let plot = history.plot.map_or_else(String::new, |plot| format!(" --plot {}", plot.name()));
@@ -140,10 +148,10 @@ fn recovery(count: u64) -> bool {
         "from the loss of a host to its workload running elsewhere, off read back (BMC 10 ms, start 20 ms), in ms of virtual time"
     );
     println!("{:<24}{:>8}{:>8}{:>8}{:>8}", "", "seeds", "p50", "p99", "max");
-    for subject in measure::SUBJECTS {
+    for subject in measure::MEASURED_CLUSTERS {
         let mut took = Vec::new();
         for seed in 0..count {
-            match measure::recovery(subject, seed) {
+            match measure::recovery_time(subject, seed) {
                 Ok(micros) => took.push(micros),
                 Err(report) => {
                     well = false;
@@ -167,8 +175,8 @@ fn recovery(count: u64) -> bool {
 fn stories(count: u64) -> bool {
     let (mut well, mut times) = (true, BTreeMap::<_, Vec<_>>::new());
     for seed in 0..count {
-        let told = sim::sites::stories::tell(seed, false);
-        times.entry((told.name, told.round_trip)).or_default().extend(told.took);
+        let told = sim::sites::scenarios::run(seed, false);
+        times.entry((told.name, told.round_trip_ms)).or_default().extend(told.duration);
         if let Some(failure) = told.report.failure {
             well = false;
             println!("seed {seed} of site-stories: {failure}");

@@ -13,9 +13,9 @@ use std::hash::{DefaultHasher, Hasher as _};
 
 use serde::ser::{self, Serialize};
 
-use super::world::World;
+use super::world::ModelWorld;
 
-/// Longer than any time-out of [`super::world::setup`] that a scene can reach.
+/// Longer than any time-out of [`super::world::scene_setup`] that a scene can reach.
 const OLD_MS: u64 = 1600;
 /// Longer than the time-outs of a live migration.
 const MIGRATION_OLD_MS: u64 = 16_000;
@@ -88,14 +88,14 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ),
 ];
 
-impl World {
+impl ModelWorld {
     /// Equal for worlds that are the same.
-    pub(super) fn fingerprint(&self, scratch: &mut Scratch) -> u64 {
+    pub(super) fn fingerprint(&self, scratch: &mut FingerprintBuffers) -> u64 {
         scratch.bytes.clear();
         scratch.counted.clear();
         scratch.lives.clear();
         let mut writer = Writer {
-            now: self.body.now.0,
+            now: self.state.now.0,
             owner: 0,
             kind: Kind::Plain,
             life: Vec::new(),
@@ -104,7 +104,7 @@ impl World {
             last_time: 0,
             scratch,
         };
-        self.body.serialize(&mut writer).expect("plain data");
+        self.state.serialize(&mut writer).expect("plain data");
         for (host, engine) in self.engines.iter().enumerate() {
             writer.owner = host as u64 + 1;
             engine.serialize(&mut writer).expect("plain data");
@@ -115,7 +115,7 @@ impl World {
 
 /// Room that is used again and again.
 #[derive(Default)]
-pub(super) struct Scratch {
+pub(super) struct FingerprintBuffers {
     bytes: Vec<u8>,
     /// Seqs and names of orders, in the order in which they appear.
     counted: Vec<u64>,
@@ -123,7 +123,7 @@ pub(super) struct Scratch {
     lives: BTreeMap<Vec<u8>, u8>,
 }
 
-impl Scratch {
+impl FingerprintBuffers {
     fn finish(&mut self) -> u64 {
         let mut hasher = DefaultHasher::new();
         hasher.write(&self.bytes);
@@ -161,7 +161,7 @@ struct Writer<'a> {
     old_ms: u64,
     /// The last time that was written, as it was.
     last_time: u64,
-    scratch: &'a mut Scratch,
+    scratch: &'a mut FingerprintBuffers,
 }
 
 impl Writer<'_> {

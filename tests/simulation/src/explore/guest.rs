@@ -4,9 +4,9 @@ use palisade_core::action::{OrderRequest, ReplicaReport, WorkloadReport, Workloa
 use palisade_proto::replication::ReplicaState;
 use serde::Serialize;
 
-use super::copies::DATA;
-use super::world::{Input, Later, World};
-use crate::sim::NAMES;
+use super::replication::REPLICATED_WORKLOAD;
+use super::world::{ModelWorld, NodeInput, ScheduledEvent};
+use crate::sim::HOST_NAMES;
 
 /// From the order to libvirt until the guest runs on the other host, in steps.
 const MIGRATION_TAKES: u64 = 3;
@@ -21,10 +21,10 @@ pub(super) struct Migration {
     is_watched: bool,
 }
 
-impl World {
+impl ModelWorld {
     pub(super) fn operator_moves(&mut self, host: usize) {
         let request = OrderRequest::Move {
-            workload: DATA,
+            workload: REPLICATED_WORKLOAD,
             target_host: None,
             reason: "test".into(),
             ordered_by: "root".into(),
@@ -33,76 +33,77 @@ impl World {
     }
 
     /// Only a standby opens that is connected to a primary which waits for it. From then on, each of them waits for the other.
-    pub(super) fn open_copy(&mut self, host: usize) {
-        let (primary, copies) = (1 - host, &self.body.copies);
+    pub(super) fn open_replica(&mut self, host: usize) {
+        let (primary, copies) = (1 - host, &self.state.replicas);
         let waits = copies[primary].waits_for.iter().any(|other| other.index() == host);
         if waits
             && self.runs_guest(primary)
             && self.are_linked()
             && copies[host].state == ReplicaState::Usable
         {
-            self.body.copies[host].waits_for = vec![self.cluster.hosts[primary].id];
-            self.body.machines[host].is_open = true;
-            self.queue.push_back(Input::Copy { to: host, report: ReplicaReport::OpenForMigration });
+            self.state.replicas[host].waits_for = vec![self.cluster.hosts[primary].id];
+            self.state.machines[host].is_replica_open = true;
+            self.queue
+                .push_back(NodeInput::ReplicaReport { to: host, report: ReplicaReport::OpenForMigration });
         }
     }
 
     pub(super) fn migrate(&mut self, from: usize) {
-        self.body.migration = Some(Migration { from, is_awaited: true, is_watched: true });
-        self.after_steps(1, Later::SeeGuest(1 - from));
-        self.after_steps(MIGRATION_TAKES, Later::MigrationEnds);
+        self.state.migration = Some(Migration { from, is_awaited: true, is_watched: true });
+        self.schedule(1, ScheduledEvent::PollGuest(1 - from));
+        self.schedule(MIGRATION_TAKES, ScheduledEvent::MigrationEnds);
     }
 
     /// QEMU hands the guest over only when each of its writes is acknowledged.
     pub(super) fn end_migration(&mut self) {
-        let Some(Migration { from, is_awaited, is_watched }) = self.body.migration.take() else { return };
-        let (to, body) = (1 - from, &self.body);
+        let Some(Migration { from, is_awaited, is_watched }) = self.state.migration.take() else { return };
+        let (to, body) = (1 - from, &self.state);
         let arrives = is_awaited
             && self.are_linked()
-            && body.machines[to].is_open
-            && body.copies[from].writes == body.acknowledged;
-        self.tell(|| format!("{}: the migration ends, and the guest arrives: {arrives}", NAMES[from]));
+            && body.machines[to].is_replica_open
+            && body.replicas[from].writes == body.acknowledged_writes;
+        self.trace(|| format!("{}: the migration ends, and the guest arrives: {arrives}", HOST_NAMES[from]));
         let report = if arrives {
-            self.body.machines[from].runs.remove(&DATA);
-            self.body.machines[to].runs.insert(DATA);
-            self.body.copies[from].follows = Some(self.cluster.hosts[to].id);
-            self.tell_copies_again();
+            self.state.machines[from].running_workloads.remove(&REPLICATED_WORKLOAD);
+            self.state.machines[to].running_workloads.insert(REPLICATED_WORKLOAD);
+            self.state.replicas[from].follows = Some(self.cluster.hosts[to].id);
+            self.resend_replica_reports();
             WorkloadReport::Stopped
         } else {
             WorkloadReport::MigrationFailed("the other host does not take it".to_owned())
         };
         if is_watched {
-            self.queue.push_back(Input::Done { to: from, id: DATA, report });
+            self.queue.push_back(NodeInput::WorkloadDone { to: from, id: REPLICATED_WORKLOAD, report });
         } else {
-            self.see_guest(from);
+            self.poll_guest(from);
         }
-        self.see_guest(to);
+        self.poll_guest(to);
     }
 
     /// A stop, a kill or a loss of power closes the host's copy, and ends its side of a migration.
     pub(super) fn end_guest(&mut self, host: usize) {
-        self.body.machines[host].is_open = false;
-        if self.body.migration.take_if(|migration| migration.from == host).is_some() {
-            self.body.agenda.retain(|(_, later)| !matches!(later, Later::MigrationEnds));
-            self.after_steps(1, Later::SeeGuest(1 - host));
+        self.state.machines[host].is_replica_open = false;
+        if self.state.migration.take_if(|migration| migration.from == host).is_some() {
+            self.state.scheduled_events.retain(|(_, later)| !matches!(later, ScheduledEvent::MigrationEnds));
+            self.schedule(1, ScheduledEvent::PollGuest(1 - host));
         }
-        self.body.migration.iter_mut().for_each(|migration| migration.is_awaited = false);
+        self.state.migration.iter_mut().for_each(|migration| migration.is_awaited = false);
     }
 
     pub(super) fn forget_migration_of(&mut self, host: usize) {
-        self.body.migration.iter_mut().for_each(|migration| migration.is_watched &= migration.from != host);
+        self.state.migration.iter_mut().for_each(|migration| migration.is_watched &= migration.from != host);
     }
 
     /// The agent's shell does not look at a guest while it works on it.
-    pub(super) fn see_guest(&mut self, host: usize) {
-        if !self.body.migration.is_some_and(|migration| migration.from == host && migration.is_watched) {
-            let report = WorkloadReport::StateObserved(self.guest_on(host));
-            self.queue.push_back(Input::Done { to: host, id: DATA, report });
+    pub(super) fn poll_guest(&mut self, host: usize) {
+        if !self.state.migration.is_some_and(|migration| migration.from == host && migration.is_watched) {
+            let report = WorkloadReport::StateObserved(self.guest_state(host));
+            self.queue.push_back(NodeInput::WorkloadDone { to: host, id: REPLICATED_WORKLOAD, report });
         }
     }
 
-    pub(super) fn guest_on(&self, host: usize) -> WorkloadRunState {
-        match self.body.migration {
+    pub(super) fn guest_state(&self, host: usize) -> WorkloadRunState {
+        match self.state.migration {
             _ if self.runs_guest(host) => WorkloadRunState::Running,
             Some(migration) if migration.from != host && migration.is_awaited => WorkloadRunState::Paused,
             Some(_) | None => WorkloadRunState::Stopped,
@@ -110,10 +111,10 @@ impl World {
     }
 
     fn runs_guest(&self, host: usize) -> bool {
-        self.body.machines[host].runs.contains(&DATA)
+        self.state.machines[host].running_workloads.contains(&REPLICATED_WORKLOAD)
     }
 
     fn are_linked(&self) -> bool {
-        self.is_linked(0, 1) && self.body.machines.iter().all(|machine| machine.up && !machine.frozen)
+        self.is_linked(0, 1) && self.state.machines.iter().all(|machine| machine.is_up && !machine.is_frozen)
     }
 }

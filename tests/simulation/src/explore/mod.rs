@@ -15,14 +15,14 @@
 
 use palisade_proto::mutant::Mutant;
 
-mod copies;
 mod deviation;
 mod fingerprint;
 mod guest;
+mod invariants;
 mod machines;
+mod replication;
 mod scene;
 mod search;
-mod truth;
 mod world;
 
 pub use deviation::Deviation;
@@ -31,41 +31,41 @@ pub use search::{replay, run};
 
 /// How far a scene is explored.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct SearchBounds {
     /// Deviations in one history.
-    pub deviations: u8,
+    pub max_deviations: u8,
     /// Distinct states; at this many the search ends unfinished.
-    pub states: u64,
+    pub max_states: u64,
     /// Threads.
     pub threads: usize,
 }
 
 /// What an exploration found.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct SearchResult {
     /// Distinct states.
     pub states: u64,
     /// Steps taken.
     pub transitions: u64,
     /// Steps from the scene's beginning to its deepest new state.
-    pub deepest: u64,
+    pub max_depth: u64,
     /// Every history within the number of deviations was gone through.
-    pub exhausted: bool,
+    pub is_exhaustive: bool,
     /// The first failure found, with the fewest deviations of those found at the same time.
-    pub failure: Option<Failure>,
+    pub failure: Option<Counterexample>,
 }
 
 /// A history that fails.
 #[derive(Debug)]
-pub struct Failure {
+pub struct Counterexample {
     /// Which invariant, and how.
-    pub what: String,
+    pub violation: String,
     /// Which deviation of the scene's list, at which step of the scene.
-    pub path: Vec<(u64, usize)>,
+    pub deviations: Vec<(u64, usize)>,
 }
 
 /// Rules whose loss a scene shows within its own bounds and random histories do not, or late: which rule, and the scene.
-pub const SEEN: [(Mutant, &str); 10] = [
+pub const DETECTED_MUTANTS: [(Mutant, &str); 10] = [
     (Mutant::LockedJoinsAnyone, "old-lineage"),
     (Mutant::LockReleasedOnSilence, "old-silence"),
     (Mutant::ColdStartUnconfirmed, "old-lock"),
@@ -81,13 +81,13 @@ pub const SEEN: [(Mutant, &str); 10] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::hunt::hunts;
+    use crate::sim::mutant_search::all_searches;
 
     #[test]
     fn every_rule_is_hunted_in_one_place() {
         for mutant in Mutant::ALL.iter().copied() {
-            let places = hunts().iter().filter(|hunt| hunt.mutant == mutant).count()
-                + SEEN.iter().filter(|(seen, _)| *seen == mutant).count()
+            let places = all_searches().iter().filter(|hunt| hunt.mutant == mutant).count()
+                + DETECTED_MUTANTS.iter().filter(|(seen, _)| *seen == mutant).count()
                 + usize::from(Mutant::IN_REGRESSION_TESTS.contains(&mutant));
             assert_eq!(places, 1, "{}", mutant.name());
         }

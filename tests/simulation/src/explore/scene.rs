@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use palisade_core::config::Cluster;
 
-use super::deviation::{BRIEF, Deviation as D, LONG, NONE};
-use super::world::World;
+use super::deviation::{Deviation as D, LONG_FAULT_STEPS, NO_GROUP, SHORT_FAULT_STEPS};
+use super::world::ModelWorld;
 
-const ALL: [u8; 4] = [0, 0, 0, NONE];
-const A_BC: [u8; 4] = [0, 1, 1, NONE];
-const B_AC: [u8; 4] = [1, 0, 1, NONE];
-const C_AB: [u8; 4] = [0, 0, 1, NONE];
-const ALONE: [u8; 4] = [0, 1, 2, NONE];
+const ALL: [u8; 4] = [0, 0, 0, NO_GROUP];
+const A_BC: [u8; 4] = [0, 1, 1, NO_GROUP];
+const B_AC: [u8; 4] = [1, 0, 1, NO_GROUP];
+const C_AB: [u8; 4] = [0, 0, 1, NO_GROUP];
+const ALONE: [u8; 4] = [0, 1, 2, NO_GROUP];
 
 /// How a scene begins: what is done, and how many steps pass after it.
 type Prelude = Vec<(Option<D>, u64)>;
@@ -22,48 +22,48 @@ pub struct Scene {
     /// Its name.
     pub name: &'static str,
     /// What it is about.
-    pub words: &'static str,
+    pub description: &'static str,
     /// How many hosts.
-    pub hosts: usize,
+    pub host_count: usize,
     /// Whether there is a witness.
-    pub witness: bool,
+    pub has_witness: bool,
     /// Whose power nothing that may happen costs.
-    pub spared: Vec<usize>,
+    pub spared_hosts: Vec<usize>,
     /// In ms. With it, nothing that spares the hosts stops the workload either.
-    pub fence_delay: u64,
+    pub fence_delay_ms: u64,
     /// What may happen, at any step.
-    pub kinds: Vec<D>,
+    pub allowed_deviations: Vec<D>,
     /// Whether each host copies the data of a workload.
-    pub copies_data: bool,
+    pub has_replication: bool,
     /// Whether that workload is a guest that migrates live.
-    pub is_guest: bool,
+    pub has_migrating_guest: bool,
     /// The bound that the program explores to.
-    pub deviations: u8,
+    pub max_deviations: u8,
     prelude: Prelude,
 }
 
 impl Scene {
     /// The world as the scene begins.
-    pub(super) fn begin(&self, cluster: &Arc<Cluster>, tells: bool) -> World {
-        let mut world = World::new(cluster, tells);
-        (0..self.hosts).for_each(|host| world.give_power(host));
+    pub(super) fn initial_world(&self, cluster: &Arc<Cluster>, tells: bool) -> ModelWorld {
+        let mut world = ModelWorld::new(cluster, tells);
+        (0..self.host_count).for_each(|host| world.power_on(host));
         for (deviation, steps) in &self.prelude {
             world.step(*deviation);
             (1..*steps).for_each(|_| world.step(None));
         }
-        world.body.cut.fill(false);
+        world.state.was_powered_off.fill(false);
         world
     }
 
     /// Whether this may happen now. A harmless scene restarts only who stands in every view: a second restart beyond the
     /// hold of the first is fenced as the protocol says.
-    pub(super) fn allows(&self, deviation: D, world: &World) -> bool {
-        let unheld = matches!(deviation, D::Restart(host, _) if !self.spared.is_empty() && !world.stands(host) && !world.joins(host));
+    pub(super) fn allows(&self, deviation: D, world: &ModelWorld) -> bool {
+        let unheld = matches!(deviation, D::AgentRestart(host, _) if !self.spared_hosts.is_empty() && !world.is_stable_member(host) && !world.is_joining(host));
         !unheld && world.can_deviate(deviation)
     }
 
     /// How many steps its beginning takes.
-    pub(super) fn begins_at(&self) -> u64 {
+    pub(super) fn setup_steps(&self) -> u64 {
         self.prelude.iter().map(|(_, steps)| (*steps).max(1)).sum()
     }
 }
@@ -84,11 +84,15 @@ fn ways(hosts: usize, kind: impl Fn(usize, usize) -> D) -> Vec<D> {
 
 fn parts(hosts: usize) -> Vec<D> {
     let all = if hosts == 2 { vec![ALL, ALONE] } else { vec![ALL, A_BC, B_AC, C_AB, ALONE] };
-    all.into_iter().map(D::Part).collect()
+    all.into_iter().map(D::Partition).collect()
 }
 
 fn late_ways(hosts: usize) -> Vec<D> {
-    [ways(hosts, |from, to| D::Late(from, to, 2)), ways(hosts, |from, to| D::Late(from, to, BRIEF))].concat()
+    [
+        ways(hosts, |from, to| D::DelayPackets(from, to, 2)),
+        ways(hosts, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
+    ]
+    .concat()
 }
 
 /// A cluster that has formed and stands still.
@@ -106,22 +110,22 @@ fn scene(
 ) -> Scene {
     Scene {
         name,
-        words,
-        hosts,
-        witness: hosts == 2,
-        spared: Vec::new(),
-        fence_delay: 0,
-        copies_data: false,
-        is_guest: false,
-        kinds: kinds.concat(),
-        deviations,
+        description: words,
+        host_count: hosts,
+        has_witness: hosts == 2,
+        spared_hosts: Vec::new(),
+        fence_delay_ms: 0,
+        has_replication: false,
+        has_migrating_guest: false,
+        allowed_deviations: kinds.concat(),
+        max_deviations: deviations,
         prelude,
     }
 }
 
 /// The next off for each host is carried out late: a split lasts longer than the fence that would end it.
 fn slow_bmcs(hosts: usize) -> Prelude {
-    (0..hosts).map(|host| (Some(D::LateOff(host, LONG)), 1)).collect()
+    (0..hosts).map(|host| (Some(D::DelayPowerOff(host, LONG_FAULT_STEPS)), 1)).collect()
 }
 
 /// Every scene.
@@ -146,13 +150,13 @@ pub fn scenes() -> Vec<Scene> {
 fn power_dips() -> Vec<Scene> {
     let dip = |name, hosts| {
         let kinds = vec![
-            each(hosts, D::StaysOff),
+            each(hosts, D::PermanentPowerLoss),
             each(hosts, |host| D::Reboot(host, 1)),
-            each(hosts, |host| D::Crash(host, 1)),
-            vec![D::Part(ALONE), D::Part(ALL)],
+            each(hosts, |host| D::AgentCrash(host, 1)),
+            vec![D::Partition(ALONE), D::Partition(ALL)],
         ];
         let words = "hosts without a witness lose their power, and some stay off";
-        Scene { witness: false, ..scene(name, words, hosts, 2, formed(), kinds) }
+        Scene { has_witness: false, ..scene(name, words, hosts, 2, formed(), kinds) }
     };
     vec![dip("power-dip-two", 2), dip("power-dip-three", 3)]
 }
@@ -167,19 +171,19 @@ fn quorum() -> Vec<Scene> {
         formed(),
         vec![
             parts(2),
-            ways(2, D::Deaf),
+            ways(2, D::CutLinkBriefly),
             late_ways(2),
-            each(2, D::NoWitness),
-            each(2, |host| D::LateAsk(host, LONG)),
-            each(2, |host| D::LateAnswer(host, 2)),
+            each(2, D::WitnessUnreachable),
+            each(2, |host| D::DelayWitnessRequest(host, LONG_FAULT_STEPS)),
+            each(2, |host| D::DelayWitnessAnswer(host, 2)),
             vec![D::WitnessRestart(1)],
             each(2, |host| D::Reboot(host, 1)),
-            each(2, |host| D::Crash(host, 1)),
-            each(2, |host| D::Restart(host, 1)),
+            each(2, |host| D::AgentCrash(host, 1)),
+            each(2, |host| D::AgentRestart(host, 1)),
             each(2, |host| D::Leave(host, 2)),
-            each(2, |host| D::Freeze(host, BRIEF)),
-            each(2, |host| D::LateOff(host, LONG)),
-            each(2, |host| D::LateReading(host, LONG)),
+            each(2, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
+            each(2, |host| D::DelayPowerOff(host, LONG_FAULT_STEPS)),
+            each(2, |host| D::DelayBmcAnswer(host, LONG_FAULT_STEPS)),
         ],
     );
     let two_deep = scene(
@@ -190,9 +194,9 @@ fn quorum() -> Vec<Scene> {
         [formed(), slow_bmcs(2)].concat(),
         vec![
             parts(2),
-            ways(2, D::Deaf),
-            each(2, |host| D::LateAsk(host, 3)),
-            each(2, |host| D::Crash(host, 0)),
+            ways(2, D::CutLinkBriefly),
+            each(2, |host| D::DelayWitnessRequest(host, 3)),
+            each(2, |host| D::AgentCrash(host, 0)),
             vec![D::WitnessRestart(1)],
         ],
     );
@@ -204,13 +208,13 @@ fn quorum() -> Vec<Scene> {
         formed(),
         vec![
             parts(3),
-            ways(3, D::Deaf),
+            ways(3, D::CutLinkBriefly),
             late_ways(3),
             each(3, |host| D::Reboot(host, 1)),
-            each(3, |host| D::Crash(host, 1)),
-            each(3, |host| D::Restart(host, 1)),
+            each(3, |host| D::AgentCrash(host, 1)),
+            each(3, |host| D::AgentRestart(host, 1)),
             each(3, |host| D::Leave(host, 2)),
-            each(3, |host| D::Freeze(host, BRIEF)),
+            each(3, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
         ],
     );
     let three_deep = scene(
@@ -219,10 +223,14 @@ fn quorum() -> Vec<Scene> {
         3,
         2,
         [formed(), slow_bmcs(3)].concat(),
-        vec![ways(3, D::Deaf), ways(3, |from, to| D::Late(from, to, 3)), each(3, |host| D::Crash(host, 0))],
+        vec![
+            ways(3, D::CutLinkBriefly),
+            ways(3, |from, to| D::DelayPackets(from, to, 3)),
+            each(3, |host| D::AgentCrash(host, 0)),
+        ],
     );
     let three_and_witness = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "three-and-witness",
             "three hosts and a witness, a slow BMC each: splits and reboots",
@@ -233,9 +241,10 @@ fn quorum() -> Vec<Scene> {
         )
     };
     // a has the witness and cannot fence b yet: whatever becomes of the witness, b must not get it and fence a in turn.
-    let no_bmcs = vec![(Some(D::NoBmc(0, 40)), 1), (Some(D::NoBmc(1, 40)), 1), (Some(D::Part(ALONE)), 12)];
+    let no_bmcs =
+        vec![(Some(D::BmcOutage(0, 40)), 1), (Some(D::BmcOutage(1, 40)), 1), (Some(D::Partition(ALONE)), 12)];
     let split = Scene {
-        spared: vec![0],
+        spared_hosts: vec![0],
         ..scene(
             "split",
             "two hosts are split, one has the witness, and no BMC answers for a while",
@@ -245,8 +254,8 @@ fn quorum() -> Vec<Scene> {
             vec![
                 // Two longer restarts in a row would outlast a's incumbency, after which either host may get the vote.
                 vec![D::WitnessRestart(2)],
-                each(2, |host| D::LateAsk(host, 2)),
-                each(2, |host| D::LateAnswer(host, 2)),
+                each(2, |host| D::DelayWitnessRequest(host, 2)),
+                each(2, |host| D::DelayWitnessAnswer(host, 2)),
             ],
         )
     };
@@ -255,26 +264,30 @@ fn quorum() -> Vec<Scene> {
 
 /// BMCs that are slow, or wrong once.
 fn real_bmcs() -> Vec<Scene> {
-    let wrong = each(2, D::WrongReading);
+    let wrong = each(2, D::FalseOffReading);
     let by_turns = scene(
         "by-turns",
         "two hosts and the witness, a slow BMC each, and an order for a under way: freezes, crashes, a wrong reading",
         2,
         2,
-        [formed(), slow_bmcs(2), vec![(Some(D::Freeze(0, BRIEF + 2)), 1)]].concat(),
-        vec![each(2, |host| D::Freeze(host, BRIEF + 2)), each(2, |host| D::Crash(host, 1)), wrong.clone()],
+        [formed(), slow_bmcs(2), vec![(Some(D::Freeze(0, SHORT_FAULT_STEPS + 2)), 1)]].concat(),
+        vec![
+            each(2, |host| D::Freeze(host, SHORT_FAULT_STEPS + 2)),
+            each(2, |host| D::AgentCrash(host, 1)),
+            wrong.clone(),
+        ],
     );
     let booted = scene(
         "off-for-a-moment",
         "the link is broken, and the fenced host has booted and reads the BMC of the other one",
         2,
         2,
-        [formed(), vec![(Some(D::Part(ALONE)), 20)]].concat(),
+        [formed(), vec![(Some(D::Partition(ALONE)), 20)]].concat(),
         vec![
             wrong,
             parts(2),
             each(2, |host| D::Reboot(host, 1)),
-            each(2, |host| D::LateReading(host, BRIEF)),
+            each(2, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
         ],
     );
     vec![by_turns, booted]
@@ -284,7 +297,7 @@ fn real_bmcs() -> Vec<Scene> {
 fn growing() -> Vec<Scene> {
     let joining = [formed(), vec![(Some(D::Reboot(2, 1)), 4)]].concat();
     let wide = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "growth-three",
             "a third host joins an electorate of two, with a witness",
@@ -293,34 +306,34 @@ fn growing() -> Vec<Scene> {
             joining.clone(),
             vec![
                 parts(3),
-                ways(3, D::Deaf),
-                ways(3, |from, to| D::Late(from, to, BRIEF)),
+                ways(3, D::CutLinkBriefly),
+                ways(3, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
                 each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::Crash(host, 1)),
+                each(3, |host| D::AgentCrash(host, 1)),
                 each(3, |host| D::Leave(host, 2)),
             ],
         )
     };
     let deep = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "growth-deep",
             "a third host joins an electorate of two, with a witness: splits, reboots, crashes",
             3,
             2,
             joining,
-            vec![parts(3), each(3, |host| D::Reboot(host, 1)), vec![D::Crash(2, 1)]],
+            vec![parts(3), each(3, |host| D::Reboot(host, 1)), vec![D::AgentCrash(2, 1)]],
         )
     };
     // The others count d while it hears nobody. Then b hears nobody, and still counts the votes of a and c for a while.
     let counted: Prelude = vec![
         (None, 40),
         (Some(D::Reboot(3, 1)), 7),
-        (Some(D::Deafened(3, 3)), 2),
-        (Some(D::Deafened(1, BRIEF)), 1),
+        (Some(D::DropIncoming(3, 3)), 2),
+        (Some(D::DropIncoming(1, SHORT_FAULT_STEPS)), 1),
     ];
     let leaving = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "growth-leaving",
             "a fourth host joins three, and one of them leaves while another does not hear it",
@@ -338,14 +351,14 @@ fn cold() -> Vec<Scene> {
     let kinds = |hosts| {
         vec![
             parts(hosts),
-            ways(hosts, D::Deaf),
-            ways(hosts, |from, to| D::Late(from, to, BRIEF)),
+            ways(hosts, D::CutLinkBriefly),
+            ways(hosts, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
             each(hosts, |host| D::Reboot(host, 1)),
-            each(hosts, |host| D::Crash(host, 1)),
+            each(hosts, |host| D::AgentCrash(host, 1)),
             each(hosts, D::PowerLoss),
             each(hosts, D::PowerOn),
             each(hosts, |host| D::Leave(host, 2)),
-            each(hosts, |host| D::LateReading(host, BRIEF)),
+            each(hosts, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
         ]
     };
     let boots = || vec![(None, 1)];
@@ -360,20 +373,20 @@ fn old_packets() -> Vec<Scene> {
     // c has been isolated and fenced, then a has lost its power: b stands alone with the witness, and a and c boot isolated.
     let alone: Prelude = vec![
         (None, 40),
-        (Some(D::Part(C_AB)), 16),
-        (Some(D::Part(ALONE)), 1),
+        (Some(D::Partition(C_AB)), 16),
+        (Some(D::Partition(ALONE)), 1),
         (Some(D::PowerLoss(0)), 18),
         (Some(D::PowerOn(0)), 12),
     ];
     // b counts c, its word of it does not arrive, and b is gone.
     let counted: Prelude = vec![
-        (Some(D::Part(A_BC)), 5),
-        (Some(D::Hold(1, 2)), 4),
+        (Some(D::Partition(A_BC)), 5),
+        (Some(D::HoldPackets(1, 2)), 4),
         (Some(D::PowerLoss(1)), 1),
-        (Some(D::Part(ALL)), 1),
+        (Some(D::Partition(ALL)), 1),
     ];
     let old_lineage = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "old-lineage",
             "a cold start while a dead lineage's word is under way to one of its hosts",
@@ -381,54 +394,66 @@ fn old_packets() -> Vec<Scene> {
             2,
             [alone.clone(), counted].concat(),
             vec![
-                vec![D::Leak(1, 2), D::Part(C_AB), D::Part(ALL), D::Deaf(0, 2), D::Deaf(2, 0), D::PowerOn(1)],
-                vec![D::Late(2, 0, 3), D::Late(2, 0, 4), D::Hold(0, 2), D::Leak(0, 2)],
-                vec![D::Reboot(0, 1), D::Reboot(2, 1), D::Crash(0, 1), D::Crash(2, 1)],
+                vec![
+                    D::ReleaseFirstPacket(1, 2),
+                    D::Partition(C_AB),
+                    D::Partition(ALL),
+                    D::CutLinkBriefly(0, 2),
+                    D::CutLinkBriefly(2, 0),
+                    D::PowerOn(1),
+                ],
+                vec![
+                    D::DelayPackets(2, 0, 3),
+                    D::DelayPackets(2, 0, 4),
+                    D::HoldPackets(0, 2),
+                    D::ReleaseFirstPacket(0, 2),
+                ],
+                vec![D::Reboot(0, 1), D::Reboot(2, 1), D::AgentCrash(0, 1), D::AgentCrash(2, 1)],
             ],
         )
     };
     let old_silence = Scene {
         name: "old-silence",
-        words: "the same, and the decider is no longer heard just before it forms the cluster",
-        kinds: vec![D::Leak(1, 2), D::Leak(0, 2)],
-        prelude: [old_lineage.prelude.clone(), vec![(None, 12), (Some(D::Hold(0, 2)), 1)]].concat(),
+        description: "the same, and the decider is no longer heard just before it forms the cluster",
+        allowed_deviations: vec![D::ReleaseFirstPacket(1, 2), D::ReleaseFirstPacket(0, 2)],
+        prelude: [old_lineage.prelude.clone(), vec![(None, 12), (Some(D::HoldPackets(0, 2)), 1)]].concat(),
         ..old_lineage.clone()
     };
     // b and d count c; d's word of it and one of b's are under way when both are gone. So is a's first word of its new life, from
     // before it locked on itself.
     let before_lock: Prelude = vec![
         (None, 40),
-        (Some(D::Part([0, 1, 2, 1])), 20),
-        (Some(D::Part([0, 1, 1, 1])), 5),
-        (Some(D::Late(3, 2, 28)), 1),
+        (Some(D::Partition([0, 1, 2, 1])), 20),
+        (Some(D::Partition([0, 1, 1, 1])), 5),
+        (Some(D::DelayPackets(3, 2, 28)), 1),
         (Some(D::PowerLoss(3)), 1),
-        (Some(D::Late(1, 2, 26)), 1),
+        (Some(D::DelayPackets(1, 2, 26)), 1),
         (Some(D::PowerLoss(1)), 1),
-        (Some(D::Part([0, 0, 0, 0])), 1),
+        (Some(D::Partition([0, 0, 0, 0])), 1),
         (Some(D::Reboot(0, 1)), 3),
-        (Some(D::Late(0, 2, 19)), 1),
+        (Some(D::DelayPackets(0, 2, 19)), 1),
     ];
     let old_unlocked = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "old-unlocked",
             "a decider's word from before it decided is under way to one that is locked on it",
             4,
             2,
             before_lock,
-            vec![vec![D::Deaf(0, 2), D::Crash(2, 1), D::Crash(0, 1)]],
+            vec![vec![D::CutLinkBriefly(0, 2), D::AgentCrash(2, 1), D::AgentCrash(0, 1)]],
         )
     };
     // c locks on a, its word of it does not arrive; c then begins a new life and joins b, which begins to leave.
     let locked: Prelude = vec![
-        (Some(D::Part(B_AC)), 6),
-        (Some(D::Hold(2, 0)), 2),
-        (Some(D::Part(A_BC)), 1),
+        (Some(D::Partition(B_AC)), 6),
+        (Some(D::HoldPackets(2, 0)), 2),
+        (Some(D::Partition(A_BC)), 1),
         (Some(D::Reboot(2, 1)), 14),
-        (Some(D::Leave(1, LONG)), 1),
+        (Some(D::Leave(1, LONG_FAULT_STEPS)), 1),
     ];
     let old_lock = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "old-lock",
             "an old life's word of its lock is under way while its host's new life is a member elsewhere",
@@ -436,7 +461,12 @@ fn old_packets() -> Vec<Scene> {
             2,
             [alone, locked].concat(),
             vec![
-                vec![D::Leak(2, 0), D::Release(2, 0), D::PowerLoss(1), D::PowerOn(1)],
+                vec![
+                    D::ReleaseFirstPacket(2, 0),
+                    D::ReleaseHeldPackets(2, 0),
+                    D::PowerLoss(1),
+                    D::PowerOn(1),
+                ],
                 parts(3),
                 each(3, |host| D::Reboot(host, 1)),
             ],
@@ -445,15 +475,15 @@ fn old_packets() -> Vec<Scene> {
     // a is no member and has heard c leave; it is cut off before c comes back to b.
     let left: Prelude = vec![
         (None, 40),
-        (Some(D::Part(A_BC)), 16),
-        (Some(D::Deaf(0, 1)), 1),
-        (Some(D::Part(ALL)), 2),
+        (Some(D::Partition(A_BC)), 16),
+        (Some(D::CutLinkBriefly(0, 1)), 1),
+        (Some(D::Partition(ALL)), 2),
         (Some(D::Leave(2, 8)), 2),
-        (Some(D::Part(A_BC)), 2),
+        (Some(D::Partition(A_BC)), 2),
     ];
     // With a witness, the vote that the only member holds would keep a from forming a cluster anyway.
     let leaving = Scene {
-        witness: false,
+        has_witness: false,
         ..scene(
             "leaving",
             "a host has left, and comes back unheard by one that heard it leave",
@@ -463,17 +493,21 @@ fn old_packets() -> Vec<Scene> {
             vec![
                 parts(3),
                 each(3, |host| D::Leave(host, 2)),
-                each(3, |host| D::Restart(host, 1)),
+                each(3, |host| D::AgentRestart(host, 1)),
                 each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::Crash(host, 1)),
+                each(3, |host| D::AgentCrash(host, 1)),
                 each(3, D::PowerLoss),
                 each(3, D::PowerOn),
             ],
         )
     };
     // a asks the witness for itself alone and loses its power before the ask arrives: its next life is a member by then.
-    let asked: Prelude =
-        vec![(None, 40), (Some(D::Deaf(0, 1)), 5), (Some(D::LateAsk(0, 25)), 1), (Some(D::Reboot(0, 1)), 1)];
+    let asked: Prelude = vec![
+        (None, 40),
+        (Some(D::CutLinkBriefly(0, 1)), 5),
+        (Some(D::DelayWitnessRequest(0, 25)), 1),
+        (Some(D::Reboot(0, 1)), 1),
+    ];
     let old_ask = scene(
         "old-ask",
         "a dead life's ask to the witness is under way",
@@ -484,9 +518,9 @@ fn old_packets() -> Vec<Scene> {
             parts(2),
             late_ways(2),
             each(2, |host| D::Reboot(host, 1)),
-            each(2, |host| D::Crash(host, 1)),
-            each(2, |host| D::Restart(host, 1)),
-            each(2, D::NoWitness),
+            each(2, |host| D::AgentCrash(host, 1)),
+            each(2, |host| D::AgentRestart(host, 1)),
+            each(2, D::WitnessUnreachable),
             vec![D::WitnessRestart(1)],
         ],
     );
@@ -499,14 +533,14 @@ fn old_answers() -> Vec<Scene> {
     let counted_by_one: Prelude = vec![
         (None, 40),
         (Some(D::Reboot(2, 1)), 8),
-        (Some(D::Cut(0, 1)), 1),
+        (Some(D::CutLink(0, 1)), 1),
         (Some(D::PowerLoss(0)), 1),
-        (Some(D::Part(C_AB)), 7),
+        (Some(D::Partition(C_AB)), 7),
         (Some(D::PowerOn(0)), 5),
-        (Some(D::Mend(0, 1)), 18),
+        (Some(D::RestoreLink(0, 1)), 18),
     ];
     let lost_word = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "lost-word",
             "a host was counted by one that is lost, and the others go on without its word",
@@ -516,7 +550,7 @@ fn old_answers() -> Vec<Scene> {
             vec![
                 parts(3),
                 each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::Crash(host, 1)),
+                each(3, |host| D::AgentCrash(host, 1)),
                 each(3, D::PowerLoss),
             ],
         )
@@ -524,16 +558,16 @@ fn old_answers() -> Vec<Scene> {
     // a reads c off, then c has power and joins b, and a hears neither.
     let read_off: Prelude = vec![
         (None, 40),
-        (Some(D::Part(C_AB)), 16),
-        (Some(D::Part(ALONE)), 1),
+        (Some(D::Partition(C_AB)), 16),
+        (Some(D::Partition(ALONE)), 1),
         (Some(D::PowerLoss(0)), 8),
         (Some(D::PowerOn(0)), 12),
         (Some(D::PowerLoss(2)), 12),
         (Some(D::PowerOn(2)), 1),
-        (Some(D::Part(A_BC)), 12),
+        (Some(D::Partition(A_BC)), 12),
     ];
     let old_reading = Scene {
-        witness: true,
+        has_witness: true,
         ..scene(
             "old-reading",
             "a host was read off by one that hears nobody, and is a member elsewhere since",
@@ -543,7 +577,7 @@ fn old_answers() -> Vec<Scene> {
             vec![
                 parts(3),
                 each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::Crash(host, 1)),
+                each(3, |host| D::AgentCrash(host, 1)),
                 each(3, D::PowerLoss),
                 each(3, D::PowerOn),
             ],
@@ -556,19 +590,19 @@ fn old_answers() -> Vec<Scene> {
 fn harmless() -> Vec<Scene> {
     let kinds = |hosts| {
         vec![
-            ways(hosts, |from, to| D::Late(from, to, 2)),
-            each(hosts, |host| D::Restart(host, 1)),
-            each(hosts, |host| D::Restart(host, 8)),
-            each(hosts, |host| D::Restart(host, 3)),
+            ways(hosts, |from, to| D::DelayPackets(from, to, 2)),
+            each(hosts, |host| D::AgentRestart(host, 1)),
+            each(hosts, |host| D::AgentRestart(host, 8)),
+            each(hosts, |host| D::AgentRestart(host, 3)),
             each(hosts, |host| D::Leave(host, 2)),
             vec![D::WitnessRestart(1)],
         ]
     };
-    let harmless = |scene: Scene| Scene { spared: (0..scene.hosts).collect(), ..scene };
+    let harmless = |scene: Scene| Scene { spared_hosts: (0..scene.host_count).collect(), ..scene };
     // d has booted and is about to be counted.
     let joins: Prelude = vec![(None, 40), (Some(D::Reboot(3, 1)), 4)];
     let joining = Scene {
-        witness: true,
+        has_witness: true,
         ..harmless(scene(
             "harmless-join",
             "a fourth host joins three, agents are restarted, and words between it and them are late",
@@ -576,9 +610,9 @@ fn harmless() -> Vec<Scene> {
             2,
             joins,
             vec![
-                each(4, |host| D::Restart(host, 1)),
-                vec![D::Late(3, 0, 2), D::Late(3, 0, 3)],
-                (0..3).map(|host| D::Late(host, 3, 2)).collect(),
+                each(4, |host| D::AgentRestart(host, 1)),
+                vec![D::DelayPackets(3, 0, 2), D::DelayPackets(3, 0, 3)],
+                (0..3).map(|host| D::DelayPackets(host, 3, 2)).collect(),
             ],
         ))
     };
@@ -607,28 +641,28 @@ fn harmless() -> Vec<Scene> {
 fn delayed() -> Vec<Scene> {
     let borne = |name, hosts| {
         let kinds = vec![
-            ways(hosts, D::Deaf),
-            each(hosts, |host| D::Deafened(host, BRIEF)),
-            each(hosts, |host| D::Freeze(host, BRIEF)),
-            each(hosts, D::WrongReading),
+            ways(hosts, D::CutLinkBriefly),
+            each(hosts, |host| D::DropIncoming(host, SHORT_FAULT_STEPS)),
+            each(hosts, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
+            each(hosts, D::FalseOffReading),
         ];
         let words = "links and hosts are silent for less than `fence_delay`, and a BMC errs";
         Scene {
-            spared: (0..hosts).collect(),
-            fence_delay: 1500,
+            spared_hosts: (0..hosts).collect(),
+            fence_delay_ms: 1500,
             ..scene(name, words, hosts, 2, formed(), kinds)
         }
     };
     let kinds = vec![
         parts(2),
-        ways(2, D::Deaf),
+        ways(2, D::CutLinkBriefly),
         each(2, |host| D::Reboot(host, 1)),
-        each(2, |host| D::Crash(host, 1)),
-        each(2, |host| D::Freeze(host, LONG)),
-        each(2, |host| D::LateOff(host, LONG)),
+        each(2, |host| D::AgentCrash(host, 1)),
+        each(2, |host| D::Freeze(host, LONG_FAULT_STEPS)),
+        each(2, |host| D::DelayPowerOff(host, LONG_FAULT_STEPS)),
     ];
     let words = "two hosts and the witness keep their workload without a quorum: splits, reboots, crashes";
-    let longer = Scene { fence_delay: 200, ..scene("delayed-two", words, 2, 2, formed(), kinds) };
+    let longer = Scene { fence_delay_ms: 200, ..scene("delayed-two", words, 2, 2, formed(), kinds) };
     vec![borne("borne-two", 2), borne("borne-three", 3), longer]
 }
 
@@ -639,21 +673,26 @@ fn copies() -> Vec<Scene> {
             each(hosts, |host| D::Reboot(host, 1)),
             each(hosts, D::PowerLoss),
             each(hosts, D::PowerOn),
-            each(hosts, |host| D::Crash(host, 1)),
-            vec![D::Part(ALONE), D::Part(ALL)],
+            each(hosts, |host| D::AgentCrash(host, 1)),
+            vec![D::Partition(ALONE), D::Partition(ALL)],
         ]
     };
     let scene = |name, words, hosts| Scene {
-        copies_data: true,
+        has_replication: true,
         ..scene(name, words, hosts, 2, formed(), kinds(hosts))
     };
     let two = scene("migration", "a guest with copies begins to migrate between two hosts", 2);
-    let more = [ways(2, D::Deaf), late_ways(2), each(2, |host| D::Freeze(host, BRIEF)), each(2, D::Move)];
+    let more = [
+        ways(2, D::CutLinkBriefly),
+        late_ways(2),
+        each(2, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
+        each(2, D::MoveGuest),
+    ];
     let migration = Scene {
-        is_guest: true,
-        kinds: [two.kinds.clone(), more.concat()].concat(),
+        has_migrating_guest: true,
+        allowed_deviations: [two.allowed_deviations.clone(), more.concat()].concat(),
         // The operator's order comes at the end, so a deviation can meet each step of the migration.
-        prelude: [formed(), vec![(Some(D::Move(0)), 1)]].concat(),
+        prelude: [formed(), vec![(Some(D::MoveGuest(0)), 1)]].concat(),
         ..two
     };
     vec![

@@ -10,11 +10,11 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use palisade_core::config::Cluster;
 
-use super::fingerprint::Scratch;
+use super::fingerprint::FingerprintBuffers;
 use super::scene::Scene;
-use super::world::{Snapshot, World, setup};
-use super::{Bounds, Failure, Outcome};
-use crate::sim::NAMES;
+use super::world::{ModelWorld, WorldSnapshot, scene_setup};
+use super::{Counterexample, SearchBounds, SearchResult};
+use crate::sim::HOST_NAMES;
 
 /// The most steps from one deviation to a state that was seen, and from a mended world to its being well.
 const MAX_CHAIN: u64 = 1500;
@@ -31,7 +31,7 @@ struct Path {
 }
 
 struct Job {
-    snapshot: Snapshot,
+    snapshot: WorldSnapshot,
     path: Option<Arc<Path>>,
 }
 
@@ -45,7 +45,7 @@ struct Jobs {
 struct Search<'s> {
     scene: &'s Scene,
     cluster: Arc<Cluster>,
-    bounds: Bounds,
+    bounds: SearchBounds,
     seen: Vec<Mutex<HashMap<u64, u8>>>,
     /// States that become well once everything is mended.
     well: Mutex<HashSet<u64>>,
@@ -55,20 +55,23 @@ struct Search<'s> {
     states: AtomicU64,
     transitions: AtomicU64,
     deepest: AtomicU64,
-    failure: Mutex<Option<Failure>>,
+    failure: Mutex<Option<Counterexample>>,
 }
 
 /// Explores a scene.
 #[must_use]
-pub fn run(scene: &Scene, bounds: Bounds) -> Outcome {
-    let cluster = setup(scene).cluster();
+pub fn run(scene: &Scene, bounds: SearchBounds) -> SearchResult {
+    let cluster = scene_setup(scene).to_config();
     let search = Search {
         scene,
         cluster,
         bounds,
         seen: (0..SHARDS).map(|_| Mutex::default()).collect(),
         well: Mutex::default(),
-        jobs: Mutex::new(Jobs { waiting: (0..=bounds.deviations).map(|_| Vec::new()).collect(), working: 0 }),
+        jobs: Mutex::new(Jobs {
+            waiting: (0..=bounds.max_deviations).map(|_| Vec::new()).collect(),
+            working: 0,
+        }),
         more: Condvar::new(),
         stop: AtomicBool::new(false),
         states: AtomicU64::new(0),
@@ -83,11 +86,11 @@ pub fn run(scene: &Scene, bounds: Bounds) -> Outcome {
         }
     });
     let failure = search.failure.into_inner().expect("nobody panicked");
-    Outcome {
+    SearchResult {
         states: search.states.into_inner(),
         transitions: search.transitions.into_inner(),
-        deepest: search.deepest.into_inner(),
-        exhausted: !search.stop.into_inner(),
+        max_depth: search.deepest.into_inner(),
+        is_exhaustive: !search.stop.into_inner(),
         failure,
     }
 }
@@ -95,17 +98,19 @@ pub fn run(scene: &Scene, bounds: Bounds) -> Outcome {
 /// One history again: the scene's, with the given deviations (step, position in the scene's list). Told line by line.
 #[must_use]
 pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<String>) {
-    let cluster = setup(scene).cluster();
-    let mut world = scene.begin(&cluster, true);
-    let began = world.body.steps;
+    let cluster = scene_setup(scene).to_config();
+    let mut world = scene.initial_world(&cluster, true);
+    let began = world.state.step_count;
     let last = path.iter().map(|(at, _)| *at).max().unwrap_or(0);
-    let mut scratch = Scratch::default();
+    let mut scratch = FingerprintBuffers::default();
     let mut chain = HashSet::new();
     let mut steps = 0;
     while world.failure.is_none() {
-        let at = world.body.steps - began;
-        let deviation =
-            path.iter().find(|(when, _)| *when == at).and_then(|(_, index)| scene.kinds.get(*index));
+        let at = world.state.step_count - began;
+        let deviation = path
+            .iter()
+            .find(|(when, _)| *when == at)
+            .and_then(|(_, index)| scene.allowed_deviations.get(*index));
         world.step(deviation.copied());
         check_cuts(scene, &mut world);
         if at < last {
@@ -117,28 +122,28 @@ pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<Stri
             break;
         }
     }
-    (world.told.take().unwrap_or_default(), world.failure)
+    (world.trace_lines.take().unwrap_or_default(), world.failure)
 }
 
 /// Nobody was fenced whom the scene spares.
-fn check_cuts(scene: &Scene, world: &mut World) {
-    let is_borne = scene.fence_delay > 0 && !scene.spared.is_empty();
-    if is_borne && world.body.machines.iter().all(|machine| machine.runs.is_empty()) {
+fn check_cuts(scene: &Scene, world: &mut ModelWorld) {
+    let is_borne = scene.fence_delay_ms > 0 && !scene.spared_hosts.is_empty();
+    if is_borne && world.state.machines.iter().all(|machine| machine.running_workloads.is_empty()) {
         world.fail("I6: the workload has stopped in a disturbance that the settings bear".to_owned());
     }
-    if let Some(host) = scene.spared.iter().find(|host| world.body.cut[**host]) {
+    if let Some(host) = scene.spared_hosts.iter().find(|host| world.state.was_powered_off[**host]) {
         world.fail(format!(
             "I4: {} was fenced, and nothing that happened should cost it its power",
-            NAMES[*host]
+            HOST_NAMES[*host]
         ));
     }
 }
 
 /// I4: mended, the world becomes well and stays so.
-fn become_well(world: &mut World, scratch: &mut Scratch, well: &Mutex<HashSet<u64>>) -> u64 {
-    if !world.is_mended() {
-        world.tell(|| "=== everything is mended".to_owned());
-        world.mend();
+fn become_well(world: &mut ModelWorld, scratch: &mut FingerprintBuffers, well: &Mutex<HashSet<u64>>) -> u64 {
+    if !world.is_repaired() {
+        world.trace(|| "=== everything is mended".to_owned());
+        world.repair_all();
     }
     let mut chain = Vec::new();
     let mut own = HashSet::new();
@@ -148,7 +153,7 @@ fn become_well(world: &mut World, scratch: &mut Scratch, well: &Mutex<HashSet<u6
             break;
         }
         if !own.insert(print) || chain.len() as u64 > MAX_CHAIN {
-            if let Some(lacks) = world.what_lacks() {
+            if let Some(lacks) = world.liveness_problem() {
                 world.fail(format!("I4: everything is mended, and for good {lacks}"));
                 return chain.len() as u64;
             }
@@ -167,18 +172,18 @@ fn become_well(world: &mut World, scratch: &mut Scratch, well: &Mutex<HashSet<u6
 
 impl Search<'_> {
     fn begin(&self) {
-        let mut world = self.scene.begin(&self.cluster, false);
+        let mut world = self.scene.initial_world(&self.cluster, false);
         if let Some(what) = world.failure.take() {
             return self.found(what, None);
         }
-        self.follow(&mut world, &mut Scratch::default(), 0, None);
+        self.follow(&mut world, &mut FingerprintBuffers::default(), 0, None);
     }
 
     fn work(&self) {
-        let mut world = World::new(&self.cluster, false);
-        let mut scratch = Scratch::default();
+        let mut world = ModelWorld::new(&self.cluster, false);
+        let mut scratch = FingerprintBuffers::default();
         while let Some((used, job)) = self.next_job() {
-            for (index, deviation) in self.scene.kinds.iter().enumerate() {
+            for (index, deviation) in self.scene.allowed_deviations.iter().enumerate() {
                 if self.stop.load(Ordering::Relaxed) {
                     break;
                 }
@@ -186,7 +191,7 @@ impl Search<'_> {
                 if !self.scene.allows(*deviation, &world) {
                     continue;
                 }
-                let at = world.body.steps - self.scene.begins_at();
+                let at = world.state.step_count - self.scene.setup_steps();
                 let path = Arc::new(Path { before: job.path.clone(), at, index });
                 world.step(Some(*deviation));
                 self.transitions.fetch_add(1, Ordering::Relaxed);
@@ -224,7 +229,13 @@ impl Search<'_> {
     }
 
     /// Lets the world go on by itself until it comes to what was seen.
-    fn follow(&self, world: &mut World, scratch: &mut Scratch, used: u8, path: Option<&Arc<Path>>) {
+    fn follow(
+        &self,
+        world: &mut ModelWorld,
+        scratch: &mut FingerprintBuffers,
+        used: u8,
+        path: Option<&Arc<Path>>,
+    ) {
         let mut own = HashSet::new();
         for _ in 0..MAX_CHAIN {
             check_cuts(self.scene, world);
@@ -243,8 +254,8 @@ impl Search<'_> {
                 return;
             }
             own.insert(print);
-            self.deepest.fetch_max(world.body.steps - self.scene.begins_at(), Ordering::Relaxed);
-            if used < self.bounds.deviations {
+            self.deepest.fetch_max(world.state.step_count - self.scene.setup_steps(), Ordering::Relaxed);
+            if used < self.bounds.max_deviations {
                 let job = Job { snapshot: world.snapshot(), path: path.cloned() };
                 self.jobs.lock().expect("nobody panicked").waiting[usize::from(used)].push(job);
                 self.more.notify_one();
@@ -268,7 +279,7 @@ impl Search<'_> {
             }
             None => {
                 seen.insert(print, used);
-                if self.states.fetch_add(1, Ordering::Relaxed) + 1 >= self.bounds.states {
+                if self.states.fetch_add(1, Ordering::Relaxed) + 1 >= self.bounds.max_states {
                     self.halt();
                 }
                 false
@@ -290,8 +301,8 @@ impl Search<'_> {
         }
         steps.reverse();
         let mut failure = self.failure.lock().expect("nobody panicked");
-        if failure.as_ref().is_none_or(|other| other.path.len() > steps.len()) {
-            *failure = Some(Failure { what, path: steps });
+        if failure.as_ref().is_none_or(|other| other.deviations.len() > steps.len()) {
+            *failure = Some(Counterexample { violation: what, deviations: steps });
         }
         self.halt();
     }

@@ -12,64 +12,64 @@ use super::Micros;
 
 /// When an order was given, and what it was about then.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Given {
-    pub(super) at: Micros,
+pub(super) struct OrderContext {
+    pub(super) issued_at: Micros,
     /// The boot of who gave it.
-    pub(super) by_boot: u64,
+    pub(super) sender_boot: u64,
     /// The boot of its victim, if that had power.
     pub(super) victim_boot: Option<u64>,
     /// The life that was to lose its power: the one that the orderer counts, otherwise the one that was there.
     pub(super) victim: Option<Incarnation>,
     /// Whether the orderer had lost all hosts of the victim's site.
-    pub(super) with_its_site: bool,
+    pub(super) is_site_lost: bool,
     /// Whether the orderer was a member.
-    pub(super) by_member: bool,
+    pub(super) is_from_member: bool,
     /// Whether it is the second reading after an order to power off.
     pub(super) is_second_reading: bool,
 }
 
 /// One event. Those for a process name it, and die with it.
 #[derive(Clone, Debug)]
-pub(super) enum Event {
+pub(super) enum SimEvent {
     Packet {
         to: usize,
         heartbeat: Arc<Heartbeat>,
     },
-    Ask(Arc<WitnessRequest>),
-    Answer {
+    WitnessRequest(Arc<WitnessRequest>),
+    WitnessAnswer {
         to: usize,
         answer: WitnessAnswer,
     },
     /// Through the broker: this life has left.
-    Left {
+    LeaveNotice {
         to: usize,
-        who: Incarnation,
+        incarnation: Incarnation,
     },
     Tick {
         host: usize,
         process: u64,
     },
-    Durable {
+    JournalDurable {
         host: usize,
         process: u64,
         ticket: JournalTicket,
     },
     /// A BMC carries a command out: the moment of truth.
-    BmcActs {
-        by: usize,
+    BmcExecutes {
+        sender: usize,
         process: u64,
         order: DeviceOrder,
-        given: Given,
-        say_at: Micros,
+        context: OrderContext,
+        answer_at: Micros,
     },
     /// A slow BMC has finished.
-    Switched {
+    PowerSwitched {
         host: usize,
-        by: usize,
+        sender: usize,
         on: bool,
-        given: Given,
+        context: OrderContext,
     },
-    BmcSays {
+    BmcAnswer {
         to: usize,
         process: u64,
         order: DeviceOrderId,
@@ -83,7 +83,7 @@ pub(super) enum Event {
         fails: bool,
     },
     /// A look that the engine has ordered is over.
-    GuestSeen {
+    GuestPolled {
         host: usize,
         process: u64,
         id: WorkloadId,
@@ -92,32 +92,32 @@ pub(super) enum Event {
         step: u64,
     },
     /// The feeder of a watchdog wakes up.
-    Feeder {
+    FeederWakes {
         host: usize,
         boot: u64,
     },
     /// A feed comes after the deadline, and so many more follow.
-    LateFeed {
+    LateWatchdogFeed {
         host: usize,
         boot: u64,
-        more: u64,
+        extra_feeds: u64,
     },
-    DogBites {
+    WatchdogExpires {
         host: usize,
         boot: u64,
-        fed: u64,
+        feed_id: u64,
     },
     /// An order about a copy arrives, or a report.
-    Copy {
+    ReplicaMessage {
         host: usize,
     },
     Reload {
         host: usize,
     },
-    Replication,
+    ReplicationStep,
     PowerLossAmidOrders {
         host: usize,
-        back: Micros,
+        back_after: Micros,
     },
     Boot {
         host: usize,
@@ -126,14 +126,14 @@ pub(super) enum Event {
         host: usize,
         boot: u64,
     },
-    Look {
+    PollWorkloads {
         host: usize,
         process: u64,
     },
-    LookAtDisk {
+    PollDisk {
         host: usize,
     },
-    Sample {
+    SampleProbes {
         host: usize,
         process: u64,
     },
@@ -142,47 +142,47 @@ pub(super) enum Event {
         boot: u64,
     },
     WitnessStarts,
-    BrokerBack,
+    BrokerRestored,
     Fault(usize),
-    Judge,
+    CheckLiveness,
     /// An open forecast is compared with the world.
-    Compare,
+    CompareForecast,
 }
 
-impl Event {
+impl SimEvent {
     /// The machine that must not be frozen for this to happen.
-    pub(super) fn needs(&self) -> Option<usize> {
+    pub(super) fn required_host(&self) -> Option<usize> {
         match self {
             Self::Packet { to, .. }
-            | Self::Answer { to, .. }
-            | Self::Left { to, .. }
-            | Self::BmcSays { to, .. } => Some(*to),
+            | Self::WitnessAnswer { to, .. }
+            | Self::LeaveNotice { to, .. }
+            | Self::BmcAnswer { to, .. } => Some(*to),
             Self::Tick { host, .. }
-            | Self::Durable { host, .. }
+            | Self::JournalDurable { host, .. }
             | Self::WorkloadDone { host, .. }
-            | Self::GuestSeen { host, .. }
-            | Self::Copy { host }
+            | Self::GuestPolled { host, .. }
+            | Self::ReplicaMessage { host }
             | Self::Reload { host }
             | Self::StartAgent { host, .. }
-            | Self::Look { host, .. }
-            | Self::LookAtDisk { host }
-            | Self::Sample { host, .. } => Some(*host),
-            Self::Ask(_)
-            | Self::BmcActs { .. }
-            | Self::Switched { .. }
-            | Self::Feeder { .. }
-            | Self::LateFeed { .. }
-            | Self::DogBites { .. }
+            | Self::PollWorkloads { host, .. }
+            | Self::PollDisk { host }
+            | Self::SampleProbes { host, .. } => Some(*host),
+            Self::WitnessRequest(_)
+            | Self::BmcExecutes { .. }
+            | Self::PowerSwitched { .. }
+            | Self::FeederWakes { .. }
+            | Self::LateWatchdogFeed { .. }
+            | Self::WatchdogExpires { .. }
             | Self::Boot { .. }
             | Self::Thaw { .. }
             | Self::WitnessStarts
-            | Self::BrokerBack
+            | Self::BrokerRestored
             | Self::Fault(_)
-            | Self::Replication
+            | Self::ReplicationStep
             | Self::PowerLossAmidOrders { .. }
             | Self::MigrationEnds { .. }
-            | Self::Compare
-            | Self::Judge => None,
+            | Self::CompareForecast
+            | Self::CheckLiveness => None,
         }
     }
 }
@@ -190,7 +190,7 @@ impl Event {
 struct Entry {
     at: Micros,
     serial: u64,
-    event: Event,
+    event: SimEvent,
 }
 
 impl PartialEq for Entry {
@@ -212,19 +212,19 @@ impl Ord for Entry {
 
 /// Events by time; those of one instant in the order in which they were put in.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct EventQueue {
     heap: BinaryHeap<Reverse<Entry>>,
     serial: u64,
 }
 
-impl Queue {
-    pub(super) fn push(&mut self, at: Micros, event: Event) {
+impl EventQueue {
+    pub(super) fn push(&mut self, at: Micros, event: SimEvent) {
         self.serial += 1;
         self.heap.push(Reverse(Entry { at, serial: self.serial, event }));
     }
 
     /// The next event, unless it is later than `until`.
-    pub(super) fn pop(&mut self, until: Micros) -> Option<(Micros, Event)> {
+    pub(super) fn pop(&mut self, until: Micros) -> Option<(Micros, SimEvent)> {
         self.heap.peek().filter(|Reverse(next)| next.at <= until)?;
         self.heap.pop().map(|Reverse(entry)| (entry.at, entry.event))
     }

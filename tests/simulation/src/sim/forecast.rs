@@ -1,19 +1,19 @@
 //! Before each injected loss, every member is asked for its forecast. A "yes" of any member is then compared with what happens.
 //!
 //! A "yes" promises that, within [`KEPT_WITHIN`], each host that stays has a quorum in the same life, the lost hosts are dead or isolated,
-//! and every workload runs without them. Two rules excuse a "yes" from the comparison, and [`Forecasts`] counts both:
-//! - *Unknowable*: an earlier fault is one that no host can have noticed yet ([`World::noticed_after`]).
+//! and every workload runs without them. Two rules excuse a "yes" from the comparison, and [`ForecastStats`] counts both:
+//! - *Unknowable*: an earlier fault is one that no host can have noticed yet ([`SimWorld::detection_delay`]).
 //! - *Voided*: another fault is injected before the promise is kept, or a lost host was just joining.
 
 use palisade_core::status::{DepartureKind, Forecast, Status, VoteSufficiency, WorkloadFate};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
-use super::event::Event;
+use super::event::SimEvent;
 use super::faults::{BmcMode, Fault};
-use super::hosts::LOOK_MAX;
-use super::machine::Phase;
-use super::world::World;
-use super::{Micros, NAMES, Setup, ms};
+use super::hosts::MAX_FIRST_POLL_DELAY;
+use super::machine::RunPhase;
+use super::world::SimWorld;
+use super::{ClusterSetup, HOST_NAMES, Micros, ms};
 
 /// Longer than the slowest proof, which is a watchdog's, with the starts of all workloads after it.
 const KEPT_WITHIN: Micros = ms(60_000);
@@ -26,7 +26,7 @@ const DOWN: &str = "does not run on another host";
 
 /// What became of the forecasts of one history, or of many.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Forecasts {
+pub struct ForecastStats {
     /// The losses before which the members were asked.
     pub asked: u64,
     /// Those for which a member said yes.
@@ -38,33 +38,33 @@ pub struct Forecasts {
     /// A "yes" that a later fault, or the join of a lost host, has overtaken.
     pub voided: u64,
     /// A "yes" that came true.
-    pub kept: u64,
+    pub fulfilled: u64,
     /// The workloads that have moved to another host in these.
     pub moved: u64,
     /// Those of them whose new host was compared too.
-    pub hosts_compared: u64,
+    pub new_host_compared: u64,
 }
 
-impl Forecasts {
+impl ForecastStats {
     pub(super) fn add(&mut self, other: &Self) {
         self.asked += other.asked;
         self.yes += other.yes;
         self.disputed += other.disputed;
         self.unknowable += other.unknowable;
         self.voided += other.voided;
-        self.kept += other.kept;
+        self.fulfilled += other.fulfilled;
         self.moved += other.moved;
-        self.hosts_compared += other.hosts_compared;
+        self.new_host_compared += other.new_host_compared;
     }
 }
 
 /// The state of the comparison in one history.
 #[derive(Debug, Default)]
-pub(super) struct Comparison {
+pub(super) struct ForecastComparison {
     /// From when on the hosts can know every fault so far.
     known_from: Micros,
     open: Option<Promise>,
-    /// The history ends with its first [`Fault::Loss`], or with the promise about it.
+    /// The history ends with its first [`Fault::FinalHostLoss`], or with the promise about it.
     pub(super) is_last_loss: bool,
 }
 
@@ -80,11 +80,15 @@ struct Promise {
     names_hosts: bool,
 }
 
-impl Comparison {
-    pub(super) fn new(setup: &Setup) -> Self {
+impl ForecastComparison {
+    pub(super) fn new(setup: &ClusterSetup) -> Self {
         // No driver of data that is copied now and then accepts `replication = "async"`.
-        let is_unreal = setup.copied_every.is_some() && setup.sites.is_some_and(|sites| sites.is_async);
-        Self { known_from: if setup.wild || is_unreal { Micros::MAX } else { 0 }, ..Self::default() }
+        let is_unreal = setup.replication_interval_ms.is_some()
+            && setup.sites.is_some_and(|sites| sites.has_async_replication);
+        Self {
+            known_from: if setup.exceeds_drift_bound || is_unreal { Micros::MAX } else { 0 },
+            ..Self::default()
+        }
     }
 
     pub(super) fn is_over(&self) -> bool {
@@ -98,20 +102,20 @@ impl Comparison {
     }
 }
 
-impl World {
+impl SimWorld {
     /// Injects a fault. Before a loss, the members are asked.
     pub(super) fn inject(&mut self, fault: Fault) {
-        let is_knowable = self.now >= self.comparison.known_from && !self.hides_a_fault();
-        let known = Self::noticed_after(&self.setup, &fault).map_or(Micros::MAX, |after| self.now + after);
-        self.report.forecasts.voided += u64::from(self.comparison.disturb(known));
+        let is_knowable = self.now >= self.forecast_comparison.known_from && !self.hides_a_fault();
+        let known = Self::detection_delay(&self.setup, &fault).map_or(Micros::MAX, |after| self.now + after);
+        self.report.forecasts.voided += u64::from(self.forecast_comparison.disturb(known));
         let promise = self.loss_in(&fault).and_then(|(hosts, departure)| self.ask_members(&hosts, departure));
-        self.guests.disturb();
-        self.strike(fault);
+        self.libvirt.note_disturbance();
+        self.apply_fault(fault);
         match promise {
             Some(promise) if is_knowable && self.has_begun(&promise) => {
                 self.trace(|| format!("forecast: yes: {:?}", promise.prediction));
-                self.comparison.open = Some(promise);
-                self.queue.push(self.now + COMPARE_EVERY, Event::Compare);
+                self.forecast_comparison.open = Some(promise);
+                self.queue.push(self.now + COMPARE_EVERY, SimEvent::CompareForecast);
             }
             Some(_) => self.report.forecasts.unknowable += 1,
             None => {}
@@ -119,23 +123,25 @@ impl World {
     }
 
     /// After how long the hosts know of a fault. `None`: no host ever reports it, as with a BMC that lies, or a start that will fail.
-    pub(super) fn noticed_after(setup: &Setup, fault: &Fault) -> Option<Micros> {
-        let silence = setup.suspect + 2 * setup.heartbeat;
+    pub(super) fn detection_delay(setup: &ClusterSetup, fault: &Fault) -> Option<Micros> {
+        let silence = setup.suspect_ms + 2 * setup.heartbeat_ms;
         Some(ms(match fault {
-            Fault::BmcSaysAlready { .. } | Fault::BmcWay { .. } => 0,
+            Fault::BmcRejectsRedundantSwitch { .. } | Fault::BmcLinkCut { .. } => 0,
             Fault::Leave { .. }
             | Fault::AgentRestart { .. }
-            | Fault::Journal { .. }
+            | Fault::JournalFails { .. }
             | Fault::OperatorDrains { .. }
-            | Fault::OperatorMaintains { .. }
+            | Fault::OperatorSetsMaintenance { .. }
             | Fault::OperatorOrdersSite { .. }
-            | Fault::OperatorDesires { .. }
-            | Fault::OperatorDisarms { .. } => 2 * setup.heartbeat,
+            | Fault::OperatorSetsDesired { .. }
+            | Fault::OperatorDisarms { .. } => 2 * setup.heartbeat_ms,
             Fault::PowerLoss { .. } => silence,
-            Fault::WitnessWay { .. } => BEACON_EVERY + 2 * setup.lease,
+            Fault::WitnessLinkCut { .. } => BEACON_EVERY + 2 * setup.lease_ms,
             // The other probe has its host fence itself, which is a further loss.
-            Fault::FailedProbeId { probe: 0, .. } => 10 * super::ailing::EVERY,
-            Fault::StandbyHangs { .. } if setup.sites.is_none_or(|sites| !sites.is_async) => 1000 + silence,
+            Fault::ProbeFails { probe: 0, .. } => 10 * super::probe_failures::PROBE_INTERVAL_MS,
+            Fault::StandbyHangs { .. } if setup.sites.is_none_or(|sites| !sites.has_async_replication) => {
+                1000 + silence
+            }
             _ => return None,
         }))
     }
@@ -150,9 +156,9 @@ impl World {
         })
     }
 
-    /// The hosts of a [`Fault::Loss`] go.
-    pub(super) fn lose(&mut self, hosts: &[usize], departure: DepartureKind, hangs: bool) {
-        self.comparison.is_last_loss = true;
+    /// The hosts of a [`Fault::FinalHostLoss`] go.
+    pub(super) fn lose_hosts(&mut self, hosts: &[usize], departure: DepartureKind, hangs: bool) {
+        self.forecast_comparison.is_last_loss = true;
         let can_order = |host: &usize| {
             let machine = &self.machines[*host];
             let now = machine.clock.time(self.now);
@@ -162,10 +168,10 @@ impl World {
         let on = (0..self.machines.len()).find(can_order).unwrap_or(0);
         match (departure, self.setup.sites, hosts) {
             (DepartureKind::Drain, Some(sites), [first, _, ..]) => {
-                self.operator_orders_site(on, sites.of(*first), true)
+                self.operator_orders_site(on, sites.site_of(*first), true)
             }
             (DepartureKind::Drain, ..) => hosts.iter().for_each(|host| self.operator_drains(on, *host, true)),
-            (DepartureKind::Leave, ..) => hosts.iter().for_each(|host| self.plan_leave(*host, None)),
+            (DepartureKind::Leave, ..) => hosts.iter().for_each(|host| self.request_leave(*host, None)),
             (DepartureKind::Crash | DepartureKind::Drill, ..) if hangs => {
                 hosts.iter().for_each(|host| self.freeze(*host, 2 * KEPT_WITHIN));
             }
@@ -175,7 +181,7 @@ impl World {
             (DepartureKind::PowerOutage, ..) => {
                 for host in hosts {
                     self.machines[*host].bmc.mode = BmcMode::Dead;
-                    self.machines[*host].path.mode = BmcMode::Dead;
+                    self.machines[*host].isolation_device.mode = BmcMode::Dead;
                     self.lose_power(*host, None);
                 }
             }
@@ -184,14 +190,14 @@ impl World {
 
     fn loss_in(&self, fault: &Fault) -> Option<(Vec<usize>, DepartureKind)> {
         Some(match fault {
-            Fault::Loss { hosts, departure, .. } => (hosts.clone(), *departure),
+            Fault::FinalHostLoss { hosts, departure, .. } => (hosts.clone(), *departure),
             Fault::PowerLoss { host, .. } => (vec![*host], DepartureKind::Crash),
-            Fault::Leave { host, .. } | Fault::OperatorMaintains { host, begins: true, .. } => {
+            Fault::Leave { host, .. } | Fault::OperatorSetsMaintenance { host, begins: true, .. } => {
                 (vec![*host], DepartureKind::Leave)
             }
             Fault::OperatorDrains { host, drain: true, .. } => (vec![*host], DepartureKind::Drain),
-            Fault::OperatorOrdersSite { site, away: true, .. } => {
-                (self.setup.sites?.hosts_at(*site, self.setup.hosts).collect(), DepartureKind::Drain)
+            Fault::OperatorOrdersSite { site, is_away: true, .. } => {
+                (self.setup.sites?.hosts_at(*site, self.setup.host_count).collect(), DepartureKind::Drain)
             }
             _ => return None,
         })
@@ -201,7 +207,7 @@ impl World {
     fn ask_members(&mut self, hosts: &[usize], departure: DepartureKind) -> Option<Promise> {
         let ids: Vec<HostId> = hosts.iter().filter_map(|host| HostId::new(*host as u8)).collect();
         let agents = || {
-            let awake = self.machines.iter().filter(|machine| !machine.frozen);
+            let awake = self.machines.iter().filter(|machine| !machine.is_frozen);
             awake
                 .filter_map(|machine| Some((&machine.process.as_ref()?.engine, machine.clock.time(self.now))))
         };
@@ -218,7 +224,7 @@ impl World {
             let lost = engine.voters().iter().copied().filter(|who| ids.contains(&who.host)).collect();
             let survivors = engine.view().iter().copied().filter(|who| !ids.contains(&who.host)).collect();
             let stopped = |id: &WorkloadId| {
-                let saved = self.machines[engine.me().host.index()].run_dir.as_ref();
+                let saved = self.machines[engine.me().host.index()].saved_state.as_ref();
                 saved.is_some_and(|saved| saved.stopped_by_operator.contains(id))
             };
             let desired =
@@ -228,11 +234,11 @@ impl World {
             let names_hosts = (prediction.workloads.len() == 1
                 || (hosts.len() == 1 && !departure.is_planned()))
                 && engine.admin_state().drained_host_mask == 0
-                && !self.setup.probes
+                && !self.setup.has_probes
                 // A workload that still stops may free a better host.
-                && self.machines.iter().all(|machine| !machine.runs.keys().any(stopped))
+                && self.machines.iter().all(|machine| !machine.workload_runs.keys().any(stopped))
                 // A restarted agent may be the better host once it has read the state of its replicas.
-                && self.machines.iter().all(|machine| machine.process_gone == 0 || self.now > machine.process_gone + LOOK_MAX)
+                && self.machines.iter().all(|machine| machine.process_ended_at == 0 || self.now > machine.process_ended_at + MAX_FIRST_POLL_DELAY)
                 && prediction.workloads.iter().all(|workload| workload.fate == WorkloadFate::Starts)
                 && engine.view().len() == reports.len()
                 && answers.iter().all(|(_, other)| other.workloads == prediction.workloads);
@@ -268,7 +274,7 @@ impl World {
     }
 
     pub(super) fn compare_forecast(&mut self) {
-        let Some(promise) = self.comparison.open.take() else { return };
+        let Some(promise) = self.forecast_comparison.open.take() else { return };
         match self.unkept(&promise) {
             Some(what)
                 if self.now >= promise.due
@@ -281,8 +287,8 @@ impl World {
                 self.fail(format!("forecast: {what}, after {:?}", promise.prediction))
             }
             Some(_) => {
-                self.comparison.open = Some(promise);
-                self.queue.push(self.now + COMPARE_EVERY, Event::Compare);
+                self.forecast_comparison.open = Some(promise);
+                self.queue.push(self.now + COMPARE_EVERY, SimEvent::CompareForecast);
             }
             None => self.compare_hosts(&promise),
         }
@@ -296,7 +302,7 @@ impl World {
             .filter(|engine| promise.survivors.contains(&engine.me()))
             .flat_map(|engine| engine.voters());
         let is_lost = |who: &Incarnation| {
-            promise.prediction.departing_hosts.iter().any(|name| name == NAMES[who.host.index()])
+            promise.prediction.departing_hosts.iter().any(|name| name == HOST_NAMES[who.host.index()])
         };
         promise.prediction.departure == DepartureKind::PowerOutage
             && voters.any(|who| is_lost(who) && !promise.lost.contains(who))
@@ -306,7 +312,7 @@ impl World {
     fn unkept(&self, promise: &Promise) -> Option<String> {
         let is_drain = promise.prediction.departure == DepartureKind::Drain;
         for who in &promise.survivors {
-            let (machine, name) = (&self.machines[who.host.index()], NAMES[who.host.index()]);
+            let (machine, name) = (&self.machines[who.host.index()], HOST_NAMES[who.host.index()]);
             let engine =
                 machine.process.as_ref().map(|process| &process.engine).filter(|engine| engine.me() == *who);
             let Some(engine) = engine.filter(|engine| engine.is_quorate(machine.clock.time(self.now))) else {
@@ -330,27 +336,26 @@ impl World {
     /// The host on which a workload runs, unless that is a life which was to go.
     fn new_host(&self, promise: &Promise, id: WorkloadId) -> Option<usize> {
         self.machines.iter().position(|machine| {
-            machine.me.is_some_and(|me| !promise.lost.contains(&me))
-                && machine.runs.get(&id).is_some_and(|run| run.phase == Phase::Running)
+            machine.incarnation.is_some_and(|me| !promise.lost.contains(&me))
+                && machine.workload_runs.get(&id).is_some_and(|run| run.phase == RunPhase::Running)
         })
     }
 
     fn compare_hosts(&mut self, promise: &Promise) {
-        self.report.forecasts.kept += 1;
+        self.report.forecasts.fulfilled += 1;
         self.report.forecasts.moved += promise.prediction.workloads.len() as u64;
         // In the other plots, a lost host may return before its workloads have started.
-        let is_compared = promise.names_hosts && self.comparison.is_last_loss;
+        let is_compared = promise.names_hosts && self.forecast_comparison.is_last_loss;
         for workload in promise.prediction.workloads.iter().filter(|_| is_compared) {
             let id = self.cluster.workload_named(&workload.name).expect("configured").id;
-            let on = self.new_host(promise, id).map(|host| NAMES[host]);
+            let on = self.new_host(promise, id).map(|host| HOST_NAMES[host]);
             // A fenced host may be back before the workload has started.
-            if self
-                .new_host(promise, id)
-                .is_some_and(|host| !promise.survivors.iter().any(|who| Some(*who) == self.machines[host].me))
-            {
+            if self.new_host(promise, id).is_some_and(|host| {
+                !promise.survivors.iter().any(|who| Some(*who) == self.machines[host].incarnation)
+            }) {
                 continue;
             }
-            self.report.forecasts.hosts_compared += 1;
+            self.report.forecasts.new_host_compared += 1;
             if on != workload.starts_on.as_deref() {
                 self.fail(format!("forecast: w{id} runs on {on:?}, after {:?}", promise.prediction));
             }
@@ -359,8 +364,8 @@ impl World {
 
     /// A host loses its power apart from the timeline.
     pub(super) fn note_unplanned_loss(&mut self) {
-        let known = self.now + ms(self.setup.suspect + 2 * self.setup.heartbeat);
-        self.report.forecasts.voided += u64::from(self.comparison.disturb(known));
+        let known = self.now + ms(self.setup.suspect_ms + 2 * self.setup.heartbeat_ms);
+        self.report.forecasts.voided += u64::from(self.forecast_comparison.disturb(known));
     }
 }
 

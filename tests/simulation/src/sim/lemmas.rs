@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use palisade_core::Engine;
 use palisade_proto::{Incarnation, Time};
 
-use super::NAMES;
-use super::world::{World, name, names};
+use super::HOST_NAMES;
+use super::world::{SimWorld, format_incarnation, format_incarnations};
 
 /// What an admitted host counts, as it was last seen.
 #[derive(Default)]
-pub(super) struct Counted {
+pub(super) struct CountedVotes {
     votes: Vec<Vote>,
     /// V.
     view: BTreeSet<Incarnation>,
@@ -29,10 +29,10 @@ struct Vote {
     until: Time,
 }
 
-impl World {
+impl SimWorld {
     /// After each input of a host: what is new in what it counts.
     pub(super) fn check_votes(&mut self, host: usize) {
-        let mut old = std::mem::take(&mut self.truth.counted[host]);
+        let mut old = std::mem::take(&mut self.truth.counted_votes[host]);
         let Some(engine) = self.admitted_engine(host) else { return };
         let now = self.machines[host].clock.time(self.now);
         let votes: Vec<Vote> =
@@ -41,7 +41,7 @@ impl World {
         let news: Vec<Vote> =
             votes.iter().filter(|vote| !same_view || !old.votes.contains(vote)).copied().collect();
         let same_voters = *engine.voters() == old.voters;
-        let failure = self.clocks_keep_bound().then(|| {
+        let failure = self.is_drift_within_bound().then(|| {
             self.counted_twice(host, engine, &votes)
                 .or_else(|| self.vote_of_the_uncounted(host, engine, &news))
                 .or_else(|| if same_voters { None } else { self.uncounts_a_vote(host, engine) })
@@ -55,7 +55,7 @@ impl World {
             old.voters = engine.voters().clone();
         }
         self.truth.ever_counted.extend(&old.voters);
-        self.truth.counted[host] = Counted { votes, ..old };
+        self.truth.counted_votes[host] = CountedVotes { votes, ..old };
         if let Some(failure) = failure.flatten() {
             self.fail(failure);
         }
@@ -72,11 +72,11 @@ impl World {
             if let Some(vote) = votes.iter().find(|vote| running.contains(&vote.of)) {
                 return Some(format!(
                     "Vote: {} counts the vote of {} for {}, and so does {} for {}",
-                    NAMES[host],
+                    HOST_NAMES[host],
                     voter(vote.of),
-                    names(mine.view().iter().copied()),
-                    NAMES[other],
-                    names(theirs.view().iter().copied())
+                    format_incarnations(mine.view().iter().copied()),
+                    HOST_NAMES[other],
+                    format_incarnations(theirs.view().iter().copied())
                 ));
             }
         }
@@ -125,15 +125,15 @@ impl World {
         let absent = before.iter().find(|who| mine.voters().contains(who) && !mine.view().contains(who))?;
         Some(format!(
             "Growth: {} counts {} though {} is not in its view",
-            NAMES[host],
-            name(*new),
-            name(*absent)
+            HOST_NAMES[host],
+            format_incarnation(*new),
+            format_incarnation(*absent)
         ))
     }
 
     /// Whoever's vote is counted is bound by a lease that lasts as long, and that excludes nobody whom the view does not.
     fn without_lease(&self, host: usize, mine: &Engine, vote: Vote) -> Option<String> {
-        let until = self.machines[host].clock.when(vote.until);
+        let until = self.machines[host].clock.true_time_at(vote.until);
         let lease = match vote.of {
             None => self.truth.witness_lease_of(mine.me()),
             Some(of) => {
@@ -147,28 +147,28 @@ impl World {
                     return None;
                 }
                 let lease = voter.granted_leases().find(|(holder, ..)| *holder == mine.me());
-                lease.map(|(_, view, until)| (view, machine.clock.when(until)))
+                lease.map(|(_, view, until)| (view, machine.clock.true_time_at(until)))
             }
         };
         let broken = match lease {
             None => "has no lease for it".to_owned(),
             Some((_, bound)) if bound < until => "is bound for a shorter time".to_owned(),
             Some((view, _)) if view.iter().any(|who| !mine.view().contains(who)) => {
-                format!("is bound to {}", names(view.iter().copied()))
+                format!("is bound to {}", format_incarnations(view.iter().copied()))
             }
             Some(_) => return None,
         };
         Some(format!(
             "Lease: {} counts the vote of {} for {}, which {broken}",
-            NAMES[host],
+            HOST_NAMES[host],
             voter(vote.of),
-            names(mine.view().iter().copied())
+            format_incarnations(mine.view().iter().copied())
         ))
     }
 
     fn running_votes(&self, host: usize) -> impl Iterator<Item = &Vote> {
         let now = self.machines[host].clock.time(self.now);
-        self.truth.counted[host].votes.iter().filter(move |vote| now < vote.until)
+        self.truth.counted_votes[host].votes.iter().filter(move |vote| now < vote.until)
     }
 
     fn admitted_engine(&self, host: usize) -> Option<&Engine> {
@@ -177,9 +177,14 @@ impl World {
 }
 
 fn uncounted_vote(by: usize, of: Incarnation, theirs: &Engine) -> String {
-    format!("S2: {} counts the vote of {}, whom {} no longer counts", NAMES[by], name(of), name(theirs.me()))
+    format!(
+        "S2: {} counts the vote of {}, whom {} no longer counts",
+        HOST_NAMES[by],
+        format_incarnation(of),
+        format_incarnation(theirs.me())
+    )
 }
 
 fn voter(of: Option<Incarnation>) -> String {
-    of.map_or_else(|| "the witness".to_owned(), name)
+    of.map_or_else(|| "the witness".to_owned(), format_incarnation)
 }

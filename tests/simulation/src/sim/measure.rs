@@ -1,7 +1,7 @@
 //! How long a cluster takes from the loss of a host to its workload running elsewhere: a clean network, one loss of power, a
 //! BMC that answers in 10 ms, a workload that starts in 20 ms; everything else as an operator gets it by default.
 
-use super::{Chassis, Fault, Micros, Rng, Setup, World, ms};
+use super::{BmcBehavior, ClusterSetup, Fault, Micros, Rng, SimWorld, ms};
 
 /// The whole history is over by then.
 const END: Micros = ms(60_000);
@@ -20,7 +20,7 @@ pub struct Subject {
 }
 
 /// The clusters that PROTOCOL.md has numbers for.
-pub const SUBJECTS: [Subject; 4] = [
+pub const MEASURED_CLUSTERS: [Subject; 4] = [
     Subject { name: "3 hosts, default", hosts: 3, witness: false, fast: false },
     Subject { name: "2 + witness, default", hosts: 2, witness: true, fast: false },
     Subject { name: "3 hosts, fast", hosts: 3, witness: false, fast: true },
@@ -31,9 +31,9 @@ pub const SUBJECTS: [Subject; 4] = [
 ///
 /// # Errors
 /// What went wrong instead.
-pub fn recovery(subject: Subject, seed: u64) -> Result<Micros, Box<super::Report>> {
+pub fn recovery_time(subject: Subject, seed: u64) -> Result<Micros, Box<super::SimReport>> {
     let report = history(subject, seed, false);
-    match report.recovery {
+    match report.recovery_time {
         Some(took) if report.failure.is_none() => Ok(took),
         Some(_) | None => Err(report.into()),
     }
@@ -41,29 +41,38 @@ pub fn recovery(subject: Subject, seed: u64) -> Result<Micros, Box<super::Report
 
 /// The recovery from a host that hangs, and whose BMC needs so many ms to power it off. The report has the whole trace.
 #[must_use]
-pub fn with_slow_bmc(subject: Subject, seed: u64, off_takes: u64) -> super::Report {
-    let chassis = Chassis { off_takes, on_takes: 55_000, flicker_permille: 0 };
-    history_of(subject, seed, chassis, Fault::Freeze { host: 0, length: END }, true)
+pub fn run_with_slow_bmc(subject: Subject, seed: u64, off_takes: u64) -> super::SimReport {
+    let chassis = BmcBehavior { power_off_ms: off_takes, power_on_ms: 55_000, false_off_permille: 0 };
+    history_of(subject, seed, chassis, Fault::Freeze { host: 0, duration: END }, true)
 }
 
 /// The history of a recovery, told line by line.
 #[must_use]
-pub fn trace(subject: Subject, seed: u64) -> super::Report {
+pub fn trace(subject: Subject, seed: u64) -> super::SimReport {
     history(subject, seed, true)
 }
 
-fn history(subject: Subject, seed: u64, tracing: bool) -> super::Report {
-    history_of(subject, seed, Chassis::default(), Fault::PowerLoss { host: 0, back: None }, tracing)
+fn history(subject: Subject, seed: u64, tracing: bool) -> super::SimReport {
+    history_of(subject, seed, BmcBehavior::default(), Fault::PowerLoss { host: 0, back_after: None }, tracing)
 }
 
-fn history_of(subject: Subject, seed: u64, chassis: Chassis, loss: Fault, tracing: bool) -> super::Report {
+fn history_of(
+    subject: Subject,
+    seed: u64,
+    chassis: BmcBehavior,
+    loss: Fault,
+    tracing: bool,
+) -> super::SimReport {
     let mut rng = Rng::new(seed);
-    let setup = Setup { chassis, ..Setup::plain(subject.hosts, subject.witness, subject.fast) };
+    let setup = ClusterSetup {
+        bmc_behavior: chassis,
+        ..ClusterSetup::with_defaults(subject.hosts, subject.witness, subject.fast)
+    };
     let boots: Vec<Micros> = (0..subject.hosts).map(|_| rng.below(ms(300))).collect();
     // The cluster has formed and, by chance, is at any point of its heartbeats; the first workload runs on the first host.
     let crash = ms(20_000) + rng.below(ms(1000));
     let timeline = vec![(crash, loss)];
-    let mut world = World::new(setup, &boots, timeline, rng, tracing);
+    let mut world = SimWorld::new(setup, &boots, timeline, rng, tracing);
     world.measure_recovery();
     world.run(END)
 }

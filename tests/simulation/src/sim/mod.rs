@@ -12,58 +12,58 @@
 )]
 #![allow(clippy::wildcard_enum_match_arm, reason = "the world acts on the few events that it knows")]
 
-mod act;
-mod ailing;
-mod borne;
-mod calm;
-mod chassis;
+mod actions;
+mod bmc_behavior;
 mod clock;
-mod copies;
-mod deceit;
 mod event;
 mod faults;
 mod forecast;
 mod guests;
 mod hosts;
-pub mod hunt;
+mod invariants;
 mod lemmas;
+mod lying_bmc;
 mod machine;
 mod maintenance;
 pub mod measure;
-mod parts;
+pub mod mutant_search;
 mod plots;
 mod power_dip;
+mod probe_failures;
+mod replicas;
 mod rng;
 mod setup;
 pub mod shrink;
-mod single;
+mod single_failure;
 pub mod sites;
 pub mod sweep;
 mod timeline;
-mod truth;
+mod tolerated_faults;
+mod unbroken_quorum;
 mod watchdog;
+mod workload_parts;
 mod world;
 
-pub use chassis::Chassis;
-pub use clock::{Clock, Micros, ms};
-pub use copies::{CopyEvents, Replacement};
-pub use faults::{BmcMode, Fault, Timeline, Weather};
-pub use forecast::Forecasts;
+pub use bmc_behavior::BmcBehavior;
+pub use clock::{DriftingClock, Micros, ms};
+pub use faults::{BmcMode, Fault, FaultTimeline, NetworkConditions};
+pub use forecast::ForecastStats;
 pub use plots::Plot;
+pub use replicas::{DataReplacement, ReplicationStats};
 pub use rng::Rng;
-pub use setup::{Constraints, IsolatedFrom, NAMES, Setup};
-pub use world::{Report, World};
+pub use setup::{ClusterSetup, HOST_NAMES, IsolatedFrom, PlacementConstraints};
+pub use world::{SimReport, SimWorld};
 
 /// Which history: a seed, and a plot that is not the seed's own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct History {
+pub struct HistorySpec {
     /// Everything is drawn from it.
     pub seed: u64,
     /// What the history is about; `None`: that is drawn, too.
     pub plot: Option<Plot>,
 }
 
-impl From<u64> for History {
+impl From<u64> for HistorySpec {
     fn from(seed: u64) -> Self {
         Self { seed, plot: None }
     }
@@ -71,21 +71,21 @@ impl From<u64> for History {
 
 /// What happens in `history`.
 #[must_use]
-pub fn run(history: impl Into<History>, tracing: bool) -> Report {
-    run_with(history.into(), |_| true, tracing)
+pub fn run(history: impl Into<HistorySpec>, tracing: bool) -> SimReport {
+    run_with_faults(history.into(), |_| true, tracing)
 }
 
 /// What happens in `history` with those of its faults only whose position `happens` accepts.
 #[must_use]
-pub fn run_with(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> Report {
-    if history.plot == Some(Plot::SiteStories) {
-        return sites::stories::tell(history.seed, tracing).report;
+pub fn run_with_faults(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -> SimReport {
+    if history.plot == Some(Plot::SiteScenarios) {
+        return sites::scenarios::run(history.seed, tracing).report;
     }
     let report = world(history, happens, tracing).run(Micros::MAX);
-    match (history.plot, report.cuts) {
+    match (history.plot, report.power_cuts) {
         (Some(Plot::Harmless), 1..) if report.failure.is_none() => {
-            let failure = Some(format!("I4: {} power cuts, and every host stood well", report.cuts));
-            Report { failure, ..report }
+            let failure = Some(format!("I4: {} power cuts, and every host stood well", report.power_cuts));
+            SimReport { failure, ..report }
         }
         _ => report,
     }
@@ -93,71 +93,89 @@ pub fn run_with(history: History, happens: impl Fn(usize) -> bool, tracing: bool
 
 /// What happens in `history`, told whole, with every engine read back from a snapshot of itself after each input.
 #[must_use]
-pub fn run_through_snapshots(history: impl Into<History>) -> Report {
+pub fn run_through_snapshots(history: impl Into<HistorySpec>) -> SimReport {
     let mut world = world(history.into(), |_| true, true);
-    world.go_through_snapshots();
+    world.enable_snapshot_round_trips();
     world.run(Micros::MAX)
 }
 
 /// The cluster of `history`, and the random numbers for all that follows.
-fn draw_cluster(history: History) -> (Setup, Rng) {
+fn draw_cluster(history: HistorySpec) -> (ClusterSetup, Rng) {
     let mut rng = Rng::new(history.seed);
     loop {
-        let setup = Setup::draw(&mut rng);
-        if history.plot.is_none_or(|plot| plot.suits(&setup)) {
+        let setup = ClusterSetup::draw(&mut rng);
+        if history.plot.is_none_or(|plot| plot.applies_to(&setup)) {
             let device_timeout = (history.seed % 2 == 1).then_some(1 + history.seed % 3);
-            return (Setup { device_timeout, ..setup }, rng);
+            return (ClusterSetup { short_watchdog_timeout_s: device_timeout, ..setup }, rng);
         }
     }
 }
 
-fn world(history: History, happens: impl Fn(usize) -> bool, tracing: bool) -> World {
-    let is_delayed = history.plot == Some(Plot::Delayed);
-    let history = if is_delayed { borne::under_delay(history.seed) } else { history };
+fn world(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -> SimWorld {
+    let is_delayed = history.plot == Some(Plot::FenceDelay);
+    let history = if is_delayed { tolerated_faults::history_with_fence_delay(history.seed) } else { history };
     let (setup, mut rng) = draw_cluster(history);
     let setup = match history.plot {
-        Some(Plot::Copies) => setup.with_copies(&rng),
-        Some(Plot::Generations) => {
-            let standby_timeout = if history.seed.is_multiple_of(2) && !setup.wild { 10_000 } else { 0 };
-            Setup { has_late_keepers: true, standby_timeout, ..setup.with_copies(&rng) }
+        Some(Plot::Replicas) => setup.with_replicas(&rng),
+        Some(Plot::DataGenerations) => {
+            let standby_timeout =
+                if history.seed.is_multiple_of(2) && !setup.exceeds_drift_bound { 10_000 } else { 0 };
+            ClusterSetup {
+                has_late_keepers: true,
+                standby_timeout_ms: standby_timeout,
+                ..setup.with_replicas(&rng)
+            }
         }
-        Some(Plot::SilentStandby) => {
-            Setup { standby_timeout: 10_000, copied_every: None, ..setup.with_copies(&rng) }
-        }
-        Some(Plot::Disks) => Setup { copies: 2, max_loss: 0, copied_every: None, ..setup.with_copies(&rng) },
-        Some(Plot::CopiedGuests) => Setup {
-            guests: true,
-            addresses: false,
-            copies: 2,
-            max_loss: 0,
-            copied_every: None,
-            ..setup.with_copies(&rng)
+        Some(Plot::SilentStandby) => ClusterSetup {
+            standby_timeout_ms: 10_000,
+            replication_interval_ms: None,
+            ..setup.with_replicas(&rng)
         },
-        Some(Plot::Guests) => Setup { guests: true, addresses: false, ..setup },
+        Some(Plot::DiskFailures) => ClusterSetup {
+            replica_count: 2,
+            max_loss_ms: 0,
+            replication_interval_ms: None,
+            ..setup.with_replicas(&rng)
+        },
+        Some(Plot::ReplicatedGuests) => ClusterSetup {
+            has_guests: true,
+            has_addresses: false,
+            replica_count: 2,
+            max_loss_ms: 0,
+            replication_interval_ms: None,
+            ..setup.with_replicas(&rng)
+        },
+        Some(Plot::Guests) => ClusterSetup { has_guests: true, has_addresses: false, ..setup },
         Some(Plot::Sites) => setup.with_sites(&rng, false),
         Some(Plot::LargeSites) => setup.with_sites(&rng, true),
-        Some(Plot::Forecast) => Setup { chassis: Chassis::default(), ..setup.with_constraints(&rng) },
-        Some(Plot::Borne) => setup.sound(&rng),
-        Some(Plot::Single) => Setup { isolation: None, ..setup.plainly_sound(&rng) },
+        Some(Plot::Forecast) => {
+            ClusterSetup { bmc_behavior: BmcBehavior::default(), ..setup.with_constraints(&rng) }
+        }
+        Some(Plot::ToleratedFaults) => setup.varied_without_probes(&rng),
+        Some(Plot::SingleFailure) => ClusterSetup { isolation: None, ..setup.without_probes(&rng) },
         _ => setup,
     };
-    let setup = if is_delayed { setup.with_delay(&rng) } else { setup };
+    let setup = if is_delayed { setup.with_fence_delay(&rng) } else { setup };
     let (boots, mut timeline) = timeline::draw(&mut rng, &setup, history.plot);
-    if is_delayed && history.plot != Some(Plot::Misjudged) {
-        borne::change_watchdogs(&mut rng, &setup, &mut timeline);
+    if is_delayed && history.plot != Some(Plot::WrongConfirmations) {
+        tolerated_faults::add_watchdog_changes(&mut rng, &setup, &mut timeline);
     }
     let faults = timeline.into_iter().enumerate();
     // A history needs its end.
     let kept = faults.filter(|(at, (_, fault))| {
-        happens(*at) || matches!(fault, Fault::Heal { .. } | Fault::Loss { .. } | Fault::RecoveryIsDue { .. })
+        happens(*at)
+            || matches!(
+                fault,
+                Fault::RepairAll { .. } | Fault::FinalHostLoss { .. } | Fault::RecoveryIsDue { .. }
+            )
     });
     let timeline = kept.map(|(_, fault)| fault).collect();
-    let mut world = World::new(setup, &boots, timeline, rng, tracing);
+    let mut world = SimWorld::new(setup, &boots, timeline, rng, tracing);
     if history.plot == Some(Plot::Harmless) {
         world.expect_unbroken_quorum();
     }
-    world.is_timed |= history.plot == Some(Plot::Single);
-    world.expects_no_harm = history.plot == Some(Plot::Borne);
-    world.expects_no_common_cause = history.plot == Some(Plot::Ailing);
+    world.has_time_limits |= history.plot == Some(Plot::SingleFailure);
+    world.expects_no_harm = history.plot == Some(Plot::ToleratedFaults);
+    world.expects_no_common_cause = history.plot == Some(Plot::ProbeFailures);
     world
 }

@@ -3,40 +3,52 @@
 //! The simulated operator never confirms a host whose BMC a running host can read. So every history that ends with hosts that stay off
 //! checks this, and a power dip makes that common.
 
-use super::faults::{Fault, Timeline};
-use super::timeline::mix;
-use super::world::World;
-use super::{Micros, NAMES, Rng, Setup, ms};
+use super::faults::{Fault, FaultTimeline};
+use super::timeline::add_mixed_faults;
+use super::world::SimWorld;
+use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 
 /// The plot `power-dip`: the dip alone, or among other faults.
-pub(super) fn power_dip(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
+pub(super) fn power_dip(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    begin: Micros,
+    length: Micros,
+    line: &mut FaultTimeline,
+) {
     add_dip(rng, setup, begin, length, line);
     if rng.chance(500) {
-        mix(rng, setup, begin, length, line);
+        add_mixed_faults(rng, setup, begin, length, line);
     }
 }
 
 /// Any hosts but one lose their power at about the same time. Some boot again by themselves, and the others stay off.
-pub(super) fn add_dip(rng: &mut Rng, setup: &Setup, begin: Micros, length: Micros, line: &mut Timeline) {
+pub(super) fn add_dip(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    begin: Micros,
+    length: Micros,
+    line: &mut FaultTimeline,
+) {
     let dip = begin + rng.below(length / 2);
-    let survivor = rng.index(setup.hosts);
-    for host in (0..setup.hosts).filter(|host| *host != survivor) {
-        let at = dip + rng.below(ms(setup.lease * 2).min(length / 2));
+    let survivor = rng.index(setup.host_count);
+    for host in (0..setup.host_count).filter(|host| *host != survivor) {
+        let at = dip + rng.below(ms(setup.lease_ms * 2).min(length / 2));
         match rng.below(5) {
             0 => {}
-            1 => line.push((at, Fault::PowerLoss { host, back: Some(ms(rng.scale(100, 20_000))) })),
-            _ => line.push((at, Fault::StaysOff { host })),
+            1 => line.push((at, Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(100, 20_000))) })),
+            _ => line.push((at, Fault::PermanentPowerLoss { host })),
         }
     }
 }
 
-impl World {
+impl SimWorld {
     /// A host loses its power for good, unless it is the last one that could run.
-    pub(super) fn stay_off(&mut self, host: usize) {
+    pub(super) fn lose_power_permanently(&mut self, host: usize) {
         let is_last =
-            self.machines.iter().enumerate().all(|(other, machine)| other == host || machine.broken);
+            self.machines.iter().enumerate().all(|(other, machine)| other == host || machine.is_broken);
         if !is_last {
-            self.machines[host].broken = true;
+            self.machines[host].is_broken = true;
             self.lose_power(host, None);
         }
     }
@@ -48,22 +60,22 @@ impl World {
         }
         let id = self.cluster.hosts[victim].id;
         let mut readers =
-            self.cluster.hosts.iter().zip(&self.machines).filter(|(_, machine)| !machine.broken);
+            self.cluster.hosts.iter().zip(&self.machines).filter(|(_, machine)| !machine.is_broken);
         readers.any(|(reader, machine)| {
-            self.cluster.can_reach_power_devices(reader.id, id) && !machine.unreached_bmcs.contains(&victim)
+            self.cluster.can_reach_power_devices(reader.id, id) && !machine.unreachable_bmcs.contains(&victim)
         })
     }
 
     /// The hosts that stay off and are still voters on some host, in words.
-    pub(super) fn voters_that_read_off(&self) -> Option<String> {
+    pub(super) fn describe_off_voters(&self) -> Option<String> {
         let is_voter = |host: usize| {
             let mut engines =
                 self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
             engines.any(|engine| engine.voters().iter().any(|who| who.host.index() == host))
         };
         let hosts = (0..self.machines.len())
-            .filter(|host| self.machines[*host].broken && self.can_be_read_off(*host));
-        let names: Vec<&str> = hosts.filter(|host| is_voter(*host)).map(|host| NAMES[host]).collect();
+            .filter(|host| self.machines[*host].is_broken && self.can_be_read_off(*host));
+        let names: Vec<&str> = hosts.filter(|host| is_voter(*host)).map(|host| HOST_NAMES[host]).collect();
         if names.is_empty() { None } else { Some(names.join(", ")) }
     }
 }

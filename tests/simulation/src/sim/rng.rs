@@ -13,7 +13,7 @@ impl Rng {
 
     /// Another stream, named by a number; this one goes on as if nobody had asked.
     #[must_use]
-    pub fn aside(&self, name: u64) -> Self {
+    pub fn fork(&self, name: u64) -> Self {
         let mut aside = Self::new(self.0 ^ name.rotate_left(40));
         aside.next_u64();
         aside
@@ -39,7 +39,7 @@ impl Rng {
     }
 
     /// From `low` to `high`, small values as likely as large ones (each power of two alike).
-    pub fn scale(&mut self, low: u64, high: u64) -> u64 {
+    pub fn log_range(&mut self, low: u64, high: u64) -> u64 {
         let bits = |n: u64| u64::from(u64::BITS - n.leading_zeros());
         let width = self.range(bits(low.max(1)), bits(high.max(1)));
         let top = if width >= 64 { u64::MAX } else { (1 << width) - 1 };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use palisade_core::config::Cluster;
 
-use super::sites::Sites;
-use super::{Chassis, Rng};
+use super::sites::SimSites;
+use super::{BmcBehavior, Rng};
 
 /// One in so many drawn clusters has all 32 hosts: such a history costs as much as hundreds of others.
 const LARGE_IN: u64 = 4000;
@@ -16,7 +16,7 @@ const ISOLATIONS: [Isolation; 3] = [Isolation::After, Isolation::Race, Isolation
 const WILD_PPM: i64 = 300_000;
 
 /// Names of hosts, by id.
-pub const NAMES: [&str; 32] = [
+pub const HOST_NAMES: [&str; 32] = [
     "a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p", "q", "r", "s", "t", "u",
     "v", "w", "x", "y", "z", "aa", "ab", "ac", "ad", "ae", "af",
 ];
@@ -45,143 +45,143 @@ pub enum IsolatedFrom {
 
 /// The rules for the placement of one workload.
 #[derive(Clone, Debug)]
-pub struct Constraints {
+pub struct PlacementConstraints {
     /// On how many hosts it may run.
-    pub hosts: usize,
+    pub host_count: usize,
     /// Its further settings, as the configuration has them.
     pub settings: String,
 }
 
 /// The parameters of one cluster.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct ClusterSetup {
     /// How many hosts.
-    pub hosts: usize,
+    pub host_count: usize,
     /// Whether there is a witness.
-    pub witness: bool,
+    pub has_witness: bool,
     /// In ms: heartbeat, lease, suspect.
-    pub heartbeat: u64,
+    pub heartbeat_ms: u64,
     /// Ls.
-    pub lease: u64,
+    pub lease_ms: u64,
     /// After how much silence a host is suspected.
-    pub suspect: u64,
+    pub suspect_ms: u64,
     /// The drift bound, in parts per million.
     pub drift_ppm: u64,
     /// In ms.
-    pub rejoin_hold: u64,
+    pub rejoin_hold_ms: u64,
     /// In ms.
-    pub join_timeout: u64,
+    pub join_timeout_ms: u64,
     /// In ms.
-    pub boot_wait: u64,
+    pub boot_wait_ms: u64,
     /// In ms.
-    pub restart_hold: u64,
+    pub restart_hold_ms: u64,
     /// In ms.
     pub cold_off_wait: u64,
     /// In ms.
-    pub grace: u64,
+    pub grace_ms: u64,
     /// In ms.
-    pub fence_delay: u64,
+    pub fence_delay_ms: u64,
     /// The hardware watchdog's time-out in seconds, where there is one.
-    pub watchdog: Option<u64>,
+    pub watchdog_timeout_s: Option<u64>,
     /// The short time-out in seconds that the watchdogs get on all hosts but the third one.
-    pub device_timeout: Option<u64>,
+    pub short_watchdog_timeout_s: Option<u64>,
     /// Fences within `budget_window`.
-    pub budget: u64,
+    pub fence_budget: u64,
     /// In ms.
-    pub budget_window: u64,
+    pub budget_window_ms: u64,
     /// After so many fences a host waits for an operator; 0: never.
-    pub quarantine_after: u64,
+    pub quarantine_after_fences: u64,
     /// Whether power comes back after a fence.
-    pub after_off_on: bool,
+    pub powers_on_after_fence: bool,
     /// Of each BMC, in ms.
-    pub deadline: u64,
+    pub bmc_deadline_ms: u64,
     /// Of each BMC, in ms.
-    pub power_timeout: u64,
+    pub power_timeout_ms: u64,
     /// How the BMCs switch and read.
-    pub chassis: Chassis,
+    pub bmc_behavior: BmcBehavior,
     /// How many workloads.
-    pub workloads: usize,
+    pub workload_count: usize,
     /// Beside its BMC each host has something that cuts it off; every other workload has no other way to shared state.
     pub isolation: Option<Isolation>,
     /// What it is cut off from.
     pub isolated_from: IsolatedFrom,
-    /// Some workloads are made of a program and an address: see [`Setup::address`].
-    pub addresses: bool,
+    /// Some workloads are made of a program and an address: see [`ClusterSetup::address_octet`].
+    pub has_addresses: bool,
     /// They all have the same one: no host may start any of them.
-    pub shared_address: bool,
+    pub has_shared_address: bool,
     /// The owner lets storage fencing free workloads with an address, by writing `proofs`.
     pub accepts_storage_proof: bool,
     /// All workloads are virtual machines that migrate.
-    pub guests: bool,
+    pub has_guests: bool,
     /// Each host looks at two things, of which one drains it and one has it fence itself.
-    pub probes: bool,
+    pub has_probes: bool,
     /// Rate of each host's clock and of the witness's (last), in parts per million.
-    pub clock_ppm: Vec<i64>,
+    pub clock_drifts_ppm: Vec<i64>,
     /// The clocks differ by more than the drift bound until everything is mended: then quorum promises nothing, but nobody is
     /// taken for dead who lives and nothing runs twice (PROTOCOL, "Acting": proofs and claims give I2 by themselves).
-    pub wild: bool,
+    pub exceeds_drift_bound: bool,
     /// So many hosts copy the data of the first workload. 0: its data is not copied.
-    pub copies: usize,
+    pub replica_count: usize,
     /// In ms: so much of the last writes may be lost.
-    pub max_loss: u64,
+    pub max_loss_ms: u64,
     /// In ms: the data is copied now and then, and no write waits for that.
-    pub copied_every: Option<u64>,
+    pub replication_interval_ms: Option<u64>,
     /// In ms: the primary goes on without a silent standby after this time. 0: it waits for a proof.
-    pub standby_timeout: u64,
+    pub standby_timeout_ms: u64,
     /// The first report of the program that keeps a copy may take seconds.
     pub has_late_keepers: bool,
     /// The configuration no longer names this host for the workload whose data is copied.
-    pub removed: Option<usize>,
+    pub removed_replica_host: Option<usize>,
     /// The hosts stand at two sites.
-    pub sites: Option<Sites>,
+    pub sites: Option<SimSites>,
     /// One for each workload in the plot `forecast`, whose hosts have 8 GiB of memory. Empty in the other plots.
-    pub constraints: Vec<Constraints>,
+    pub constraints: Vec<PlacementConstraints>,
 }
 
-impl Setup {
+impl ClusterSetup {
     /// The default profile, undisturbed: what an operator gets who sets nothing.
     #[must_use]
-    pub fn plain(hosts: usize, witness: bool, fast: bool) -> Self {
+    pub fn with_defaults(hosts: usize, witness: bool, fast: bool) -> Self {
         let (heartbeat, lease, suspect) = if fast { (50, 250, 260) } else { (200, 1000, 1020) };
         Self {
-            hosts,
-            witness,
-            heartbeat,
-            lease,
-            suspect,
+            host_count: hosts,
+            has_witness: witness,
+            heartbeat_ms: heartbeat,
+            lease_ms: lease,
+            suspect_ms: suspect,
             drift_ppm: 10_000,
-            rejoin_hold: 10_000,
-            join_timeout: 10_000,
-            boot_wait: 2000,
-            restart_hold: 5000,
+            rejoin_hold_ms: 10_000,
+            join_timeout_ms: 10_000,
+            boot_wait_ms: 2000,
+            restart_hold_ms: 5000,
             cold_off_wait: 600_000,
-            grace: 3000,
-            fence_delay: 0,
-            watchdog: None,
-            device_timeout: None,
-            budget: (hosts as u64 / 2).max(1),
-            budget_window: 600_000,
-            quarantine_after: 0,
-            after_off_on: true,
-            deadline: 4000,
-            power_timeout: 30_000,
-            chassis: Chassis::default(),
-            workloads: 1,
+            grace_ms: 3000,
+            fence_delay_ms: 0,
+            watchdog_timeout_s: None,
+            short_watchdog_timeout_s: None,
+            fence_budget: (hosts as u64 / 2).max(1),
+            budget_window_ms: 600_000,
+            quarantine_after_fences: 0,
+            powers_on_after_fence: true,
+            bmc_deadline_ms: 4000,
+            power_timeout_ms: 30_000,
+            bmc_behavior: BmcBehavior::default(),
+            workload_count: 1,
             isolation: None,
             isolated_from: IsolatedFrom::Network,
-            addresses: false,
-            shared_address: false,
+            has_addresses: false,
+            has_shared_address: false,
             accepts_storage_proof: false,
-            guests: false,
-            probes: false,
-            clock_ppm: vec![0; hosts + 1],
-            wild: false,
-            copies: 0,
-            max_loss: 0,
-            copied_every: None,
-            standby_timeout: 0,
+            has_guests: false,
+            has_probes: false,
+            clock_drifts_ppm: vec![0; hosts + 1],
+            exceeds_drift_bound: false,
+            replica_count: 0,
+            max_loss_ms: 0,
+            replication_interval_ms: None,
+            standby_timeout_ms: 0,
             has_late_keepers: false,
-            removed: None,
+            removed_replica_host: None,
             sites: None,
             constraints: Vec::new(),
         }
@@ -218,83 +218,89 @@ impl Setup {
             false => rng.range(0, 2 * most as u64) as i64 - most,
         };
         let clock_ppm = (0..=hosts).map(&mut clock).collect();
-        let chassis = Chassis::draw(rng.aside(20));
+        let chassis = BmcBehavior::draw(rng.fork(20));
         Self {
-            chassis,
-            power_timeout: deadline
-                .max(chassis.off_takes * 3 / 2)
-                .max(rng.aside(21).pick(&[0, 0, 0, 30_000])),
-            witness,
-            heartbeat,
-            lease,
-            suspect,
+            bmc_behavior: chassis,
+            power_timeout_ms: deadline
+                .max(chassis.power_off_ms * 3 / 2)
+                .max(rng.fork(21).pick(&[0, 0, 0, 30_000])),
+            has_witness: witness,
+            heartbeat_ms: heartbeat,
+            lease_ms: lease,
+            suspect_ms: suspect,
             drift_ppm,
-            rejoin_hold,
-            join_timeout: rng.pick(&[3000, 5000, 10_000]),
-            boot_wait: rng.pick(&[500, 1000, 2000]),
-            restart_hold: watchdog.map_or(3000, |timeout| (timeout * 1000 - 1).min(3000)),
+            rejoin_hold_ms: rejoin_hold,
+            join_timeout_ms: rng.pick(&[3000, 5000, 10_000]),
+            boot_wait_ms: rng.pick(&[500, 1000, 2000]),
+            restart_hold_ms: watchdog.map_or(3000, |timeout| (timeout * 1000 - 1).min(3000)),
             cold_off_wait: rng.pick(&[5000, 20_000, 600_000]),
-            grace,
-            fence_delay: 0,
-            watchdog,
-            device_timeout: None,
-            budget: if rng.chance(150) { (hosts as u64 / 2).max(1) } else { 31 },
-            budget_window: rng.pick(&[10_000, 30_000]),
-            quarantine_after: rng.aside(3).pick(&[0, 0, 0, 0, 0, 0, 0, 1, 2, 3]),
-            after_off_on: rng.chance(800),
-            deadline,
-            workloads: rng.range(1, 4) as usize,
+            grace_ms: grace,
+            fence_delay_ms: 0,
+            watchdog_timeout_s: watchdog,
+            short_watchdog_timeout_s: None,
+            fence_budget: if rng.chance(150) { (hosts as u64 / 2).max(1) } else { 31 },
+            budget_window_ms: rng.pick(&[10_000, 30_000]),
+            quarantine_after_fences: rng.fork(3).pick(&[0, 0, 0, 0, 0, 0, 0, 1, 2, 3]),
+            powers_on_after_fence: rng.chance(800),
+            bmc_deadline_ms: deadline,
+            workload_count: rng.range(1, 4) as usize,
             // Of a stream of its own: what a seed drew before there was isolation it draws now, too.
-            isolation: rng.aside(1).chance(250).then(|| rng.aside(2).pick(&ISOLATIONS)),
-            isolated_from: match rng.aside(4).chance(500) {
+            isolation: rng.fork(1).chance(250).then(|| rng.fork(2).pick(&ISOLATIONS)),
+            isolated_from: match rng.fork(4).chance(500) {
                 true => IsolatedFrom::Hosts,
-                false => rng.aside(10).pick(&[IsolatedFrom::Network, IsolatedFrom::Storage]),
+                false => rng.fork(10).pick(&[IsolatedFrom::Network, IsolatedFrom::Storage]),
             },
-            addresses: rng.aside(11).chance(500),
-            shared_address: rng.aside(12).chance(50),
-            accepts_storage_proof: rng.aside(40).chance(400),
-            guests: false,
-            probes: rng.aside(5).chance(200),
-            clock_ppm,
-            wild,
-            copies: 0,
-            max_loss: 0,
-            copied_every: None,
-            standby_timeout: 0,
+            has_addresses: rng.fork(11).chance(500),
+            has_shared_address: rng.fork(12).chance(50),
+            accepts_storage_proof: rng.fork(40).chance(400),
+            has_guests: false,
+            has_probes: rng.fork(5).chance(200),
+            clock_drifts_ppm: clock_ppm,
+            exceeds_drift_bound: wild,
+            replica_count: 0,
+            max_loss_ms: 0,
+            replication_interval_ms: None,
+            standby_timeout_ms: 0,
             has_late_keepers: false,
-            removed: None,
+            removed_replica_host: None,
             sites: None,
             constraints: Vec::new(),
-            hosts,
+            host_count: hosts,
         }
     }
 
     /// This cluster with copies of the first workload's data.
     #[must_use]
-    pub fn with_copies(self, rng: &Rng) -> Self {
-        let copies = rng.aside(76).pick(&[2, 2, 3, 4]).min(self.hosts);
-        let mut rng = rng.aside(78);
+    pub fn with_replicas(self, rng: &Rng) -> Self {
+        let copies = rng.fork(76).pick(&[2, 2, 3, 4]).min(self.host_count);
+        let mut rng = rng.fork(78);
         let max_loss = rng.pick(&[0, 0, 0, 1000, 5000, 20_000]);
         let copied_every = (max_loss > 0 && rng.chance(500)).then(|| rng.pick(&[200, 2000]));
-        Self { copies, max_loss, copied_every, workloads: self.workloads.min(2), ..self }
+        Self {
+            replica_count: copies,
+            max_loss_ms: max_loss,
+            replication_interval_ms: copied_every,
+            workload_count: self.workload_count.min(2),
+            ..self
+        }
     }
 
     /// Whether what can be cut is the only way of a workload to its shared state.
     #[must_use]
-    pub fn by_path(&self, workload: usize) -> bool {
+    pub fn is_isolatable(&self, workload: usize) -> bool {
         self.isolation.is_some() && workload.is_multiple_of(2)
     }
 
     /// The address of a workload, by its last number, if it has one.
     #[must_use]
-    pub fn address(&self, workload: usize) -> Option<usize> {
-        let has_one = self.addresses && workload.is_multiple_of(3);
-        has_one.then_some(if self.shared_address { 1 } else { workload + 1 })
+    pub fn address_octet(&self, workload: usize) -> Option<usize> {
+        let has_one = self.has_addresses && workload.is_multiple_of(3);
+        has_one.then_some(if self.has_shared_address { 1 } else { workload + 1 })
     }
 
     /// Whether there is a shared storage that can be taken from a host.
     #[must_use]
-    pub fn has_disk(&self) -> bool {
+    pub fn has_shared_disk(&self) -> bool {
         self.isolation.is_some() && self.isolated_from == IsolatedFrom::Storage
     }
 
@@ -303,7 +309,7 @@ impl Setup {
     /// # Panics
     /// If the configuration refuses it: then this module draws what it must not.
     #[must_use]
-    pub fn cluster(&self) -> Arc<Cluster> {
+    pub fn to_config(&self) -> Arc<Cluster> {
         let text = self.text();
         Arc::new(Cluster::parse(&text, "drawn").unwrap_or_else(|error| panic!("{error}\n{text}")))
     }
@@ -312,61 +318,63 @@ impl Setup {
         let mut text = String::new();
         let ms = |n: u64| format!("\"{n}ms\"");
         text.push_str("[cluster]\nname = \"sim\"\nkeys = [ { id = 1, file = \"/k\" } ]\n");
-        text.extend(self.sites.map(Sites::cluster_text));
+        text.extend(self.sites.map(SimSites::cluster_config));
         text.push_str("[timing]\n");
         for (name, value) in [
-            ("heartbeat", self.heartbeat),
-            ("lease", self.lease),
-            ("suspect", self.suspect),
-            ("grace", self.grace),
-            ("rejoin_hold", self.rejoin_hold),
-            ("join_timeout", self.join_timeout),
-            ("boot_wait", self.boot_wait),
-            ("restart_hold", self.restart_hold),
+            ("heartbeat", self.heartbeat_ms),
+            ("lease", self.lease_ms),
+            ("suspect", self.suspect_ms),
+            ("grace", self.grace_ms),
+            ("rejoin_hold", self.rejoin_hold_ms),
+            ("join_timeout", self.join_timeout_ms),
+            ("boot_wait", self.boot_wait_ms),
+            ("restart_hold", self.restart_hold_ms),
             ("cold_off_wait", self.cold_off_wait),
-            ("order_deadline", self.deadline * 3 + 1000),
-            ("broker_round_trip", self.lease / if self.sites.is_some() { 4 } else { 5 }),
+            ("order_deadline", self.bmc_deadline_ms * 3 + 1000),
+            ("broker_round_trip", self.lease_ms / if self.sites.is_some() { 4 } else { 5 }),
         ] {
             let _ = writeln!(text, "{name} = {}", ms(value));
         }
-        text.extend((self.fence_delay > 0).then(|| format!("fence_delay = {}\n", ms(self.fence_delay))));
+        text.extend(
+            (self.fence_delay_ms > 0).then(|| format!("fence_delay = {}\n", ms(self.fence_delay_ms))),
+        );
         let _ = writeln!(text, "drift = \"{}%\"", self.drift_ppm / 10_000);
-        if let Some(timeout) = self.watchdog {
+        if let Some(timeout) = self.watchdog_timeout_s {
             let _ = writeln!(
                 text,
                 "[watchdog]\ndevice = \"/dev/watchdog\"\ntimeout = \"{timeout}s\"\nmargin = \"1s\"\nruns_while_frozen = true"
             );
         }
-        if self.witness {
+        if self.has_witness {
             let _ = writeln!(
                 text,
                 "[witness]\nbroker = \"mqtt://10.0.0.9\"\nkeys = [ {{ id = 1, file = \"/w\" }} ]"
             );
         }
-        let after_off = if self.after_off_on { "on" } else { "off" };
+        let after_off = if self.powers_on_after_fence { "on" } else { "off" };
         let _ = writeln!(
             text,
             "[fencing]\nbudget = {}\nbudget_window = {}\nafter_off = \"{after_off}\"\nquarantine_after = {}",
-            self.budget,
-            ms(self.budget_window),
-            self.quarantine_after
+            self.fence_budget,
+            ms(self.budget_window_ms),
+            self.quarantine_after_fences
         );
-        text.extend(self.sites.map(Sites::fencing_text));
-        for (id, name) in NAMES.iter().enumerate().take(self.hosts) {
+        text.extend(self.sites.map(SimSites::fencing_config));
+        for (id, name) in HOST_NAMES.iter().enumerate().take(self.host_count) {
             let _ = writeln!(
                 text,
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d31{id:02x}\"\nlinks = [\"10.0.0.{}:7411\"]",
                 id + 1
             );
-            text.extend(self.sites.map(|sites| sites.host_text(id)));
+            text.extend(self.sites.map(|sites| sites.host_config(id)));
             text.extend(self.constraints.first().map(|_| "memory = \"8GiB\"\n"));
             let _ = writeln!(
                 text,
                 "[[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\naddress = \"10.0.1.{}:623\"\nuser = \"u\"\n\
                  password = {{ file = \"/p\" }}\nguid = \"a123456789abcdefa123456789abcd{id:02x}\"\ndeadline = {}\npower_timeout = {}\nretries = 3",
                 id + 1,
-                ms(self.deadline),
-                ms(self.power_timeout)
+                ms(self.bmc_deadline_ms),
+                ms(self.power_timeout_ms)
             );
             let Some(isolation) = self.isolation else { continue };
             let how = match isolation {
@@ -388,7 +396,7 @@ impl Setup {
                     "[[device]]\nname = \"net-{name}\"\nkind = \"nft\"\non = \"survivors\"\nfences = \"{name}\"\n\
                      addresses = [\"10.0.0.{}\"]\ndeadline = {}\nretries = 3\n{how}",
                     id + 1,
-                    ms(self.deadline)
+                    ms(self.bmc_deadline_ms)
                 );
                 continue;
             }
@@ -400,25 +408,26 @@ impl Setup {
                 text,
                 "[[device]]\nname = \"net-{name}\"\nkind = \"agent\"\nfences = \"{name}\"\nagent = \"/fence\"\noptions = {{ plug = {id} }}\n\
                  {proof}\ndeadline = {}\nretries = 3\n{how}",
-                ms(self.deadline)
+                ms(self.bmc_deadline_ms)
             );
         }
-        if self.probes {
-            text.push_str(&super::ailing::text());
+        if self.has_probes {
+            text.push_str(&super::probe_failures::probe_config());
         }
-        if self.has_disk() {
+        if self.has_shared_disk() {
             text.push_str("[[storage]]\nname = \"disk\"\npath = \"/disk\"\n");
         }
-        for id in 0..self.workloads {
+        for id in 0..self.workload_count {
             // Each prefers another host, so that load is spread and every host has something to lose.
-            let copies_data = id == 0 && self.copies > 0;
-            let hosts = if copies_data { self.copies } else { self.hosts };
+            let copies_data = id == 0 && self.replica_count > 0;
+            let hosts = if copies_data { self.replica_count } else { self.host_count };
             let constraints = self.constraints.get(id);
-            let listed = constraints.filter(|_| !copies_data).map_or(hosts, |constraints| constraints.hosts);
+            let listed =
+                constraints.filter(|_| !copies_data).map_or(hosts, |constraints| constraints.host_count);
             let order = (0..listed).map(|n| (id + n) % hosts);
-            let order = order.filter(|host| !copies_data || self.removed != Some(*host));
-            let order: Vec<String> = order.map(|host| format!("\"{}\"", NAMES[host])).collect();
-            let proofs = match (self.by_path(id), self.has_disk()) {
+            let order = order.filter(|host| !copies_data || self.removed_replica_host != Some(*host));
+            let order: Vec<String> = order.map(|host| format!("\"{}\"", HOST_NAMES[host])).collect();
+            let proofs = match (self.is_isolatable(id), self.has_shared_disk()) {
                 (false, _) => "proofs = []",
                 (true, false) => "proofs = [\"network_cut\"]",
                 (true, true) if self.accepts_storage_proof => {
@@ -428,24 +437,24 @@ impl Setup {
                 (true, true) => "storage = [\"disk\"]",
             };
             let program = match copies_data {
-                true if self.guests => {
+                true if self.has_guests => {
                     format!(
                         "parts = [ {{ drbd = \"w{id}\" }}, {{ libvirt = {{ domain = \"w{id}\", migrate = true }} }} ]"
                     )
                 }
-                true if self.standby_timeout > 0 => {
+                true if self.standby_timeout_ms > 0 => {
                     format!(
                         "postgres = {{ cluster = \"15/main\", standby_timeout = {} }}",
-                        ms(self.standby_timeout)
+                        ms(self.standby_timeout_ms)
                     )
                 }
                 true => "postgres = \"15/main\"".to_owned(),
-                false if self.guests => format!("libvirt = {{ domain = \"w{id}\", migrate = true }}"),
+                false if self.has_guests => format!("libvirt = {{ domain = \"w{id}\", migrate = true }}"),
                 false => {
                     format!("command = {{ start = [\"/s\", \"{id}\"], stop = [\"/s\"], status = [\"/s\"] }}")
                 }
             };
-            let parts = match self.address(id) {
+            let parts = match self.address_octet(id) {
                 None => program,
                 Some(last) => format!("parts = [ {{ {program} }}, {{ address = \"10.0.3.{last}/24\" }} ]"),
             };
@@ -455,9 +464,9 @@ impl Setup {
                 order.join(", ")
             );
             if copies_data {
-                let _ = writeln!(text, "max_loss = {}", ms(self.max_loss));
+                let _ = writeln!(text, "max_loss = {}", ms(self.max_loss_ms));
             }
-            text.extend(self.sites.map(|sites| sites.workload_text(id, copies_data)));
+            text.extend(self.sites.map(|sites| sites.workload_config(id, copies_data)));
             text.extend(constraints.map(|constraints| constraints.settings.as_str()));
         }
         text
@@ -471,12 +480,12 @@ mod tests {
     #[test]
     fn every_drawn_cluster_is_one_that_the_configuration_accepts() {
         for seed in 0..500 {
-            let setup = Setup::draw(&mut Rng::new(seed));
-            assert_eq!(setup.cluster().hosts.len(), setup.hosts);
+            let setup = ClusterSetup::draw(&mut Rng::new(seed));
+            assert_eq!(setup.to_config().hosts.len(), setup.host_count);
         }
         for (hosts, witness, fast) in [(3, false, false), (2, true, true)] {
             assert_eq!(
-                Setup::plain(hosts, witness, fast).cluster().timing.lease.0,
+                ClusterSetup::with_defaults(hosts, witness, fast).to_config().timing.lease.0,
                 if fast { 250 } else { 1000 }
             );
         }

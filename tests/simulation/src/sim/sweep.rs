@@ -5,7 +5,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{CopyEvents, Forecasts, History, Plot, draw_cluster, run};
+use super::{ForecastStats, HistorySpec, Plot, ReplicationStats, draw_cluster, run};
 
 /// How often a long sweep says how far it is.
 const TELL_EVERY: u64 = 50_000;
@@ -18,13 +18,13 @@ pub struct Tally {
     /// Things that happened in all of them.
     pub events: u64,
     /// Power cuts in all of them.
-    pub cuts: u64,
+    pub power_cuts: u64,
     /// What happened to copies in all of them.
-    pub copies: CopyEvents,
+    pub replication: ReplicationStats,
     /// What became of the forecasts in all of them.
-    pub forecasts: Forecasts,
+    pub forecasts: ForecastStats,
     /// The seeds that failed, and how.
-    pub failed: BTreeMap<u64, String>,
+    pub failed_seeds: BTreeMap<u64, String>,
 }
 
 /// Runs every seed of the range whose cluster is `wanted`, in this plot or in its own; a failure is said on `told` when it is found.
@@ -34,7 +34,7 @@ pub struct Tally {
 pub fn sweep(
     seeds: Range<u64>,
     plot: Option<Plot>,
-    wanted: &(impl Fn(&super::Setup) -> bool + Sync),
+    wanted: &(impl Fn(&super::ClusterSetup) -> bool + Sync),
     told: &mut (impl Write + Send),
 ) -> Tally {
     let next = AtomicU64::new(seeds.start);
@@ -47,10 +47,10 @@ pub fn sweep(
         tallies.fold(Tally::default(), |mut all, one| {
             all.histories += one.histories;
             all.events += one.events;
-            all.cuts += one.cuts;
-            all.copies.add(&one.copies);
+            all.power_cuts += one.power_cuts;
+            all.replication.add(&one.replication);
             all.forecasts.add(&one.forecasts);
-            all.failed.extend(one.failed);
+            all.failed_seeds.extend(one.failed_seeds);
             all
         })
     })
@@ -60,7 +60,7 @@ fn work(
     next: &AtomicU64,
     end: u64,
     plot: Option<Plot>,
-    wanted: &(impl Fn(&super::Setup) -> bool + Sync),
+    wanted: &(impl Fn(&super::ClusterSetup) -> bool + Sync),
     told: &std::sync::Mutex<&mut (impl Write + Send)>,
 ) -> Tally {
     let mut tally = Tally::default();
@@ -69,20 +69,20 @@ fn work(
         if seed >= end {
             return tally;
         }
-        let history = History { seed, plot };
+        let history = HistorySpec { seed, plot };
         if !wanted(&draw_cluster(history).0) {
             continue;
         }
         let report = run(history, false);
         tally.histories += 1;
-        tally.events += report.events;
-        tally.cuts += report.cuts;
-        tally.copies.add(&report.copies);
+        tally.events += report.event_count;
+        tally.power_cuts += report.power_cuts;
+        tally.replication.add(&report.replication);
         tally.forecasts.add(&report.forecasts);
         let mut words = String::new();
         if let Some(failure) = report.failure {
             words = format!("failing seed {seed}: {failure}\n");
-            tally.failed.insert(seed, failure);
+            tally.failed_seeds.insert(seed, failure);
         }
         if seed > 0 && seed.is_multiple_of(TELL_EVERY) {
             words.push_str(&format!("seed {seed}\n"));

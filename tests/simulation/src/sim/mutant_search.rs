@@ -5,20 +5,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use palisade_proto::mutant::Mutant;
 
-use super::shrink::kind;
-use super::{History, Plot, run};
+use super::shrink::failed_invariant;
+use super::{HistorySpec, Plot, run};
 
 /// How far to look for one broken rule.
 #[derive(Clone, Copy, Debug)]
-pub struct Hunt {
+pub struct MutantSearch {
     /// Which rule.
     pub mutant: Mutant,
     /// In which histories; `None`: in those that the seeds draw.
     pub plot: Option<Plot>,
     /// The seed that saw it when this was written: where to look first.
-    pub seen: u64,
+    pub known_seed: u64,
     /// The number of seeds within which it must be seen.
-    pub within: u64,
+    pub max_seeds: u64,
 }
 
 /// Where a broken rule was seen.
@@ -31,13 +31,13 @@ pub struct Found {
 }
 
 /// Every rule whose loss the histories show: where it is seen soonest, and within how many seeds, at least twice as many as it
-/// took when this was written. The others are seen by the exploration ([`crate::explore::SEEN`])
+/// took when this was written. The others are seen by the exploration ([`crate::explore::DETECTED_MUTANTS`])
 /// or by the regression tests of the engine ([`Mutant::IN_REGRESSION_TESTS`]).
 #[must_use]
-pub fn hunts() -> Vec<Hunt> {
+pub fn all_searches() -> Vec<MutantSearch> {
     let hunt = |mutant: &Mutant| {
         let (plot, seen, within) = place(*mutant)?;
-        Some(Hunt { mutant: *mutant, plot, seen, within })
+        Some(MutantSearch { mutant: *mutant, plot, known_seed: seen, max_seeds: within })
     };
     Mutant::ALL.iter().filter_map(hunt).collect()
 }
@@ -48,26 +48,26 @@ fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
     Some(match mutant {
         M::DeadLeaveAtOnce => (None, 2, 300),
         M::OldPacketsCount => (None, 2, 300),
-        M::WitnessTakesOldAsks => (Some(Plot::Halves), 374, 1500),
+        M::WitnessTakesOldAsks => (Some(Plot::EvenSplits), 374, 1500),
         M::ViewsReturnWithGrants => (None, 1, 300),
-        M::DeadBootsSpeak => (Some(Plot::OldWords), 16, 100),
+        M::DeadBootsSpeak => (Some(Plot::StaleHeartbeats), 16, 100),
         M::ProofNamesTheLiving => (None, 15, 2000),
-        M::WatchdogBoundOnce => (Some(Plot::WatchdogAlone), 40, 200),
-        M::WatchdogBoundWithoutHold => (Some(Plot::WatchdogAlone), 91, 400),
-        M::WatchdogBoundWithoutClose => (Some(Plot::WatchdogAlone), 91, 400),
-        M::WatchdogGapForgotten => (Some(Plot::Seesaw), 12, 100),
+        M::WatchdogBoundOnce => (Some(Plot::WatchdogOnly), 40, 200),
+        M::WatchdogBoundWithoutHold => (Some(Plot::WatchdogOnly), 91, 400),
+        M::WatchdogBoundWithoutClose => (Some(Plot::WatchdogOnly), 91, 400),
+        M::WatchdogGapForgotten => (Some(Plot::AlternatingMajority), 12, 100),
         M::WatchdogNeverArmed => (Some(Plot::LateJoin), 3, 100),
-        M::WatchdogFedUnasked => (Some(Plot::WatchdogAlone), 24, 200),
+        M::WatchdogFedUnasked => (Some(Plot::WatchdogOnly), 24, 200),
         M::RestartForgetsElectorate => (None, 2, 300),
         M::AdmissionTakenBack => (None, 1, 300),
         M::ColdStartWithoutSilent => (None, 6, 300),
-        M::LockNeverReleased => (Some(Plot::ColdChaos), 1, 200),
+        M::LockNeverReleased => (Some(Plot::ColdStartChaos), 1, 200),
         M::ClaimsUnwritten => (None, 93, 2000),
         M::SpeaksAtOnce => (Some(Plot::Harmless), 1, 100),
         M::SilentCountAsVoters => (Some(Plot::Harmless), 15, 100),
-        M::LeftByHost => (Some(Plot::OldWords), 21, 100),
+        M::LeftByHost => (Some(Plot::StaleHeartbeats), 21, 100),
         M::LeftUnwritten => (None, 2, 300),
-        M::LeftLifeGrants => (Some(Plot::Flapping), 2470, 6000),
+        M::LeftLifeGrants => (Some(Plot::FlappingPartitions), 2470, 6000),
         M::AwayKeepsGrants => (None, 2, 300),
         M::HoldEndsWhenHeard => (Some(Plot::Harmless), 165, 400),
         M::DeathsForgotten => (None, 35, 300),
@@ -85,63 +85,63 @@ fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
         M::ProofWithoutReading => (None, 2, 300),
         M::StaleQuorum => (Some(Plot::FrozenHosts), 15, 2000),
         M::OrderUnintended => (None, 1, 300),
-        M::ClaimUnawaited => (Some(Plot::CutOff), 513, 1100),
+        M::ClaimUnawaited => (Some(Plot::CutOffWithBmc), 513, 1100),
         M::ClaimAwaitsViewOnly => (None, 8, 300),
         M::StartUnintended => (None, 0, 300),
-        M::BudgetIgnored => (Some(Plot::Halves), 24, 300),
-        M::FencesUntold => (Some(Plot::Halves), 440, 1000),
-        M::StatementUndoubted => (Some(Plot::Misjudged), 1, 100),
+        M::BudgetIgnored => (Some(Plot::EvenSplits), 24, 300),
+        M::FencesUntold => (Some(Plot::EvenSplits), 440, 1000),
+        M::StatementUndoubted => (Some(Plot::WrongConfirmations), 1, 100),
         M::MaintenanceForgotten => (Some(Plot::Maintenance), 121, 500),
         M::LoserRunsOn => (None, 9, 300),
-        M::NewLifeLooksAway => (Some(Plot::Strays), 29, 100),
-        M::ColdOffUnasked => (Some(Plot::ColdChaos), 4, 200),
-        M::ConsentWhileAlive => (Some(Plot::ColdChaos), 87, 200),
+        M::NewLifeLooksAway => (Some(Plot::StrayWorkloads), 29, 100),
+        M::ColdOffUnasked => (Some(Plot::ColdStartChaos), 4, 200),
+        M::ConsentWhileAlive => (Some(Plot::ColdStartChaos), 87, 200),
         M::HoldIgnored => (Some(Plot::Harmless), 3, 100),
-        M::CutLifeGoesOn => (Some(Plot::CutOff), 174, 500),
-        M::CutFreesAll => (Some(Plot::CutOff), 10, 500),
-        M::CutOpenedAgain => (Some(Plot::CutOff), 489, 1000),
-        M::WallOfOneProves => (Some(Plot::CutOff), 35, 100),
+        M::CutLifeGoesOn => (Some(Plot::CutOffWithBmc), 174, 500),
+        M::CutFreesAll => (Some(Plot::CutOffWithBmc), 10, 500),
+        M::CutOpenedAgain => (Some(Plot::CutOffWithBmc), 489, 1000),
+        M::WallOfOneProves => (Some(Plot::CutOffWithBmc), 35, 100),
         M::WallFallsWithOrder => (Some(Plot::LostProof), 779, 3000),
-        M::WallUnasked => (Some(Plot::CutOff), 558, 3000),
-        M::CommonCauseDrains => (Some(Plot::Ailing), 0, 100),
+        M::WallUnasked => (Some(Plot::CutOffWithBmc), 558, 3000),
+        M::CommonCauseDrains => (Some(Plot::ProbeFailures), 0, 100),
         M::LoserStopsGently => (None, 23, 300),
-        M::StorageFreesAddress => (Some(Plot::CutOff), 52, 500),
-        M::WallFreesAddress => (Some(Plot::CutOff), 22, 100),
+        M::StorageFreesAddress => (Some(Plot::CutOffWithBmc), 52, 500),
+        M::WallFreesAddress => (Some(Plot::CutOffWithBmc), 22, 100),
         M::HalfStopCounts => (None, 12, 300),
         M::SharedAddressStarts => (None, 668, 2000),
         M::FailedStaysBarred => (None, 1397, 4000),
-        M::DrainedStaysEmpty => (Some(Plot::Ailing), 541, 2000),
+        M::DrainedStaysEmpty => (Some(Plot::ProbeFailures), 541, 2000),
         M::StoppedStartForgotten => (None, 428, 3000),
         M::HungStartsUnintended => (None, 2, 300),
         M::HungStartsAlone => (None, 58, 300),
-        M::CopyUnconfirmed => (Some(Plot::Copies), 438, 1500),
-        M::CopyAnyStarts => (Some(Plot::Copies), 2, 100),
-        M::CopyColdAlone => (Some(Plot::Copies), 2, 100),
-        M::CopyCountsBehind => (Some(Plot::Copies), 43, 300),
-        M::CopyReleasedEarly => (Some(Plot::Copies), 121, 300),
-        M::CopyOthersIgnored => (Some(Plot::Copies), 43, 100),
-        M::CopyLivesAreOne => (Some(Plot::Copies), 2, 100),
-        M::CopyStartsUnwaited => (Some(Plot::Copies), 3533, 5000),
-        M::CopyLossUnlimited => (Some(Plot::Copies), 127, 500),
-        M::CopyGivenUpStarts => (Some(Plot::Copies), 1114, 2500),
-        M::GenerationIgnored => (Some(Plot::Generations), 36, 300),
-        M::UnreadCopyIsAbsent => (Some(Plot::Generations), 534, 5000),
-        M::OldGenerationSucceeds => (Some(Plot::Generations), 413, 3000),
+        M::CopyUnconfirmed => (Some(Plot::Replicas), 438, 1500),
+        M::CopyAnyStarts => (Some(Plot::Replicas), 2, 100),
+        M::CopyColdAlone => (Some(Plot::Replicas), 2, 100),
+        M::CopyCountsBehind => (Some(Plot::Replicas), 43, 300),
+        M::CopyReleasedEarly => (Some(Plot::Replicas), 121, 300),
+        M::CopyOthersIgnored => (Some(Plot::Replicas), 43, 100),
+        M::CopyLivesAreOne => (Some(Plot::Replicas), 2, 100),
+        M::CopyStartsUnwaited => (Some(Plot::Replicas), 3533, 5000),
+        M::CopyLossUnlimited => (Some(Plot::Replicas), 127, 500),
+        M::CopyGivenUpStarts => (Some(Plot::Replicas), 1114, 2500),
+        M::GenerationIgnored => (Some(Plot::DataGenerations), 36, 300),
+        M::UnreadCopyIsAbsent => (Some(Plot::DataGenerations), 534, 5000),
+        M::OldGenerationSucceeds => (Some(Plot::DataGenerations), 413, 3000),
         M::StandbyNeverExpires => (Some(Plot::SilentStandby), 19, 300),
         M::StandbyRestartRenews => (Some(Plot::SilentStandby), 530, 2000),
         M::StandbyTrustsOldHeartbeat => (Some(Plot::SilentStandby), 19, 1000),
-        M::CopyDisklessLeavesOut => (Some(Plot::Disks), 29, 500),
-        M::CopyDisklessStays => (Some(Plot::Disks), 14, 100),
-        M::CopyStaysOpen => (Some(Plot::CopiedGuests), 25, 300),
-        M::CopyArrivalUntaken => (Some(Plot::CopiedGuests), 7, 100),
+        M::CopyDisklessLeavesOut => (Some(Plot::DiskFailures), 29, 500),
+        M::CopyDisklessStays => (Some(Plot::DiskFailures), 14, 100),
+        M::CopyStaysOpen => (Some(Plot::ReplicatedGuests), 25, 300),
+        M::CopyArrivalUntaken => (Some(Plot::ReplicatedGuests), 7, 100),
         M::SiteLargerAlone => (Some(Plot::Sites), 1, 300),
         M::SiteAllButOne => (Some(Plot::Sites), 1, 3000),
         M::SiteSmallerButOne => (Some(Plot::Sites), 320, 3000),
-        M::SiteSpanAsksAtOnce => (Some(Plot::SiteStories), 26, 1000),
-        M::SiteNotPreferred => (Some(Plot::SiteStories), 2, 300),
-        M::SiteFencedAtOnce => (Some(Plot::SiteStories), 2, 300),
-        M::SiteSpendsAll => (Some(Plot::SiteStories), 6, 300),
-        M::SiteAwayInPart => (Some(Plot::SiteStories), 7, 300),
+        M::SiteSpanAsksAtOnce => (Some(Plot::SiteScenarios), 26, 1000),
+        M::SiteNotPreferred => (Some(Plot::SiteScenarios), 2, 300),
+        M::SiteFencedAtOnce => (Some(Plot::SiteScenarios), 2, 300),
+        M::SiteSpendsAll => (Some(Plot::SiteScenarios), 6, 300),
+        M::SiteAwayInPart => (Some(Plot::SiteScenarios), 7, 300),
         M::SiteLeftWhileRunning => (Some(Plot::Sites), 1, 300),
         M::SiteLeftByHost => (Some(Plot::Sites), 975, 3000),
         M::SiteEveryHostFences => (Some(Plot::Sites), 27, 3000),
@@ -151,16 +151,16 @@ fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
         M::ForecastDrainedAble => (Some(Plot::Forecast), 163, 3000),
         M::OneReadingProves => (None, 284, 1000),
         M::OffNeedNotLast => (None, 10, 1000),
-        M::OffAfterGap => (Some(Plot::ByTurns), 13, 1000),
-        M::RivalsGoOn => (Some(Plot::Deceit), 0, 100),
+        M::OffAfterGap => (Some(Plot::AlternatingSilence), 13, 1000),
+        M::RivalsGoOn => (Some(Plot::LyingBmc), 0, 100),
         M::OffNeedsQuorum => (Some(Plot::PowerDip), 1, 100),
-        M::DelayIgnored => (Some(Plot::Borne), 2, 100),
-        M::DelayShortAfterGap => (Some(Plot::Borne), 17, 100),
-        M::DelayedStillKills => (Some(Plot::Borne), 19, 100),
-        M::SiteYieldsAtOnce => (Some(Plot::Borne), 17, 100),
-        M::WatchdogImpatient => (Some(Plot::Borne), 0, 100),
-        M::DisarmedKills => (Some(Plot::Borne), 12, 100),
-        M::PauseUnwritten => (Some(Plot::Borne), 15, 100),
+        M::DelayIgnored => (Some(Plot::ToleratedFaults), 2, 100),
+        M::DelayShortAfterGap => (Some(Plot::ToleratedFaults), 17, 100),
+        M::DelayedStillKills => (Some(Plot::ToleratedFaults), 19, 100),
+        M::SiteYieldsAtOnce => (Some(Plot::ToleratedFaults), 17, 100),
+        M::WatchdogImpatient => (Some(Plot::ToleratedFaults), 0, 100),
+        M::DisarmedKills => (Some(Plot::ToleratedFaults), 12, 100),
+        M::PauseUnwritten => (Some(Plot::ToleratedFaults), 15, 100),
         M::DelayForEver
         | M::DelayForOff
         | M::RemediesAtOnce
@@ -272,24 +272,24 @@ fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
 
 /// Whether the history that saw it last still does; if not, the first one that does.
 #[must_use]
-pub fn hunt(hunt: &Hunt) -> Option<Found> {
-    let again = fails(History { seed: hunt.seen, plot: hunt.plot });
-    again.map(|invariant| Found { invariant, seed: hunt.seen }).or_else(|| first(hunt, 1))
+pub fn detect(hunt: &MutantSearch) -> Option<Found> {
+    let again = fails(HistorySpec { seed: hunt.known_seed, plot: hunt.plot });
+    again.map(|invariant| Found { invariant, seed: hunt.known_seed }).or_else(|| first_failing_seed(hunt, 1))
 }
 
 /// Which invariant fails in this history.
-fn fails(history: History) -> Option<String> {
+fn fails(history: HistorySpec) -> Option<String> {
     // A broken rule may also end in an assertion.
     match std::panic::catch_unwind(|| run(history, false)) {
-        Ok(report) => kind(&report),
+        Ok(report) => failed_invariant(&report),
         Err(_) => Some("panic".to_owned()),
     }
 }
 
 /// The first seed, on every core, whose history fails, within so many times the stated number.
 #[must_use]
-pub fn first(hunt: &Hunt, times: u64) -> Option<Found> {
-    let within = hunt.within.saturating_mul(times);
+pub fn first_failing_seed(hunt: &MutantSearch, times: u64) -> Option<Found> {
+    let within = hunt.max_seeds.saturating_mul(times);
     let (next, best) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
     let found = Mutex::new(None::<Found>);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -299,7 +299,7 @@ pub fn first(hunt: &Hunt, times: u64) -> Option<Found> {
             if seed >= within || seed > best.load(Ordering::Relaxed) {
                 return;
             }
-            if let Some(invariant) = fails(History { seed, plot: hunt.plot })
+            if let Some(invariant) = fails(HistorySpec { seed, plot: hunt.plot })
                 && best.fetch_min(seed, Ordering::Relaxed) > seed
                 && let Ok(mut found) = found.lock()
                 && found.as_ref().is_none_or(|found| found.seed > seed)

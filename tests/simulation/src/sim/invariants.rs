@@ -9,11 +9,11 @@ use palisade_ladder::DeviceCommand;
 use palisade_proto::arbiter::BEACON_TTL;
 use palisade_proto::{Incarnation, WitnessRequest, WitnessRequestKind, WorkloadId};
 
-use super::event::{Event, Given};
-use super::lemmas::Counted;
-use super::machine::{Intent, Phase};
-use super::world::{World, name, names};
-use super::{IsolatedFrom, Micros, NAMES, ms};
+use super::event::{OrderContext, SimEvent};
+use super::lemmas::CountedVotes;
+use super::machine::{JournaledIntent, RunPhase};
+use super::world::{SimWorld, format_incarnation, format_incarnations};
+use super::{HOST_NAMES, IsolatedFrom, Micros, ms};
 
 /// How much longer than `grace` a host may take to order its kills: a heartbeat may be between two looks at the clock.
 const GRACE_SLACK: Micros = ms(300);
@@ -48,10 +48,10 @@ struct Cut {
 }
 
 /// What the world remembers in order to judge.
-pub(super) struct Truth {
+pub(super) struct GroundTruth {
     quorums: Vec<Option<Quorum>>,
     /// What each host counts.
-    pub(super) counted: Vec<Counted>,
+    pub(super) counted_votes: Vec<CountedVotes>,
     /// Who was ever counted by an admitted host.
     pub(super) ever_counted: BTreeSet<Incarnation>,
     /// Deaths that were already judged, by the host that holds them.
@@ -64,15 +64,15 @@ pub(super) struct Truth {
     alive: Option<(Micros, u64)>,
     well_since: Option<(Micros, u64)>,
     /// Workloads that ran on the first machine to lose power, in a measured history.
-    pub(super) lost: BTreeSet<WorkloadId>,
+    pub(super) lost_workloads: BTreeSet<WorkloadId>,
     pub(super) lost_at: Option<Micros>,
 }
 
-impl Truth {
+impl GroundTruth {
     pub(super) fn new(hosts: usize) -> Self {
         Self {
             quorums: (0..hosts).map(|_| None).collect(),
-            counted: (0..hosts).map(|_| Counted::default()).collect(),
+            counted_votes: (0..hosts).map(|_| CountedVotes::default()).collect(),
             ever_counted: BTreeSet::new(),
             judged: vec![BTreeSet::new(); hosts],
             witness_leases: Vec::new(),
@@ -80,23 +80,23 @@ impl Truth {
             cuts: Vec::new(),
             alive: None,
             well_since: None,
-            lost: BTreeSet::new(),
+            lost_workloads: BTreeSet::new(),
             lost_at: None,
         }
     }
 
     /// The machine lost everything.
-    pub(super) fn gone(&mut self, host: usize) {
-        self.no_process(host);
+    pub(super) fn note_machine_lost(&mut self, host: usize) {
+        self.note_process_ended(host);
         self.judged[host].clear();
     }
 
-    pub(super) fn no_process(&mut self, host: usize) {
+    pub(super) fn note_process_ended(&mut self, host: usize) {
         self.quorums[host] = None;
-        self.counted[host] = Counted::default();
+        self.counted_votes[host] = CountedVotes::default();
     }
 
-    pub(super) fn operator_ordered(&mut self, host: usize) {
+    pub(super) fn note_operator_fence(&mut self, host: usize) {
         self.by_operator.insert(host);
     }
 
@@ -105,7 +105,7 @@ impl Truth {
     }
 
     /// I3: the witness never has two conflicting unexpired grants, restarts included.
-    pub(super) fn witness_granted(
+    pub(super) fn check_witness_grant(
         &mut self,
         ask: &WitnessRequest,
         now: Micros,
@@ -131,9 +131,9 @@ impl Truth {
         let failure = conflict.map(|lease| {
             format!(
                 "I3: the witness supports {} for {} while it supports {}",
-                name(ask.from),
-                names(ask.view.iter()),
-                name(lease.holder)
+                format_incarnation(ask.from),
+                format_incarnations(ask.view.iter()),
+                format_incarnation(lease.holder)
             )
         });
         self.witness_leases.push(WitnessLease {
@@ -152,17 +152,17 @@ impl Truth {
     }
 
     /// Whether the witness is bound to nobody.
-    pub(super) fn witness_is_free(&self, now: Micros) -> bool {
+    pub(super) fn is_witness_free(&self, now: Micros) -> bool {
         self.witness_leases.iter().all(|lease| lease.until <= now)
     }
 
     /// The witness heard that an electorate lives.
-    pub(super) fn note_alive(&mut self, now: Micros, life: u64) {
+    pub(super) fn note_electorate_alive(&mut self, now: Micros, life: u64) {
         self.alive = Some((now, life));
     }
 
     /// The witness's clock has been beyond its bound since it last heard of an electorate, so its wait may be too short.
-    pub(super) fn forget_alive(&mut self) {
+    pub(super) fn forget_electorate_alive(&mut self) {
         self.alive = None;
     }
 
@@ -172,12 +172,12 @@ impl Truth {
     }
 
     /// Since when all has been well.
-    pub(super) fn well_since(&self) -> Option<Micros> {
+    pub(super) fn healthy_since(&self) -> Option<Micros> {
         self.well_since.map(|(since, _)| since)
     }
 
     /// Since when all has been well, without a further cut.
-    pub(super) fn note_wellness(&mut self, well: bool, cuts: u64, now: Micros) -> Option<Micros> {
+    pub(super) fn note_health(&mut self, well: bool, cuts: u64, now: Micros) -> Option<Micros> {
         match (well, self.well_since) {
             (false, _) => self.well_since = None,
             (true, Some((_, before))) if before == cuts => {}
@@ -187,20 +187,20 @@ impl Truth {
     }
 }
 
-impl World {
+impl SimWorld {
     /// After each input of a host: its new state against everybody's.
-    pub(super) fn observe(&mut self, host: usize) {
+    pub(super) fn check_after_input(&mut self, host: usize) {
         let clock = self.machines[host].clock;
         let Some(process) = &mut self.machines[host].process else { return };
         let engine = &process.engine;
         let me = engine.me();
-        let wake = clock.when(engine.next_wakeup());
+        let wake = clock.true_time_at(engine.next_wakeup());
         let process_id = process.id;
-        if wake < process.tick {
-            process.tick = wake;
-            self.queue.push(wake.max(self.now), Event::Tick { host, process: process_id });
+        if wake < process.next_tick_at {
+            process.next_tick_at = wake;
+            self.queue.push(wake.max(self.now), SimEvent::Tick { host, process: process_id });
         }
-        let until = engine.quorum_until().map(|until| clock.when(until));
+        let until = engine.quorum_until().map(|until| clock.true_time_at(until));
         let quorum = until.filter(|until| *until > self.now).map(|until| Quorum {
             me,
             view: engine.view().clone(),
@@ -215,29 +215,31 @@ impl World {
         self.check_votes(host);
         self.check_deaths(host);
         self.check_grace(host);
-        self.check_calm(host);
+        self.check_quorum_unbroken(host);
     }
 
     /// Whether what rests on the drift bound can be expected: clocks that keep none take quorum, leases and grace with them.
-    pub(super) fn clocks_keep_bound(&self) -> bool {
-        let settled = ms(self.setup.lease * 20);
-        !self.setup.wild || self.is_mended_since(settled)
+    pub(super) fn is_drift_within_bound(&self) -> bool {
+        let settled = ms(self.setup.lease_ms * 20);
+        !self.setup.exceeds_drift_bound || self.is_repaired_for(settled)
     }
 
     /// I1: never are h and g both quorate at the same real time with g not in V(h).
     fn check_exclusion(&mut self, host: usize, quorum: Option<Quorum>) {
-        if let Some(mine) = quorum.as_ref().filter(|_| self.clocks_keep_bound()) {
+        if let Some(mine) = quorum.as_ref().filter(|_| self.is_drift_within_bound()) {
             let now = self.now;
             let clash = self.truth.quorums.iter().enumerate().filter(|(other, _)| *other != host).find_map(
                 |(_, theirs)| {
                     let theirs = theirs.as_ref().filter(|theirs| theirs.until > now)?;
                     (!mine.view.contains(&theirs.me) || !theirs.view.contains(&mine.me)).then(|| {
-                        let (left, right) =
-                            (names(mine.view.iter().copied()), names(theirs.view.iter().copied()));
+                        let (left, right) = (
+                            format_incarnations(mine.view.iter().copied()),
+                            format_incarnations(theirs.view.iter().copied()),
+                        );
                         format!(
                             "I1: {} is quorate with {left} while {} is with {right}",
-                            name(mine.me),
-                            name(theirs.me)
+                            format_incarnation(mine.me),
+                            format_incarnation(theirs.me)
                         )
                     })
                 },
@@ -259,7 +261,7 @@ impl World {
         let mut broken = None;
         for other in (0..self.machines.len()).filter(|other| *other != host) {
             let machine = &self.machines[other];
-            let Some((them, saved)) = machine.living() else { continue };
+            let Some((them, saved)) = machine.live_incarnation() else { continue };
             let engine = machine.process.as_ref().map(|process| &process.engine);
             if !engine.map_or(saved.admitted, |engine| engine.admitted()) {
                 continue;
@@ -274,8 +276,8 @@ impl World {
                 let (counter, left_out) = if they_count { (me, them) } else { (them, me) };
                 broken = Some(format!(
                     "I0: {} does not count {}, and both live and are admitted",
-                    name(counter),
-                    name(left_out)
+                    format_incarnation(counter),
+                    format_incarnation(left_out)
                 ));
             }
         }
@@ -292,11 +294,11 @@ impl World {
         for who in new {
             self.truth.judged[host].insert(who);
             let other = &self.machines[who.host.index()];
-            if other.living().is_some_and(|(them, _)| them == who) {
+            if other.live_incarnation().is_some_and(|(them, _)| them == who) {
                 self.fail(format!(
                     "P: {} holds a proof that {} is dead, and it lives",
-                    NAMES[host],
-                    name(who)
+                    HOST_NAMES[host],
+                    format_incarnation(who)
                 ));
             }
         }
@@ -312,7 +314,7 @@ impl World {
             return;
         }
         if let Some(until) = process.engine.admin_state().disarmed_until {
-            self.machines[host].disarmed_at = machine.clock.when(until).max(self.now);
+            self.machines[host].disarmed_at = machine.clock.true_time_at(until).max(self.now);
             return;
         }
         // Its own clock may be slow by half of the drift bound.
@@ -320,16 +322,16 @@ impl World {
             + GRACE_SLACK;
         let Some(since) = process.admitted_at.map(|at| at.max(process.unquorate_since)) else { return };
         // A watchdog that `disarm` has stopped is armed again only with a quorum.
-        if cluster.stop_implied_by_watchdog && machine.dog.is_none() && machine.disarmed_at > 0 {
+        if cluster.stop_implied_by_watchdog && machine.watchdog.is_none() && machine.disarmed_at > 0 {
             return;
         }
         let late = !quorate && self.now > since.max(machine.disarmed_at) + grace;
-        let killed = |phase: Phase| matches!(phase, Phase::Clearing | Phase::Killing);
-        let runs = machine.runs.values().any(|run| !killed(run.phase));
-        if late && runs && self.clocks_keep_bound() {
+        let killed = |phase: RunPhase| matches!(phase, RunPhase::CleaningUp | RunPhase::Killing);
+        let runs = machine.workload_runs.values().any(|run| !killed(run.phase));
+        if late && runs && self.is_drift_within_bound() {
             self.fail(format!(
                 "SAFE-3: {} has had no quorum for {} ms and does not kill a workload",
-                NAMES[host],
+                HOST_NAMES[host],
                 (self.now - since) / 1000
             ));
         }
@@ -338,29 +340,29 @@ impl World {
     /// Whether a workload runs on a machine that can reach its shared state, or clients reach its address there (PROTOCOL, "Isolation").
     fn can_harm(&self, host: usize, id: WorkloadId) -> bool {
         let machine = &self.machines[host];
-        let reaches = self.reaches_shared(host) || !self.setup.by_path(usize::from(id.0));
-        let runs = machine.runs.get(&id).is_some_and(|run| run.program && !run.stray);
+        let reaches = self.reaches_shared(host) || !self.setup.is_isolatable(usize::from(id.0));
+        let runs = machine.workload_runs.get(&id).is_some_and(|run| run.has_program && !run.is_stray);
         (reaches && runs) || (self.serves_clients(host, id) && !self.may_share_address(host, id))
     }
 
     /// Whether shared state is open to a host: by the device that cuts it off, or by any other member that does not keep it out.
     fn reaches_shared(&self, host: usize) -> bool {
         if self.setup.isolated_from != IsolatedFrom::Hosts {
-            return self.machines[host].path_open;
+            return self.machines[host].is_isolation_path_open;
         }
         let mut members = self.machines.iter().enumerate().filter(|(other, machine)| {
-            *other != host && machine.living().is_some_and(|(_, saved)| saved.admitted)
+            *other != host && machine.live_incarnation().is_some_and(|(_, saved)| saved.admitted)
         });
-        members.any(|(_, machine)| !machine.walls.contains(&host))
+        members.any(|(_, machine)| !machine.firewalled_hosts.contains(&host))
     }
 
     /// I2: a path that is opened lets nothing loose that runs elsewhere.
-    pub(super) fn check_opened(&mut self, host: usize) {
-        let ids: Vec<WorkloadId> = self.machines[host].runs.keys().copied().collect();
+    pub(super) fn check_opened_path(&mut self, host: usize) {
+        let ids: Vec<WorkloadId> = self.machines[host].workload_runs.keys().copied().collect();
         for id in ids.into_iter().filter(|id| self.can_harm(host, *id)).collect::<Vec<_>>() {
             let other = (0..self.machines.len()).find(|other| *other != host && self.can_harm(*other, id));
             if let Some(other) = other {
-                let (host, other) = (NAMES[host], NAMES[other]);
+                let (host, other) = (HOST_NAMES[host], HOST_NAMES[other]);
                 self.fail(format!(
                     "I2: w{id} runs on {other}, and a path of {host} is opened, which runs it"
                 ));
@@ -375,31 +377,31 @@ impl World {
         victim: &NamedIncarnation,
         basis: Option<&ProofBasis>,
     ) {
-        let Some(host) = NAMES.iter().position(|name| *name == victim.host) else { return };
+        let Some(host) = HOST_NAMES.iter().position(|name| *name == victim.host) else { return };
         let machine = &self.machines[host];
-        let lives = machine.living().is_some_and(|(who, _)| who.id.to_string() == victim.life);
+        let lives = machine.live_incarnation().is_some_and(|(who, _)| who.id.to_string() == victim.life);
         if !matches!(basis, Some(ProofBasis::ReportedByPeer { .. })) && lives && self.reaches_shared(host) {
             self.fail(format!(
                 "P: {} holds a proof that {} is cut off, and it is not",
-                NAMES[by], NAMES[host]
+                HOST_NAMES[by], HOST_NAMES[host]
             ));
         }
     }
 
     /// I2: a host begins to run a workload, or to serve its clients.
-    pub(super) fn check_alone(&mut self, host: usize, id: WorkloadId) {
+    pub(super) fn check_sole_runner(&mut self, host: usize, id: WorkloadId) {
         let elsewhere = (0..self.machines.len()).find(|other| *other != host && self.can_harm(*other, id));
         if let Some(other) = elsewhere {
             let how = if self.serves_clients(other, id) { "clients reach its address" } else { "it runs" };
-            self.fail(format!("I2: {} starts w{id} while {how} on {}", NAMES[host], NAMES[other]));
+            self.fail(format!("I2: {} starts w{id} while {how} on {}", HOST_NAMES[host], HOST_NAMES[other]));
         }
     }
 
     /// I2, SAFE-1, SAFE-9: before a start.
     pub(super) fn check_start(&mut self, host: usize, id: WorkloadId) {
         self.check_intended(host, id);
-        if self.machines[host].runs.get(&id).is_some_and(|run| !self.is_partial(id, run)) {
-            self.fail(format!("SAFE-1: {} starts w{id} though it runs there already", NAMES[host]));
+        if self.machines[host].workload_runs.get(&id).is_some_and(|run| !self.is_partial(id, run)) {
+            self.fail(format!("SAFE-1: {} starts w{id} though it runs there already", HOST_NAMES[host]));
         }
     }
 
@@ -408,32 +410,36 @@ impl World {
         self.check_intended(host, id);
         // The quorum before this input counts: the same input may let a host join, whose vote is then lacking for a moment.
         if self.truth.quorums[host].as_ref().is_none_or(|quorum| quorum.until <= self.now) {
-            self.fail(format!("SAFE-3: {} starts w{id} again without a quorum", NAMES[host]));
+            self.fail(format!("SAFE-3: {} starts w{id} again without a quorum", HOST_NAMES[host]));
         }
     }
 
     fn check_intended(&mut self, host: usize, id: WorkloadId) {
-        self.check_alone(host, id);
+        self.check_sole_runner(host, id);
         let process = self.machines[host].process.as_ref();
         let admitted = process.is_some_and(|process| process.engine.admitted());
-        let intended = process.is_some_and(|process| process.durable == Some(Intent::Start(id)));
+        let intended =
+            process.is_some_and(|process| process.durable_intent == Some(JournaledIntent::StartWorkload(id)));
         if !admitted {
-            self.fail(format!("SAFE-9: {} starts w{id} before it is admitted", NAMES[host]));
+            self.fail(format!("SAFE-9: {} starts w{id} before it is admitted", HOST_NAMES[host]));
         }
         if !intended {
-            self.fail(format!("SAFE-5: {} starts w{id}, and the intent is not on its disk", NAMES[host]));
+            self.fail(format!(
+                "SAFE-5: {} starts w{id}, and the intent is not on its disk",
+                HOST_NAMES[host]
+            ));
         }
     }
 
     /// SAFE-9: a life that is not admitted speaks only when every workload was looked at and what ran is dead.
-    pub(super) fn check_first_word(&mut self, host: usize) {
+    pub(super) fn check_first_heartbeat(&mut self, host: usize) {
         let machine = &self.machines[host];
         let joins = machine
             .process
             .as_ref()
             .is_some_and(|process| !process.engine.admitted() && !process.engine.is_leaving());
-        if let Some(id) = machine.runs.keys().next().filter(|_| joins) {
-            self.fail(format!("SAFE-9: {} speaks un-admitted while w{id} runs on it", NAMES[host]));
+        if let Some(id) = machine.workload_runs.keys().next().filter(|_| joins) {
+            self.fail(format!("SAFE-9: {} speaks un-admitted while w{id} runs on it", HOST_NAMES[host]));
         }
     }
 
@@ -441,42 +447,48 @@ impl World {
     /// it was told of. A fence that nobody is left to tell of cannot be counted; operators' orders and a cold start's are not.
     /// One victim is one life as the orderer counts it: an off that a device executes twice is one fence, and one that was sent
     /// to a host without power and executes after its next boot is none.
-    pub(super) fn check_cut(&mut self, host: usize, by: usize, given: Given) {
-        if self.is_well_since(given.at) && !self.truth.by_operator.contains(&host) {
-            self.fail(format!("I4: {} was fenced by {} though all was well", NAMES[host], NAMES[by]));
+    pub(super) fn check_power_cut(&mut self, host: usize, by: usize, given: OrderContext) {
+        if self.is_healthy_since(given.issued_at) && !self.truth.by_operator.contains(&host) {
+            self.fail(format!(
+                "I4: {} was fenced by {} though all was well",
+                HOST_NAMES[host], HOST_NAMES[by]
+            ));
         }
         let machine = &self.machines[by];
-        if !given.by_member || machine.process.as_ref().is_none_or(|process| !process.engine.admitted()) {
+        if !given.is_from_member || machine.process.as_ref().is_none_or(|process| !process.engine.admitted())
+        {
             return;
         }
-        if self.truth.by_operator.contains(&host) || machine.boot != given.by_boot {
+        if self.truth.by_operator.contains(&host) || machine.boot_count != given.sender_boot {
             return;
         }
         let Some(boot) = given.victim_boot else { return };
-        let (victim, at) = (given.victim, given.at);
+        let (victim, at) = (given.victim, given.issued_at);
         let same =
             |cut: &Cut| (cut.host, cut.boot) == (host, boot) || (cut.victim == victim && victim.is_some());
-        let with_its_site = given.with_its_site;
+        let with_its_site = given.is_site_lost;
         if !self.truth.cuts.iter().any(same) {
-            let (by_boot, lost) = (given.by_boot, self.lost_across_sites());
+            let (by_boot, lost) = (given.sender_boot, self.lost_across_sites());
             self.truth.cuts.push(Cut { host, boot, victim, by, by_boot, at, with_its_site, lost });
         }
         // Another host may have fenced the first host of a site that this one had already lost.
         let sites = self.setup.sites.filter(|_| with_its_site);
         for cut in self.truth.cuts.iter_mut().filter(|cut| cut.lost.contains(&(by, host))) {
-            cut.with_its_site |= sites.is_some_and(|sites| sites.of(cut.host) == sites.of(host));
+            cut.with_its_site |= sites.is_some_and(|sites| sites.site_of(cut.host) == sites.site_of(host));
         }
         // A little less than the hosts' window, whose clocks drift.
-        let window = ms(self.setup.budget_window) * 9 / 10;
+        let window = ms(self.setup.budget_window_ms) * 9 / 10;
         let counted = self.truth.cuts.iter().filter(|cut| {
-            let known = (cut.by == by && cut.by_boot == machine.boot)
-                || cut.victim.is_some_and(|victim| machine.knows_fenced.contains(&victim.id.to_string()));
+            let known = (cut.by == by && cut.by_boot == machine.boot_count)
+                || cut
+                    .victim
+                    .is_some_and(|victim| machine.known_fenced_incarnations.contains(&victim.id.to_string()));
             known && cut.at + window > at && cut.at <= at
         });
         // PROTOCOL, "Sites", rule 6.
         let (of_sites, of_hosts): (Vec<&Cut>, Vec<&Cut>) = counted.partition(|cut| cut.with_its_site);
-        let (counted, budget) = (of_hosts.len() + of_sites.len().min(1), self.setup.budget as usize);
-        if counted > budget && self.clocks_keep_bound() {
+        let (counted, budget) = (of_hosts.len() + of_sites.len().min(1), self.setup.fence_budget as usize);
+        if counted > budget && self.is_drift_within_bound() {
             self.fail(format!(
                 "SAFE-8: {counted} hosts were fenced within {} s, the budget is {budget}",
                 window / 1_000_000
@@ -485,16 +497,19 @@ impl World {
     }
 
     /// SAFE-2: an automatic fence command is sent only by the coordinator of a quorate view, or in a cold start.
-    pub(super) fn check_order(&mut self, by: usize, order: &DeviceOrder) {
+    pub(super) fn check_fence_order(&mut self, by: usize, order: &DeviceOrder) {
         if !matches!(order.command, DeviceCommand::Off | DeviceCommand::On) {
             return;
         }
-        let intent = Intent::Order(order.command, NAMES[order.host.index()].to_owned());
-        if self.machines[by].process.as_ref().is_none_or(|process| process.durable.as_ref() != Some(&intent))
+        let intent = JournaledIntent::FenceOrder(order.command, HOST_NAMES[order.host.index()].to_owned());
+        if self.machines[by]
+            .process
+            .as_ref()
+            .is_none_or(|process| process.durable_intent.as_ref() != Some(&intent))
         {
-            self.fail(format!("SAFE-5: {} sends {intent:?}, which is not on its disk", NAMES[by]));
+            self.fail(format!("SAFE-5: {} sends {intent:?}, which is not on its disk", HOST_NAMES[by]));
         }
-        if order.command != DeviceCommand::Off || !self.clocks_keep_bound() {
+        if order.command != DeviceCommand::Off || !self.is_drift_within_bound() {
             return;
         }
         let now = self.machines[by].clock.time(self.now);
@@ -503,20 +518,22 @@ impl World {
         let victim = order.host.index();
         // The order that confirms two readings of `off` is for a host that was off when the first of them was taken.
         let machine = &self.machines[victim];
-        let readings_take = ms(self.setup.rejoin_hold + 2 * self.setup.deadline + 2000);
+        let readings_take = ms(self.setup.rejoin_hold_ms + 2 * self.setup.bmc_deadline_ms + 2000);
         let was_off =
-            !machine.power || (machine.power_since > 0 && self.now < machine.power_since + readings_take);
-        let allowed = if self.is_wall(order) {
+            !machine.has_power || (machine.power_since > 0 && self.now < machine.power_since + readings_take);
+        let allowed = if self.is_local_firewall_order(order) {
             // Whoever is not a member yet follows; a member takes the victim for lost, or knows it for cut.
             let lost = engine.is_quorate(now) && engine.view().iter().all(|who| who.host != order.host);
             !engine.admitted() || lost || engine.isolated_incarnations().any(|who| who.host == order.host)
         } else if !engine.admitted() {
             was_off || self.truth.consents(engine.me(), self.now)
         } else if !engine.is_quorate(now) {
-            was_off && !self.is_path(order)
+            was_off && !self.is_isolation_order(order)
         } else if self.truth.by_operator.contains(&victim) {
             engine.is_quorate(now)
-        } else if self.setup.sites.is_some_and(|sites| sites.switch_own_power) && !self.is_path(order) {
+        } else if self.setup.sites.is_some_and(|sites| sites.has_site_local_bmcs)
+            && !self.is_isolation_order(order)
+        {
             let first_there =
                 engine.view().iter().find(|who| !self.cluster.are_at_different_sites(who.host, order.host));
             engine.is_quorate(now) && first_there == Some(&engine.me())
@@ -524,24 +541,28 @@ impl World {
             engine.is_coordinator(now)
         };
         if !allowed {
-            self.fail(format!("SAFE-2: {} orders {} off without the standing to", NAMES[by], NAMES[victim]));
+            self.fail(format!(
+                "SAFE-2: {} orders {} off without the standing to",
+                HOST_NAMES[by], HOST_NAMES[victim]
+            ));
         }
     }
 
     /// PROTOCOL, "Sites", rule 6: a fence that still lacks its proof when the whole site is lost is a fence of that site.
     pub(super) fn note_lost_site(&mut self, by: usize) {
-        let is_open =
-            |cut: &Cut| self.has_lost_site_of(by, cut.host) && self.counted_life(by, cut.host) == cut.victim;
+        let is_open = |cut: &Cut| {
+            self.has_lost_site_of(by, cut.host) && self.counted_incarnation(by, cut.host) == cut.victim
+        };
         let open: Vec<bool> = self.truth.cuts.iter().map(is_open).collect();
         self.truth.cuts.iter_mut().zip(open).for_each(|(cut, is_open)| cut.with_its_site |= is_open);
     }
 
     pub(super) fn note_recovery(&mut self, id: WorkloadId) {
         if let Some(lost_at) = self.truth.lost_at
-            && self.truth.lost.remove(&id)
-            && self.truth.lost.is_empty()
+            && self.truth.lost_workloads.remove(&id)
+            && self.truth.lost_workloads.is_empty()
         {
-            self.report.recovery = Some(self.now - lost_at);
+            self.report.recovery_time = Some(self.now - lost_at);
         }
     }
 }

@@ -8,71 +8,72 @@ use palisade_ladder::{
 };
 use palisade_proto::{Incarnation, Time, WorkloadId};
 
-use super::event::{Event, Given};
+use super::event::{OrderContext, SimEvent};
 use super::faults::BmcMode;
-use super::machine::{Intent, Phase, Run};
-use super::world::World;
-use super::{IsolatedFrom, Micros, NAMES, ms};
+use super::machine::{JournaledIntent, RunPhase, SimWorkloadRun};
+use super::world::SimWorld;
+use super::{HOST_NAMES, IsolatedFrom, Micros, ms};
 
 /// What a healthy workload takes to start.
 const START_TAKES: Micros = ms(20);
 
-impl World {
+impl SimWorld {
     /// One input for the agent of a host, if it runs, and everything that follows from it.
     pub(super) fn with_engine(&mut self, host: usize, input: impl FnOnce(&mut Engine, Time)) {
         let machine = &mut self.machines[host];
         let now = machine.clock.time(self.now);
         let Some(process) = &mut machine.process else { return };
         input(&mut process.engine, now);
-        self.drain(host);
+        self.drain_actions(host);
     }
 
-    pub(super) fn drain(&mut self, host: usize) {
+    pub(super) fn drain_actions(&mut self, host: usize) {
         while let Some(process) = &mut self.machines[host].process {
             let Some(action) = process.engine.poll_action() else { break };
-            if let Some((left, down)) = self.machines[host].dies_after {
+            if let Some((left, down)) = self.machines[host].crash_after_actions {
                 if left == 0 {
-                    self.trace(|| format!("{}: agent dies", NAMES[host]));
+                    self.trace(|| format!("{}: agent dies", HOST_NAMES[host]));
                     return self.kill_agent(host, Some(down));
                 }
-                self.machines[host].dies_after = Some((left - 1, down));
+                self.machines[host].crash_after_actions = Some((left - 1, down));
             }
             self.act(host, action);
             if self.report.failure.is_some() {
                 return;
             }
         }
-        if self.goes_through_snapshots()
+        if self.has_snapshot_round_trips()
             && let Some(process) = &mut self.machines[host].process
         {
             let bytes = postcard::to_stdvec(&process.engine).expect("an engine is plain data");
             let back: Engine = postcard::from_bytes(&bytes).expect("what was written is read");
             process.engine = back.with_cluster(std::sync::Arc::clone(&self.cluster));
         }
-        self.observe(host);
+        self.check_after_input(host);
     }
 
     fn act(&mut self, host: usize, action: EngineAction) {
         match action {
-            EngineAction::SaveState(saved) => self.machines[host].run_dir = Some(*saved),
+            EngineAction::SaveState(saved) => self.machines[host].saved_state = Some(*saved),
             EngineAction::SendHeartbeat(heartbeat) => {
-                self.check_first_word(host);
+                self.check_first_heartbeat(host);
                 if let Some(process) = &mut self.machines[host].process {
-                    process.spoke.get_or_insert(self.now);
+                    process.first_heartbeat_at.get_or_insert(self.now);
                 }
                 self.send(host, &heartbeat);
             }
-            EngineAction::AskWitness(ask) => self.send_ask(host, *ask),
-            EngineAction::PublishLeft(_) => self.relay_left(host),
+            EngineAction::AskWitness(ask) => self.send_witness_request(host, *ask),
+            EngineAction::PublishLeft(_) => self.relay_leave_notice(host),
             EngineAction::Record { ticket, event } => {
-                self.trace(|| format!("{}: {event}", NAMES[host]));
+                self.trace(|| format!("{}: {event}", HOST_NAMES[host]));
                 self.check_common_cause(host, &event);
                 let is_split_brain = matches!(&*event, Record::Alarm(alarm) if alarm.code == Some(record::AlarmCode::SplitBrain));
-                self.deceit.was_reported |= is_split_brain && !self.has_generation_that_others_missed(host);
-                if !self.deceit.has_lied && self.deceit.was_reported && !self.setup.guests {
-                    self.fail(format!("Split brain: {} reports one, and no BMC has lied", NAMES[host]));
+                self.lying_bmc.was_reported |=
+                    is_split_brain && !self.has_generation_that_others_missed(host);
+                if !self.lying_bmc.has_lied && self.lying_bmc.was_reported && !self.setup.has_guests {
+                    self.fail(format!("Split brain: {} reports one, and no BMC has lied", HOST_NAMES[host]));
                 }
-                self.note_owed_power(host, &event);
+                self.note_pending_power_on(host, &event);
                 if matches!(*event, Record::AdminChange { .. }) {
                     self.machines[host].journal_admin_state = Some(Record::clone(&event));
                 }
@@ -85,21 +86,21 @@ impl World {
                 if matches!(*event, Record::Admitted { .. }) {
                     self.machines[host].journal_says_admitted = true;
                     // One more firewall that has to keep out whoever is cut.
-                    (0..self.machines.len()).for_each(|other| self.check_opened(other));
+                    (0..self.machines.len()).for_each(|other| self.check_opened_path(other));
                 }
                 if let (Some(ticket), Some(process)) = (ticket, &mut self.machines[host].process) {
                     let intent = match &*event {
                         Record::OrderIntended(record::OrderIntended { victim, command, .. }) => {
-                            Some(Intent::Order(*command, victim.host.clone()))
+                            Some(JournaledIntent::FenceOrder(*command, victim.host.clone()))
                         }
                         Record::StartIntended(record::StartIntended { workload, .. }) => {
-                            Some(Intent::Start(workload.id))
+                            Some(JournaledIntent::StartWorkload(workload.id))
                         }
                         _ => None,
                     };
-                    let fences = matches!(intent, Some(Intent::Order(..)));
+                    let fences = matches!(intent, Some(JournaledIntent::FenceOrder(..)));
                     process.intents.extend(intent.map(|intent| (ticket, intent)));
-                    let event = Event::Durable { host, process: process.id, ticket };
+                    let event = SimEvent::JournalDurable { host, process: process.id, ticket };
                     if fences && let Some(length) = self.machines[host].freezes_at_intent.take() {
                         self.freeze(host, length);
                     }
@@ -109,7 +110,7 @@ impl World {
                 }
             }
             EngineAction::SendDeviceOrder(order) => {
-                self.check_reach(host, &order);
+                self.check_bmc_reachable(host, &order);
                 self.order(host, order);
             }
             EngineAction::ReadDeviceVia { neighbour, order } => {
@@ -118,19 +119,19 @@ impl World {
             // What is on its way to a BMC cannot be called back; its answer is ignored.
             EngineAction::CancelDeviceOrder(_) => {}
             EngineAction::Workload { id, action: act } => self.workload(host, id, act),
-            EngineAction::Replica { order, .. } => self.copy_order(host, order),
-            EngineAction::ArmWatchdog => self.arm_dog(host),
-            EngineAction::FeedWatchdog => self.agent_feeds(host),
-            EngineAction::DisarmWatchdog => self.machines[host].dog = None,
-            EngineAction::FlushDisks(asked) => self.flush(host, asked),
+            EngineAction::Replica { order, .. } => self.queue_replica_order(host, order),
+            EngineAction::ArmWatchdog => self.arm_watchdog(host),
+            EngineAction::FeedWatchdog => self.feed_from_agent(host),
+            EngineAction::DisarmWatchdog => self.machines[host].watchdog = None,
+            EngineAction::FlushDisks(asked) => self.flush_disks(host, asked),
             // Now and then the kernel does not do it: then this life ends as well as it can.
             EngineAction::Reboot { .. } => {
                 if !self.rng.chance(200) {
-                    self.trace(|| format!("{}: reboots itself", NAMES[host]));
+                    self.trace(|| format!("{}: reboots itself", HOST_NAMES[host]));
                     self.reset(host);
                 }
             }
-            EngineAction::Exit(kind) => self.exited(host, kind),
+            EngineAction::Exit(kind) => self.handle_agent_exit(host, kind),
         }
     }
 
@@ -139,13 +140,13 @@ impl World {
         let knows = match basis {
             Some(ProofBasis::DevicesReadOff { was_already_off: was_off, .. }) => !was_off,
             Some(ProofBasis::ReportedByPeer { reported_by: by }) => {
-                let from = NAMES.iter().position(|name| name == by);
-                from.is_some_and(|from| self.machines[from].knows_fenced.contains(life))
+                let from = HOST_NAMES.iter().position(|name| name == by);
+                from.is_some_and(|from| self.machines[from].known_fenced_incarnations.contains(life))
             }
             _ => false,
         };
         if knows {
-            self.machines[host].knows_fenced.insert(life.to_owned());
+            self.machines[host].known_fenced_incarnations.insert(life.to_owned());
         }
     }
 
@@ -153,78 +154,92 @@ impl World {
 
     fn workload(&mut self, host: usize, id: WorkloadId, act: WorkloadAction) {
         self.next_step += 1;
-        let (step, boot) = (self.next_step, self.machines[host].boot);
-        self.trace(|| format!("{}: {act:?} of w{id}", NAMES[host]));
-        if act != WorkloadAction::PollState && self.machines[host].runs.contains_key(&id) {
-            self.check_borne(host, "stops a workload");
+        let (step, boot) = (self.next_step, self.machines[host].boot_count);
+        self.trace(|| format!("{}: {act:?} of w{id}", HOST_NAMES[host]));
+        if act != WorkloadAction::PollState && self.machines[host].workload_runs.contains_key(&id) {
+            self.check_fault_tolerated(host, "stops a workload");
         }
         let (phase, takes) = match act {
             WorkloadAction::Start => {
                 self.check_start(host, id);
                 self.check_site_of_start(host, id);
                 let slow = !self.is_measuring() && self.rng.chance(50);
-                (Phase::Starting, if slow { ms(self.rng.scale(20, 3000)) } else { START_TAKES })
+                (RunPhase::Starting, if slow { ms(self.rng.log_range(20, 3000)) } else { START_TAKES })
             }
             WorkloadAction::Restart { .. } => {
                 self.check_restart(host, id);
-                (Phase::Starting, START_TAKES)
+                (RunPhase::Starting, START_TAKES)
             }
-            WorkloadAction::Stop => (Phase::Stopping, ms(self.rng.scale(5, 2000))),
-            WorkloadAction::Kill => (Phase::Killing, ms(self.rng.scale(1, 50))),
-            WorkloadAction::PollState => return self.look_for_guest(host, id),
+            WorkloadAction::Stop => (RunPhase::Stopping, ms(self.rng.log_range(5, 2000))),
+            WorkloadAction::Kill => (RunPhase::Killing, ms(self.rng.log_range(1, 50))),
+            WorkloadAction::PollState => return self.poll_for_guest(host, id),
             WorkloadAction::Migrate { destination: to } => return self.migrate(host, id, to.index()),
             // No storage pauses a guest here.
             WorkloadAction::Resume => return,
         };
-        self.guests.disturb();
-        self.guests.end_arrival(host, id);
-        let runs = self.machines[host].runs.get(&id).copied();
-        let starts = phase == Phase::Starting;
+        self.libvirt.note_disturbance();
+        self.libvirt.end_incoming_migration(host, id);
+        let runs = self.machines[host].workload_runs.get(&id).copied();
+        let starts = phase == RunPhase::Starting;
         if !starts {
-            self.close_copy(host, id);
+            self.close_replica(host, id);
         }
         if starts || runs.is_some() {
-            let stray = !starts && runs.is_some_and(|run| run.stray);
-            let program = starts || runs.is_some_and(|run| run.program);
+            let stray = !starts && runs.is_some_and(|run| run.is_stray);
+            let program = starts || runs.is_some_and(|run| run.has_program);
             let address = self.keeps_address(host, id);
-            let run = Run { phase, step, stray, program, address, hangs: false };
-            self.machines[host].runs.insert(id, run);
+            let run = SimWorkloadRun {
+                phase,
+                awaited_step: step,
+                is_stray: stray,
+                has_program: program,
+                has_address: address,
+                hangs: false,
+            };
+            self.machines[host].workload_runs.insert(id, run);
         }
         let fails = starts && self.machines[host].starts_fail;
-        self.queue.push(self.now + takes, Event::WorkloadDone { host, boot, id, step, fails });
+        self.queue.push(self.now + takes, SimEvent::WorkloadDone { host, boot, id, step, fails });
     }
 
-    pub(super) fn workload_done(&mut self, host: usize, boot: u64, id: WorkloadId, step: u64, fails: bool) {
-        if self.machines[host].boot != boot {
+    pub(super) fn finish_workload_step(
+        &mut self,
+        host: usize,
+        boot: u64,
+        id: WorkloadId,
+        step: u64,
+        fails: bool,
+    ) {
+        if self.machines[host].boot_count != boot {
             return;
         }
-        let run = self.machines[host].runs.get(&id).copied();
-        if run.is_some_and(|run| run.step != step) {
+        let run = self.machines[host].workload_runs.get(&id).copied();
+        if run.is_some_and(|run| run.awaited_step != step) {
             return;
         }
-        let starts = run.is_some_and(|run| run.phase == Phase::Starting);
-        let starts = starts && !fails && self.takes_address(host, id);
+        let starts = run.is_some_and(|run| run.phase == RunPhase::Starting);
+        let starts = starts && !fails && self.try_take_address(host, id);
         let machine = &mut self.machines[host];
-        let report = match machine.runs.get_mut(&id) {
+        let report = match machine.workload_runs.get_mut(&id) {
             Some(run) => match run.phase {
-                Phase::Starting if starts => {
-                    run.phase = Phase::Running;
+                RunPhase::Starting if starts => {
+                    run.phase = RunPhase::Running;
                     WorkloadReport::Started
                 }
-                Phase::Running => return,
-                _ if run.address => run.half_ended(),
-                Phase::Starting | Phase::Clearing => {
-                    machine.runs.remove(&id);
+                RunPhase::Running => return,
+                _ if run.has_address => run.end_program_only(),
+                RunPhase::Starting | RunPhase::CleaningUp => {
+                    machine.workload_runs.remove(&id);
                     WorkloadReport::StartFailed("drawn".to_owned())
                 }
-                Phase::Stopping | Phase::Killing => {
-                    machine.runs.remove(&id);
+                RunPhase::Stopping | RunPhase::Killing => {
+                    machine.workload_runs.remove(&id);
                     WorkloadReport::Stopped
                 }
             },
             None => WorkloadReport::Stopped,
         };
-        self.trace(|| format!("{}: w{id}: {report:?}", NAMES[host]));
+        self.trace(|| format!("{}: w{id}: {report:?}", HOST_NAMES[host]));
         if report == WorkloadReport::Started {
             self.note_recovery(id);
             self.note_takeover(id);
@@ -235,7 +250,7 @@ impl World {
     // BMCs.
 
     /// The life of `victim` that `by` counts, and thus fences.
-    pub(super) fn counted_life(&self, by: usize, victim: usize) -> Option<Incarnation> {
+    pub(super) fn counted_incarnation(&self, by: usize, victim: usize) -> Option<Incarnation> {
         let engine = &self.machines[by].process.as_ref()?.engine;
         let dead: Vec<Incarnation> = engine.dead_incarnations().collect();
         let mut counted = engine.voters().iter().filter(|who| who.host.index() == victim);
@@ -244,62 +259,70 @@ impl World {
 
     /// The request gets through if the two agents reach each other.
     fn read_through(&mut self, by: usize, neighbour: usize, order: DeviceOrder) {
-        self.check_reach(neighbour, &order);
+        self.check_bmc_reachable(neighbour, &order);
         let there = &self.machines[neighbour];
-        if there.process.is_some() && !there.frozen && !self.is_cut(by, neighbour) {
+        if there.process.is_some() && !there.is_frozen && !self.is_link_cut(by, neighbour) {
             return self.order(by, order);
         }
         let Some(process) = self.machines[by].process.as_ref().map(|process| process.id) else { return };
         let answer = Err(DeviceError::NoAnswer { waited_ms: 0 });
-        self.queue.push(self.now + ms(500), Event::BmcSays { to: by, process, order: order.id, answer });
+        self.queue.push(self.now + ms(500), SimEvent::BmcAnswer { to: by, process, order: order.id, answer });
     }
 
     fn order(&mut self, by: usize, order: DeviceOrder) {
         let Some(process) = self.machines[by].process.as_ref().map(|process| process.id) else { return };
-        self.check_order(by, &order);
+        self.check_fence_order(by, &order);
         self.check_maintenance(by, &order);
         if order.command == DeviceCommand::Off {
-            self.check_borne(order.host.index(), "is fenced");
+            self.check_fault_tolerated(order.host.index(), "is fenced");
         }
         self.note_lost_site(by);
-        let deadline = self.machines[by].clock.when(order.deadline).max(self.now);
+        let deadline = self.machines[by].clock.true_time_at(order.deadline).max(self.now);
         let victim = order.host.index();
         // Whoever read off just before has spent nothing, also if the power came back in between.
         let machine = &self.machines[victim];
-        let on_for_long = machine.power && self.now >= machine.power_since + ms(self.setup.deadline);
-        let is_second_reading =
-            !self.is_path(&order) && self.machines[victim].readers.count(by, order.command);
-        let given = Given {
+        let on_for_long =
+            machine.has_power && self.now >= machine.power_since + ms(self.setup.bmc_deadline_ms);
+        let is_second_reading = !self.is_isolation_order(&order)
+            && self.machines[victim].bmc_readers.record_command(by, order.command);
+        let given = OrderContext {
             is_second_reading,
-            by_member: self.machines[by].process.as_ref().is_some_and(|process| process.engine.admitted()),
-            at: self.now,
-            by_boot: self.machines[by].boot,
-            victim_boot: on_for_long.then_some(self.machines[victim].boot),
-            victim: self.counted_life(by, victim).or(self.machines[victim].me),
-            with_its_site: self.has_lost_site_of(by, victim),
+            is_from_member: self.machines[by]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.engine.admitted()),
+            issued_at: self.now,
+            sender_boot: self.machines[by].boot_count,
+            victim_boot: on_for_long.then_some(self.machines[victim].boot_count),
+            victim: self.counted_incarnation(by, victim).or(self.machines[victim].incarnation),
+            is_site_lost: self.has_lost_site_of(by, victim),
         };
-        let mode = match self.is_path(&order) {
-            false if self.machines[by].unreached_bmcs.contains(&victim) => BmcMode::Dead,
+        let mode = match self.is_isolation_order(&order) {
+            false if self.machines[by].unreachable_bmcs.contains(&victim) => BmcMode::Dead,
             false => self.machines[victim].bmc.mode,
-            true if self.is_wall(&order) => self.wall_mode(by),
+            true if self.is_local_firewall_order(&order) => self.wall_mode(by),
             true => self.path_mode(victim, order.command),
         };
-        self.trace(|| format!("{}: orders {:?} of {} ({mode:?})", NAMES[by], order.command, NAMES[victim]));
+        self.trace(|| {
+            format!("{}: orders {:?} of {} ({mode:?})", HOST_NAMES[by], order.command, HOST_NAMES[victim])
+        });
         let soon = ms(10);
         let switches = matches!(order.command, DeviceCommand::Off | DeviceCommand::On);
         // (acts after, says after, says without acting)
         let (acts, says, instead) = match mode {
-            BmcMode::Fine(takes) => (Some(takes / 2), Some(takes), None),
+            BmcMode::Healthy(takes) => (Some(takes / 2), Some(takes), None),
             BmcMode::Dead => (None, None, None),
-            BmcMode::Deaf(takes) => (Some(takes), None, None),
-            BmcMode::Lying if switches => (None, Some(soon), Some(Ok(DeviceResponse::Acknowledged))),
-            BmcMode::Twice(_) => (Some(soon / 2), Some(soon), None),
-            BmcMode::Late(takes) if switches => {
+            BmcMode::AnswersLost(takes) => (Some(takes), None, None),
+            BmcMode::AcksWithoutActing if switches => {
+                (None, Some(soon), Some(Ok(DeviceResponse::Acknowledged)))
+            }
+            BmcMode::ActsTwice(_) => (Some(soon / 2), Some(soon), None),
+            BmcMode::ActsLate(takes) if switches => {
                 (Some(takes), Some(soon), Some(Ok(DeviceResponse::Acknowledged)))
             }
-            BmcMode::Lying | BmcMode::Late(_) => (Some(soon / 2), Some(soon), None),
-            BmcMode::ReadsOff => {
-                self.deceit.has_lied = true;
+            BmcMode::AcksWithoutActing | BmcMode::ActsLate(_) => (Some(soon / 2), Some(soon), None),
+            BmcMode::AlwaysReadsOff => {
+                self.lying_bmc.has_lied = true;
                 (
                     None,
                     Some(soon),
@@ -313,28 +336,32 @@ impl World {
             BmcMode::Refusing => {
                 (None, Some(soon), Some(Err(DeviceError::Refused { code: "0xc0".to_owned() })))
             }
-            BmcMode::Vague if !switches && self.rng.chance(500) => {
+            BmcMode::SometimesUnknown if !switches && self.rng.chance(500) => {
                 (None, Some(soon), Some(Ok(DeviceResponse::Reading(DeviceReading::Unknown))))
             }
-            BmcMode::Vague => (Some(soon / 2), Some(soon), None),
-            BmcMode::Stranger => {
+            BmcMode::SometimesUnknown => (Some(soon / 2), Some(soon), None),
+            BmcMode::WrongIdentity => {
                 let names = ["a1", "b2"].map(|name| DeviceIdentity(name.to_owned()));
                 let [expected, found] = names;
                 (None, Some(soon), Some(Err(DeviceError::WrongIdentity { expected, found })))
             }
         };
         if order.command == DeviceCommand::Off && matches!(mode, BmcMode::Dead) {
-            self.allow_for_lost_off(deadline - self.now);
+            self.allow_for_lost_power_off(deadline - self.now);
         }
         let says_at = says.map(|says| self.now + says).filter(|at| *at < deadline);
         if let Some(acts) = acts {
             let say_at = says_at.filter(|_| instead.is_none()).unwrap_or(Micros::MAX);
-            self.queue.push(self.now + acts, Event::BmcActs { by, process, order, given, say_at });
+            self.queue.push(
+                self.now + acts,
+                SimEvent::BmcExecutes { sender: by, process, order, context: given, answer_at: say_at },
+            );
         }
-        if let BmcMode::Twice(later) = mode
+        if let BmcMode::ActsTwice(later) = mode
             && switches
         {
-            let again = Event::BmcActs { by, process, order, given, say_at: Micros::MAX };
+            let again =
+                SimEvent::BmcExecutes { sender: by, process, order, context: given, answer_at: Micros::MAX };
             self.queue.push(self.now + later, again);
         }
         let answer = match (says_at, instead) {
@@ -345,28 +372,28 @@ impl World {
             }
         };
         if let Some((at, answer)) = answer {
-            self.queue.push(at, Event::BmcSays { to: by, process, order: order.id, answer });
+            self.queue.push(at, SimEvent::BmcAnswer { to: by, process, order: order.id, answer });
         }
     }
 
     /// Whether an order is for what cuts a host off.
-    pub(super) fn is_path(&self, order: &DeviceOrder) -> bool {
+    pub(super) fn is_isolation_order(&self, order: &DeviceOrder) -> bool {
         let device = self.cluster.devices.get(usize::from(order.device.0));
         device.is_some_and(|device| device.effect != FenceEffect::Power)
     }
 
     /// Whether it is about the firewall of the very host that sends it.
-    pub(super) fn is_wall(&self, order: &DeviceOrder) -> bool {
-        self.setup.isolated_from == IsolatedFrom::Hosts && self.is_path(order)
+    pub(super) fn is_local_firewall_order(&self, order: &DeviceOrder) -> bool {
+        self.setup.isolated_from == IsolatedFrom::Hosts && self.is_isolation_order(order)
     }
 
     /// What a host does on itself ends with its deadline, done or not.
     fn wall_mode(&self, by: usize) -> BmcMode {
-        let most = ms(self.setup.deadline) * 9 / 10;
-        match self.machines[by].path.mode {
-            BmcMode::Fine(takes) => BmcMode::Fine(takes.min(most)),
-            BmcMode::Deaf(takes) | BmcMode::Late(takes) | BmcMode::Twice(takes) => {
-                BmcMode::Deaf(takes.min(most))
+        let most = ms(self.setup.bmc_deadline_ms) * 9 / 10;
+        match self.machines[by].isolation_device.mode {
+            BmcMode::Healthy(takes) => BmcMode::Healthy(takes.min(most)),
+            BmcMode::AnswersLost(takes) | BmcMode::ActsLate(takes) | BmcMode::ActsTwice(takes) => {
+                BmcMode::AnswersLost(takes.min(most))
             }
             mode => mode,
         }
@@ -376,20 +403,20 @@ impl World {
     fn wall_acts(&mut self, by: usize, victim: usize, command: DeviceCommand) -> DeviceResponse {
         match command {
             DeviceCommand::Off => {
-                self.trace(|| format!("{}: keeps {} out", NAMES[by], NAMES[victim]));
-                match self.machines[by].walls.insert(victim) {
+                self.trace(|| format!("{}: keeps {} out", HOST_NAMES[by], HOST_NAMES[victim]));
+                match self.machines[by].firewalled_hosts.insert(victim) {
                     true => DeviceResponse::Acknowledged,
                     false => DeviceResponse::AlreadyInState,
                 }
             }
             DeviceCommand::On => {
-                self.trace(|| format!("{}: lets {} through", NAMES[by], NAMES[victim]));
-                self.machines[by].walls.remove(&victim);
-                self.check_opened(victim);
+                self.trace(|| format!("{}: lets {} through", HOST_NAMES[by], HOST_NAMES[victim]));
+                self.machines[by].firewalled_hosts.remove(&victim);
+                self.check_opened_path(victim);
                 DeviceResponse::Acknowledged
             }
             DeviceCommand::Read | DeviceCommand::VerifyPath => {
-                match self.machines[by].walls.contains(&victim) {
+                match self.machines[by].firewalled_hosts.contains(&victim) {
                     true => DeviceResponse::Reading(DeviceReading::Off),
                     false => DeviceResponse::Reading(DeviceReading::On),
                 }
@@ -400,31 +427,31 @@ impl World {
     /// A device opens within its deadline or never: whoever sends an opening awaits its end before a host is taken in, and whoever
     /// coordinates after them as long (PROTOCOL, "Isolation"). A cut may come as late as it likes.
     fn path_mode(&self, host: usize, command: DeviceCommand) -> BmcMode {
-        let most = ms(self.setup.deadline) * 9 / 10;
-        match self.machines[host].path.mode {
-            BmcMode::Deaf(takes) | BmcMode::Late(takes) | BmcMode::Twice(takes)
+        let most = ms(self.setup.bmc_deadline_ms) * 9 / 10;
+        match self.machines[host].isolation_device.mode {
+            BmcMode::AnswersLost(takes) | BmcMode::ActsLate(takes) | BmcMode::ActsTwice(takes)
                 if command == DeviceCommand::On =>
             {
-                BmcMode::Deaf(takes.min(most))
+                BmcMode::AnswersLost(takes.min(most))
             }
-            BmcMode::Fine(takes) if command == DeviceCommand::On => BmcMode::Fine(takes.min(most)),
+            BmcMode::Healthy(takes) if command == DeviceCommand::On => BmcMode::Healthy(takes.min(most)),
             mode => mode,
         }
     }
 
     /// What the device that cuts a host's network or storage does.
     fn path_acts(&mut self, host: usize, command: DeviceCommand) -> DeviceResponse {
-        let (open, from) = (self.machines[host].path_open, self.setup.isolated_from);
+        let (open, from) = (self.machines[host].is_isolation_path_open, self.setup.isolated_from);
         match command {
             DeviceCommand::Off => {
-                self.trace(|| format!("{}: {from:?} is cut", NAMES[host]));
-                self.set_path(host, false);
+                self.trace(|| format!("{}: {from:?} is cut", HOST_NAMES[host]));
+                self.set_path_open(host, false);
                 if open { DeviceResponse::Acknowledged } else { DeviceResponse::AlreadyInState }
             }
             DeviceCommand::On => {
-                self.trace(|| format!("{}: {from:?} is open", NAMES[host]));
-                self.set_path(host, true);
-                self.check_opened(host);
+                self.trace(|| format!("{}: {from:?} is open", HOST_NAMES[host]));
+                self.set_path_open(host, true);
+                self.check_opened_path(host);
                 DeviceResponse::Acknowledged
             }
             DeviceCommand::Read | DeviceCommand::VerifyPath => {
@@ -433,31 +460,31 @@ impl World {
         }
     }
 
-    pub(super) fn bmc_acts(
+    pub(super) fn execute_bmc_order(
         &mut self,
         by: usize,
         process: u64,
         order: &DeviceOrder,
-        given: Given,
+        given: OrderContext,
         say_at: Micros,
     ) {
         let host = order.host.index();
         // Its own firewall is gone with the boot that was told.
-        if self.is_wall(order) && self.machines[by].boot != given.by_boot {
+        if self.is_local_firewall_order(order) && self.machines[by].boot_count != given.sender_boot {
             return;
         }
-        let power = self.machines[host].power;
-        let already = self.machines[host].bmc.says_already;
+        let power = self.machines[host].has_power;
+        let already = self.machines[host].bmc.rejects_redundant_switch;
         let answer = match order.command {
-            command if self.is_wall(order) => self.wall_acts(by, host, command),
-            command if self.is_path(order) => self.path_acts(host, command),
+            command if self.is_local_firewall_order(order) => self.wall_acts(by, host, command),
+            command if self.is_isolation_order(order) => self.path_acts(host, command),
             DeviceCommand::Off | DeviceCommand::On
                 if already && power == (order.command == DeviceCommand::On) =>
             {
                 DeviceResponse::AlreadyInState
             }
             DeviceCommand::Off | DeviceCommand::On => {
-                self.switch(host, by, order.command == DeviceCommand::On, given);
+                self.begin_power_switch(host, by, order.command == DeviceCommand::On, given);
                 DeviceResponse::Acknowledged
             }
             // A reading that reaches no host must not count as the true one between two errors.
@@ -467,7 +494,8 @@ impl World {
             }
         };
         if say_at != Micros::MAX {
-            self.queue.push(say_at, Event::BmcSays { to: by, process, order: order.id, answer: Ok(answer) });
+            self.queue
+                .push(say_at, SimEvent::BmcAnswer { to: by, process, order: order.id, answer: Ok(answer) });
         }
     }
 }

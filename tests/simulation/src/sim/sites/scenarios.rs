@@ -3,10 +3,10 @@
 
 use palisade_proto::WorkloadId;
 
-use super::Sites;
-use crate::sim::machine::Phase;
-use crate::sim::world::World;
-use crate::sim::{BmcMode, Fault, Micros, NAMES, Report, Rng, Setup, Weather, ms};
+use super::SimSites;
+use crate::sim::machine::RunPhase;
+use crate::sim::world::SimWorld;
+use crate::sim::{BmcMode, ClusterSetup, Fault, HOST_NAMES, Micros, NetworkConditions, Rng, SimReport, ms};
 
 /// How often a story looks whether what it waits for has happened.
 const LOOK_EVERY: Micros = ms(50);
@@ -79,60 +79,60 @@ pub struct Told {
     /// What happened, and what was measured.
     pub name: &'static str,
     /// In ms: the round trip between the sites, and to the witness.
-    pub round_trip: u64,
+    pub round_trip_ms: u64,
     /// The time that was measured, unless the story failed.
-    pub took: Option<Micros>,
+    pub duration: Option<Micros>,
     /// The whole history.
-    pub report: Report,
+    pub report: SimReport,
 }
 
 /// The story of this seed.
 #[must_use]
-pub fn tell(seed: u64, tracing: bool) -> Told {
+pub fn run(seed: u64, tracing: bool) -> Told {
     let mut rng = Rng::new(seed);
     let story = &STORIES[(seed % STORIES.len() as u64) as usize];
     let shapes: Vec<[usize; 2]> =
         SHAPES.into_iter().filter(|shape| shape.iter().all(|n| *n >= story.least)).collect();
     let ([north, south], round_trip) = (rng.pick(&shapes), rng.pick(&[40, 200]));
     let (hosts, preferred) = (north + south, rng.index(2));
-    let sites = Sites {
-        south: (1 << hosts) - (1 << north),
-        preferred: Some(preferred),
-        switch_own_power: story.switch_own_power.unwrap_or(rng.chance(500)),
-        one_stays: false,
-        is_async: false,
+    let sites = SimSites {
+        south_hosts: (1 << hosts) - (1 << north),
+        preferred_site: Some(preferred),
+        has_site_local_bmcs: story.switch_own_power.unwrap_or(rng.chance(500)),
+        has_pinned_workload: false,
+        has_async_replication: false,
     };
-    let mut setup = Setup {
-        watchdog: Some(10),
-        workloads: hosts,
+    let mut setup = ClusterSetup {
+        watchdog_timeout_s: Some(10),
+        workload_count: hosts,
         sites: Some(sites),
-        ..Setup::plain(hosts, true, false)
+        ..ClusterSetup::with_defaults(hosts, true, false)
     };
     if round_trip == 200 {
         let wan = palisade_core::config::Timing::for_profile(palisade_core::config::TimingProfile::Wan);
-        (setup.heartbeat, setup.lease, setup.suspect) =
+        (setup.heartbeat_ms, setup.lease_ms, setup.suspect_ms) =
             (wan.heartbeat_interval.0, wan.lease.0, wan.suspect_after.0);
     }
     let boots: Vec<Micros> = (0..hosts).map(|_| rng.below(ms(300))).collect();
-    let far = Weather::far(round_trip, 10);
-    let line = vec![(0, Fault::Link(far)), (0, Fault::Broker(far))];
-    let mut world = World::new(setup, &boots, line, rng.aside(1), tracing);
-    world.is_timed = true;
+    let far = NetworkConditions::long_distance(round_trip, 10);
+    let line = vec![(0, Fault::SiteNetworkChanges(far)), (0, Fault::BrokerNetworkChanges(far))];
+    let mut world = SimWorld::new(setup, &boots, line, rng.fork(1), tracing);
+    world.has_time_limits = true;
     let mut stage = Stage { world, sites, hosts, preferred, rng };
     let outcome = stage.begin().and_then(|()| (story.happen)(&mut stage));
     if let Err(what) = &outcome {
         stage.world.fail(format!("Story: {north}+{south} hosts, {round_trip} ms, {}: {what}", story.name));
     }
     let took = outcome.ok().filter(|_| stage.world.report.failure.is_none());
-    Told { name: story.name, round_trip, took, report: stage.world.run(0) }
+    Told { name: story.name, round_trip_ms: round_trip, duration: took, report: stage.world.run(0) }
 }
 
 fn site_dies(stage: &mut Stage) -> Outcome {
     let site = stage.rng.index(2);
     let (others, took) = (stage.workloads_at(1 - site), stage.lose_site(site)?);
     stage.were_not_interrupted(&others)?;
-    stage.each_at(site, |host| Fault::Bmc { host, mode: BmcMode::Fine(ms(10)) });
-    stage.each_at(site, |host| Fault::PowerLoss { host, back: Some(ms(500)) });
+    stage.each_at(site, |host| Fault::BmcModeChanges { host, mode: BmcMode::Healthy(ms(10)) });
+    stage.each_at(site, |host| Fault::PowerLoss { host, back_after: Some(ms(500)) });
     stage.wait("the site has not returned", 20_000, Stage::is_whole)?;
     stage.pass(ms(3000));
     require(stage.workloads_at(site).is_empty(), "a workload went home by itself")?;
@@ -142,7 +142,7 @@ fn site_dies(stage: &mut Stage) -> Outcome {
 fn site_dies_beside_maintenance(stage: &mut Stage) -> Outcome {
     let site = stage.rng.index(2);
     let host = stage.any_at(1 - site);
-    stage.world.strike(Fault::OperatorMaintains { on: host, host, begins: true });
+    stage.world.apply_fault(Fault::OperatorSetsMaintenance { issued_on: host, host, begins: true });
     stage.pass(ms(10_000));
     stage.lose_site(site)
 }
@@ -154,14 +154,14 @@ fn link_breaks(stage: &mut Stage) -> Outcome {
     let took = stage.wait("not all run at the preferred site", 8000, |stage| stage.all_run_at(preferred))?;
     stage.pass(ms(12_000));
     stage.were_not_interrupted(&own)?;
-    require(stage.boots() == boots && stage.world.report.cuts == 0, "a host was reset or powered off")?;
+    require(stage.boots() == boots && stage.world.report.power_cuts == 0, "a host was reset or powered off")?;
     Ok(took)
 }
 
 fn link_returns(stage: &mut Stage) -> Outcome {
     let own = stage.workloads_at(stage.preferred);
     stage.cut_link(true);
-    let length = ms(stage.rng.scale(3000, 30_000));
+    let length = ms(stage.rng.log_range(3000, 30_000));
     stage.pass(length);
     stage.cut_link(false);
     // A host may still be about to leave.
@@ -173,42 +173,43 @@ fn link_returns(stage: &mut Stage) -> Outcome {
 
 fn short_cut(stage: &mut Stage) -> Outcome {
     stage.cut_link(true);
-    let length = ms(stage.rng.range(500, stage.world.setup.grace - 1));
+    let length = ms(stage.rng.range(500, stage.world.setup.grace_ms - 1));
     stage.pass(length);
     stage.cut_link(false);
     let took = stage.wait("not all are members", 15_000, Stage::is_whole)?;
     stage.pass(ms(10_000));
-    require(stage.world.report.cuts == 0, "a host was powered off")?;
+    require(stage.world.report.power_cuts == 0, "a host was powered off")?;
     Ok(took)
 }
 
 fn host_dies(stage: &mut Stage) -> Outcome {
     let host = stage.rng.index(stage.hosts);
-    stage.world.strike(Fault::PowerLoss { host, back: None });
-    let took = stage.wait("its workload does not run", 2500 + stage.world.setup.suspect, Stage::all_run)?;
+    stage.world.apply_fault(Fault::PowerLoss { host, back_after: None });
+    let took =
+        stage.wait("its workload does not run", 2500 + stage.world.setup.suspect_ms, Stage::all_run)?;
     stage.pass(ms(5000));
-    require(!stage.world.machines[host].power, "a host that was already off was powered on")?;
+    require(!stage.world.machines[host].has_power, "a host that was already off was powered on")?;
     Ok(took)
 }
 
 fn budget_is_left(stage: &mut Stage) -> Outcome {
     let site = stage.rng.index(2);
-    stage.each_at(site, |host| Fault::Freeze { host, length: ms(600_000) });
+    stage.each_at(site, |host| Fault::Freeze { host, duration: ms(600_000) });
     stage.wait("the site was not fenced", 9500, |stage| stage.all_run_at(1 - site))?;
     stage.wait("the site has not returned", 45_000, Stage::is_whole)?;
     stage.pass(ms(3000));
-    let (host, cuts) = (stage.rng.index(stage.hosts), stage.world.report.cuts);
-    stage.world.strike(Fault::Freeze { host, length: ms(600_000) });
-    stage.wait("the host was not powered off", 5000, |stage| stage.world.report.cuts > cuts)
+    let (host, cuts) = (stage.rng.index(stage.hosts), stage.world.report.power_cuts);
+    stage.world.apply_fault(Fault::Freeze { host, duration: ms(600_000) });
+    stage.wait("the host was not powered off", 5000, |stage| stage.world.report.power_cuts > cuts)
 }
 
 fn site_away(stage: &mut Stage) -> Outcome {
     let (site, on) = (stage.rng.index(2), stage.rng.index(stage.hosts));
-    stage.world.strike(Fault::OperatorOrdersSite { on, site, away: true });
+    stage.world.apply_fault(Fault::OperatorOrdersSite { issued_on: on, site, is_away: true });
     let took = stage.wait("not all have moved", 10_000, |stage| stage.all_run_at(1 - site))?;
-    require(stage.world.starts.values().all(|starts| *starts == 1), "a workload moved twice")?;
+    require(stage.world.start_counts.values().all(|starts| *starts == 1), "a workload moved twice")?;
     // The site that has the workloads goes on, whichever is preferred.
-    stage.world.starts.clear();
+    stage.world.start_counts.clear();
     stage.cut_link(true);
     stage.pass(ms(10_000));
     stage.were_not_interrupted(&stage.workloads().collect::<Vec<_>>())?;
@@ -221,9 +222,9 @@ fn loser_confirms(stage: &mut Stage) -> Outcome {
     let took = stage.wait("not all run at the preferred site", 8000, |stage| stage.all_run_at(preferred))?;
     for _ in 0..8 {
         for victim in stage.sites.hosts_at(preferred, stage.hosts) {
-            stage.each_at(1 - preferred, |on| Fault::OperatorMisjudges { on, victim });
+            stage.each_at(1 - preferred, |on| Fault::OperatorConfirmsWrongly { issued_on: on, victim });
         }
-        let pause = ms(stage.rng.scale(500, 25_000));
+        let pause = ms(stage.rng.log_range(500, 25_000));
         stage.pass(pause);
     }
     require(stage.all_run_at(preferred), "a workload left the preferred site")?;
@@ -236,8 +237,8 @@ fn require(holds: bool, otherwise: &str) -> Result<(), String> {
 
 /// A world in which a story acts.
 struct Stage {
-    world: World,
-    sites: Sites,
+    world: SimWorld,
+    sites: SimSites,
     hosts: usize,
     preferred: usize,
     rng: Rng,
@@ -249,7 +250,7 @@ impl Stage {
         self.wait("the cluster has not formed", 40_000, Self::is_whole)?;
         let quiet = ms(6000) + self.rng.below(ms(1000));
         self.pass(quiet);
-        self.world.starts.clear();
+        self.world.start_counts.clear();
         Ok(())
     }
 
@@ -270,7 +271,7 @@ impl Stage {
     }
 
     fn each_at(&mut self, site: usize, fault: impl Fn(usize) -> Fault) {
-        self.sites.hosts_at(site, self.hosts).for_each(|host| self.world.strike(fault(host)));
+        self.sites.hosts_at(site, self.hosts).for_each(|host| self.world.apply_fault(fault(host)));
     }
 
     fn any_at(&mut self, site: usize) -> usize {
@@ -280,15 +281,15 @@ impl Stage {
 
     fn cut_link(&mut self, cut: bool) {
         self.world.trace(|| format!("--- the link is {}", if cut { "cut" } else { "back" }));
-        for (one, other) in self.sites.pairs(self.hosts) {
-            self.world.strike(Fault::Way { from: one, to: other, cut });
-            self.world.strike(Fault::Way { from: other, to: one, cut });
+        for (one, other) in self.sites.cross_site_pairs(self.hosts) {
+            self.world.apply_fault(Fault::OneWayCut { from: one, to: other, is_cut: cut });
+            self.world.apply_fault(Fault::OneWayCut { from: other, to: one, is_cut: cut });
         }
     }
 
     fn lose_site(&mut self, site: usize) -> Outcome {
-        self.each_at(site, |host| Fault::Bmc { host, mode: BmcMode::Dead });
-        self.each_at(site, |host| Fault::PowerLoss { host, back: None });
+        self.each_at(site, |host| Fault::BmcModeChanges { host, mode: BmcMode::Dead });
+        self.each_at(site, |host| Fault::PowerLoss { host, back_after: None });
         self.wait("not all run at the other site", 40_000, |stage| stage.all_run_at(1 - site))
     }
 
@@ -299,14 +300,15 @@ impl Stage {
     fn runs_on(&self, id: WorkloadId) -> Option<usize> {
         let runs = |host: &usize| {
             let machine = &self.world.machines[*host];
-            !machine.frozen && machine.runs.get(&id).is_some_and(|run| run.phase == Phase::Running)
+            !machine.is_frozen
+                && machine.workload_runs.get(&id).is_some_and(|run| run.phase == RunPhase::Running)
         };
         (0..self.hosts).find(runs)
     }
 
     fn workloads_at(&self, site: usize) -> Vec<WorkloadId> {
         self.workloads()
-            .filter(|id| self.runs_on(*id).is_some_and(|host| self.sites.of(host) == site))
+            .filter(|id| self.runs_on(*id).is_some_and(|host| self.sites.site_of(host) == site))
             .collect()
     }
 
@@ -319,19 +321,19 @@ impl Stage {
     }
 
     fn is_whole(&self) -> bool {
-        self.world.what_lacks().is_none()
+        self.world.liveness_problem().is_none()
     }
 
     fn boots(&self) -> Vec<u64> {
-        self.world.machines.iter().map(|machine| if machine.up { machine.boot } else { 0 }).collect()
+        self.world.machines.iter().map(|machine| if machine.is_up { machine.boot_count } else { 0 }).collect()
     }
 
     fn were_not_interrupted(&self, workloads: &[WorkloadId]) -> Result<(), String> {
         for id in workloads {
             let on = self.runs_on(*id).ok_or_else(|| format!("w{id} runs nowhere"))?;
             require(
-                !self.world.starts.contains_key(id),
-                &format!("w{id} was started again, on {}", NAMES[on]),
+                !self.world.start_counts.contains_key(id),
+                &format!("w{id} was started again, on {}", HOST_NAMES[on]),
             )?;
         }
         Ok(())

@@ -1,0 +1,270 @@
+//! Hosts that copy the data of a workload are lost together or one after the other, and standbys hang.
+
+use crate::sim::faults::{Fault, FaultTimeline};
+use crate::sim::replicas::DataReplacement;
+use crate::sim::timeline::{add_partition, draw_fault};
+use crate::sim::{BmcMode, ClusterSetup, Micros, Rng, ms};
+
+/// The guest is moved again and again, and most migrations meet a fault.
+pub(super) fn replicated_guests(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    begin: Micros,
+    length: Micros,
+    line: &mut FaultTimeline,
+) {
+    for _ in 0..rng.range(2, 6) {
+        let at = begin + rng.below(length);
+        line.extend(
+            (0..setup.replica_count)
+                .map(|on| (at, Fault::OperatorMoves { issued_on: on, workload: 0, to: None })),
+        );
+        let soon = at + ms(rng.log_range(1, 4000));
+        match rng.below(8) {
+            0 | 1 => {
+                let length = ms(rng.log_range(setup.lease_ms / 2, setup.lease_ms * 10));
+                line.extend(
+                    (0..setup.replica_count)
+                        .map(|host| (soon, Fault::StandbyHangs { host, duration: length })),
+                );
+            }
+            2 => line.push((soon, Fault::PrimaryDiskFails { duration: ms(rng.log_range(50, 20_000)) })),
+            3 => line.push((
+                soon,
+                Fault::PowerLoss {
+                    host: rng.index(setup.replica_count),
+                    back_after: Some(ms(rng.log_range(50, 20_000))),
+                },
+            )),
+            4 | 5 => {
+                let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
+                draw_fault(rng, setup, soon, kind, line);
+            }
+            _ => {}
+        }
+    }
+    if rng.chance(300) {
+        crate::sim::guests::add_guest_faults(rng, setup, begin, length, line);
+    }
+}
+
+/// The primary's disk fails, often shortly before something happens to the other copy.
+pub(super) fn disk_failures(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    begin: Micros,
+    length: Micros,
+    line: &mut FaultTimeline,
+) {
+    for _ in 0..rng.range(1, 4) {
+        let at = begin + rng.below(length);
+        line.push((at, Fault::PrimaryDiskFails { duration: ms(rng.log_range(50, 20_000)) }));
+        if rng.chance(600) {
+            let before = ms(rng.below(setup.lease_ms * 2)).min(at - begin);
+            replica_failures(rng, setup, at - before, ms(setup.lease_ms * 3), line);
+        }
+    }
+}
+
+pub(super) fn replica_failures(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    begin: Micros,
+    length: Micros,
+    line: &mut FaultTimeline,
+) {
+    let lease = setup.lease_ms;
+    for _ in 0..rng.range(1, 7) {
+        let at = begin + rng.below(length);
+        let host = rng.index(setup.host_count);
+        match rng.below(12) {
+            // Nearly all hosts lose their power at about the same time, and return one by one.
+            0..=2 => {
+                for host in (0..setup.host_count).filter(|_| rng.chance(850)).collect::<Vec<_>>() {
+                    let at = at + ms(rng.log_range(1, lease * 4));
+                    line.push((
+                        at,
+                        Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(50, 30_000))) },
+                    ));
+                }
+            }
+            // One host after the other loses its power.
+            3..=4 => {
+                let mut at = at;
+                for _ in 0..rng.range(2, 4) {
+                    let host = rng.index(setup.replica_count);
+                    line.push((
+                        at,
+                        Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(50, 20_000))) },
+                    ));
+                    at += ms(rng.log_range(lease / 4, lease * 12));
+                }
+            }
+            5..=6 => {
+                let length = ms(rng.log_range(lease / 2, lease * 10));
+                line.push((
+                    at,
+                    Fault::StandbyHangs { host: rng.index(setup.replica_count), duration: length },
+                ));
+                let kind = rng.pick(&[1, 2, 3, 3, 4, 5, 7]);
+                let later = at + ms(rng.below(lease * 3));
+                draw_fault(rng, setup, later, kind, line);
+            }
+            7 => {
+                let to = rng.chance(500).then(|| rng.index(setup.replica_count));
+                line.push((at, Fault::OperatorMoves { issued_on: host, workload: 0, to }));
+            }
+            8 => {
+                let stays = ms(rng.log_range(lease / 4, lease * 8));
+                add_partition(rng, setup, at, stays, line);
+                let down = ms(rng.log_range(20, lease * 2));
+                let crash = Fault::AgentCrash { host, downtime: down, after_actions: rng.index(6) };
+                line.push((at + ms(rng.below(lease)), crash));
+            }
+            9 => {
+                let host = rng.index(setup.replica_count);
+                if rng.chance(500) {
+                    line.push((at, Fault::ReplicaRemoved { host }));
+                    continue;
+                }
+                line.push((at, Fault::ReplicaLost { host }));
+                line.push((at, Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(50, 20_000))) }));
+            }
+            _ => {
+                let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
+                draw_fault(rng, setup, at, kind, line);
+            }
+        }
+    }
+}
+
+/// Operators replace the data, and hosts fail at about the same time.
+pub(super) fn data_replacements(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    begin: Micros,
+    length: Micros,
+    line: &mut FaultTimeline,
+) {
+    for _ in 0..rng.range(1, 5) {
+        let at = begin + rng.below(length);
+        let host = rng.index(setup.replica_count);
+        match rng.below(8) {
+            0..=2 => line.push((at, Fault::DataReplaced { replacement: DataReplacement::Restore, host })),
+            3 => line.push((at, Fault::DataReplaced { replacement: DataReplacement::FailedRestore, host })),
+            4 => line.push((at, Fault::DataReplaced { replacement: DataReplacement::Setup, host })),
+            5 => line.push((at, Fault::OperatorRebuilds { host })),
+            _ => give_up_primary(rng, setup, at, host, line),
+        }
+        let soon = at + ms(rng.log_range(100, 8000));
+        match rng.below(4) {
+            0 => line.push((soon, Fault::PrimaryLosesPower { back_after: ms(rng.log_range(500, 30_000)) })),
+            1 => replica_failures(rng, setup, soon, ms(setup.lease_ms * 3), line),
+            2 => power_cut(rng, setup, soon, line),
+            _ => {}
+        }
+    }
+    if rng.chance(400) {
+        replica_failures(rng, setup, begin, length, line);
+    }
+}
+
+/// The primary goes on without `host` and is lost. An operator accepts the loss on `host`, and then all hosts may lose their power.
+fn give_up_primary(rng: &mut Rng, setup: &ClusterSetup, at: Micros, host: usize, line: &mut FaultTimeline) {
+    let lost = at + ms(2000 + setup.lease_ms);
+    line.push((at, Fault::StandbyHangs { host, duration: lost - at }));
+    line.push((lost, Fault::PrimaryLosesPower { back_after: ms(rng.log_range(5000, 30_000)) }));
+    let accepted = lost + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 4));
+    line.push((accepted, Fault::OperatorAcceptsLoss { host }));
+    if rng.chance(600) {
+        let later = accepted + ms(rng.log_range(200, 3000));
+        power_cut(rng, setup, later, line);
+    }
+}
+
+fn power_cut(rng: &mut Rng, setup: &ClusterSetup, at: Micros, line: &mut FaultTimeline) {
+    let back = ms(rng.log_range(50, 5000));
+    line.extend((0..setup.host_count).map(|host| (at, Fault::PowerLoss { host, back_after: Some(back) })));
+}
+
+/// A host falls silent together with its BMC, for about `standby_timeout`. Often the primary is lost just before the host returns.
+pub(super) fn silent_standby(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    begin: Micros,
+    length: Micros,
+    line: &mut FaultTimeline,
+) {
+    for _ in 0..rng.range(1, 3) {
+        let at = begin + rng.below(length / 2);
+        let host = rng.index(setup.replica_count);
+        let silence = ms(rng.range(6000, 22_000));
+        let end = at + silence;
+        line.push((at, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
+        line.push((at, Fault::IsolationModeChanges { host, mode: BmcMode::Dead }));
+        if rng.chance(300) {
+            line.push((at, Fault::Freeze { host, duration: silence }));
+        } else {
+            cut_off_host(rng, setup, host, (at, end), line);
+        }
+        if rng.chance(400) {
+            let down = ms(rng.log_range(20, 3000));
+            line.push((
+                at + rng.below(silence),
+                Fault::AgentCrash { host, downtime: down, after_actions: 0 },
+            ));
+        }
+        if rng.chance(400) {
+            // Heartbeats from before the silence arrive after it.
+            for sender in (0..setup.host_count).filter(|other| *other != host) {
+                let late = silence + ms(rng.below(2000));
+                line.push((
+                    at.saturating_sub(ms(500)),
+                    Fault::HeartbeatEcho { host: sender, duration: ms(1000), delay: late },
+                ));
+            }
+        }
+        if rng.chance(700) {
+            let back = ms(rng.log_range(2000, 30_000));
+            line.push((end - ms(rng.log_range(1, 5000)), Fault::PrimaryLosesPower { back_after: back }));
+        }
+        if rng.chance(200) {
+            line.push((
+                at + rng.below(silence),
+                Fault::StandbyTimeoutChanges { timeout_ms: rng.pick(&[0, 10_000, 15_000]) },
+            ));
+        }
+        if rng.chance(400) {
+            let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
+            let during = at + rng.below(silence);
+            draw_fault(rng, setup, during, kind, line);
+        }
+    }
+    if rng.chance(300) {
+        replica_failures(rng, setup, begin, length, line);
+    }
+}
+
+/// Cuts one host off from the others, and often from the witness. Now and then all other hosts lose the witness instead.
+fn cut_off_host(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    host: usize,
+    (from, until): (Micros, Micros),
+    line: &mut FaultTimeline,
+) {
+    let loses_witness = rng.chance(700);
+    let others_lose_witness = rng.chance(200);
+    for (at, cut) in [(from, true), (until, false)] {
+        for other in (0..setup.host_count).filter(|other| *other != host) {
+            line.push((at, Fault::OneWayCut { from: host, to: other, is_cut: cut }));
+            line.push((at, Fault::OneWayCut { from: other, to: host, is_cut: cut }));
+            if setup.has_witness && others_lose_witness {
+                line.push((at, Fault::WitnessLinkCut { host: other, is_cut: cut }));
+            }
+        }
+        if setup.has_witness && loses_witness {
+            line.push((at, Fault::WitnessLinkCut { host, is_cut: cut }));
+        }
+    }
+}
