@@ -1,7 +1,7 @@
 //! The engine of one host of three, told anything that authentic peers, the witness, devices, disk and operators could say.
 
-mod bench;
-mod words;
+mod harness;
+mod heartbeats;
 
 use palisade_core::action::{OrderRequest, StorageHealth, WorkloadReport, WorkloadRunState};
 use palisade_core::config::ProbeId;
@@ -14,7 +14,7 @@ use palisade_proto::message::{HealthClass, WitnessVerdict};
 use palisade_proto::wire::decode_heartbeat;
 use palisade_proto::{HostId, WitnessAnswer, WorkloadId};
 
-use bench::Bench;
+use harness::EngineHarness;
 
 /// The most inputs of one run: more find nothing new, and take long.
 const INPUTS_MAX: usize = 256;
@@ -24,40 +24,40 @@ const STEPS_MS: [u64; 7] = [0, 1, 10, 50, 200, 1000, 5000];
 const FROZEN_MS: u64 = 60_000;
 
 /// Whatever is said: every input ends in a bounded number of actions, time goes on, what is sent fits a packet, and nothing
-/// acts before its intent is durable or without a quorum (see [`Bench::drain`]).
+/// acts before its intent is durable or without a quorum (see [`EngineHarness::drain_actions`]).
 pub(crate) fn target(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
-    let mut bench = Bench::new(&mut bytes);
+    let mut bench = EngineHarness::new(&mut bytes);
     for _ in 0..INPUTS_MAX {
         if bytes.is_empty() || bench.is_over() {
             break;
         }
         input(&mut bench, &mut bytes);
-        bench.drain();
+        bench.drain_actions();
     }
-    bench.check_readers();
+    bench.check_read_only_queries();
 }
 
-fn input(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
+fn input(bench: &mut EngineHarness, bytes: &mut FuzzInput<'_>) {
     match bytes.read_u8() % 18 {
         0..=3 => match STEPS_MS.get(bytes.read_below(STEPS_MS.len() + 1)) {
-            Some(step_ms) => bench.wait(*step_ms),
+            Some(step_ms) => bench.advance_time(*step_ms),
             None => bench.freeze(FROZEN_MS),
         },
         4 => {
-            let from = words::life(bytes);
+            let from = heartbeats::arbitrary_incarnation(bytes);
             let (seq, message) = (bytes.read_u64(), bytes.read_chunk());
             if let Ok(heartbeat) = decode_heartbeat(from, seq, message) {
-                bench.hear(heartbeat);
+                bench.receive_heartbeat(heartbeat);
             }
         }
         5..=8 => {
-            let heartbeat = words::heartbeat(bench, bytes);
-            bench.hear(heartbeat);
+            let heartbeat = heartbeats::mutated_heartbeat(bench, bytes);
+            bench.receive_heartbeat(heartbeat);
         }
         9 => answer_ask(bench, bytes),
         10 => answer_order(bench, bytes),
-        11 => bench.durable(bytes.read_below(4)),
+        11 => bench.confirm_durable(bytes.read_below(4)),
         12 => {
             let report = workload_report(bytes.read_u8());
             bench.engine.handle_workload_report(WorkloadId(bytes.read_u8() % 3), report, bench.now());
@@ -77,7 +77,7 @@ fn input(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     }
 }
 
-fn answer_ask(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
+fn answer_ask(bench: &mut EngineHarness, bytes: &mut FuzzInput<'_>) {
     let verdicts = [
         WitnessVerdict::Granted,
         WitnessVerdict::BeaconNoted,
@@ -91,15 +91,16 @@ fn answer_ask(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     let verdict =
         verdicts.get(bytes.read_below(verdicts.len())).copied().unwrap_or(WitnessVerdict::CapacityExceeded);
     let back = bytes.read_below(3);
-    let ask = bench.asks.iter().rev().nth(back).map_or(bytes.read_u64(), |ask| ask.seq);
-    let to = if bytes.read_u8() == 255 { words::life(bytes) } else { bench.engine.me() };
+    let ask = bench.witness_requests.iter().rev().nth(back).map_or(bytes.read_u64(), |ask| ask.seq);
+    let to =
+        if bytes.read_u8() == 255 { heartbeats::arbitrary_incarnation(bytes) } else { bench.engine.me() };
     bench.engine.handle_witness_answer(
         &WitnessAnswer { witness_start_id: [1; 8], seq: ask, requester: to, request_seq: ask, verdict },
         bench.now(),
     );
 }
 
-fn answer_order(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
+fn answer_order(bench: &mut EngineHarness, bytes: &mut FuzzInput<'_>) {
     let proven = |reads, may_fence| VerifiedFencePath {
         identity: DeviceIdentity("1".repeat(32)),
         may_fence,
@@ -142,7 +143,7 @@ fn workload_report(kind: u8) -> WorkloadReport {
     }
 }
 
-fn request(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
+fn request(bench: &mut EngineHarness, bytes: &mut FuzzInput<'_>) {
     let (reason, by) = ("seen".to_owned(), "root".to_owned());
     let host = HostId::new(bytes.read_u8() % 5).unwrap_or(bench.engine.me().host);
     let request = match bytes.read_u8() % 3 {
@@ -158,7 +159,7 @@ fn request(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
     palisade_proto::fuzz::assert_printable(&words);
 }
 
-fn own_state(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
+fn own_state(bench: &mut EngineHarness, bytes: &mut FuzzInput<'_>) {
     let now = bench.now();
     let bad = (bytes.read_u8() % 2 == 1).then(|| "no".to_owned());
     match bytes.read_u8() % 6 {
@@ -167,7 +168,7 @@ fn own_state(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
             let unhealthy_probes = (0..bytes.read_below(3)).map(|_| {
                 let (verdict, last) = (verdicts[bytes.read_below(4)], verdicts[bytes.read_below(4)]);
                 UnhealthyProbe {
-                    probe: ProbeId(bench.probe(bytes)),
+                    probe: ProbeId(bench.pick_probe(bytes)),
                     verdict,
                     last_sample_verdict: last,
                     has_sample: true,
@@ -189,7 +190,7 @@ fn own_state(bench: &mut Bench, bytes: &mut FuzzInput<'_>) {
 }
 
 /// Rare, since little happens after it.
-fn ending(bench: &mut Bench, kind: u8) {
+fn ending(bench: &mut EngineHarness, kind: u8) {
     match kind {
         0..=7 => bench.engine.handle_leave("asked to", bench.now()),
         8..=15 => bench.engine.handle_restart(bench.now()),

@@ -21,7 +21,7 @@ use palisade_devices::fuzz as devices;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All of them.
-pub const ALL: &[Target] = &[
+pub const TARGETS: &[Target] = &[
     ("agent_reply", devices::agent_reply),
     ("cluster_config", cluster_config::target),
     ("engine_heartbeat", engine_heartbeat::target),
@@ -53,6 +53,6 @@ pub const ALL: &[Target] = &[
 
 /// The target of this name.
 #[must_use]
-pub fn target(name: &str) -> Option<fn(&[u8])> {
-    ALL.iter().find(|(known, _)| *known == name).map(|(_, target)| *target)
+pub fn find_target(name: &str) -> Option<fn(&[u8])> {
+    TARGETS.iter().find(|(known, _)| *known == name).map(|(_, target)| *target)
 }

@@ -12,8 +12,8 @@ static TARGET: OnceLock<fn(&[u8])> = OnceLock::new();
 libfuzzer_sys::fuzz_target!(
     init: {
         let name = std::env::var(NAME).unwrap_or_default();
-        let Some(target) = palisade_fuzz::target(&name) else {
-            let known: Vec<&str> = palisade_fuzz::ALL.iter().map(|(name, _)| *name).collect();
+        let Some(target) = palisade_fuzz::find_target(&name) else {
+            let known: Vec<&str> = palisade_fuzz::TARGETS.iter().map(|(name, _)| *name).collect();
             eprintln!("fuzz: {NAME} is `{name}`, which is not a target; set it to one of: {}", known.join(", "));
             std::process::exit(2);
         };

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use palisade_fuzz::{ALL, target};
+use palisade_fuzz::{TARGETS, find_target};
 
 /// A small corpus is read and kept by people.
 const FILES_MAX: usize = 30;
@@ -38,7 +38,7 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 fn run(name: &str) {
-    let target = target(name).expect("a target of that name");
+    let target = find_target(name).expect("a target of that name");
     let folder = folder("corpus").join(name);
     let files = names(&folder);
     assert!((1..=FILES_MAX).contains(&files.len()), "{} files in {}", files.len(), folder.display());
@@ -106,7 +106,7 @@ corpora! {
 
 #[test]
 fn every_target_has_a_test_and_a_corpus() {
-    let all: BTreeSet<String> = ALL.iter().map(|(name, _)| (*name).to_owned()).collect();
+    let all: BTreeSet<String> = TARGETS.iter().map(|(name, _)| (*name).to_owned()).collect();
     assert_eq!(TESTED.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>(), all);
     assert_eq!(names(&folder("corpus")).into_iter().collect::<BTreeSet<_>>(), all);
 }

@@ -30,9 +30,9 @@ enum Intent {
 }
 
 /// See the module.
-pub(super) struct Bench {
+pub(super) struct EngineHarness {
     pub(super) engine: Engine,
-    pub(super) asks: Vec<WitnessRequest>,
+    pub(super) witness_requests: Vec<WitnessRequest>,
     pub(super) last_seq: u64,
     pub(super) disk_hangs: bool,
     exited: bool,
@@ -75,9 +75,9 @@ fn cluster() -> Arc<Cluster> {
     Arc::clone(CLUSTER.get_or_init(read))
 }
 
-impl Bench {
+impl EngineHarness {
     /// One of the probes of the configuration, or none of them.
-    pub(super) fn probe(&self, bytes: &mut FuzzInput<'_>) -> u32 {
+    pub(super) fn pick_probe(&self, bytes: &mut FuzzInput<'_>) -> u32 {
         let at = usize::from(bytes.read_u8() % 8);
         self.cluster.probes.get(at).map_or(7, |probe| probe.id.0)
     }
@@ -102,8 +102,9 @@ impl Bench {
                 unreachable!("it is there")
             };
             saved.admitted = true;
-            saved.cold_start_id = Some(super::words::FOUND);
-            saved.electorate = vec![me, super::words::peer(1, 0), super::words::peer(2, 0)];
+            saved.cold_start_id = Some(super::heartbeats::FOUNDING_COLD_START);
+            saved.electorate =
+                vec![me, super::heartbeats::incarnation(1, 0), super::heartbeats::incarnation(2, 0)];
             saved.claims = if kind & 8 == 0 { Vec::new() } else { vec![palisade_proto::WorkloadId(1)] };
             saved.quorum_lost_since = (kind & 16 == 0).then_some(Time(BEGIN_MS - 500));
         }
@@ -116,7 +117,7 @@ impl Bench {
         let engine = Engine::new(Arc::clone(&cluster), &birth, me, *saved, resumed, Time(BEGIN_MS));
         let mut bench = Self {
             engine,
-            asks: Vec::new(),
+            witness_requests: Vec::new(),
             last_seq: 0,
             disk_hangs: false,
             exited: false,
@@ -127,7 +128,7 @@ impl Bench {
             waiting: Vec::new(),
             durable: Vec::new(),
         };
-        bench.drain();
+        bench.drain_actions();
         bench
     }
 
@@ -135,12 +136,12 @@ impl Bench {
         Time(self.now_ms)
     }
 
-    pub(super) fn founding(&self) -> Option<ColdStartId> {
-        self.engine.cold_start_id().or(Some(super::words::FOUND))
+    pub(super) fn cold_start_id(&self) -> Option<ColdStartId> {
+        self.engine.cold_start_id().or(Some(super::heartbeats::FOUNDING_COLD_START))
     }
 
     /// Lets time pass as the run loop does, with a tick whenever one is due.
-    pub(super) fn wait(&mut self, step_ms: u64) {
+    pub(super) fn advance_time(&mut self, step_ms: u64) {
         let (end, before) = (self.now_ms + step_ms, self.ticks);
         while !self.is_over() && self.engine.next_wakeup().0 <= end {
             self.now_ms = self.now_ms.max(self.engine.next_wakeup().0);
@@ -160,7 +161,7 @@ impl Bench {
     fn tick(&mut self) {
         self.ticks += 1;
         self.engine.handle_tick(self.now());
-        self.drain();
+        self.drain_actions();
         assert!(self.exited || self.engine.next_wakeup() > self.now(), "the clock stands still");
     }
 
@@ -169,12 +170,12 @@ impl Bench {
         self.exited || self.ticks >= TICKS_MAX
     }
 
-    pub(super) fn hear(&mut self, heartbeat: Heartbeat) {
+    pub(super) fn receive_heartbeat(&mut self, heartbeat: Heartbeat) {
         self.engine.handle_heartbeat(Arc::new(heartbeat), self.now());
     }
 
     /// The disk has taken one of the records that wait.
-    pub(super) fn durable(&mut self, at: usize) {
+    pub(super) fn confirm_durable(&mut self, at: usize) {
         if at < self.waiting.len() {
             let (ticket, intent) = self.waiting.remove(at);
             self.durable.extend(intent);
@@ -187,14 +188,14 @@ impl Bench {
     }
 
     /// Polls until there is nothing more to do, and looks at each thing.
-    pub(super) fn drain(&mut self) {
+    pub(super) fn drain_actions(&mut self) {
         let mut count = 0;
         while let Some(action) = self.engine.poll_action() {
             count += 1;
             assert!(count <= ACTIONS_MAX, "one input draws {count} actions and more");
             self.act(action);
             if !self.disk_hangs {
-                self.durable(0);
+                self.confirm_durable(0);
             }
         }
     }
@@ -204,7 +205,7 @@ impl Bench {
             EngineAction::SendHeartbeat(heartbeat) => self.sent(&heartbeat),
             EngineAction::AskWitness(ask) => {
                 assert_eq!(ask.from, self.engine.me());
-                self.asks.push(*ask);
+                self.witness_requests.push(*ask);
             }
             EngineAction::Record { ticket, event } => {
                 palisade_proto::fuzz::assert_printable(&event);
@@ -272,7 +273,7 @@ impl Bench {
     }
 
     /// What only reads must hold, too: a status that can be told, and no death of this life while it lives on.
-    pub(super) fn check_readers(&self) {
+    pub(super) fn check_read_only_queries(&self) {
         let status = self.engine.status(self.now());
         assert_eq!(status.hosts.len(), self.cluster.hosts.len());
         assert!(

@@ -10,13 +10,13 @@ use palisade_proto::{
     WorkloadSet,
 };
 
-use super::bench::Bench;
+use super::harness::EngineHarness;
 
 /// The cold start that an admitted life stems from.
-pub(super) const FOUND: ColdStartId = ColdStartId { decider: peer(1, 0), epoch: 1 };
+pub(super) const FOUNDING_COLD_START: ColdStartId = ColdStartId { decider: incarnation(1, 0), epoch: 1 };
 
 /// A life of a host.
-pub(super) const fn peer(host: u8, life: u8) -> Incarnation {
+pub(super) const fn incarnation(host: u8, life: u8) -> Incarnation {
     match HostId::new(host) {
         Some(host) => Incarnation::new(host, [life; 8]),
         None => unreachable!(),
@@ -24,16 +24,16 @@ pub(super) const fn peer(host: u8, life: u8) -> Incarnation {
 }
 
 /// One of four lives of host 0, 1, 2, or 3, which is not configured.
-pub(super) fn life(bytes: &mut FuzzInput<'_>) -> Incarnation {
+pub(super) fn arbitrary_incarnation(bytes: &mut FuzzInput<'_>) -> Incarnation {
     let byte = bytes.read_u8();
-    peer((byte & 7) % 4, byte >> 3 & 3)
+    incarnation((byte & 7) % 4, byte >> 3 & 3)
 }
 
 /// Any set of these lives, and this host's own.
-fn names(bench: &Bench, bytes: &mut FuzzInput<'_>) -> IncarnationSet {
+fn names(bench: &EngineHarness, bytes: &mut FuzzInput<'_>) -> IncarnationSet {
     let mask = bytes.read_u16();
     let mut names: IncarnationSet =
-        (0..15).filter(|bit| mask >> bit & 1 == 1).map(|bit| peer(bit % 4, bit / 4)).collect();
+        (0..15).filter(|bit| mask >> bit & 1 == 1).map(|bit| incarnation(bit % 4, bit / 4)).collect();
     if mask >> 15 == 1 {
         names.insert(bench.engine.me());
     }
@@ -41,10 +41,10 @@ fn names(bench: &Bench, bytes: &mut FuzzInput<'_>) -> IncarnationSet {
 }
 
 /// A heartbeat as a member of a's view would say it now, then changed as the bytes say.
-pub(super) fn heartbeat(bench: &Bench, bytes: &mut FuzzInput<'_>) -> Heartbeat {
+pub(super) fn mutated_heartbeat(bench: &EngineHarness, bytes: &mut FuzzInput<'_>) -> Heartbeat {
     let me = bench.engine.me();
-    let from = life(bytes);
-    let all: IncarnationSet = [me, peer(1, 0), peer(2, 0), from].into_iter().collect();
+    let from = arbitrary_incarnation(bytes);
+    let all: IncarnationSet = [me, incarnation(1, 0), incarnation(2, 0), from].into_iter().collect();
     let machine = bench.cluster.host(from.host).map_or([0; 16], |host| host.machine_id.bytes());
     let timing = &bench.cluster.timing;
     let mut word = Heartbeat {
@@ -55,7 +55,7 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut FuzzInput<'_>) -> Heartbeat {
         presence: MemberPresence::Admitted,
         in_silent_period: false,
         quorate: true,
-        lineage: bench.founding(),
+        lineage: bench.cold_start_id(),
         config_digest: bench.cluster.digest(),
         lease: timing.lease,
         drift: timing.clock_drift,
@@ -93,7 +93,7 @@ pub(super) fn heartbeat(bench: &Bench, bytes: &mut FuzzInput<'_>) -> Heartbeat {
     word
 }
 
-fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut FuzzInput<'_>) {
+fn change(word: &mut Heartbeat, bench: &EngineHarness, bytes: &mut FuzzInput<'_>) {
     let workloads = |bytes: &mut FuzzInput<'_>| WorkloadSet::from_bytes(&[bytes.read_u8()]);
     match bytes.read_u8() % 24 {
         0 => word.seq = word.seq.wrapping_add(u64::from(bytes.read_u8())).wrapping_sub(128),
@@ -120,7 +120,7 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut FuzzInput<'_>) {
         14 => match bytes.read_u8() % 6 {
             0 => word.isolated = names(bench, bytes),
             1 => word.firewall_blocks = names(bench, bytes),
-            2 => word.failed_probes = (0..bytes.read_below(8)).map(|_| bench.probe(bytes)).collect(),
+            2 => word.failed_probes = (0..bytes.read_below(8)).map(|_| bench.pick_probe(bytes)).collect(),
             3 => {
                 let (version, disarmed) = (bytes.read_u16().into(), Duration(bytes.read_u16().into()));
                 let maintained = (0..bytes.read_u8() % 4).map(|_| HostMaintenance {
@@ -142,7 +142,9 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut FuzzInput<'_>) {
         15 => word.view = names(bench, bytes),
         16 => word.recently_heard = names(bench, bytes),
         17 => {
-            word.echoes = [HeartbeatEcho { sender: life(bytes), seq: bytes.read_u64() }].into_iter().collect()
+            word.echoes = [HeartbeatEcho { sender: arbitrary_incarnation(bytes), seq: bytes.read_u64() }]
+                .into_iter()
+                .collect()
         }
         18 => {
             word.grants.clear();
@@ -153,7 +155,11 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut FuzzInput<'_>) {
         20 => word.refused_workloads = workloads(bytes),
         21 => word.awaited_claim_echoes = names(bench, bytes),
         22 => {
-            let on = if bytes.read_u8().is_multiple_of(2) { bench.engine.me() } else { life(bytes) };
+            let on = if bytes.read_u8().is_multiple_of(2) {
+                bench.engine.me()
+            } else {
+                arbitrary_incarnation(bytes)
+            };
             // At most seven changes: there is room.
             let _ = word.placements.push(Placement { workload: WorkloadId(bytes.read_u8() % 3), target: on });
         }
@@ -168,11 +174,11 @@ fn change(word: &mut Heartbeat, bench: &Bench, bytes: &mut FuzzInput<'_>) {
     }
 }
 
-fn founding(bench: &Bench, bytes: &mut FuzzInput<'_>) -> Option<ColdStartId> {
+fn founding(bench: &EngineHarness, bytes: &mut FuzzInput<'_>) -> Option<ColdStartId> {
     match bytes.read_u8() % 4 {
         0 => None,
         1 => bench.engine.cold_start_lock(),
         2 => Some(ColdStartId { decider: bench.engine.me(), epoch: bench.last_seq }),
-        _ => Some(ColdStartId { decider: life(bytes), epoch: bytes.read_u16().into() }),
+        _ => Some(ColdStartId { decider: arbitrary_incarnation(bytes), epoch: bytes.read_u16().into() }),
     }
 }
