@@ -24,7 +24,7 @@ fn lab(arguments: &[&str]) -> Child {
 
 /// Directories, cgroups and network namespaces of the labs of one process.
 fn belongings(pid: u32) -> Vec<PathBuf> {
-    let places = [std::env::temp_dir(), power::cgroup2().unwrap(), PathBuf::from("/run/netns")];
+    let places = [std::env::temp_dir(), power::cgroup2_mount().unwrap(), PathBuf::from("/run/netns")];
     let entries = places.iter().filter_map(|place| fs::read_dir(place).ok()).flatten().flatten();
     let is_its = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -37,7 +37,7 @@ fn ends_without_a_trace(mut lab: Child, signal: Signal) {
     let its = lab.id();
     kill(Pid::from_raw(lab.id().try_into().unwrap()), signal).unwrap();
     lab.wait().unwrap();
-    let gone = wait::until_quick(Instant::now() + LIMIT, || belongings(its).is_empty());
+    let gone = wait::poll_quickly(Instant::now() + LIMIT, || belongings(its).is_empty());
     assert!(gone, "after {signal}: {:?}", belongings(its));
 }
 
@@ -62,9 +62,9 @@ fn a_scenario_ends_with_its_group_of_processes() {
     let mut lab = Command::new(env!("CARGO_BIN_EXE_lab"));
     let mut lab = lab.args(["play", "silent-death-three"]).process_group(0).spawn().unwrap();
     let id = lab.id();
-    assert!(wait::until_quick(Instant::now() + LIMIT, || belongings(id).len() >= 3), "no lab was built");
+    assert!(wait::poll_quickly(Instant::now() + LIMIT, || belongings(id).len() >= 3), "no lab was built");
     killpg(Pid::from_raw(id.try_into().unwrap()), Signal::SIGKILL).unwrap();
     lab.wait().unwrap();
-    let gone = wait::until_quick(Instant::now() + LIMIT, || belongings(id).is_empty());
+    let gone = wait::poll_quickly(Instant::now() + LIMIT, || belongings(id).is_empty());
     assert!(gone, "{:?}", belongings(id));
 }

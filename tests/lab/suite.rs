@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use palisade_tests::lab::trouble::{Result, Trouble};
+use palisade_tests::lab::error::{LabError, Result};
 use palisade_tests::suite;
 
 fn main() -> ExitCode {
@@ -23,12 +23,12 @@ fn answer(arguments: &[String]) -> Result<()> {
     let has = |word: &str| arguments.iter().any(|argument| argument == word);
     let tests = suite::list()?;
     if has("--list") {
-        tests.iter().for_each(|test| println!("{}: test", test.weighed_name()));
-    } else if let Some(test) = tests.iter().find(|test| has("--exact") && has(&test.weighed_name())) {
+        tests.iter().for_each(|test| println!("{}: test", test.name_with_weight()));
+    } else if let Some(test) = tests.iter().find(|test| has("--exact") && has(&test.name_with_weight())) {
         suite::run::run(test, Path::new(env!("CARGO_BIN_EXE_lab")))?;
     } else if std::env::var_os("NEXTEST").is_some() {
         // nextest would count any other end as a test that has passed.
-        return Err(Trouble::new(format!("the list has no such test: {}", arguments.join(" "))));
+        return Err(LabError::new(format!("the list has no such test: {}", arguments.join(" "))));
     } else {
         println!(
             "{} tests ignored: they need root and the lab. `sh tests/all.sh --help` says how to run them",

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use self::page::Instruction;
-use crate::lab::shell::{self, Finished};
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::shell::{self, CommandOutput};
 use crate::lab::wait;
 
 const TERMINAL: &str = include_str!("how_to/terminal.sh");
@@ -22,27 +22,31 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// The page has no such section, or a command has failed or has printed something else.
-pub fn follow(page: &str, heading: &str, mut call: impl FnMut(&str, &str) -> Result<Finished>) -> Result<()> {
+pub fn follow(
+    page: &str,
+    heading: &str,
+    mut call: impl FnMut(&str, &str) -> Result<CommandOutput>,
+) -> Result<()> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../agent/manual/how-to/{page}.md"));
     let writes = std::env::var_os("PALISADE_WRITE_EXAMPLES").is_some();
     let mut text = shell::read(&path)?;
-    let instructions = page::section(&text, heading);
+    let instructions = page::parse_section(&text, heading);
     if instructions.is_empty() {
-        return Err(Trouble::new(format!("{page}.md has no commands below the heading \"{heading}\"")));
+        return Err(LabError::new(format!("{page}.md has no commands below the heading \"{heading}\"")));
     }
     // Each command has a shell of its own, which repeats the section's `cd` and `export`.
     let mut session = String::new();
     let mut renewed = Vec::new();
-    for Instruction { host, command, output: place } in instructions {
-        let shown = text.get(place.clone()).during("an output")?;
+    for Instruction { host, command, output_range: place } in instructions {
+        let shown = text.get(place.clone()).context("an output")?;
         let line = format!("bash -c {} terminal {}", word(TERMINAL), word(&format!("{session}{command}")));
         let repeats =
             command.starts_with("palisade ") && command.split(' ').any(|word| ONLY_READS.contains(&word));
         let deadline = wait::deadline(STATE_EXPECTED);
         let (code, screen) = loop {
-            let Finished { code, text } = call(&host, &line)?;
-            let screen = output::screen(&text);
-            let is_there = code == Some(0) && (shown.is_empty() || output::reads_like(&screen, shown));
+            let CommandOutput { exit_code: code, text } = call(&host, &line)?;
+            let screen = output::render_screen(&text);
+            let is_there = code == Some(0) && (shown.is_empty() || output::matches_page(&screen, shown));
             if is_there || !repeats || std::time::Instant::now() >= deadline {
                 break (code, screen);
             }
@@ -50,11 +54,11 @@ pub fn follow(page: &str, heading: &str, mut call: impl FnMut(&str, &str) -> Res
         };
         print!("{host}# {command}\n{screen}");
         if code != Some(0) {
-            return Err(Trouble::new(format!("{host}# {command}: exit {code:?}:\n{screen}")));
+            return Err(LabError::new(format!("{host}# {command}: exit {code:?}:\n{screen}")));
         }
-        if !output::reads_like(&screen, shown) {
+        if !output::matches_page(&screen, shown) {
             if !writes {
-                return Err(Trouble::new(format!("{host}# {command}\n{screen}The page shows:\n{shown}")));
+                return Err(LabError::new(format!("{host}# {command}\n{screen}The page shows:\n{shown}")));
             }
             renewed.push((place, screen));
         }

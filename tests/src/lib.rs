@@ -17,6 +17,6 @@ pub mod scenario;
 pub mod suite;
 
 /// What is kept between runs: the logs, and links to the images and earlier releases in the user's cache (`tests/cache.sh`).
-fn kept() -> PathBuf {
+fn persistent_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(".lab")
 }

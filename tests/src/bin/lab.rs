@@ -6,19 +6,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use palisade_tests::lab::hardware::Hardware;
-use palisade_tests::lab::trouble::{Context, Result};
+use palisade_tests::lab::error::{Context, Result};
+use palisade_tests::lab::hardware::LabHardware;
 use palisade_tests::lab::{
-    Lab, bmc, cleanup, inside, port, postgres, power, shell, wait, watchdog, workload,
+    Lab, bmc, cleanup, host_init, postgres, power, shell, switch_ports, wait, watchdog, workload,
 };
 use palisade_tests::measure::{
-    backups, bench, clients, databases, demo, disasters, drills, failures, hangs, host, pacemaker, plans,
-    quiet, scsi, sites, throughput, ups, verdicts, year,
+    backups, bench, clients, databases, demo, disasters, drill_verdicts, drills, failures, hangs,
+    host_resources, pacemaker, plans, quiet_run, scsi, sites, throughput, ups, year_of_events,
 };
 use palisade_tests::scenario::{self, parse};
-use palisade_tests::suite::choice::Choice;
-use palisade_tests::suite::label::Label;
-use palisade_tests::suite::record::Record;
+use palisade_tests::suite::label::TestLabel;
+use palisade_tests::suite::results::TestResults;
+use palisade_tests::suite::selection::TestSelection;
 use palisade_tests::{guests, machines, suite};
 
 /// A lab of real agents, BMCs, broker and witness on this machine.
@@ -77,7 +77,7 @@ enum Command {
         hangs: bool,
         /// Only a stopped unit, a disk that hangs, a pulled cord, a lost site, a slow BMC, a loss of power and a pulled cable, or some of these.
         #[arg(long, num_args = 0..)]
-        failures: Option<Vec<failures::Failure>>,
+        failures: Option<Vec<failures::FailureKind>>,
         /// Only what an agent uses: among eight hosts, and with ten workloads of five parts.
         #[arg(long)]
         agent: bool,
@@ -109,7 +109,7 @@ enum Command {
         #[arg(long, default_value_t = 2000, requires = "speed")]
         mib: u64,
         /// Compares only this work.
-        #[arg(long, requires = "speed", value_parser = backups::WORKS)]
+        #[arg(long, requires = "speed", value_parser = backups::MEASURED_OPERATIONS)]
         only: Option<String>,
     },
     /// Two copies of a real PostgreSQL database, while an administrator works, and hosts die, hang, part and return.
@@ -124,7 +124,7 @@ enum Command {
         #[arg(long, conflicts_with_all = ["throughput", "deaths", "hangs"])]
         budget: Option<u8>,
         /// On a busy machine: a takeover in the rounds may take so much longer than `palisade copy list` has promised.
-        #[arg(long, default_value = "0s", value_parser = |text: &str| parse::duration(text))]
+        #[arg(long, default_value = "0s", value_parser = |text: &str| parse::parse_duration(text))]
         slack: Duration,
         /// Every round has faults, and nothing else.
         #[arg(long)]
@@ -185,7 +185,7 @@ enum Command {
     Ups {
         /// What happens.
         #[arg(value_delimiter = ',', default_value = "mains-return,battery-dies,low-again,dark-again")]
-        turns: Vec<ups::Turn>,
+        turns: Vec<ups::PowerEvent>,
         /// The first second.
         #[arg(long, default_value_t = 0)]
         from: u64,
@@ -225,7 +225,7 @@ enum Command {
     /// Leaves a cluster alone with every core loaded and counts suspicions.
     Quiet {
         /// How long.
-        #[arg(long, default_value = "10min", value_parser = |text: &str| parse::duration(text))]
+        #[arg(long, default_value = "10min", value_parser = |text: &str| parse::parse_duration(text))]
         time: Duration,
         /// Which timings.
         #[arg(long, default_value = "fast")]
@@ -234,13 +234,13 @@ enum Command {
     /// Lists the tests with their tiers, weights, areas and last results. `sh tests/all.sh NAME...` runs some.
     List {
         #[command(flatten)]
-        choice: Choice,
+        choice: TestSelection,
         /// Prints only their names for nextest.
         #[arg(long)]
         for_nextest: bool,
     },
     /// Downloads and builds what these tests need.
-    Prepare(Choice),
+    Prepare(TestSelection),
     /// Names the tests that are red in the record, or have never run.
     Record {
         /// Prints the commit that new results get instead.
@@ -324,7 +324,9 @@ enum Command {
 fn main() -> ExitCode {
     let Arguments { command } = Arguments::parse();
     match shell::own_program()
-        .and_then(|_| postgres::wanted().map_or(Ok(()), |version| postgres::provide(&version)))
+        .and_then(|_| {
+            postgres::requested_version().map_or(Ok(()), |version| postgres::ensure_version(&version))
+        })
         .and_then(|()| run(command))
     {
         Ok(code) => code,
@@ -337,67 +339,71 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Demo { stay: true, .. } => demo::stay::run()?,
+        Command::Demo { stay: true, .. } => demo::playground::run()?,
         Command::Demo { records, .. } => demo::run(records)?,
-        Command::DemoSteps { dir, steps } => demo::console::play(&dir, &steps)?,
-        Command::DemoEnter { dir, hosts, command } => demo::console::enter(&dir, &hosts, &command)?,
+        Command::DemoSteps { dir, steps } => demo::console::play_steps(&dir, &steps)?,
+        Command::DemoEnter { dir, hosts, command } => demo::console::exec_on_host(&dir, &hosts, &command)?,
         Command::Backups { speed: Some(turns), mib, only, .. } => {
-            backups::speed(turns, mib, only.as_deref())?
+            backups::measure_speed(turns, mib, only.as_deref())?
         }
-        Command::Backups { broken, seed, .. } => backups::broken(broken, seed)?,
-        Command::Databases { deaths: Some(times), .. } => databases::deaths(times)?,
+        Command::Backups { broken, seed, .. } => backups::run_interrupted(broken, seed)?,
+        Command::Databases { deaths: Some(times), .. } => databases::measure_crashes(times)?,
         Command::Databases { throughput: Some(turns), .. } => throughput::run(turns)?,
         Command::Databases { patroni: Some(times), .. } => databases::patroni::run(times)?,
-        Command::Databases { hangs: true, .. } => databases::hangs()?,
-        Command::Databases { load: Some(mib), .. } => databases::daily::load(mib)?,
-        Command::Databases { restarts: Some(times), .. } => databases::daily::restarts(times)?,
+        Command::Databases { hangs: true, .. } => databases::run_unrepaired_faults()?,
+        Command::Databases { load: Some(mib), .. } => databases::admin_tasks::measure_bulk_load(mib)?,
+        Command::Databases { restarts: Some(times), .. } => databases::admin_tasks::measure_restarts(times)?,
         Command::Databases { rounds, seed, budget, slack, only_faults, .. } => {
             databases::rounds::run(rounds, seed, budget, slack, only_faults)?
         }
         Command::Sites { times, is_async } => sites::run(times, is_async)?,
-        Command::Drills { losses: Some(times), .. } => drills::real_losses(times)?,
-        Command::Drills { count, seed, .. } => drills::interrupted(count, seed)?,
-        Command::Verdicts { count, first, exact } => verdicts::broken_services(count, first, exact)?,
-        Command::Ups { turns, from, to } => ups::each_second(&turns, from..to.saturating_add(1))?,
+        Command::Drills { losses: Some(times), .. } => drills::measure_real_losses(times)?,
+        Command::Drills { count, seed, .. } => drills::run_interrupted(count, seed)?,
+        Command::Verdicts { count, first, exact } => drill_verdicts::run(count, first, exact)?,
+        Command::Ups { turns, from, to } => ups::run_at_each_second(&turns, from..to.saturating_add(1))?,
         Command::Plans { steps } => {
-            plans::interrupted(&steps.into_iter().map(usize::from).collect::<Vec<_>>())?
+            plans::run_interrupted(&steps.into_iter().map(usize::from).collect::<Vec<_>>())?
         }
-        Command::Year { prepare: true, .. } => year::prepare()?,
-        Command::Year { broken: true, seed, .. } => year::broken(seed)?,
-        Command::Year { by_hand: true, seed, .. } => year::by_hand(seed)?,
-        Command::Year { events, seed, .. } => year::run(events, seed)?,
+        Command::Year { prepare: true, .. } => year_of_events::prepare()?,
+        Command::Year { broken: true, seed, .. } => year_of_events::run_sabotage(seed)?,
+        Command::Year { by_hand: true, seed, .. } => year_of_events::run_interactive(seed)?,
+        Command::Year { events, seed, .. } => year_of_events::run(events, seed)?,
         Command::Disasters { only } => disasters::run(&only)?,
         Command::Bench { recovery: true, deaths, .. } => return bench::run(deaths).map(code),
         Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),
         Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(code),
         Command::Bench { failures: Some(only), deaths, .. } => return failures::run(deaths, &only).map(code),
-        Command::Bench { agent: true, .. } => return Ok(code(bench::eight()? & bench::parts()?)),
-        Command::Bench { host: true, deaths, .. } => return host::run(deaths).map(code),
+        Command::Bench { agent: true, .. } => {
+            return Ok(code(bench::measure_eight_hosts()? & bench::measure_many_parts()?));
+        }
+        Command::Bench { host: true, deaths, .. } => return host_resources::run(deaths).map(code),
         Command::Bench { pacemaker: true, deaths, .. } => pacemaker::run(deaths)?,
-        Command::Bench { witness: true, .. } => return bench::witness().map(code),
+        Command::Bench { witness: true, .. } => return bench::measure_witness().map(code),
         Command::Bench { deaths, devices, .. } => {
             let clusters = devices
                 || (bench::run(deaths)?
                     & clients::run(deaths)?
                     & hangs::run(deaths)?
                     & failures::run(deaths, &[])?
-                    & bench::eight()?
-                    & bench::parts()?
-                    & host::run(deaths)?
-                    & bench::witness()?);
-            let within = clusters & bench::devices()?;
+                    & bench::measure_eight_hosts()?
+                    & bench::measure_many_parts()?
+                    & host_resources::run(deaths)?
+                    & bench::measure_witness()?);
+            let within = clusters & bench::measure_devices()?;
             scsi::run()?;
             return Ok(code(within));
         }
         Command::Quiet { time, profile } => {
-            return quiet::run(&profile, time).map(code);
+            return quiet_run::run(&profile, time).map(code);
         }
         Command::List { choice, for_nextest } => list(&choice, for_nextest)?,
-        Command::Prepare(choice) => suite::run::prepare(&suite::chosen(&choice)?)?,
+        Command::Prepare(choice) => suite::run::prepare(&suite::selected_tests(&choice)?)?,
         Command::Record { commit: true } => {
-            println!("{}", suite::record::commits()?.first().during("a commit")?)
+            println!("{}", suite::results::commits()?.first().context("a commit")?)
         }
-        Command::Record { .. } => print!("{}", Record::read(&Record::path())?.summary(&suite::list()?)),
+        Command::Record { .. } => {
+            print!("{}", TestResults::read(&TestResults::path())?.summary(&suite::list()?))
+        }
         Command::Guests { names } => guests::checks::run(&names)?,
         Command::Images { machines: names, guests } => {
             machines::prepare(&names)?;
@@ -407,18 +413,18 @@ fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Play { name } => scenario::play(&name)?,
         Command::Up { hardware } => up(&hardware)?,
-        Command::Janitor { id } => cleanup::janitor(&id)?,
-        Command::Host { dir } => inside::main(&dir)?,
+        Command::Janitor { id } => cleanup::run_janitor(&id)?,
+        Command::Host { dir } => host_init::main(&dir)?,
         Command::Watchdog { dir } => watchdog::main(&dir)?,
-        Command::Chassis { dir, words } => bmc::chassis(&dir, &words)?,
+        Command::Chassis { dir, words } => bmc::run_chassis_command(&dir, &words)?,
         Command::Workload { name, order } => {
             return workload::main(&name, &order).map(|code| ExitCode::from(u8::try_from(code).unwrap_or(1)));
         }
         Command::FencePort { links } => {
-            return port::main(links).map(ExitCode::from);
+            return switch_ports::main(links).map(ExitCode::from);
         }
-        Command::Power { dir, order } if order == "on" => power::Machine::load(&dir)?.switch_on()?,
-        Command::Power { dir, .. } => power::Machine::load(&dir)?.switch_off()?,
+        Command::Power { dir, order } if order == "on" => power::LabMachine::load(&dir)?.switch_on()?,
+        Command::Power { dir, .. } => power::LabMachine::load(&dir)?.switch_off()?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -427,15 +433,15 @@ fn code(well: bool) -> ExitCode {
     if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn list(choice: &Choice, for_nextest: bool) -> Result<()> {
-    let record = Record::read(&Record::path())?;
+fn list(choice: &TestSelection, for_nextest: bool) -> Result<()> {
+    let record = TestResults::read(&TestResults::path())?;
     let mut out = std::io::stdout().lock();
-    for test in suite::chosen(choice)? {
-        let Label { tier, areas, weight, .. } = &test.label;
+    for test in suite::selected_tests(choice)? {
+        let TestLabel { tier, areas, weight, .. } = &test.label;
         let areas = areas.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let last = record.0.get(&test.name).map(ToString::to_string).unwrap_or_default();
         let line = format!("{:<40} {tier:<8} {weight:<7} {areas:<30} {last}", test.name);
-        let line = if for_nextest { test.weighed_name() } else { line };
+        let line = if for_nextest { test.name_with_weight() } else { line };
         // The reader, such as `head`, has enough.
         if writeln!(out, "{}", line.trim_end()).is_err() {
             break;
@@ -445,7 +451,7 @@ fn list(choice: &Choice, for_nextest: bool) -> Result<()> {
 }
 
 fn up(hardware: &std::path::Path) -> Result<()> {
-    let lab = Lab::build(&Hardware::read(hardware)?)?;
+    let lab = Lab::build(&LabHardware::read(hardware)?)?;
     println!("{}: interrupt to take it down", lab.dir.display());
     for (host, machine) in &lab.machines {
         println!("  {host}: nsenter --target {} --all --wdns=/", machine.init_pid()?);

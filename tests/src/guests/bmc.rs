@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Rack;
-use super::process::Process;
-use crate::lab::trouble::Result;
+use super::process::RackProcess;
+use crate::lab::error::Result;
 use crate::lab::wait;
 use crate::lab::{sensors, shell};
 
@@ -36,39 +36,44 @@ const DESCRIPTION: [u8; 56] = [
 
 /// A running BMC, of one guest at most.
 #[derive(Debug)]
-pub struct Bmc {
-    process: Process,
+pub struct GuestBmc {
+    process: RackProcess,
     lan: SocketAddrV4,
     system: u16,
     dir: PathBuf,
 }
 
-impl Bmc {
+impl GuestBmc {
     /// Starts a BMC with this GUID (32 hexadecimal digits), which `ipmi_sim` tells over the network alone.
     ///
     /// # Errors
     /// `ipmi_sim` (package openipmi) does not come up.
     pub fn start(rack: &Rack, name: &str, guid: &str) -> Result<Self> {
-        Self::start_at(rack, name, guid, SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.port()), "")
+        Self::start_at(rack, name, guid, SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.allocate_port()), "")
     }
 
-    /// Starts a BMC with a fake chassis, for a guest that is not wired to it. It reports what [`Bmc::set_powered`] or an order has set last.
+    /// Starts a BMC with a fake chassis, for a guest that is not wired to it. It reports what [`GuestBmc::set_powered`] or an order has set last.
     ///
     /// # Errors
-    /// As [`Bmc::start`].
+    /// As [`GuestBmc::start`].
     pub fn start_unwired(rack: &Rack, name: &str, guid: &str) -> Result<Self> {
         let (script, dir) = (concat!(env!("CARGO_MANIFEST_DIR"), "/peers/chassis.sh"), rack.dir().join(name));
         let chassis = format!("  chassis_control \"sh {script} {}\"\n", dir.display());
-        let bmc =
-            Self::start_at(rack, name, guid, SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.port()), &chassis)?;
+        let bmc = Self::start_at(
+            rack,
+            name,
+            guid,
+            SocketAddrV4::new(Ipv4Addr::LOCALHOST, rack.allocate_port()),
+            &chassis,
+        )?;
         bmc.set_powered(false).map(|()| bmc)
     }
 
     /// Starts a BMC at an address of its own and IPMI's own port, as a host's BMC has them. One of a rack.
     ///
     /// # Errors
-    /// As [`Bmc::start`].
-    pub fn start_apart(rack: &Rack, name: &str, guid: &str) -> Result<Self> {
+    /// As [`GuestBmc::start`].
+    pub fn start_with_own_address(rack: &Rack, name: &str, guid: &str) -> Result<Self> {
         shell::run(
             "ip",
             &["-n", &rack.netns(), "addr", "add", &format!("{}/32", OWN_ADDRESS.ip()), "dev", "lo"],
@@ -79,7 +84,7 @@ impl Bmc {
     fn start_at(rack: &Rack, name: &str, guid: &str, lan: SocketAddrV4, chassis: &str) -> Result<Self> {
         let dir = rack.dir().join(name);
         shell::make_dir(&dir.join("state"))?;
-        let system = rack.port();
+        let system = rack.allocate_port();
         // Asked by `ipmi_sim`, which then tells its host this address.
         let place = dir.join("place");
         shell::write(&place, &PLACE.replace("ADDRESS", &lan.ip().to_string()), 0o755)?;
@@ -110,12 +115,14 @@ impl Bmc {
         );
         shell::write(&dir.join("sim.emu"), &emu, 0o644)?;
         let arguments = ["-n", "-c", "lan.conf", "-f", "sim.emu", "-s", "state"].map(str::to_owned);
-        let mut process = Process::start(rack, name, &dir, "ipmi_sim", &arguments)?;
+        let mut process = RackProcess::start(rack, name, &dir, "ipmi_sim", &arguments)?;
         let inside = SocketAddrV4::new(Ipv4Addr::LOCALHOST, system);
-        let is_up = |process: &Process| process.is_open("udp", lan) && process.is_open("tcp", inside);
-        wait::until_quick(wait::deadline(START_LIMIT), || is_up(&process) || process.has_ended());
+        let is_up =
+            |process: &RackProcess| process.is_port_open("udp", lan) && process.is_port_open("tcp", inside);
+        wait::poll_quickly(wait::deadline(START_LIMIT), || is_up(&process) || process.has_ended());
         if process.has_ended() || !is_up(&process) {
-            return Err(process.said(format!("{name}: ipmi_sim (package openipmi) did not open its ports:")));
+            return Err(process
+                .error_with_output(format!("{name}: ipmi_sim (package openipmi) did not open its ports:")));
         }
         Ok(Self { process, lan, system, dir })
     }
@@ -126,7 +133,7 @@ impl Bmc {
         self.lan
     }
 
-    /// The UDP port of [`Bmc::address`].
+    /// The UDP port of [`GuestBmc::address`].
     #[must_use]
     pub fn port(&self) -> u16 {
         self.lan.port()
@@ -136,7 +143,7 @@ impl Bmc {
     ///
     /// # Errors
     /// The file that it reads cannot be written.
-    pub fn read(&self, raw: u8) -> Result<()> {
+    pub fn set_temperature(&self, raw: u8) -> Result<()> {
         shell::write(&self.dir.join(SENSOR), &format!("{raw}\n"), 0o644)
     }
 
@@ -144,7 +151,7 @@ impl Bmc {
     ///
     /// # Errors
     /// The file that it reads cannot be written.
-    pub fn sense(&self, sensor: &str, bits: u16) -> Result<()> {
+    pub fn set_sensor_states(&self, sensor: &str, bits: u16) -> Result<()> {
         shell::write(&self.dir.join(sensor), &format!("{bits}\n"), 0o644)
     }
 

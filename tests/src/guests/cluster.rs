@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Bmc, Guest, Hardware, Lio, Lun, Rack, bmc};
+use super::{GuestBmc, GuestHardware, LioArray, Lun, QemuGuest, Rack, bmc};
 use crate::lab::Binaries;
-use crate::lab::cluster::{Keys, NAME};
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::cluster::{LabKeys, NAME};
+use crate::lab::error::{Context, LabError, Result};
 
 /// The disk that they share.
 const LUN: Lun = Lun { serial: "f0000000000000000000000000000006" };
@@ -20,52 +20,52 @@ const RACK: &str = "10.0.2.2";
 /// Three emulated machines that start an agent each, on two processors.
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 
-/// A shell condition: see [`Cluster::settle`].
+/// A shell condition: see [`GuestCluster::await_ready`].
 const SETTLED: &str = "palisade status >/tmp/status && grep -q 'connected hosts: a, b, c ' /tmp/status && ! grep -q 'NOT \\| never' /tmp/status";
 
-/// What [`Cluster::start`] is made of, beside three hosts and a disk.
+/// What [`GuestCluster::start`] is made of, beside three hosts and a disk.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Plan {
+pub struct GuestClusterOptions {
     /// The storage's cut does not wait for the power to fail.
-    pub race: bool,
+    pub races_storage_and_power: bool,
     /// Each host reboots itself once it has a file `/run/bad`.
-    pub fences_itself: bool,
+    pub has_self_fencing: bool,
     /// Each host has a watchdog that proves it off. A bite ends its machine.
-    pub watchdog: bool,
+    pub has_watchdog: bool,
 }
 
 /// A running cluster: three hosts by themselves, and two workloads. `db` writes its host's name to the shared disk, over and over;
 /// `log` runs, and has nothing to do with the disk.
 #[derive(Debug)]
-pub struct Cluster<'a> {
+pub struct GuestCluster<'a> {
     rack: &'a Rack,
-    array: Lio,
-    plan: Plan,
-    keys: Keys,
-    bmcs: Vec<Bmc>,
-    guests: Vec<Option<Guest>>,
+    array: LioArray,
+    plan: GuestClusterOptions,
+    keys: LabKeys,
+    bmcs: Vec<GuestBmc>,
+    guests: Vec<Option<QemuGuest>>,
     /// How many guests were started: each needs a name of its own in the rack.
     started: usize,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> GuestCluster<'a> {
     /// Starts all of it, and waits until the hosts stand together and may act.
     ///
     /// # Errors
     /// A part does not come up.
-    pub fn start(rack: &'a Rack, plan: Plan) -> Result<Self> {
-        let array = Lio::start(rack, "array", &[LUN])?;
+    pub fn start(rack: &'a Rack, plan: GuestClusterOptions) -> Result<Self> {
+        let array = LioArray::start(rack, "array", &[LUN])?;
         let bmcs = HOSTS.iter().enumerate();
-        let bmcs = bmcs.map(|(id, name)| Bmc::start_unwired(rack, &format!("bmc-{name}"), &guid(id)));
+        let bmcs = bmcs.map(|(id, name)| GuestBmc::start_unwired(rack, &format!("bmc-{name}"), &guid(id)));
         let bmcs = bmcs.collect::<Result<Vec<_>>>()?;
         let guests = HOSTS.iter().map(|_| None).collect();
-        let mut cluster = Self { rack, array, plan, keys: Keys::fresh()?, bmcs, guests, started: 0 };
+        let mut cluster = Self { rack, array, plan, keys: LabKeys::generate()?, bmcs, guests, started: 0 };
         for name in HOSTS {
             cluster.switch_on(name)?;
             // The first host forms the cluster alone, so the workloads start there.
-            cluster.wait("a", SETTLE_LIMIT, "workload db status && workload log status")?;
+            cluster.wait_for("a", SETTLE_LIMIT, "workload db status && workload log status")?;
         }
-        cluster.settle()?;
+        cluster.await_ready()?;
         Ok(cluster)
     }
 
@@ -73,8 +73,8 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     /// A host is not taken in, or a device does not answer.
-    pub fn settle(&mut self) -> Result<()> {
-        HOSTS.iter().try_for_each(|name| self.wait(name, SETTLE_LIMIT, SETTLED))
+    pub fn await_ready(&mut self) -> Result<()> {
+        HOSTS.iter().try_for_each(|name| self.wait_for(name, SETTLE_LIMIT, SETTLED))
     }
 
     /// Pulls a host's plug, without a word to the other hosts.
@@ -83,7 +83,7 @@ impl<'a> Cluster<'a> {
     /// There is none of this name.
     pub fn switch_off(&mut self, name: &str) -> Result<()> {
         let id = id(name)?;
-        self.guests.get_mut(id).map(Option::take).map(drop).during(format!("the machine of {name}"))?;
+        self.guests.get_mut(id).map(Option::take).map(drop).context(format!("the machine of {name}"))?;
         self.bmc(name)?.set_powered(false)
     }
 
@@ -93,40 +93,40 @@ impl<'a> Cluster<'a> {
     /// It does not come up.
     pub fn switch_on(&mut self, name: &str) -> Result<()> {
         let id = id(name)?;
-        let mut hardware = Hardware::default();
-        hardware.device(["-uuid", &machine(id)]).lan(id).reaches_rack();
-        if self.plan.watchdog {
-            hardware.device(["-device", "i6300esb", "-action", "watchdog=poweroff"]);
+        let mut hardware = GuestHardware::default();
+        hardware.add_device(["-uuid", &machine(id)]).add_lan(id).add_rack_network();
+        if self.plan.has_watchdog {
+            hardware.add_device(["-device", "i6300esb", "-action", "watchdog=poweroff"]);
         }
         // The first one has two paths: both have to be cut.
         let paths = if id == 0 { 2 } else { 1 };
         for _ in 0..paths {
-            hardware.path(&self.array, 0, &format!("iqn.2026-11.lab:{name}"));
+            hardware.add_scsi_path(&self.array, 0, &format!("iqn.2026-11.lab:{name}"));
         }
-        let programs = Binaries::beside()?;
+        let programs = Binaries::find()?;
         hardware
             .files
-            .program(&programs.palisade, "/opt/palisade")?
-            .program(&programs.agent(), "/opt/palisade-agent")?
-            .program(Path::new("/bin/dd"), "/opt/dd")?;
+            .add_program(&programs.palisade, "/opt/palisade")?
+            .add_program(&programs.agent(), "/opt/palisade-agent")?
+            .add_program(Path::new("/bin/dd"), "/opt/dd")?;
         for (file, text) in [
             ("cluster.toml", self.file()?),
-            ("cluster.key", format!("{}\n", self.keys.cluster)),
+            ("cluster.key", format!("{}\n", self.keys.cluster_key)),
             ("bmc.pass", format!("{}\n", bmc::PASSWORD)),
         ] {
-            hardware.files.write(&format!("/etc/palisade/{file}"), text.as_bytes(), 0o600)?;
+            hardware.files.add_content(&format!("/etc/palisade/{file}"), text.as_bytes(), 0o600)?;
         }
-        hardware.files.copy(&super::scripts().join("workload"), "/opt/workload")?;
+        hardware.files.add_file(&super::scripts_dir().join("workload"), "/opt/workload")?;
         self.started += 1;
         self.bmc(name)?.set_powered(true)?;
-        let mut guest = Guest::start(self.rack, &format!("{name}-{}", self.started), hardware)?;
+        let mut guest = QemuGuest::start(self.rack, &format!("{name}-{}", self.started), hardware)?;
         guest.load_disks(paths)?;
-        guest.connect(name, &address(id))?;
+        guest.configure_network(name, &address(id))?;
         guest.run(
             "mkdir -p /var/lib/palisade /srv && mount -t cgroup2 cgroup /sys/fs/cgroup && \
              ip addr add 10.0.2.15/24 dev eth1 && ip link set eth1 up",
         )?;
-        if self.plan.watchdog {
+        if self.plan.has_watchdog {
             guest.run("modprobe i6300esb && test -c /dev/watchdog0")?;
         }
         guest.run("setsid palisade agent >/tmp/agent.log 2>&1 &")?;
@@ -139,22 +139,22 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     /// It has no power, or there is none of this name.
-    pub fn guest(&mut self, name: &str) -> Result<&mut Guest> {
+    pub fn guest(&mut self, name: &str) -> Result<&mut QemuGuest> {
         let id = id(name)?;
-        self.guests.get_mut(id).and_then(Option::as_mut).during(format!("the machine of {name}"))
+        self.guests.get_mut(id).and_then(Option::as_mut).context(format!("the machine of {name}"))
     }
 
     /// A host's BMC.
     ///
     /// # Errors
     /// There is none of this name.
-    pub fn bmc(&self, name: &str) -> Result<&Bmc> {
+    pub fn bmc(&self, name: &str) -> Result<&GuestBmc> {
         let id = id(name)?;
-        self.bmcs.get(id).during(format!("the BMC of {name}"))
+        self.bmcs.get(id).context(format!("the BMC of {name}"))
     }
 
     /// The array.
-    pub fn array(&mut self) -> &mut Lio {
+    pub fn array(&mut self) -> &mut LioArray {
         &mut self.array
     }
 
@@ -162,13 +162,13 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     /// It does not within `limit`.
-    pub fn wait(&mut self, name: &str, limit: Duration, condition: &str) -> Result<()> {
+    pub fn wait_for(&mut self, name: &str, limit: Duration, condition: &str) -> Result<()> {
         let guest = self.guest(name)?;
         guest.wait_for(limit, condition).map_err(|trouble| {
-            let words = guest.call(
+            let words = guest.try_run(
                 "palisade status; tail -n 5 /tmp/agent.log; tail -n 12 /var/lib/palisade/journal/*.jsonl",
             );
-            Trouble::new(format!("{trouble}\n{}", words.map(|words| words.text).unwrap_or_default()))
+            LabError::new(format!("{trouble}\n{}", words.map(|words| words.text).unwrap_or_default()))
         })
     }
 
@@ -191,15 +191,15 @@ impl<'a> Cluster<'a> {
                 address(id),
                 bmc::USER,
                 guid(id),
-                self.plan.race
+                self.plan.races_storage_and_power
             );
         }
-        if self.plan.watchdog {
+        if self.plan.has_watchdog {
             file.push_str(
                 "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\nnever_paused = true\n\n",
             );
         }
-        if self.plan.fences_itself {
+        if self.plan.has_self_fencing {
             file.push_str(
                 "[[probe]]\nname = \"memory\"\nkind = \"command\"\ncommand = [\"/bin/sh\", \"-c\", \"test ! -e /run/bad || exit 2\"]\n\
                  every = \"1s\"\non_failure = \"fence\"\n\n",
@@ -220,7 +220,7 @@ impl<'a> Cluster<'a> {
 }
 
 fn id(name: &str) -> Result<usize> {
-    HOSTS.iter().position(|known| *known == name).during(format!("a host {name}"))
+    HOSTS.iter().position(|known| *known == name).context(format!("a host {name}"))
 }
 
 /// The address of a host on the wire between them.

@@ -1,7 +1,7 @@
 //! A storage array: a guest whose kernel (LIO) serves disks in its memory by iSCSI, with real persistent reservations.
 
-use super::{Guest, Hardware, Rack};
-use crate::lab::trouble::{Context, Result, Trouble};
+use super::{GuestHardware, QemuGuest, Rack};
+use crate::lab::error::{Context, LabError, Result};
 
 /// Where initiators find the target in the guest.
 const ISCSI_PORT: u16 = 3260;
@@ -27,41 +27,41 @@ impl Lun {
 
 /// A running array.
 #[derive(Debug)]
-pub struct Lio {
-    guest: Guest,
+pub struct LioArray {
+    guest: QemuGuest,
     port: u16,
 }
 
-impl Lio {
+impl LioArray {
     /// Starts an array with these logical units of 16 MiB each, numbered from 0. Every initiator may log in, write and reserve.
     ///
     /// # Errors
     /// The guest does not come up, or its kernel refuses the disks.
     pub fn start(rack: &Rack, name: &str, luns: &[Lun]) -> Result<Self> {
-        Self::start_with(rack, name, luns, Hardware::default())
+        Self::start_with(rack, name, luns, GuestHardware::default())
     }
 
-    /// As [`Lio::start`], on a machine that has more.
+    /// As [`LioArray::start`], on a machine that has more.
     ///
     /// # Errors
     /// The guest does not come up, or its kernel refuses the disks.
-    pub fn start_with(rack: &Rack, name: &str, luns: &[Lun], mut hardware: Hardware) -> Result<Self> {
+    pub fn start_with(rack: &Rack, name: &str, luns: &[Lun], mut hardware: GuestHardware) -> Result<Self> {
         for lun in luns {
             let digits = lun.serial.len();
             let hexadecimal = lun.serial.chars().all(|digit| matches!(digit, '0'..='9' | 'a'..='f'));
             if !(SERIAL_DIGITS..=32).contains(&digits) || !hexadecimal {
                 let what = format!("serial {}: want 25 to 32 lower-case hexadecimal digits", lun.serial);
-                return Err(Trouble::new(what));
+                return Err(LabError::new(what));
             }
         }
-        hardware.forward = Some(ISCSI_PORT);
-        let mut guest = Guest::start(rack, name, hardware)?;
+        hardware.forwarded_port = Some(ISCSI_PORT);
+        let mut guest = QemuGuest::start(rack, name, hardware)?;
         guest.run("modprobe virtio_pci && modprobe virtio_net && ip link set eth0 up && ip addr add 10.0.2.15/24 dev eth0")?;
         guest.run(&format!("modprobe brd rd_nr={} rd_size=16384", luns.len()))?;
         let disks: Vec<String> =
             luns.iter().enumerate().map(|(number, lun)| format!("/dev/ram{number}={}", lun.serial)).collect();
         guest.run(&format!("sh /lib/guest/lio {IQN} {}", disks.join(" ")))?;
-        let port = guest.port().during("the array's port")?;
+        let port = guest.forwarded_port().context("the array's port")?;
         Ok(Self { guest, port })
     }
 
@@ -94,7 +94,7 @@ impl Lio {
     }
 
     /// The guest that it is.
-    pub fn guest(&mut self) -> &mut Guest {
+    pub fn guest(&mut self) -> &mut QemuGuest {
         &mut self.guest
     }
 }

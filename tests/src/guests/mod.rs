@@ -4,51 +4,51 @@
 //! A rack has a network namespace with nothing in it but loopback: all that is in the rack meets there, and nothing leaves it. A
 //! guest's time is its own: it stands still while QEMU is stopped, and a watchdog of a guest with it.
 
+pub mod binaries;
 pub mod bmc;
-pub mod built;
 pub mod checks;
 pub mod cluster;
-pub mod files;
 pub mod guest;
+pub mod initramfs;
+mod line_socket;
 pub mod lio;
 pub mod nvmet;
 mod process;
 pub mod qmp;
 pub mod redfish;
 pub mod sshd;
-mod wire;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use crate::lab::cleanup;
-use crate::lab::shell::{self, Finished};
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::shell::{self, CommandOutput};
 
-pub use self::bmc::Bmc;
-pub use self::files::Files;
-pub use self::guest::{Guest, Hardware};
-pub use self::lio::{Lio, Lun};
-pub use self::nvmet::{Nvmet, Space};
-pub use self::redfish::Redfish;
+pub use self::bmc::GuestBmc;
+pub use self::guest::{GuestHardware, QemuGuest};
+pub use self::initramfs::InitramfsFiles;
+pub use self::lio::{LioArray, Lun};
+pub use self::nvmet::{NvmetArray, NvmetNamespace};
+pub use self::redfish::RedfishEmulator;
 pub use self::sshd::Sshd;
 
 /// Building an image downloads some 70 MB when it is done for the first time.
 const BUILD_LIMIT: Duration = Duration::from_secs(1800);
 /// The first port of a rack's loopback that is given away.
 const FIRST_PORT: u16 = 10_000;
-/// Where guests on one wire meet ([`Hardware::lan`]).
+/// Where guests on one wire meet ([`GuestHardware::add_lan`]).
 const WIRES: &str = "230.0.0.0/8";
 
 /// The folder with the scripts that the image is made of.
-pub(crate) fn scripts() -> PathBuf {
+pub(crate) fn scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("guests")
 }
 
 /// Which of Debian's kernels a guest boots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Kernel {
+pub enum GuestKernel {
     /// That of Debian 12, as hosts have it.
     #[default]
     Stable,
@@ -56,7 +56,7 @@ pub enum Kernel {
     Backport,
 }
 
-impl Kernel {
+impl GuestKernel {
     fn name(self) -> &'static str {
         match self {
             Self::Stable => "stable",
@@ -81,16 +81,16 @@ impl Rack {
         for (program, package) in
             [("qemu-system-x86_64", "qemu-system-x86"), ("xz", "xz-utils"), ("zstd", "zstd")]
         {
-            shell::call(program, &["--version"]).ok().filter(|done| done.code == Some(0)).during(format!(
-                "{program} (package {package}; `sh tests/setup.sh` installs what is missing)"
-            ))?;
+            shell::try_run(program, &["--version"]).ok().filter(|done| done.exit_code == Some(0)).context(
+                format!("{program} (package {package}; `sh tests/setup.sh` installs what is missing)"),
+            )?;
         }
-        let id = cleanup::claim()?;
+        let id = cleanup::allocate_id()?;
         let rack = Self { id, next_port: AtomicU16::new(FIRST_PORT) };
         shell::make_dir(&rack.dir())?;
-        shell::feed("ip", &["-batch", "-"], &format!("netns add {}\n", rack.netns()))?;
+        shell::run_with_input("ip", &["-batch", "-"], &format!("netns add {}\n", rack.netns()))?;
         let up = format!("link set lo up\nlink set lo multicast on\nroute add {WIRES} dev lo\n");
-        shell::feed("ip", &["-n", &rack.netns(), "-batch", "-"], &up)?;
+        shell::run_with_input("ip", &["-n", &rack.netns(), "-batch", "-"], &up)?;
         Ok(rack)
     }
 
@@ -104,8 +104,13 @@ impl Rack {
     ///
     /// # Errors
     /// The program could not be started.
-    pub fn call_within(&self, limit: Duration, program: &str, arguments: &[&str]) -> Result<Finished> {
-        shell::call_within(limit, "nsenter", &[&[&self.inside(), program], arguments].concat())
+    pub fn try_run_within(
+        &self,
+        limit: Duration,
+        program: &str,
+        arguments: &[&str],
+    ) -> Result<CommandOutput> {
+        shell::try_run_within(limit, "nsenter", &[&[&self.nsenter_argument(), program], arguments].concat())
     }
 
     /// Runs a program that reaches what is in the rack and has to succeed, and gives its words.
@@ -113,20 +118,20 @@ impl Rack {
     /// # Errors
     /// It could not be started, or its exit code was not 0.
     pub fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        shell::run("nsenter", &[&[self.inside().as_str(), program], arguments].concat())
+        shell::run("nsenter", &[&[self.nsenter_argument().as_str(), program], arguments].concat())
     }
 
     /// Where a kernel and its initramfs are. Builds them if they are not there or their scripts changed.
     ///
     /// # Errors
     /// They cannot be built.
-    fn image(kernel: Kernel) -> Result<PathBuf> {
-        let dir = crate::kept().join("guests");
-        let script = scripts().join("build.sh").display().to_string();
+    fn ensure_image(kernel: GuestKernel) -> Result<PathBuf> {
+        let dir = crate::persistent_dir().join("guests");
+        let script = scripts_dir().join("build.sh").display().to_string();
         let arguments = [script.as_str(), &dir.display().to_string(), kernel.name()];
-        let built = shell::call_within(BUILD_LIMIT, "sh", &arguments)?;
-        if built.code != Some(0) {
-            return Err(Trouble::new(format!("{script}: {}", built.text.trim())));
+        let built = shell::try_run_within(BUILD_LIMIT, "sh", &arguments)?;
+        if built.exit_code != Some(0) {
+            return Err(LabError::new(format!("{script}: {}", built.text.trim())));
         }
         Ok(dir.join(kernel.name()))
     }
@@ -136,12 +141,12 @@ impl Rack {
     }
 
     /// What tells `nsenter` to go in.
-    fn inside(&self) -> String {
+    fn nsenter_argument(&self) -> String {
         format!("--net=/run/netns/{}", self.netns())
     }
 
     /// A port of its loopback that nobody has yet.
-    fn port(&self) -> u16 {
+    fn allocate_port(&self) -> u16 {
         self.next_port.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -152,6 +157,6 @@ impl Rack {
 
 impl Drop for Rack {
     fn drop(&mut self) {
-        cleanup::release(&self.id);
+        cleanup::remove_lab(&self.id);
     }
 }

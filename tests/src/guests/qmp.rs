@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::wire::Wire;
-use crate::lab::trouble::{Context, Result, Trouble};
+use super::line_socket::LineSocket;
+use crate::lab::error::{Context, LabError, Result};
 use crate::lab::wait;
 
 /// The monitor answers within milliseconds, unless the machine is busy.
@@ -15,17 +15,17 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 
 /// A connected monitor.
 #[derive(Debug)]
-pub struct Qmp {
-    wire: Wire,
+pub struct QmpClient {
+    wire: LineSocket,
     events: VecDeque<Value>,
 }
 
-impl Qmp {
+impl QmpClient {
     /// Says hello on a monitor that has just connected.
-    pub(super) fn greet(stream: UnixStream) -> Result<Self> {
-        let mut qmp = Self { wire: Wire::new(stream), events: VecDeque::new() };
-        qmp.next(wait::deadline(ANSWER_LIMIT))?.during("QMP: the greeting")?;
-        qmp.order("qmp_capabilities", &json!({}))?;
+    pub(super) fn handshake(stream: UnixStream) -> Result<Self> {
+        let mut qmp = Self { wire: LineSocket::new(stream), events: VecDeque::new() };
+        qmp.next(wait::deadline(ANSWER_LIMIT))?.context("QMP: the greeting")?;
+        qmp.execute("qmp_capabilities", &json!({}))?;
         Ok(qmp)
     }
 
@@ -33,13 +33,13 @@ impl Qmp {
     ///
     /// # Errors
     /// QEMU refuses it, does not answer, or has ended.
-    pub fn order(&mut self, name: &str, arguments: &Value) -> Result<Value> {
-        self.wire.send(&json!({ "execute": name, "arguments": arguments }).to_string()).during(name)?;
+    pub fn execute(&mut self, name: &str, arguments: &Value) -> Result<Value> {
+        self.wire.send(&json!({ "execute": name, "arguments": arguments }).to_string()).context(name)?;
         let deadline = wait::deadline(ANSWER_LIMIT);
         loop {
-            let mut word = self.next(deadline).during(name)?.during(format!("QMP: an answer to {name}"))?;
+            let mut word = self.next(deadline).context(name)?.context(format!("QMP: an answer to {name}"))?;
             if let Some(error) = word.get("error") {
-                return Err(Trouble::new(format!("QMP: {name}: {error}")));
+                return Err(LabError::new(format!("QMP: {name}: {error}")));
             }
             if let Some(answer) = word.get_mut("return") {
                 return Ok(answer.take());
@@ -53,12 +53,12 @@ impl Qmp {
     ///
     /// # Errors
     /// QEMU has ended.
-    pub fn event(&mut self, name: &str, limit: Duration) -> Result<Option<Value>> {
+    pub fn await_event(&mut self, name: &str, limit: Duration) -> Result<Option<Value>> {
         let deadline = Instant::now() + limit;
         loop {
             let word = match self.events.pop_front() {
                 Some(word) => word,
-                None => match self.next(deadline).during(format!("waiting for the event {name}"))? {
+                None => match self.next(deadline).context(format!("waiting for the event {name}"))? {
                     Some(word) => word,
                     None => return Ok(None),
                 },
@@ -70,7 +70,7 @@ impl Qmp {
     }
 
     fn next(&mut self, deadline: Instant) -> Result<Option<Value>> {
-        let Some(line) = self.wire.line(deadline)? else { return Ok(None) };
-        serde_json::from_str(&line).during(format!("QMP: {line}")).map(Some)
+        let Some(line) = self.wire.read_line(deadline)? else { return Ok(None) };
+        serde_json::from_str(&line).context(format!("QMP: {line}")).map(Some)
     }
 }

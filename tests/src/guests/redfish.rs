@@ -4,10 +4,10 @@ use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::process::Process;
-use super::{Bmc, Rack};
+use super::process::RackProcess;
+use super::{GuestBmc, Rack};
+use crate::lab::error::{LabError, Result};
 use crate::lab::shell;
-use crate::lab::trouble::{Result, Trouble};
 use crate::lab::wait;
 
 /// The name to log in with.
@@ -23,17 +23,17 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 
 /// A running service, with a certificate that it has signed itself.
 #[derive(Debug)]
-pub struct Redfish {
-    process: Process,
+pub struct RedfishEmulator {
+    process: RackProcess,
     address: SocketAddrV4,
 }
 
-impl Redfish {
-    /// Starts the service of this BMC, whose one system has this UUID. It takes requests after [`Redfish::wait`].
+impl RedfishEmulator {
+    /// Starts the service of this BMC, whose one system has this UUID. It takes requests after [`RedfishEmulator::await_ready`].
     ///
     /// # Errors
     /// openssl or the emulator is missing.
-    pub fn start(rack: &Rack, bmc: &Bmc, uuid: &str) -> Result<Self> {
+    pub fn start(rack: &Rack, bmc: &GuestBmc, uuid: &str) -> Result<Self> {
         let folder = rack.dir().join("redfish");
         shell::make_dir(&folder)?;
         let (dir, address) = (folder.display(), SocketAddrV4::new(*bmc.address().ip(), PORT));
@@ -51,29 +51,29 @@ impl Redfish {
         );
         shell::write(&folder.join("config"), &config, 0o644)?;
         let venv = std::env::var_os("PALISADE_PEERS_VENV").map(PathBuf::from);
-        let program = venv.unwrap_or_else(|| crate::kept().join("venv")).join("bin/sushy-emulator");
+        let program = venv.unwrap_or_else(|| crate::persistent_dir().join("venv")).join("bin/sushy-emulator");
         if !program.exists() {
-            return Err(Trouble::new(format!(
+            return Err(LabError::new(format!(
                 "{} is missing: run tests/peers/install.sh",
                 program.display()
             )));
         }
         let words = [&program.display().to_string(), "--fake", "--config", "config"].map(str::to_owned);
-        Ok(Self { process: Process::start(rack, "redfish", &folder, "env", &words)?, address })
+        Ok(Self { process: RackProcess::start(rack, "redfish", &folder, "env", &words)?, address })
     }
 
     /// Waits until it takes requests.
     ///
     /// # Errors
     /// It does not come up.
-    pub fn wait(&mut self) -> Result<()> {
+    pub fn await_ready(&mut self) -> Result<()> {
         let (process, address) = (&mut self.process, self.address);
-        wait::until_quick(wait::deadline(START_LIMIT), || {
-            process.is_open("tcp", address) || process.has_ended()
+        wait::poll_quickly(wait::deadline(START_LIMIT), || {
+            process.is_port_open("tcp", address) || process.has_ended()
         });
-        if process.is_open("tcp", address) {
+        if process.is_port_open("tcp", address) {
             return Ok(());
         }
-        Err(self.process.said(format!("sushy-emulator did not open {address}:")))
+        Err(self.process.error_with_output(format!("sushy-emulator did not open {address}:")))
     }
 }

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Guest, Hardware, Rack};
+use super::{GuestHardware, QemuGuest, Rack};
+use crate::lab::error::{Context, Result};
 use crate::lab::shell;
-use crate::lab::trouble::{Context, Result};
 
 /// Programs of a host beside busybox's, which are found first.
 const PROGRAMS: [&str; 7] = ["cat", "find", "ln", "mkdir", "readlink", "rm", "rmdir"];
@@ -25,35 +25,40 @@ impl Sshd {
     ///
     /// # Errors
     /// A program is missing, or no key can be made.
-    pub fn install(rack: &Rack, hardware: &mut Hardware) -> Result<Self> {
-        let (port, folder) = (rack.port(), rack.dir().join("login"));
+    pub fn install(rack: &Rack, hardware: &mut GuestHardware) -> Result<Self> {
+        let (port, folder) = (rack.allocate_port(), rack.dir().join("login"));
         shell::make_dir(&folder)?;
         let path = |name: &str| folder.join(name).display().to_string();
         for key in ["id", "host_key"] {
             shell::run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-C", "", "-f", &path(key)])
-                .during("ssh-keygen (package openssh-client)")?;
+                .context("ssh-keygen (package openssh-client)")?;
         }
         let host_key = shell::read(&folder.join("host_key.pub"))?;
         shell::write(&folder.join("known_hosts"), &format!("[127.0.0.1]:{port} {host_key}"), 0o600)?;
 
         let files = &mut hardware.files;
         let way_out = "`sh tests/setup.sh` installs what is missing";
-        files.program(Path::new("/usr/sbin/sshd"), "/usr/sbin/sshd").during(way_out)?;
+        files.add_program(Path::new("/usr/sbin/sshd"), "/usr/sbin/sshd").context(way_out)?;
         // Not busybox's, which would take its own programs for all others.
-        files.program(Path::new("/bin/sh"), "/usr/bin/sh").during(way_out)?;
+        files.add_program(Path::new("/bin/sh"), "/usr/bin/sh").context(way_out)?;
         for program in PROGRAMS {
             files
-                .program(&Path::new("/usr/bin").join(program), &format!("/usr/bin/{program}"))
-                .during(way_out)?;
+                .add_program(&Path::new("/usr/bin").join(program), &format!("/usr/bin/{program}"))
+                .context(way_out)?;
         }
-        files.copy(&folder.join("host_key"), "/etc/ssh/host_key")?;
-        files.copy(&folder.join("id.pub"), "/etc/ssh/authorized_keys")?;
-        files.write("/etc/ssh/sshd_config", CONFIG.as_bytes(), 0o644)?;
-        files.write("/etc/passwd", ACCOUNTS.as_bytes(), 0o644)?;
-        files.write("/etc/group", b"root:x:0:\n", 0o644)?;
+        files.add_file(&folder.join("host_key"), "/etc/ssh/host_key")?;
+        files.add_file(&folder.join("id.pub"), "/etc/ssh/authorized_keys")?;
+        files.add_content("/etc/ssh/sshd_config", CONFIG.as_bytes(), 0o644)?;
+        files.add_content("/etc/passwd", ACCOUNTS.as_bytes(), 0o644)?;
+        files.add_content("/etc/group", b"root:x:0:\n", 0o644)?;
         let network = format!("user,id=login,restrict=on,net=10.0.3.0/24,hostfwd=tcp:127.0.0.1:{port}-:22");
         // Cards are numbered by their place: this one comes after all that have none of their own.
-        hardware.device(["-netdev", &network, "-device", "virtio-net-pci,netdev=login,romfile=,addr=0x1c"]);
+        hardware.add_device([
+            "-netdev",
+            &network,
+            "-device",
+            "virtio-net-pci,netdev=login,romfile=,addr=0x1c",
+        ]);
         Ok(Self { port, folder })
     }
 
@@ -61,7 +66,7 @@ impl Sshd {
     ///
     /// # Errors
     /// It does not start.
-    pub fn start(&self, guest: &mut Guest, card: &str) -> Result<()> {
+    pub fn start(&self, guest: &mut QemuGuest, card: &str) -> Result<()> {
         guest.run(&format!(
             "mkdir -p /run/sshd && ip link set {card} up && ip addr add 10.0.3.15/24 dev {card} && /usr/sbin/sshd -r"
         ))?;

@@ -6,7 +6,7 @@ const UNITS: [&str; 9] = ["ms", "s", "min", "h", "B", "bytes", "KiB", "MiB", "Gi
 const NUMBER: &str = "0";
 
 /// What a terminal shows after it has received this.
-pub(super) fn screen(received: &str) -> String {
+pub(super) fn render_screen(received: &str) -> String {
     let mut pieces = received.split("\x1b[");
     let mut plain = pieces.next().unwrap_or_default().to_owned();
     plain.extend(
@@ -17,7 +17,7 @@ pub(super) fn screen(received: &str) -> String {
 }
 
 /// Whether both have the same words, apart from numbers. A line `...` of the page stands for any words.
-pub(super) fn reads_like(screen: &str, shown: &str) -> bool {
+pub(super) fn matches_page(screen: &str, shown: &str) -> bool {
     let lines: Vec<&str> = shown.lines().collect();
     let runs: Vec<String> = lines.split(|line| *line == "...").map(|run| words(&run.join("\n"))).collect();
     let screen = words(screen);
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn only_numbers_and_left_out_lines_may_differ() {
-        let screen = screen("copying\r\x1b[Kweb runs on a\r\nafter 1 min 2 s\r\nweb answers\r\n");
+        let screen = render_screen("copying\r\x1b[Kweb runs on a\r\nafter 1 min 2 s\r\nweb answers\r\n");
         for (shown, is_alike) in [
             ("web runs on a\nafter 80 ms\nweb answers\n", true),
             ("...\nafter 3 s\n...\n", true),
@@ -61,7 +61,7 @@ mod tests {
             ("...\nweb answer\n...\n", false),
             ("", false),
         ] {
-            assert_eq!(reads_like(&screen, shown), is_alike, "{shown}");
+            assert_eq!(matches_page(&screen, shown), is_alike, "{shown}");
         }
     }
 }

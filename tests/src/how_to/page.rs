@@ -7,11 +7,11 @@ pub(super) struct Instruction {
     pub(super) host: String,
     pub(super) command: String,
     /// The place of its output in the page.
-    pub(super) output: Range<usize>,
+    pub(super) output_range: Range<usize>,
 }
 
 /// The instructions between this heading and the next one.
-pub(super) fn section(page: &str, heading: &str) -> Vec<Instruction> {
+pub(super) fn parse_section(page: &str, heading: &str) -> Vec<Instruction> {
     const FENCE: &str = "```";
     let mut instructions = Vec::new();
     let mut is_inside = false;
@@ -39,15 +39,15 @@ fn commands(block: &str, mut offset: usize) -> Vec<Instruction> {
         let line = line.trim_end();
         if let Some(last) = instructions.last_mut().filter(|last| is_unfinished(&last.command)) {
             last.command += &format!("\n{line}");
-            last.output = offset..offset;
+            last.output_range = offset..offset;
         } else if let Some((host, command)) = line.split_once("# ").filter(|(host, _)| is_host(host)) {
             instructions.push(Instruction {
                 host: host.to_owned(),
                 command: command.to_owned(),
-                output: offset..offset,
+                output_range: offset..offset,
             });
         } else if let Some(last) = instructions.last_mut() {
-            last.output.end = offset;
+            last.output_range.end = offset;
         }
     }
     instructions
@@ -69,7 +69,7 @@ fn appendix(block: &str, offset: usize) -> Option<Vec<Instruction>> {
     let on = |host: &str| Instruction {
         host: host.to_owned(),
         command: format!("cat >>{file} <<'END'\n\n{lines}END"),
-        output: offset..offset,
+        output_range: offset..offset,
     };
     Some(hosts.split(" and ").map(on).collect())
 }
@@ -82,9 +82,9 @@ mod tests {
     fn a_section_has_only_its_own_commands() {
         let page = "# One\n```console\na# no\n```\n## Two\n```toml\n# Append to /f on b\nx = 1\n```\n```toml\n# Shown\n```\n\
             ```console\na# ls \\\n  /\nbin\n# etc\nb# cat <<'END'\nc# text\nEND\n```\n### Three\n```console\na# no\n```\n";
-        let found = section(page, "Two");
+        let found = parse_section(page, "Two");
         let found: Vec<_> =
-            found.iter().map(|one| [&*one.host, &*one.command, &page[one.output.clone()]]).collect();
+            found.iter().map(|one| [&*one.host, &*one.command, &page[one.output_range.clone()]]).collect();
         let expected = [
             ["b", "cat >>/f <<'END'\n\nx = 1\nEND", ""],
             ["a", "ls \\\n  /", "bin\n# etc\n"],

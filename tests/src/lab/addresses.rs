@@ -5,7 +5,7 @@
 //! too. What does not reach this port, because a port of the switch is closed, reaches no client either.
 
 mod holders;
-mod inquiry;
+mod prober;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,14 +18,14 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns};
 
-pub use self::holders::Mac;
-use self::holders::{Holders, Word};
-use self::inquiry::Inquiry;
-use super::hardware::{Hardware, Workload};
+pub use self::holders::EthernetAddress;
+use self::holders::{AddressAnnouncement, AddressHolders};
+use self::prober::AddressProber;
+use super::error::{Context, LabError, Result};
+use super::hardware::{LabHardware, LabWorkload};
 use super::lock;
-use super::network::{self, Network};
-use super::trouble::{Context, Result, Trouble};
-use super::workload::Run;
+use super::network::{self, LabNetwork};
+use super::workload::WorkloadRun;
 
 /// Between two questions. A machine that takes an address tells everybody, and then the lab asks at once.
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -34,7 +34,7 @@ const HEARD_WITHIN_MS: u64 = 5000;
 
 /// A running watch. Its thread ends soon after it is dropped.
 #[derive(Debug)]
-pub struct Watch {
+pub struct AddressWatcher {
     heard: Arc<Mutex<Heard>>,
     ends: Arc<AtomicBool>,
 }
@@ -42,31 +42,31 @@ pub struct Watch {
 /// What the network has said.
 #[derive(Debug, Default)]
 struct Heard {
-    holders: BTreeMap<IpAddr, Holders>,
+    holders: BTreeMap<IpAddr, AddressHolders>,
     /// Why nothing is heard any more.
-    failure: Option<Trouble>,
+    failure: Option<LabError>,
 }
 
-impl Watch {
+impl AddressWatcher {
     /// Watches the addresses of all workloads.
     ///
     /// # Errors
     /// There is no network namespace for clients, or the thread cannot be started.
-    pub fn start(network: &Network, hardware: &Hardware) -> Result<Self> {
+    pub fn start(network: &LabNetwork, hardware: &LabHardware) -> Result<Self> {
         let addresses: Vec<IpAddr> = hardware.all_addresses().collect();
-        let path = format!("/run/netns/{}", network.netns(network::CLIENT));
-        let netns = File::open(&path).during(&path)?;
+        let path = format!("/run/netns/{}", network.netns(network::CLIENT_MACHINE));
+        let netns = File::open(&path).context(&path)?;
         let (heard, ends) = (Arc::<Mutex<Heard>>::default(), Arc::new(AtomicBool::new(false)));
         let work = {
             let (heard, ends) = (Arc::clone(&heard), Arc::clone(&ends));
             move || {
                 // This thread alone moves there.
-                let moved = setns(netns, CloneFlags::CLONE_NEWNET).during(&path);
+                let moved = setns(netns, CloneFlags::CLONE_NEWNET).context(&path);
                 let ended = moved.and_then(|()| listen(&addresses, &heard, &ends));
                 lock(&heard).failure = ended.err();
             }
         };
-        std::thread::Builder::new().name("addresses".into()).spawn(work).during("a thread")?;
+        std::thread::Builder::new().name("addresses".into()).spawn(work).context("a thread")?;
         Ok(Self { heard, ends })
     }
 
@@ -74,22 +74,23 @@ impl Watch {
     ///
     /// # Errors
     /// Two machines had it, or nothing was heard.
-    pub fn check_all(&self, hardware: &Hardware) -> Result<()> {
+    pub fn check_all(&self, hardware: &LabHardware) -> Result<()> {
         let heard = lock(&self.heard);
         if let Some(failure) = &heard.failure {
-            return Err(Trouble::new(format!("nothing was heard of the addresses: {failure}")));
+            return Err(LabError::new(format!("nothing was heard of the addresses: {failure}")));
         }
-        let mut held = heard.holders.iter().filter_map(|(ip, holders)| Some((ip, holders.both()?)));
+        let mut held =
+            heard.holders.iter().filter_map(|(ip, holders)| Some((ip, holders.simultaneous_holders()?)));
         if let Some((ip, (one, other))) = held.next() {
             let (one, other) = (told(hardware, &one), told(hardware, &other));
-            return Err(Trouble::new(format!(
+            return Err(LabError::new(format!(
                 "two machines had the address {ip} at the same time: {one} and {other}"
             )));
         }
         let was_held =
-            |ip: &&IpAddr| heard.holders.get(*ip).is_some_and(|holders| !holders.changes().is_empty());
+            |ip: &&IpAddr| heard.holders.get(*ip).is_some_and(|holders| !holders.holder_changes().is_empty());
         match hardware.addresses.iter().find(|ip| !was_held(ip)) {
-            Some(ip) => Err(Trouble::new(format!("no machine ever answered for the address {ip}"))),
+            Some(ip) => Err(LabError::new(format!("no machine ever answered for the address {ip}"))),
             None => Ok(()),
         }
     }
@@ -98,21 +99,22 @@ impl Watch {
     ///
     /// # Errors
     /// They are not, or no machine had it.
-    pub fn check(&self, hardware: &Hardware, workload: &Workload, runs: &[Run]) -> Result<()> {
+    pub fn check(&self, hardware: &LabHardware, workload: &LabWorkload, runs: &[WorkloadRun]) -> Result<()> {
         let Some(ip) = workload.ip() else { return Ok(()) };
         let holders = lock(&self.heard).holders.get(&ip).cloned().unwrap_or_default();
-        let name = |word: Word| told(hardware, &word);
+        let name = |word: AddressAnnouncement| told(hardware, &word);
         let of = format!("the address {ip} of workload {}", workload.name);
-        if let Some((other, again)) = holders.returned(|mac| network::host_with(hardware, mac), runs) {
+        if let Some((other, again)) = holders.stale_holder(|mac| network::host_with_mac(hardware, mac), runs)
+        {
             let (other, again) = (name(other), name(again));
-            return Err(Trouble::new(format!(
+            return Err(LabError::new(format!(
                 "{again} has {of} again without a new start of the workload, after {other} had taken it over"
             )));
         }
         // Otherwise, this check could pass because the lab is deaf.
-        let ran_long = runs.iter().any(|run| run.last_ms - run.first_ms > HEARD_WITHIN_MS);
-        if ran_long && holders.changes().is_empty() {
-            return Err(Trouble::new(format!(
+        let ran_long = runs.iter().any(|run| run.last_line_at_ms - run.first_line_at_ms > HEARD_WITHIN_MS);
+        if ran_long && holders.holder_changes().is_empty() {
+            return Err(LabError::new(format!(
                 "no machine ever answered for {of}, although the workload ran"
             )));
         }
@@ -123,22 +125,24 @@ impl Watch {
     ///
     /// # Errors
     /// No machine has answered for the address yet, or another one was the last to do so.
-    pub fn leads_to(&self, hardware: &Hardware, workload: &Workload, host: &str) -> Result<()> {
+    pub fn check_leads_to(&self, hardware: &LabHardware, workload: &LabWorkload, host: &str) -> Result<()> {
         let Some(ip) = workload.ip() else { return Ok(()) };
-        let last = lock(&self.heard).holders.get(&ip).and_then(|holders| holders.changes().last().copied());
-        let has_it = last.and_then(|word| network::host_with(hardware, word.from)) == Some(host);
+        let last =
+            lock(&self.heard).holders.get(&ip).and_then(|holders| holders.holder_changes().last().copied());
+        let has_it = last.and_then(|word| network::host_with_mac(hardware, word.sender)) == Some(host);
         let other = || last.map_or_else(|| "no machine".to_owned(), |word| told(hardware, &word));
         has_it
             .then_some(())
-            .ok_or_else(|| Trouble::new(format!("{host} does not have {ip}, but {}", other())))
+            .ok_or_else(|| LabError::new(format!("{host} does not have {ip}, but {}", other())))
     }
 
     /// Which machines had each address, one after another, for the person who reads about a failure.
     #[must_use]
-    pub fn story(&self, hardware: &Hardware) -> String {
+    pub fn describe_holders(&self, hardware: &LabHardware) -> String {
         let heard = lock(&self.heard);
-        let of = |(ip, holders): (&IpAddr, &Holders)| {
-            let had: String = holders.changes().iter().map(|word| told(hardware, word) + "\n").collect();
+        let of = |(ip, holders): (&IpAddr, &AddressHolders)| {
+            let had: String =
+                holders.holder_changes().iter().map(|word| told(hardware, word) + "\n").collect();
             format!("--- {ip}: which machine had it\n{had}")
         };
         heard.holders.iter().map(of).collect()
@@ -146,19 +150,20 @@ impl Watch {
 }
 
 /// A machine, by its name if it is a host.
-fn told(hardware: &Hardware, word: &Word) -> String {
-    let host = network::host_with(hardware, word.from).unwrap_or("another machine");
-    format!("{host} (MAC address {}, heard at {} ms)", word.from, word.at_ms)
+fn told(hardware: &LabHardware, word: &AddressAnnouncement) -> String {
+    let host = network::host_with_mac(hardware, word.sender).unwrap_or("another machine");
+    format!("{host} (MAC address {}, heard at {} ms)", word.sender, word.at_ms)
 }
 
-impl Drop for Watch {
+impl Drop for AddressWatcher {
     fn drop(&mut self) {
         self.ends.store(true, Ordering::Relaxed);
     }
 }
 
 fn listen(addresses: &[IpAddr], heard: &Mutex<Heard>, ends: &AtomicBool) -> Result<()> {
-    let open = |ip: &IpAddr| Ok((*ip, Inquiry::open(network::CLIENT_PORT, network::CLIENT_MAC, *ip)?));
+    let open =
+        |ip: &IpAddr| Ok((*ip, AddressProber::open(network::CLIENT_INTERFACE, network::CLIENT_MAC, *ip)?));
     let inquiries = addresses.iter().map(open).collect::<Result<Vec<_>>>()?;
     let mut next = Instant::now();
     while !ends.load(Ordering::Relaxed) {
@@ -170,13 +175,13 @@ fn listen(addresses: &[IpAddr], heard: &Mutex<Heard>, ends: &AtomicBool) -> Resu
             let mut heard = lock(heard);
             let holders = heard.holders.entry(*ip).or_default();
             let mut is_taken = false;
-            while let Some(word) = inquiry.hear() {
-                is_taken |= !word.asked;
-                holders.handle_word(word);
+            while let Some(word) = inquiry.receive() {
+                is_taken |= !word.is_reply;
+                holders.handle_announcement(word);
             }
             if is_time || is_taken {
-                holders.handle_question();
-                inquiry.ask()?;
+                holders.handle_query();
+                inquiry.send_query()?;
             }
         }
         let mut sockets: Vec<_> =

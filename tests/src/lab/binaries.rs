@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::error::{Context, LabError, Result};
 use super::shell;
-use super::trouble::{Context, Result, Trouble};
 
 /// The binaries under test.
 #[derive(Clone, Debug)]
@@ -20,13 +20,13 @@ impl Binaries {
     ///
     /// # Errors
     /// They have not been built.
-    pub fn beside() -> Result<Self> {
+    pub fn find() -> Result<Self> {
         let lab = shell::own_program()?;
-        let dir = lab.parent().during("the lab's directory")?;
+        let dir = lab.parent().context("the lab's directory")?;
         let found = Self { palisade: dir.join("palisade"), witness: dir.join("palisade-witness") };
         for binary in [&found.palisade, &found.agent()] {
             if !binary.exists() {
-                return Err(Trouble::new(format!(
+                return Err(LabError::new(format!(
                     "{} is not there; build it: cargo build --bins",
                     binary.display()
                 )));
@@ -53,8 +53,8 @@ pub fn install(palisade: &Path, dir: &Path) -> Result<()> {
         // A link saves a copy of 70 MB for each host. So nothing may write into these files.
         if from.exists() && fs::hard_link(&from, &to).is_err() {
             let fresh = to.with_extension("new");
-            fs::copy(&from, &fresh).during(fresh.display())?;
-            fs::rename(&fresh, &to).during(to.display())?;
+            fs::copy(&from, &fresh).context(fresh.display())?;
+            fs::rename(&fresh, &to).context(to.display())?;
         }
     }
     Ok(())
@@ -65,13 +65,16 @@ pub fn install(palisade: &Path, dir: &Path) -> Result<()> {
 ///
 /// # Errors
 /// It has not been built.
-pub fn earlier_palisade(release: &str) -> Result<PathBuf> {
+pub fn earlier_release_binary(release: &str) -> Result<PathBuf> {
     let commit = if release == "previous" { previous().0 } else { release };
-    let palisade = crate::kept().join("previous").join(commit).join("palisade");
+    let palisade = crate::persistent_dir().join("previous").join(commit).join("palisade");
     if palisade.exists() {
         return Ok(palisade);
     }
-    Err(Trouble::new(format!("{} is not there; build it: sh tests/previous.sh {commit}", palisade.display())))
+    Err(LabError::new(format!(
+        "{} is not there; build it: sh tests/previous.sh {commit}",
+        palisade.display()
+    )))
 }
 
 /// The commit and the version of the previous release.

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use super::error::{Context, LabError, Result};
 use super::hardware;
-use super::power::Machine;
+use super::power::LabMachine;
 use super::shell;
-use super::trouble::{Context, Result, Trouble};
 use super::wait;
 
 /// The name that the hosts log in with.
@@ -21,8 +21,8 @@ const START_LIMIT: Duration = Duration::from_secs(30);
 
 /// The running controller of one host.
 #[derive(Debug)]
-pub struct Bmc {
-    machine: Machine,
+pub struct LabBmc {
+    machine: LabMachine,
     netns: String,
     cgroup: PathBuf,
     process: Option<Child>,
@@ -34,13 +34,13 @@ pub fn password(host: &str) -> String {
     format!("hV7q-power-{host}")
 }
 
-impl Bmc {
-    /// Writes the controller's files; it runs after [`Bmc::start`].
+impl LabBmc {
+    /// Writes the controller's files; it runs after [`LabBmc::start`].
     ///
     /// # Errors
     /// The files cannot be written.
     pub fn install(
-        machine: &Machine,
+        machine: &LabMachine,
         host_id: usize,
         guid_of: usize,
         has_sensors: bool,
@@ -81,19 +81,22 @@ impl Bmc {
     pub fn start(&mut self) -> Result<()> {
         let dir = self.machine.dir.join("bmc");
         let log = fs::OpenOptions::new().create(true).append(true).open(dir.join("ipmi_sim.log"));
-        let log = log.during("ipmi_sim.log")?;
-        let mut shell =
-            shell::own_computer(&self.cgroup, &self.netns, "ipmi_sim -n -c lan.conf -f sim.emu -s state");
+        let log = log.context("ipmi_sim.log")?;
+        let mut shell = shell::command_in_own_session(
+            &self.cgroup,
+            &self.netns,
+            "ipmi_sim -n -c lan.conf -f sim.emu -s state",
+        );
         shell.current_dir(&dir);
-        shell.stdout(log.try_clone().during("ipmi_sim.log")?).stderr(log);
-        let process = shell.spawn().during("ipmi_sim")?;
+        shell.stdout(log.try_clone().context("ipmi_sim.log")?).stderr(log);
+        let process = shell.spawn().context("ipmi_sim")?;
         let pid = process.id();
         self.process = Some(process);
         let open =
             || fs::read_to_string(format!("/proc/{pid}/net/udp")).is_ok_and(|table| self.listens(&table));
-        wait::until_quick(wait::deadline(START_LIMIT), open)
+        wait::poll_quickly(wait::deadline(START_LIMIT), open)
             .then_some(())
-            .ok_or_else(|| Trouble::new(format!("ipmi_sim of {} did not open port 623", self.machine.name)))
+            .ok_or_else(|| LabError::new(format!("ipmi_sim of {} did not open port 623", self.machine.name)))
     }
 
     fn listens(&self, table: &str) -> bool {
@@ -105,11 +108,11 @@ impl Bmc {
     }
 
     /// Pulls the controller's own plug: sessions and orders in progress are gone.
-    pub fn stop(&mut self) {
+    pub fn unplug(&mut self) {
         if let Some(mut process) = self.process.take() {
             // The chassis command that it may wait for belongs to it and must not finish its order.
             for pid in children(process.id()) {
-                let _ = shell::call("kill", &["-9", &pid.to_string()]);
+                let _ = shell::try_run("kill", &["-9", &pid.to_string()]);
             }
             let _ = process.kill();
             let _ = process.wait();
@@ -125,7 +128,7 @@ impl Bmc {
         let old = password(&self.machine.name);
         let rotated = shell::read(&path)?.replace(&format!("\"{old}\""), &format!("\"new-{old}\""));
         shell::write(&path, &rotated, 0o600)?;
-        self.stop();
+        self.unplug();
         self.start()
     }
 
@@ -133,11 +136,11 @@ impl Bmc {
     ///
     /// # Errors
     /// The knob's file cannot be written.
-    pub fn knob(&self, name: &str, value: Option<&str>) -> Result<()> {
+    pub fn set_knob(&self, name: &str, value: Option<&str>) -> Result<()> {
         let path = self.machine.dir.join("bmc").join(name);
         match value {
             Some(value) => shell::write(&path, value, 0o644),
-            None if path.exists() => fs::remove_file(&path).during(path.display()),
+            None if path.exists() => fs::remove_file(&path).context(path.display()),
             None => Ok(()),
         }
     }
@@ -158,9 +161,9 @@ fn children(pid: u32) -> Vec<u32> {
 ///
 /// # Errors
 /// Knob `fail`, an order that this chassis does not know, or the switch did not obey.
-pub fn chassis(dir: &Path, words: &[String]) -> Result<()> {
+pub fn run_chassis_command(dir: &Path, words: &[String]) -> Result<()> {
     close_inherited()?;
-    let machine = Machine::load(dir)?;
+    let machine = LabMachine::load(dir)?;
     let knob = |name: &str| fs::read_to_string(dir.join("bmc").join(name)).ok();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     match words.as_slice() {
@@ -178,7 +181,7 @@ pub fn chassis(dir: &Path, words: &[String]) -> Result<()> {
             let delay_s = knob("delay").and_then(|delay| delay.trim().parse().ok()).unwrap_or(0);
             wait::pause(Duration::from_secs(delay_s));
             if knob("fail").is_some() {
-                return Err(Trouble::new("the chassis fails (knob `fail`)"));
+                return Err(LabError::new("the chassis fails (knob `fail`)"));
             }
             if knob("lie").is_some() {
                 return Ok(());
@@ -186,17 +189,17 @@ pub fn chassis(dir: &Path, words: &[String]) -> Result<()> {
             let Some(seconds) = knob("switch") else { return switch(&machine, order, value) };
             let mut later = Command::new(shell::own_program()?);
             later.arg("chassis").arg(dir).args(["after", &seconds, order, value]);
-            later.stdin(Stdio::null()).stdout(Stdio::null()).spawn().map(drop).during("the slow chassis")
+            later.stdin(Stdio::null()).stdout(Stdio::null()).spawn().map(drop).context("the slow chassis")
         }
         ["after", seconds, order, value] => {
             wait::pause(Duration::from_secs(seconds.parse().unwrap_or(0)));
             switch(&machine, order, value)
         }
-        _ => Err(Trouble::new(format!("chassis: {}: not known", words.join(" ")))),
+        _ => Err(LabError::new(format!("chassis: {}: not known", words.join(" ")))),
     }
 }
 
-fn switch(machine: &Machine, order: &str, value: &str) -> Result<()> {
+fn switch(machine: &LabMachine, order: &str, value: &str) -> Result<()> {
     match (order, value) {
         ("power", "1") => machine.switch_on(),
         ("reset", _) => machine.switch_off().and_then(|()| machine.switch_on()),
@@ -208,13 +211,13 @@ fn switch(machine: &Machine, order: &str, value: &str) -> Result<()> {
 fn note(dir: &Path, order: &str) -> Result<()> {
     use std::io::Write;
     let path = dir.join("bmc/orders.log");
-    let mut log = fs::OpenOptions::new().create(true).append(true).open(&path).during(path.display())?;
-    writeln!(log, "{} {order}", super::clock_ms()).during(path.display())
+    let mut log = fs::OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
+    writeln!(log, "{} {order}", super::clock_ms()).context(path.display())
 }
 
 /// A host that this command boots must not hold the BMC's sockets open.
 fn close_inherited() -> Result<()> {
-    let open = fs::read_dir("/proc/self/fd").during("/proc/self/fd")?;
+    let open = fs::read_dir("/proc/self/fd").context("/proc/self/fd")?;
     let open: Vec<i32> = open.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
     for fd in open.into_iter().filter(|fd| *fd > 2) {
         // One of them is the directory just read, closed by now: its error says nothing.

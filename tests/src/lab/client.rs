@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 
+use super::error::{Context, LabError, Result};
 use super::hardware::host_address;
-use super::trouble::{Context, Result, Trouble};
 use super::{Lab, clock_ms, wait, workload};
 
 /// How long one try may take. A host that hangs still takes the connection, and says nothing.
@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// What a client got.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct WorkloadResponse {
     /// The host that the workload says it runs on.
     pub host: String,
     /// When, by [`clock_ms`].
@@ -30,9 +30,9 @@ pub struct Answer {
 ///
 /// # Errors
 /// It does not within `limit`, or the client cannot be placed in the lab's network.
-pub fn ask(lab: &Lab, name: &str, limit: Duration) -> Result<Answer> {
+pub fn query_until_answered(lab: &Lab, name: &str, limit: Duration) -> Result<WorkloadResponse> {
     let netns = format!("/run/netns/{}", lab.network.netns("broker"));
-    let netns = File::open(&netns).during(&netns)?;
+    let netns = File::open(&netns).context(&netns)?;
     let own = lab.hardware.workload.iter().find(|workload| workload.name == name);
     let own = own.and_then(|workload| workload.address.as_deref()?.split('/').next());
     let addresses: Vec<String> = match own {
@@ -48,11 +48,11 @@ pub fn ask(lab: &Lab, name: &str, limit: Duration) -> Result<Answer> {
                 let (netns, answer) = (&netns, &answer);
                 scope.spawn(move || {
                     // This thread alone moves there.
-                    setns(netns, CloneFlags::CLONE_NEWNET).during("the client's network namespace")?;
-                    let address: IpAddr = address.parse().during("an address of the workload")?;
+                    setns(netns, CloneFlags::CLONE_NEWNET).context("the client's network namespace")?;
+                    let address: IpAddr = address.parse().context("an address of the workload")?;
                     while answer.get().is_none() && Instant::now() < end {
-                        match ask_once(SocketAddr::new(address, workload::PORT), name, TRY) {
-                            Some(host) => drop(answer.set(Answer { host, at_ms: clock_ms() })),
+                        match query_once(SocketAddr::new(address, workload::CLIENT_PORT), name, TRY) {
+                            Some(host) => drop(answer.set(WorkloadResponse { host, at_ms: clock_ms() })),
                             None => wait::pause(PAUSE),
                         }
                     }
@@ -62,11 +62,11 @@ pub fn ask(lab: &Lab, name: &str, limit: Duration) -> Result<Answer> {
             .collect();
         hosts.into_iter().try_for_each(|host| host.join().unwrap_or(Ok(())))
     })?;
-    answer.into_inner().ok_or_else(|| Trouble::new(format!("{name} answered no client within {limit:?}")))
+    answer.into_inner().ok_or_else(|| LabError::new(format!("{name} answered no client within {limit:?}")))
 }
 
 /// The host on which the workload says that it runs.
-pub(super) fn ask_once(address: SocketAddr, name: &str, limit: Duration) -> Option<String> {
+pub(super) fn query_once(address: SocketAddr, name: &str, limit: Duration) -> Option<String> {
     let mut service = TcpStream::connect_timeout(&address, limit).ok()?;
     service.set_read_timeout(Some(limit)).ok()?;
     let mut said = String::new();

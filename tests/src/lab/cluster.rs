@@ -7,14 +7,14 @@ use std::io::Read;
 use std::path::Path;
 
 use super::bmc;
-use super::hardware::{self, Hardware};
+use super::error::{Context, Result};
+use super::hardware::{self, LabHardware};
 use super::network::BROKER_ADDRESS;
 use super::packets::PEER_PORT;
-use super::port;
 use super::shell;
 use super::snmp;
-use super::third_place;
-use super::trouble::{Context, Result};
+use super::switch_ports;
+use super::third_site;
 use super::watchdog;
 
 /// The cluster's name in every lab (labs do not see one another).
@@ -22,28 +22,28 @@ pub const NAME: &str = "lab";
 
 /// Keys of one lab: as many hosts as it has, one cluster.
 #[derive(Debug)]
-pub struct Keys {
+pub struct LabKeys {
     /// Seals heartbeats.
-    pub cluster: String,
+    pub cluster_key: String,
     /// Seals asks and answers of the witness.
-    pub witness: String,
+    pub witness_key: String,
     /// Signs for an operator, by name: the private key's file, and the line of the public one.
     operators: BTreeMap<String, (String, String)>,
     /// The files with which hosts at two sites reach the third place, by name.
-    pub(super) third_place: Vec<(&'static str, String)>,
+    pub(super) third_site_files: Vec<(&'static str, String)>,
 }
 
-impl Keys {
+impl LabKeys {
     /// Two fresh keys.
     ///
     /// # Errors
     /// The kernel gives no random bytes.
-    pub fn fresh() -> Result<Self> {
+    pub fn generate() -> Result<Self> {
         Ok(Self {
-            cluster: random_hex()?,
-            witness: random_hex()?,
+            cluster_key: random_hex()?,
+            witness_key: random_hex()?,
             operators: BTreeMap::new(),
-            third_place: Vec::new(),
+            third_site_files: Vec::new(),
         })
     }
 
@@ -68,7 +68,7 @@ fn random_hex() -> Result<String> {
     let mut bytes = [0_u8; 32];
     fs::File::open("/dev/urandom")
         .and_then(|mut source| source.read_exact(&mut bytes))
-        .during("/dev/urandom")?;
+        .context("/dev/urandom")?;
     Ok(hex::encode(bytes))
 }
 
@@ -76,19 +76,19 @@ fn random_hex() -> Result<String> {
 ///
 /// # Errors
 /// A file cannot be written.
-pub fn install(etc: &Path, file: &str, hardware: &Hardware, keys: &Keys) -> Result<()> {
+pub fn install(etc: &Path, file: &str, hardware: &LabHardware, keys: &LabKeys) -> Result<()> {
     shell::make_dir(etc)?;
     shell::write(&etc.join("cluster.toml"), file, 0o644)?;
-    shell::write(&etc.join("cluster.key"), &format!("{}\n", keys.cluster), 0o600)?;
+    shell::write(&etc.join("cluster.key"), &format!("{}\n", keys.cluster_key), 0o600)?;
     if hardware.witness {
-        shell::write(&etc.join("witness.key"), &format!("{}\n", keys.witness), 0o600)?;
+        shell::write(&etc.join("witness.key"), &format!("{}\n", keys.witness_key), 0o600)?;
     }
     if hardware.snmp.is_some() {
         for (name, secret) in snmp::SECRETS {
             shell::write(&etc.join(name), &format!("{secret}\n"), 0o600)?;
         }
     }
-    for (name, content) in &keys.third_place {
+    for (name, content) in &keys.third_site_files {
         shell::write(&etc.join(name), content, 0o600)?;
     }
     for (name, (private, _)) in &keys.operators {
@@ -106,7 +106,7 @@ pub fn install(etc: &Path, file: &str, hardware: &Hardware, keys: &Keys) -> Resu
 ///
 /// # Errors
 /// A table of the hardware cannot be written as TOML.
-pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Keys) -> Result<String> {
+pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &LabKeys) -> Result<String> {
     let mut file = format!(
         "[cluster]\nname = \"{NAME}\"\nprofile = \"{}\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n{}\n",
         hardware.profile, hardware.cluster
@@ -127,15 +127,18 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
     }
     if let Some(settings) = &hardware.watchdog {
         // The script `boot` passes it on.
-        let device = if hardware.systemd.is_some() { "/dev/watchdog0" } else { watchdog::DEVICE };
+        let device = if hardware.systemd.is_some() { "/dev/watchdog0" } else { watchdog::DEVICE_PATH };
         let _ = writeln!(
             file,
             "[watchdog]\ndevice = \"{device}\"\nruns_while_frozen = true\nnever_paused = true\n{settings}"
         );
     }
     if hardware.witness {
-        let (scheme, port, login) =
-            if hardware.sites.is_some() { ("mqtts", 8883, third_place::LOGIN) } else { ("mqtt", 1883, "") };
+        let (scheme, port, login) = if hardware.sites.is_some() {
+            ("mqtts", 8883, third_site::LOGIN_CONFIG)
+        } else {
+            ("mqtt", 1883, "")
+        };
         let _ = writeln!(
             file,
             "[witness]\nbroker = \"{scheme}://{BROKER_ADDRESS}:{port}\"\n{login}\
@@ -146,7 +149,7 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
         let _ = writeln!(file, "[telemetry]\nbroker = \"mqtt://{BROKER_ADDRESS}:1883\"\n");
     }
     for host in known {
-        let id = hardware.id(host)?;
+        let id = hardware.host_id(host)?;
         let links =
             (1..=hardware.links).map(|link| format!("\"{}:{PEER_PORT}\"", hardware::host_address(link, id)));
         let machine = hardware::machine_uuid(id, machines.get(id).copied().unwrap_or(0));
@@ -158,11 +161,11 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
         );
     }
     for host in known {
-        let id = hardware.id(host)?;
+        let id = hardware.host_id(host)?;
         let address = hardware::bmc_address(id);
         let password = format!("{{ file = \"/etc/palisade/bmc-{host}.pass\" }}");
         let bmc = hardware.bmc.get(host);
-        let how = match bmc.and_then(|bmc| bmc.by.as_ref()) {
+        let how = match bmc.and_then(|bmc| bmc.fence_agent.as_ref()) {
             None => format!(
                 "kind = \"ipmi\"\naddress = \"{address}:623\"\nuser = \"{}\"\npassword = {password}\n\
                  cipher_suite = 3\nguid = \"{}\"",
@@ -183,7 +186,7 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
                 file,
                 "[[device]]\nname = \"port-{host}\"\nkind = \"agent\"\nfences = \"{host}\"\nagent = \"{}\"\n\
                  options = {{ plug = \"{host}\" }}\n{settings}",
-                port::AGENT
+                switch_ports::FENCE_AGENT_PATH
             );
         }
         if let Some(settings) = &hardware.firewall {
@@ -197,17 +200,21 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
             );
         }
         if let Some(snmp) = &hardware.snmp {
-            file.push_str(&snmp::devices(snmp, host, hardware.links));
+            file.push_str(&snmp::device_config(snmp, host, hardware.links));
         }
     }
     for (name, (_, public)) in &keys.operators {
         let _ = writeln!(file, "[[operator]]\nname = \"{name}\"\nkey = \"{public}\"\n");
     }
-    let lab = if hardware.systemd.is_some() { crate::machines::LAB.into() } else { shell::own_program()? };
+    let lab = if hardware.systemd.is_some() {
+        crate::machines::LAB_PROGRAM_PATH.into()
+    } else {
+        shell::own_program()?
+    };
     for (id, workload) in hardware.workload.iter().enumerate() {
         let hosts =
             workload.hosts.iter().filter(|host| known.contains(host)).map(|host| format!("\"{host}\""));
-        let part = match (&workload.service, workload.unit) {
+        let part = match (&workload.packaged_unit, workload.is_systemd_unit) {
             (Some(service), _) => format!("systemd = {{ unit = \"{service}\" }}"),
             (None, true) => format!("systemd = {{ unit = \"{}.service\" }}", workload.name),
             (None, false) => {
@@ -225,9 +232,13 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
         let settings: String =
             workload.settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
         let inline = |part: &toml::Table| toml::Value::Table(part.clone()).to_string();
-        let (before, after) = (workload.before.iter().map(inline), workload.after.iter().map(inline));
+        let (before, after) =
+            (workload.parts_before.iter().map(inline), workload.parts_after.iter().map(inline));
         let address = workload.address.iter().map(|address| format!("{{ address = \"{address}\" }}"));
-        let parts = if workload.before.is_empty() && workload.after.is_empty() && workload.address.is_none() {
+        let parts = if workload.parts_before.is_empty()
+            && workload.parts_after.is_empty()
+            && workload.address.is_none()
+        {
             part
         } else {
             let all = before.chain([format!("{{ {part} }}")]).chain(address).chain(after);
@@ -242,5 +253,5 @@ pub fn render(hardware: &Hardware, known: &[String], machines: &[u8], keys: &Key
             settings
         );
     }
-    Ok(file + &hardware.tables)
+    Ok(file + &hardware.extra_config)
 }

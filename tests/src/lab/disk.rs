@@ -6,9 +6,9 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, umount2};
 
-use super::hardware::Disk;
+use super::error::{Context, Result};
+use super::hardware::DiskKind;
 use super::shell;
-use super::trouble::{Context, Result};
 
 /// Too small for the journal to reserve room ahead.
 const SMALL: &str = "size=4m,mode=755";
@@ -25,19 +25,21 @@ const BACKUP_SHARE: &str = "shared/backup";
 ///
 /// # Errors
 /// The mount failed.
-pub fn mount(host_dir: &Path, kind: Disk) -> Result<()> {
+pub fn mount(host_dir: &Path, kind: DiskKind) -> Result<()> {
     let var = host_dir.join("var");
     match kind {
-        Disk::Small => nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some(SMALL))
-            .during("a small disk"),
-        Disk::Memory => {
-            nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))
-                .during("a disk in memory")
+        DiskKind::Small => {
+            nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some(SMALL))
+                .context("a small disk")
         }
-        Disk::Own | Disk::Large => {
-            let bytes = if matches!(kind, Disk::Large) { LARGE_BYTES } else { OWN_BYTES };
+        DiskKind::Memory => {
+            nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))
+                .context("a disk in memory")
+        }
+        DiskKind::Ext4File | DiskKind::LargeExt4File => {
+            let bytes = if matches!(kind, DiskKind::LargeExt4File) { LARGE_BYTES } else { OWN_BYTES };
             let image = host_dir.join("disk.img");
-            File::create(&image).and_then(|file| file.set_len(bytes)).during(image.display())?;
+            File::create(&image).and_then(|file| file.set_len(bytes)).context(image.display())?;
             let (image, var) = (image.display().to_string(), var.display().to_string());
             shell::run("mkfs.ext4", &["-q", "-F", &image])?;
             shell::run("mount", &["-o", "loop", &image, &var]).map(drop)
@@ -53,7 +55,7 @@ pub fn mount_backup_share(lab_dir: &Path) -> Result<()> {
     let share = lab_dir.join(BACKUP_SHARE);
     shell::make_dir(&share)?;
     nix::mount::mount(Some("tmpfs"), &share, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))
-        .during("the share for backups")
+        .context("the share for backups")
 }
 
 /// Unmounts the share for backups, if there is one.
@@ -67,7 +69,7 @@ pub fn unmount_backup_share(lab_dir: &Path) {
 /// The ballast cannot be made at all.
 pub fn fill(host_dir: &Path) -> Result<()> {
     let ballast = host_dir.join("var").join(BALLAST);
-    let mut file = File::create(&ballast).during(ballast.display())?;
+    let mut file = File::create(&ballast).context(ballast.display())?;
     let block = vec![b'.'; 4096];
     while file.write_all(&block).is_ok() {}
     Ok(())
@@ -79,7 +81,7 @@ pub fn fill(host_dir: &Path) -> Result<()> {
 /// It was not filled.
 pub fn free(host_dir: &Path) -> Result<()> {
     let ballast = host_dir.join("var").join(BALLAST);
-    std::fs::remove_file(&ballast).during(ballast.display())
+    std::fs::remove_file(&ballast).context(ballast.display())
 }
 
 /// From now on every write hangs, without an error.
@@ -91,8 +93,8 @@ pub fn hang(host_dir: &Path) -> Result<()> {
 }
 
 /// The disk goes on; nothing happens to one that does not hang.
-pub fn release(host_dir: &Path) {
-    let _ = shell::call("fsfreeze", &["--unfreeze", &host_dir.join("var").display().to_string()]);
+pub fn resume(host_dir: &Path) {
+    let _ = shell::try_run("fsfreeze", &["--unfreeze", &host_dir.join("var").display().to_string()]);
 }
 
 /// From now on every write fails, as in an ext4 after an I/O error.
@@ -116,9 +118,9 @@ pub fn replace(host_dir: &Path) -> Result<()> {
     // The mount namespaces of other hosts keep the old file system alive, so the same file cannot be mounted anew.
     shell::run("cp", &["--sparse=always", &image, &new])?;
     unmount(host_dir);
-    std::fs::rename(&new, &image).during(&image)?;
+    std::fs::rename(&new, &image).context(&image)?;
     // Its status is not 0 after a repair. The mount fails if the repair has.
-    shell::call("e2fsck", &["-fy", &image])?;
+    shell::try_run("e2fsck", &["-fy", &image])?;
     shell::run("mount", &["-o", "loop", &image, &var]).map(drop)
 }
 

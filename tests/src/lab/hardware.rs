@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde::Deserialize;
 
+use super::error::{Context, LabError, Result};
 use super::postgres;
-use super::trouble::{Context, Result, Trouble};
-use crate::suite::label::Label;
+use crate::suite::label::TestLabel;
 
 /// Host ids on the wire go up to 31; a lab address is 10.77.x.(id + 1).
 const HOSTS_LIMIT: usize = 32;
@@ -20,9 +20,9 @@ const NO_ADDRESS: &str = "none";
 /// The machines, wires and workloads of one lab.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Hardware {
+pub struct LabHardware {
     /// When the scenario runs as a test.
-    pub test: Option<Label>,
+    pub test: Option<TestLabel>,
     /// Hosts by name; the position is the host's id.
     pub hosts: Vec<String>,
     /// Addresses of workloads that the steps of a scenario add to the configuration. No two hosts may have one at the same time.
@@ -30,10 +30,12 @@ pub struct Hardware {
     pub addresses: Vec<IpAddr>,
     /// Hosts that stay dark at the start.
     #[serde(default)]
-    pub off: Vec<String>,
+    #[serde(rename = "off")]
+    pub initially_off: Vec<String>,
     /// Hosts that the first configuration does not know yet (`reload` brings them in).
     #[serde(default)]
-    pub later: Vec<String>,
+    #[serde(rename = "later")]
+    pub added_later: Vec<String>,
     /// Links (bridges) per host.
     #[serde(default = "one")]
     pub links: usize,
@@ -41,7 +43,7 @@ pub struct Hardware {
     #[serde(default)]
     pub witness: bool,
     /// Present: the hosts stand at two sites, and the broker, the witness, a DNS server and the clients at a third place.
-    pub sites: Option<Sites>,
+    pub sites: Option<SitesSpec>,
     /// Present: each host has a fake watchdog, and these settings are copied into the cluster file's `[watchdog]` table.
     pub watchdog: Option<toml::Table>,
     /// Whether a broker and central monitoring stand beside the hosts, which tell it all.
@@ -52,15 +54,18 @@ pub struct Hardware {
     pub jobs: bool,
     /// Scripts below `tests` that each host runs at each boot, before its agent starts.
     #[serde(default)]
-    pub boot: Vec<String>,
+    #[serde(rename = "boot")]
+    pub boot_scripts: Vec<String>,
     /// Whether a fault beyond the assumptions of the protocol makes a workload run twice.
     #[serde(default)]
-    pub runs_twice: bool,
+    #[serde(rename = "runs_twice")]
+    pub expects_double_run: bool,
     /// A version of PostgreSQL that the hosts need beside the one of the run.
     pub postgres: Option<u32>,
     /// Appended to the cluster file as it stands.
     #[serde(default)]
-    pub tables: String,
+    #[serde(rename = "tables")]
+    pub extra_config: String,
     /// Timing profile of the cluster.
     #[serde(default = "default_profile")]
     pub profile: String,
@@ -75,21 +80,22 @@ pub struct Hardware {
     pub fencing: toml::Table,
     /// Hosts that begin with another agent than the one under test.
     #[serde(default)]
-    pub agent: BTreeMap<String, String>,
+    #[serde(rename = "agent")]
+    pub agent_release_by_host: BTreeMap<String, String>,
     /// BMCs that differ from an honest one, by host.
     #[serde(default)]
     pub bmc: BTreeMap<String, Bmc>,
     /// Present: each host's port on the switch is a second fence device, with these settings in its table.
     pub switch: Option<toml::Table>,
     /// Present: the switch speaks SNMP, and each port of a host is a fence device of kind `switch`.
-    pub snmp: Option<Snmp>,
+    pub snmp: Option<SnmpSpec>,
     /// Present: each host is kept out by the others' firewalls, a fence device with these settings in its table.
     pub firewall: Option<toml::Table>,
     /// Present: the hosts, and the witness's board, boot a real systemd, and the packages are installed there.
-    pub systemd: Option<Systemd>,
+    pub systemd: Option<SystemdSpec>,
     /// Hosts whose /var/lib/palisade is a disk of its own.
     #[serde(default)]
-    pub disk: BTreeMap<String, Disk>,
+    pub disk: BTreeMap<String, DiskKind>,
     /// Whether /srv/backup, which all hosts share, is on another file system than the rest of /srv.
     #[serde(default)]
     pub backup_share: bool,
@@ -98,7 +104,8 @@ pub struct Hardware {
     pub folders: Vec<String>,
     /// Hosts whose agent reads a wrong clock, as far off as this says (`+1h`).
     #[serde(default)]
-    pub clock: BTreeMap<String, String>,
+    #[serde(rename = "clock")]
+    pub clock_offsets: BTreeMap<String, String>,
     /// Whose signature counts; the private key of each lies on every host as /etc/palisade/NAME.
     #[serde(default)]
     pub operators: Vec<String>,
@@ -113,13 +120,13 @@ pub struct Hardware {
     pub probe: Vec<toml::Table>,
     /// What the cluster runs.
     #[serde(default)]
-    pub workload: Vec<Workload>,
+    pub workload: Vec<LabWorkload>,
 }
 
 /// The two sites, `north` and `south`, and the links between them and to the third place.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Sites {
+pub struct SitesSpec {
     /// The hosts of the site `south`. All others are at the site `north`.
     pub south: Vec<String>,
     /// The round trip between any two of the three places.
@@ -129,7 +136,7 @@ pub struct Sites {
 }
 
 /// The names of the sites.
-pub const SITES: [&str; 2] = ["north", "south"];
+pub const SITE_NAMES: [&str; 2] = ["north", "south"];
 
 /// How one BMC differs from an honest one.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -149,7 +156,8 @@ pub struct Bmc {
     #[serde(default)]
     pub sensors: bool,
     /// The fence agent through which the hosts reach it, instead of speaking IPMI themselves.
-    pub by: Option<String>,
+    #[serde(rename = "by")]
+    pub fence_agent: Option<String>,
     /// Copied into its device's table.
     #[serde(default)]
     pub settings: toml::Table,
@@ -158,10 +166,11 @@ pub struct Bmc {
 /// The switch as SNMP shows it.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Snmp {
+pub struct SnmpSpec {
     /// Whose ports the cluster file takes for a host's, by host; its own unless said.
     #[serde(default)]
-    pub takes_ports_of: BTreeMap<String, String>,
+    #[serde(rename = "takes_ports_of")]
+    pub ports_taken_from: BTreeMap<String, String>,
     /// Copied into each port's device.
     #[serde(default)]
     pub settings: toml::Table,
@@ -170,13 +179,15 @@ pub struct Snmp {
 /// Machines with a systemd.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Systemd {
+pub struct SystemdSpec {
     /// Hosts on which nothing is installed at first.
     #[serde(default)]
-    pub bare: Vec<String>,
+    #[serde(rename = "bare")]
+    pub bare_hosts: Vec<String>,
     /// Whether the agent's own tests lie there, as /opt/unit.
     #[serde(default)]
-    pub tests: bool,
+    #[serde(rename = "tests")]
+    pub has_unit_tests: bool,
     /// Packages of Debian that are installed there, with nothing of them enabled.
     #[serde(default)]
     pub packages: Vec<String>,
@@ -190,36 +201,42 @@ pub struct Systemd {
 /// A disk of a host's own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Disk {
+pub enum DiskKind {
     /// 4 MiB: too small for the journal to reserve anything, so that it can be filled.
     Small,
     /// In memory, so it never waits for what other tests write to this machine's disk.
     Memory,
     /// ext4 in a file: it can be made to hang (`disk a hangs`).
-    Own,
+    #[serde(rename = "own")]
+    Ext4File,
     /// As `Own`, with room for a database and its restored copies.
-    Large,
+    #[serde(rename = "large")]
+    LargeExt4File,
 }
 
 /// One workload: a process that writes a line every 20 ms.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Workload {
+pub struct LabWorkload {
     /// Its name.
     pub name: String,
     /// Where it may run, preferred first.
     pub hosts: Vec<String>,
     /// Whether it is a unit of systemd, NAME.service, and not a command.
     #[serde(default)]
-    pub unit: bool,
+    #[serde(rename = "unit")]
+    pub is_systemd_unit: bool,
     /// The unit of a package that it is instead (`[systemd]`, `packages`): the lab knows nothing of where it runs.
-    pub service: Option<String>,
+    #[serde(rename = "service")]
+    pub packaged_unit: Option<String>,
     /// Parts that start before its program, as in the cluster file.
     #[serde(default)]
-    pub before: Vec<toml::Table>,
+    #[serde(rename = "before")]
+    pub parts_before: Vec<toml::Table>,
     /// Parts that start last.
     #[serde(default)]
-    pub after: Vec<toml::Table>,
+    #[serde(rename = "after")]
+    pub parts_after: Vec<toml::Table>,
     /// An address that clients reach it by, with the prefix length of its network. A scenario that writes none gets one, and `"none"` is
     /// for one that is about something else.
     pub address: Option<String>,
@@ -228,7 +245,7 @@ pub struct Workload {
     pub settings: toml::Table,
 }
 
-impl Workload {
+impl LabWorkload {
     /// Its address alone.
     #[must_use]
     pub fn ip(&self) -> Option<IpAddr> {
@@ -244,14 +261,14 @@ fn default_profile() -> String {
     "default".into()
 }
 
-impl Hardware {
+impl LabHardware {
     /// Reads `hardware.toml`.
     ///
     /// # Errors
     /// Unknown keys, wrong types, hosts that are not there.
     pub fn read(path: &Path) -> Result<Self> {
-        let hardware: Self = toml::from_str(&postgres::read_with_version(path)?).during(path.display())?;
-        hardware.with_addresses().checked().during(path.display())
+        let hardware: Self = toml::from_str(&postgres::read_with_version(path)?).context(path.display())?;
+        hardware.with_addresses().checked().context(path.display())
     }
 
     /// Gives an address to each workload that can have one, so that every scenario also shows that never two hosts have it.
@@ -269,7 +286,7 @@ impl Hardware {
 
     /// Those that clients use.
     pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.workload.iter().filter_map(Workload::ip).chain(self.addresses.iter().copied())
+        self.workload.iter().filter_map(LabWorkload::ip).chain(self.addresses.iter().copied())
     }
 
     /// Whether a workload has an address.
@@ -286,15 +303,15 @@ impl Hardware {
 
     /// `count` hosts a, b, c, ... with one workload `db`.
     #[must_use]
-    pub fn plain(count: usize, witness: bool, profile: &str) -> Self {
+    pub fn with_defaults(count: usize, witness: bool, profile: &str) -> Self {
         let hosts: Vec<String> = ('a'..='z').take(count).map(String::from).collect();
-        let workload = Workload {
+        let workload = LabWorkload {
             name: "db".into(),
             hosts: hosts.clone(),
-            unit: false,
-            service: None,
-            before: Vec::new(),
-            after: Vec::new(),
+            is_systemd_unit: false,
+            packaged_unit: None,
+            parts_before: Vec::new(),
+            parts_after: Vec::new(),
             address: None,
             settings: toml::Table::new(),
         };
@@ -304,30 +321,30 @@ impl Hardware {
             addresses: Vec::new(),
             backup_share: false,
             folders: Vec::new(),
-            off: Vec::new(),
-            later: Vec::new(),
+            initially_off: Vec::new(),
+            added_later: Vec::new(),
             links: 1,
             witness,
             sites: None,
             watchdog: None,
             telemetry: false,
             jobs: false,
-            boot: Vec::new(),
-            runs_twice: false,
+            boot_scripts: Vec::new(),
+            expects_double_run: false,
             postgres: None,
-            tables: String::new(),
+            extra_config: String::new(),
             profile: profile.into(),
             cluster: toml::Table::new(),
             timing: toml::Table::new(),
             fencing: toml::Table::new(),
-            agent: BTreeMap::new(),
+            agent_release_by_host: BTreeMap::new(),
             bmc: BTreeMap::new(),
             switch: None,
             snmp: None,
             firewall: None,
             systemd: None,
             disk: BTreeMap::new(),
-            clock: BTreeMap::new(),
+            clock_offsets: BTreeMap::new(),
             operators: Vec::new(),
             health: toml::Table::new(),
             orders: toml::Table::new(),
@@ -345,38 +362,41 @@ impl Hardware {
 
     fn checked(self) -> Result<Self> {
         if self.hosts.is_empty() || self.hosts.len() > HOSTS_LIMIT {
-            return Err(Trouble::new(format!("{} hosts; a lab has 1 to {HOSTS_LIMIT}", self.hosts.len())));
+            return Err(LabError::new(format!("{} hosts; a lab has 1 to {HOSTS_LIMIT}", self.hosts.len())));
         }
         let named = self
-            .off
+            .initially_off
             .iter()
-            .chain(&self.later)
+            .chain(&self.added_later)
             .chain(self.bmc.keys())
             .chain(self.disk.keys())
-            .chain(self.clock.keys());
+            .chain(self.clock_offsets.keys());
         let mistaken =
-            self.snmp.iter().flat_map(|snmp| &snmp.takes_ports_of).flat_map(|(one, other)| [one, other]);
+            self.snmp.iter().flat_map(|snmp| &snmp.ports_taken_from).flat_map(|(one, other)| [one, other]);
         let named = named
-            .chain(self.agent.keys())
+            .chain(self.agent_release_by_host.keys())
             .chain(mistaken)
             .chain(self.workload.iter().flat_map(|workload| &workload.hosts));
-        let named = named.chain(self.systemd.iter().flat_map(|systemd| &systemd.bare));
+        let named = named.chain(self.systemd.iter().flat_map(|systemd| &systemd.bare_hosts));
         for name in named.chain(self.sites.iter().flat_map(|sites| &sites.south)) {
             if !self.hosts.contains(name) {
-                return Err(Trouble::new(format!("{name}: no such host in `hosts`")));
+                return Err(LabError::new(format!("{name}: no such host in `hosts`")));
             }
         }
         if self.sites.is_some() && (self.links > 1 || !self.witness) {
-            return Err(Trouble::new("[sites]: write `witness = true`, and no `links`"));
+            return Err(LabError::new("[sites]: write `witness = true`, and no `links`"));
         }
         let without = self.switch.is_some() || self.telemetry;
         if self.systemd.is_some() && without {
-            return Err(Trouble::new("[systemd]: its machines know no `switch` or `telemetry`"));
+            return Err(LabError::new("[systemd]: its machines know no `switch` or `telemetry`"));
         }
         if self.systemd.is_none()
-            && self.workload.iter().any(|workload| workload.unit || workload.service.is_some())
+            && self
+                .workload
+                .iter()
+                .any(|workload| workload.is_systemd_unit || workload.packaged_unit.is_some())
         {
-            return Err(Trouble::new("a workload is a unit, and no host has a systemd: write [systemd]"));
+            return Err(LabError::new("a workload is a unit, and no host has a systemd: write [systemd]"));
         }
         Ok(self)
     }
@@ -384,7 +404,7 @@ impl Hardware {
     /// The site of a host, if the hosts have any.
     #[must_use]
     pub fn site_of(&self, host: &str) -> Option<&'static str> {
-        let [north, south] = SITES;
+        let [north, south] = SITE_NAMES;
         self.sites
             .as_ref()
             .map(|sites| if sites.south.iter().any(|name| name == host) { south } else { north })
@@ -400,8 +420,8 @@ impl Hardware {
     ///
     /// # Errors
     /// No host has that name.
-    pub fn id(&self, host: &str) -> Result<usize> {
-        self.hosts.iter().position(|name| name == host).during(format!("host {host}"))
+    pub fn host_id(&self, host: &str) -> Result<usize> {
+        self.hosts.iter().position(|name| name == host).context(format!("host {host}"))
     }
 }
 

@@ -7,11 +7,11 @@ use serde_json::Value;
 
 /// One line of a host's journal.
 #[derive(Clone, Debug)]
-pub struct Line {
+pub struct ObservedJournalLine {
     /// The host whose journal it stands in.
     pub host: String,
     /// The line's number in the chain.
-    pub number: u64,
+    pub sequence_number: u64,
     /// CLOCK_BOOTTIME in ms, the same clock for all hosts of a lab.
     pub boot_ms: u64,
     /// What happened, in the record's own word.
@@ -20,7 +20,7 @@ pub struct Line {
     pub event: Value,
 }
 
-impl Line {
+impl ObservedJournalLine {
     /// The event as one line of text.
     #[must_use]
     pub fn text(&self) -> String {
@@ -30,9 +30,10 @@ impl Line {
 
 /// Reads every complete line of a host's journal, oldest first; a line that cannot be read is left out.
 #[must_use]
-pub fn read(host: &str, dir: &Path) -> Vec<Line> {
-    let mut lines: Vec<Line> = files(dir).iter().flat_map(|path| read_file(host, path)).collect();
-    lines.sort_by_key(|line| line.number);
+pub fn read(host: &str, dir: &Path) -> Vec<ObservedJournalLine> {
+    let mut lines: Vec<ObservedJournalLine> =
+        files(dir).iter().flat_map(|path| read_file(host, path)).collect();
+    lines.sort_by_key(|line| line.sequence_number);
     lines
 }
 
@@ -44,19 +45,19 @@ fn files(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn read_file(host: &str, path: &Path) -> Vec<Line> {
+fn read_file(host: &str, path: &Path) -> Vec<ObservedJournalLine> {
     // A preallocated file ends in zeros.
     let text = String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
     let lines = text.lines().map(|line| line.trim_matches('\0')).filter(|line| !line.is_empty());
     lines.filter_map(|line| parse(host, line)).collect()
 }
 
-fn parse(host: &str, line: &str) -> Option<Line> {
+fn parse(host: &str, line: &str) -> Option<ObservedJournalLine> {
     let value: Value = serde_json::from_str(line).ok()?;
     let event = value.get("event")?.clone();
-    Some(Line {
+    Some(ObservedJournalLine {
         host: host.into(),
-        number: value.get("n")?.as_u64()?,
+        sequence_number: value.get("n")?.as_u64()?,
         boot_ms: value.get("boot_ms")?.as_u64()?,
         kind: event.get("kind")?.as_str()?.into(),
         event,
@@ -76,6 +77,6 @@ mod tests {
         let lines = read("a", &dir);
         fs::remove_dir_all(&dir).unwrap();
         assert_eq!(lines.len(), 1);
-        assert_eq!((lines[0].number, lines[0].kind.as_str()), (3, "view"));
+        assert_eq!((lines[0].sequence_number, lines[0].kind.as_str()), (3, "view"));
     }
 }

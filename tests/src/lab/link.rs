@@ -14,40 +14,40 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns};
 
-use super::hardware::{SITES, Sites};
+use super::error::{Context, Result};
+use super::hardware::{SITE_NAMES, SitesSpec};
 use super::random::Random;
-use super::trouble::{Context, Result};
 
 /// The places, as the events `cut` and `heal` name them.
-pub(super) const PLACES: [&str; 3] = [SITES[0], SITES[1], "broker"];
+pub(super) const LOCATIONS: [&str; 3] = [SITE_NAMES[0], SITE_NAMES[1], "broker"];
 /// More than an Ethernet frame has.
 const FRAME_MAX: usize = 2048;
 /// The thread ends within this time after its link is dropped.
 const IDLE: Duration = Duration::from_millis(100);
 
 /// The name of the port by which the link reaches the bridge of a place.
-pub(super) fn port(place: &str) -> String {
+pub(super) fn port_name(place: &str) -> String {
     format!("far-{place}")
 }
 
 /// The running links.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct SiteLinks {
     /// One bit for each direction that is cut.
     cuts: Arc<AtomicU16>,
 }
 
-impl Link {
+impl SiteLinks {
     /// Makes the three ports in the network namespace of the bridges.
-    pub(super) fn start(netns: &str, sites: &Sites) -> Result<Self> {
+    pub(super) fn start(netns: &str, sites: &SitesSpec) -> Result<Self> {
         let path = format!("/run/netns/{netns}");
-        let netns = File::open(&path).during(&path)?;
+        let netns = File::open(&path).context(&path)?;
         let open = move || {
             // This thread alone moves there.
-            setns(netns, CloneFlags::CLONE_NEWNET).during(&path)?;
-            PLACES.iter().map(|place| tap(&port(place))).collect::<Result<Vec<File>>>()
+            setns(netns, CloneFlags::CLONE_NEWNET).context(&path)?;
+            LOCATIONS.iter().map(|place| tap(&port_name(place))).collect::<Result<Vec<File>>>()
         };
-        let ports = std::thread::spawn(open).join().ok().during("the ports of the link")??;
+        let ports = std::thread::spawn(open).join().ok().context("the ports of the link")??;
         let cuts = Arc::new(AtomicU16::new(0));
         let carrier = Carrier {
             ports,
@@ -58,15 +58,15 @@ impl Link {
             homes: BTreeMap::new(),
             under_way: VecDeque::new(),
         };
-        std::thread::Builder::new().name("link".into()).spawn(|| carrier.run()).during("a thread")?;
+        std::thread::Builder::new().name("link".into()).spawn(|| carrier.run()).context("a thread")?;
         Ok(Self { cuts })
     }
 
     /// From now on, exactly these directions carry nothing.
-    pub(super) fn cut<'a>(&self, directions: impl Iterator<Item = (&'a str, &'a str)>) -> Result<()> {
+    pub(super) fn set_cuts<'a>(&self, directions: impl Iterator<Item = (&'a str, &'a str)>) -> Result<()> {
         let place = |name: &str| {
-            let at = PLACES.iter().position(|place| *place == name);
-            at.during(format!("{name}: a site has a link only to {}", PLACES.join(", ")))
+            let at = LOCATIONS.iter().position(|place| *place == name);
+            at.context(format!("{name}: a site has a link only to {}", LOCATIONS.join(", ")))
         };
         let bits: Result<Vec<u16>> = directions.map(|(from, to)| Ok(bit(place(from)?, place(to)?))).collect();
         self.cuts.store(bits?.into_iter().fold(0, |all, one| all | one), Ordering::Relaxed);
@@ -75,7 +75,7 @@ impl Link {
 }
 
 fn bit(from: usize, to: usize) -> u16 {
-    1 << (from * PLACES.len() + to)
+    1 << (from * LOCATIONS.len() + to)
 }
 
 /// A new TAP device (`Documentation/networking/tuntap.rst` of Linux). It is gone when the file is closed.
@@ -89,13 +89,13 @@ fn tap(name: &str) -> Result<File> {
     }
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun");
-    let file = file.during("/dev/net/tun")?;
-    let flags = libc::c_short::try_from(libc::IFF_TAP | libc::IFF_NO_PI).during("the flags of a port")?;
+    let file = file.context("/dev/net/tun")?;
+    let flags = libc::c_short::try_from(libc::IFF_TAP | libc::IFF_NO_PI).context("the flags of a port")?;
     let mut request = Request { name: [0; libc::IFNAMSIZ], flags, rest: [0; 22] };
     request.name.iter_mut().zip(name.bytes()).for_each(|(place, byte)| *place = byte);
     // SAFETY: the pointer leads to as many bytes as a `struct ifreq` has, and the kernel keeps none of them.
     let done = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
-    nix::errno::Errno::result(done).during(name)?;
+    nix::errno::Errno::result(done).context(name)?;
     Ok(file)
 }
 

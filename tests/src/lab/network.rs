@@ -5,22 +5,22 @@ mod sites;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::addresses::Mac;
-use super::hardware::{self, Hardware, SITES};
-use super::link::Link;
+use super::addresses::EthernetAddress;
+use super::error::{Context, LabError, Result};
+use super::hardware::{self, LabHardware, SITE_NAMES};
+use super::link::SiteLinks;
 use super::shell;
-use super::trouble::{Context, Result, Trouble};
 
 /// The broker's address in every lab.
 pub const BROKER_ADDRESS: &str = "10.77.1.250";
 /// The witness's address.
 const WITNESS_ADDRESS: &str = "10.77.1.251";
 /// A machine that looks for the addresses of workloads, and nothing cuts its wire.
-pub const CLIENT: &str = "client";
+pub const CLIENT_MACHINE: &str = "client";
 /// Its interface there.
-pub const CLIENT_PORT: &str = "eth1";
+pub const CLIENT_INTERFACE: &str = "eth1";
 /// Its own Ethernet address.
-pub const CLIENT_MAC: Mac = Mac([2, 0x77, 0, 0, 1, 0xfe]);
+pub const CLIENT_MAC: EthernetAddress = EthernetAddress([2, 0x77, 0, 0, 1, 0xfe]);
 /// Its IPv6 address, without which it could ask nobody.
 const CLIENT_IPV6: &str = "fd00:77::fe";
 
@@ -41,7 +41,7 @@ struct Fault {
 
 /// The lab's network.
 #[derive(Debug)]
-pub struct Network {
+pub struct LabNetwork {
     /// The lab's id, a prefix of every namespace.
     id: String,
     ends: BTreeMap<String, End>,
@@ -49,15 +49,15 @@ pub struct Network {
     /// The ends whose cables are pulled.
     unplugged: Vec<String>,
     /// Between the sites, if there are any.
-    link: Option<Link>,
+    link: Option<SiteLinks>,
 }
 
-impl Network {
+impl LabNetwork {
     /// Makes namespaces, bridges and veths; the hosts' own ports stay down until they have power.
     ///
     /// # Errors
     /// `ip` or `nft` failed (not root, or a part is not installed).
-    pub fn build(id: &str, hardware: &Hardware) -> Result<Self> {
+    pub fn build(id: &str, hardware: &LabHardware) -> Result<Self> {
         let mut network = Self {
             id: id.into(),
             ends: BTreeMap::new(),
@@ -74,9 +74,9 @@ impl Network {
             let _ = writeln!(batch, "netns add {}", network.netns(host));
         }
         if hardware.has_addresses() {
-            let _ = writeln!(batch, "netns add {}", network.netns(CLIENT));
+            let _ = writeln!(batch, "netns add {}", network.netns(CLIENT_MACHINE));
         }
-        shell::feed("ip", &["-batch", "-"], &batch)?;
+        shell::run_with_input("ip", &["-batch", "-"], &batch)?;
 
         let mut batch = String::new();
         for link in 1..=hardware.links {
@@ -88,7 +88,7 @@ impl Network {
         }
         network.wire(&mut batch, "bmc", 1, None);
         if hardware.has_addresses() {
-            network.wire(&mut batch, CLIENT, 1, Some(CLIENT_MAC));
+            network.wire(&mut batch, CLIENT_MACHINE, 1, Some(CLIENT_MAC));
         }
         for (host_id, host) in hardware.hosts.iter().enumerate() {
             let address = Some(hardware::bmc_address(host_id));
@@ -96,34 +96,36 @@ impl Network {
             for link in 1..=hardware.links {
                 network.wire(&mut batch, host, link, Some(mac(host_id, link)));
             }
-            for (link, port) in ports(host, hardware.links).into_iter().enumerate() {
+            for (link, port) in bridge_ports(host, hardware.links).into_iter().enumerate() {
                 network.ends.insert(format!("{host}/{}", link + 1), End { ports: vec![port], address: None });
             }
-            network.ends.insert(host.clone(), End { ports: ports(host, hardware.links), address: None });
+            network
+                .ends
+                .insert(host.clone(), End { ports: bridge_ports(host, hardware.links), address: None });
         }
-        shell::feed("ip", &["-n", &switch, "-batch", "-"], &batch)?;
+        shell::run_with_input("ip", &["-n", &switch, "-batch", "-"], &batch)?;
         let inside = format!("--net=/run/netns/{switch}");
-        shell::feed("nsenter", &[&inside, "nft", "-f", "-"], super::port::RULES)?;
+        shell::run_with_input("nsenter", &[&inside, "nft", "-f", "-"], super::switch_ports::NFT_RULES)?;
 
         for (host_id, host) in hardware.hosts.iter().enumerate() {
             for link in 1..=hardware.links {
-                network.addresses(host, link, &[hardware::host_address(link, host_id)])?;
+                network.add_addresses(host, link, &[hardware::host_address(link, host_id)])?;
             }
         }
         for (part, address) in [("broker", BROKER_ADDRESS), ("witness", WITNESS_ADDRESS)] {
-            network.addresses(part, 1, &[address.into()])?;
+            network.add_addresses(part, 1, &[address.into()])?;
         }
         let bmcs: Vec<String> = (0..hardware.hosts.len()).map(hardware::bmc_address).collect();
-        network.addresses("bmc", 1, &bmcs)?;
+        network.add_addresses("bmc", 1, &bmcs)?;
         if hardware.has_addresses() {
-            let mut batch = format!("link set {CLIENT_PORT} up\n");
+            let mut batch = format!("link set {CLIENT_INTERFACE} up\n");
             if hardware.has_ipv6() {
-                let _ = writeln!(batch, "address add {CLIENT_IPV6}/64 dev {CLIENT_PORT} nodad");
+                let _ = writeln!(batch, "address add {CLIENT_IPV6}/64 dev {CLIENT_INTERFACE} nodad");
             }
-            shell::feed("ip", &["-n", &network.netns(CLIENT), "-batch", "-"], &batch)?;
+            shell::run_with_input("ip", &["-n", &network.netns(CLIENT_MACHINE), "-batch", "-"], &batch)?;
         }
         if let Some(sites) = &hardware.sites {
-            network.link = Some(network.spread(hardware, sites)?);
+            network.link = Some(network.split_into_sites(hardware, sites)?);
         }
         Ok(network)
     }
@@ -138,25 +140,25 @@ impl Network {
     ///
     /// # Errors
     /// The programs for that are not there.
-    pub fn reaches(&self, host: &str, address: &str) -> Result<bool> {
+    pub fn can_reach(&self, host: &str, address: &str) -> Result<bool> {
         /// The end of a bash that was refused, and not of one that was killed in the silence.
         const REFUSED: i32 = 1;
         let netns = format!("--net=/run/netns/{}", self.netns(host));
         let ask = format!("exec 3<>/dev/tcp/{address}/9");
-        let asked = shell::call("nsenter", &[&netns, "timeout", "-s", "KILL", "0.5", "bash", "-c", &ask])?;
-        Ok(asked.code == Some(REFUSED))
+        let asked = shell::try_run("nsenter", &[&netns, "timeout", "-s", "KILL", "0.5", "bash", "-c", &ask])?;
+        Ok(asked.exit_code == Some(REFUSED))
     }
 
     /// Takes every rule of a host's own firewall away.
     ///
     /// # Errors
     /// nft failed.
-    pub fn flush(&self, host: &str) -> Result<()> {
+    pub fn flush_firewall(&self, host: &str) -> Result<()> {
         let netns = format!("--net=/run/netns/{}", self.netns(host));
         shell::run("nsenter", &[&netns, "nft", "flush", "ruleset"]).map(drop)
     }
 
-    fn wire(&self, batch: &mut String, part: &str, link: usize, mac: Option<Mac>) {
+    fn wire(&self, batch: &mut String, part: &str, link: usize, mac: Option<EthernetAddress>) {
         let inner = self.netns(part);
         let address = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();
         let _ = writeln!(
@@ -166,13 +168,13 @@ impl Network {
         );
     }
 
-    fn addresses(&self, part: &str, link: usize, addresses: &[String]) -> Result<()> {
+    fn add_addresses(&self, part: &str, link: usize, addresses: &[String]) -> Result<()> {
         let mut batch = String::from("link set lo up\n");
         for address in addresses {
             let _ = writeln!(batch, "address add {address}/24 dev eth{link}");
         }
         let _ = writeln!(batch, "link set eth{link} up");
-        shell::feed("ip", &["-n", &self.netns(part), "-batch", "-"], &batch).map(drop)
+        shell::run_with_input("ip", &["-n", &self.netns(part), "-batch", "-"], &batch).map(drop)
     }
 
     /// Cuts the wire from one end to another, one way.
@@ -180,14 +182,14 @@ impl Network {
     /// # Errors
     /// No such end; nft failed.
     pub fn cut(&mut self, from: &str, to: &str) -> Result<()> {
-        self.lose(from, to, 100)
+        self.set_packet_loss(from, to, 100)
     }
 
     /// Loses a share of what goes from one end to another.
     ///
     /// # Errors
     /// No such end; nft failed.
-    pub fn lose(&mut self, from: &str, to: &str, loss_percent: u32) -> Result<()> {
+    pub fn set_packet_loss(&mut self, from: &str, to: &str, loss_percent: u32) -> Result<()> {
         self.fault(from, to, loss_percent);
         self.apply()
     }
@@ -196,7 +198,7 @@ impl Network {
     ///
     /// # Errors
     /// No such end; nft failed.
-    pub fn part(&mut self, group: &[String], others: &[String]) -> Result<()> {
+    pub fn partition(&mut self, group: &[String], others: &[String]) -> Result<()> {
         for one in group {
             for other in others {
                 self.fault(one, other, 100);
@@ -206,7 +208,7 @@ impl Network {
         self.apply()
     }
 
-    /// Pulls the cables of these hosts at one instant. [`CLIENT`] still sees which addresses they have.
+    /// Pulls the cables of these hosts at one instant. [`CLIENT_MACHINE`] still sees which addresses they have.
     ///
     /// # Errors
     /// No such end; nft failed.
@@ -236,10 +238,11 @@ impl Network {
             "table bridge lab {}\ndelete table bridge lab\ntable bridge lab {\n chain forward {\n  \
              type filter hook forward priority 0; policy accept;\n",
         );
-        let is_of_site =
-            |fault: &&Fault| SITES.contains(&fault.from.as_str()) || SITES.contains(&fault.to.as_str());
+        let is_of_site = |fault: &&Fault| {
+            SITE_NAMES.contains(&fault.from.as_str()) || SITE_NAMES.contains(&fault.to.as_str())
+        };
         if let Some(link) = &self.link {
-            link.cut(
+            link.set_cuts(
                 self.faults.iter().filter(is_of_site).map(|fault| (fault.from.as_str(), fault.to.as_str())),
             )?;
         }
@@ -263,45 +266,45 @@ impl Network {
         }
         for host in &self.unplugged {
             for port in &self.end(host)?.ports {
-                let _ = writeln!(rules, "  iifname \"{port}\" oifname != \"{CLIENT}-1\" drop");
-                let _ = writeln!(rules, "  oifname \"{port}\" iifname != \"{CLIENT}-1\" drop");
+                let _ = writeln!(rules, "  iifname \"{port}\" oifname != \"{CLIENT_MACHINE}-1\" drop");
+                let _ = writeln!(rules, "  oifname \"{port}\" iifname != \"{CLIENT_MACHINE}-1\" drop");
             }
         }
         rules.push_str(" }\n}\n");
         let switch = format!("--net=/run/netns/{}", self.netns("switch"));
-        shell::feed("nsenter", &[&switch, "nft", "-f", "-"], &rules).map(drop)
+        shell::run_with_input("nsenter", &[&switch, "nft", "-f", "-"], &rules).map(drop)
     }
 
     fn end(&self, name: &str) -> Result<&End> {
         let known = || self.ends.keys().cloned().collect::<Vec<_>>().join(" ");
         self.ends
             .get(name)
-            .ok_or_else(|| Trouble::new(format!("{name}: no such end of a wire; there are {}", known())))
+            .ok_or_else(|| LabError::new(format!("{name}: no such end of a wire; there are {}", known())))
     }
 }
 
 /// The Ethernet address of a host on one link (from 1).
-fn mac(host_id: usize, link: usize) -> Mac {
+fn mac(host_id: usize, link: usize) -> EthernetAddress {
     let byte = |number: usize| u8::try_from(number).unwrap_or(u8::MAX);
-    Mac([2, 0x77, 0, 0, byte(link), byte(host_id + 1)])
+    EthernetAddress([2, 0x77, 0, 0, byte(link), byte(host_id + 1)])
 }
 
 /// The host with this Ethernet address.
 #[must_use]
-pub fn host_with(hardware: &Hardware, address: Mac) -> Option<&str> {
+pub fn host_with_mac(hardware: &LabHardware, address: EthernetAddress) -> Option<&str> {
     let has = |host_id: usize| (1..=hardware.links).any(|link| mac(host_id, link) == address);
     let host = hardware.hosts.iter().enumerate().find(|(host_id, _)| has(*host_id));
     host.map(|(_, name)| name.as_str())
 }
 
 /// The ports of a host on the bridges, one a link.
-pub(super) fn ports(host: &str, links: usize) -> Vec<String> {
+pub(super) fn bridge_ports(host: &str, links: usize) -> Vec<String> {
     (1..=links).map(|link| format!("{host}-{link}")).collect()
 }
 
 /// The network namespaces of a lab that there are.
 #[must_use]
-pub fn names(id: &str) -> Vec<String> {
+pub fn namespaces(id: &str) -> Vec<String> {
     let entries = std::fs::read_dir("/run/netns").into_iter().flatten();
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     names.filter(|name| name.starts_with(&format!("{id}-"))).collect()
@@ -312,6 +315,8 @@ pub fn names(id: &str) -> Vec<String> {
 /// # Errors
 /// `ip` failed.
 pub fn remove(id: &str) -> Result<()> {
-    let batch: String = names(id).iter().map(|name| format!("netns delete {name}\n")).collect();
-    shell::feed("ip", &["-force", "-batch", "-"], &batch).map(drop).during("removing network namespaces")
+    let batch: String = namespaces(id).iter().map(|name| format!("netns delete {name}\n")).collect();
+    shell::run_with_input("ip", &["-force", "-batch", "-"], &batch)
+        .map(drop)
+        .context("removing network namespaces")
 }

@@ -13,7 +13,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use super::trouble::{Context, Result, Trouble};
+use super::error::{Context, LabError, Result};
 
 /// The port that agents talk to one another on.
 pub const PEER_PORT: u16 = 7411;
@@ -24,7 +24,7 @@ const PACKETS_LIMIT: usize = 4096;
 
 /// One datagram between hosts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Packet {
+pub struct CapturedPacket {
     /// For whom.
     pub to: SocketAddrV4,
     /// Its payload.
@@ -35,12 +35,12 @@ pub struct Packet {
 ///
 /// # Errors
 /// No such namespace, or no right to listen.
-pub fn listen(netns: &str, time: Duration) -> Result<Vec<Packet>> {
+pub fn capture(netns: &str, time: Duration) -> Result<Vec<CapturedPacket>> {
     within(netns, || {
         let all = SockProtocol::EthAll;
         let ear = socket(AddressFamily::Packet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, all)
-            .during("a packet socket")?;
-        setsockopt(&ear, sockopt::ReceiveTimeout, &TimeVal::milliseconds(100)).during("a packet socket")?;
+            .context("a packet socket")?;
+        setsockopt(&ear, sockopt::ReceiveTimeout, &TimeVal::milliseconds(100)).context("a packet socket")?;
         let mut heard = BTreeSet::new();
         let mut frame = [0_u8; FRAME_LIMIT];
         let end = Instant::now() + time;
@@ -56,11 +56,11 @@ pub fn listen(netns: &str, time: Duration) -> Result<Vec<Packet>> {
 ///
 /// # Errors
 /// No such namespace.
-pub fn send(netns: &str, packets: &[Packet]) -> Result<()> {
+pub fn send(netns: &str, packets: &[CapturedPacket]) -> Result<()> {
     within(netns, || {
-        let mouth = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).during("a socket")?;
+        let mouth = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).context("a socket")?;
         for packet in packets {
-            mouth.send_to(&packet.bytes, packet.to).during(packet.to)?;
+            mouth.send_to(&packet.bytes, packet.to).context(packet.to)?;
         }
         Ok(())
     })
@@ -70,14 +70,14 @@ pub fn send(netns: &str, packets: &[Packet]) -> Result<()> {
 ///
 /// # Errors
 /// The kernel gives no random bytes.
-pub fn nonsense(to: &[SocketAddrV4], count: usize) -> Result<Vec<Packet>> {
-    let mut source = File::open("/dev/urandom").during("/dev/urandom")?;
+pub fn random_packets(to: &[SocketAddrV4], count: usize) -> Result<Vec<CapturedPacket>> {
+    let mut source = File::open("/dev/urandom").context("/dev/urandom")?;
     let mut packets = Vec::new();
     for round in 0..count {
         for address in to {
             let mut bytes = vec![0_u8; (round * 37) % 1400];
-            source.read_exact(&mut bytes).during("/dev/urandom")?;
-            packets.push(Packet { to: *address, bytes });
+            source.read_exact(&mut bytes).context("/dev/urandom")?;
+            packets.push(CapturedPacket { to: *address, bytes });
         }
     }
     Ok(packets)
@@ -85,20 +85,20 @@ pub fn nonsense(to: &[SocketAddrV4], count: usize) -> Result<Vec<Packet>> {
 
 /// Every packet cut to each of a few lengths, and with one byte turned over.
 #[must_use]
-pub fn mangled(packets: &[Packet]) -> Vec<Packet> {
-    let cut = |packet: &Packet, keep: usize| Packet {
+pub fn corrupted_packets(packets: &[CapturedPacket]) -> Vec<CapturedPacket> {
+    let cut = |packet: &CapturedPacket, keep: usize| CapturedPacket {
         to: packet.to,
         bytes: packet.bytes.get(..keep).unwrap_or(&packet.bytes).to_vec(),
     };
-    let turned = |packet: &Packet| {
+    let turned = |packet: &CapturedPacket| {
         let mut bytes = packet.bytes.clone();
         let middle = bytes.len() / 2;
         if let Some(byte) = bytes.get_mut(middle) {
             *byte ^= 0x10;
         }
-        Packet { to: packet.to, bytes }
+        CapturedPacket { to: packet.to, bytes }
     };
-    let one = |packet: &Packet| {
+    let one = |packet: &CapturedPacket| {
         let length = packet.bytes.len();
         let mut all: Vec<_> =
             [0, 1, 8, length / 2, length.saturating_sub(1)].map(|keep| cut(packet, keep)).into();
@@ -109,7 +109,7 @@ pub fn mangled(packets: &[Packet]) -> Vec<Packet> {
 }
 
 /// The payload of an IPv4 UDP packet for the peers' port.
-fn peer_datagram(packet: &[u8]) -> Option<Packet> {
+fn peer_datagram(packet: &[u8]) -> Option<CapturedPacket> {
     let first = *packet.first()?;
     let (version, header) = (first >> 4, usize::from(first & 0x0f) * 4);
     if version != 4 || *packet.get(9)? != 17 {
@@ -119,19 +119,20 @@ fn peer_datagram(packet: &[u8]) -> Option<Packet> {
     let port = u16::from_be_bytes(packet.get(header + 2..header + 4)?.try_into().ok()?);
     let length = usize::from(u16::from_be_bytes(packet.get(header + 4..header + 6)?.try_into().ok()?));
     let bytes = packet.get(header + 8..header + length)?.to_vec();
-    (port == PEER_PORT).then(|| Packet { to: SocketAddrV4::new(Ipv4Addr::from(address), port), bytes })
+    (port == PEER_PORT)
+        .then(|| CapturedPacket { to: SocketAddrV4::new(Ipv4Addr::from(address), port), bytes })
 }
 
 /// Runs `what` on a thread of its own in a network namespace.
 fn within<T: Send>(netns: &str, what: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let path = format!("/run/netns/{netns}");
-    let namespace = File::open(&path).during(&path)?;
+    let namespace = File::open(&path).context(&path)?;
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            setns(&namespace, CloneFlags::CLONE_NEWNET).during(&path)?;
+            setns(&namespace, CloneFlags::CLONE_NEWNET).context(&path)?;
             what()
         });
-        thread.join().unwrap_or_else(|_| Err(Trouble::new("the intruder's thread died")))
+        thread.join().unwrap_or_else(|_| Err(LabError::new("the intruder's thread died")))
     })
 }
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use super::error::{Context, LabError, Result};
 use super::shell;
-use super::trouble::{Context, Result, Trouble};
 
 /// Has a folder for each version, also for one that has only its clients.
 const VERSIONS: &str = "usr/lib/postgresql";
@@ -22,12 +22,12 @@ static OF_IMAGE: OnceLock<String> = OnceLock::new();
 #[must_use]
 pub fn version() -> String {
     let newest = || newest_in(Path::new("/")).ok().flatten();
-    OF_IMAGE.get().cloned().or_else(wanted).or_else(newest).unwrap_or_default()
+    OF_IMAGE.get().cloned().or_else(requested_version).or_else(newest).unwrap_or_default()
 }
 
 /// The variable `PG`.
 #[must_use]
-pub fn wanted() -> Option<String> {
+pub fn requested_version() -> Option<String> {
     std::env::var("PG").ok().filter(|version| !version.is_empty())
 }
 
@@ -46,7 +46,9 @@ fn newest_in(root: &Path) -> Result<Option<String>> {
     let folder = root.join(VERSIONS);
     let entries = match std::fs::read_dir(&folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        entries => entries.and_then(Iterator::collect::<std::io::Result<Vec<_>>>).during(folder.display())?,
+        entries => {
+            entries.and_then(Iterator::collect::<std::io::Result<Vec<_>>>).context(folder.display())?
+        }
     };
     let servers = entries.iter().filter(|entry| entry.path().join("bin/postgres").exists());
     let newest = servers.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()).max();
@@ -54,7 +56,7 @@ fn newest_in(root: &Path) -> Result<Option<String>> {
 }
 
 /// The folder with the programs and libraries of a version.
-pub(super) fn installed(version: &str) -> PathBuf {
+pub(super) fn install_dir(version: &str) -> PathBuf {
     Path::new("/").join(VERSIONS).join(version)
 }
 
@@ -70,18 +72,19 @@ pub fn read_with_version(path: &Path) -> Result<String> {
 ///
 /// # Errors
 /// The lab cannot provide this version.
-pub fn provide(version: &str) -> Result<()> {
-    if installed(version).join("bin/postgres").exists() {
+pub fn ensure_version(version: &str) -> Result<()> {
+    if install_dir(version).join("bin/postgres").exists() {
         return Ok(());
     }
     if version != OTHER {
-        return Err(Trouble::new(format!(
+        return Err(LabError::new(format!(
             "this machine has no PostgreSQL {version}, and the lab can add only {OTHER}"
         )));
     }
     let mut again = Command::new("sh");
     again.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("postgres.sh")).arg(shell::own_program()?);
-    Err(again.args(std::env::args_os().skip(1)).env("PG", self::version()).exec()).during("tests/postgres.sh")
+    Err(again.args(std::env::args_os().skip(1)).env("PG", self::version()).exec())
+        .context("tests/postgres.sh")
 }
 
 #[cfg(test)]

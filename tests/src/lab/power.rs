@@ -12,9 +12,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::cleanup;
-use super::inside::LAID_OUT;
+use super::error::{Context, LabError, Result};
+use super::host_init::READY_MARKER;
 use super::shell;
-use super::trouble::{Context, Result, Trouble};
 use super::wait;
 use crate::machines;
 
@@ -29,7 +29,7 @@ const CONSOLE_LINES: usize = 15;
 
 /// What the power switch has to know of a host; kept in its directory as `machine.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Machine {
+pub struct LabMachine {
     /// The host's name.
     pub name: String,
     /// Its own directory in the lab.
@@ -45,9 +45,11 @@ pub struct Machine {
     /// Its IPv6 address on the first link, if the lab has an IPv6 network.
     pub ipv6: Option<String>,
     /// The directory that all hosts share.
-    pub shared: PathBuf,
+    #[serde(rename = "shared")]
+    pub shared_dir: PathBuf,
     /// How far off the wall clock is that its agent reads, as `faketime` has it.
-    pub clock: Option<String>,
+    #[serde(rename = "clock")]
+    pub clock_offset: Option<String>,
     /// Folders of its own, which outlive a loss of power.
     #[serde(default)]
     pub folders: Vec<String>,
@@ -56,7 +58,8 @@ pub struct Machine {
     pub jobs: bool,
     /// Scripts below `tests` that it runs before its agent starts.
     #[serde(default)]
-    pub boot: Vec<String>,
+    #[serde(rename = "boot")]
+    pub boot_scripts: Vec<String>,
     /// Whether it has a fake watchdog.
     #[serde(default)]
     pub watchdog: bool,
@@ -68,20 +71,20 @@ pub struct Machine {
 ///
 /// # Errors
 /// This kernel has no writable cgroup2.
-pub fn cgroup2() -> Result<PathBuf> {
+pub fn cgroup2_mount() -> Result<PathBuf> {
     let found = CGROUP2.iter().map(Path::new).find(|root| root.join("cgroup.procs").exists());
     found
         .map(Path::to_path_buf)
-        .during("cgroup2 (looked for cgroup.procs in /sys/fs/cgroup/unified and /sys/fs/cgroup)")
+        .context("cgroup2 (looked for cgroup.procs in /sys/fs/cgroup/unified and /sys/fs/cgroup)")
 }
 
-impl Machine {
+impl LabMachine {
     /// Reads `machine.json` of a host's directory.
     ///
     /// # Errors
     /// No such host.
     pub fn load(dir: &Path) -> Result<Self> {
-        serde_json::from_str(&shell::read(&dir.join("machine.json"))?).during(dir.display())
+        serde_json::from_str(&shell::read(&dir.join("machine.json"))?).context(dir.display())
     }
 
     /// Writes `machine.json`.
@@ -89,7 +92,7 @@ impl Machine {
     /// # Errors
     /// The directory cannot be written.
     pub fn save(&self) -> Result<()> {
-        let text = serde_json::to_string(self).during("machine.json")?;
+        let text = serde_json::to_string(self).context("machine.json")?;
         shell::write(&self.dir.join("machine.json"), &text, 0o644)
     }
 
@@ -112,8 +115,8 @@ impl Machine {
 
     /// The BMC and the lab may switch a host at the same moment. The second one waits until the first one has dropped this.
     fn press_button(&self) -> Result<fs::File> {
-        let button = fs::File::open(&self.dir).during(self.dir.display())?;
-        button.lock().during("the power button")?;
+        let button = fs::File::open(&self.dir).context(self.dir.display())?;
+        button.lock().context("the power button")?;
         Ok(button)
     }
 
@@ -126,24 +129,24 @@ impl Machine {
         if self.is_on() {
             return Ok(());
         }
-        leaves(&self.cgroup).iter().for_each(|leaf| cleanup::remove_cgroup(leaf));
+        child_cgroups(&self.cgroup).iter().for_each(|leaf| cleanup::remove_cgroup(leaf));
         // A host that lost its power while it hung does not hang after the boot.
-        self.freeze(false)?;
+        self.set_frozen(false)?;
         let init = self.cgroup.join("init");
         shell::make_dir(&init)?;
         shell::make_dir(&self.cgroup.join("agent"))?;
-        let boot_id = fs::read_to_string("/proc/sys/kernel/random/uuid").during("a new boot id")?;
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/uuid").context("a new boot id")?;
         shell::write(&self.dir.join("boot_id"), &boot_id, 0o444)?;
         // Addresses of workloads end with a kernel, and this one outlives the host.
         let flush: String =
             (1..=self.links).map(|link| format!("address flush dev eth{link} secondary\n")).collect();
-        shell::feed("ip", &["-n", &self.netns, "-batch", "-"], &flush)?;
+        shell::run_with_input("ip", &["-n", &self.netns, "-batch", "-"], &flush)?;
         if self.jobs {
             // So do the rules of a drill.
             let tables = ["inet", "bridge"].map(|family| {
                 format!("add table {family} palisade_drill\ndelete table {family} palisade_drill\n")
             });
-            shell::feed("ip", &["netns", "exec", &self.netns, "nft", "-f", "-"], &tables.concat())?;
+            shell::run_with_input("ip", &["netns", "exec", &self.netns, "nft", "-f", "-"], &tables.concat())?;
         }
         self.plug("up")?;
         if let Some(ip) = &self.ipv6 {
@@ -153,17 +156,17 @@ impl Machine {
         }
         let lab = shell::own_program()?;
         let log = fs::OpenOptions::new().create(true).append(true).open(self.dir.join("console.log"));
-        let log = log.during("console.log")?;
+        let log = log.context("console.log")?;
         // Double fork: the shell exits at once, so the host belongs to nobody who would have to wait for it.
         let (lab, dir) = (lab.display(), self.dir.display());
         let first = match &self.image {
             None => format!("unshare --mount --uts --ipc --pid --fork --kill-child -- {lab} host {dir}"),
             Some(image) => format!(
                 "unshare --mount -- sh {script} {dir} {image} {name} {shared} {lab} {watchdog}",
-                script = machines::boot().display(),
+                script = machines::boot_script().display(),
                 image = image.display(),
                 name = self.name,
-                shared = self.shared.display(),
+                shared = self.shared_dir.display(),
                 watchdog = self.watchdog,
             ),
         };
@@ -174,13 +177,13 @@ impl Machine {
         );
         let mut shell = Command::new("sh");
         shell.args(["-c", &boot]).stdin(Stdio::null());
-        shell.stdout(log.try_clone().during("console.log")?).stderr(log).process_group(0);
-        shell.status().during("booting")?;
-        wait::until_quick(wait::deadline(SWITCH_LIMIT), || self.is_on()).then_some(()).ok_or_else(|| {
+        shell.stdout(log.try_clone().context("console.log")?).stderr(log).process_group(0);
+        shell.status().context("booting")?;
+        wait::poll_quickly(wait::deadline(SWITCH_LIMIT), || self.is_on()).then_some(()).ok_or_else(|| {
             let console = fs::read_to_string(self.dir.join("console.log")).unwrap_or_default();
             let last: Vec<&str> = console.lines().rev().take(CONSOLE_LINES).collect();
             let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
-            Trouble::new(format!("{}: power is on and nothing runs: {last}", self.name))
+            LabError::new(format!("{}: power is on and nothing runs: {last}", self.name))
         })
     }
 
@@ -188,9 +191,9 @@ impl Machine {
     ///
     /// # Errors
     /// The cgroup does not take the order.
-    pub fn freeze(&self, frozen: bool) -> Result<()> {
+    pub fn set_frozen(&self, frozen: bool) -> Result<()> {
         let knob = self.cgroup.join("cgroup.freeze");
-        fs::write(&knob, if frozen { "1" } else { "0" }).during(knob.display())
+        fs::write(&knob, if frozen { "1" } else { "0" }).context(knob.display())
     }
 
     /// Whether the host hangs.
@@ -211,17 +214,17 @@ impl Machine {
 
     fn kill(&self) -> Result<()> {
         let knob = self.cgroup.join("cgroup.kill");
-        fs::write(&knob, "1").during(knob.display())?;
-        wait::until_quick(wait::deadline(SWITCH_LIMIT), || !self.is_on())
+        fs::write(&knob, "1").context(knob.display())?;
+        wait::poll_quickly(wait::deadline(SWITCH_LIMIT), || !self.is_on())
             .then_some(())
-            .ok_or_else(|| Trouble::new(format!("{}: still runs after cgroup.kill", self.name)))
+            .ok_or_else(|| LabError::new(format!("{}: still runs after cgroup.kill", self.name)))
     }
 
     /// At the host's own end: whether the port at the other end is open is the switch's.
     fn plug(&self, state: &str) -> Result<()> {
         let batch: String =
             (1..=self.links).map(|link| format!("link set dev eth{link} {state}\n")).collect();
-        shell::feed("ip", &["-n", &self.netns, "-batch", "-"], &batch).map(drop)
+        shell::run_with_input("ip", &["-n", &self.netns, "-batch", "-"], &batch).map(drop)
     }
 
     /// The host's first process as this machine sees it; its namespaces are the host's. A host that boots is waited for.
@@ -230,11 +233,11 @@ impl Machine {
     /// The host is off, or does not finish its boot.
     pub fn init_pid(&self) -> Result<i32> {
         let mut first = None;
-        wait::until_quick(wait::deadline(SWITCH_LIMIT), || {
+        wait::poll_quickly(wait::deadline(SWITCH_LIMIT), || {
             first = self.first_process();
             first.is_some() || !self.is_on()
         });
-        first.during(format!("{}: first process (is it on?)", self.name))
+        first.context(format!("{}: first process (is it on?)", self.name))
     }
 
     fn first_process(&self) -> Option<i32> {
@@ -243,7 +246,7 @@ impl Machine {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
             let inner = status.lines().find(|line| line.starts_with("NSpid:"));
             inner.is_some_and(|line| line.split_whitespace().skip(2).eq(["1"]))
-                && (self.image.is_some() || Path::new(&format!("/proc/{pid}/root{LAID_OUT}")).exists())
+                && (self.image.is_some() || Path::new(&format!("/proc/{pid}/root{READY_MARKER}")).exists())
         })
     }
 
@@ -268,7 +271,7 @@ pub fn pids(cgroup: &Path) -> Vec<i32> {
 
 /// The cgroups right below one.
 #[must_use]
-pub fn leaves(cgroup: &Path) -> Vec<PathBuf> {
+pub fn child_cgroups(cgroup: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(cgroup) else { return Vec::new() };
     entries.filter_map(|entry| entry.ok().map(|entry| entry.path())).filter(|path| path.is_dir()).collect()
 }

@@ -1,6 +1,6 @@
 //! Random numbers (xorshift), so that a seed repeats a run.
 
-use super::trouble::{Context, Result};
+use super::error::{Context, Result};
 
 pub(crate) struct Random(u64);
 
@@ -16,7 +16,7 @@ impl Random {
         (self.0 >> 11) % end
     }
 
-    pub(crate) fn one_of<'a, T>(&mut self, all: &'a [T]) -> Result<&'a T> {
-        all.get(usize::try_from(self.below(all.len() as u64)).unwrap_or(0)).during("a random choice")
+    pub(crate) fn choose<'a, T>(&mut self, all: &'a [T]) -> Result<&'a T> {
+        all.get(usize::try_from(self.below(all.len() as u64)).unwrap_or(0)).context("a random choice")
     }
 }

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
+use super::error::Result;
 use super::shell;
-use super::trouble::Result;
 
 /// The name, the type of the sensor, and its states while it is sound.
 const SENSORS: [(&str, u8, u16); 4] =

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
+use super::error::{Context, LabError, Result};
 use super::network::BROKER_ADDRESS;
 use super::shell;
 use super::snmp;
-use super::third_place;
-use super::trouble::{Context, Result, Trouble};
+use super::third_site;
 use super::wait;
 
 /// mosquitto and snmpd open their ports within 0.1 s.
@@ -27,7 +27,7 @@ const SNMPD_SOCKET: Socket = ("udp", "FC014D0A:00A1 00000000:0000 07");
 
 /// One program in a namespace.
 #[derive(Debug)]
-pub struct Service {
+pub struct LabService {
     name: String,
     netns: String,
     cgroup: PathBuf,
@@ -37,7 +37,7 @@ pub struct Service {
     process: Option<Child>,
 }
 
-impl Service {
+impl LabService {
     fn new(name: &str, netns: String, cgroup: &Path, dir: &Path, command: String) -> Self {
         Self {
             name: name.into(),
@@ -69,7 +69,7 @@ impl Service {
     ///
     /// # Errors
     /// Its files cannot be written.
-    pub fn central(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
+    pub fn monitoring(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
         shell::make_dir(dir)?;
         let subscribe =
             format!("mosquitto_sub -h {BROKER_ADDRESS} -i central -c -q 1 -t 'palisade/#' -F '%t %p'");
@@ -81,15 +81,15 @@ impl Service {
     ///
     /// # Errors
     /// It did not in time, or `mosquitto_pub` failed.
-    pub fn subscribed(&self) -> Result<()> {
+    pub fn await_subscribed(&self) -> Result<()> {
         let netns = format!("--net=/run/netns/{}", self.netns);
         let topic = "palisade/lab";
         let publish = ["mosquitto_pub", "-h", BROKER_ADDRESS, "-r", "-t", topic, "-m", "ready"];
         shell::run("nsenter", &[&[netns.as_str()], publish.as_slice()].concat())?;
         let log = self.dir.join(format!("{}.log", self.name));
         let heard = || fs::read_to_string(&log).is_ok_and(|log| log.contains(topic));
-        let heard = wait::until_quick(wait::deadline(START_LIMIT), heard);
-        heard.then_some(()).during("central monitoring's subscription")
+        let heard = wait::poll_quickly(wait::deadline(START_LIMIT), heard);
+        heard.then_some(()).context("central monitoring's subscription")
     }
 
     /// The DNS server of the zone `lan`, at the broker's address.
@@ -98,8 +98,8 @@ impl Service {
     /// Its files cannot be written.
     pub fn dns(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
         shell::make_dir(dir)?;
-        shell::write(&dir.join("knot.conf"), &third_place::dns_config(dir), 0o600)?;
-        shell::write(&dir.join("lan.zone"), third_place::ZONE, 0o644)?;
+        shell::write(&dir.join("knot.conf"), &third_site::dns_config(dir), 0o600)?;
+        shell::write(&dir.join("lan.zone"), third_site::INITIAL_ZONE, 0o644)?;
         let dns = Self::new("dns", netns, cgroup, dir, "/usr/sbin/knotd --config knot.conf".into());
         Ok(Self { opens: Some(DNS_SOCKET), ..dns })
     }
@@ -142,11 +142,11 @@ impl Service {
     /// The program is not there.
     pub fn start(&mut self) -> Result<()> {
         let path = self.dir.join(format!("{}.log", self.name));
-        let log = fs::OpenOptions::new().create(true).append(true).open(&path).during(path.display())?;
-        let mut shell = shell::own_computer(&self.cgroup, &self.netns, &self.command);
+        let log = fs::OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
+        let mut shell = shell::command_in_own_session(&self.cgroup, &self.netns, &self.command);
         shell.current_dir(&self.dir);
-        shell.stdout(log.try_clone().during(path.display())?).stderr(log);
-        self.process = Some(shell.spawn().during(&self.name)?);
+        shell.stdout(log.try_clone().context(path.display())?).stderr(log);
+        self.process = Some(shell.spawn().context(&self.name)?);
         Ok(())
     }
 
@@ -154,17 +154,17 @@ impl Service {
     ///
     /// # Errors
     /// It did not open in time; the error carries the broker's own words.
-    pub fn listening(&mut self) -> Result<()> {
-        let pid = self.pid().during(format!("the process of {}", self.name))?;
-        let (table, socket) = self.opens.during(format!("{} opens no port", self.name))?;
+    pub fn await_listening(&mut self) -> Result<()> {
+        let pid = self.pid().context(format!("the process of {}", self.name))?;
+        let (table, socket) = self.opens.context(format!("{} opens no port", self.name))?;
         let open = || {
             fs::read_to_string(format!("/proc/{pid}/net/{table}")).is_ok_and(|table| table.contains(socket))
         };
-        if wait::until_quick(wait::deadline(START_LIMIT), open) {
+        if wait::poll_quickly(wait::deadline(START_LIMIT), open) {
             return Ok(());
         }
         let log = fs::read_to_string(self.dir.join(format!("{}.log", self.name))).unwrap_or_default();
-        Err(Trouble::new(format!("{} does not listen: {log}", self.name)))
+        Err(LabError::new(format!("{} does not listen: {log}", self.name)))
     }
 
     /// Its process number while it runs.

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::trouble::{Context, Result, Trouble};
+use super::error::{Context, LabError, Result};
 use super::wait;
 
 /// No program that the lab calls for itself takes longer; `timeout` ends it.
@@ -23,15 +23,15 @@ pub fn own_program() -> Result<PathBuf> {
     if let Some(known) = OWN.get() {
         return Ok(known.clone());
     }
-    let own = std::env::current_exe().during("the lab's own program")?;
+    let own = std::env::current_exe().context("the lab's own program")?;
     Ok(OWN.get_or_init(|| own).clone())
 }
 
 /// A finished program.
 #[derive(Debug)]
-pub struct Finished {
+pub struct CommandOutput {
     /// Its exit code; `None` when a signal ended it.
-    pub code: Option<i32>,
+    pub exit_code: Option<i32>,
     /// Standard output, then standard error.
     pub text: String,
 }
@@ -40,21 +40,21 @@ pub struct Finished {
 ///
 /// # Errors
 /// The program could not be started.
-pub fn call(program: &str, arguments: &[&str]) -> Result<Finished> {
-    call_within(Duration::from_secs(CALL_LIMIT_S), program, arguments)
+pub fn try_run(program: &str, arguments: &[&str]) -> Result<CommandOutput> {
+    try_run_within(Duration::from_secs(CALL_LIMIT_S), program, arguments)
 }
 
-/// As [`call`], for a program that needs at most `limit`. One that hangs is ended (exit code 124).
+/// As [`try_run`], for a program that needs at most `limit`. One that hangs is ended (exit code 124).
 ///
 /// # Errors
 /// The program could not be started.
-pub fn call_within(limit: Duration, program: &str, arguments: &[&str]) -> Result<Finished> {
+pub fn try_run_within(limit: Duration, program: &str, arguments: &[&str]) -> Result<CommandOutput> {
     let output = Command::new("timeout")
-        .args(["--kill-after=2", &wait::limit(limit).as_secs().max(1).to_string(), program])
+        .args(["--kill-after=2", &wait::timeout(limit).as_secs().max(1).to_string(), program])
         .args(arguments)
         .stdin(Stdio::null())
         .output()
-        .during(program)?;
+        .context(program)?;
     Ok(finished(&output))
 }
 
@@ -63,14 +63,14 @@ pub fn call_within(limit: Duration, program: &str, arguments: &[&str]) -> Result
 /// # Errors
 /// It could not be started, or its exit code was not 0.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
-    let done = call(program, arguments)?;
-    if done.code == Some(0) {
+    let done = try_run(program, arguments)?;
+    if done.exit_code == Some(0) {
         return Ok(done.text);
     }
-    Err(Trouble::new(format!(
+    Err(LabError::new(format!(
         "{program} {}: exit {:?}: {}",
         arguments.join(" "),
-        done.code,
+        done.exit_code,
         done.text.trim()
     )))
 }
@@ -79,34 +79,34 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
 ///
 /// # Errors
 /// It could not be started, or its exit code was not 0.
-pub fn feed(program: &str, arguments: &[&str], input: &str) -> Result<String> {
+pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let mut child = Command::new("timeout")
-        .args([&wait::limit(Duration::from_secs(CALL_LIMIT_S)).as_secs().to_string(), program])
+        .args([&wait::timeout(Duration::from_secs(CALL_LIMIT_S)).as_secs().to_string(), program])
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .during(program)?;
+        .context(program)?;
     if let Some(mut pipe) = child.stdin.take() {
-        pipe.write_all(input.as_bytes()).during(program)?;
+        pipe.write_all(input.as_bytes()).context(program)?;
     }
-    let done = finished(&child.wait_with_output().during(program)?);
-    if done.code == Some(0) {
+    let done = finished(&child.wait_with_output().context(program)?);
+    if done.exit_code == Some(0) {
         return Ok(done.text);
     }
-    Err(Trouble::new(format!(
+    Err(LabError::new(format!(
         "{program} {}: exit {:?}: {}\n{input}",
         arguments.join(" "),
-        done.code,
+        done.exit_code,
         done.text.trim()
     )))
 }
 
-fn finished(output: &Output) -> Finished {
+fn finished(output: &Output) -> CommandOutput {
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
-    Finished { code: output.status.code(), text }
+    CommandOutput { exit_code: output.status.code(), text }
 }
 
 /// Writes a file whole, with `mode`, and says which file when it cannot.
@@ -121,9 +121,9 @@ pub fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
         .truncate(true)
         .mode(mode)
         .open(path)
-        .during(path.display())?;
-    file.set_permissions(std::fs::Permissions::from_mode(mode)).during(path.display())?;
-    file.write_all(text.as_bytes()).during(path.display())
+        .context(path.display())?;
+    file.set_permissions(std::fs::Permissions::from_mode(mode)).context(path.display())?;
+    file.write_all(text.as_bytes()).context(path.display())
 }
 
 /// Reads a file; a missing one is an error that names it.
@@ -131,7 +131,7 @@ pub fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
 /// # Errors
 /// The file cannot be read.
 pub fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).during(path.display())
+    std::fs::read_to_string(path).context(path.display())
 }
 
 /// Makes a directory and its parents.
@@ -139,7 +139,7 @@ pub fn read(path: &Path) -> Result<String> {
 /// # Errors
 /// It cannot be made.
 pub fn make_dir(path: &Path) -> Result<()> {
-    std::fs::create_dir_all(path).during(path.display())
+    std::fs::create_dir_all(path).context(path.display())
 }
 
 /// A command that stands for a computer beside the hosts, such as a BMC or the broker.
@@ -147,7 +147,7 @@ pub fn make_dir(path: &Path) -> Result<()> {
 /// Linux divides the processors between sessions first. Like each host, the command therefore gets a session of its own. In the session of
 /// the tests, it would answer late whenever another test is busy.
 #[must_use]
-pub fn own_computer(cgroup: &Path, netns: &str, command: &str) -> Command {
+pub fn command_in_own_session(cgroup: &Path, netns: &str, command: &str) -> Command {
     let start = format!(
         "echo 0 > {}/cgroup.procs && exec setsid nsenter --net=/run/netns/{netns} {command}",
         cgroup.display()

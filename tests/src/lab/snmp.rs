@@ -3,13 +3,13 @@
 
 use std::fmt::Write as _;
 
-use super::hardware::{Hardware, Snmp};
-use super::network::{self, Network};
+use super::error::{Context, Result};
+use super::hardware::{LabHardware, SnmpSpec};
+use super::network::{self, LabNetwork};
 use super::shell;
-use super::trouble::{Context, Result};
 
 /// The switch's own address, on the first bridge: no host's port leads there but its own.
-pub const ADDRESS: &str = "10.77.1.252";
+pub const SWITCH_ADDRESS: &str = "10.77.1.252";
 /// Who may close ports.
 const USER: &str = "palisade";
 /// The passwords, by the names of their files in /etc/palisade.
@@ -23,19 +23,19 @@ const ALIAS: &str = "1.3.6.1.2.1.31.1.1.1.18";
 pub fn config() -> String {
     let [(_, auth), (_, privacy)] = SECRETS;
     format!(
-        "agentaddress udp:{ADDRESS}:161\ncreateUser {USER} SHA-256 \"{auth}\" AES \"{privacy}\"\nrwuser {USER} priv\n"
+        "agentaddress udp:{SWITCH_ADDRESS}:161\ncreateUser {USER} SHA-256 \"{auth}\" AES \"{privacy}\"\nrwuser {USER} priv\n"
     )
 }
 
 /// The fence devices of a host: one for each of its ports, or those of the host that the file takes for its own.
 #[must_use]
-pub fn devices(snmp: &Snmp, host: &str, links: usize) -> String {
-    let plugged = snmp.takes_ports_of.get(host).map_or(host, String::as_str);
+pub fn device_config(snmp: &SnmpSpec, host: &str, links: usize) -> String {
+    let plugged = snmp.ports_taken_from.get(host).map_or(host, String::as_str);
     let mut devices = String::new();
-    for (link, port) in (1..).zip(network::ports(plugged, links)) {
+    for (link, port) in (1..).zip(network::bridge_ports(plugged, links)) {
         let _ = writeln!(
             devices,
-            "[[device]]\nname = \"port-{host}-{link}\"\nkind = \"switch\"\nfences = \"{host}\"\naddress = \"{ADDRESS}:161\"\n\
+            "[[device]]\nname = \"port-{host}-{link}\"\nkind = \"switch\"\nfences = \"{host}\"\naddress = \"{SWITCH_ADDRESS}:161\"\n\
              port = \"{port}\"\nuser = \"{USER}\"\nauth_password = {{ file = \"/etc/palisade/switch.auth\" }}\n\
              priv_password = {{ file = \"/etc/palisade/switch.priv\" }}\n{}",
             snmp.settings
@@ -48,19 +48,32 @@ pub fn devices(snmp: &Snmp, host: &str, links: usize) -> String {
 ///
 /// # Errors
 /// A port is not there, or `snmpset` (package snmp) is not, or is refused.
-pub fn name_ports(network: &Network, hardware: &Hardware) -> Result<()> {
+pub fn name_ports(network: &LabNetwork, hardware: &LabHardware) -> Result<()> {
     let switch = network.netns("switch");
     let listed = shell::run("ip", &["-n", &switch, "-o", "link", "show"])?;
     let [(_, auth), (_, privacy)] = SECRETS;
     let login = [
-        "-v3", "-l", "authPriv", "-u", USER, "-a", "SHA-256", "-A", auth, "-x", "AES", "-X", privacy, ADDRESS,
+        "-v3",
+        "-l",
+        "authPriv",
+        "-u",
+        USER,
+        "-a",
+        "SHA-256",
+        "-A",
+        auth,
+        "-x",
+        "AES",
+        "-X",
+        privacy,
+        SWITCH_ADDRESS,
     ];
     let (inside, mut objects) = (format!("--net=/run/netns/{switch}"), Vec::new());
     for host in &hardware.hosts {
-        for port in network::ports(host, hardware.links) {
+        for port in network::bridge_ports(host, hardware.links) {
             // 7: a-1@if2: <BROADCAST,...
             let line = listed.lines().find(|line| line.contains(&format!(": {port}@")));
-            let index = line.and_then(|line| line.split(':').next()).during(format!("port {port}"))?;
+            let index = line.and_then(|line| line.split(':').next()).context(format!("port {port}"))?;
             objects.extend([format!("{ALIAS}.{index}"), "s".into(), host.clone()]);
         }
     }
@@ -74,7 +87,7 @@ pub fn name_ports(network: &Network, hardware: &Hardware) -> Result<()> {
 ///
 /// # Errors
 /// No such port.
-pub fn is_open(network: &Network, port: &str) -> Result<bool> {
+pub fn is_port_open(network: &LabNetwork, port: &str) -> Result<bool> {
     let shown = shell::run("ip", &["-n", &network.netns("switch"), "-o", "link", "show", "dev", port])?;
     Ok(shown.contains(",UP"))
 }

@@ -7,7 +7,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use std::os::fd::AsFd;
 
-use super::trouble::{Context, Result};
+use super::error::{Context, Result};
 
 /// Between two looks at something that announces nothing (a cgroup's state, another process's socket).
 const QUICK_TICK_MS: u16 = 2;
@@ -22,29 +22,29 @@ const REST_MAX: Duration = Duration::from_millis(300);
 /// Whether `PALISADE_TIMED=1` asks for a benchmark: each wait then fails at the time that it names. That needs an idle machine, and the
 /// programs of a release.
 #[must_use]
-pub fn is_timed() -> bool {
+pub fn is_benchmark() -> bool {
     std::env::var_os("PALISADE_TIMED").is_some_and(|timed| timed == "1")
 }
 
 /// After how long something hangs that is expected within this time. Only a benchmark fails sooner.
 #[must_use]
-pub fn limit(expected: Duration) -> Duration {
-    if is_timed() { expected } else { expected * 2 + Duration::from_secs(60) }
+pub fn timeout(expected: Duration) -> Duration {
+    if is_benchmark() { expected } else { expected * 2 + Duration::from_secs(60) }
 }
 
-/// The end of the [`limit`] that begins now.
+/// The end of the [`timeout`] that begins now.
 #[must_use]
 pub fn deadline(expected: Duration) -> Instant {
-    Instant::now() + limit(expected)
+    Instant::now() + timeout(expected)
 }
 
 /// Looks every 2 ms until `there` or the deadline; says whether it came.
-pub fn until_quick(deadline: Instant, there: impl FnMut() -> bool) -> bool {
+pub fn poll_quickly(deadline: Instant, there: impl FnMut() -> bool) -> bool {
     until(deadline, QUICK_TICK_MS.into(), there)
 }
 
 /// Waits by a question that is costly, or would disturb what it asks about.
-pub fn until_slow(deadline: Instant, there: impl FnMut() -> bool) -> bool {
+pub fn poll_slowly(deadline: Instant, there: impl FnMut() -> bool) -> bool {
     until(deadline, SLOW_TICK_MS.into(), there)
 }
 
@@ -70,24 +70,24 @@ pub fn pause(time: Duration) {
 }
 
 /// Pauses after a look that has taken this time, so that looking uses a small share of a processor.
-pub fn rest(look: Duration, deadline: Instant) {
+pub fn pause_after_poll(look: Duration, deadline: Instant) {
     pause((look * REST_FACTOR).min(REST_MAX).min(deadline.saturating_duration_since(Instant::now())));
 }
 
 /// Wakes when a host wrote to its journal or a workload to its log, and at least every 25 ms.
 #[derive(Debug)]
-pub struct Pulse(Inotify);
+pub struct ChangeWatcher(Inotify);
 
-impl Pulse {
+impl ChangeWatcher {
     /// Watches these directories.
     ///
     /// # Errors
     /// One of them is not there.
-    pub fn watching<'a>(directories: impl IntoIterator<Item = &'a Path>) -> Result<Self> {
-        let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).during("inotify")?;
+    pub fn new<'a>(directories: impl IntoIterator<Item = &'a Path>) -> Result<Self> {
+        let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).context("inotify")?;
         for directory in directories {
             let mask = AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_CREATE;
-            inotify.add_watch(directory, mask).during(directory.display())?;
+            inotify.add_watch(directory, mask).context(directory.display())?;
         }
         Ok(Self(inotify))
     }

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::power::Machine;
+use super::error::{Context, Result};
+use super::power::LabMachine;
 use super::shell;
-use super::trouble::{Context, Result};
 
 /// Its place on each host.
-pub(super) const DEVICE: &str = "/run/watchdog0";
+pub(super) const DEVICE_PATH: &str = "/run/watchdog0";
 
 /// While this file exists on a host, its watchdog answers as usual, and resets nothing.
 const BROKEN: &str = "/run/watchdog-is-broken";
@@ -39,9 +39,9 @@ const REQUEST_MAX: usize = 16 << 10;
 const OPTIONS: u32 = 0x8180;
 
 /// Gives a host that is being laid out its watchdog, with what sysfs says of one.
-pub(super) fn plug_in(machine: &Machine) -> Result<()> {
+pub(super) fn plug_in(machine: &LabMachine) -> Result<()> {
     mount(Some("tmpfs"), "/sys/module", Some("tmpfs"), MsFlags::empty(), None::<&str>)
-        .during("/sys/module")?;
+        .context("/sys/module")?;
     for (folder, name, text) in [
         ("/sys/class/watchdog/watchdog0", "identity", "fake watchdog of the lab"),
         ("/sys/module/watchdog/parameters", "stop_on_reboot", "0"),
@@ -50,7 +50,7 @@ pub(super) fn plug_in(machine: &Machine) -> Result<()> {
         shell::write(&Path::new(folder).join(name), text, 0o444)?;
     }
     let work = mounted(machine)?;
-    std::thread::Builder::new().spawn(work).map(drop).during("a thread")
+    std::thread::Builder::new().spawn(work).map(drop).context("a thread")
 }
 
 /// Is the watchdog of a machine with systemd, whose script `boot` passes the file on. Prints a line when the file is there.
@@ -58,25 +58,26 @@ pub(super) fn plug_in(machine: &Machine) -> Result<()> {
 /// # Errors
 /// It cannot be mounted.
 pub fn main(dir: &Path) -> Result<()> {
-    let work = mounted(&Machine::load(dir)?)?;
-    println!("{DEVICE}");
+    let work = mounted(&LabMachine::load(dir)?)?;
+    println!("{DEVICE_PATH}");
     work();
     Ok(())
 }
 
 /// Mounts the file, and returns the work of serving it.
-fn mounted(machine: &Machine) -> Result<impl FnOnce() + use<>> {
-    shell::write(Path::new(DEVICE), "", 0o600)?;
-    let kernel = OpenOptions::new().read(true).write(true).open("/dev/fuse").during("/dev/fuse")?;
+fn mounted(machine: &LabMachine) -> Result<impl FnOnce() + use<>> {
+    shell::write(Path::new(DEVICE_PATH), "", 0o600)?;
+    let kernel = OpenOptions::new().read(true).write(true).open("/dev/fuse").context("/dev/fuse")?;
     let options = format!("fd={},rootmode=100600,user_id=0,group_id=0", kernel.as_raw_fd());
-    mount(Some("watchdog"), DEVICE, Some("fuse"), MsFlags::empty(), Some(options.as_str())).during(DEVICE)?;
+    mount(Some("watchdog"), DEVICE_PATH, Some("fuse"), MsFlags::empty(), Some(options.as_str()))
+        .context(DEVICE_PATH)?;
     // Opened now, because a machine with systemd mounts other cgroups over it.
-    let mut power = File::create(machine.cgroup.join("cgroup.kill")).during("the power switch")?;
+    let mut power = File::create(machine.cgroup.join("cgroup.kill")).context("the power switch")?;
     let unplug: String = (1..=machine.links).map(|link| format!("link set dev eth{link} down\n")).collect();
     Ok(move || {
         Watchdog::default().serve(&kernel);
         // The host's network namespace outlives its processes, and would go on answering for its addresses.
-        drop(shell::feed("ip", &["-batch", "-"], &unplug));
+        drop(shell::run_with_input("ip", &["-batch", "-"], &unplug));
         drop(power.write_all(b"1"));
     })
 }

@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::inside::SHARED;
+use super::error::{Context, LabError, Result};
+use super::host_init::SHARED_DIR;
 use super::shell;
-use super::trouble::{Context, Result, Trouble};
 use super::wait;
 
 /// Where it answers clients. Of several on one host the first one does.
-pub const PORT: u16 = 7700;
+pub const CLIENT_PORT: u16 = 7700;
 /// Where it answers HTTP requests.
 pub const HTTP_PORT: u16 = 7701;
 /// Between two lines.
@@ -52,19 +52,19 @@ pub fn main(name: &str, order: &str) -> Result<i32> {
             let mut process = Command::new(lab);
             process.args(["workload", name, "run"]).process_group(0);
             process.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-            let process = process.spawn().during("starting the writer")?;
+            let process = process.spawn().context("starting the writer")?;
             shell::write(&pid_file, &process.id().to_string(), 0o644)?;
             Ok(0)
         }
         "stop" => {
             let Some(pid) = running(&pid_file) else { return Ok(0) };
-            kill(pid, Signal::SIGTERM).during("stopping the writer")?;
-            let gone = wait::until_quick(wait::deadline(STOP_LIMIT), || running(&pid_file).is_none());
+            kill(pid, Signal::SIGTERM).context("stopping the writer")?;
+            let gone = wait::poll_quickly(wait::deadline(STOP_LIMIT), || running(&pid_file).is_none());
             Ok(i32::from(!gone))
         }
         "status" => Ok(if running(&pid_file).is_some() { 0 } else { NOT_RUNNING }),
         "run" => write_lines(name),
-        _ => Err(Trouble::new(format!("workload: {order}: start, stop, status or run"))),
+        _ => Err(LabError::new(format!("workload: {order}: start, stop, status or run"))),
     }
 }
 
@@ -77,10 +77,10 @@ fn running(pid_file: &Path) -> Option<Pid> {
 }
 
 fn write_lines(name: &str) -> Result<i32> {
-    let path = format!("{SHARED}/{name}.log");
-    let mut log = fs::OpenOptions::new().create(true).append(true).open(&path).during(&path)?;
-    let host = fs::read_to_string("/proc/sys/kernel/hostname").during("host name")?;
-    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").during("boot id")?;
+    let path = format!("{SHARED_DIR}/{name}.log");
+    let mut log = fs::OpenOptions::new().create(true).append(true).open(&path).context(&path)?;
+    let host = fs::read_to_string("/proc/sys/kernel/hostname").context("host name")?;
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").context("boot id")?;
     let life = format!("{} {} {}", host.trim(), boot_id.trim(), std::process::id());
     let is = |habit: &str| Path::new(&format!("/run/{name}.{habit}")).exists();
     let ready = Instant::now() + if is("slow") { WARM_UP } else { Duration::ZERO };
@@ -89,12 +89,12 @@ fn write_lines(name: &str) -> Result<i32> {
         let clients = TcpListener::bind((address, port)).ok();
         clients.filter(|clients| clients.set_nonblocking(true).is_ok())
     };
-    let (clients, pages) = (listen(PORT), listen(HTTP_PORT));
+    let (clients, pages) = (listen(CLIENT_PORT), listen(HTTP_PORT));
     let mut unanswered = Vec::new();
     loop {
         // One write a line: lines of two hosts never mix.
         let line = format!("{} {life}\n", super::clock_ms());
-        log.write_all(line.as_bytes()).during(&path)?;
+        log.write_all(line.as_bytes()).context(&path)?;
         while let Some((mut client, _)) = clients.as_ref().and_then(|clients| clients.accept().ok()) {
             // One that hangs up early loses its answer.
             let _ = client.write_all(format!("{name} {}\n", host.trim()).as_bytes());
@@ -116,7 +116,7 @@ fn write_lines(name: &str) -> Result<i32> {
 
 /// One uninterrupted run of a workload, as its lines show it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct WorkloadRun {
     /// The host that it ran on.
     pub host: String,
     /// That host's boot.
@@ -124,21 +124,21 @@ pub struct Run {
     /// The writer's process number in the host.
     pub pid: u32,
     /// Time of the first line, [`super::clock_ms`].
-    pub first_ms: u64,
+    pub first_line_at_ms: u64,
     /// Time of the last line.
-    pub last_ms: u64,
+    pub last_line_at_ms: u64,
 }
 
 /// The lines of one workload, as far as they have been read. The lab asks fifty times a second, so each line is read only once.
 #[derive(Debug, Default)]
-pub struct Log {
+pub struct WorkloadLog {
     bytes: u64,
-    runs: Vec<Run>,
+    runs: Vec<WorkloadRun>,
 }
 
-impl Log {
+impl WorkloadLog {
     /// Every run in this file so far, by its first line.
-    pub fn runs(&mut self, path: &Path) -> Vec<Run> {
+    pub fn read_runs(&mut self, path: &Path) -> Vec<WorkloadRun> {
         let mut new = String::new();
         // The file is missing until the first start.
         let _ = fs::File::open(path).and_then(|mut file| {
@@ -149,7 +149,7 @@ impl Log {
             self.bytes += line.len() as u64;
             self.add(line);
         }
-        self.runs.sort_by_key(|run| run.first_ms);
+        self.runs.sort_by_key(|run| run.first_line_at_ms);
         self.runs.clone()
     }
 
@@ -158,13 +158,13 @@ impl Log {
         let time_ms = words.next()?.parse().ok()?;
         let (host, boot_id, pid) = (words.next()?, words.next()?, words.next()?.parse().ok()?);
         match self.runs.iter_mut().find(|run| run.pid == pid && run.host == host && run.boot_id == boot_id) {
-            Some(run) => run.last_ms = time_ms,
-            None => self.runs.push(Run {
+            Some(run) => run.last_line_at_ms = time_ms,
+            None => self.runs.push(WorkloadRun {
                 host: host.into(),
                 boot_id: boot_id.into(),
                 pid,
-                first_ms: time_ms,
-                last_ms: time_ms,
+                first_line_at_ms: time_ms,
+                last_line_at_ms: time_ms,
             }),
         }
         Some(())
@@ -173,40 +173,48 @@ impl Log {
 
 /// Two runs that overlap, if there are any: the one thing that must never happen (I2).
 #[must_use]
-pub fn ran_twice(runs: &[Run]) -> Option<(&Run, &Run)> {
-    runs.iter().zip(runs.iter().skip(1)).find(|(earlier, later)| later.first_ms <= earlier.last_ms)
+pub fn find_overlap(runs: &[WorkloadRun]) -> Option<(&WorkloadRun, &WorkloadRun)> {
+    runs.iter()
+        .zip(runs.iter().skip(1))
+        .find(|(earlier, later)| later.first_line_at_ms <= earlier.last_line_at_ms)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn run(host: &str, first_ms: u64, last_ms: u64) -> Run {
-        Run { host: host.into(), boot_id: "boot".into(), pid: 7, first_ms, last_ms }
+    fn run(host: &str, first_ms: u64, last_ms: u64) -> WorkloadRun {
+        WorkloadRun {
+            host: host.into(),
+            boot_id: "boot".into(),
+            pid: 7,
+            first_line_at_ms: first_ms,
+            last_line_at_ms: last_ms,
+        }
     }
 
     #[test]
     fn half_a_line_is_read_when_it_is_whole() {
         let path = std::env::temp_dir().join(format!("palisade-lines-{}", std::process::id()));
-        let mut log = Log::default();
-        assert_eq!(log.runs(&path), []);
+        let mut log = WorkloadLog::default();
+        assert_eq!(log.read_runs(&path), []);
         fs::write(&path, "10 a boot 7\n30 a boot 7\n50 b boot").unwrap();
-        assert_eq!(log.runs(&path), [run("a", 10, 30)]);
+        assert_eq!(log.read_runs(&path), [run("a", 10, 30)]);
         fs::write(&path, "10 a boot 7\n30 a boot 7\n50 b boot 7\n70 a boot 7\n").unwrap();
-        assert_eq!(log.runs(&path), [run("a", 10, 70), run("b", 50, 50)]);
+        assert_eq!(log.read_runs(&path), [run("a", 10, 70), run("b", 50, 50)]);
         fs::remove_file(path).unwrap();
     }
 
     #[test]
     fn runs_one_after_another_are_not_twice() {
-        assert_eq!(ran_twice(&[run("a", 0, 100), run("b", 101, 200)]), None);
+        assert_eq!(find_overlap(&[run("a", 0, 100), run("b", 101, 200)]), None);
     }
 
     #[test]
     fn a_run_that_begins_before_the_last_one_ended_is_twice() {
         let runs = [run("a", 0, 100), run("b", 100, 200)];
         assert_eq!(
-            ran_twice(&runs).map(|(earlier, later)| (earlier.host.as_str(), later.host.as_str())),
+            find_overlap(&runs).map(|(earlier, later)| (earlier.host.as_str(), later.host.as_str())),
             Some(("a", "b"))
         );
     }

@@ -11,7 +11,7 @@ use nix::sched::{CloneFlags, setns};
 use postgres::config::TargetSessionAttrs;
 use postgres::{Client, Config, NoTls};
 
-use super::trouble::{Context, Result, Trouble};
+use super::error::{Context, LabError, Result};
 use super::{Lab, client, clock_ms, lock, wait};
 
 /// A write that takes longer may hang for ever, so another client goes on.
@@ -25,7 +25,7 @@ const PACE: Duration = Duration::from_millis(5);
 const RESTART: Duration = Duration::from_secs(60);
 
 /// The clients of one database.
-pub struct Writers {
+pub struct DatabaseWriters {
     shared: Arc<Shared>,
 }
 
@@ -42,7 +42,7 @@ struct Shared {
     acknowledged: Mutex<Vec<(u32, u64)>>,
 }
 
-impl Writers {
+impl DatabaseWriters {
     /// Begins to write at this address, or at the first one of a list with commas that accepts writes.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl Writers {
         let netns = format!("/run/netns/{}", lab.network.netns("broker"));
         let shared = Arc::new(Shared {
             address: address.to_owned(),
-            netns: File::open(&netns).during(&netns)?,
+            netns: File::open(&netns).context(&netns)?,
             next: AtomicU32::new(0),
             newest: AtomicU64::new(0),
             busy_since_ms: AtomicU64::new(clock_ms()),
@@ -83,7 +83,7 @@ impl Writers {
 
     /// When the first row was acknowledged that was sent after this moment.
     #[must_use]
-    pub fn first_after(&self, since_ms: u64) -> Option<u64> {
+    pub fn first_acknowledged_after(&self, since_ms: u64) -> Option<u64> {
         self.shared.acknowledged().iter().map(|(_, at_ms)| *at_ms).find(|at_ms| *at_ms > since_ms)
     }
 
@@ -106,17 +106,17 @@ impl Writers {
     ///
     /// # Errors
     /// It lacks some, or does not answer.
-    pub fn check(&self) -> Result<usize> {
+    pub fn check_no_rows_lost(&self) -> Result<usize> {
         let (count, missing) = (self.acknowledged(), self.missing()?);
         let Some((first, _)) = missing.first() else { return Ok(count) };
-        Err(Trouble::new(format!("{} acknowledged rows are missing, the first is {first}", missing.len())))
+        Err(LabError::new(format!("{} acknowledged rows are missing, the first is {first}", missing.len())))
     }
 
     /// Accepts that acknowledged rows are missing. Returns when each of them was acknowledged.
     ///
     /// # Errors
     /// The database does not answer.
-    pub fn forget_missing(&self) -> Result<Vec<u64>> {
+    pub fn forget_missing_rows(&self) -> Result<Vec<u64>> {
         let missing = self.missing()?;
         self.shared.acknowledged().retain(|row| !missing.contains(row));
         Ok(missing.into_iter().map(|(_, at_ms)| at_ms).collect())
@@ -127,24 +127,24 @@ impl Writers {
         let shared = self.shared.clone();
         let read = move || -> Result<BTreeSet<u32>> {
             let mut client = shared.connect()?;
-            let rows = client.query("select number from written", &[]).during("the rows")?;
+            let rows = client.query("select number from written", &[]).context("the rows")?;
             Ok(rows.iter().map(|row| row.get::<_, i32>(0).cast_unsigned()).collect())
         };
         let reader = std::thread::spawn(move || {
-            let mut there = Err(Trouble::new("not read"));
-            wait::until_quick(Instant::now() + RESTART, || {
+            let mut there = Err(LabError::new("not read"));
+            wait::poll_quickly(Instant::now() + RESTART, || {
                 there = read();
                 there.is_ok()
             });
             there
         });
-        let there = reader.join().ok().during("the reader")??;
+        let there = reader.join().ok().context("the reader")??;
         acknowledged.retain(|(row, _)| !there.contains(row));
         Ok(acknowledged)
     }
 }
 
-impl Drop for Writers {
+impl Drop for DatabaseWriters {
     fn drop(&mut self) {
         self.shared.ends.store(true, Ordering::Relaxed);
     }
@@ -157,7 +157,7 @@ impl Shared {
 
     fn connect(&self) -> Result<Client> {
         // This thread alone moves there.
-        setns(&self.netns, CloneFlags::CLONE_NEWNET).during("the client's network namespace")?;
+        setns(&self.netns, CloneFlags::CLONE_NEWNET).context("the client's network namespace")?;
         let mut config = Config::new();
         for address in self.address.split(',') {
             config.host(address);
@@ -167,7 +167,7 @@ impl Shared {
             .user("client")
             .dbname("postgres")
             .connect_timeout(Duration::from_millis(500));
-        config.connect(NoTls).during("a connection to the database")
+        config.connect(NoTls).context("a connection to the database")
     }
 
     fn write(&self, number: u64) {

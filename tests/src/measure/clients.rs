@@ -2,26 +2,27 @@
 
 use std::time::Duration;
 
-use super::bench::{self, Row};
-use super::ready;
-use crate::lab::client::{self, Answer};
-use crate::lab::hardware::{Hardware, Systemd, bmc_address, host_address};
-use crate::lab::trouble::{Context, Result};
+use super::bench::{self, BenchmarkCase};
+use super::start_ready_lab;
+use crate::lab::client::{self, WorkloadResponse};
+use crate::lab::error::{Context, Result};
+use crate::lab::hardware::{LabHardware, SystemdSpec, bmc_address, host_address};
 use crate::lab::{Lab, bmc, clock_ms, wait};
 
 const ADDRESS: &str = "10.77.1.50/24";
-pub(super) const SERVICE: &str = "db";
+pub(super) const SERVICE_NAME: &str = "db";
 /// Far beyond what any of them takes.
-pub(super) const LIMIT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a client tries.
 const PAUSE: Duration = Duration::from_millis(10);
 
-const DEATHS: [Row; 2] = [
-    Row { hosts: 3, witness: false, profile: "default", budget_ms: 1400 },
-    Row { hosts: 2, witness: true, profile: "default", budget_ms: 1800 },
+const DEATHS: [BenchmarkCase; 2] = [
+    BenchmarkCase { host_count: 3, has_witness: false, profile: "default", budget_ms: 1400 },
+    BenchmarkCase { host_count: 2, has_witness: true, profile: "default", budget_ms: 1800 },
 ];
 /// More than the service's own parts take to stop and to start.
-const MOVE: Row = Row { hosts: 3, witness: false, profile: "default", budget_ms: 500 };
+const MOVE: BenchmarkCase =
+    BenchmarkCase { host_count: 3, has_witness: false, profile: "default", budget_ms: 500 };
 
 /// Other software that moves an address, as its own documentation sets it up, on Debian's packages.
 struct Other {
@@ -57,7 +58,7 @@ const OTHERS: [Other; 2] = [
             "iproute2",
         ],
         set_up: corosync,
-        serve: || pacemaker(&format!("systemd:{SERVICE}")),
+        serve: || pacemaker_config(&format!("systemd:{SERVICE_NAME}")),
         give_away: "crm resource move service b force",
     },
 ];
@@ -68,29 +69,29 @@ const OTHERS: [Other; 2] = [
 /// A cluster did not come up, or its clients never got an answer again.
 pub fn run(times: usize) -> Result<bool> {
     println!("\nsilent death -> first answer to a client that knows only the service's address, ms");
-    let died = bench::rows(&DEATHS, times, |hardware, phase| {
-        let lab = ready(&with_parts(hardware).with_fence_delay())?;
-        client::ask(&lab, SERVICE, LIMIT)?;
+    let died = bench::measure_cases(&DEATHS, times, |hardware, phase| {
+        let lab = start_ready_lab(&with_parts(hardware).with_fence_delay())?;
+        client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
         wait::pause(phase);
-        death(&lab, "a")
+        measure_host_crash(&lab, "a")
     })?;
     let others = OTHERS.iter().map(|other| Ok((other, beside(other, times)?)));
     let others = others.collect::<Result<Vec<_>>>()?;
     for (other, (deaths, _)) in &others {
-        bench::row(other.name, deaths.clone(), None);
+        bench::report_case(other.name, deaths.clone(), None);
     }
     println!(
         "\nplanned move -> first answer, beyond what the parts themselves take to stop and to start, ms"
     );
     let mut all = Vec::new();
-    let moved = bench::rows(&[MOVE], times, |hardware, phase| {
-        let lab = ready(&with_parts(hardware))?;
-        client::ask(&lab, SERVICE, LIMIT)?;
+    let moved = bench::measure_cases(&[MOVE], times, |hardware, phase| {
+        let lab = start_ready_lab(&with_parts(hardware))?;
+        client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
         wait::pause(phase);
         let since = clock_ms();
         let gap = silence(&lab, || {
-            let order = ["workload", "move", SERVICE, "--to", "b", "--reason", "a measurement"];
-            lab.cli("a", &order).map(drop)
+            let order = ["workload", "move", SERVICE_NAME, "--to", "b", "--reason", "a measurement"];
+            lab.run_cli("a", &order).map(drop)
         })?;
         let own =
             spent(&lab, "a", since, "stopping", "stopped")? + spent(&lab, "b", since, "starting", "running")?;
@@ -98,18 +99,18 @@ pub fn run(times: usize) -> Result<bool> {
         Ok(gap.saturating_sub(own))
     })?;
     println!("\nplanned move: how long no client got an answer, ms");
-    bench::row("Palisade", all, None);
+    bench::report_case("Palisade", all, None);
     for (other, (_, moves)) in others {
-        bench::row(other.name, moves, None);
+        bench::report_case(other.name, moves, None);
     }
     Ok(died && moved)
 }
 
 /// A file system, a program and an address.
-pub(super) fn with_parts(hardware: &Hardware) -> Hardware {
+pub(super) fn with_parts(hardware: &LabHardware) -> LabHardware {
     let mut hardware = hardware.clone();
     for workload in &mut hardware.workload {
-        workload.before = vec![toml::toml! {
+        workload.parts_before = vec![toml::toml! {
             ocf = "heartbeat:Filesystem"
             options = { device = "tmpfs", directory = "/media", fstype = "tmpfs" }
         }];
@@ -118,23 +119,23 @@ pub(super) fn with_parts(hardware: &Hardware) -> Hardware {
     hardware
 }
 
-pub(super) fn death(lab: &Lab, host: &str) -> Result<u64> {
+pub(super) fn measure_host_crash(lab: &Lab, host: &str) -> Result<u64> {
     let killed_ms = clock_ms();
     lab.machine(host)?.switch_off()?;
-    Ok(client::ask(lab, SERVICE, LIMIT)?.at_ms.saturating_sub(killed_ms))
+    Ok(client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(killed_ms))
 }
 
 /// The longest time without an answer, from an order until another host answers.
 fn silence(lab: &Lab, order: impl FnOnce() -> Result<()> + Send) -> Result<u64> {
-    let first = client::ask(lab, SERVICE, LIMIT)?;
+    let first = client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?;
     std::thread::scope(|scope| {
         let ordered = scope.spawn(order);
         let (mut last_ms, mut longest) = (first.at_ms, 0);
         loop {
-            let Answer { host, at_ms } = client::ask(lab, SERVICE, LIMIT)?;
+            let WorkloadResponse { host, at_ms } = client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?;
             longest = longest.max(at_ms.saturating_sub(last_ms));
             if host != first.host {
-                ordered.join().ok().during("the order to move the service")??;
+                ordered.join().ok().context("the order to move the service")??;
                 return Ok(longest);
             }
             last_ms = at_ms;
@@ -149,7 +150,7 @@ fn spent(lab: &Lab, host: &str, since: u64, from: &str, to: &str) -> Result<u64>
     let at = |state: &str| {
         let mut lines = lines.iter().filter(|line| line.boot_ms >= since && line.kind == "workload");
         let line = lines.find(|line| line.event.get("state").is_some_and(|found| found == state));
-        line.map(|line| line.boot_ms).during(format!("{host}: a record that {SERVICE} is {state}"))
+        line.map(|line| line.boot_ms).context(format!("{host}: a record that {SERVICE_NAME} is {state}"))
     };
     Ok(at(to)?.saturating_sub(at(from)?))
 }
@@ -159,35 +160,39 @@ fn beside(other: &Other, times: usize) -> Result<(Vec<u64>, Vec<u64>)> {
     let (mut deaths, mut moves) = (Vec::new(), Vec::new());
     for _ in 0..times {
         let lab = cluster(other, &[])?;
-        lab.shell("a", &(other.serve)())?;
-        while client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
+        lab.run_shell("a", &(other.serve)())?;
+        while client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.host != "a" {
             wait::pause(PAUSE);
         }
-        moves.push(silence(&lab, || lab.shell("a", other.give_away))?);
-        deaths.push(death(&lab, "b")?);
+        moves.push(silence(&lab, || lab.run_shell("a", other.give_away))?);
+        deaths.push(measure_host_crash(&lab, "b")?);
     }
     Ok((deaths, moves))
 }
 
 /// Three hosts with the other software and these further packages, which serve nothing yet.
 fn cluster(other: &Other, packages: &[&str]) -> Result<Lab> {
-    let mut hardware = Hardware::plain(3, false, "default");
+    let mut hardware = LabHardware::with_defaults(3, false, "default");
     let packages = other.packages.iter().chain(packages).map(|&name| name.to_owned()).collect();
     // The manual names the versions of Pacemaker and keepalived that Debian 12 has.
     let default_suite = Some(crate::machines::DEBIAN_12.to_owned());
-    hardware.systemd =
-        Some(Systemd { bare: hardware.hosts.clone(), packages, default_suite, ..Systemd::default() });
+    hardware.systemd = Some(SystemdSpec {
+        bare_hosts: hardware.hosts.clone(),
+        packages,
+        default_suite,
+        ..SystemdSpec::default()
+    });
     for workload in &mut hardware.workload {
-        (workload.unit, workload.address) = (true, Some(ADDRESS.to_owned()));
+        (workload.is_systemd_unit, workload.address) = (true, Some(ADDRESS.to_owned()));
     }
     let lab = Lab::build(&hardware)?;
     for (id, host) in hardware.hosts.iter().enumerate() {
-        lab.shell(host, &(other.set_up)(id))?;
+        lab.run_shell(host, &(other.set_up)(id))?;
     }
     Ok(lab)
 }
 
-pub(super) fn pacemaker_cluster(packages: &[&str]) -> Result<Lab> {
+pub(super) fn start_pacemaker_cluster(packages: &[&str]) -> Result<Lab> {
     let [_, pacemaker] = &OTHERS;
     cluster(pacemaker, packages)
 }
@@ -197,7 +202,7 @@ fn keepalived(id: usize) -> String {
     let priority = 100 - id;
     format!(
         "cat >/etc/keepalived/keepalived.conf <<END
-vrrp_instance {SERVICE} {{
+vrrp_instance {SERVICE_NAME} {{
     state BACKUP
     interface eth1
     virtual_router_id 51
@@ -207,7 +212,7 @@ vrrp_instance {SERVICE} {{
     }}
 }}
 END
-systemctl start {SERVICE} keepalived"
+systemctl start {SERVICE_NAME} keepalived"
     )
 }
 
@@ -240,7 +245,7 @@ systemctl start --no-block corosync pacemaker"
 }
 
 /// One group, and a fence device for each host.
-pub(super) fn pacemaker(program: &str) -> String {
+pub(super) fn pacemaker_config(program: &str) -> String {
     let bmcs: String = ["a", "b", "c"]
         .iter()
         .enumerate()

@@ -1,34 +1,34 @@
 //! A PostgreSQL database of which two hosts keep a copy, with real servers and clients, while hosts die, hang, part and return. No
 //! acknowledged row may be missing afterwards.
 
+pub mod admin_tasks;
 mod administrator;
-pub mod daily;
 pub mod patroni;
-mod promise;
 pub mod rounds;
+mod takeover_promise;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::bench;
-use crate::lab::hardware::{Disk, Hardware};
-use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::writers::Writers;
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::{DiskKind, LabHardware};
+use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, disk, shell, wait};
 
 const WORKLOAD: &str = "db";
 const ADDRESS: &str = "10.77.1.50";
 /// For everything to be well again. Replacing a whole copy on a busy machine takes the longest.
-pub(super) const WELL: Duration = Duration::from_secs(90);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub(super) const LARGEST_BUDGET: u8 = 31;
+pub(super) const MAX_FENCE_BUDGET: u8 = 31;
 
 /// A hanging database is noticed in this time.
 const NOTICED: Duration = Duration::from_secs(15);
 
 /// In the folder of the database's hosts.
-pub(super) const SET_UP: &str = "set-up";
-const TABLE: &str = "runuser -u postgres -- psql -q -c 'create role client superuser login' -c 'create table written (number int primary key)'";
+pub(super) const SETUP_SCRIPT: &str = "set-up";
+const CREATE_TABLE_COMMAND: &str = "runuser -u postgres -- psql -q -c 'create role client superuser login' -c 'create table written (number int primary key)'";
 
 const FILL: &str =
     "fallocate -l $(df --output=avail -B1 /var/lib/postgresql | tail -1) /var/lib/postgresql/ballast";
@@ -38,21 +38,21 @@ const OTHER_PASSWORD: &str = "timeout 5 runuser -u postgres -- psql -c \"alter r
 
 /// What happens to the cluster.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fault {
+pub(super) enum DatabaseFault {
     PrimaryDies,
     StandbyDies,
     BothDie,
     PrimaryHangs,
     StandbyHangs,
-    HostsPart,
-    PostmasterStops,
+    HostsPartitioned,
+    PostmasterFreezes,
     PrimaryServerFreezes,
     StandbyServerFreezes,
     PostmasterIsKilled,
     AgentRestarts,
     AgentIsKilled,
     KeeperIsKilled,
-    Moves,
+    WorkloadMoves,
     DiskFills,
     DiskHangs,
     StandbyIsPromoted,
@@ -67,40 +67,40 @@ pub(super) enum Fault {
 ///
 /// # Errors
 /// The database did not come back.
-pub fn deaths(times: usize) -> Result<()> {
-    let (mut lab, writers) = begin(Some(LARGEST_BUDGET))?;
+pub fn measure_crashes(times: usize) -> Result<()> {
+    let (mut lab, writers) = start_lab(Some(MAX_FENCE_BUDGET))?;
     println!("{:<28} {:>8} {:>8} {:>8}", "ms without a write", "median", "best", "worst");
     for (name, fault) in [
-        ("the primary's host dies", Fault::PrimaryDies),
-        ("the standby's host dies", Fault::StandbyDies),
-        ("the standby's host hangs", Fault::StandbyHangs),
+        ("the primary's host dies", DatabaseFault::PrimaryDies),
+        ("the standby's host dies", DatabaseFault::StandbyDies),
+        ("the standby's host hangs", DatabaseFault::StandbyHangs),
     ] {
         let mut took = Vec::new();
         for _ in 0..times {
-            let (primary, other) = roles(&lab)?;
+            let (primary, other) = primary_and_standby(&lab)?;
             let begun = clock_ms();
             inject(&mut lab, fault, &primary, &other)?;
             // A write that was under way may still be acknowledged.
             let struck = clock_ms() + 100;
-            lab.wait_until(WELL, "a write after the fault", |_| {
-                writers.first_after(struck).map(drop).during("an acknowledged row")
+            lab.wait_until(RECOVERY_TIMEOUT, "a write after the fault", |_| {
+                writers.first_acknowledged_after(struck).map(drop).context("an acknowledged row")
             })?;
             took.push(writers.longest_gap_ms(begun));
-            return_all(&mut lab, &writers)?;
-            writers.check()?;
+            repair_all(&mut lab, &writers)?;
+            writers.check_no_rows_lost()?;
         }
-        bench::row(name, took, None);
+        bench::report_case(name, took, None);
     }
     Ok(())
 }
 
 /// What the databases say, for the person who reads about a failure.
-pub(super) fn story(lab: &Lab) -> String {
+pub(super) fn diagnostics(lab: &Lab) -> String {
     let ask = "palisade status; tail -n 40 /run/palisade/workload-1.out; cat /var/lib/postgresql/${PG}/main/palisade-copy.json; echo; \
         tail -n 2 /etc/postgresql/${PG}/main/conf.d/palisade.conf; tail -n 15 /var/log/postgresql/*.log; ps ax -o pid,args | grep '[p]ostgres'";
     let mut story = lab.dump();
     for host in &lab.hardware.hosts {
-        let words = lab.told(host, ask).map_or_else(|trouble| trouble.to_string(), |told| told.text);
+        let words = lab.shell_output(host, ask).map_or_else(|trouble| trouble.to_string(), |told| told.text);
         story.push_str(&format!("--- {host}: the database\n{words}\n"));
     }
     story
@@ -110,35 +110,35 @@ pub(super) fn story(lab: &Lab) -> String {
 ///
 /// # Errors
 /// Clients could not write any more, or an acknowledged row is missing.
-pub fn hangs() -> Result<()> {
-    let (mut lab, writers) = begin(None)?;
+pub fn run_unrepaired_faults() -> Result<()> {
+    let (mut lab, writers) = start_lab(None)?;
     for fault in [
-        Fault::PromotedInTakeover,
-        Fault::StandbyDies,
-        Fault::PostmasterIsKilled,
-        Fault::PostmasterStops,
-        Fault::PrimaryServerFreezes,
-        Fault::DiskFills,
-        Fault::DiskHangs,
+        DatabaseFault::PromotedInTakeover,
+        DatabaseFault::StandbyDies,
+        DatabaseFault::PostmasterIsKilled,
+        DatabaseFault::PostmasterFreezes,
+        DatabaseFault::PrimaryServerFreezes,
+        DatabaseFault::DiskFills,
+        DatabaseFault::DiskHangs,
     ] {
-        let (primary, other) = roles(&lab)?;
+        let (primary, other) = primary_and_standby(&lab)?;
         let begun = clock_ms();
         inject(&mut lab, fault, &primary, &other)?;
         // A hang is noticed only after some seconds.
         wait::pause(NOTICED);
-        let held = lab.wait_until(WELL, "a write after the fault", |_| {
-            let fresh = writers.first_after(clock_ms().saturating_sub(500));
-            fresh.map(drop).during("an acknowledged row")
+        let held = lab.wait_until(RECOVERY_TIMEOUT, "a write after the fault", |_| {
+            let fresh = writers.first_acknowledged_after(clock_ms().saturating_sub(500));
+            fresh.map(drop).context("an acknowledged row")
         });
-        held.map_err(|trouble| Trouble::new(format!("{fault:?}: {trouble}\n{}", story(&lab))))?;
-        let (now, _) = roles(&lab)?;
+        held.map_err(|trouble| LabError::new(format!("{fault:?}: {trouble}\n{}", diagnostics(&lab))))?;
+        let (now, _) = primary_and_standby(&lab)?;
         println!(
             "{fault:?}: no write for {} ms, then on {}",
             writers.longest_gap_ms(begun),
             if now == primary { "the same host" } else { "the other host" }
         );
-        return_all(&mut lab, &writers)?;
-        writers.check()?;
+        repair_all(&mut lab, &writers)?;
+        writers.check_no_rows_lost()?;
     }
     Ok(())
 }
@@ -148,130 +148,132 @@ pub(super) fn folder() -> PathBuf {
 }
 
 /// With a `budget` for fences, no host is quarantined either.
-pub(super) fn begin(budget: Option<u8>) -> Result<(Lab, Writers)> {
-    begin_on(Hardware::read(&folder().join("hardware.toml"))?, budget)
+pub(super) fn start_lab(budget: Option<u8>) -> Result<(Lab, DatabaseWriters)> {
+    start_lab_on(LabHardware::read(&folder().join("hardware.toml"))?, budget)
 }
 
 /// With its default settings, PostgreSQL keeps more WAL than the usual disks of the lab hold.
-fn begin_with_large_disks(budget: Option<u8>) -> Result<(Lab, Writers)> {
-    let mut hardware = Hardware::read(&folder().join("hardware.toml"))?;
-    hardware.disk.values_mut().for_each(|disk| *disk = Disk::Large);
-    begin_on(hardware, budget)
+fn start_lab_with_large_disks(budget: Option<u8>) -> Result<(Lab, DatabaseWriters)> {
+    let mut hardware = LabHardware::read(&folder().join("hardware.toml"))?;
+    hardware.disk.values_mut().for_each(|disk| *disk = DiskKind::LargeExt4File);
+    start_lab_on(hardware, budget)
 }
 
-pub(super) fn begin_on(mut hardware: Hardware, budget: Option<u8>) -> Result<(Lab, Writers)> {
+pub(super) fn start_lab_on(mut hardware: LabHardware, budget: Option<u8>) -> Result<(Lab, DatabaseWriters)> {
     if let Some(budget) = budget {
         hardware.fencing.insert("budget".to_owned(), budget.into());
         hardware.fencing.insert("quarantine_after".to_owned(), 0.into());
     }
     let mut lab = Lab::build(&hardware)?;
     let begun = set_up(&mut lab);
-    let writers = begun.map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
+    let writers = begun.map_err(|trouble| LabError::new(format!("{trouble}\n{}", diagnostics(&lab))))?;
     Ok((lab, writers))
 }
 
-fn set_up(lab: &mut Lab) -> Result<Writers> {
-    let script = shell::read(&folder().join(SET_UP))?;
+fn set_up(lab: &mut Lab) -> Result<DatabaseWriters> {
+    let script = shell::read(&folder().join(SETUP_SCRIPT))?;
     let hosts = lab.hardware.workload.first().map(|database| database.hosts.clone()).unwrap_or_default();
-    hosts.iter().rev().try_for_each(|host| lab.shell(host, &script))?;
-    lab.wait_until(WELL, "the first start", |lab| roles(lab).map(drop))?;
-    lab.shell("a", TABLE)?;
-    let writers = Writers::start(lab, ADDRESS)?;
+    hosts.iter().rev().try_for_each(|host| lab.run_shell(host, &script))?;
+    lab.wait_until(RECOVERY_TIMEOUT, "the first start", |lab| primary_and_standby(lab).map(drop))?;
+    lab.run_shell("a", CREATE_TABLE_COMMAND)?;
+    let writers = DatabaseWriters::start(lab, ADDRESS)?;
     if lab.hardware.sites.is_none() {
-        return_all(lab, &writers)?;
+        repair_all(lab, &writers)?;
     }
     Ok(writers)
 }
 
 /// The host with the primary, and the other one.
-pub(super) fn roles(lab: &Lab) -> Result<(String, String)> {
-    let primary = lab.runs_on(WORKLOAD).first().cloned().during("a host that runs the database")?;
-    let other = lab.hardware.hosts.iter().find(|host| **host != primary).cloned().during("another host")?;
+pub(super) fn primary_and_standby(lab: &Lab) -> Result<(String, String)> {
+    let primary = lab.hosts_running(WORKLOAD).first().cloned().context("a host that runs the database")?;
+    let other = lab.hardware.hosts.iter().find(|host| **host != primary).cloned().context("another host")?;
     Ok((primary, other))
 }
 
-pub(super) fn inject(lab: &mut Lab, fault: Fault, primary: &str, other: &str) -> Result<()> {
+pub(super) fn inject(lab: &mut Lab, fault: DatabaseFault, primary: &str, other: &str) -> Result<()> {
     match fault {
-        Fault::PrimaryDies => lab.machine(primary)?.switch_off(),
-        Fault::StandbyDies => lab.machine(other)?.switch_off(),
-        Fault::BothDie => {
+        DatabaseFault::PrimaryDies => lab.machine(primary)?.switch_off(),
+        DatabaseFault::StandbyDies => lab.machine(other)?.switch_off(),
+        DatabaseFault::BothDie => {
             lab.machine(other)?.switch_off()?;
             lab.machine(primary)?.switch_off()?;
             // The one that comes back alone may lack writes.
             lab.machine(other)?.switch_on()
         }
-        Fault::PrimaryHangs => lab.machine(primary)?.freeze(true),
-        Fault::StandbyHangs => lab.machine(other)?.freeze(true),
-        Fault::HostsPart => lab.network.part(&[primary.to_owned()], &[other.to_owned()]),
-        Fault::PostmasterStops => {
-            lab.shell(primary, "kill -STOP $(head -1 /var/lib/postgresql/${PG}/main/postmaster.pid)")
+        DatabaseFault::PrimaryHangs => lab.machine(primary)?.set_frozen(true),
+        DatabaseFault::StandbyHangs => lab.machine(other)?.set_frozen(true),
+        DatabaseFault::HostsPartitioned => lab.network.partition(&[primary.to_owned()], &[other.to_owned()]),
+        DatabaseFault::PostmasterFreezes => {
+            lab.run_shell(primary, "kill -STOP $(head -1 /var/lib/postgresql/${PG}/main/postmaster.pid)")
         }
-        Fault::PostmasterIsKilled => {
-            lab.shell(primary, "kill -KILL $(head -1 /var/lib/postgresql/${PG}/main/postmaster.pid)")
+        DatabaseFault::PostmasterIsKilled => {
+            lab.run_shell(primary, "kill -KILL $(head -1 /var/lib/postgresql/${PG}/main/postmaster.pid)")
         }
-        Fault::PrimaryServerFreezes => lab.shell(primary, "pkill -STOP -x postgres"),
-        Fault::StandbyServerFreezes => lab.shell(other, "pkill -STOP -x postgres"),
-        Fault::DiskFills => lab.shell(primary, FILL),
-        Fault::StandbyIsPromoted => lab.shell(other, "pg_ctlcluster ${PG} main promote"),
-        Fault::PromotedInTakeover => {
+        DatabaseFault::PrimaryServerFreezes => lab.run_shell(primary, "pkill -STOP -x postgres"),
+        DatabaseFault::StandbyServerFreezes => lab.run_shell(other, "pkill -STOP -x postgres"),
+        DatabaseFault::DiskFills => lab.run_shell(primary, FILL),
+        DatabaseFault::StandbyIsPromoted => lab.run_shell(other, "pg_ctlcluster ${PG} main promote"),
+        DatabaseFault::PromotedInTakeover => {
             let begun = clock_ms();
             // The other host then claims the database well before the proof.
-            lab.bmc(primary)?.knob("delay", Some("1"))?;
+            lab.bmc(primary)?.set_knob("delay", Some("1"))?;
             lab.machine(primary)?.switch_off()?;
-            lab.wait_until(WELL, "the claim", |lab| {
+            lab.wait_until(RECOVERY_TIMEOUT, "the claim", |lab| {
                 let is_claimed =
                     lab.journal(other)?.iter().any(|line| line.kind == "claimed" && line.boot_ms > begun);
-                is_claimed.then_some(()).during("its record")
+                is_claimed.then_some(()).context("its record")
             })?;
-            inject(lab, Fault::StandbyIsPromoted, primary, other)?;
-            lab.bmc(primary)?.knob("delay", None)
+            inject(lab, DatabaseFault::StandbyIsPromoted, primary, other)?;
+            lab.bmc(primary)?.set_knob("delay", None)
         }
-        Fault::PasswordChanges => lab.shell(primary, OTHER_PASSWORD),
-        Fault::RebuildOnFullDisk => {
-            lab.shell(other, FILL)?;
-            lab.cli(other, &["copy", "rebuild", WORKLOAD, other, "--reason", "a test", "--yes"]).map(drop)
+        DatabaseFault::PasswordChanges => lab.run_shell(primary, OTHER_PASSWORD),
+        DatabaseFault::RebuildOnFullDisk => {
+            lab.run_shell(other, FILL)?;
+            lab.run_cli(other, &["copy", "rebuild", WORKLOAD, other, "--reason", "a test", "--yes"]).map(drop)
         }
-        Fault::DiskHangs => disk::hang(&lab.machine(primary)?.dir),
-        Fault::AgentRestarts => lab.signal(primary, "USR2"),
-        Fault::AgentIsKilled => lab.signal(primary, "KILL"),
-        Fault::KeeperIsKilled => lab.shell(primary, "pkill -KILL -f 'keep-copy keep'"),
-        Fault::Moves => {
+        DatabaseFault::DiskHangs => disk::hang(&lab.machine(primary)?.dir),
+        DatabaseFault::AgentRestarts => lab.signal_agent(primary, "USR2"),
+        DatabaseFault::AgentIsKilled => lab.signal_agent(primary, "KILL"),
+        DatabaseFault::KeeperIsKilled => lab.run_shell(primary, "pkill -KILL -f 'keep-copy keep'"),
+        DatabaseFault::WorkloadMoves => {
             let order = ["workload", "move", WORKLOAD, "--to", other, "--reason", "a test"];
-            lab.cli(primary, &order).map(drop)
+            lab.run_cli(primary, &order).map(drop)
         }
     }
 }
 
 /// Everything is repaired, and both copies have every write again. Returns the host with the primary, and the other one.
-pub(super) fn return_all(lab: &mut Lab, writers: &Writers) -> Result<(String, String)> {
+pub(super) fn repair_all(lab: &mut Lab, writers: &DatabaseWriters) -> Result<(String, String)> {
     lab.network.heal(None)?;
     for host in &lab.hardware.hosts {
         let machine = lab.machine(host)?;
-        disk::release(&machine.dir);
+        disk::resume(&machine.dir);
         // A host that was switched off does not thaw.
-        drop(machine.freeze(false));
+        drop(machine.set_frozen(false));
         if machine.is_on() {
-            drop(lab.shell(host, "rm -f /var/lib/postgresql/ballast; pkill -CONT -x postgres"));
+            drop(lab.run_shell(host, "rm -f /var/lib/postgresql/ballast; pkill -CONT -x postgres"));
         }
     }
-    administrator::tidy_up(lab);
+    administrator::clean_up(lab);
     let (repaired, mut hosts) = (clock_ms(), <_>::default());
-    lab.wait_until(WELL, "two complete copies", |lab| {
+    lab.wait_until(RECOVERY_TIMEOUT, "two complete copies", |lab| {
         for host in &lab.hardware.hosts {
             let machine = lab.machine(host)?;
             if !machine.is_on() {
                 // A host that lost its power with a full disk is freed once it is on.
                 machine.switch_on()?;
             }
-            lab.shell(host, "rm -f /var/lib/postgresql/ballast")?;
+            lab.run_shell(host, "rm -f /var/lib/postgresql/ballast")?;
         }
-        hosts = roles(lab)?;
-        writers.first_after(clock_ms().saturating_sub(500).max(repaired)).during("an acknowledged row")?;
+        hosts = primary_and_standby(lab)?;
+        writers
+            .first_acknowledged_after(clock_ms().saturating_sub(500).max(repaired))
+            .context("an acknowledged row")?;
         // The standby itself has to know it, or it could not take over.
-        let listed = lab.cli(&hosts.1, &["copy", "list", "--json"])?;
+        let listed = lab.run_cli(&hosts.1, &["copy", "list", "--json"])?;
         match listed.text.matches("\"complete\":true").count() {
             2.. => Ok(()),
-            _ => Err(Trouble::new(listed.text)),
+            _ => Err(LabError::new(listed.text)),
         }
     })?;
     Ok(hosts)

@@ -1,17 +1,17 @@
 //! The demonstration: three hosts with a BMC each. A pulled cable harms nothing. Then a host hangs with its power on, is fenced, and comes back.
 
 pub mod console;
+pub mod playground;
 mod relay;
-pub mod stay;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{READY_LIMIT, RECOVERY_LIMIT, ready, wait};
-use crate::lab::hardware::Hardware;
-use crate::lab::trouble::{Result, Trouble};
+use super::{READY_TIMEOUT, RECOVERY_TIMEOUT, start_ready_lab, wait_for};
+use crate::lab::error::{LabError, Result};
+use crate::lab::hardware::LabHardware;
 use crate::lab::{Lab, api, client, clock_ms, shell};
-use crate::scenario::check::{self, Mark};
+use crate::scenario::check::{self, LabMark};
 use crate::scenario::play_text;
 use crate::scenario::step::Condition;
 
@@ -24,7 +24,7 @@ const WORKLOAD: &str = "db";
 const PULL_S: u64 = 5;
 /// The alarms of a boot or a failover end sooner.
 const WELL_LIMIT: Duration = Duration::from_secs(30);
-const BOOTS: &str =
+const BOOT_MESSAGE: &str =
     "Three hosts (a, b, c) boot. Each is a set of namespaces on this machine, with an emulated BMC.
 They share its kernel, so they raise no alarm about its clock, its load or its out-of-memory killer.";
 
@@ -33,12 +33,12 @@ They share its kernel, so they raise no alarm about its clock, its load or its o
 /// # Errors
 /// Something did not happen as it should.
 pub fn run(records: bool) -> Result<()> {
-    let hardware = Hardware::read(&file("hardware.toml"))?;
-    println!("{BOOTS}");
-    let mut lab = ready(&hardware)?;
-    client::ask(&lab, WORKLOAD, READY_LIMIT)?;
+    let hardware = LabHardware::read(&file_path("hardware.toml"))?;
+    println!("{BOOT_MESSAGE}");
+    let mut lab = start_ready_lab(&hardware)?;
+    client::query_until_answered(&lab, WORKLOAD, READY_TIMEOUT)?;
     println!("\nThese lines of /etc/palisade/cluster.toml describe host {VICTIM}, its BMC and a workload:\n");
-    indent(&excerpt(&shell::read(&lab.configuration_of(ASKED)?.join("cluster.toml"))?));
+    indent(&excerpt(&shell::read(&lab.config_path(ASKED)?.join("cluster.toml"))?));
     show_status(&lab)?;
 
     pull_cable(&mut lab)?;
@@ -46,11 +46,11 @@ pub fn run(records: bool) -> Result<()> {
     println!(
         "\nNow {VICTIM} hangs. Its power is on, so it could go on at any moment and write to shared storage. It gets 10 s to return."
     );
-    let mark = Mark::now(&lab)?;
+    let mark = LabMark::now(&lab)?;
     let hung_ms = clock_ms();
-    lab.machine(VICTIM)?.freeze(true)?;
-    let after = client::ask(&lab, WORKLOAD, RECOVERY_LIMIT)?;
-    wait(&lab, &mark, RECOVERY_LIMIT, &Condition::Fenced(VICTIM.into()))?;
+    lab.machine(VICTIM)?.set_frozen(true)?;
+    let after = client::query_until_answered(&lab, WORKLOAD, RECOVERY_TIMEOUT)?;
+    wait_for(&lab, &mark, RECOVERY_TIMEOUT, &Condition::Fenced(VICTIM.into()))?;
     println!(
         "After {} ms, {WORKLOAD} answers a client again, on {}. Before that, the BMC of {VICTIM} has confirmed that its power is off.",
         after.at_ms.saturating_sub(hung_ms),
@@ -58,10 +58,13 @@ pub fn run(records: bool) -> Result<()> {
     );
 
     let hosts = hardware.hosts.clone();
-    let back =
-        [Condition::On(vec![VICTIM.into()]), Condition::Quorate(hosts.clone()), Condition::Armed(hosts)];
-    back.iter().try_for_each(|wanted| wait(&lab, &mark, READY_LIMIT, wanted))?;
-    check::invariants(&lab)?;
+    let back = [
+        Condition::PoweredOn(vec![VICTIM.into()]),
+        Condition::Quorate(hosts.clone()),
+        Condition::Armed(hosts),
+    ];
+    back.iter().try_for_each(|wanted| wait_for(&lab, &mark, READY_TIMEOUT, wanted))?;
+    check::check_invariants(&lab)?;
     println!("{VICTIM} is powered on again, and rejoins the cluster. {WORKLOAD} stays on {}.", after.host);
     show_status(&lab)?;
     show(&lab, &["why", VICTIM], if records { usize::MAX } else { 1 })?;
@@ -96,18 +99,16 @@ fn pull_cable(lab: &mut Lab) -> Result<()> {
 }
 
 /// A file of the demonstration.
-fn file(name: &str) -> PathBuf {
+fn file_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("demo").join(name)
 }
 
 /// Shows the status as soon as all is well. An alarm that stays, such as about a drive of this machine, does not end the demonstration.
 fn show_status(lab: &Lab) -> Result<()> {
     let deadline = Instant::now() + WELL_LIMIT;
-    lab.wait_until(
-        READY_LIMIT,
-        "the status",
-        |lab| if Instant::now() > deadline { Ok(()) } else { is_well(lab) },
-    )?;
+    lab.wait_until(READY_TIMEOUT, "the status", |lab| {
+        if Instant::now() > deadline { Ok(()) } else { is_well(lab) }
+    })?;
     show(lab, &["status"], usize::MAX)
 }
 
@@ -116,16 +117,16 @@ fn is_well(lab: &Lab) -> Result<()> {
     let status = api::status(lab.machine(ASKED)?)?;
     let mut hosts = status.get("hosts").and_then(|hosts| hosts.as_array()).into_iter().flatten();
     if hosts.any(|host| host.get("health") != Some(&"healthy".into())) {
-        return Err(Trouble::new("a host is not healthy"));
+        return Err(LabError::new("a host is not healthy"));
     }
-    let verdict = lab.cli(ASKED, &["status", "--check"])?;
-    if verdict.code == Some(0) { Ok(()) } else { Err(Trouble::new(verdict.text)) }
+    let verdict = lab.run_cli(ASKED, &["status", "--check"])?;
+    if verdict.exit_code == Some(0) { Ok(()) } else { Err(LabError::new(verdict.text)) }
 }
 
 /// Prints a command as an operator types it, and the first lines of its output.
 fn show(lab: &Lab, arguments: &[&str], lines: usize) -> Result<()> {
     println!("\nroot@{ASKED}:~# palisade {}", arguments.join(" "));
-    indent(&lab.cli(ASKED, arguments)?.text.lines().take(lines).collect::<Vec<_>>().join("\n"));
+    indent(&lab.run_cli(ASKED, arguments)?.text.lines().take(lines).collect::<Vec<_>>().join("\n"));
     Ok(())
 }
 

@@ -5,11 +5,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::backups;
-use super::databases::{self, Fault, LARGEST_BUDGET, WELL, inject, return_all, roles};
-use super::sites::{self, Sites};
-use crate::lab::hardware::{Hardware, Workload};
-use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::writers::Writers;
+use super::databases::{
+    self, DatabaseFault, MAX_FENCE_BUDGET, RECOVERY_TIMEOUT, inject, primary_and_standby, repair_all,
+};
+use super::sites::{self, TwoSiteLab};
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::{LabHardware, LabWorkload};
+use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, power, shell, wait};
 use crate::scenario::check;
 
@@ -26,9 +28,9 @@ type Harm = fn(&mut Lab, &str, &str) -> Result<()>;
 type Disaster = (&'static str, &'static str, &'static [&'static str], &'static [Harm]);
 
 const LOST: &[&str] = &["view"];
-const DIES: Harm = |lab, primary, other| inject(lab, Fault::PrimaryDies, primary, other);
-const PARTS: Harm = |lab, primary, other| inject(lab, Fault::HostsPart, primary, other);
-const KILLED: Harm = |lab, primary, other| inject(lab, Fault::PostmasterIsKilled, primary, other);
+const DIES: Harm = |lab, primary, other| inject(lab, DatabaseFault::PrimaryDies, primary, other);
+const PARTS: Harm = |lab, primary, other| inject(lab, DatabaseFault::HostsPartitioned, primary, other);
+const KILLED: Harm = |lab, primary, other| inject(lab, DatabaseFault::PostmasterIsKilled, primary, other);
 
 const DISASTERS: [Disaster; 17] = [
     (
@@ -37,7 +39,7 @@ const DISASTERS: [Disaster; 17] = [
         &[],
         &[|lab, primary, _| {
             let all = "select pg_terminate_backend(pid) from pg_stat_activity where backend_type in ('client backend', 'walsender') and pid <> pg_backend_pid()";
-            lab.shell(primary, &format!("runuser -u postgres -- psql -c \"{all}\""))
+            lab.run_shell(primary, &format!("runuser -u postgres -- psql -c \"{all}\""))
         }],
     ),
     ("database: killed while writing", "SIGKILL for the postmaster", &["workload"], &[KILLED]),
@@ -46,7 +48,7 @@ const DISASTERS: [Disaster; 17] = [
         "the primary's `pg_control` is overwritten, and it crashes",
         &["workload"],
         &[|lab, primary, _| {
-            lab.shell(primary, &format!("pkill -STOP -x postgres; head -c 8192 /dev/urandom >{DATA}/global/pg_control; pkill -KILL -x postgres"))
+            lab.run_shell(primary, &format!("pkill -STOP -x postgres; head -c 8192 /dev/urandom >{DATA}/global/pg_control; pkill -KILL -x postgres"))
         }],
     ),
     ("database: primary lost", "its host loses power", LOST, &[DIES]),
@@ -54,7 +56,7 @@ const DISASTERS: [Disaster; 17] = [
         "program: killed",
         "SIGKILL for the primary's agent",
         &["started"],
-        &[|lab, primary, _| lab.signal(primary, "KILL")],
+        &[|lab, primary, _| lab.signal_agent(primary, "KILL")],
     ),
     (
         "program: killed before a checkpoint",
@@ -62,14 +64,17 @@ const DISASTERS: [Disaster; 17] = [
         &["workload"],
         &[|lab, primary, _| {
             let rows = "create table bulk as select generate_series(1, 100000)";
-            lab.shell(primary, &format!("runuser -u postgres -- psql -c '{rows}' && pkill -KILL -x postgres"))
+            lab.run_shell(
+                primary,
+                &format!("runuser -u postgres -- psql -c '{rows}' && pkill -KILL -x postgres"),
+            )
         }],
     ),
     (
         "program: stopped gracefully",
         "the primary's agent is stopped",
         &["workload", "left"],
-        &[|lab, primary, _| lab.want_agent(primary, false)],
+        &[|lab, primary, _| lab.set_agent_running(primary, false)],
     ),
     (
         "program: stopped uncleanly",
@@ -77,14 +82,14 @@ const DISASTERS: [Disaster; 17] = [
         LOST,
         &[|lab, primary, _| {
             shell::write(&lab.machine(primary)?.dir.join("want"), "stop", 0o644)?;
-            lab.signal(primary, "KILL")
+            lab.signal_agent(primary, "KILL")
         }],
     ),
     (
         "program: panic",
         "the primary's agent aborts, as it does in a panic",
         &["started"],
-        &[|lab, primary, _| lab.signal(primary, "ABRT")],
+        &[|lab, primary, _| lab.signal_agent(primary, "ABRT")],
     ),
     (
         "program: out of memory",
@@ -99,9 +104,11 @@ const DISASTERS: [Disaster; 17] = [
         &[|lab, primary, other| {
             // Late in a segment of the log, the returning copy looks most like one that follows.
             let fill = "-c 'select pg_switch_wal()' -c \"select pg_logical_emit_message(true, '', repeat('x', 15000000))\"";
-            lab.shell(primary, &format!("runuser -u postgres -- psql {fill}"))?;
-            lab.network
-                .part(&[primary.to_owned()], &[other.to_owned(), "broker".to_owned(), format!("bmc-{other}")])
+            lab.run_shell(primary, &format!("runuser -u postgres -- psql {fill}"))?;
+            lab.network.partition(
+                &[primary.to_owned()],
+                &[other.to_owned(), "broker".to_owned(), format!("bmc-{other}")],
+            )
         }],
     ),
     ("network: split brain", "the hosts lose each other, and both reach the witness", LOST, &[PARTS]),
@@ -110,9 +117,9 @@ const DISASTERS: [Disaster; 17] = [
         "the saved state of the primary's agent is overwritten, and the agent is killed",
         &["started", "view"],
         &[|lab, primary, _| {
-            lab.signal(primary, "STOP")?;
-            lab.shell(primary, "head -c 100 /dev/urandom >/run/palisade/standing")?;
-            lab.signal(primary, "KILL")
+            lab.signal_agent(primary, "STOP")?;
+            lab.run_shell(primary, "head -c 100 /dev/urandom >/run/palisade/standing")?;
+            lab.signal_agent(primary, "KILL")
         }],
     ),
     (
@@ -120,15 +127,15 @@ const DISASTERS: [Disaster; 17] = [
         "`cluster.toml` on the primary's host is overwritten, and the agent reloads",
         &["configuration"],
         &[|lab, primary, _| {
-            lab.shell(primary, "head -c 100 /dev/urandom >/etc/palisade/cluster.toml")?;
-            lab.signal(primary, "HUP")
+            lab.run_shell(primary, "head -c 100 /dev/urandom >/etc/palisade/cluster.toml")?;
+            lab.signal_agent(primary, "HUP")
         }],
     ),
     (
         "takeover: active-passive",
         "the primary's host hangs",
         LOST,
-        &[|lab, primary, other| inject(lab, Fault::PrimaryHangs, primary, other)],
+        &[|lab, primary, other| inject(lab, DatabaseFault::PrimaryHangs, primary, other)],
     ),
     (
         "takeover: active-active",
@@ -153,15 +160,21 @@ pub fn run(only: &[String]) -> Result<()> {
     println!("| disaster | what is done | detection | recovery | loss |\n|---|---|---|---|---|");
     let wanted: Vec<&Disaster> = DISASTERS.iter().filter(|(name, ..)| is_wanted(name)).collect();
     if !wanted.is_empty() {
-        let mut hardware = Hardware::read(&databases::folder().join("hardware.toml"))?;
-        let db = hardware.workload.first().cloned().during("the database")?;
-        hardware.workload.push(Workload { name: OTHER.to_owned(), before: Vec::new(), address: None, ..db });
-        let (mut lab, writers) = databases::begin_on(hardware, Some(LARGEST_BUDGET))?;
+        let mut hardware = LabHardware::read(&databases::folder().join("hardware.toml"))?;
+        let db = hardware.workload.first().cloned().context("the database")?;
+        hardware.workload.push(LabWorkload {
+            name: OTHER.to_owned(),
+            parts_before: Vec::new(),
+            address: None,
+            ..db
+        });
+        let (mut lab, writers) = databases::start_lab_on(hardware, Some(MAX_FENCE_BUDGET))?;
         for (name, done, kinds, harms) in wanted {
             let measured: Result<Vec<_>> =
                 harms.iter().map(|harm| measure(&mut lab, &writers, *harm, kinds)).collect();
-            let measured = measured
-                .map_err(|trouble| Trouble::new(format!("{name}: {trouble}\n{}", databases::story(&lab))))?;
+            let measured = measured.map_err(|trouble| {
+                LabError::new(format!("{name}: {trouble}\n{}", databases::diagnostics(&lab)))
+            })?;
             let detection = measured
                 .iter()
                 .filter_map(|(ms, _)| *ms)
@@ -171,7 +184,7 @@ pub fn run(only: &[String]) -> Result<()> {
             println!(
                 "| {name} | {done} | {detection} | {} | 0 of {} rows |",
                 seconds(recovery_ms),
-                writers.check()?
+                writers.check_no_rows_lost()?
             );
         }
     }
@@ -184,65 +197,71 @@ fn at_sites(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
     if wanted.is_empty() {
         return Ok(());
     }
-    let mut sites = Sites::begin(false)?;
+    let mut sites = TwoSiteLab::start(false)?;
     for disaster in wanted {
-        let (detection_ms, gaps) = sites.strike(disaster)?;
-        let (detection, recovery) = (seconds(detection_ms), seconds(gaps.database.max(gaps.by_name)));
+        let (detection_ms, gaps) = sites.inject(disaster)?;
+        let (detection, recovery) =
+            (seconds(detection_ms), seconds(gaps.database_ms.max(gaps.dns_client_ms)));
         sites.bring_back()?;
         println!(
             "| {} | {} | {detection} | {recovery} | 0 of {} rows |",
             disaster.name,
-            disaster.done,
-            sites.writers.check()?
+            disaster.description,
+            sites.writers.check_no_rows_lost()?
         );
     }
     Ok(())
 }
 
 /// The time until the first record of one of these kinds, and the longest time for which a workload did no work.
-fn measure(lab: &mut Lab, writers: &Writers, harm: Harm, kinds: &[&str]) -> Result<(Option<u64>, u64)> {
-    let (primary, other) = roles(lab)?;
-    lab.wait_until(WELL, "a workload on each host", |lab| {
-        drop(lab.cli(&primary, &["workload", "move", OTHER, "--to", &other, "--reason", "a test"]));
-        (lab.runs_on(OTHER) == [other.clone()]).then_some(()).during(OTHER)
+fn measure(
+    lab: &mut Lab,
+    writers: &DatabaseWriters,
+    harm: Harm,
+    kinds: &[&str],
+) -> Result<(Option<u64>, u64)> {
+    let (primary, other) = primary_and_standby(lab)?;
+    lab.wait_until(RECOVERY_TIMEOUT, "a workload on each host", |lab| {
+        drop(lab.run_cli(&primary, &["workload", "move", OTHER, "--to", &other, "--reason", "a test"]));
+        (lab.hosts_running(OTHER) == [other.clone()]).then_some(()).context(OTHER)
     })?;
     let begun_ms = clock_ms();
     harm(lab, &primary, &other)?;
     wait::pause(WATCHED);
-    lab.wait_until(WELL, "both workloads", |lab| {
+    lab.wait_until(RECOVERY_TIMEOUT, "both workloads", |lab| {
         writers
-            .first_after(clock_ms().saturating_sub(500))
-            .and(lab.runs_on(OTHER).pop())
+            .first_acknowledged_after(clock_ms().saturating_sub(500))
+            .and(lab.hosts_running(OTHER).pop())
             .map(drop)
-            .during("work")
+            .context("work")
     })?;
-    let runs = lab.runs(OTHER);
-    let gaps = runs.iter().zip(runs.iter().skip(1)).filter(|(_, later)| later.first_ms > begun_ms);
+    let runs = lab.workload_runs(OTHER);
+    let gaps = runs.iter().zip(runs.iter().skip(1)).filter(|(_, later)| later.first_line_at_ms > begun_ms);
     let recovery_ms = gaps
-        .map(|(earlier, later)| later.first_ms - earlier.last_ms)
+        .map(|(earlier, later)| later.first_line_at_ms - earlier.last_line_at_ms)
         .fold(writers.longest_gap_ms(begun_ms), u64::max);
     let noticed = lab
         .journals()?
         .into_iter()
         .find(|line| line.boot_ms >= begun_ms && kinds.contains(&line.kind.as_str()));
     let detection_ms = (!kinds.is_empty())
-        .then(|| noticed.map(|line| line.boot_ms - begun_ms).during("a record of the fault"))
+        .then(|| noticed.map(|line| line.boot_ms - begun_ms).context("a record of the fault"))
         .transpose()?;
 
-    lab.load_whole_file()?;
+    lab.load_full_config()?;
     // An operator replaces a damaged copy.
     let damaged = format!(
         "/usr/lib/postgresql/${{PG}}/bin/pg_controldata {DATA} 2>&1 | grep -q 'CRC checksum does not match'"
     );
-    if lab.shell(&primary, &damaged).is_ok() {
-        lab.shell(&primary, &format!("palisade copy rebuild db {primary} --reason damaged --yes"))?;
+    if lab.run_shell(&primary, &damaged).is_ok() {
+        lab.run_shell(&primary, &format!("palisade copy rebuild db {primary} --reason damaged --yes"))?;
     }
     shell::write(&lab.machine(&primary)?.dir.join("want"), "run", 0o644)?;
     // A host that is off starts its agent when it boots.
-    drop(lab.want_agent(&primary, true));
-    return_all(lab, writers)?;
-    check::invariants(lab)?;
-    writers.check().map(|_| (detection_ms, recovery_ms))
+    drop(lab.set_agent_running(&primary, true));
+    repair_all(lab, writers)?;
+    check::check_invariants(lab)?;
+    writers.check_no_rows_lost().map(|_| (detection_ms, recovery_ms))
 }
 
 /// New sessions get 100 MB, and one of them asks for more. The hosts of the lab are cgroups of version 2, whose memory controller this
@@ -252,31 +271,40 @@ fn exhaust_memory(lab: &mut Lab, primary: &str, _: &str) -> Result<()> {
     let own = own
         .lines()
         .find_map(|line| line.split_once(":memory:"))
-        .during("a memory controller of cgroup version 1")?
+        .context("a memory controller of cgroup version 1")?
         .1;
     let outer = Path::new("/sys/fs/cgroup/memory").join(own.trim_start_matches('/'));
     let inner = outer.join(&lab.id);
-    let write = |file: &Path, value: &str| fs::write(file, value).during(file.display());
+    let write = |file: &Path, value: &str| fs::write(file, value).context(file.display());
     let move_to = |cgroup: &Path, pids: Vec<i32>| {
         pids.iter().for_each(|pid| drop(write(&cgroup.join("cgroup.procs"), &pid.to_string())))
     };
     let is_postgres =
         |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "postgres\n");
-    let mut all: Vec<i32> =
-        power::leaves(&lab.machine(primary)?.cgroup).iter().flat_map(|leaf| power::pids(leaf)).collect();
+    let mut all: Vec<i32> = power::child_cgroups(&lab.machine(primary)?.cgroup)
+        .iter()
+        .flat_map(|leaf| power::pids(leaf))
+        .collect();
     all.retain(is_postgres);
     shell::make_dir(&inner)?;
     let kills = write(&inner.join("memory.limit_in_bytes"), "100M").and_then(|()| {
         write(&inner.join("memory.swappiness"), "0")?;
         move_to(&inner, all);
-        lab.told(primary, "runuser -u postgres -- psql -c \"select length(repeat('x', 500000000))\"")?;
+        lab.shell_output(
+            primary,
+            "runuser -u postgres -- psql -c \"select length(repeat('x', 500000000))\"",
+        )?;
         shell::read(&inner.join("memory.oom_control"))
     });
-    lab.wait_until(WELL, "the removal of the cgroup", |_| {
+    lab.wait_until(RECOVERY_TIMEOUT, "the removal of the cgroup", |_| {
         move_to(&outer, power::pids(&inner));
-        fs::remove_dir(&inner).during(inner.display())
+        fs::remove_dir(&inner).context(inner.display())
     })?;
-    if kills?.contains("oom_kill 0") { Err(Trouble::new("the kernel has killed no process")) } else { Ok(()) }
+    if kills?.contains("oom_kill 0") {
+        Err(LabError::new("the kernel has killed no process"))
+    } else {
+        Ok(())
+    }
 }
 
 /// All files of a workload are deleted, and restored: from the first backup, and from a later one that has added to it.
@@ -297,14 +325,15 @@ fn restores(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
     if wanted.is_empty() {
         return Ok(());
     }
-    let lab = backups::begin("8 1")?;
+    let lab = backups::start_lab("8 1")?;
     for (name, done, prepare) in wanted {
-        lab.shell(
+        lab.run_shell(
             "a",
             &format!("{prepare} && cd /opt && sha256sum one/* two/* >/srv/sums && rm one/* two/*"),
         )?;
-        let took_ms = u64::try_from(backups::timed(&lab, "replace-files")?.as_millis()).unwrap_or(u64::MAX);
-        lab.shell("a", "cd /opt && sha256sum --check --quiet /srv/sums")?;
+        let took_ms =
+            u64::try_from(backups::time_operation(&lab, "replace-files")?.as_millis()).unwrap_or(u64::MAX);
+        lab.run_shell("a", "cd /opt && sha256sum --check --quiet /srv/sums")?;
         let files = shell::read(&lab.dir.join("shared/sums"))?.lines().count();
         println!("| {name} | {done} | by an operator | {} | 0 of {files} files |", seconds(took_ms));
     }

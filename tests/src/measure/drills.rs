@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::databases::WELL;
-use super::{bench, kill_and_wait, ready};
-use crate::lab::hardware::Hardware;
+use super::databases::RECOVERY_TIMEOUT;
+use super::{bench, kill_and_wait, start_ready_lab};
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::LabHardware;
 use crate::lab::random::Random;
-use crate::lab::trouble::{Context, Result, Trouble};
 use crate::lab::{Lab, api, clock_ms, shell, wait};
 use crate::scenario::check;
 
@@ -34,17 +34,17 @@ const KILLS: [Kill; 4] =
     [Kill::Leader, Kill::LeaderAndScheduler, Kill::LeaderWithItsHost, Kill::LeaderAndFault];
 
 /// Five hosts with the default fence budget, which two counted fences would spend.
-pub(super) fn begin() -> Result<Lab> {
-    ready(&Hardware::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("drills/hardware.toml"))?)
+pub(super) fn start_lab() -> Result<Lab> {
+    start_ready_lab(&LabHardware::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("drills/hardware.toml"))?)
 }
 
 /// Powers all hosts on, and waits until nothing speaks against a drill.
-pub(super) fn return_all(lab: &Lab) -> Result<()> {
+pub(super) fn power_on_all(lab: &Lab) -> Result<()> {
     lab.machines.values().try_for_each(|machine| machine.switch_on())?;
-    lab.wait_until(WELL, "a cluster without problems", |lab| {
+    lab.wait_until(RECOVERY_TIMEOUT, "a cluster without problems", |lab| {
         // The agent needs a few readings to notice that its scheduler was killed.
         let is_ready = "ss -Hxlp | grep -q palisade-jobs && palisade drill host a --dry-run";
-        lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, is_ready))
+        lab.hardware.hosts.iter().try_for_each(|host| lab.run_shell(host, is_ready))
     })
 }
 
@@ -52,37 +52,38 @@ pub(super) fn return_all(lab: &Lab) -> Result<()> {
 ///
 /// # Errors
 /// A fault has outlived its drill, another host was fenced, or a report is missing or wrong.
-pub fn interrupted(count: usize, seed: u64) -> Result<()> {
-    let (lab, mut random) = (begin()?, Random::new(seed));
+pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
+    let (lab, mut random) = (start_lab()?, Random::new(seed));
     for number in 1..=count {
-        let played = return_all(&lab).and_then(|()| play(&lab, number, &mut random));
-        let told = check::invariants(&lab).and(played);
+        let played = power_on_all(&lab).and_then(|()| play(&lab, number, &mut random));
+        let told = check::check_invariants(&lab).and(played);
         println!(
             "{}",
-            told.map_err(|trouble| Trouble::new(format!("drill {number}: {trouble}\n{}", lab.dump())))?
+            told.map_err(|trouble| LabError::new(format!("drill {number}: {trouble}\n{}", lab.dump())))?
         );
     }
-    return_all(&lab)?;
+    power_on_all(&lab)?;
     println!("{count} passed, 0 failed");
     Ok(())
 }
 
 fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
     let hosts = &lab.hardware.hosts;
-    let (kind, kill, from) = (*random.one_of(&KINDS)?, *random.one_of(&KILLS)?, random.one_of(hosts)?);
+    let (kind, kill, from) = (*random.choose(&KINDS)?, *random.choose(&KILLS)?, random.choose(hosts)?);
     // Half of the drills hit the workload.
-    let target = lab.runs_on("db").pop().filter(|_| kind == "workload" || random.below(2) == 0);
-    let target = &target.unwrap_or(random.one_of(hosts)?.clone());
+    let target = lab.hosts_running("db").pop().filter(|_| kind == "workload" || random.below(2) == 0);
+    let target = &target.unwrap_or(random.choose(hosts)?.clone());
     let about = if kind == "workload" { "db" } else { target };
     let (boots, name, begun_ms) = (boot_ids(lab)?, format!("drill-{number}"), clock_ms());
 
-    lab.shell(from, &format!("palisade drill {kind} {about} --reason test --yes >/srv/begun 2>&1 &"))?;
+    lab.run_shell(from, &format!("palisade drill {kind} {about} --reason test --yes >/srv/begun 2>&1 &"))?;
     let said = || shell::read(&lab.dir.join("shared/begun")).unwrap_or_default();
-    let leader = &text(&await_note(lab, from, &name, |_| true).during(said())?, "led_by");
+    let leader = &string_at(&await_note(lab, from, &name, |_| true).context(said())?, "led_by");
     let moment_ms = random.below(LATEST_KILL_MS);
     wait::pause(Duration::from_millis(moment_ms));
     // The host of the fault may be off already.
-    let kill_on = |host: &str, pattern: &str| drop(lab.shell(host, &format!("pkill -KILL -f '{pattern}'")));
+    let kill_on =
+        |host: &str, pattern: &str| drop(lab.run_shell(host, &format!("pkill -KILL -f '{pattern}'")));
     kill_on(from, "^palisade drill");
     match kill {
         Kill::Leader => kill_on(leader, "drill-lea[d]"),
@@ -94,11 +95,11 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
         }
     }
 
-    let spared = hosts.iter().find(|host| ![leader, target].contains(host)).during("a third host")?;
-    let drill = await_note(lab, spared, &name, |drill| text(drill, "stage") == "ended")?;
-    let report = lab.cli(spared, &["drill", "report", &number.to_string()])?.text;
+    let spared = hosts.iter().find(|host| ![leader, target].contains(host)).context("a third host")?;
+    let drill = await_note(lab, spared, &name, |drill| string_at(drill, "stage") == "ended")?;
+    let report = lab.run_cli(spared, &["drill", "report", &number.to_string()])?.text;
     let wrong = |what: String| {
-        Err(Trouble::new(format!("{kind} {about}, {kill:?} after {moment_ms} ms: {what}\n{report}")))
+        Err(LabError::new(format!("{kind} {about}, {kill:?} after {moment_ms} ms: {what}\n{report}")))
     };
     for ((host, before), after) in hosts.iter().zip(boots).zip(boot_ids(lab)?) {
         if kill == Kill::LeaderWithItsHost && host == leader {
@@ -112,11 +113,11 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
         if ((before != after) != is_told && !may_have_left) || !lab.machine(host)?.is_on() {
             return wrong(format!("the report does not tell what has become of {host}"));
         }
-        if lab.told(host, "nft list table inet palisade_drill")?.text.contains("expires") {
+        if lab.shell_output(host, "nft list table inet palisade_drill")?.text.contains("expires") {
             return wrong(format!("the fault on {host} has outlived the drill"));
         }
     }
-    let (verdict, why) = (text(&drill, "verdict"), text(&drill, "aborted"));
+    let (verdict, why) = (string_at(&drill, "verdict"), string_at(&drill, "aborted"));
     let names_the_kill =
         ["was interrupted", "which led the drill, was lost"].iter().any(|words| why.contains(words));
     if verdict != "passed" && !names_the_kill {
@@ -134,19 +135,19 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
 ///
 /// # Errors
 /// The workload did not come back, or a drill did not end.
-pub fn real_losses(times: usize) -> Result<()> {
-    let (lab, mut took) = (begin()?, [Vec::new(), Vec::new(), Vec::new()]);
+pub fn measure_real_losses(times: usize) -> Result<()> {
+    let (lab, mut took) = (start_lab()?, [Vec::new(), Vec::new(), Vec::new()]);
     for number in 1..=times {
         for (beside, all) in BESIDE.into_iter().zip(&mut took) {
             let is_drill = beside == IN_DRILL;
-            return_all(&lab)?;
-            lab.shell("a", "palisade workload move db --to d --reason test")?;
-            return_all(&lab)?;
+            power_on_all(&lab)?;
+            lab.run_shell("a", "palisade workload move db --to d --reason test")?;
+            power_on_all(&lab)?;
             let name = format!("drill-{number}");
             if is_drill {
-                lab.shell("b", "palisade drill host e --reason test --yes --no-wait")?;
-                lab.wait_until(WELL, "the fault", |lab| {
-                    lab.shell("e", "nft list table inet palisade_drill")
+                lab.run_shell("b", "palisade drill host e --reason test --yes --no-wait")?;
+                lab.wait_until(RECOVERY_TIMEOUT, "the fault", |lab| {
+                    lab.run_shell("e", "nft list table inet palisade_drill")
                 })?;
             }
             if beside == IN_LOSS {
@@ -154,13 +155,13 @@ pub fn real_losses(times: usize) -> Result<()> {
             }
             all.push(kill_and_wait(&lab, "d")?.total_ms());
             if is_drill {
-                await_note(&lab, "a", &name, |drill| text(drill, "stage") == "ended")?;
+                await_note(&lab, "a", &name, |drill| string_at(drill, "stage") == "ended")?;
             }
         }
     }
     println!("{:<28} {:>8} {:>8} {:>8}", "ms until the workload runs", "median", "best", "worst");
     for (name, all) in BESIDE.into_iter().zip(took) {
-        bench::row(name, all, None);
+        bench::report_case(name, all, None);
     }
     Ok(())
 }
@@ -177,14 +178,14 @@ pub(super) fn await_note(
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Result<Value> {
     let mut note = Value::Null;
-    lab.wait_until(WELL, name, |lab| {
-        note = api::note(lab.machine(host)?, name)?;
-        if is_wanted(&note) { Ok(()) } else { Err(Trouble::new(note.to_string())) }
+    lab.wait_until(RECOVERY_TIMEOUT, name, |lab| {
+        note = api::job_note(lab.machine(host)?, name)?;
+        if is_wanted(&note) { Ok(()) } else { Err(LabError::new(note.to_string())) }
     })?;
     Ok(note)
 }
 
 /// The text at this path, or an empty one.
-pub(super) fn text(note: &Value, path: &str) -> String {
+pub(super) fn string_at(note: &Value, path: &str) -> String {
     note.pointer(&format!("/{path}")).and_then(Value::as_str).unwrap_or_default().to_owned()
 }

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::clients::{self, LIMIT, SERVICE};
-use super::databases::{self, Fault, LARGEST_BUDGET, WELL};
-use super::{bench, prove_watchdog, ready};
-use crate::lab::hardware::{Hardware, Systemd};
-use crate::lab::trouble::{Context, Result};
+use super::clients::{self, SERVICE_NAME, TIMEOUT};
+use super::databases::{self, DatabaseFault, MAX_FENCE_BUDGET, RECOVERY_TIMEOUT};
+use super::{bench, start_ready_lab, test_watchdog};
+use crate::lab::error::{Context, Result};
+use crate::lab::hardware::{LabHardware, SystemdSpec};
 use crate::lab::{Lab, client, clock_ms, wait};
-use crate::scenario::check::{Mark, check};
+use crate::scenario::check::{LabMark, check};
 use crate::scenario::play_text;
 use crate::scenario::step::Condition;
-use crate::suite::run::print_figure;
+use crate::suite::run::print_measurement;
 
 /// Not a part of any heartbeat interval.
 const PHASE: Duration = Duration::from_millis(37);
@@ -25,7 +25,7 @@ const PULLED_CLUSTERS_MAX: usize = 3;
 
 /// The failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Failure {
+pub enum FailureKind {
     /// The unit of a service is stopped.
     Unit,
     /// The disk of a primary hangs.
@@ -46,41 +46,42 @@ pub enum Failure {
 ///
 /// # Errors
 /// A cluster did not come up, or the service never answered again.
-pub fn run(times: usize, only: &[Failure]) -> Result<bool> {
+pub fn run(times: usize, only: &[FailureKind]) -> Result<bool> {
     println!("\nfailure -> first answer to a client, ms");
-    let all = if only.is_empty() { <Failure as clap::ValueEnum>::value_variants() } else { only };
+    let all = if only.is_empty() { <FailureKind as clap::ValueEnum>::value_variants() } else { only };
     all.iter().try_fold(true, |within, failure| Ok(within & measure(*failure, times)?))
 }
 
-fn measure(failure: Failure, times: usize) -> Result<bool> {
+fn measure(failure: FailureKind, times: usize) -> Result<bool> {
     let row = |name: &str, budget_ms, once: &dyn Fn(Duration) -> Result<u64>| {
         let all = (0..).take(times).map(|turn| once(PHASE * turn)).collect::<Result<_>>();
-        all.map(|all| bench::row(name, all, budget_ms))
+        all.map(|all| bench::report_case(name, all, budget_ms))
     };
-    let usual = Hardware { watchdog: Some(toml::Table::new()), ..Hardware::plain(3, false, "default") };
-    let at_once = clients::with_parts(&Hardware::plain(3, false, "default"));
+    let usual =
+        LabHardware { watchdog: Some(toml::Table::new()), ..LabHardware::with_defaults(3, false, "default") };
+    let at_once = clients::with_parts(&LabHardware::with_defaults(3, false, "default"));
     let as_init = at_once.clone().with_fence_delay();
     Ok(match failure {
-        Failure::Unit => bench::row("unit stopped", stopped_unit(times)?, Some(500)),
-        Failure::Disk => {
-            bench::row("disk hangs", hung_disk(times, "10s")?, Some(15_000))
-                & bench::row("disk hangs, shortest", hung_disk(times, "5s")?, Some(8000))
+        FailureKind::Unit => bench::report_case("unit stopped", stopped_unit(times)?, Some(500)),
+        FailureKind::Disk => {
+            bench::report_case("disk hangs", hung_disk(times, "10s")?, Some(15_000))
+                & bench::report_case("disk hangs, shortest", hung_disk(times, "5s")?, Some(8000))
         }
-        Failure::Cord => {
-            let shortest = Hardware {
+        FailureKind::Cord => {
+            let shortest = LabHardware {
                 watchdog: Some(toml::toml! { timeout = "6s" device_timeout = "1s" margin = "1s" }),
                 timing: toml::toml! { grace = "900ms" },
-                ..Hardware::plain(3, false, "fast")
+                ..LabHardware::with_defaults(3, false, "fast")
             };
             row("cord pulled", Some(17_000), &|phase| pulled_cord(&usual, &["a"], phase))?
                 & row("cord pulled, shortest", Some(8000), &|phase| pulled_cord(&shortest, &["a"], phase))?
         }
-        Failure::Site => {
-            let mut sites = Hardware::read(&databases::folder().join("two-sites.toml"))?;
+        FailureKind::Site => {
+            let mut sites = LabHardware::read(&databases::folder().join("two-sites.toml"))?;
             (sites.workload, sites.folders, sites.disk) = (usual.workload, usual.folders, usual.disk);
             sites.fencing.clear();
             // With the profile `fast`, one retransmission to the witness outlasts the lease, and the wait for the watchdogs begins anew.
-            let shortest = Hardware {
+            let shortest = LabHardware {
                 watchdog: Some(toml::toml! { timeout = "7s" device_timeout = "1s" margin = "1s" }),
                 timing: toml::toml! { grace = "1900ms" },
                 ..sites.clone()
@@ -88,27 +89,29 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
             row("site lost", Some(18_000), &|phase| pulled_cord(&sites, &["a", "b"], phase))?
                 & row("site lost, shortest", None, &|phase| pulled_cord(&shortest, &["a", "b"], phase))?
         }
-        Failure::SlowBmc => {
+        FailureKind::SlowBmc => {
             let steps = format!("{SLOW_BMC}\nfreeze a");
             // Ten seconds of `fence_delay`, the time of the BMC, and 2 s.
-            row("BMC of 7 s", Some(19_000), &|phase| after(&mut ready(&as_init)?, phase, &steps))?
+            row("BMC of 7 s", Some(19_000), &|phase| after(&mut start_ready_lab(&as_init)?, phase, &steps))?
                 & row("BMC of 7 s, no fence_delay", Some(9000), &|phase| {
-                    after(&mut ready(&at_once)?, phase, &steps)
+                    after(&mut start_ready_lab(&at_once)?, phase, &steps)
                 })?
                 & row("BMC of 7 s, Pacemaker", None, &|phase| after(&mut ready_pacemaker()?, phase, &steps))?
         }
-        Failure::Power => {
+        FailureKind::Power => {
             let once = |lab: Lab, phase: Duration| -> Result<u64> {
-                client::ask(&lab, SERVICE, LIMIT)?;
+                client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
                 wait::pause(phase);
-                clients::death(&lab, "a")
+                clients::measure_host_crash(&lab, "a")
             };
-            row("power lost", Some(1400), &|phase| once(ready(&as_init)?, phase))?
-                & row("power lost, no fence_delay", Some(1400), &|phase| once(ready(&at_once)?, phase))?
+            row("power lost", Some(1400), &|phase| once(start_ready_lab(&as_init)?, phase))?
+                & row("power lost, no fence_delay", Some(1400), &|phase| {
+                    once(start_ready_lab(&at_once)?, phase)
+                })?
                 & row("power lost, Pacemaker", None, &|phase| once(ready_pacemaker()?, phase))?
         }
-        Failure::Cable => {
-            let ours = borne_by_all_s("cable pull borne", times, || ready(&as_init))?;
+        FailureKind::Cable => {
+            let ours = borne_by_all_s("cable pull borne", times, || start_ready_lab(&as_init))?;
             let theirs = borne_by_all_s("cable pull borne, Pacemaker", times, ready_pacemaker)?;
             PULLS_S.last() == Some(&ours) && ours > theirs
         }
@@ -117,9 +120,9 @@ fn measure(failure: Failure, times: usize) -> Result<bool> {
 
 /// Three hosts with Pacemaker's defaults, of which `a` serves.
 fn ready_pacemaker() -> Result<Lab> {
-    let lab = clients::pacemaker_cluster(&[])?;
-    lab.shell("a", &clients::pacemaker(&format!("systemd:{SERVICE}")))?;
-    while client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
+    let lab = clients::start_pacemaker_cluster(&[])?;
+    lab.run_shell("a", &clients::pacemaker_config(&format!("systemd:{SERVICE_NAME}")))?;
+    while client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.host != "a" {
         wait::pause(PHASE);
     }
     Ok(lab)
@@ -133,15 +136,18 @@ fn borne_by_all_s(name: &str, times: usize, start: impl Fn() -> Result<Lab>) -> 
     }
     let shortest = all.iter().copied().min().unwrap_or(0);
     println!("{name:<28} {shortest:>6} s, of pulls of {PULLS_S:?} s. Each cluster: {all:?}");
-    print_figure(name, format_args!("{shortest} s"));
+    print_measurement(name, format_args!("{shortest} s"));
     Ok(shortest)
 }
 
 /// The longest pull after which no host was fenced, and the service runs in the same process. 0 if the shortest one does harm.
 fn borne_s(lab: &mut Lab) -> Result<u64> {
-    client::ask(lab, SERVICE, LIMIT)?;
-    let mark = Mark::now(lab)?;
-    let unharmed = [Condition::NotFenced(lab.hardware.hosts.clone()), Condition::Untouched(SERVICE.into())];
+    client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?;
+    let mark = LabMark::now(lab)?;
+    let unharmed = [
+        Condition::NotFenced(lab.hardware.hosts.clone()),
+        Condition::WorkloadUndisturbed(SERVICE_NAME.into()),
+    ];
     let mut borne = 0;
     for pull_s in PULLS_S {
         play_text(lab, &format!("unplug a\npass {pull_s}s\nheal"))?;
@@ -155,11 +161,11 @@ fn borne_s(lab: &mut Lab) -> Result<u64> {
     Ok(borne)
 }
 
-fn pulled_cord(hardware: &Hardware, hosts: &[&str], phase: Duration) -> Result<u64> {
-    let mut lab = ready(hardware)?;
-    hosts.iter().try_for_each(|host| prove_watchdog(&mut lab, host))?;
-    if client::ask(&lab, SERVICE, LIMIT)?.host != "a" {
-        lab.shell("a", "palisade workload move db --to a")?;
+fn pulled_cord(hardware: &LabHardware, hosts: &[&str], phase: Duration) -> Result<u64> {
+    let mut lab = start_ready_lab(hardware)?;
+    hosts.iter().try_for_each(|host| test_watchdog(&mut lab, host))?;
+    if client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.host != "a" {
+        lab.run_shell("a", "palisade workload move db --to a")?;
     }
     hosts.iter().try_for_each(|host| play_text(&mut lab, &format!("bmc {host} unplug")))?;
     after(&mut lab, phase, &format!("kill {}", hosts.join(" ")))
@@ -167,47 +173,57 @@ fn pulled_cord(hardware: &Hardware, hosts: &[&str], phase: Duration) -> Result<u
 
 /// From the last of these steps to the next answer.
 fn after(lab: &mut Lab, phase: Duration, steps: &str) -> Result<u64> {
-    client::ask(lab, SERVICE, LIMIT)?;
+    client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?;
     wait::pause(phase);
     play_text(lab, steps)?;
     let since = clock_ms();
-    Ok(client::ask(lab, SERVICE, LIMIT)?.at_ms.saturating_sub(since))
+    Ok(client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(since))
 }
 
 /// How long the clients of a copied database get no acknowledged write.
 fn hung_disk(times: usize, hang_timeout: &str) -> Result<Vec<u64>> {
-    let mut hardware = Hardware::read(&databases::folder().join("hardware.toml"))?;
-    let part = hardware.workload.first_mut().and_then(|database| database.before.first_mut());
-    let part = part.and_then(|part| part.get_mut("postgres")).during("the database")?;
+    let mut hardware = LabHardware::read(&databases::folder().join("hardware.toml"))?;
+    let part = hardware.workload.first_mut().and_then(|database| database.parts_before.first_mut());
+    let part = part.and_then(|part| part.get_mut("postgres")).context("the database")?;
     let cluster = part.clone();
     *part = toml::toml! { cluster = cluster hang_timeout = hang_timeout }.into();
-    let (mut lab, writers) = databases::begin_on(hardware, Some(LARGEST_BUDGET))?;
+    let (mut lab, writers) = databases::start_lab_on(hardware, Some(MAX_FENCE_BUDGET))?;
     let once = |_| {
-        let ((primary, other), begun) = (databases::roles(&lab)?, clock_ms());
-        databases::inject(&mut lab, Fault::DiskHangs, &primary, &other)?;
-        lab.wait_until(WELL, "a write on the other host", |lab| {
-            let started = lab.runs(SERVICE).pop().filter(|run| run.host == other).during("a takeover")?;
-            writers.first_after(started.first_ms).map(drop).during("an acknowledged row")
+        let ((primary, other), begun) = (databases::primary_and_standby(&lab)?, clock_ms());
+        databases::inject(&mut lab, DatabaseFault::DiskHangs, &primary, &other)?;
+        lab.wait_until(RECOVERY_TIMEOUT, "a write on the other host", |lab| {
+            let started = lab
+                .workload_runs(SERVICE_NAME)
+                .pop()
+                .filter(|run| run.host == other)
+                .context("a takeover")?;
+            writers
+                .first_acknowledged_after(started.first_line_at_ms)
+                .map(drop)
+                .context("an acknowledged row")
         })?;
         let gap = writers.longest_gap_ms(begun);
-        databases::return_all(&mut lab, &writers)?;
-        writers.check().map(|_| gap)
+        databases::repair_all(&mut lab, &writers)?;
+        writers.check_no_rows_lost().map(|_| gap)
     };
     (0..times).map(once).collect()
 }
 
 fn stopped_unit(times: usize) -> Result<Vec<u64>> {
-    let mut hardware = Hardware { systemd: Some(Systemd::default()), ..Hardware::plain(3, false, "default") };
-    hardware.workload.iter_mut().for_each(|workload| workload.unit = true);
-    let lab = ready(&hardware)?;
+    let mut hardware = LabHardware {
+        systemd: Some(SystemdSpec::default()),
+        ..LabHardware::with_defaults(3, false, "default")
+    };
+    hardware.workload.iter_mut().for_each(|workload| workload.is_systemd_unit = true);
+    let lab = start_ready_lab(&hardware)?;
     let once = |_| {
         // A third failure within ten minutes would move it.
-        lab.shell("a", "palisade workload start db --reason test")?;
-        client::ask(&lab, SERVICE, LIMIT)?;
+        lab.run_shell("a", "palisade workload start db --reason test")?;
+        client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
         wait::pause(Duration::from_secs(1) + PHASE);
         let since = clock_ms();
-        lab.shell("a", "systemctl stop db")?;
-        Ok(client::ask(&lab, SERVICE, LIMIT)?.at_ms.saturating_sub(since))
+        lab.run_shell("a", "systemctl stop db")?;
+        Ok(client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(since))
     };
     (0..times).map(once).collect()
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::bench;
-use super::clients::{self, LIMIT, SERVICE};
-use super::ready;
-use crate::lab::hardware::Hardware;
-use crate::lab::trouble::Result;
+use super::clients::{self, SERVICE_NAME, TIMEOUT};
+use super::start_ready_lab;
+use crate::lab::error::Result;
+use crate::lab::hardware::LabHardware;
 use crate::lab::{Lab, client, clock_ms, wait, workload};
 
 /// How often both ask the service, and how long they wait for its answer.
@@ -30,14 +30,14 @@ pub fn run(times: usize) -> Result<bool> {
     for after in [3, 1] {
         let all = palisade(after, times)?;
         within &= all.iter().all(|took| *took <= BUDGET_MS);
-        bench::row(&format!("Palisade, after = {after}"), all, Some(BUDGET_MS));
+        bench::report_case(&format!("Palisade, after = {after}"), all, Some(BUDGET_MS));
     }
-    bench::row("Pacemaker (after 1 failure)", pacemaker(times)?, None);
+    bench::report_case("Pacemaker (after 1 failure)", pacemaker(times)?, None);
     Ok(within)
 }
 
 fn palisade(after: u32, times: usize) -> Result<Vec<u64>> {
-    let mut hardware = clients::with_parts(&Hardware::plain(3, false, "default"));
+    let mut hardware = clients::with_parts(&LabHardware::with_defaults(3, false, "default"));
     let check = format!(
         "check = {{ http = \"http://127.0.0.1:{}/\", every = \"{}ms\", timeout = \"{}ms\", after = {after} }}",
         workload::HTTP_PORT,
@@ -47,25 +47,25 @@ fn palisade(after: u32, times: usize) -> Result<Vec<u64>> {
     for workload in &mut hardware.workload {
         workload.settings = toml::from_str(&check).unwrap_or_default();
     }
-    let lab = ready(&hardware)?;
-    measure(&lab, times, &format!("kill -STOP $(cat /run/{SERVICE}.pid)"), || {
+    let lab = start_ready_lab(&hardware)?;
+    measure(&lab, times, &format!("kill -STOP $(cat /run/{SERVICE_NAME}.pid)"), || {
         // A third failure within ten minutes would move it.
-        let order = ["workload", "start", SERVICE, "--reason", "a measurement"];
-        lab.cli("a", &order).map(drop)
+        let order = ["workload", "start", SERVICE_NAME, "--reason", "a measurement"];
+        lab.run_cli("a", &order).map(drop)
     })
 }
 
 /// Its resource agent asks the same page.
 fn pacemaker(times: usize) -> Result<Vec<u64>> {
-    let lab = clients::pacemaker_cluster(&["curl"])?;
+    let lab = clients::start_pacemaker_cluster(&["curl"])?;
     let agent = format!(
         "mkdir -p /usr/lib/ocf/resource.d/lab
 cat >/usr/lib/ocf/resource.d/lab/web <<'END'
 #!/bin/sh
 case $1 in
-start) systemctl start {SERVICE}; until $0 monitor; do sleep 0.1; done;;
-stop) systemctl stop {SERVICE};;
-monitor) systemctl -q is-active {SERVICE} || exit 7
+start) systemctl start {SERVICE_NAME}; until $0 monitor; do sleep 0.1; done;;
+stop) systemctl stop {SERVICE_NAME};;
+monitor) systemctl -q is-active {SERVICE_NAME} || exit 7
  curl -s -o /dev/null -m {} http://127.0.0.1:{}/ || exit 1;;
 meta-data) cat <<XML
 <?xml version=\"1.0\"?><resource-agent name=\"web\"><version>1</version><longdesc>x</longdesc><shortdesc>x</shortdesc><parameters/>
@@ -79,24 +79,24 @@ chmod 755 /usr/lib/ocf/resource.d/lab/web",
         workload::HTTP_PORT
     );
     for host in &lab.hardware.hosts {
-        lab.shell(host, &agent)?;
+        lab.run_shell(host, &agent)?;
     }
     let program = format!("ocf:lab:web op monitor interval={}s timeout=5s", EVERY.as_secs());
-    lab.shell("a", &clients::pacemaker(&program))?;
-    measure(&lab, times, &format!("systemctl kill --signal=STOP {SERVICE}"), || Ok(()))
+    lab.run_shell("a", &clients::pacemaker_config(&program))?;
+    measure(&lab, times, &format!("systemctl kill --signal=STOP {SERVICE_NAME}"), || Ok(()))
 }
 
 fn measure(lab: &Lab, times: usize, hang: &str, forgive: impl Fn() -> Result<()>) -> Result<Vec<u64>> {
     let mut all = Vec::new();
     for hung in 0..times {
-        let host = client::ask(lab, SERVICE, LIMIT)?.host;
+        let host = client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?.host;
         forgive()?;
         // The check knows that it answers, and each time meets it in another phase.
         let phase = EVERY * u32::try_from(hung % 10).unwrap_or(0) / 10;
         wait::pause(EVERY * 2 + phase);
         let since = clock_ms();
-        lab.shell(&host, hang)?;
-        all.push(client::ask(lab, SERVICE, LIMIT)?.at_ms.saturating_sub(since));
+        lab.run_shell(&host, hang)?;
+        all.push(client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(since));
     }
     Ok(all)
 }

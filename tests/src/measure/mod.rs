@@ -6,46 +6,46 @@ pub mod clients;
 pub mod databases;
 pub mod demo;
 pub mod disasters;
+pub mod drill_verdicts;
 pub mod drills;
 pub mod failures;
 pub mod hangs;
-pub mod host;
+pub mod host_resources;
 pub mod pacemaker;
 pub mod plans;
-pub mod quiet;
+pub mod quiet_run;
 pub mod scsi;
 pub mod sites;
 pub mod throughput;
 pub mod ups;
-pub mod verdicts;
-pub mod year;
+pub mod year_of_events;
 
 use std::time::Duration;
 
-use crate::lab::hardware::Hardware;
-use crate::lab::trouble::Result;
+use crate::lab::error::Result;
+use crate::lab::hardware::LabHardware;
 use crate::lab::{Lab, clock_ms};
-use crate::scenario::check::{self, Mark};
+use crate::scenario::check::{self, LabMark};
 use crate::scenario::step::Condition;
 
 /// A cluster of hosts that were switched on together is ready sooner, also on a busy machine.
-const READY_LIMIT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Far beyond every budget: what takes longer has failed.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A lab whose hosts are all quorate, with every fence path proven and `db` running on the first host.
 ///
 /// # Errors
 /// It did not come that far in time; the error carries the journals.
-pub fn ready(hardware: &Hardware) -> Result<Lab> {
+pub fn start_ready_lab(hardware: &LabHardware) -> Result<Lab> {
     let lab = Lab::build(hardware)?;
-    let mark = Mark::default();
+    let mark = LabMark::default();
     let hosts = hardware.hosts.clone();
     let first = hosts.first().cloned().into_iter().collect();
     for wanted in
         [Condition::Quorate(hosts.clone()), Condition::Armed(hosts), Condition::RunsOn("db".into(), first)]
     {
-        wait(&lab, &mark, READY_LIMIT, &wanted)?;
+        wait_for(&lab, &mark, READY_TIMEOUT, &wanted)?;
     }
     Ok(lab)
 }
@@ -54,7 +54,7 @@ pub fn ready(hardware: &Hardware) -> Result<Lab> {
 ///
 /// # Errors
 /// It was not reset, or has not returned.
-pub fn prove_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
+pub fn test_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
     let steps = format!(
         "agent {host} stop
         wait {host} dead by left within 10s
@@ -67,21 +67,21 @@ pub fn prove_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
         lab.hardware.hosts.join(" ")
     );
     crate::scenario::play_text(lab, &steps)
-        .map_err(|trouble| crate::lab::trouble::Trouble::new(format!("{trouble}\n{}", lab.dump())))?;
+        .map_err(|trouble| crate::lab::error::LabError::new(format!("{trouble}\n{}", lab.dump())))?;
     let is_short = format!(
         "palisade status --json | jq -e '.hosts[] | select(.name == \"{host}\") | (.watchdog_bound_ms // 1e9) < 16000'"
     );
-    lab.wait_until(READY_LIMIT, "the short bound", |lab| lab.shell(host, &is_short))
+    lab.wait_until(READY_TIMEOUT, "the short bound", |lab| lab.run_shell(host, &is_short))
 }
 
 /// Waits for a condition; a failure carries the journals.
 ///
 /// # Errors
 /// It did not become so in time.
-pub fn wait(lab: &Lab, mark: &Mark, limit: Duration, wanted: &Condition) -> Result<()> {
+pub fn wait_for(lab: &Lab, mark: &LabMark, limit: Duration, wanted: &Condition) -> Result<()> {
     let what = format!("{wanted:?}");
     lab.wait_until(limit, &what, |lab| check::check(lab, mark, wanted))
-        .map_err(|trouble| crate::lab::trouble::Trouble::new(format!("{trouble}\n{}", lab.dump())))
+        .map_err(|trouble| crate::lab::error::LabError::new(format!("{trouble}\n{}", lab.dump())))
 }
 
 /// One silent death, measured.
@@ -108,14 +108,17 @@ impl Death {
 /// # Errors
 /// Nobody runs it in time, or somebody does without a proof.
 pub fn kill_and_wait(lab: &Lab, victim: &str) -> Result<Death> {
-    let mark = Mark::now(lab)?;
+    let mark = LabMark::now(lab)?;
     let killed_ms = clock_ms();
     lab.machine(victim)?.switch_off()?;
     let survivors: Vec<String> = lab.hardware.hosts.iter().filter(|host| *host != victim).cloned().collect();
-    wait(lab, &mark, RECOVERY_LIMIT, &Condition::RunsOn("db".into(), survivors))?;
+    wait_for(lab, &mark, RECOVERY_TIMEOUT, &Condition::RunsOn("db".into(), survivors))?;
     check::check(lab, &mark, &Condition::Fenced(victim.into()))?;
-    check::invariants(lab)?;
-    let first = lab.runs("db").into_iter().find(|run| run.first_ms >= killed_ms && run.host != victim);
-    let run = crate::lab::trouble::Context::during(first, "the survivor's first line")?;
-    Ok(Death { killed_ms, running_ms: run.first_ms, survivor: run.host })
+    check::check_invariants(lab)?;
+    let first = lab
+        .workload_runs("db")
+        .into_iter()
+        .find(|run| run.first_line_at_ms >= killed_ms && run.host != victim);
+    let run = crate::lab::error::Context::context(first, "the survivor's first line")?;
+    Ok(Death { killed_ms, running_ms: run.first_line_at_ms, survivor: run.host })
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::guests::cluster::address;
-use crate::guests::{Guest, Hardware, Rack, scripts};
-use crate::lab::trouble::{Result, Trouble};
+use crate::guests::{GuestHardware, QemuGuest, Rack, scripts_dir};
+use crate::lab::error::{LabError, Result};
 use crate::machines;
 
 const PACKAGES: [&str; 4] = ["corosync", "pacemaker", "pacemaker-cli-utils", "sbd"];
@@ -31,7 +31,7 @@ const RUNS: &str = "test -e /os/run/Dummy-log.state";
 /// # Errors
 /// Pacemaker does not come up, or the workload does not run elsewhere.
 pub fn run(times: usize) -> Result<()> {
-    let disk = machines::disk(&PACKAGES)?;
+    let disk = machines::ensure_guest_disk(&PACKAGES)?;
     let rack = Rack::new()?;
     let start = |id, name, turn| host(&rack, &disk, id, name, turn);
     let (mut a, mut b, _c) = (start(0, "a", 0)?, start(1, "b", 0)?, start(2, "c", 0)?);
@@ -46,7 +46,7 @@ pub fn run(times: usize) -> Result<()> {
             a = start(0, "a", turn)?;
         }
         wait(&mut a, START_LIMIT, RUNS)?;
-        let (cut, bitten) = a.cut_off(RECOVERY_LIMIT)?;
+        let (cut, bitten) = a.cut_off_until_reset(RECOVERY_LIMIT)?;
         wait(&mut b, RECOVERY_LIMIT, RUNS)?;
         let took = cut.elapsed();
         println!(
@@ -56,33 +56,33 @@ pub fn run(times: usize) -> Result<()> {
         );
         all.push(took.as_millis().try_into().unwrap_or(u64::MAX));
     }
-    super::bench::row("cord pulled, Pacemaker", all, None);
+    super::bench::report_case("cord pulled, Pacemaker", all, None);
     Ok(())
 }
 
 /// A host that takes part, in a Debian of its own.
-fn host(rack: &Rack, disk: &Path, id: usize, name: &str, turn: usize) -> Result<Guest> {
-    let mut hardware = Hardware::default();
+fn host(rack: &Rack, disk: &Path, id: usize, name: &str, turn: usize) -> Result<QemuGuest> {
+    let mut hardware = GuestHardware::default();
     hardware.memory_mib = 768;
-    hardware.device(["-device", "i6300esb", "-action", "watchdog=poweroff"]).lan(id).disk(disk);
+    hardware.add_device(["-device", "i6300esb", "-action", "watchdog=poweroff"]).add_lan(id).add_disk(disk);
     for script in ["debian", "pacemaker"] {
-        hardware.files.copy(&scripts().join(script), &format!("/opt/{script}"))?;
+        hardware.files.add_file(&scripts_dir().join(script), &format!("/opt/{script}"))?;
     }
-    let mut guest = Guest::start(rack, &format!("{name}-{turn}"), hardware)?;
-    guest.connect(name, &address(id))?;
+    let mut guest = QemuGuest::start(rack, &format!("{name}-{turn}"), hardware)?;
+    guest.configure_network(name, &address(id))?;
     guest.mount_disk("/os")?;
     let start = format!("pacemaker {} {} {}", address(0), address(1), address(2));
-    let started = guest.call_within(START_LIMIT, &start)?;
-    if started.code != Some(0) {
-        return Err(Trouble::new(format!("guest {name}: {start}: {}", started.text)));
+    let started = guest.try_run_within(START_LIMIT, &start)?;
+    if started.exit_code != Some(0) {
+        return Err(LabError::new(format!("guest {name}: {start}: {}", started.text)));
     }
     Ok(guest)
 }
 
 /// Waits until a shell condition holds; what does not come is told with what Pacemaker said last.
-fn wait(guest: &mut Guest, limit: Duration, condition: &str) -> Result<()> {
+fn wait(guest: &mut QemuGuest, limit: Duration, condition: &str) -> Result<()> {
     guest.wait_for(limit, condition).map_err(|trouble| {
-        let words = guest.call("cat /os/run/status; tail -n 30 /os/var/log/pacemaker/pacemaker.log");
-        Trouble::new(format!("{trouble}\n{}", words.map(|words| words.text).unwrap_or_default()))
+        let words = guest.try_run("cat /os/run/status; tail -n 30 /os/var/log/pacemaker/pacemaker.log");
+        LabError::new(format!("{trouble}\n{}", words.map(|words| words.text).unwrap_or_default()))
     })
 }

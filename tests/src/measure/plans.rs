@@ -4,9 +4,9 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::databases::WELL;
-use super::drills::{await_note, begin, return_all, text};
-use crate::lab::trouble::{Context, Result, Trouble};
+use super::databases::RECOVERY_TIMEOUT;
+use super::drills::{await_note, power_on_all, start_lab, string_at};
+use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Lab, shell};
 use crate::scenario::check;
 
@@ -23,15 +23,15 @@ const REPEATED: usize = 3;
 ///
 /// # Errors
 /// The plan did not come to its end, or a program ran too often or too seldom.
-pub fn interrupted(steps: &[usize]) -> Result<()> {
-    let lab = begin()?;
+pub fn run_interrupted(steps: &[usize]) -> Result<()> {
+    let lab = start_lab()?;
     shell::write(&lab.dir.join("shared/step"), PROGRAM, 0o644)?;
     for (number, step) in (1..).zip(steps) {
-        let played = return_all(&lab).and_then(|()| play(&lab, number, *step));
-        let told = check::invariants(&lab).and(played);
+        let played = power_on_all(&lab).and_then(|()| play(&lab, number, *step));
+        let told = check::check_invariants(&lab).and(played);
         println!(
             "step {step}: {}",
-            told.map_err(|trouble| Trouble::new(format!("step {step}: {trouble}\n{}", lab.dump())))?
+            told.map_err(|trouble| LabError::new(format!("step {step}: {trouble}\n{}", lab.dump())))?
         );
     }
     println!("{} passed, 0 failed", steps.len());
@@ -41,42 +41,49 @@ pub fn interrupted(steps: &[usize]) -> Result<()> {
 fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
     let (shared, state) = (lab.dir.join("shared"), format!("steps/{}/state", step - 1));
     let (hold, log) = (shared.join(format!("hold-{step}")), shared.join("steps"));
-    lab.shell("a", &format!("rm -f /srv/done-* && : >/srv/steps && touch /srv/hold-{step} && palisade workload move db --to b --reason test"))?;
-    return_all(lab)?;
+    lab.run_shell("a", &format!("rm -f /srv/done-* && : >/srv/steps && touch /srv/hold-{step} && palisade workload move db --to b --reason test"))?;
+    power_on_all(lab)?;
     // Of two operators at the same time, one is refused.
     let run = |host| {
-        lab.cli(host, &["plan", "run", "ten", "--reason", "test", "--yes", "--no-wait"]).map(|told| told.code)
+        lab.run_cli(host, &["plan", "run", "ten", "--reason", "test", "--yes", "--no-wait"])
+            .map(|told| told.exit_code)
     };
     let (one, other) = std::thread::scope(|scope| {
         let other = scope.spawn(|| run("a"));
         (run("c"), other.join())
     });
-    let mut codes = [one?, other.ok().during("the second operator")??];
+    let mut codes = [one?, other.ok().context("the second operator")??];
     codes.sort_unstable();
     if codes != [Some(0), Some(1)] {
-        return Err(Trouble::new(format!("two orders at once have ended with {codes:?}")));
+        return Err(LabError::new(format!("two orders at once have ended with {codes:?}")));
     }
 
     let is_this = |plan: &Value| plan.get("number") == Some(&number.into());
-    let host =
-        text(&await_note(lab, "e", NOTE, |plan| is_this(plan) && text(plan, &state) == "begun")?, "host");
+    let host = string_at(
+        &await_note(lab, "e", NOTE, |plan| is_this(plan) && string_at(plan, &state) == "begun")?,
+        "host",
+    );
     if WITH_PROGRAM.contains(&step) {
-        lab.wait_until(WELL, "the program", |lab| lab.shell("e", &format!("grep -qx {step} /srv/steps")))?;
+        lab.wait_until(RECOVERY_TIMEOUT, "the program", |lab| {
+            lab.run_shell("e", &format!("grep -qx {step} /srv/steps"))
+        })?;
     }
     lab.machine(&host)?.switch_off()?;
-    fs::remove_file(&hold).during(hold.display())?;
+    fs::remove_file(&hold).context(hold.display())?;
 
-    let mut plan = await_note(lab, "e", NOTE, |plan| text(plan, "state/is") != "running")?;
-    let result = text(&plan, &format!("steps/{}/result", step - 1));
+    let mut plan = await_note(lab, "e", NOTE, |plan| string_at(plan, "state/is") != "running")?;
+    let result = string_at(&plan, &format!("steps/{}/result", step - 1));
     if WITHOUT_DONE.contains(&step) && result.contains("may or may not be done") {
-        lab.shell("e", "palisade plan answer ten skip")?;
-        plan = await_note(lab, "e", NOTE, |plan| text(plan, "state/is") != "running")?;
+        lab.run_shell("e", "palisade plan answer ten skip")?;
+        plan = await_note(lab, "e", NOTE, |plan| string_at(plan, "state/is") != "running")?;
     }
     let twice = |each: &usize| vec![each.to_string(); if *each == step && step == REPEATED { 2 } else { 1 }];
     let (ran, expected) = (shell::read(&log)?, WITH_PROGRAM.iter().flat_map(twice).collect::<Vec<_>>());
-    if text(&plan, "state/is") != "done" || !ran.lines().eq(&expected) {
-        return Err(Trouble::new(format!("the programs {ran:?} have run, and the plan is {plan}")));
+    if string_at(&plan, "state/is") != "done" || !ran.lines().eq(&expected) {
+        return Err(LabError::new(format!("the programs {ran:?} have run, and the plan is {plan}")));
     }
-    lab.wait_until(WELL, "db on d", |lab| (lab.runs_on("db") == ["d"]).then_some(()).during("a run on d"))?;
+    lab.wait_until(RECOVERY_TIMEOUT, "db on d", |lab| {
+        (lab.hosts_running("db") == ["d"]).then_some(()).context("a run on d")
+    })?;
     Ok(format!("{host} has died, and the plan is done ({result})"))
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::guests::{Guest, Hardware, Lio, Lun, Rack, built};
+use crate::guests::{GuestHardware, LioArray, Lun, QemuGuest, Rack, binaries};
+use crate::lab::error::{Context, LabError, Result};
 use crate::lab::shell;
-use crate::lab::trouble::{Context, Result, Trouble};
 
 const LUN: Lun = Lun { serial: "b1000000000000000000000000000007" };
 const RUNS: usize = 5;
@@ -20,15 +20,15 @@ const THEIR_KEYS: (&str, &str) = ("b2", "a1");
 /// The guests do not come up, or one of the two does not cut.
 pub fn run() -> Result<()> {
     let rack = Rack::new()?;
-    let bench = built::example(&rack, "palisade-devices", "scsi_bench")?;
+    let bench = binaries::build_release_example(&rack, "palisade-devices", "scsi_bench")?;
     let key = shell::run(&bench.display().to_string(), &["key"])?.trim().to_owned();
-    let array = Lio::start(&rack, "array", &[LUN])?;
+    let array = LioArray::start(&rack, "array", &[LUN])?;
     let mut victim = host(&rack, "victim", &array, |_| Ok(()))?;
     let mut fencer = host(&rack, "fencer", &array, |hardware| {
-        hardware.files.program(&bench, "/opt/scsi_bench")?;
+        hardware.files.add_program(&bench, "/opt/scsi_bench")?;
         fence_scsi(hardware)
     })?;
-    let register = |guest: &mut Guest, key: &str| {
+    let register = |guest: &mut QemuGuest, key: &str| {
         // The first command after another's cut may only be told of it.
         let command = format!("sg_persist --out --register-ignore --param-sark={key} /dev/sda");
         guest.run(&format!("{command} || {command}")).map(drop)
@@ -41,7 +41,7 @@ pub fn run() -> Result<()> {
         let words = fencer.run(&format!("scsi_bench {}", LUN.wwid()))?;
         let times: Vec<f64> = words.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         let [ordered, began] = times.as_slice() else {
-            return Err(Trouble::new(format!("scsi_bench: {words}")));
+            return Err(LabError::new(format!("scsi_bench: {words}")));
         };
         warm.push(*ordered);
         cold.push(*began);
@@ -50,12 +50,12 @@ pub fn run() -> Result<()> {
         fencer.run(&format!("mkdir -p /var/run && echo {} >/var/run/cluster.key", THEIR_KEYS.0))?;
         register(&mut fencer, THEIR_KEYS.0)?;
         let start = Instant::now();
-        let done = fencer.call_within(SLOW, &their_cut)?;
+        let done = fencer.try_run_within(SLOW, &their_cut)?;
         let took = start.elapsed().as_secs_f64() * 1000.0;
         let keys = fencer.run("sg_persist --in --read-keys /dev/sda")?;
-        let cut = done.code == Some(0) && !keys.contains(&format!("0x{}", THEIR_KEYS.1));
+        let cut = done.exit_code == Some(0) && !keys.contains(&format!("0x{}", THEIR_KEYS.1));
         if !cut {
-            return Err(Trouble::new(format!("{their_cut}: {done:?}, then {keys}")));
+            return Err(LabError::new(format!("{their_cut}: {done:?}, then {keys}")));
         }
         theirs.push(took);
     }
@@ -75,40 +75,40 @@ pub fn run() -> Result<()> {
 fn host(
     rack: &Rack,
     name: &str,
-    array: &Lio,
-    more: impl FnOnce(&mut Hardware) -> Result<()>,
-) -> Result<Guest> {
-    let mut hardware = Hardware::default();
-    hardware.path(array, 0, &format!("iqn.2026-11.lab:{name}"));
-    hardware.files.program(Path::new("/usr/bin/sg_persist"), "/usr/bin/sg_persist")?;
+    array: &LioArray,
+    more: impl FnOnce(&mut GuestHardware) -> Result<()>,
+) -> Result<QemuGuest> {
+    let mut hardware = GuestHardware::default();
+    hardware.add_scsi_path(array, 0, &format!("iqn.2026-11.lab:{name}"));
+    hardware.files.add_program(Path::new("/usr/bin/sg_persist"), "/usr/bin/sg_persist")?;
     more(&mut hardware)?;
-    let mut guest = Guest::start(rack, name, hardware)?;
+    let mut guest = QemuGuest::start(rack, name, hardware)?;
     guest.load_disks(1)?;
     guest.run("mkdir -p /opt && ln -sf /usr/bin/sg_persist /opt/sg_persist")?;
     Ok(guest)
 }
 
 /// The agent, its interpreter and what both import.
-fn fence_scsi(hardware: &mut Hardware) -> Result<()> {
+fn fence_scsi(hardware: &mut GuestHardware) -> Result<()> {
     let files = &mut hardware.files;
-    files.program(Path::new("/usr/bin/python3"), "/usr/bin/python3")?;
-    files.program(Path::new("/usr/bin/sg_turs"), "/usr/bin/sg_turs")?;
+    files.add_program(Path::new("/usr/bin/python3"), "/usr/bin/python3")?;
+    files.add_program(Path::new("/usr/bin/sg_turs"), "/usr/bin/sg_turs")?;
     files
-        .copy(Path::new("/usr/sbin/fence_scsi"), "/opt/fence_scsi")
-        .during("fence_scsi (package fence-agents)")?;
-    files.tree(Path::new("/usr/share/fence"), &[])?;
+        .add_file(Path::new("/usr/sbin/fence_scsi"), "/opt/fence_scsi")
+        .context("fence_scsi (package fence-agents)")?;
+    files.add_tree(Path::new("/usr/share/fence"), &[])?;
     let ask = "import os, pycurl, sysconfig
 print(sysconfig.get_path('stdlib'), os.path.basename(sysconfig.get_config_var('LIBPL')), pycurl.__file__)";
     let places = shell::run("/usr/bin/python3", &["-c", ask])?;
     let [library, config, curl] = places.split_whitespace().collect::<Vec<_>>()[..] else {
-        return Err(Trouble::new(format!("expected three places from python3, and got: {places}")));
+        return Err(LabError::new(format!("expected three places from python3, and got: {places}")));
     };
     let heavy = [config, "test", "lib2to3", "pydoc_data", "distutils", "unittest", "tkinter"];
-    files.tree(Path::new(library), &heavy)?;
+    files.add_tree(Path::new(library), &heavy)?;
     let packages = Path::new("/usr/lib/python3/dist-packages");
     for package in ["pexpect", "ptyprocess"] {
-        files.tree(&packages.join(package), &[])?;
+        files.add_tree(&packages.join(package), &[])?;
     }
-    files.program(Path::new(curl), curl)?;
+    files.add_program(Path::new(curl), curl)?;
     Ok(())
 }

@@ -4,11 +4,11 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use super::databases::{self, Fault, LARGEST_BUDGET, WELL, inject};
-use crate::lab::hardware::Hardware;
-use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::visitor::Visitor;
-use crate::lab::writers::Writers;
+use super::databases::{self, DatabaseFault, MAX_FENCE_BUDGET, RECOVERY_TIMEOUT, inject};
+use crate::lab::dns_client::DnsClient;
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::LabHardware;
+use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, disk};
 use crate::scenario::check;
 
@@ -23,7 +23,7 @@ const MAX_LOSS: Duration = Duration::from_secs(60);
 /// What happens to the main site.
 pub(super) struct Disaster {
     pub(super) name: &'static str,
-    pub(super) done: &'static str,
+    pub(super) description: &'static str,
     /// The kinds of records that count as its detection.
     noticed: &'static [&'static str],
     harm: fn(&mut Lab) -> Result<()>,
@@ -33,11 +33,11 @@ pub(super) struct Disaster {
 
 const SITE_LOST: Disaster = Disaster {
     name: "takeover: a whole site lost",
-    done: "both hosts of the main site lose power, with their BMCs",
+    description: "both hosts of the main site lose power, with their BMCs",
     noticed: &["view"],
     harm: |lab| {
         for host in NORTH {
-            lab.bmc(host)?.stop();
+            lab.bmc(host)?.unplug();
         }
         NORTH.iter().try_for_each(|host| lab.machine(host)?.switch_off())
     },
@@ -48,23 +48,23 @@ pub(super) const DISASTERS: [Disaster; 4] = [
     SITE_LOST,
     Disaster {
         name: "takeover: the main site's database lost",
-        done: "the primary's host loses power",
+        description: "the primary's host loses power",
         noticed: &["view"],
-        harm: |lab| inject(lab, Fault::PrimaryDies, "a", "c"),
+        harm: |lab| inject(lab, DatabaseFault::PrimaryDies, "a", "c"),
         afterwards: ("c", AT_NORTH),
     },
     Disaster {
         name: "takeover: the main site's storage lost",
-        done: "the disk of the primary's host hangs",
+        description: "the disk of the primary's host hangs",
         noticed: &["workload", "view"],
-        harm: |lab| inject(lab, Fault::DiskHangs, "a", "c"),
+        harm: |lab| inject(lab, DatabaseFault::DiskHangs, "a", "c"),
         afterwards: ("c", AT_NORTH),
     },
     Disaster {
         name: "takeover: a cut between two sites",
-        done: "the link breaks, and both sites reach the witness",
+        description: "the link breaks, and both sites reach the witness",
         noticed: &["view"],
-        harm: |lab| lab.network.part(&["north".to_owned()], &["south".to_owned()]),
+        harm: |lab| lab.network.partition(&["north".to_owned()], &["south".to_owned()]),
         afterwards: ("a", AT_NORTH),
     },
 ];
@@ -72,15 +72,15 @@ pub(super) const DISASTERS: [Disaster; 4] = [
 /// The longest times without an answer, in ms.
 #[derive(Clone, Copy)]
 pub(super) struct Gaps {
-    pub(super) database: u64,
-    pub(super) by_name: u64,
+    pub(super) database_ms: u64,
+    pub(super) dns_client_ms: u64,
 }
 
 /// The lab and its clients.
-pub(super) struct Sites {
+pub(super) struct TwoSiteLab {
     lab: Lab,
-    pub(super) writers: Writers,
-    visitor: Visitor,
+    pub(super) writers: DatabaseWriters,
+    visitor: DnsClient,
 }
 
 /// Loses the main site and brings it back, so many times.
@@ -88,60 +88,60 @@ pub(super) struct Sites {
 /// # Errors
 /// The workloads did not follow, or more was lost than the configuration accepts.
 pub fn run(times: usize, is_async: bool) -> Result<()> {
-    let mut sites = Sites::begin(is_async)?;
+    let mut sites = TwoSiteLab::start(is_async)?;
     for _ in 0..times {
         let lost_at = clock_ms();
-        let (_, lost) = sites.strike(&SITE_LOST)?;
-        let missing = if is_async { sites.writers.forget_missing()? } else { Vec::new() };
+        let (_, lost) = sites.inject(&SITE_LOST)?;
+        let missing = if is_async { sites.writers.forget_missing_rows()? } else { Vec::new() };
         let oldest = Duration::from_millis(
             missing.iter().map(|at_ms| lost_at.saturating_sub(*at_ms)).max().unwrap_or(0),
         );
         if oldest > MAX_LOSS {
-            return Err(Trouble::new(format!(
+            return Err(LabError::new(format!(
                 "the writes of {oldest:?} are lost, and `max_loss` is {MAX_LOSS:?}"
             )));
         }
         println!(
             "the site is lost: no write for {} ms, no answer by name for {} ms, {} rows lost",
-            lost.database,
-            lost.by_name,
+            lost.database_ms,
+            lost.dns_client_ms,
             missing.len()
         );
         let back = sites.bring_back()?;
         println!(
             "site back: no write for {} ms, no answer by name for {} ms, all {} rows there",
-            back.database,
-            back.by_name,
-            sites.writers.check()?
+            back.database_ms,
+            back.dns_client_ms,
+            sites.writers.check_no_rows_lost()?
         );
     }
     println!("{times} passed, 0 failed");
     Ok(())
 }
 
-impl Sites {
-    pub(super) fn begin(is_async: bool) -> Result<Self> {
-        let mut hardware = Hardware::read(&databases::folder().join("two-sites.toml"))?;
+impl TwoSiteLab {
+    pub(super) fn start(is_async: bool) -> Result<Self> {
+        let mut hardware = LabHardware::read(&databases::folder().join("two-sites.toml"))?;
         if let Some(database) = hardware.workload.first_mut().filter(|_| is_async) {
             database.settings.insert("replication".to_owned(), "async".into());
             database.settings.insert("max_loss".to_owned(), format!("{}s", MAX_LOSS.as_secs()).into());
         }
-        let (lab, writers) = databases::begin_on(hardware, Some(LARGEST_BUDGET))?;
-        let sites = Self { visitor: Visitor::start(&lab, "web")?, lab, writers };
+        let (lab, writers) = databases::start_lab_on(hardware, Some(MAX_FENCE_BUDGET))?;
+        let sites = Self { visitor: DnsClient::start(&lab, "web")?, lab, writers };
         sites.is_ready()?;
         Ok(sites)
     }
 
     /// The time until the first record of the disaster, and what the clients have noticed.
-    pub(super) fn strike(&mut self, disaster: &Disaster) -> Result<(u64, Gaps)> {
+    pub(super) fn inject(&mut self, disaster: &Disaster) -> Result<(u64, Gaps)> {
         let begun_ms = clock_ms();
         (disaster.harm)(&mut self.lab)?;
         let mut noticed_ms = 0;
         self.wait("a record of the disaster", |lab| {
-            let is_it = |line: &&crate::lab::journal::Line| {
+            let is_it = |line: &&crate::lab::journal::ObservedJournalLine| {
                 line.boot_ms >= begun_ms && disaster.noticed.contains(&line.kind.as_str())
             };
-            noticed_ms = lab.journals()?.iter().find(is_it).during("a record")?.boot_ms;
+            noticed_ms = lab.journals()?.iter().find(is_it).context("a record")?.boot_ms;
             Ok(())
         })?;
         self.answer_at(disaster.afterwards, noticed_ms)?;
@@ -152,22 +152,22 @@ impl Sites {
     pub(super) fn bring_back(&mut self) -> Result<Gaps> {
         self.lab.network.heal(None)?;
         for host in NORTH {
-            self.lab.bmc(host)?.stop();
+            self.lab.bmc(host)?.unplug();
             self.lab.bmc(host)?.start()?;
-            disk::release(&self.lab.machine(host)?.dir);
+            disk::resume(&self.lab.machine(host)?.dir);
             self.lab.machine(host)?.switch_on()?;
         }
-        self.wait("all hosts", |lab| lab.shell("d", "test $(palisade site status | grep -c '2 of 2') = 2 && palisade site check south --json | jq -e 'any(.findings[]; .about == \"quorum\" and .holds)'"))?;
+        self.wait("all hosts", |lab| lab.run_shell("d", "test $(palisade site status | grep -c '2 of 2') = 2 && palisade site check south --json | jq -e 'any(.findings[]; .about == \"quorum\" and .holds)'"))?;
         // The old primary's copy is rewound only after the new one's first checkpoint, which PostgreSQL spreads over a minute.
-        self.lab.shell("c", "runuser -u postgres -- psql -c checkpoint")?;
+        self.lab.run_shell("c", "runuser -u postgres -- psql -c checkpoint")?;
         let begun_ms = clock_ms();
-        self.lab.shell("d", "palisade site back north").map_err(|trouble| self.with_story(&trouble))?;
+        self.lab.run_shell("d", "palisade site back north").map_err(|trouble| self.with_story(&trouble))?;
         self.answer_at(("a", AT_NORTH), clock_ms())?;
         let gaps = self.gaps(begun_ms);
         self.is_ready()?;
         self.writers
-            .check()
-            .and_then(|_| check::invariants(&self.lab))
+            .check_no_rows_lost()
+            .and_then(|_| check::check_invariants(&self.lab))
             .map_err(|trouble| self.with_story(&trouble))?;
         Ok(gaps)
     }
@@ -175,34 +175,36 @@ impl Sites {
     /// Everything runs at home, and the other site could take over.
     fn is_ready(&self) -> Result<()> {
         self.answer_at(("a", AT_NORTH), clock_ms())?;
-        self.wait("a site that can take over", |lab| lab.shell("c", "palisade site check north"))
+        self.wait("a site that can take over", |lab| lab.run_shell("c", "palisade site check north"))
     }
 
     fn answer_at(&self, (database, by_name): (&str, Ipv4Addr), since_ms: u64) -> Result<()> {
         self.wait("answers for both clients", |lab| {
-            (lab.runs_on("db") == [database]).then_some(()).during(format!("the database on {database}"))?;
-            let started_ms = lab.runs("db").last().map_or(0, |run| run.first_ms);
-            self.writers.first_after(since_ms.max(started_ms)).during("an acknowledged row")?;
+            (lab.hosts_running("db") == [database])
+                .then_some(())
+                .context(format!("the database on {database}"))?;
+            let started_ms = lab.workload_runs("db").last().map_or(0, |run| run.first_line_at_ms);
+            self.writers.first_acknowledged_after(since_ms.max(started_ms)).context("an acknowledged row")?;
             self.visitor
-                .reaches()
+                .reached_address()
                 .filter(|ip| *ip == by_name)
                 .map(drop)
-                .during(format!("an answer from {by_name}"))
+                .context(format!("an answer from {by_name}"))
         })
     }
 
     fn gaps(&self, since_ms: u64) -> Gaps {
         Gaps {
-            database: self.writers.longest_gap_ms(since_ms),
-            by_name: self.visitor.longest_gap_ms(since_ms),
+            database_ms: self.writers.longest_gap_ms(since_ms),
+            dns_client_ms: self.visitor.longest_gap_ms(since_ms),
         }
     }
 
     fn wait(&self, what: &str, there: impl FnMut(&Lab) -> Result<()>) -> Result<()> {
-        self.lab.wait_until(WELL, what, there).map_err(|trouble| self.with_story(&trouble))
+        self.lab.wait_until(RECOVERY_TIMEOUT, what, there).map_err(|trouble| self.with_story(&trouble))
     }
 
-    fn with_story(&self, trouble: &Trouble) -> Trouble {
-        Trouble::new(format!("{trouble}\n{}", databases::story(&self.lab)))
+    fn with_story(&self, trouble: &LabError) -> LabError {
+        LabError::new(format!("{trouble}\n{}", databases::diagnostics(&self.lab)))
     }
 }

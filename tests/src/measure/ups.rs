@@ -7,9 +7,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::ready;
-use crate::lab::hardware::Hardware;
-use crate::lab::trouble::{Context, Result, Trouble};
+use super::start_ready_lab;
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::LabHardware;
 use crate::lab::{Lab, clock_ms, shell, wait};
 use crate::scenario::check;
 
@@ -25,7 +25,7 @@ const SLOW: &str = "for unit in db app mail; do mkdir /etc/systemd/system/$unit.
 
 /// What happens at the second that a round has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Turn {
+pub enum PowerEvent {
     /// During the power-down, the mains return.
     MainsReturn,
     /// During the power-down, the battery dies.
@@ -40,21 +40,21 @@ pub enum Turn {
 ///
 /// # Errors
 /// A workload did not run again by itself, or the UPS has cut the power of a running host.
-pub fn each_second(turns: &[Turn], seconds: std::ops::Range<u64>) -> Result<()> {
+pub fn run_at_each_second(turns: &[PowerEvent], seconds: std::ops::Range<u64>) -> Result<()> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let lab = ready(&Hardware::read(&tests.join("ups/hardware.toml"))?)?;
-    fs::copy(tests.join("machines/ups/nut"), lab.dir.join("shared/nut")).during("copying the script")?;
+    let lab = start_ready_lab(&LabHardware::read(&tests.join("ups/hardware.toml"))?)?;
+    fs::copy(tests.join("machines/ups/nut"), lab.dir.join("shared/nut")).context("copying the script")?;
     for (host, role) in [("a", "primary"), ("b", "secondary"), ("c", "secondary")] {
-        lab.shell(host, &format!("{SLOW} && sh /srv/nut ups 10.77.1.1 {role}"))?;
+        lab.run_shell(host, &format!("{SLOW} && sh /srv/nut ups 10.77.1.1 {role}"))?;
     }
     let mut passed = 0;
     for (turn, second) in turns.iter().flat_map(|turn| seconds.clone().map(move |second| (*turn, second))) {
         let told = play(&lab, turn, Duration::from_secs(second))
-            .and_then(|told| check::invariants(&lab).map(|()| told));
+            .and_then(|told| check::check_invariants(&lab).map(|()| told));
         let round = format!("{turn:?} after {second} s");
         println!(
             "{round}: {}",
-            told.map_err(|trouble| Trouble::new(format!("{round}: {trouble}\n{}", lab.dump())))?
+            told.map_err(|trouble| LabError::new(format!("{round}: {trouble}\n{}", lab.dump())))?
         );
         passed += 1;
     }
@@ -62,17 +62,17 @@ pub fn each_second(turns: &[Turn], seconds: std::ops::Range<u64>) -> Result<()> 
     Ok(())
 }
 
-fn play(lab: &Lab, turn: Turn, after: Duration) -> Result<String> {
+fn play(lab: &Lab, turn: PowerEvent, after: Duration) -> Result<String> {
     let (ups, boots) = (Ups(lab), boot_ids(lab)?);
     ups.report("OB LB")?;
-    if matches!(turn, Turn::LowAgain | Turn::DarkAgain) {
+    if matches!(turn, PowerEvent::LowAgain | PowerEvent::DarkAgain) {
         ups.obey()?;
     }
     wait::pause(after);
     match turn {
-        Turn::MainsReturn => ups.report("OL")?,
-        Turn::LowAgain => ups.report("OB LB").and_then(|()| ups.obey())?,
-        Turn::BatteryDies | Turn::DarkAgain => ups.cycle()?,
+        PowerEvent::MainsReturn => ups.report("OL")?,
+        PowerEvent::LowAgain => ups.report("OB LB").and_then(|()| ups.obey())?,
+        PowerEvent::BatteryDies | PowerEvent::DarkAgain => ups.cycle()?,
     }
     let (begun_ms, mut well_since, mut harm) = (clock_ms(), None, Ok(()));
     lab.wait_until(LIMIT, "a cluster that runs everything", |lab| {
@@ -85,7 +85,7 @@ fn play(lab: &Lab, turn: Turn, after: Duration) -> Result<String> {
         let now = is_well(lab).and_then(|()| boot_ids(lab)).inspect_err(|_| well_since = None)?;
         well_since.take_if(|(then, _)| *then != now);
         let (_, since_ms) = well_since.get_or_insert((now, clock_ms()));
-        (Duration::from_millis(clock_ms() - *since_ms) >= QUIET).then_some(()).during("a quiet time")
+        (Duration::from_millis(clock_ms() - *since_ms) >= QUIET).then_some(()).context("a quiet time")
     })?;
     harm?;
     let booted = boots.iter().zip(boot_ids(lab)?).filter(|(old, new)| *old != new).count();
@@ -97,20 +97,20 @@ fn boot_ids(lab: &Lab) -> Result<Vec<String>> {
     lab.hardware
         .hosts
         .iter()
-        .map(|host| Ok(lab.told(host, "cat /proc/sys/kernel/random/boot_id")?.text))
+        .map(|host| Ok(lab.shell_output(host, "cat /proc/sys/kernel/random/boot_id")?.text))
         .collect()
 }
 
 /// All hosts are members and watch the UPS, none is about to shut down, and all workloads run.
 fn is_well(lab: &Lab) -> Result<()> {
     for workload in &lab.hardware.workload {
-        (lab.runs_on(&workload.name).len() == 1)
+        (lab.hosts_running(&workload.name).len() == 1)
             .then_some(())
-            .during(format!("a run of {}", workload.name))?;
+            .context(format!("a run of {}", workload.name))?;
     }
     let well = "systemctl is-active nut-monitor && upsc ups@10.77.1.1 ups.status | grep -x OL && palisade status >/run/status; \
         grep 'connected hosts: a, b, c' /run/status && rm /run/status && ! palisade status | grep 'shut down'";
-    lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, well))
+    lab.hardware.hosts.iter().try_for_each(|host| lab.run_shell(host, well))
 }
 
 struct Ups<'a>(&'a Lab);
@@ -120,7 +120,7 @@ impl Ups<'_> {
         // The driver would not read a file again that it has seen empty in the same second.
         let new = self.0.dir.join("shared/new");
         shell::write(&new, &format!("ups.status: {status}\n"), 0o644)?;
-        fs::rename(&new, new.with_file_name("ups.dev")).during(new.display())
+        fs::rename(&new, new.with_file_name("ups.dev")).context(new.display())
     }
 
     /// The file that the primary's order to the UPS leaves.
@@ -131,13 +131,13 @@ impl Ups<'_> {
     /// Waits for that order, and carries it out.
     fn obey(&self) -> Result<()> {
         self.0.wait_until(LIMIT, "the order to the UPS", |_| {
-            self.order().exists().then_some(()).during("its file")
+            self.order().exists().then_some(()).context("its file")
         })?;
         wait::pause(OFF_DELAY);
         for host in &self.0.hardware.hosts {
             (!self.0.machine(host)?.is_on())
                 .then_some(())
-                .during(format!("{host} is off when the UPS cuts its outlets"))?;
+                .context(format!("{host} is off when the UPS cuts its outlets"))?;
         }
         self.cycle()
     }

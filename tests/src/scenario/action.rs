@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::budget;
-use super::step::{Action, AgentAct, BmcKnob, DiskAct, Service, ServiceAct};
+use super::step::{AgentAction, BmcAction, DiskAction, ScenarioAction, ServiceAction, ServiceKind};
 use crate::how_to;
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Lab, disk, install, packets, postgres, shell, wait};
 
 /// Where the intruder sits: a machine of the same network that is none of the hosts.
@@ -18,57 +18,68 @@ const NONSENSE: usize = 300;
 ///
 /// # Errors
 /// The lab could not do it: no such host, no such service, no agent to signal.
-pub fn perform(lab: &mut Lab, scenario: &Path, action: &Action) -> Result<()> {
+pub fn perform(lab: &mut Lab, scenario: &Path, action: &ScenarioAction) -> Result<()> {
     match action {
-        Action::Kill(hosts) => kill_together(lab, hosts),
-        Action::PowerOff(hosts) => hosts.iter().try_for_each(|host| lab.machine(host)?.switch_off()),
-        Action::Boot(hosts) => hosts.iter().try_for_each(|host| lab.machine(host)?.switch_on()),
-        Action::Freeze(host) => lab.machine(host)?.freeze(true),
-        Action::Thaw(host) => lab.machine(host)?.freeze(false),
-        Action::Cut(one, others) => lab.network.part(std::slice::from_ref(one), others),
-        Action::Flush(host) => lab.network.flush(host),
-        Action::CutOneWay(one, other) => lab.network.cut(one, other),
-        Action::Lose(percent, one, other) => lab.network.lose(one, other, *percent),
-        Action::Unplug(hosts) => lab.network.unplug(hosts),
-        Action::Heal(end) => lab.network.heal(end.as_deref()),
-        Action::Bmc(host, knob) => turn(lab, host, knob),
-        Action::Agent(host, act) => agent(lab, host, *act),
-        Action::Service(service, act) => serve(lab, *service, *act),
-        Action::Reload => lab.load_whole_file(),
-        Action::SwapMachine(host) => lab.swap_machine(host),
-        Action::Disk(host, act) => disturb(&lab.machine(host)?.dir, *act),
-        Action::Listen(time) => {
-            lab.heard.extend(packets::listen(&lab.network.netns("switch"), *time)?);
-            if lab.heard.is_empty() { Err(Trouble::new("the intruder heard nothing")) } else { Ok(()) }
+        ScenarioAction::Kill(hosts) => kill_together(lab, hosts),
+        ScenarioAction::PowerOff(hosts) => hosts.iter().try_for_each(|host| lab.machine(host)?.switch_off()),
+        ScenarioAction::Boot(hosts) => hosts.iter().try_for_each(|host| lab.machine(host)?.switch_on()),
+        ScenarioAction::Freeze(host) => lab.machine(host)?.set_frozen(true),
+        ScenarioAction::Thaw(host) => lab.machine(host)?.set_frozen(false),
+        ScenarioAction::Cut(one, others) => lab.network.partition(std::slice::from_ref(one), others),
+        ScenarioAction::FlushFirewall(host) => lab.network.flush_firewall(host),
+        ScenarioAction::CutOneWay(one, other) => lab.network.cut(one, other),
+        ScenarioAction::LosePackets(percent, one, other) => lab.network.set_packet_loss(one, other, *percent),
+        ScenarioAction::Unplug(hosts) => lab.network.unplug(hosts),
+        ScenarioAction::Heal(end) => lab.network.heal(end.as_deref()),
+        ScenarioAction::Bmc(host, knob) => turn(lab, host, knob),
+        ScenarioAction::Agent(host, act) => agent(lab, host, *act),
+        ScenarioAction::Service(service, act) => serve(lab, *service, *act),
+        ScenarioAction::LoadFullConfig => lab.load_full_config(),
+        ScenarioAction::SwapMachine(host) => lab.swap_machine(host),
+        ScenarioAction::Disk(host, act) => disturb(&lab.machine(host)?.dir, *act),
+        ScenarioAction::CapturePackets(time) => {
+            lab.captured_packets.extend(packets::capture(&lab.network.netns("switch"), *time)?);
+            if lab.captured_packets.is_empty() {
+                Err(LabError::new("the intruder heard nothing"))
+            } else {
+                Ok(())
+            }
         }
-        Action::Replay => packets::send(&lab.network.netns(INTRUDER), &lab.heard),
-        Action::Babble => {
-            let hosts: Vec<_> =
-                lab.heard.iter().map(|packet| packet.to).collect::<BTreeSet<_>>().into_iter().collect();
-            let mut noise = packets::mangled(&lab.heard);
-            noise.extend(packets::nonsense(&hosts, NONSENSE)?);
+        ScenarioAction::ReplayPackets => packets::send(&lab.network.netns(INTRUDER), &lab.captured_packets),
+        ScenarioAction::SendCorruptedPackets => {
+            let hosts: Vec<_> = lab
+                .captured_packets
+                .iter()
+                .map(|packet| packet.to)
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect();
+            let mut noise = packets::corrupted_packets(&lab.captured_packets);
+            noise.extend(packets::random_packets(&hosts, NONSENSE)?);
             packets::send(&lab.network.netns(INTRUDER), &noise)
         }
-        Action::Lay { file, host, name, mode } => {
-            let (from, to) = (scenario.join(file), lab.configuration_of(host)?.join(name));
+        ScenarioAction::InstallFile { file, host, name, mode } => {
+            let (from, to) = (scenario.join(file), lab.config_path(host)?.join(name));
             match postgres::read_with_version(&from) {
                 Ok(text) => shell::write(&to, &text, *mode),
                 // A program keeps its mode.
-                Err(_) => std::fs::copy(&from, &to).map(drop).during(from.display()),
+                Err(_) => std::fs::copy(&from, &to).map(drop).context(from.display()),
             }
         }
-        Action::Run(host, command) => lab.shell(host, command),
-        Action::Follow { page, heading, host } => {
-            how_to::follow(page, heading, |prompt, line| lab.told(host.as_deref().unwrap_or(prompt), line))
+        ScenarioAction::RunShell(host, command) => lab.run_shell(host, command),
+        ScenarioAction::FollowHowTo { page, heading, host } => {
+            how_to::follow(page, heading, |prompt, line| {
+                lab.shell_output(host.as_deref().unwrap_or(prompt), line)
+            })
         }
-        Action::WatchSecrets => lab.watch_secrets(),
-        Action::Measure(time) => budget::hold(lab, *time),
-        Action::Pass(time) => {
+        ScenarioAction::WatchSecrets => lab.watch_secrets(),
+        ScenarioAction::MeasureResources(time) => budget::check(lab, *time),
+        ScenarioAction::Sleep(time) => {
             wait::pause(*time);
             Ok(())
         }
         // The player keeps the mark.
-        Action::Mark => Ok(()),
+        ScenarioAction::SetMark => Ok(()),
     }
 }
 
@@ -81,74 +92,76 @@ fn kill_together(lab: &Lab, hosts: &[String]) -> Result<()> {
     })
 }
 
-fn turn(lab: &mut Lab, host: &str, knob: &BmcKnob) -> Result<()> {
+fn turn(lab: &mut Lab, host: &str, knob: &BmcAction) -> Result<()> {
     let hosts = lab.hardware.hosts.clone();
     let end = format!("bmc-{host}");
     match knob {
-        BmcKnob::Delay(time) => lab.bmc(host)?.knob("delay", Some(&time.as_secs().to_string())),
-        BmcKnob::SwitchesAfter(time) => lab.bmc(host)?.knob("switch", Some(&time.as_secs().to_string())),
-        BmcKnob::ReadsOff(count) => lab.bmc(host)?.knob("wrong", Some(&count.to_string())),
-        BmcKnob::Senses(sensor, bits) => lab.bmc(host)?.knob(sensor, Some(&format!("{bits}\n"))),
-        BmcKnob::Lie => lab.bmc(host)?.knob("lie", Some("")),
-        BmcKnob::Fail => lab.bmc(host)?.knob("fail", Some("")),
-        BmcKnob::Honest => {
+        BmcAction::Delay(time) => lab.bmc(host)?.set_knob("delay", Some(&time.as_secs().to_string())),
+        BmcAction::SwitchesAfter(time) => {
+            lab.bmc(host)?.set_knob("switch", Some(&time.as_secs().to_string()))
+        }
+        BmcAction::ReadsOff(count) => lab.bmc(host)?.set_knob("wrong", Some(&count.to_string())),
+        BmcAction::SetSensor(sensor, bits) => lab.bmc(host)?.set_knob(sensor, Some(&format!("{bits}\n"))),
+        BmcAction::AckWithoutActing => lab.bmc(host)?.set_knob("lie", Some("")),
+        BmcAction::Fail => lab.bmc(host)?.set_knob("fail", Some("")),
+        BmcAction::BehaveNormally => {
             lab.network.heal(Some(&end))?;
             ["delay", "lie", "fail", "switch", "wrong"]
                 .iter()
-                .try_for_each(|name| lab.bmc(host)?.knob(name, None))
+                .try_for_each(|name| lab.bmc(host)?.set_knob(name, None))
         }
-        BmcKnob::Unplug => {
-            lab.bmc(host)?.stop();
+        BmcAction::Unplug => {
+            lab.bmc(host)?.unplug();
             Ok(())
         }
-        BmcKnob::PlugIn => lab.bmc(host)?.start(),
-        BmcKnob::NewPassword => lab.bmc(host)?.rotate_password(),
-        BmcKnob::Unreachable => lab.network.part(&[end], &hosts),
+        BmcAction::PlugIn => lab.bmc(host)?.start(),
+        BmcAction::RotatePassword => lab.bmc(host)?.rotate_password(),
+        BmcAction::Unreachable => lab.network.partition(&[end], &hosts),
     }
 }
 
-fn agent(lab: &Lab, host: &str, act: AgentAct) -> Result<()> {
+fn agent(lab: &Lab, host: &str, act: AgentAction) -> Result<()> {
     match act {
-        AgentAct::Restart => lab.signal(host, "USR2"),
-        AgentAct::Reload => lab.signal(host, "HUP"),
-        AgentAct::Crash => lab.signal(host, "KILL"),
-        AgentAct::Hang => lab.signal(host, "STOP"),
-        AgentAct::Upgrade => {
-            install(lab.palisade(), &lab.machine(host)?.dir)?;
-            lab.signal(host, "USR2")
+        AgentAction::Restart => lab.signal_agent(host, "USR2"),
+        AgentAction::Reload => lab.signal_agent(host, "HUP"),
+        AgentAction::Crash => lab.signal_agent(host, "KILL"),
+        AgentAction::Hang => lab.signal_agent(host, "STOP"),
+        AgentAction::Upgrade => {
+            install(lab.palisade_path(), &lab.machine(host)?.dir)?;
+            lab.signal_agent(host, "USR2")
         }
-        AgentAct::Stop => lab.want_agent(host, false),
-        AgentAct::Start => lab.want_agent(host, true),
+        AgentAction::Stop => lab.set_agent_running(host, false),
+        AgentAction::Start => lab.set_agent_running(host, true),
     }
 }
 
-fn serve(lab: &mut Lab, service: Service, act: ServiceAct) -> Result<()> {
+fn serve(lab: &mut Lab, service: ServiceKind, act: ServiceAction) -> Result<()> {
     let service = match service {
-        Service::Witness => lab.witness.as_mut().during("the witness (set `witness = true`)")?,
-        Service::Broker => lab.broker.as_mut().during("the broker (set `witness = true`)")?,
+        ServiceKind::Witness => lab.witness.as_mut().context("the witness (set `witness = true`)")?,
+        ServiceKind::Broker => lab.broker.as_mut().context("the broker (set `witness = true`)")?,
     };
     match act {
-        ServiceAct::Stop => {
+        ServiceAction::Stop => {
             service.stop();
             Ok(())
         }
-        ServiceAct::Start => service.start(),
-        ServiceAct::Restart => {
+        ServiceAction::Start => service.start(),
+        ServiceAction::Restart => {
             service.stop();
             service.start()
         }
     }
 }
 
-fn disturb(host_dir: &Path, act: DiskAct) -> Result<()> {
+fn disturb(host_dir: &Path, act: DiskAction) -> Result<()> {
     match act {
-        DiskAct::Fill => disk::fill(host_dir),
-        DiskAct::Free => disk::free(host_dir),
-        DiskAct::Hang => disk::hang(host_dir),
-        DiskAct::Fail => disk::fail(host_dir),
-        DiskAct::Replace => disk::replace(host_dir),
-        DiskAct::GoOn => {
-            disk::release(host_dir);
+        DiskAction::Fill => disk::fill(host_dir),
+        DiskAction::Free => disk::free(host_dir),
+        DiskAction::Hang => disk::hang(host_dir),
+        DiskAction::Fail => disk::fail(host_dir),
+        DiskAction::Replace => disk::replace(host_dir),
+        DiskAction::Resume => {
+            disk::resume(host_dir);
             Ok(())
         }
     }

@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Lab, api, wait};
 
 /// Resident memory of one agent, in KiB.
@@ -25,7 +25,7 @@ pub(crate) const TICKS_PER_S: f64 = 100.0;
 
 /// What one process used.
 #[derive(Clone, Debug)]
-pub struct Usage {
+pub struct ProcessUsage {
     /// `agent a`, `witness`.
     pub name: String,
     /// Resident memory at the end, in KiB.
@@ -33,9 +33,9 @@ pub struct Usage {
     /// Processor time, in percent of one core.
     pub cpu_percent: f64,
     /// Processor time of the programs that it has run meanwhile, in percent of one core.
-    pub children_percent: f64,
+    pub children_cpu_percent: f64,
     /// Turns of an agent's run loop a second.
-    pub turns: Option<f64>,
+    pub loop_turns_per_second: Option<f64>,
 }
 
 struct Begun {
@@ -50,30 +50,36 @@ struct Begun {
 ///
 /// # Errors
 /// One of them is not there, or was replaced meanwhile.
-pub fn measure(lab: &Lab, time: Duration) -> Result<Vec<Usage>> {
+pub fn measure(lab: &Lab, time: Duration) -> Result<Vec<ProcessUsage>> {
     let mut processes = Vec::new();
     for (host, machine) in &lab.machines {
-        let pid = machine.agent_pid().during(format!("agent of {host}"))?;
+        let pid = machine.agent_pid().context(format!("agent of {host}"))?;
         let (name, turns) = (format!("agent {host}"), api::metric(machine, TURNS)?);
-        processes.push(Begun { name, host: Some(host.clone()), pid, ticks: ticks(pid)?, turns });
+        processes.push(Begun { name, host: Some(host.clone()), pid, ticks: read_cpu_ticks(pid)?, turns });
     }
     if let Some(witness) = &lab.witness {
-        let pid = i32::try_from(witness.pid().during("witness")?).during("witness")?;
-        processes.push(Begun { name: "witness".into(), host: None, pid, ticks: ticks(pid)?, turns: 0 });
+        let pid = i32::try_from(witness.pid().context("witness")?).context("witness")?;
+        processes.push(Begun {
+            name: "witness".into(),
+            host: None,
+            pid,
+            ticks: read_cpu_ticks(pid)?,
+            turns: 0,
+        });
     }
     wait::pause(time);
     #[expect(clippy::cast_precision_loss, reason = "what happens in a minute")]
     let per_second = |from: u64, to: u64| to.saturating_sub(from) as f64 / time.as_secs_f64();
     let usage = |Begun { name, host, pid, ticks: before, turns: begun }: Begun| {
         let turns = host.map(|host| api::metric(lab.machine(&host)?, TURNS)).transpose()?;
-        let now = ticks(pid)?;
+        let now = read_cpu_ticks(pid)?;
         let percent = |before, now| 100.0 * per_second(before, now) / TICKS_PER_S;
-        Ok(Usage {
+        Ok(ProcessUsage {
             name,
             rss_kib: rss_kib(pid)?,
-            cpu_percent: percent(before.own, now.own),
-            children_percent: percent(before.children, now.children),
-            turns: turns.map(|turns| per_second(begun, turns)),
+            cpu_percent: percent(before.process_ticks, now.process_ticks),
+            children_cpu_percent: percent(before.children_ticks, now.children_ticks),
+            loop_turns_per_second: turns.map(|turns| per_second(begun, turns)),
         })
     };
     processes.into_iter().map(usage).collect()
@@ -83,46 +89,49 @@ pub fn measure(lab: &Lab, time: Duration) -> Result<Vec<Usage>> {
 ///
 /// # Errors
 /// A bound is broken; the error names all that are.
-pub fn hold(lab: &Lab, time: Duration) -> Result<()> {
+pub fn check(lab: &Lab, time: Duration) -> Result<()> {
     let mut broken = Vec::new();
     #[expect(clippy::cast_precision_loss, reason = "a lab's few hosts")]
     let most_turns = AGENT_TURNS * lab.machines.len() as f64;
     for usage in measure(lab, time)? {
-        let turns = usage.turns.map(|turns| format!(", {turns:.1} turns a second")).unwrap_or_default();
+        let turns = usage
+            .loop_turns_per_second
+            .map(|turns| format!(", {turns:.1} turns a second"))
+            .unwrap_or_default();
         println!(
             "         {}: {} KiB resident, {:.2} % of a core{turns}",
             usage.name, usage.rss_kib, usage.cpu_percent
         );
-        let rss_kib = if usage.turns.is_some() { AGENT_RSS_KIB } else { WITNESS_RSS_KIB };
+        let rss_kib = if usage.loop_turns_per_second.is_some() { AGENT_RSS_KIB } else { WITNESS_RSS_KIB };
         // A program that is locked in memory is as large as its code, so only a release is held to this bound.
-        if usage.rss_kib > rss_kib && wait::is_timed() {
+        if usage.rss_kib > rss_kib && wait::is_benchmark() {
             broken.push(format!("{}: {} KiB resident, at most {rss_kib}", usage.name, usage.rss_kib));
         }
-        if let Some(turns) = usage.turns.filter(|turns| *turns > most_turns) {
+        if let Some(turns) = usage.loop_turns_per_second.filter(|turns| *turns > most_turns) {
             broken.push(format!("{}: {turns:.1} turns a second, at most {most_turns}", usage.name));
         }
     }
-    if broken.is_empty() { Ok(()) } else { Err(Trouble::new(broken.join("; "))) }
+    if broken.is_empty() { Ok(()) } else { Err(LabError::new(broken.join("; "))) }
 }
 
 /// User and system time so far, in clock ticks.
 pub(crate) struct Ticks {
-    pub(crate) own: u64,
+    pub(crate) process_ticks: u64,
     /// Of programs that have ended.
-    pub(crate) children: u64,
+    pub(crate) children_ticks: u64,
 }
 
 /// proc(5): fields 14 to 17 of stat.
-pub(crate) fn ticks(pid: i32) -> Result<Ticks> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).during(format!("process {pid}"))?;
-    let (_, after_name) = stat.rsplit_once(") ").during("/proc/PID/stat")?;
+pub(crate) fn read_cpu_ticks(pid: i32) -> Result<Ticks> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context(format!("process {pid}"))?;
+    let (_, after_name) = stat.rsplit_once(") ").context("/proc/PID/stat")?;
     let mut fields = after_name.split(' ').skip(11).map_while(|field| field.parse::<u64>().ok());
     let mut two = || fields.next().unwrap_or(0) + fields.next().unwrap_or(0);
-    Ok(Ticks { own: two(), children: two() })
+    Ok(Ticks { process_ticks: two(), children_ticks: two() })
 }
 
 fn rss_kib(pid: i32) -> Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).during(format!("process {pid}"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).during("VmRSS")?;
-    line.trim().trim_end_matches(" kB").parse().during("VmRSS")
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).context(format!("process {pid}"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("VmRSS")?;
+    line.trim().trim_end_matches(" kB").parse().context("VmRSS")
 }

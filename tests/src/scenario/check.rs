@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::states;
-use super::step::{Alarm, Condition};
+use super::step::{Condition, ExpectedAlarm};
+use crate::lab::error::{LabError, Result};
 use crate::lab::hardware::host_address;
-use crate::lab::journal::Line;
-use crate::lab::trouble::{Result, Trouble};
-use crate::lab::workload::Run;
+use crate::lab::journal::ObservedJournalLine;
+use crate::lab::workload::WorkloadRun;
 use crate::lab::{Lab, api, clock_ms, shell, snmp};
 
 /// The proof that a BMC gives.
@@ -19,15 +19,15 @@ const POWER_OFF: &str = "power_off";
 
 /// Where `since` begins: the ends of all journals and order logs, and who ran what.
 #[derive(Clone, Debug, Default)]
-pub struct Mark {
+pub struct LabMark {
     journal: BTreeMap<String, u64>,
     orders: BTreeMap<String, usize>,
-    running: BTreeMap<String, Run>,
+    running: BTreeMap<String, WorkloadRun>,
     /// Records with a later time do not count.
     until_ms: Option<u64>,
 }
 
-impl Mark {
+impl LabMark {
     /// The lab as it is now.
     ///
     /// # Errors
@@ -35,12 +35,12 @@ impl Mark {
     pub fn now(lab: &Lab) -> Result<Self> {
         let mut mark = Self::default();
         for host in &lab.hardware.hosts {
-            let last = lab.journal(host)?.last().map(|line| line.number);
+            let last = lab.journal(host)?.last().map(|line| line.sequence_number);
             mark.journal.insert(host.clone(), last.map_or(0, |number| number + 1));
             mark.orders.insert(host.clone(), orders(lab, host)?.len());
         }
         for workload in &lab.hardware.workload {
-            if let Some(run) = lab.runs(&workload.name).pop() {
+            if let Some(run) = lab.workload_runs(&workload.name).pop() {
                 mark.running.insert(workload.name.clone(), run);
             }
         }
@@ -49,16 +49,17 @@ impl Mark {
 
     /// This mark, without the records of what happens more than `lag` from now.
     #[must_use]
-    pub fn until(&self, lag: Duration) -> Self {
+    pub fn with_end_after(&self, lag: Duration) -> Self {
         let until_ms = clock_ms().saturating_add(u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
         Self { until_ms: Some(until_ms), ..self.clone() }
     }
 
     /// A host's records since the mark.
-    fn since(&self, lab: &Lab, host: &str) -> Result<Vec<Line>> {
+    fn since(&self, lab: &Lab, host: &str) -> Result<Vec<ObservedJournalLine>> {
         let first = self.journal.get(host).copied().unwrap_or(0);
-        let counts =
-            |line: &Line| line.number >= first && self.until_ms.is_none_or(|until| line.boot_ms <= until);
+        let counts = |line: &ObservedJournalLine| {
+            line.sequence_number >= first && self.until_ms.is_none_or(|until| line.boot_ms <= until)
+        };
         Ok(lab.journal(host)?.into_iter().filter(counts).collect())
     }
 
@@ -66,7 +67,7 @@ impl Mark {
     ///
     /// # Errors
     /// Never for the lab's own hosts.
-    pub fn all_since(&self, lab: &Lab) -> Result<Vec<Line>> {
+    pub fn records_since(&self, lab: &Lab) -> Result<Vec<ObservedJournalLine>> {
         let mut lines = Vec::new();
         for host in &lab.hardware.hosts {
             lines.extend(self.since(lab, host)?);
@@ -91,7 +92,7 @@ fn orders(lab: &Lab, host: &str) -> Result<Vec<String>> {
 ///
 /// # Errors
 /// It does not hold.
-pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
+pub fn check(lab: &Lab, mark: &LabMark, condition: &Condition) -> Result<()> {
     match condition {
         Condition::Quorate(hosts) => hosts.iter().try_for_each(|host| says_quorate(lab, host, true)),
         Condition::NotQuorate(hosts) => hosts.iter().try_for_each(|host| says_quorate(lab, host, false)),
@@ -108,7 +109,7 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
             let fencer = hosts.iter().find(|host| *host != victim);
             fencer.map_or(Ok(()), |fencer| armed(lab, fencer, victim))
         }),
-        Condition::View(hosts, on) => {
+        Condition::HasView(hosts, on) => {
             let status = api::status(lab.machine(on)?)?;
             let mut view = texts(status.get("view"));
             view.sort();
@@ -117,17 +118,17 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
             demand(view == hosts, || format!("{on} stands with {view:?}"))
         }
         Condition::RunsOn(workload, hosts) => {
-            let on = lab.runs_on(workload);
+            let on = lab.hosts_running(workload);
             demand(on.len() == 1 && on.iter().all(|host| hosts.contains(host)), || {
                 format!("{workload} runs on {on:?}")
             })?;
-            on.iter().try_for_each(|host| lab.is_reached_on(workload, host))
+            on.iter().try_for_each(|host| lab.check_reachable_on(workload, host))
         }
         Condition::RunsNowhere(workload) => {
-            let on = lab.runs_on(workload);
+            let on = lab.hosts_running(workload);
             demand(on.is_empty(), || format!("{workload} runs on {on:?}"))
         }
-        Condition::Untouched(workload) => untouched(lab, mark, workload),
+        Condition::WorkloadUndisturbed(workload) => untouched(lab, mark, workload),
         Condition::Fenced(host) => {
             demand(fenced(lab, mark, host)?, || format!("{host}: no journal holds a power-off proof"))
         }
@@ -138,44 +139,44 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
             })
         }),
         Condition::Reaches(one, other, wanted) => {
-            let address = host_address(1, lab.hardware.id(other)?);
+            let address = host_address(1, lab.hardware.host_id(other)?);
             // On a busy machine, the start of the program that asks can use up the time for the answer.
             let mut reached = false;
             for _ in 0..if *wanted { 5 } else { 1 } {
-                reached = reached || lab.network.reaches(one, &address)?;
+                reached = reached || lab.network.can_reach(one, &address)?;
             }
             demand(reached == *wanted, || {
                 format!("{one} {} {other}", if reached { "reaches" } else { "does not reach" })
             })
         }
-        Condition::Port(port, wanted) => {
-            let open = snmp::is_open(&lab.network, port)?;
+        Condition::SwitchPortOpen(port, wanted) => {
+            let open = snmp::is_port_open(&lab.network, port)?;
             demand(open == *wanted, || format!("port {port} is {}", if open { "open" } else { "closed" }))
         }
         Condition::OneFenced(hosts) => the_fenced(lab, mark, hosts).map(drop),
-        Condition::Dead(host, proof) => {
-            let held = proofs(&mark.all_since(lab)?, host);
+        Condition::ProvenDead(host, proof) => {
+            let held = proofs(&mark.records_since(lab)?, host);
             demand(held.contains(proof), || format!("proofs about {host}: {held:?}"))
         }
-        Condition::NotDead(host) => {
-            let held = proofs(&mark.all_since(lab)?, host);
+        Condition::NotProvenDead(host) => {
+            let held = proofs(&mark.records_since(lab)?, host);
             demand(held.is_empty(), || format!("proofs about {host}: {held:?}"))
         }
-        Condition::Says(host, kind, words) => {
+        Condition::JournalContains(host, kind, words) => {
             let lines = mark.since(lab, host)?;
             let found =
                 lines.iter().any(|line| line.kind == *kind && unquoted(line).contains(words.as_str()));
             demand(found, || format!("{host} wrote {:?}", kinds(&lines)))
         }
-        Condition::Raises(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm", alarm),
-        Condition::Clears(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm_cleared", alarm),
-        Condition::Reports(observer, state) => states::check(lab, observer, state),
-        Condition::Succeeds(host, command) => lab.shell(host, command),
-        Condition::Shows(host, words) => {
+        Condition::RaisesAlarm(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm", alarm),
+        Condition::ClearsAlarm(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm_cleared", alarm),
+        Condition::ReportsState(observer, state) => states::check(lab, observer, state),
+        Condition::CommandSucceeds(host, command) => lab.run_shell(host, command),
+        Condition::ConsoleShows(host, words) => {
             let shown = shell::read(&lab.machine(host)?.dir.join("kmsg"))?;
             demand(shown.contains(words.as_str()), || format!("{host}'s console: {shown:?}"))
         }
-        Condition::Finds(host, probe, verdict) => {
+        Condition::ProbeIs(host, probe, verdict) => {
             let status = api::status(lab.machine(host)?)?;
             let unhealthy_probes = status.get("ills").and_then(Value::as_array).cloned().unwrap_or_default();
             let unhealthy = unhealthy_probes
@@ -191,54 +192,56 @@ pub fn check(lab: &Lab, mark: &Mark, condition: &Condition) -> Result<()> {
         Condition::NeverReboots(host) => {
             demand(!told_to_reboot(lab, host)?, || format!("{host} has told its kernel to reboot"))
         }
-        Condition::NeverSays(host, kind) => {
+        Condition::JournalLacks(host, kind) => {
             let said = mark.since(lab, host)?.into_iter().find(|line| line.kind == *kind);
             demand(said.is_none(), || {
                 format!("{host} wrote {}", said.map(|line| line.text()).unwrap_or_default())
             })
         }
-        Condition::CentralHasAll(hosts) => hosts.iter().try_for_each(|host| central_has_all(lab, host)),
-        Condition::Counts(host, reason) => {
+        Condition::MonitoringHasAllRecords(hosts) => {
+            hosts.iter().try_for_each(|host| central_has_all(lab, host))
+        }
+        Condition::CountsDroppedPackets(host, reason) => {
             let name = format!("palisade_packets_dropped_total{{reason=\"{reason}\"}}");
             let count = api::metric(lab.machine(host)?, &name)?;
             demand(count > 0, || format!("{host} has dropped no {reason} packets"))
         }
-        Condition::Why(victim, host, words) => {
-            let done = lab.cli(host, &["why", victim])?;
+        Condition::WhyOutputContains(victim, host, words) => {
+            let done = lab.run_cli(host, &["why", victim])?;
             demand(done.text.contains(words.as_str()), || format!("palisade why {victim}:\n{}", done.text))
         }
-        Condition::WhyBegins(victim, host, words) => why_begins(lab, victim, host, words),
-        Condition::WhyTheLoser(hosts, words) => {
+        Condition::WhyOutputBegins(victim, host, words) => why_begins(lab, victim, host, words),
+        Condition::WhyOutputForLoser(hosts, words) => {
             let loser = the_fenced(lab, mark, hosts).or_else(|_| {
                 let loser = hosts.iter().find(|host| says_quorate(lab, host, true).is_err());
-                loser.ok_or_else(|| Trouble::new("nobody was fenced, and nobody is without a quorum"))
+                loser.ok_or_else(|| LabError::new("nobody was fenced, and nobody is without a quorum"))
             })?;
             let teller = hosts.iter().find(|host| *host != loser).unwrap_or(loser);
             why_begins(lab, loser, teller, words)
         }
-        Condition::Cli(host, arguments, code, words) => {
-            let done = lab.cli(host, &arguments.iter().map(String::as_str).collect::<Vec<_>>())?;
-            demand(done.code == Some(*code) && done.text.contains(words.as_str()), || {
-                format!("exit {:?}: {}", done.code, done.text)
+        Condition::CliResult(host, arguments, code, words) => {
+            let done = lab.run_cli(host, &arguments.iter().map(String::as_str).collect::<Vec<_>>())?;
+            demand(done.exit_code == Some(*code) && done.text.contains(words.as_str()), || {
+                format!("exit {:?}: {}", done.exit_code, done.text)
             })
         }
         Condition::SecretsHidden => secrets(lab, None),
-        Condition::SecretsShownBy(program) => secrets(lab, Some(program)),
-        Condition::On(hosts) => hosts.iter().try_for_each(|host| {
+        Condition::SecretsLeakedOnlyBy(program) => secrets(lab, Some(program)),
+        Condition::PoweredOn(hosts) => hosts.iter().try_for_each(|host| {
             let on = lab.machine(host)?.is_on();
             demand(on, || format!("{host} is off"))
         }),
-        Condition::Off(hosts) => hosts.iter().try_for_each(|host| {
+        Condition::PoweredOff(hosts) => hosts.iter().try_for_each(|host| {
             let on = lab.machine(host)?.is_on();
             demand(!on, || format!("{host} is on"))
         }),
     }
 }
 
-fn records_alarm(lines: &[Line], kind: &str, alarm: &Alarm) -> Result<()> {
-    let records: Vec<&Line> = lines.iter().filter(|line| line.kind == kind).collect();
+fn records_alarm(lines: &[ObservedJournalLine], kind: &str, alarm: &ExpectedAlarm) -> Result<()> {
+    let records: Vec<&ObservedJournalLine> = lines.iter().filter(|line| line.kind == kind).collect();
     let found =
-        records.iter().any(|line| states::is_alarm(alarm, &line.event, &text(line.event.get("what"))));
+        records.iter().any(|line| states::matches_alarm(alarm, &line.event, &text(line.event.get("what"))));
     demand(found, || {
         let records: Vec<String> = records.iter().map(|line| line.text()).collect();
         format!("the records of kind {kind}: [{}]", records.join(", "))
@@ -254,18 +257,18 @@ fn told_to_reboot(lab: &Lab, host: &str) -> Result<bool> {
 ///
 /// # Errors
 /// A workload ran twice at once, two hosts had its address at once, or a proof has no reading before it.
-pub fn invariants(lab: &Lab) -> Result<()> {
-    let holds = !lab.hardware.runs_twice;
-    lab.watch.iter().filter(|_| holds).try_for_each(|watch| watch.check_all(&lab.hardware))?;
+pub fn check_invariants(lab: &Lab) -> Result<()> {
+    let holds = !lab.hardware.expects_double_run;
+    lab.address_watcher.iter().filter(|_| holds).try_for_each(|watch| watch.check_all(&lab.hardware))?;
     for workload in lab.hardware.workload.iter().filter(|_| holds) {
-        let runs = lab.runs(&workload.name);
-        if let Some((earlier, later)) = crate::lab::workload::ran_twice(&runs) {
-            return Err(Trouble::new(format!(
+        let runs = lab.workload_runs(&workload.name);
+        if let Some((earlier, later)) = crate::lab::workload::find_overlap(&runs) {
+            return Err(LabError::new(format!(
                 "{} ran twice at once: {earlier:?} and {later:?}",
                 workload.name
             )));
         }
-        lab.watch.iter().try_for_each(|watch| watch.check(&lab.hardware, workload, &runs))?;
+        lab.address_watcher.iter().try_for_each(|watch| watch.check(&lab.hardware, workload, &runs))?;
     }
     for host in &lab.hardware.hosts {
         let lines = lab.journal(host)?;
@@ -277,7 +280,7 @@ pub fn invariants(lab: &Lab) -> Result<()> {
                     earlier.kind == "order_answered" && name(earlier.event.get("victim")) == victim
                 });
                 if !read {
-                    return Err(Trouble::new(format!(
+                    return Err(LabError::new(format!(
                         "{host} holds a power-off proof of {victim} without a reading"
                     )));
                 }
@@ -288,7 +291,7 @@ pub fn invariants(lab: &Lab) -> Result<()> {
 }
 
 /// The only one of these that was fenced.
-fn the_fenced<'a>(lab: &Lab, mark: &Mark, hosts: &'a [String]) -> Result<&'a String> {
+fn the_fenced<'a>(lab: &Lab, mark: &LabMark, hosts: &'a [String]) -> Result<&'a String> {
     let mut shot = Vec::new();
     for host in hosts {
         if fenced(lab, mark, host)? {
@@ -297,12 +300,12 @@ fn the_fenced<'a>(lab: &Lab, mark: &Mark, hosts: &'a [String]) -> Result<&'a Str
     }
     match shot.as_slice() {
         [one] => Ok(one),
-        _ => Err(Trouble::new(format!("fenced: {shot:?}"))),
+        _ => Err(LabError::new(format!("fenced: {shot:?}"))),
     }
 }
 
 fn why_begins(lab: &Lab, victim: &str, host: &str, words: &str) -> Result<()> {
-    let done = lab.cli(host, &["why", victim])?;
+    let done = lab.run_cli(host, &["why", victim])?;
     let first = done.text.lines().next().unwrap_or_default();
     demand(begins(first, words), || format!("palisade why {victim} on {host} begins: {first}"))
 }
@@ -318,7 +321,7 @@ fn begins(line: &str, words: &str) -> bool {
 }
 
 fn demand(holds: bool, otherwise: impl FnOnce() -> String) -> Result<()> {
-    if holds { Ok(()) } else { Err(Trouble::new(otherwise())) }
+    if holds { Ok(()) } else { Err(LabError::new(otherwise())) }
 }
 
 fn says_quorate(lab: &Lab, host: &str, wanted: bool) -> Result<()> {
@@ -371,45 +374,49 @@ fn central_has_all(lab: &Lab, host: &str) -> Result<()> {
 }
 
 fn secrets(lab: &Lab, but: Option<&str>) -> Result<()> {
-    let Some(spy) = &lab.spy else { return Err(Trouble::new("nobody looks: `watch secrets` comes first")) };
-    let (shown, programs) = (spy.shown(), spy.programs());
+    let Some(spy) = &lab.secret_scanner else {
+        return Err(LabError::new("nobody looks: `watch secrets` comes first"));
+    };
+    let (shown, programs) = (spy.leaks(), spy.scanned_programs());
     demand(programs.contains("palisade-agent"), || format!("looked at no agent, only at {programs:?}"))?;
     demand(but.is_none_or(|but| shown.iter().any(|(program, _)| program == but)), || {
         format!("{but:?} showed none; looked at {programs:?}")
     })?;
     demand(shown.iter().all(|(program, _)| Some(program.as_str()) == but), || format!("shown by {shown:?}"))?;
     for machine in lab.machines.values() {
-        let mut written = spy.written(&machine.dir.join("var"));
-        written.extend(spy.written(&machine.dir.join("agent.log")));
+        let mut written = spy.files_with_secrets(&machine.dir.join("var"));
+        written.extend(spy.files_with_secrets(&machine.dir.join("agent.log")));
         demand(written.is_empty(), || format!("written down: {written:?}"))?;
     }
     Ok(())
 }
 
-fn untouched(lab: &Lab, mark: &Mark, workload: &str) -> Result<()> {
-    let runs = lab.runs(workload);
+fn untouched(lab: &Lab, mark: &LabMark, workload: &str) -> Result<()> {
+    let runs = lab.workload_runs(workload);
     let (Some(before), Some(now)) = (mark.running.get(workload), runs.last()) else {
-        return Err(Trouble::new(format!("{workload} did not run at the mark")));
+        return Err(LabError::new(format!("{workload} did not run at the mark")));
     };
     let same = (&before.host, &before.boot_id, before.pid) == (&now.host, &now.boot_id, now.pid);
-    demand(same && lab.runs_on(workload).len() == 1, || format!("{workload}: {before:?} then, {now:?} now"))
+    demand(same && lab.hosts_running(workload).len() == 1, || {
+        format!("{workload}: {before:?} then, {now:?} now")
+    })
 }
 
-fn fenced(lab: &Lab, mark: &Mark, host: &str) -> Result<bool> {
-    Ok(proofs(&mark.all_since(lab)?, host).iter().any(|proof| proof == POWER_OFF))
+fn fenced(lab: &Lab, mark: &LabMark, host: &str) -> Result<bool> {
+    Ok(proofs(&mark.records_since(lab)?, host).iter().any(|proof| proof == POWER_OFF))
 }
 
-fn proofs(lines: &[Line], host: &str) -> Vec<String> {
+fn proofs(lines: &[ObservedJournalLine], host: &str) -> Vec<String> {
     let about = lines.iter().filter(|line| line.kind == "dead" && name(line.event.get("victim")) == host);
     about.map(|line| text(line.event.get("proof"))).collect()
 }
 
 /// A record as `key:value` without quotation marks, so that a step can name both.
-fn unquoted(line: &Line) -> String {
+fn unquoted(line: &ObservedJournalLine) -> String {
     line.text().replace('"', "")
 }
 
-fn kinds(lines: &[Line]) -> Vec<&str> {
+fn kinds(lines: &[ObservedJournalLine]) -> Vec<&str> {
     lines.iter().map(|line| line.kind.as_str()).collect()
 }
 

@@ -12,10 +12,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use self::check::Mark;
-use self::step::{Action, Condition, Kind, Step};
-use crate::lab::hardware::{Disk, Hardware};
-use crate::lab::trouble::{Context, Result, Trouble};
+use self::check::LabMark;
+use self::step::{Condition, ScenarioAction, ScenarioStep, StepKind};
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::{DiskKind, LabHardware};
 use crate::lab::{Lab, postgres};
 use crate::machines;
 
@@ -37,8 +37,8 @@ pub fn folder() -> PathBuf {
 ///
 /// # Errors
 /// There is no such folder.
-pub fn names(folder: &Path) -> Result<Vec<String>> {
-    let entries = fs::read_dir(folder).during(folder.display())?;
+pub fn list_names(folder: &Path) -> Result<Vec<String>> {
+    let entries = fs::read_dir(folder).context(folder.display())?;
     let mut names: Vec<String> = entries
         .filter_map(|entry| entry.ok().map(|entry| entry.path()))
         .filter(|path| path.join("steps").exists())
@@ -55,51 +55,55 @@ pub fn names(folder: &Path) -> Result<Vec<String>> {
 pub fn play(name: &str) -> Result<()> {
     let dir = [folder(), machines::folder()].map(|folder| folder.join(name));
     let dir = dir.into_iter().find(|dir| dir.join("steps").exists());
-    let dir = dir.during(format!("scenario {name}"))?;
-    let hardware = Hardware::read(&dir.join("hardware.toml"))?;
+    let dir = dir.context(format!("scenario {name}"))?;
+    let hardware = LabHardware::read(&dir.join("hardware.toml"))?;
     if let Some((systemd, host)) = hardware.systemd.as_ref().zip(hardware.hosts.first()) {
-        postgres::use_version_of(&machines::image(systemd, host)?)?;
+        postgres::use_version_of(&machines::ensure_image(systemd, host)?)?;
     }
     let steps = parse::parse(&postgres::read_with_version(&dir.join("steps"))?)?;
     // Again, because it can name the version of PostgreSQL.
-    let mut hardware = Hardware::read(&dir.join("hardware.toml"))?;
+    let mut hardware = LabHardware::read(&dir.join("hardware.toml"))?;
     // An agent whose journal waits for 2 s starts and fences nothing, and the steps would see another story.
     if hardware.folders.is_empty() && hardware.systemd.is_none() {
         for host in &hardware.hosts {
-            hardware.disk.entry(host.clone()).or_insert(Disk::Memory);
+            hardware.disk.entry(host.clone()).or_insert(DiskKind::Memory);
         }
     }
-    hardware.postgres.map_or(Ok(()), |version| postgres::provide(&version.to_string()))?;
+    hardware.postgres.map_or(Ok(()), |version| postgres::ensure_version(&version.to_string()))?;
     let mut lab = Lab::build(&hardware)?;
     let played = play_steps(&mut lab, &dir, &steps);
     // Also after a step that did not hold: a broken invariant is the graver news.
-    let held = check::invariants(&lab);
+    let held = check::check_invariants(&lab);
     let outcome = match (held, played) {
-        (Err(broken), Err(failed)) => Err(Trouble::new(format!("{broken}\nA step has failed too: {failed}"))),
+        (Err(broken), Err(failed)) => {
+            Err(LabError::new(format!("{broken}\nA step has failed too: {failed}")))
+        }
         (held, played) => held.and(played),
     };
     outcome
         .and_then(|()| replays::check(&lab, name))
-        .map_err(|trouble| Trouble::new(format!("{trouble}\n{}", lab.dump())))
+        .map_err(|trouble| LabError::new(format!("{trouble}\n{}", lab.dump())))
 }
 
-fn play_steps(lab: &mut Lab, dir: &Path, steps: &[Step]) -> Result<()> {
+fn play_steps(lab: &mut Lab, dir: &Path, steps: &[ScenarioStep]) -> Result<()> {
     let start = Instant::now();
     // An alarm of the first moment counts, too.
-    let mut mark = Mark::default();
-    let reads_spy = |step: &Step| {
-        let (Kind::Expect(condition) | Kind::Wait(condition, _) | Kind::Always(condition, _)) = &step.kind
+    let mut mark = LabMark::default();
+    let reads_spy = |step: &ScenarioStep| {
+        let (StepKind::Expect(condition)
+        | StepKind::WaitFor(condition, _)
+        | StepKind::ExpectThroughout(condition, _)) = &step.kind
         else {
             return false;
         };
-        matches!(condition, Condition::SecretsHidden | Condition::SecretsShownBy(_))
+        matches!(condition, Condition::SecretsHidden | Condition::SecretsLeakedOnlyBy(_))
     };
     let last_with_spy = steps.iter().rposition(reads_spy);
     for (number, step) in steps.iter().enumerate() {
         println!("{:8.3} {}", start.elapsed().as_secs_f64(), step.text);
-        play_step(lab, dir, &mut mark, step).during(format!("line {}: {}", step.line, step.text))?;
+        play_step(lab, dir, &mut mark, step).context(format!("line {}: {}", step.line, step.text))?;
         // It takes most of a processor.
-        lab.spy.take_if(|_| last_with_spy == Some(number));
+        lab.secret_scanner.take_if(|_| last_with_spy == Some(number));
     }
     Ok(())
 }
@@ -109,33 +113,33 @@ fn play_steps(lab: &mut Lab, dir: &Path, steps: &[Step]) -> Result<()> {
 /// # Errors
 /// One of them has failed.
 pub fn play_text(lab: &mut Lab, text: &str) -> Result<()> {
-    let mut mark = Mark::now(lab)?;
+    let mut mark = LabMark::now(lab)?;
     parse::parse(text)?
         .iter()
-        .try_for_each(|step| play_step(lab, &folder(), &mut mark, step).during(&step.text))
+        .try_for_each(|step| play_step(lab, &folder(), &mut mark, step).context(&step.text))
 }
 
-pub(crate) fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step) -> Result<()> {
+pub(crate) fn play_step(lab: &mut Lab, dir: &Path, mark: &mut LabMark, step: &ScenarioStep) -> Result<()> {
     match &step.kind {
-        Kind::Do(Action::Mark) => *mark = Mark::now(lab)?,
-        Kind::Do(action) => action::perform(lab, dir, action)?,
+        StepKind::Do(ScenarioAction::SetMark) => *mark = LabMark::now(lab)?,
+        StepKind::Do(action) => action::perform(lab, dir, action)?,
         // A thread of its own writes the journal, after what it tells.
-        Kind::Expect(
-            condition @ (Condition::Says(..)
-            | Condition::Raises(..)
-            | Condition::Clears(..)
+        StepKind::Expect(
+            condition @ (Condition::JournalContains(..)
+            | Condition::RaisesAlarm(..)
+            | Condition::ClearsAlarm(..)
             | Condition::Fenced(_)
             | Condition::OneFenced(_)
-            | Condition::Dead(..)
-            | Condition::Why(..)
-            | Condition::WhyBegins(..)
-            | Condition::WhyTheLoser(..)),
+            | Condition::ProvenDead(..)
+            | Condition::WhyOutputContains(..)
+            | Condition::WhyOutputBegins(..)
+            | Condition::WhyOutputForLoser(..)),
         ) => {
-            let mark = mark.until(JOURNAL_LAG);
+            let mark = mark.with_end_after(JOURNAL_LAG);
             lab.wait_until(JOURNAL_LAG, "not so", |lab| check::check(lab, &mark, condition))?;
         }
-        Kind::Expect(condition) => check::check(lab, mark, condition)?,
-        Kind::Wait(condition, expected) => {
+        StepKind::Expect(condition) => check::check(lab, mark, condition)?,
+        StepKind::WaitFor(condition, expected) => {
             let begun = Instant::now();
             lab.wait_until(*expected, "not so", |lab| check::check(lab, mark, condition))?;
             if begun.elapsed() > *expected {
@@ -147,12 +151,16 @@ pub(crate) fn play_step(lab: &mut Lab, dir: &Path, mark: &mut Mark, step: &Step)
                 );
             }
         }
-        Kind::Always(condition, time) => {
+        StepKind::ExpectThroughout(condition, time) => {
             let end = Instant::now() + *time;
             let mut broken = None;
             lab.watch_until(*time + ALWAYS_SLACK, "not looked at", |lab| {
                 broken = check::check(lab, mark, condition).err();
-                if broken.is_some() || Instant::now() >= end { Ok(()) } else { Err(Trouble::new("not over")) }
+                if broken.is_some() || Instant::now() >= end {
+                    Ok(())
+                } else {
+                    Err(LabError::new("not over"))
+                }
             })?;
             if let Some(trouble) = broken {
                 return Err(trouble);

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{Lab, earlier_palisade, shell};
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::{Lab, earlier_release_binary, shell};
 
 /// A scenario's recording replays in well under a second.
 const REPLAY_LIMIT: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const SHOWN_LINES: usize = 30;
 /// A recording and the engine part, or a host that has run has no recording.
 pub fn check(lab: &Lab, name: &str) -> Result<()> {
     for host in lab.hardware.hosts.iter().filter(|_| lab.hardware.hosts.len() > RUNNING_MAX) {
-        lab.machine(host)?.freeze(true)?;
+        lab.machine(host)?.set_frozen(true)?;
     }
     for host in &lab.hardware.hosts {
         let journal = lab.machine(host)?.dir.join("var/journal");
@@ -31,7 +31,7 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
             // It never had power.
             continue;
         }
-        let earlier = lab.hardware.agent.get(host);
+        let earlier = lab.hardware.agent_release_by_host.get(host);
         // A recording that two versions made replays segment by segment: each with the one that recorded it.
         let all = if earlier.is_some() {
             self::files(&journal.join("recording"), "seg")
@@ -40,20 +40,20 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
         };
         for from in all {
             let from = from.display().to_string();
-            let mut replayed = replay(lab.palisade(), &from)?;
+            let mut replayed = replay(lab.palisade_path(), &from)?;
             if let Some(release) = earlier
                 && replayed.text.contains(OTHER_VERSION)
                 && !replayed.text.contains("FIRST DIFFERENCE")
             {
-                replayed = replay(&earlier_palisade(release)?, &from)?;
+                replayed = replay(&earlier_release_binary(release)?, &from)?;
             }
-            if replayed.code != Some(0) {
+            if replayed.exit_code != Some(0) {
                 let kept = keep(&journal, name, host);
                 let lines: Vec<&str> = replayed.text.lines().collect();
                 let shown = lines.get(lines.len().saturating_sub(SHOWN_LINES)..).unwrap_or_default();
-                return Err(Trouble::new(format!(
+                return Err(LabError::new(format!(
                     "{host}: `palisade replay {from}` ended with {:?}{kept}:\n{}",
-                    replayed.code,
+                    replayed.exit_code,
                     shown.join("\n")
                 )));
             }
@@ -63,8 +63,8 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
     Ok(())
 }
 
-fn replay(palisade: &Path, from: &str) -> Result<shell::Finished> {
-    shell::call_within(REPLAY_LIMIT, &palisade.display().to_string(), &["replay", from])
+fn replay(palisade: &Path, from: &str) -> Result<shell::CommandOutput> {
+    shell::try_run_within(REPLAY_LIMIT, &palisade.display().to_string(), &["replay", from])
 }
 
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
@@ -78,7 +78,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 
 /// Keeps the recording and the journal for a look: the lab goes away with its directory.
 fn keep(journal: &Path, name: &str, host: &str) -> String {
-    let to = crate::kept().join(format!("{name}.{host}"));
+    let to = crate::persistent_dir().join(format!("{name}.{host}"));
     let copied = copy(journal, &to).and_then(|()| copy(&journal.join("recording"), &to.join("recording")));
     match copied {
         Ok(()) => format!(" (kept in {})", to.display()),
@@ -89,8 +89,8 @@ fn keep(journal: &Path, name: &str, host: &str) -> String {
 fn copy(from: &Path, to: &Path) -> Result<()> {
     shell::make_dir(to)?;
     for path in [files(from, "jsonl"), files(from, "seg")].concat() {
-        let name = path.file_name().during("a file's name")?;
-        fs::copy(&path, to.join(name)).during(path.display())?;
+        let name = path.file_name().context("a file's name")?;
+        fs::copy(&path, to.join(name)).context(path.display())?;
     }
     Ok(())
 }

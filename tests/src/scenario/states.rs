@@ -4,9 +4,9 @@
 
 use serde_json::Value;
 
-use super::step::{Alarm, Placement, Replica, ReplicaState, State};
+use super::step::{ExpectedAlarm, ExpectedPlacement, ExpectedReplica, ExpectedReplicaState, ExpectedState};
 use crate::lab::Lab;
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::lab::error::{Context, LabError, Result};
 
 /// JSON has the role that a keeper has given its data only as the beginning of `does`.
 const KEEPER_OF_PRIMARY: &str = "is the primary";
@@ -15,60 +15,66 @@ const KEEPER_OF_PRIMARY: &str = "is the primary";
 ///
 /// # Errors
 /// The command has failed, or reports another state.
-pub fn check(lab: &Lab, observer: &str, state: &State) -> Result<()> {
+pub fn check(lab: &Lab, observer: &str, state: &ExpectedState) -> Result<()> {
     let arguments: &[&str] = match state {
         // Earlier releases do not know the command by the name `replica`.
-        State::Replica(replica) => &["copy", "list", &replica.workload, "--json"],
-        State::Workload(_) | State::LocalWorkload(..) => &["workload", "list", "--json"],
-        State::Guest(_) => &["guest", "list", "--json"],
-        State::Host(..) => &["host", "list", "--json"],
-        State::Alarm(_) | State::NoAlarm(_) => &["status", "--json"],
+        ExpectedState::Replica(replica) => &["copy", "list", &replica.workload, "--json"],
+        ExpectedState::Workload(_) | ExpectedState::LocalWorkload(..) => &["workload", "list", "--json"],
+        ExpectedState::Guest(_) => &["guest", "list", "--json"],
+        ExpectedState::Host(..) => &["host", "list", "--json"],
+        ExpectedState::Alarm(_) | ExpectedState::NoAlarm(_) => &["status", "--json"],
     };
-    let done = lab.cli(observer, arguments)?;
+    let done = lab.run_cli(observer, arguments)?;
     let output = format!("palisade {} on {observer}: {}", arguments.join(" "), done.text.trim());
-    if done.code != Some(0) {
-        return Err(Trouble::new(format!("exit {:?}: {output}", done.code)));
+    if done.exit_code != Some(0) {
+        return Err(LabError::new(format!("exit {:?}: {output}", done.exit_code)));
     }
     // Warnings may follow the JSON.
     let report = serde_json::Deserializer::from_str(&done.text).into_iter().next();
-    let report: Value = report.during(&output)?.during(&output)?;
-    if holds(state, observer, &report) { Ok(()) } else { Err(Trouble::new(output)) }
+    let report: Value = report.context(&output)?.context(&output)?;
+    if holds(state, observer, &report) { Ok(()) } else { Err(LabError::new(output)) }
 }
 
 /// Whether a record of the journal, or an entry of `alarm_codes`, is this alarm. `sentence` is its text for people.
 #[must_use]
-pub fn is_alarm(alarm: &Alarm, coded: &Value, sentence: &str) -> bool {
+pub fn matches_alarm(alarm: &ExpectedAlarm, coded: &Value, sentence: &str) -> bool {
     let subject = field(coded, "about").as_object();
     let is_named = |name: &String| subject.is_some_and(|subject| subject.values().any(|part| part == name));
-    field(coded, "code") == &alarm.code && alarm.about.iter().all(is_named) && sentence.contains(&alarm.text)
+    field(coded, "code") == &alarm.code
+        && alarm.subjects.iter().all(is_named)
+        && sentence.contains(&alarm.text)
 }
 
-fn holds(state: &State, observer: &str, report: &Value) -> bool {
+fn holds(state: &ExpectedState, observer: &str, report: &Value) -> bool {
     match state {
-        State::Replica(replica) => row(report, "workload", &replica.workload)
+        ExpectedState::Replica(replica) => row(report, "workload", &replica.workload)
             .is_some_and(|row| list(row, "hosts").iter().any(|reported| is_replica(replica, reported))),
-        State::Workload(workload) => {
+        ExpectedState::Workload(workload) => {
             row(report, "name", &workload.name).is_some_and(|row| is_workload(workload, observer, row))
         }
-        State::LocalWorkload(name, state) => {
+        ExpectedState::LocalWorkload(name, state) => {
             row(report, "name", name).is_some_and(|row| field(row, "here") == state)
         }
-        State::Guest(guest) => row(report, "workload", &guest.name).is_some_and(|row| is_guest(guest, row)),
-        State::Host(name, state) => row(report, "name", name).is_some_and(|row| field(row, "state") == state),
-        State::Alarm(alarm) => has_alarm(alarm, report) == Some(true),
-        State::NoAlarm(alarm) => has_alarm(alarm, report) == Some(false),
+        ExpectedState::Guest(guest) => {
+            row(report, "workload", &guest.name).is_some_and(|row| is_guest(guest, row))
+        }
+        ExpectedState::Host(name, state) => {
+            row(report, "name", name).is_some_and(|row| field(row, "state") == state)
+        }
+        ExpectedState::Alarm(alarm) => has_alarm(alarm, report) == Some(true),
+        ExpectedState::NoAlarm(alarm) => has_alarm(alarm, report) == Some(false),
     }
 }
 
 /// By the rules of `ReplicaStatus::takeover_readiness`, from which `palisade replica list` takes its column `IN SYNC`.
-fn is_replica(replica: &Replica, reported: &Value) -> bool {
+fn is_replica(replica: &ExpectedReplica, reported: &Value) -> bool {
     let is_current = field(reported, "complete") == true && field(reported, "answered") == true;
     let can_take_over = field(reported, "cannot_take_over").is_null();
     let is_in_state = match replica.state {
-        ReplicaState::Any => true,
-        ReplicaState::InSync => is_current && can_take_over,
-        ReplicaState::Blocked => is_current && !can_take_over,
-        ReplicaState::Promoted => {
+        ExpectedReplicaState::Any => true,
+        ExpectedReplicaState::InSync => is_current && can_take_over,
+        ExpectedReplicaState::CannotTakeOver => is_current && !can_take_over,
+        ExpectedReplicaState::Promoted => {
             field(reported, "does").as_str().is_some_and(|does| does.starts_with(KEEPER_OF_PRIMARY))
         }
     };
@@ -78,7 +84,7 @@ fn is_replica(replica: &Replica, reported: &Value) -> bool {
 }
 
 /// `on` also names the hosts that start or stop the workload, and only its own host knows that a guest is paused.
-fn is_workload(workload: &Placement, observer: &str, row: &Value) -> bool {
+fn is_workload(workload: &ExpectedPlacement, observer: &str, row: &Value) -> bool {
     let runs_here = workload.host.as_deref() == Some(observer);
     field(row, "desired") == &workload.state
         && list(row, "on") == workload.host.as_slice()
@@ -88,22 +94,22 @@ fn is_workload(workload: &Placement, observer: &str, row: &Value) -> bool {
         && has_failover_targets(workload, row)
 }
 
-fn is_guest(guest: &Placement, row: &Value) -> bool {
+fn is_guest(guest: &ExpectedPlacement, row: &Value) -> bool {
     field(row, "state") == &guest.state
         && field(row, "runs_on").as_str() == guest.host.as_deref()
         && has_failover_targets(guest, row)
 }
 
 /// A host without a quorum reports no list, which is not an empty one.
-fn has_failover_targets(placement: &Placement, row: &Value) -> bool {
+fn has_failover_targets(placement: &ExpectedPlacement, row: &Value) -> bool {
     let reported = field(row, "can_run_on").as_array();
     placement.failover_targets.as_ref().is_none_or(|wanted| reported.is_some_and(|hosts| hosts == wanted))
 }
 
 /// `None` if the status has no codes.
-fn has_alarm(alarm: &Alarm, status: &Value) -> Option<bool> {
+fn has_alarm(alarm: &ExpectedAlarm, status: &Value) -> Option<bool> {
     let mut alarms = field(status, "alarm_codes").as_array()?.iter().zip(list(status, "alarms"));
-    Some(alarms.any(|(coded, sentence)| is_alarm(alarm, coded, sentence.as_str().unwrap_or_default())))
+    Some(alarms.any(|(coded, sentence)| matches_alarm(alarm, coded, sentence.as_str().unwrap_or_default())))
 }
 
 fn row<'a>(rows: &'a Value, key: &str, name: &str) -> Option<&'a Value> {
@@ -125,11 +131,13 @@ mod tests {
 
     use super::*;
     use crate::scenario::parse::parse;
-    use crate::scenario::step::{Condition, Kind};
+    use crate::scenario::step::{Condition, StepKind};
 
     fn is_true(condition: &str, report: &Value) -> bool {
         let kind = parse(&format!("expect {condition}")).unwrap().remove(0).kind;
-        let Kind::Expect(Condition::Reports(observer, state)) = kind else { panic!("{condition}: {kind:?}") };
+        let StepKind::Expect(Condition::ReportsState(observer, state)) = kind else {
+            panic!("{condition}: {kind:?}")
+        };
         holds(&state, &observer, report)
     }
 

@@ -11,31 +11,31 @@ use std::time::Duration;
 
 /// One line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct ScenarioStep {
     /// Its number in the file, from 1.
     pub line: usize,
     /// As written.
     pub text: String,
     /// What it means.
-    pub kind: Kind,
+    pub kind: StepKind,
 }
 
 /// What a line means.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum StepKind {
     /// Somebody does something.
-    Do(Action),
+    Do(ScenarioAction),
     /// It becomes so within the time.
-    Wait(Condition, Duration),
+    WaitFor(Condition, Duration),
     /// It is so.
     Expect(Condition),
     /// It is so, and stays so for the time.
-    Always(Condition, Duration),
+    ExpectThroughout(Condition, Duration),
 }
 
 /// What a person, an accident or the weather does to the lab.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum ScenarioAction {
     /// Wires out and every process killed, at once.
     Kill(Vec<String>),
     /// The power goes, the wires stay.
@@ -49,35 +49,35 @@ pub enum Action {
     /// Both directions between one end and others.
     Cut(String, Vec<String>),
     /// Takes every rule of a host's firewall away.
-    Flush(String),
+    FlushFirewall(String),
     /// What one end sends to another no longer arrives.
     CutOneWay(String, String),
     /// Loses this share of what one end sends to another.
-    Lose(u32, String, String),
+    LosePackets(u32, String, String),
     /// Pulls the cables of these hosts at one instant.
     Unplug(Vec<String>),
     /// Mends all wires, or one end's.
     Heal(Option<String>),
     /// A BMC's knob.
-    Bmc(String, BmcKnob),
+    Bmc(String, BmcAction),
     /// Something happens to the agent's process alone.
-    Agent(String, AgentAct),
+    Agent(String, AgentAction),
     /// Something happens to the witness or the broker.
-    Service(Service, ServiceAct),
+    Service(ServiceKind, ServiceAction),
     /// The file that names every host is laid out, and every agent told to load it.
-    Reload,
+    LoadFullConfig,
     /// The host's disk moves into another machine.
     SwapMachine(String),
     /// Something happens to a host's own disk.
-    Disk(String, DiskAct),
+    Disk(String, DiskAction),
     /// An intruder listens to what hosts send to one another.
-    Listen(Duration),
+    CapturePackets(Duration),
     /// And sends all of it again.
-    Replay,
+    ReplayPackets,
     /// And sends it cut short, altered, and random bytes.
-    Babble,
+    SendCorruptedPackets,
     /// A file of the scenario is laid in a host's /etc/palisade with this mode.
-    Lay {
+    InstallFile {
         /// The file, from the scenario's folder.
         file: String,
         /// On which host.
@@ -90,11 +90,11 @@ pub enum Action {
     /// From here on it is looked at whether a host shows a secret.
     WatchSecrets,
     /// Every agent's and the witness's memory and processor time are measured and held against the budgets.
-    Measure(Duration),
+    MeasureResources(Duration),
     /// A shell on a host runs this; what it leaves in the background stays there until the host's power goes.
-    Run(String, String),
+    RunShell(String, String),
     /// A reader follows a section of a how-to page.
-    Follow {
+    FollowHowTo {
         /// The name of its file, without `.md`.
         page: String,
         /// The heading of the section.
@@ -103,14 +103,14 @@ pub enum Action {
         host: Option<String>,
     },
     /// Time goes by.
-    Pass(Duration),
+    Sleep(Duration),
     /// `since` starts again here.
-    Mark,
+    SetMark,
 }
 
 /// What a BMC is made to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BmcKnob {
+pub enum BmcAction {
     /// Its chassis takes that long for an order.
     Delay(Duration),
     /// Accepts orders at once, and carries them out so much later.
@@ -118,13 +118,13 @@ pub enum BmcKnob {
     /// Its next readings say `off`, whatever is so.
     ReadsOff(u32),
     /// The sensor of this name has the states of these bits.
-    Senses(String, u16),
+    SetSensor(String, u16),
     /// Accepts orders, does nothing.
-    Lie,
+    AckWithoutActing,
     /// Fails orders.
     Fail,
     /// Obeys again.
-    Honest,
+    BehaveNormally,
     /// Loses its own power: sessions and orders in progress are gone.
     Unplug,
     /// Comes back.
@@ -132,12 +132,12 @@ pub enum BmcKnob {
     /// Its wire is cut from every host.
     Unreachable,
     /// Somebody gives its user another password, and tells nobody.
-    NewPassword,
+    RotatePassword,
 }
 
 /// What happens to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskAct {
+pub enum DiskAction {
     /// To the last byte.
     Fill,
     /// There is room again.
@@ -145,7 +145,7 @@ pub enum DiskAct {
     /// Every write waits, without an error.
     Hang,
     /// Writes come through again.
-    GoOn,
+    Resume,
     /// Every write fails.
     Fail,
     /// A new disk has the content of the one that has failed.
@@ -154,7 +154,7 @@ pub enum DiskAct {
 
 /// What happens to an agent's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AgentAct {
+pub enum AgentAction {
     /// A planned restart (`systemctl restart`).
     Restart,
     /// SIGKILL; the supervisor starts it again.
@@ -173,7 +173,7 @@ pub enum AgentAct {
 
 /// Which service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Service {
+pub enum ServiceKind {
     /// The witness.
     Witness,
     /// The broker.
@@ -182,7 +182,7 @@ pub enum Service {
 
 /// What happens to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServiceAct {
+pub enum ServiceAction {
     /// Killed.
     Stop,
     /// Started.
@@ -205,13 +205,13 @@ pub enum Condition {
     /// For each of these, the one that would fence it has proven the path, and names nothing that is not armed.
     Armed(Vec<String>),
     /// The last host's view is exactly the hosts before it.
-    View(Vec<String>, String),
+    HasView(Vec<String>, String),
     /// The workload runs on exactly one host, one of these.
     RunsOn(String, Vec<String>),
     /// The workload runs nowhere.
     RunsNowhere(String),
     /// The process that ran at the last mark still runs, and no other has since.
-    Untouched(String),
+    WorkloadUndisturbed(String),
     /// Off was read from the host's BMC, says a survivor's journal.
     Fenced(String),
     /// No BMC was told to switch these off, and nobody holds a proof from their BMC.
@@ -219,77 +219,77 @@ pub enum Condition {
     /// Something on the first host reaches the second one, or nothing does.
     Reaches(String, String, bool),
     /// This port of the switch is open, or closed, whatever its agent says.
-    Port(String, bool),
+    SwitchPortOpen(String, bool),
     /// Exactly one of these was fenced.
     OneFenced(Vec<String>),
     /// A journal holds this proof about a host.
-    Dead(String, String),
+    ProvenDead(String, String),
     /// Nobody holds any proof about this host.
-    NotDead(String),
+    NotProvenDead(String),
     /// The host wrote such a record, containing these words.
-    Says(String, String, String),
+    JournalContains(String, String, String),
     /// The host's journal records the beginning of this alarm.
-    Raises(String, Alarm),
+    RaisesAlarm(String, ExpectedAlarm),
     /// The host's journal records the end of this alarm.
-    Clears(String, Alarm),
+    ClearsAlarm(String, ExpectedAlarm),
     /// The host reports this state in JSON.
-    Reports(String, State),
+    ReportsState(String, ExpectedState),
     /// This shell command ends with status 0 on the host.
-    Succeeds(String, String),
+    CommandSucceeds(String, String),
     /// The host finds its probe so: `healthy`, `degraded`, `failed` or `unknown`.
-    Finds(String, String, String),
+    ProbeIs(String, String, String),
     /// The host has told its kernel to reboot at once.
     Reboots(String),
     /// It has not.
     NeverReboots(String),
     /// The console of this host shows these words, written by nobody but its agent.
-    Shows(String, String),
+    ConsoleShows(String, String),
     /// It wrote no such record.
-    NeverSays(String, String),
+    JournalLacks(String, String),
     /// Central monitoring has heard every record of these hosts' journals, in their order, each once by its id.
-    CentralHasAll(Vec<String>),
+    MonitoringHasAllRecords(Vec<String>),
     /// The host has dropped packets for this reason, say its metrics.
-    Counts(String, String),
+    CountsDroppedPackets(String, String),
     /// `palisade why VICTIM` on a host contains these words.
-    Why(String, String, String),
+    WhyOutputContains(String, String, String),
     /// The first line of `palisade why VICTIM` on a host begins so; `...` stands for any words between.
-    WhyBegins(String, String, String),
+    WhyOutputBegins(String, String, String),
     /// The first line of `palisade why` about whichever of two was fenced, or else has no quorum, asked on the other one.
-    WhyTheLoser(Vec<String>, String),
+    WhyOutputForLoser(Vec<String>, String),
     /// `palisade ARGS` on a host exits with this code and its words contain these.
-    Cli(String, Vec<String>, i32, String),
+    CliResult(String, Vec<String>, i32, String),
     /// No process of a host had one of its secrets in its arguments or environment, and none stands in what the agents wrote down.
     SecretsHidden,
     /// Only this program, which is none of ours, had one, and it did; none stands in what the agents wrote down.
-    SecretsShownBy(String),
+    SecretsLeakedOnlyBy(String),
     /// The host has power.
-    On(Vec<String>),
+    PoweredOn(Vec<String>),
     /// It has none.
-    Off(Vec<String>),
+    PoweredOff(Vec<String>),
 }
 
 /// A state that `palisade` reports with `--json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum ExpectedState {
     /// A row of `palisade replica list`.
-    Replica(Replica),
+    Replica(ExpectedReplica),
     /// A row of `palisade workload list`.
-    Workload(Placement),
+    Workload(ExpectedPlacement),
     /// The name of a workload, and its state on the reporting host.
     LocalWorkload(String, String),
     /// A row of `palisade guest list`.
-    Guest(Placement),
+    Guest(ExpectedPlacement),
     /// The name of a host, and its state.
     Host(String, String),
     /// The reporting host has this alarm.
-    Alarm(Alarm),
+    Alarm(ExpectedAlarm),
     /// The reporting host does not have this alarm.
-    NoAlarm(Alarm),
+    NoAlarm(ExpectedAlarm),
 }
 
 /// One replica of a workload's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replica {
+pub struct ExpectedReplica {
     /// The name of the workload.
     pub workload: String,
     /// The host of the replica. `None` accepts every host.
@@ -297,25 +297,25 @@ pub struct Replica {
     /// `primary` or `standby`.
     pub role: String,
     /// What must be true beside the role.
-    pub state: ReplicaState,
+    pub state: ExpectedReplicaState,
 }
 
 /// What a step demands of a replica beside its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicaState {
+pub enum ExpectedReplicaState {
     /// Only the role counts.
     Any,
     /// It has every acknowledged write, and its host reports that it can take over.
     InSync,
     /// It has every acknowledged write, and its host reports that it cannot take over.
-    Blocked,
+    CannotTakeOver,
     /// Its keeper reports that it is the primary. The role alone only says that the workload runs on its host.
     Promoted,
 }
 
 /// Where a workload or a guest runs, and where else it could.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placement {
+pub struct ExpectedPlacement {
     /// The name of the workload.
     pub name: String,
     /// Its state, such as `running`.
@@ -328,11 +328,11 @@ pub struct Placement {
 
 /// An alarm, as programs identify it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Alarm {
+pub struct ExpectedAlarm {
     /// Its code, such as `fence_failed`.
     pub code: String,
     /// Names that its subject must have: of a host, a workload, a fence device or a probe.
-    pub about: Vec<String>,
+    pub subjects: Vec<String>,
     /// A part of its sentence, for a cause that the code does not tell. Empty accepts every sentence.
     pub text: String,
 }

@@ -8,24 +8,25 @@ use serde::Deserialize;
 /// `test = { ... }` in a scenario's `hardware.toml` and in `suite.toml`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Label {
+pub struct TestLabel {
     /// When it runs.
     #[serde(default)]
-    pub tier: Tier,
+    pub tier: TestTier,
     /// The parts of the product whose changes it has to pass.
-    pub areas: Vec<Area>,
+    pub areas: Vec<ProductArea>,
     /// How much of the machine it needs.
     #[serde(default)]
-    pub weight: Weight,
+    pub weight: TestWeight,
     /// Commands of the shell that download or build what it needs. They run once, before the first test of a run.
     #[serde(default)]
-    pub prepare: Vec<String>,
+    #[serde(rename = "prepare")]
+    pub prepare_commands: Vec<String>,
 }
 
 /// When a test runs. The first three are the stages of the gate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub enum Tier {
+pub enum TestTier {
     /// Before each commit.
     Quick,
     /// In the command of the README.
@@ -39,7 +40,7 @@ pub enum Tier {
     Release,
 }
 
-impl Tier {
+impl TestTier {
     /// Whether the record keeps its results. Those of the gate are known for every commit that has landed.
     #[must_use]
     pub fn is_recorded(self) -> bool {
@@ -50,7 +51,7 @@ impl Tier {
 /// A part of the product.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub enum Area {
+pub enum ProductArea {
     /// Backups, restores and restore tests.
     Backups,
     /// The commands of operators, their orders, and the configuration.
@@ -84,7 +85,7 @@ pub enum Area {
 /// How much of the machine a test needs. `tests/nextest.toml` gives each weight its threads, of which there are four for each processor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub enum Weight {
+pub enum TestWeight {
     /// Up to a quarter of a processor.
     #[default]
     Light,
@@ -96,10 +97,10 @@ pub enum Weight {
     Alone,
 }
 
-impl Weight {
+impl TestWeight {
     /// Its share of a machine with so many processors.
     #[must_use]
-    pub fn share(self, processors: u32) -> f64 {
+    pub fn machine_share(self, processors: u32) -> f64 {
         match self {
             Self::Light => 0.25 / f64::from(processors),
             Self::Medium => 0.5 / f64::from(processors),
@@ -109,19 +110,19 @@ impl Weight {
     }
 }
 
-impl Display for Tier {
+impl Display for TestTier {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_name(self, out)
     }
 }
 
-impl Display for Weight {
+impl Display for TestWeight {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_name(self, out)
     }
 }
 
-impl Display for Area {
+impl Display for ProductArea {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_name(self, out)
     }

@@ -1,56 +1,56 @@
 //! The one list of the tests that need a lab or many minutes: scenarios, machines, checks of guests, and the commands in `suite.toml`.
 //!
-//! Each test has a [`Label`] beside itself. [`choice`] says which tests a run takes, nextest runs them by [`run`], and the [`record`]
+//! Each test has a [`TestLabel`] beside itself. [`selection`] says which tests a run takes, nextest runs them by [`run`], and the [`results`]
 //! keeps the last result of each test outside the gate.
 
-pub mod choice;
 pub mod label;
-pub mod record;
+pub mod results;
 pub mod run;
+pub mod selection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
 
-use self::choice::Choice;
-use self::label::{Label, Tier, Weight};
-use self::record::Record;
-use crate::lab::hardware::Hardware;
+use self::label::{TestLabel, TestTier, TestWeight};
+use self::results::TestResults;
+use self::selection::TestSelection;
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::LabHardware;
 use crate::lab::shell;
-use crate::lab::trouble::{Context, Result, Trouble};
 use crate::{guests, machines, scenario};
 
 /// A test of the list.
 #[derive(Clone, Debug)]
-pub struct Test {
+pub struct SuiteTest {
     /// Unique in the list.
     pub name: String,
     /// Its tier, areas and weight.
-    pub label: Label,
+    pub label: TestLabel,
     /// A command of the shell that fails if the test does. `suite.toml` lists the variables that it can use.
     pub command: String,
 }
 
-impl Test {
+impl SuiteTest {
     /// Its name for nextest, which reads the weight there (`tests/nextest.toml`).
     #[must_use]
-    pub fn weighed_name(&self) -> String {
+    pub fn name_with_weight(&self) -> String {
         format!("{}::{}", self.label.weight, self.name)
     }
 
     /// A test of the release tier that runs this one with a variable set.
-    fn variant(&self, suffix: &str, variable: &str, weight: Weight) -> Self {
+    fn variant(&self, suffix: &str, variable: &str, weight: TestWeight) -> Self {
         Self {
             name: format!("{}.{suffix}", self.name),
-            label: Label { tier: Tier::Release, weight, ..self.label.clone() },
+            label: TestLabel { tier: TestTier::Release, weight, ..self.label.clone() },
             command: format!("{variable} {}", self.command),
         }
     }
 
     /// The variant that fails at each time that a step names.
-    fn timed(&self, weight: Weight) -> Option<Self> {
-        (self.label.tier != Tier::Release).then(|| self.variant("timed", "PALISADE_TIMED=1", weight))
+    fn timed(&self, weight: TestWeight) -> Option<Self> {
+        (self.label.tier != TestTier::Release).then(|| self.variant("timed", "PALISADE_TIMED=1", weight))
     }
 }
 
@@ -58,22 +58,23 @@ impl Test {
 ///
 /// # Errors
 /// A test has no label or a wrong one, or two tests have the same name.
-pub fn list() -> Result<Vec<Test>> {
+pub fn list() -> Result<Vec<SuiteTest>> {
     let mut tests = commands(&Path::new(env!("CARGO_MANIFEST_DIR")).join("suite.toml"))?;
     for folder in [scenario::folder(), machines::folder()] {
-        for name in scenario::names(&folder)? {
+        for name in scenario::list_names(&folder)? {
             tests.extend(scenario_and_variants(&folder, name)?);
         }
     }
     for (name, label) in guests::checks::labels() {
-        let test = Test { name: format!("guests.{name}"), label, command: format!("$LAB guests {name}") };
-        tests.extend(test.timed(Weight::Alone));
+        let test =
+            SuiteTest { name: format!("guests.{name}"), label, command: format!("$LAB guests {name}") };
+        tests.extend(test.timed(TestWeight::Alone));
         tests.push(test);
     }
     tests.sort_by(|one, other| one.name.cmp(&other.name));
     let mut names = BTreeSet::new();
     if let Some(twice) = tests.iter().find(|test| !names.insert(&test.name)) {
-        return Err(Trouble::new(format!("two tests have the name {}. Rename one", twice.name)));
+        return Err(LabError::new(format!("two tests have the name {}. Rename one", twice.name)));
     }
     Ok(tests)
 }
@@ -82,40 +83,40 @@ pub fn list() -> Result<Vec<Test>> {
 ///
 /// # Errors
 /// The list or the record cannot be read, or a name is not that of a test.
-pub fn chosen(choice: &Choice) -> Result<Vec<Test>> {
+pub fn selected_tests(choice: &TestSelection) -> Result<Vec<SuiteTest>> {
     // The gate also runs in a folder that git does not know.
-    let commits = if choice.due { record::commits()? } else { Vec::new() };
-    let processors = std::thread::available_parallelism().during("the number of processors")?;
+    let commits = if choice.due { results::commits()? } else { Vec::new() };
+    let processors = std::thread::available_parallelism().context("the number of processors")?;
     let processors = u32::try_from(processors.get()).unwrap_or(u32::MAX);
-    choice.take(list()?, &Record::read(&Record::path())?, &commits, processors)
+    choice.select(list()?, &TestResults::read(&TestResults::path())?, &commits, processors)
 }
 
-fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<Test>> {
+fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<SuiteTest>> {
     let path = folder.join(&name).join("hardware.toml");
-    let hardware = Hardware::read(&path)?;
+    let hardware = LabHardware::read(&path)?;
     let Some(mut label) = hardware.test.clone() else {
-        return Err(Trouble::new(format!(
+        return Err(LabError::new(format!(
             "{}: the scenario has no label. Begin the file with a line such as: test = {{ areas = [\"fencing\"] }}",
             path.display()
         )));
     };
     if hardware.systemd.is_some() {
-        label.prepare.push(format!("$LAB images {name}"));
+        label.prepare_commands.push(format!("$LAB images {name}"));
     }
-    for release in hardware.agent.values() {
+    for release in hardware.agent_release_by_host.values() {
         let script = if hardware.systemd.is_some() { "previous-packages" } else { "previous" };
-        label.prepare.push(format!("sh tests/{script}.sh {release}"));
+        label.prepare_commands.push(format!("sh tests/{script}.sh {release}"));
     }
     // A library gives a host its wrong clock, and the agent of a release is static.
-    let lab = if hardware.clock.is_empty() { "$LAB" } else { "$TARGET/debug/lab" };
-    let test = Test { command: format!("{lab} play {name}"), name, label };
+    let lab = if hardware.clock_offsets.is_empty() { "$LAB" } else { "$TARGET/debug/lab" };
+    let test = SuiteTest { command: format!("{lab} play {name}"), name, label };
     let mut tests = Vec::new();
-    if hardware.clock.is_empty() {
-        tests.extend(test.timed(Weight::Heavy));
+    if hardware.clock_offsets.is_empty() {
+        tests.extend(test.timed(TestWeight::Heavy));
     }
     if test.name.starts_with("copy-") {
         let mut variant = test.variant("postgres-17", "PG=17", test.label.weight);
-        variant.label.prepare.push("sh tests/postgres.sh".to_owned());
+        variant.label.prepare_commands.push("sh tests/postgres.sh".to_owned());
         tests.push(variant);
     }
     tests.push(test);
@@ -126,23 +127,23 @@ fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<Test>> {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
-    test: Label,
+    test: TestLabel,
     run: String,
     #[serde(default)]
     pieces: Vec<toml::Value>,
 }
 
-fn commands(path: &Path) -> Result<Vec<Test>> {
-    let entries: BTreeMap<String, Entry> = toml::from_str(&shell::read(path)?).during(path.display())?;
+fn commands(path: &Path) -> Result<Vec<SuiteTest>> {
+    let entries: BTreeMap<String, Entry> = toml::from_str(&shell::read(path)?).context(path.display())?;
     let mut tests = Vec::new();
     for (name, Entry { test: label, run, pieces }) in entries {
         for piece in &pieces {
             let piece = piece.as_str().map_or_else(|| piece.to_string(), str::to_owned);
             let command = format!("PIECE={piece}; {run}");
-            tests.push(Test { name: format!("{name}.{piece}"), label: label.clone(), command });
+            tests.push(SuiteTest { name: format!("{name}.{piece}"), label: label.clone(), command });
         }
         if pieces.is_empty() {
-            tests.push(Test { name, label, command: run });
+            tests.push(SuiteTest { name, label, command: run });
         }
     }
     Ok(tests)
@@ -152,18 +153,18 @@ fn commands(path: &Path) -> Result<Vec<Test>> {
 mod tests {
     use clap::ValueEnum as _;
 
-    use super::label::Area;
+    use super::label::ProductArea;
     use super::*;
 
     #[test]
     fn every_scenario_is_listed_and_every_area_has_a_test() {
         let tests = list().unwrap();
         for folder in [scenario::folder(), machines::folder()] {
-            for name in scenario::names(&folder).unwrap() {
+            for name in scenario::list_names(&folder).unwrap() {
                 assert!(tests.iter().any(|test| test.name == name), "{name}");
             }
         }
-        for area in Area::value_variants() {
+        for area in ProductArea::value_variants() {
             assert!(tests.iter().any(|test| test.label.areas.contains(area)), "{area:?}");
         }
         let without_area: Vec<_> = tests.iter().filter(|test| test.label.areas.is_empty()).collect();
@@ -173,10 +174,10 @@ mod tests {
     /// Most of them are played only outside the gate.
     #[test]
     fn the_steps_of_every_scenario_are_in_the_language() {
-        for folder in [scenario::folder(), machines::folder(), guests::scripts()] {
-            for name in scenario::names(&folder).unwrap() {
+        for folder in [scenario::folder(), machines::folder(), guests::scripts_dir()] {
+            for name in scenario::list_names(&folder).unwrap() {
                 let steps = shell::read(&folder.join(&name).join("steps")).unwrap();
-                scenario::parse::parse(&steps).during(name).unwrap();
+                scenario::parse::parse(&steps).context(name).unwrap();
             }
         }
     }

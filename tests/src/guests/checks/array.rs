@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::expect;
-use crate::guests::{Lio, Lun, Rack};
-use crate::lab::trouble::{Context, Result};
+use super::ensure;
+use crate::guests::{LioArray, Lun, Rack};
+use crate::lab::error::{Context, Result};
 
 const LUNS: [Lun; 2] =
     [Lun { serial: "a0000000000000000000000000000001" }, Lun { serial: "b0000000000000000000000000000002" }];
@@ -21,24 +21,26 @@ const SUITES: [(&str, &str); 7] = [
 const SUITE_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
-    let mut array = Lio::start(rack, "array", &LUNS)?;
+    let mut array = LioArray::start(rack, "array", &LUNS)?;
     for (number, lun) in LUNS.iter().enumerate() {
         let page = rack
             .run("iscsi-inq", &["-e", "1", "-c", "128", &array.url(number)])
-            .during("iscsi-inq (package libiscsi-bin)")?;
-        expect(page.contains(lun.serial), || format!("LUN {number} has another serial number: {page}"))?;
+            .context("iscsi-inq (package libiscsi-bin)")?;
+        ensure(page.contains(lun.serial), || format!("LUN {number} has another serial number: {page}"))?;
     }
     for (suite, tests) in SUITES {
         // --dataloss: to write to the disk is allowed; nobody's data is on it.
         let arguments = ["--dataloss", "--test", &format!("SCSI.{suite}"), &array.url(0)];
-        let done = rack.call_within(SUITE_LIMIT, "iscsi-test-cu", &arguments)?;
+        let done = rack.try_run_within(SUITE_LIMIT, "iscsi-test-cu", &arguments)?;
         let row = done.text.lines().find(|line| line.trim().starts_with("tests")).unwrap_or_default();
         let words: Vec<&str> = row.split_whitespace().collect();
         // Total, run, passed, failed.
         let all_passed = words.get(1..5) == Some(&[tests, tests, tests, "0"]);
         let skipped = done.text.contains("Skipping");
-        expect(done.code == Some(0) && all_passed && !skipped, || format!("{suite}: {}", done.text.trim()))?;
+        ensure(done.exit_code == Some(0) && all_passed && !skipped, || {
+            format!("{suite}: {}", done.text.trim())
+        })?;
     }
     let left = array.reservations(0)?;
-    expect(left.contains("No SPC-3 Reservation holder"), || format!("the tests left a reservation: {left}"))
+    ensure(left.contains("No SPC-3 Reservation holder"), || format!("the tests left a reservation: {left}"))
 }

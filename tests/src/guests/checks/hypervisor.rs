@@ -3,11 +3,11 @@
 use std::fs::File;
 use std::time::Duration;
 
-use super::expect;
-use super::pair::{Load, Pair};
-use crate::guests::{Guest, Hardware, Rack, scripts};
+use super::ensure;
+use super::host_pair::{HostPair, PairWorkload};
+use crate::guests::{GuestHardware, QemuGuest, Rack, scripts_dir};
+use crate::lab::error::{Context, LabError, Result};
 use crate::lab::shell;
-use crate::lab::trouble::{Context, Result, Trouble};
 use crate::machines;
 
 const PACKAGES: [&str; 18] = [
@@ -34,46 +34,46 @@ const SHARED_PACKAGES: [&str; 3] = ["nfs-kernel-server", "open-iscsi", "multipat
 /// Of the disk with the volume group.
 const BYTES: u64 = 4 << 30;
 /// libvirt starts an emulator on an emulated processor.
-pub(super) const LIMIT: Duration = Duration::from_secs(400);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// On an emulated processor, systemd takes seconds to restart an agent.
-pub(super) const TIMING: &str =
+pub(super) const TIMING_CONFIG: &str =
     "[timing]\nsuspect = \"9s\"\nrestart_hold = \"20s\"\ngrace = \"20s\"\njoin_timeout = \"30s\"\n";
 
 /// On an emulated processor, the start of a guest can take more than the default of 30 s.
-pub(super) const ALLOW_SLOW_STARTS: &str = "sed -i '/^..workload..$/a start_timeout = \"5min\"' /os/etc/palisade/cluster.toml && palisade push --yes";
-pub(super) const RUNS: &str = "virsh -q domstate shop | grep -q running";
-pub(super) const PROCESS: &str = "cat /os/run/libvirt/qemu/shop.pid";
-pub(super) const NOTHING_DENIED: &str =
+pub(super) const ALLOW_SLOW_STARTS_COMMAND: &str = "sed -i '/^..workload..$/a start_timeout = \"5min\"' /os/etc/palisade/cluster.toml && palisade push --yes";
+pub(super) const GUEST_RUNS_COMMAND: &str = "virsh -q domstate shop | grep -q running";
+pub(super) const GUEST_PID_COMMAND: &str = "cat /os/run/libvirt/qemu/shop.pid";
+pub(super) const NO_DENIALS_COMMAND: &str =
     "! journalctl -q _TRANSPORT=kernel _TRANSPORT=audit | grep 'apparmor=.DENIED'";
 
 /// Runs a command that may take minutes.
-pub(super) fn run(pair: &mut Pair<'_>, host: usize, command: &str) -> Result<String> {
-    let done = pair.guest(host)?.call_within(LIMIT, command)?;
-    if done.code == Some(0) {
+pub(super) fn run(pair: &mut HostPair<'_>, host: usize, command: &str) -> Result<String> {
+    let done = pair.guest(host)?.try_run_within(TIMEOUT, command)?;
+    if done.exit_code == Some(0) {
         return Ok(done.text);
     }
-    Err(pair.with_story(&Trouble::new(format!("`{command}` has failed: {}", done.text))))
+    Err(pair.with_diagnostics(&LabError::new(format!("`{command}` has failed: {}", done.text))))
 }
 
 /// Gives a host a disk with Debian, and an empty one.
-pub(super) fn make_disks(rack: &Rack, host: &str, load: Load) -> Result<()> {
-    let more: &[&str] = if matches!(load, Load::SharedGuest(_)) { &SHARED_PACKAGES } else { &[] };
+pub(super) fn make_disks(rack: &Rack, host: &str, load: PairWorkload) -> Result<()> {
+    let more: &[&str] = if matches!(load, PairWorkload::SharedGuest(_)) { &SHARED_PACKAGES } else { &[] };
     let (debian, [own, data]) = (
-        machines::disk(&[&PACKAGES, more].concat())?,
+        machines::ensure_guest_disk(&[&PACKAGES, more].concat())?,
         ["own", "data"].map(|disk| rack.dir().join(format!("{disk}-{host}"))),
     );
     shell::run("cp", &["--sparse=always", &debian.display().to_string(), &own.display().to_string()])?;
-    File::create(&data).and_then(|file| file.set_len(BYTES)).during(data.display())
+    File::create(&data).and_then(|file| file.set_len(BYTES)).context(data.display())
 }
 
 /// Makes the disks of these hosts, their key for ssh, and the guest.
-pub(super) fn prepare(rack: &Rack, hosts: &[&str], load: Load) -> Result<()> {
-    let source = scripts().join("hypervisor/sector.s").display().to_string();
+pub(super) fn prepare(rack: &Rack, hosts: &[&str], load: PairWorkload) -> Result<()> {
+    let source = scripts_dir().join("hypervisor/sector.s").display().to_string();
     let path = |name: &str| rack.dir().join(name).display().to_string();
     hosts.iter().try_for_each(|host| make_disks(rack, host, load))?;
     shell::run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", &path("id")])?;
-    let pause = if load == Load::Guests { "PAUSE=10" } else { "PAUSE=1" };
+    let pause = if load == PairWorkload::ManyGuests { "PAUSE=10" } else { "PAUSE=1" };
     shell::run("as", &["--32", "--defsym", pause, "-o", &path("sector.o"), &source])?;
     shell::run(
         "ld",
@@ -94,42 +94,50 @@ pub(super) fn prepare(rack: &Rack, hosts: &[&str], load: Load) -> Result<()> {
     .map(drop)
 }
 
-pub(super) fn equip(rack: &Rack, hardware: &mut Hardware, id: usize, load: Load) -> Result<()> {
+pub(super) fn add_to_hardware(
+    rack: &Rack,
+    hardware: &mut GuestHardware,
+    id: usize,
+    load: PairWorkload,
+) -> Result<()> {
     hardware.memory_mib = 2048;
-    hardware.kernel.push_str(" net.ifnames=0");
-    if load == Load::Guests {
-        hardware.kernel.push_str(" apparmor=0");
+    hardware.kernel_arguments.push_str(" net.ifnames=0");
+    if load == PairWorkload::ManyGuests {
+        hardware.kernel_arguments.push_str(" apparmor=0");
     }
-    if let Load::SharedGuest(script) = load {
-        hardware.storage_lans(id).files.copy(&scripts().join("shared").join(script), "/opt/storage")?;
+    if let PairWorkload::SharedGuest(script) = load {
+        hardware
+            .add_storage_lans(id)
+            .files
+            .add_file(&scripts_dir().join("shared").join(script), "/opt/storage")?;
     }
     let files = &mut hardware.files;
-    files.copy(&machines::package("palisade")?, "/opt/palisade.deb")?;
+    files.add_file(&machines::newest_package("palisade")?, "/opt/palisade.deb")?;
     for script in ["host", "define", "records"] {
-        files.copy(&scripts().join("hypervisor").join(script), &format!("/opt/{script}"))?;
+        files.add_file(&scripts_dir().join("hypervisor").join(script), &format!("/opt/{script}"))?;
     }
     for made in ["id", "id.pub", "sector"] {
         let path = rack.dir().join(made);
-        files.write(&format!("/opt/{made}"), &std::fs::read(&path).during(path.display())?, 0o600)?;
+        files.add_content(&format!("/opt/{made}"), &std::fs::read(&path).context(path.display())?, 0o600)?;
     }
-    files.copy(&scripts().join("debian"), "/opt/debian").map(drop)
+    files.add_file(&scripts_dir().join("debian"), "/opt/debian").map(drop)
 }
 
 /// Returns before the host is ready, so that two hosts boot side by side.
-pub(super) fn boot(guest: &mut Guest) -> Result<()> {
+pub(super) fn boot(guest: &mut QemuGuest) -> Result<()> {
     guest.run("modprobe dm-mod && mkdir /os && mount /dev/vdb /os")?;
     guest.run("(host >/tmp/host.log 2>&1; echo $? >/tmp/host.status) &").map(drop)
 }
 
 /// Returns when systemd begins.
-pub(super) fn await_systemd(guest: &mut Guest) -> Result<()> {
-    guest.wait_for(LIMIT, "test -s /tmp/host.status")?;
-    let booted = guest.call("cat /tmp/host.log; exit $(cat /tmp/host.status)")?;
-    expect(booted.code == Some(0), || booted.text)
+pub(super) fn await_systemd(guest: &mut QemuGuest) -> Result<()> {
+    guest.wait_for(TIMEOUT, "test -s /tmp/host.status")?;
+    let booted = guest.try_run("cat /tmp/host.log; exit $(cat /tmp/host.status)")?;
+    ensure(booted.exit_code == Some(0), || booted.text)
 }
 
 /// Returns when systemd has started the agent.
-pub(super) fn await_boot(guest: &mut Guest) -> Result<()> {
+pub(super) fn await_boot(guest: &mut QemuGuest) -> Result<()> {
     await_systemd(guest)?;
-    guest.wait_for(LIMIT, "test -S /os/run/palisade/agent.sock || ! sleep 1")
+    guest.wait_for(TIMEOUT, "test -S /os/run/palisade/agent.sock || ! sleep 1")
 }

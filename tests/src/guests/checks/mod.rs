@@ -1,35 +1,35 @@
 //! What is shown with guests: `cargo lab guests NAME`.
 
-mod ailing;
 mod array;
 mod bmc;
 mod clock;
 mod drbd;
 mod feeder;
-mod files;
+mod hardware_faults;
+mod host_pair;
 mod hypervisor;
 mod initiators;
-mod itself;
 mod lun;
+mod nfs_server;
 mod nvme;
-mod pair;
 mod power;
 mod scsi;
+mod self_fence;
 mod shared;
 mod storage;
 mod watchdog;
 
-use super::{Kernel, Rack};
-use crate::lab::trouble::{Context, Result, Trouble};
-use crate::suite::label::Area::{self, Backups, Drbd, Fencing, Guests, Health, Workloads};
-use crate::suite::label::Label;
-use crate::suite::label::Tier::{self, Release, System};
-use crate::suite::label::Weight::{self, Alone, Heavy};
+use super::{GuestKernel, Rack};
+use crate::lab::error::{Context, LabError, Result};
+use crate::suite::label::ProductArea::{self, Backups, Drbd, Fencing, Guests, Health, Workloads};
+use crate::suite::label::TestLabel;
+use crate::suite::label::TestTier::{self, Release, System};
+use crate::suite::label::TestWeight::{self, Alone, Heavy};
 
 struct Check {
     name: &'static str,
     /// A whole cluster runs alone: beside another test, its three emulated machines would miss their heartbeats.
-    label: (Tier, &'static [Area], Weight),
+    label: (TestTier, &'static [ProductArea], TestWeight),
     shows: &'static str,
     run: fn(&Rack) -> Result<()>,
 }
@@ -39,7 +39,7 @@ const CHECKS: &[Check] = &[
         name: "storage-race",
         label: (System, &[Fencing], Alone),
         shows: "the disk's cut releases before a silent BMC answers; hosts that come back open their paths and clear their old keys",
-        run: storage::race,
+        run: storage::check_fence_race,
     },
     Check {
         name: "lun",
@@ -51,7 +51,7 @@ const CHECKS: &[Check] = &[
         name: "drbd",
         label: (System, &[Drbd], Heavy),
         shows: "the primary of a DRBD resource loses its power, or its disk, and the other host goes on with every acknowledged write",
-        run: drbd::once,
+        run: drbd::check_once,
     },
     Check {
         name: "nvme",
@@ -63,7 +63,7 @@ const CHECKS: &[Check] = &[
         name: "watchdog-bites",
         label: (System, &[Fencing], Heavy),
         shows: "an armed watchdog ends its host when the agent is killed or hangs, and when the kernel hangs",
-        run: watchdog::bites,
+        run: watchdog::check_expiry,
     },
     Check {
         name: "power",
@@ -75,13 +75,13 @@ const CHECKS: &[Check] = &[
         name: "watchdog",
         label: (System, &[Fencing], Heavy),
         shows: "the agent opens, feeds, hands over and stops the kernel's watchdogs, and refuses those that it could not stop",
-        run: watchdog::obeys,
+        run: watchdog::check_control,
     },
     Check {
         name: "feeder",
         label: (System, &[Fencing], Heavy),
         shows: "a watchdog with a short time-out bears the loss of its feeder, and that of its agent for 7.5 s, and bites before the bound",
-        run: feeder::once,
+        run: feeder::check_once,
     },
     Check {
         name: "initiators",
@@ -93,7 +93,7 @@ const CHECKS: &[Check] = &[
         name: "files",
         label: (System, &[Workloads], Heavy),
         shows: "resource agents serve files by NFS from a volume group, which need a kernel of their own",
-        run: files::check,
+        run: nfs_server::check,
     },
     Check {
         name: "bmc",
@@ -105,7 +105,7 @@ const CHECKS: &[Check] = &[
         name: "ailing-host",
         label: (System, &[Health], Heavy),
         shows: "without a setting, a host finds the faults of its BMC's sensors, an array, a bond, a bridge, paths, a pool, file systems and a drive",
-        run: ailing::check,
+        run: hardware_faults::check,
     },
     Check {
         name: "scsi",
@@ -129,31 +129,31 @@ const CHECKS: &[Check] = &[
         name: "feeder-rounds",
         label: (Release, &[Fencing], Alone),
         shows: "after an upgrade under the armed watchdog, the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
-        run: feeder::often,
+        run: feeder::check_repeatedly,
     },
     Check {
         name: "feeder-rounds-itco",
         label: (Release, &[Fencing], Alone),
         shows: "an Intel chipset with the driver iTCO_wdt bears an upgrade, and resets its host before the bound, 30 times",
-        run: feeder::often_with_itco,
+        run: feeder::check_repeatedly_with_itco,
     },
     Check {
         name: "storage-frozen",
         label: (Release, &[Fencing], Alone),
         shows: "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",
-        run: storage::frozen,
+        run: storage::check_frozen_host,
     },
     Check {
         name: "fences-itself",
         label: (Release, &[Fencing, Health], Alone),
         shows: "a host whose probe says that it must not go on reboots at once, says why on its console, and its workload runs elsewhere",
-        run: itself::check,
+        run: self_fence::check,
     },
     Check {
         name: "drbd-rounds",
         label: (Release, &[Drbd], Heavy),
         shows: "the hosts of a DRBD resource die, hang, part and return, 22 times, and no acknowledged write is lost",
-        run: drbd::often,
+        run: drbd::check_repeatedly,
     },
     Check {
         name: "drbd-disks",
@@ -165,13 +165,13 @@ const CHECKS: &[Check] = &[
         name: "drbd-keeper",
         label: (Release, &[Drbd], Heavy),
         shows: "a host that has allowed two primaries is lost and connects again, a refused standby tries again, and a keeper that hangs is killed",
-        run: drbd::keeper::check,
+        run: drbd::keeper_cleanup::check,
     },
     Check {
         name: "drbd-scrub",
         label: (Release, &[Drbd], Heavy),
         shows: "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
-        run: drbd::scrub,
+        run: drbd::check_scrub,
     },
     Check {
         name: "drbd-guest",
@@ -183,19 +183,19 @@ const CHECKS: &[Check] = &[
         name: "drbd-guest-disks",
         label: (Release, &[Drbd, Guests], Heavy),
         shows: "a copied guest's disk grows, it gets another one, and it is handed back with every acknowledged write",
-        run: drbd::guest::with_other_disks,
+        run: drbd::guest::check_with_other_disks,
     },
     Check {
         name: "drbd-second-day",
         label: (Release, &[Drbd, Guests, Backups], Heavy),
         shows: "on hosts as Debian installs them, a copied guest is backed up, gets a new second host, loses the first one, and is restored in place",
-        run: drbd::second_day::check,
+        run: drbd::host_replacement::check,
     },
     Check {
         name: "drbd-rebuilt",
         label: (Release, &[Drbd, Guests, Backups], Heavy),
         shows: "both hosts of a copied guest are lost, and one command restores the guest on two new ones",
-        run: drbd::second_day::on_rebuilt_cluster,
+        run: drbd::host_replacement::check_on_rebuilt_cluster,
     },
     migrations::<1>("drbd-migrations.1"),
     migrations::<2>("drbd-migrations.2"),
@@ -205,7 +205,7 @@ const CHECKS: &[Check] = &[
         name: "drbd-adding",
         label: (Release, &[Drbd, Guests], Heavy),
         shows: "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
-        run: drbd::adding::check,
+        run: drbd::guest_add::check,
     },
     Check {
         name: "drbd-how-to",
@@ -217,25 +217,25 @@ const CHECKS: &[Check] = &[
         name: "drbd-three",
         label: (Release, &[Drbd, Guests], Alone),
         shows: "three guests on DRBD lose their host together, and go on with their acknowledged writes",
-        run: drbd::three::check,
+        run: drbd::three_guests::check,
     },
     Check {
         name: "nfs-guest",
         label: (Release, &[Guests], Alone),
         shows: "a guest on NFS 4 outlives a path and a restart of the server, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
-        run: shared::nfs,
+        run: shared::check_nfs,
     },
     Check {
         name: "iscsi-guest",
         label: (Release, &[Guests], Alone),
         shows: "a guest on an iSCSI LUN outlives a path and a restart of the target, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
-        run: shared::iscsi,
+        run: shared::check_iscsi,
     },
     Check {
         name: "drbd-many",
         label: (Release, &[Drbd], Alone),
         shows: "benchmark: memory and takeovers with 64 DRBD resources, against one",
-        run: drbd::many::measure,
+        run: drbd::many_resources::measure,
     },
     Check {
         name: "drbd-speed",
@@ -250,18 +250,18 @@ const fn migrations<const SEED: u64>(name: &'static str) -> Check {
         name,
         label: (Release, &[Drbd, Guests], Heavy),
         shows: "a host, an agent or the link fails at a random moment of a migration on DRBD, ten times: the guest runs at the end, and no acknowledged write is lost",
-        run: drbd::guest::with_faults::<SEED>,
+        run: drbd::guest::check_with_faults::<SEED>,
     }
 }
 
 /// The name and the label of each check.
-pub fn labels() -> impl Iterator<Item = (&'static str, Label)> {
+pub fn labels() -> impl Iterator<Item = (&'static str, TestLabel)> {
     CHECKS.iter().map(|&Check { name, label: (tier, areas, weight), .. }| {
         let mut prepare = vec!["$LAB images --guests".to_owned()];
         if name.starts_with("feeder-rounds") {
             prepare.push("sh tests/previous.sh previous".to_owned());
         }
-        (name, Label { tier, areas: areas.to_vec(), weight, prepare })
+        (name, TestLabel { tier, areas: areas.to_vec(), weight, prepare_commands: prepare })
     })
 }
 
@@ -273,9 +273,9 @@ pub fn run(names: &[String]) -> Result<()> {
     for name in names {
         let Some(check) = CHECKS.iter().find(|check| check.name == name) else {
             let known: Vec<&str> = CHECKS.iter().map(|check| check.name).collect();
-            return Err(Trouble::new(format!("no check {name}; there are: {}", known.join(", "))));
+            return Err(LabError::new(format!("no check {name}; there are: {}", known.join(", "))));
         };
-        (check.run)(&Rack::new()?).during(name)?;
+        (check.run)(&Rack::new()?).context(name)?;
         println!("PASS {name}: {}", check.shows);
     }
     Ok(())
@@ -286,11 +286,13 @@ pub fn run(names: &[String]) -> Result<()> {
 /// # Errors
 /// An image cannot be built.
 pub fn prepare() -> Result<()> {
-    [Kernel::Stable, Kernel::Backport].into_iter().try_for_each(|kernel| Rack::image(kernel).map(drop))?;
-    crate::machines::disk(&files::PACKAGES).map(drop)
+    [GuestKernel::Stable, GuestKernel::Backport]
+        .into_iter()
+        .try_for_each(|kernel| Rack::ensure_image(kernel).map(drop))?;
+    crate::machines::ensure_guest_disk(&nfs_server::PACKAGES).map(drop)
 }
 
 /// What a check says when it does not hold.
-fn expect(holds: bool, otherwise: impl FnOnce() -> String) -> Result<()> {
-    if holds { Ok(()) } else { Err(Trouble::new(otherwise())) }
+fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<()> {
+    if holds { Ok(()) } else { Err(LabError::new(otherwise())) }
 }

@@ -4,18 +4,22 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::expect;
-use crate::guests::{Guest, Hardware, Kernel, Nvmet, Rack, Space, built};
-use crate::lab::shell::Finished;
-use crate::lab::trouble::{Context, Result};
+use super::ensure;
+use crate::guests::{GuestHardware, GuestKernel, NvmetArray, NvmetNamespace, QemuGuest, Rack, binaries};
+use crate::lab::error::{Context, Result};
+use crate::lab::shell::CommandOutput;
 
-const DISK: Space = Space { wwid: "uuid.5a6b0001-0000-4000-8000-00000000000a", reserves: true };
+const DISK: NvmetNamespace =
+    NvmetNamespace { wwid: "uuid.5a6b0001-0000-4000-8000-00000000000a", has_reservations: true };
 /// Known by an NGUID, and by no UUID.
-const OTHER: Space = Space { wwid: "eui.5a6b000400000000000000000000000d", reserves: true };
+const OTHER: NvmetNamespace =
+    NvmetNamespace { wwid: "eui.5a6b000400000000000000000000000d", has_reservations: true };
 /// Serves no reservations, beside two that do.
-const PLAIN: Space = Space { wwid: "uuid.5a6b0002-0000-4000-8000-00000000000b", reserves: false };
+const PLAIN: NvmetNamespace =
+    NvmetNamespace { wwid: "uuid.5a6b0002-0000-4000-8000-00000000000b", has_reservations: false };
 /// Of an array whose controllers do none at all.
-const OLD: Space = Space { wwid: "uuid.5a6b0003-0000-4000-8000-00000000000c", reserves: false };
+const OLD: NvmetNamespace =
+    NvmetNamespace { wwid: "uuid.5a6b0003-0000-4000-8000-00000000000c", has_reservations: false };
 /// Of the hosts, as `/etc/nvme/hostid` has them.
 const IDENTIFIERS: [&str; 3] = [
     "11111111-2222-4333-8444-555555555501",
@@ -26,8 +30,8 @@ const IDENTIFIERS: [&str; 3] = [
 const SOON: Duration = Duration::from_secs(20);
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
-    let program = built::plain_example(rack, "reservations")?;
-    let array = Nvmet::start(rack, "array", Kernel::Backport, &[DISK, PLAIN, OTHER])?;
+    let program = binaries::build_example(rack, "reservations")?;
+    let array = NvmetArray::start(rack, "array", GuestKernel::Backport, &[DISK, PLAIN, OTHER])?;
     let [a, b, c] = IDENTIFIERS;
     let mut first = host(rack, "first", &program)?;
     let mut second = host(rack, "second", &program)?;
@@ -53,10 +57,10 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
 }
 
 /// Both register; who has not may not write; one of two paths may go.
-fn registered_and_read_back(first: &mut Guest, second: &mut Guest) -> Result<()> {
+fn registered_and_read_back(first: &mut QemuGuest, second: &mut QemuGuest) -> Result<()> {
     for (host, number) in [(&mut *first, 0), (&mut *second, 1)] {
         let wwid = host.run("cat /sys/block/nvme0n1/wwid")?;
-        expect(wwid.trim() == DISK.wwid, || format!("/dev/nvme0n1 is {wwid}, want {}", DISK.wwid))?;
+        ensure(wwid.trim() == DISK.wwid, || format!("/dev/nvme0n1 is {wwid}, want {}", DISK.wwid))?;
         lives(host, DISK, number, 1)?;
     }
     says(second, "prove 0", "failed: uuid.5a6b0001-0000-4000-8000-00000000000a is not reserved")?;
@@ -74,7 +78,7 @@ fn registered_and_read_back(first: &mut Guest, second: &mut Guest) -> Result<()>
 }
 
 /// The first one is frozen while it writes, and loses its key; what it sends once it goes on changes nothing.
-fn cut_in_the_middle_of_its_writes(first: &mut Guest, second: &mut Guest) -> Result<()> {
+fn cut_in_the_middle_of_its_writes(first: &mut QemuGuest, second: &mut QemuGuest) -> Result<()> {
     first.run(&format!(
         "(while {WRITE}; do echo >>/tmp/written; done; echo $? >/tmp/ended) >/tmp/writer 2>&1 &"
     ))?;
@@ -90,14 +94,18 @@ fn cut_in_the_middle_of_its_writes(first: &mut Guest, second: &mut Guest) -> Res
     first.wait_for(SOON, "test -e /tmp/ended")?;
     let words = first.run("cat /tmp/writer")?;
     // EBADE, which is what Linux makes of a reservation conflict.
-    expect(words.contains("Invalid exchange"), || format!("it ended in another way: {words}"))?;
+    ensure(words.contains("Invalid exchange"), || format!("it ended in another way: {words}"))?;
     writes(first, false, "a cut host could write")?;
-    second.run(UNCHANGED).during("the cut host wrote over its successor's data")?;
+    second.run(UNCHANGED).context("the cut host wrote over its successor's data")?;
     says(first, "read 0", "reads off")
 }
 
 /// The next lives register keys of their own; a key of any life that is left, wherever, is no off.
-fn opened_again_and_one_key_left(first: &mut Guest, second: &mut Guest, third: &mut Guest) -> Result<()> {
+fn opened_again_and_one_key_left(
+    first: &mut QemuGuest,
+    second: &mut QemuGuest,
+    third: &mut QemuGuest,
+) -> Result<()> {
     lives(first, DISK, 0, 2)?;
     says(first, "on", "acknowledged")?;
     writes(first, true, "a host that was opened again could not write")?;
@@ -120,7 +128,7 @@ fn opened_again_and_one_key_left(first: &mut Guest, second: &mut Guest, third: &
 
 /// Two machines with one Host Identifier are one to the disk: the second one is refused while the first one is registered; and what
 /// it makes of the first one, once that is cut, is never read off.
-fn cloned(first: &mut Guest, second: &mut Guest, third: &mut Guest) -> Result<()> {
+fn cloned(first: &mut QemuGuest, second: &mut QemuGuest, third: &mut QemuGuest) -> Result<()> {
     lives(third, DISK, 2, 1)?;
     says(
         third,
@@ -147,7 +155,7 @@ fn cloned(first: &mut Guest, second: &mut Guest, third: &mut Guest) -> Result<()
 }
 
 /// With the rights that the agent's unit has (`systemd/palisade.service`), SCSI commands pass and NVMe commands do not.
-fn told_what_right_it_lacks(host: &mut Guest) -> Result<()> {
+fn told_what_right_it_lacks(host: &mut QemuGuest) -> Result<()> {
     for (rights, want) in [
         (
             "-all,+dac_override,+sys_rawio",
@@ -159,24 +167,24 @@ fn told_what_right_it_lacks(host: &mut Guest) -> Result<()> {
             "echo prove 0 | /opt/setpriv --bounding-set={rights} /opt/reservations {} 1 1",
             DISK.wwid
         ))?;
-        expect(said.starts_with(want), || format!("with {rights} it said {said:?}, want {want:?}"))?;
+        ensure(said.starts_with(want), || format!("with {rights} it said {said:?}, want {want:?}"))?;
     }
     Ok(())
 }
 
-fn refused_where_none_are_done(rack: &Rack, host: &mut Guest) -> Result<()> {
+fn refused_where_none_are_done(rack: &Rack, host: &mut QemuGuest) -> Result<()> {
     lives(host, PLAIN, 2, 1)?;
     says(
         host,
         "on",
         "failed: refused: /dev/nvme0n2: Identify Namespace: the namespace does not support reservations (RESCAP)",
     )?;
-    let old = Nvmet::start(rack, "old", Kernel::Stable, &[OLD])?;
+    let old = NvmetArray::start(rack, "old", GuestKernel::Stable, &[OLD])?;
     old.connect(host, IDENTIFIERS[2], 1)?;
     lives(host, OLD, 2, 1)?;
     let said = say(host, "prove 1")?;
     let want = "Identify Controller: the controller does not support reservations (ONCS)";
-    expect(said.contains(want), || format!("of Linux 6.1's target: {said}"))
+    ensure(said.contains(want), || format!("of Linux 6.1's target: {said}"))
 }
 
 /// One block past the page cache; busybox's own `dd` cannot.
@@ -185,16 +193,16 @@ const WRITE: &str = "dd if=/dev/zero of=/dev/nvme0n1 bs=4096 count=1 oflag=direc
 const UNCHANGED: &str =
     "dd if=/dev/nvme0n1 of=/tmp/block bs=4096 count=1 iflag=direct && cmp -n 4096 /bin/busybox /tmp/block";
 
-fn host(rack: &Rack, name: &str, program: &Path) -> Result<Guest> {
-    let mut hardware = Hardware::default();
-    hardware.reaches_rack();
-    hardware.files.program(program, "/opt/reservations")?;
+fn host(rack: &Rack, name: &str, program: &Path) -> Result<QemuGuest> {
+    let mut hardware = GuestHardware::default();
+    hardware.add_rack_network();
+    hardware.files.add_program(program, "/opt/reservations")?;
     for program in ["/usr/sbin/nvme", "/bin/dd", "/usr/bin/cmp", "/usr/bin/setpriv"] {
         let name = Path::new(program).file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let added = hardware.files.program(Path::new(program), &format!("/opt/{name}"));
-        added.during("`sh tests/setup.sh` installs what is missing")?;
+        let added = hardware.files.add_program(Path::new(program), &format!("/opt/{name}"));
+        added.context("`sh tests/setup.sh` installs what is missing")?;
     }
-    let mut guest = Guest::start(rack, name, hardware)?;
+    let mut guest = QemuGuest::start(rack, name, hardware)?;
     guest.run(
         "for driver in virtio_pci virtio_net nvme-tcp; do modprobe $driver || exit 1; done; \
          ip addr add 10.0.2.15/24 dev eth0 && ip link set eth0 up && mkfifo /tmp/orders",
@@ -203,7 +211,7 @@ fn host(rack: &Rack, name: &str, program: &Path) -> Result<Guest> {
 }
 
 /// Begins a life of a host, and ends the one before.
-fn lives(guest: &mut Guest, disk: Space, host: u8, life: u8) -> Result<()> {
+fn lives(guest: &mut QemuGuest, disk: NvmetNamespace, host: u8, life: u8) -> Result<()> {
     guest.run(&format!(
         "[ ! -e /tmp/pid ] || kill $(cat /tmp/pid); : >/tmp/words; \
          reservations {} {host} {life} <>/tmp/orders >>/tmp/words 2>&1 & echo $! >/tmp/pid",
@@ -213,29 +221,29 @@ fn lives(guest: &mut Guest, disk: Space, host: u8, life: u8) -> Result<()> {
 }
 
 /// Gives the life that lives an order, and waits for its answer.
-fn say(guest: &mut Guest, order: &str) -> Result<String> {
-    let before: usize = guest.run("wc -l </tmp/words")?.trim().parse().during("a number of lines")?;
+fn say(guest: &mut QemuGuest, order: &str) -> Result<String> {
+    let before: usize = guest.run("wc -l </tmp/words")?.trim().parse().context("a number of lines")?;
     guest.run(&format!("echo {order} >/tmp/orders"))?;
     guest.wait_for(SOON, &format!("[ $(wc -l </tmp/words) -gt {before} ]"))?;
     Ok(guest.run("tail -n 1 /tmp/words")?.trim().to_owned())
 }
 
-fn says(guest: &mut Guest, order: &str, want: &str) -> Result<()> {
+fn says(guest: &mut QemuGuest, order: &str, want: &str) -> Result<()> {
     let said = say(guest, order)?;
-    expect(said.starts_with(want), || format!("to `{order}` it said {said:?}, want {want:?}"))
+    ensure(said.starts_with(want), || format!("to `{order}` it said {said:?}, want {want:?}"))
 }
 
-fn key(guest: &mut Guest, host: u8, life: u8) -> Result<String> {
+fn key(guest: &mut QemuGuest, host: u8, life: u8) -> Result<String> {
     say(guest, &format!("key {host} {life}"))
 }
 
-fn writes(guest: &mut Guest, may: bool, otherwise: &str) -> Result<()> {
-    let done: Finished = guest.call(WRITE)?;
-    expect((done.code == Some(0)) == may, || format!("{otherwise}: {}", done.text.trim()))
+fn writes(guest: &mut QemuGuest, may: bool, otherwise: &str) -> Result<()> {
+    let done: CommandOutput = guest.try_run(WRITE)?;
+    ensure((done.exit_code == Some(0)) == may, || format!("{otherwise}: {}", done.text.trim()))
 }
 
 /// What `nvme` reads: write exclusive for registrants, and these are registered and nobody else.
-fn report(guest: &mut Guest, registered: &[(&str, &str)]) -> Result<()> {
+fn report(guest: &mut QemuGuest, registered: &[(&str, &str)]) -> Result<()> {
     let text = guest.run("nvme resv-report --eds /dev/nvme0n1")?;
     let number = |name: &str| {
         let line = text.lines().find(|line| line.starts_with(name));
@@ -247,5 +255,5 @@ fn report(guest: &mut Guest, registered: &[(&str, &str)]) -> Result<()> {
         let key = key.trim_start_matches("0x").trim_start_matches('0');
         text.contains(&format!("rkey       : {key}")) && text.contains(&host.replace('-', ""))
     });
-    expect(counted && named, || format!("want {registered:?} in {text}"))
+    ensure(counted && named, || format!("want {registered:?} in {text}"))
 }

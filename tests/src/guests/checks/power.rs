@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::expect;
-use super::storage::SOON;
+use super::ensure;
+use super::storage::STEP_TIMEOUT;
 use crate::guests::Rack;
-use crate::guests::cluster::{Cluster, Plan};
-use crate::lab::trouble::{Context, Result};
+use crate::guests::cluster::{GuestCluster, GuestClusterOptions};
+use crate::lab::error::{Context, Result};
 
 /// As `[watchdog]` has it by default.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -17,8 +17,11 @@ const FIND_AGENT: &str =
     "grep -lx palisade-agent /proc/[0-9]*/comm | cut -d/ -f3 >/tmp/agent; test -s /tmp/agent";
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
-    let mut cluster = Cluster::start(rack, Plan { watchdog: true, ..Plan::default() })?;
-    cluster.wait("a", SOON, RUNS)?;
+    let mut cluster = GuestCluster::start(
+        rack,
+        GuestClusterOptions { has_watchdog: true, ..GuestClusterOptions::default() },
+    )?;
+    cluster.wait_for("a", STEP_TIMEOUT, RUNS)?;
 
     // Cut off, it still has its power: its watchdog bites before anybody takes over. Its agent hangs, because it would
     // otherwise kill the workloads, leave, and stop the watchdog.
@@ -26,17 +29,17 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     let guest = cluster.guest("a")?;
     guest.run(FIND_AGENT)?;
     let cut = Instant::now();
-    guest.order("ip link set eth0 down; kill -STOP $(cat /tmp/agent)")?;
-    guest.qmp().event("WATCHDOG", BOUND)?.during("a lives on, cut off: the event WATCHDOG")?;
+    guest.send_without_waiting("ip link set eth0 down; kill -STOP $(cat /tmp/agent)")?;
+    guest.qmp().await_event("WATCHDOG", BOUND)?.context("a lives on, cut off: the event WATCHDOG")?;
     let bitten = cut.elapsed();
     // It counts from the last feed, and there are four in a time-out.
-    expect(bitten + TIMEOUT / 4 >= TIMEOUT, || format!("the watchdog bit after {bitten:?}"))?;
-    let early = cluster.guest("b")?.call(RUNS)?;
-    expect(early.code == Some(3), || "log ran on b before a was proven off".into())?;
+    ensure(bitten + TIMEOUT / 4 >= TIMEOUT, || format!("the watchdog bit after {bitten:?}"))?;
+    let early = cluster.guest("b")?.try_run(RUNS)?;
+    ensure(early.exit_code == Some(3), || "log ran on b before a was proven off".into())?;
     cluster.switch_off("a")?;
-    cluster.wait("b", SOON, RUNS)?;
+    cluster.wait_for("b", STEP_TIMEOUT, RUNS)?;
     let moved = cut.elapsed();
-    expect(moved >= BOUND, || format!("log ran on b after {moved:?}: too early for a proof"))?;
+    ensure(moved >= BOUND, || format!("log ran on b after {moved:?}: too early for a proof"))?;
     println!(
         "     the watchdog bit after {:.1} s, log ran on b after {:.1} s",
         bitten.as_secs_f64(),

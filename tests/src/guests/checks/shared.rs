@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::expect;
-use super::hypervisor::{self, LIMIT, NOTHING_DENIED, PROCESS, RUNS, run};
-use super::pair::{HOSTS, Load, Pair, add_disks, address, are_all_in};
-use crate::guests::guest::STORAGE_WIRES;
-use crate::guests::{Guest, Hardware, Rack, scripts};
-use crate::lab::trouble::{Context, Result};
-use crate::suite::run::print_figure;
+use super::ensure;
+use super::host_pair::{HOSTS, HostPair, PairWorkload, add_disks, address, check_all_present};
+use super::hypervisor::{self, GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, NO_DENIALS_COMMAND, TIMEOUT, run};
+use crate::guests::guest::STORAGE_NETWORKS;
+use crate::guests::{GuestHardware, QemuGuest, Rack, scripts_dir};
+use crate::lab::error::{Context, Result};
+use crate::suite::run::print_measurement;
 
 const SERVER: &str = "server";
 /// The guest writes at most two records in a second. So many take longer than Palisade needs to give up a host's storage.
@@ -17,28 +17,28 @@ const OUTLIVES: usize = 120;
 const ADDED_MAX: Duration = Duration::from_secs(30);
 const IS_LOST: &str = "palisade status --json | grep -q guest_storage_lost";
 
-pub(super) fn nfs(rack: &Rack) -> Result<()> {
+pub(super) fn check_nfs(rack: &Rack) -> Result<()> {
     check(rack, "nfs")
 }
 
-pub(super) fn iscsi(rack: &Rack) -> Result<()> {
+pub(super) fn check_iscsi(rack: &Rack) -> Result<()> {
     check(rack, "iscsi")
 }
 
 fn check(rack: &Rack, script: &'static str) -> Result<()> {
     let mut site = Site::start(rack, script)?;
-    site.protect().during("the guest is protected")?;
-    site.lose_each_path(0).during("its host loses one path")?;
-    site.restart_server(0).during("the server restarts")?;
-    site.lose_storage(0).during("its host loses the storage")?;
-    site.crash(1).during("its host crashes")?;
-    (0..HOSTS.len()).try_for_each(|id| run(&mut site.pair, id, NOTHING_DENIED).map(drop))
+    site.protect().context("the guest is protected")?;
+    site.lose_each_path(0).context("its host loses one path")?;
+    site.restart_server(0).context("the server restarts")?;
+    site.lose_storage(0).context("its host loses the storage")?;
+    site.crash(1).context("its host crashes")?;
+    (0..HOSTS.len()).try_for_each(|id| run(&mut site.pair, id, NO_DENIALS_COMMAND).map(drop))
 }
 
 /// Two hypervisors and their storage server.
 struct Site<'a> {
-    pair: Pair<'a>,
-    server: Option<Guest>,
+    pair: HostPair<'a>,
+    server: Option<QemuGuest>,
     script: &'static str,
     /// From `virsh start` to the first write. Most of it is due to the emulation.
     start_by_hand: Duration,
@@ -46,68 +46,68 @@ struct Site<'a> {
 
 impl<'a> Site<'a> {
     fn start(rack: &'a Rack, script: &'static str) -> Result<Self> {
-        let load = Load::SharedGuest(script);
+        let load = PairWorkload::SharedGuest(script);
         hypervisor::make_disks(rack, SERVER, load)?;
         let server = Some(start_server(rack, SERVER, script)?);
-        Ok(Self { pair: Pair::start(rack, load)?, server, script, start_by_hand: Duration::ZERO })
+        Ok(Self { pair: HostPair::start(rack, load)?, server, script, start_by_hand: Duration::ZERO })
     }
 
     fn protect(&mut self) -> Result<()> {
-        (0..HOSTS.len()).try_for_each(|id| self.pair.wait(id, "storage has-paths 2"))?;
+        (0..HOSTS.len()).try_for_each(|id| self.pair.wait_for(id, "storage has-paths 2"))?;
         run(&mut self.pair, 0, "storage define && virsh -q destroy shop")?;
         let begun = Instant::now();
         run(&mut self.pair, 0, "virsh -q start shop")?;
-        self.pair.writes_on(0, 1)?;
+        self.pair.await_writes_on(0, 1)?;
         self.start_by_hand = begun.elapsed();
         run(&mut self.pair, 0, "storage protect")?;
         self.settle(0)
     }
 
     fn lose_each_path(&mut self, host: usize) -> Result<()> {
-        let before = run(&mut self.pair, host, PROCESS)?;
-        for wire in STORAGE_WIRES {
+        let before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
+        for wire in STORAGE_NETWORKS {
             self.pair.guest(host)?.set_plugged(wire, false)?;
-            self.pair.wait(host, "storage has-paths 1")?;
-            self.pair.writes_on(host, OUTLIVES)?;
+            self.pair.wait_for(host, "storage has-paths 1")?;
+            self.pair.await_writes_on(host, OUTLIVES)?;
             self.pair.guest(host)?.set_plugged(wire, true)?;
-            self.pair.wait(host, "storage has-paths 2")?;
+            self.pair.wait_for(host, "storage has-paths 2")?;
         }
         self.is_undisturbed(host, &before)
     }
 
     /// The server loses its power, and returns when Palisade has noticed it.
     fn restart_server(&mut self, host: usize) -> Result<()> {
-        let before = run(&mut self.pair, host, PROCESS)?;
+        let before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
         let begun = Instant::now();
         self.server = None;
-        self.pair.wait(host, IS_LOST)?;
+        self.pair.wait_for(host, IS_LOST)?;
         let noticed = begun.elapsed();
         self.server = Some(start_server(self.pair.rack, "restarted-server", self.script)?);
         let back = begun.elapsed();
-        self.pair.writes_on(host, 1)?;
+        self.pair.await_writes_on(host, 1)?;
         println!(
             "the server restarts: the alarm comes after {noticed:.0?}, the server is back after {back:.0?}, and the guest writes after {:.0?}",
             begun.elapsed()
         );
-        self.pair.writes_on(host, OUTLIVES)?;
+        self.pair.await_writes_on(host, OUTLIVES)?;
         self.is_undisturbed(host, &before)
     }
 
     /// The cables return when the guest writes on the other host. A late write of the first host would replace one of those records.
     fn lose_storage(&mut self, host: usize) -> Result<()> {
-        let plug = |pair: &mut Pair<'_>, is_plugged| {
-            STORAGE_WIRES.into_iter().try_for_each(|wire| pair.guest(host)?.set_plugged(wire, is_plugged))
+        let plug = |pair: &mut HostPair<'_>, is_plugged| {
+            STORAGE_NETWORKS.into_iter().try_for_each(|wire| pair.guest(host)?.set_plugged(wire, is_plugged))
         };
         let of_paths = seconds(&run(&mut self.pair, host, "storage path-timeout")?)?;
         plug(&mut self.pair, false)?;
         self.fails_over(1 - host, "a host loses the storage", of_paths)?;
-        if self.pair.guest(host)?.ends_within(Duration::ZERO) {
+        if self.pair.guest(host)?.await_exit(Duration::ZERO) {
             println!("that host has rebooted itself");
             self.pair.bring_back(host)?;
         } else {
             plug(&mut self.pair, true)?;
         }
-        self.pair.wait(host, "storage has-paths 2")?;
+        self.pair.wait_for(host, "storage has-paths 2")?;
         run(&mut self.pair, host, "sync && ! pidof qemu-system-x86_64")?;
         self.settle(1 - host)
     }
@@ -122,62 +122,67 @@ impl<'a> Site<'a> {
     /// The guest writes on this host in time. `of_paths`: how long the other host's kernel waits for its paths.
     fn fails_over(&mut self, to: usize, fault: &str, of_paths: Duration) -> Result<()> {
         let begun = Instant::now();
-        self.pair.writes_on(to, 1)?;
+        self.pair.await_writes_on(to, 1)?;
         let (took, start) = (begun.elapsed(), self.start_by_hand);
         let own = of_paths + seconds(&self.ask_server("storage lease")?)?;
         let added = took.saturating_sub(own + start);
         let parts =
             format!("the storage {} s, a start by hand {start:.0?}, Palisade {added:.0?}", own.as_secs());
-        print_figure(fault, format!("{took:.0?} ({parts})"));
+        print_measurement(fault, format!("{took:.0?} ({parts})"));
         self.has_all()?;
-        expect(added <= ADDED_MAX, || format!("Palisade has added more than {ADDED_MAX:?}"))
-            .map_err(|trouble| self.pair.with_story(&trouble))
+        ensure(added <= ADDED_MAX, || format!("Palisade has added more than {ADDED_MAX:?}"))
+            .map_err(|trouble| self.pair.with_diagnostics(&trouble))
     }
 
     fn is_undisturbed(&mut self, host: usize, process: &str) -> Result<()> {
         self.settle(host)?;
-        expect(run(&mut self.pair, host, PROCESS)? == process, || "the guest was restarted".to_owned())
+        ensure(run(&mut self.pair, host, GUEST_PID_COMMAND)? == process, || {
+            "the guest was restarted".to_owned()
+        })
     }
 
     /// Waits until the guest writes on this host, and the other one could take over.
     fn settle(&mut self, host: usize) -> Result<()> {
-        let name = HOSTS.get(host).during("a name")?;
-        self.pair.wait(host, &format!("{RUNS} && ! {IS_LOST} && palisade status --before-reboot {name}"))?;
-        self.pair.writes_on(host, 1)?;
+        let name = HOSTS.get(host).context("a name")?;
+        self.pair.wait_for(
+            host,
+            &format!("{GUEST_RUNS_COMMAND} && ! {IS_LOST} && palisade status --before-reboot {name}"),
+        )?;
+        self.pair.await_writes_on(host, 1)?;
         println!("the guest runs on {name}, with all {} records", self.has_all()?);
         Ok(())
     }
 
     /// Returns the number of records.
     fn has_all(&mut self) -> Result<usize> {
-        self.pair.has_no_twin()?;
-        let acknowledged = self.pair.acknowledged();
-        are_all_in(&acknowledged, &self.ask_server("storage read")?).map(|()| acknowledged.len())
+        self.pair.check_no_split_brain()?;
+        let acknowledged = self.pair.acknowledged_writes();
+        check_all_present(&acknowledged, &self.ask_server("storage read")?).map(|()| acknowledged.len())
     }
 
     fn ask_server(&mut self, command: &str) -> Result<String> {
-        self.server.as_mut().during("the server")?.run(command)
+        self.server.as_mut().context("the server")?.run(command)
     }
 }
 
 fn seconds(printed: &str) -> Result<Duration> {
-    printed.trim().parse().map(Duration::from_secs).during(printed)
+    printed.trim().parse().map(Duration::from_secs).context(printed)
 }
 
 /// `name` is that of this boot.
-fn start_server(rack: &Rack, name: &str, script: &str) -> Result<Guest> {
-    let (mut hardware, number) = (Hardware::default(), HOSTS.len());
-    add_disks(rack, hardware.lan(number).storage_lans(number), SERVER);
+fn start_server(rack: &Rack, name: &str, script: &str) -> Result<QemuGuest> {
+    let (mut hardware, number) = (GuestHardware::default(), HOSTS.len());
+    add_disks(rack, hardware.add_lan(number).add_storage_lans(number), SERVER);
     for (source, program) in [
         ("debian", "debian"),
         ("hypervisor/records", "records"),
         ("shared/server", "server"),
         (&format!("shared/{script}"), "storage"),
     ] {
-        hardware.files.copy(&scripts().join(source), &format!("/opt/{program}"))?;
+        hardware.files.add_file(&scripts_dir().join(source), &format!("/opt/{program}"))?;
     }
-    let mut server = Guest::start(rack, name, hardware)?;
-    server.connect(SERVER, &address(number))?;
-    let served = server.call_within(LIMIT, "server")?;
-    expect(served.code == Some(0), || served.text).map(|()| server)
+    let mut server = QemuGuest::start(rack, name, hardware)?;
+    server.configure_network(SERVER, &address(number))?;
+    let served = server.try_run_within(TIMEOUT, "server")?;
+    ensure(served.exit_code == Some(0), || served.text).map(|()| server)
 }

@@ -2,50 +2,52 @@
 
 use std::time::Duration;
 
-use super::expect;
+use super::ensure;
 use crate::guests::Rack;
-use crate::guests::cluster::{Cluster, Plan};
-use crate::lab::trouble::Result;
+use crate::guests::cluster::{GuestCluster, GuestClusterOptions};
+use crate::lab::error::Result;
 
 /// A cut, two starts and a status take seconds on emulated processors.
-pub(super) const SOON: Duration = Duration::from_secs(60);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The BMC's level fails after its retries.
 const LADDER: Duration = Duration::from_secs(120);
-pub(super) const DB_RUNS: &str = "workload db status && test -s /tmp/written";
+pub(super) const DB_RUNS_COMMAND: &str = "workload db status && test -s /tmp/written";
 
 /// A host hangs in the middle of its writes, and its BMC with it: the disk is taken from it, and only what lives there moves.
-pub(super) fn frozen(rack: &Rack) -> Result<()> {
-    let mut cluster = Cluster::start(rack, Plan::default())?;
-    cluster.wait("a", SOON, DB_RUNS)?;
-    cluster.wait("a", SOON, "workload log status")?;
+pub(super) fn check_frozen_host(rack: &Rack) -> Result<()> {
+    let mut cluster = GuestCluster::start(rack, GuestClusterOptions::default())?;
+    cluster.wait_for("a", STEP_TIMEOUT, DB_RUNS_COMMAND)?;
+    cluster.wait_for("a", STEP_TIMEOUT, "workload log status")?;
     cluster.bmc("a")?.set_silent(true)?;
     cluster.guest("a")?.freeze()?;
 
-    cluster.wait("b", LADDER, &records("\"kind\":\"isolated\""))?;
-    cluster.wait("b", SOON, DB_RUNS)?;
-    cluster.wait("b", SOON, "palisade status | grep -q 'isolated'")?;
-    cluster.wait("b", SOON, "palisade status | grep -q 'a cannot be fenced'")?;
+    cluster.wait_for("b", LADDER, &records("\"kind\":\"isolated\""))?;
+    cluster.wait_for("b", STEP_TIMEOUT, DB_RUNS_COMMAND)?;
+    cluster.wait_for("b", STEP_TIMEOUT, "palisade status | grep -q 'isolated'")?;
+    cluster.wait_for("b", STEP_TIMEOUT, "palisade status | grep -q 'a cannot be fenced'")?;
     let keys = cluster.array().reservations(0)?;
-    expect(!keys.contains("iqn.2026-11.lab:a"), || format!("a is registered still: {keys}"))?;
+    ensure(!keys.contains("iqn.2026-11.lab:a"), || format!("a is registered still: {keys}"))?;
     // Its power is not confirmed off: it may run what needs no disk.
     for host in ["b", "c"] {
-        let moved = cluster.guest(host)?.call("workload log status")?;
-        expect(moved.code == Some(3), || format!("log runs on {host}, and a's power is not confirmed off"))?;
+        let moved = cluster.guest(host)?.try_run("workload log status")?;
+        ensure(moved.exit_code == Some(3), || {
+            format!("log runs on {host}, and a's power is not confirmed off")
+        })?;
     }
 
     // Nobody writes now, so that whatever a still brings to the disk would stay there.
     cluster.guest("b")?.run("kill -STOP $(cat /run/db.pid)")?;
-    cluster.wait("b", SOON, NO_WRITE)?;
+    cluster.wait_for("b", STEP_TIMEOUT, NO_WRITE)?;
     cluster.guest("b")?.run(UNCHANGED)?;
     cluster.guest("a")?.thaw()?;
     // What was on its way, and the next one of its own, bounces; the agent ends the rest.
-    cluster.wait("a", SOON, "! workload db status && ! workload log status")?;
+    cluster.wait_for("a", STEP_TIMEOUT, "! workload db status && ! workload log status")?;
     let late = "dd if=/bin/busybox of=/dev/sda bs=4096 seek=1 count=1 oflag=direct";
-    let late = cluster.guest("a")?.call(late)?;
-    expect(late.code != Some(0), || "a wrote after it was cut".into())?;
+    let late = cluster.guest("a")?.try_run(late)?;
+    ensure(late.exit_code != Some(0), || "a wrote after it was cut".into())?;
     cluster.guest("b")?.run(UNCHANGED)?;
     cluster.guest("b")?.run("rm /tmp/written && kill -CONT $(cat /run/db.pid)")?;
-    cluster.wait("b", SOON, DB_RUNS)
+    cluster.wait_for("b", STEP_TIMEOUT, DB_RUNS_COMMAND)
 }
 
 /// The last write has ended: nobody who is stopped takes note of that, so its process may remain as a zombie.
@@ -57,24 +59,27 @@ const UNCHANGED: &str = "dd if=/dev/sda of=/tmp/blocks bs=4096 count=2 iflag=dir
 
 /// Power and storage race for one host, and its BMC does not answer: the storage releases what lives there, the power the rest as
 /// soon as it can. Then the host comes back, and another that is rebooted finds the keys of its last life.
-pub(super) fn race(rack: &Rack) -> Result<()> {
-    let mut cluster = Cluster::start(rack, Plan { race: true, ..Plan::default() })?;
-    cluster.wait("a", SOON, DB_RUNS)?;
-    cluster.wait("a", SOON, "workload log status")?;
+pub(super) fn check_fence_race(rack: &Rack) -> Result<()> {
+    let mut cluster = GuestCluster::start(
+        rack,
+        GuestClusterOptions { races_storage_and_power: true, ..GuestClusterOptions::default() },
+    )?;
+    cluster.wait_for("a", STEP_TIMEOUT, DB_RUNS_COMMAND)?;
+    cluster.wait_for("a", STEP_TIMEOUT, "workload log status")?;
     cluster.bmc("a")?.set_silent(true)?;
     cluster.switch_off("a")?;
 
-    cluster.wait("b", SOON, DB_RUNS)?;
-    cluster.wait("b", SOON, &records("\"kind\":\"isolated\""))?;
-    let dead = cluster.guest("b")?.call(&records(DEAD))?;
-    expect(dead.code != Some(0), || "a is proven dead, and its BMC has not answered".into())?;
+    cluster.wait_for("b", STEP_TIMEOUT, DB_RUNS_COMMAND)?;
+    cluster.wait_for("b", STEP_TIMEOUT, &records("\"kind\":\"isolated\""))?;
+    let dead = cluster.guest("b")?.try_run(&records(DEAD))?;
+    ensure(dead.exit_code != Some(0), || "a is proven dead, and its BMC has not answered".into())?;
 
     cluster.bmc("a")?.set_silent(false)?;
-    cluster.wait("b", LADDER, &records(DEAD))?;
-    cluster.wait("b", SOON, "workload log status")?;
+    cluster.wait_for("b", LADDER, &records(DEAD))?;
+    cluster.wait_for("b", STEP_TIMEOUT, "workload log status")?;
     cluster.switch_on("a")?;
-    cluster.settle()?;
-    expect(registered(&mut cluster, "a")? == 2, || {
+    cluster.await_ready()?;
+    ensure(registered(&mut cluster, "a")? == 2, || {
         "a is not registered once on each of its two paths".into()
     })?;
 
@@ -82,14 +87,14 @@ pub(super) fn race(rack: &Rack) -> Result<()> {
     cluster.guest("b")?.run(writes)?;
     cluster.switch_off("c")?;
     cluster.switch_on("c")?;
-    cluster.settle()?;
-    expect(registered(&mut cluster, "c")? == 1, || "c has not cleared the key of its last life".into())?;
+    cluster.await_ready()?;
+    ensure(registered(&mut cluster, "c")? == 1, || "c has not cleared the key of its last life".into())?;
     cluster.guest("b")?.run(writes)?;
     Ok(())
 }
 
 /// How many registrations the array has of a host.
-fn registered(cluster: &mut Cluster<'_>, host: &str) -> Result<usize> {
+fn registered(cluster: &mut GuestCluster<'_>, host: &str) -> Result<usize> {
     Ok(cluster.array().reservations(0)?.matches(&format!("iqn.2026-11.lab:{host},")).count())
 }
 

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::expect;
-use crate::guests::{Guest, Hardware, Rack, built};
-use crate::lab::trouble::{Context, Result};
+use super::ensure;
+use crate::guests::{GuestHardware, QemuGuest, Rack, binaries};
+use crate::lab::error::{Context, Result};
 
 /// Where the tests are in their executable.
 const TESTS: &str = "watchdog::tests::in_a_guest";
@@ -23,8 +23,8 @@ const TEST_LIMIT: Duration = Duration::from_secs(90);
 /// A device in its hardware, and one that is a timer of the kernel.
 const DRIVERS: [&str; 2] = ["i6300esb", "softdog"];
 
-pub(super) fn obeys(rack: &Rack) -> Result<()> {
-    let tests = built::tests(rack, "palisade_agent")?;
+pub(super) fn check_control(rack: &Rack) -> Result<()> {
+    let tests = binaries::build_tests(rack, "palisade_agent")?;
     for driver in DRIVERS {
         let mut guest = boot(rack, driver, driver, &tests)?;
         for test in [
@@ -34,19 +34,19 @@ pub(super) fn obeys(rack: &Rack) -> Result<()> {
             "nowayout_is_refused_before_it_is_opened",
         ] {
             let done =
-                guest.call_within(TEST_LIMIT, &format!("/opt/unit --ignored --exact {TESTS}::{test}"))?;
-            let passed = done.code == Some(0) && done.text.contains("1 passed");
-            expect(passed, || format!("{driver}: {test}: {}", done.text.trim()))?;
+                guest.try_run_within(TEST_LIMIT, &format!("/opt/unit --ignored --exact {TESTS}::{test}"))?;
+            let passed = done.exit_code == Some(0) && done.text.contains("1 passed");
+            ensure(passed, || format!("{driver}: {test}: {}", done.text.trim()))?;
         }
     }
     let mut guest = boot(rack, "nowayout", "softdog nowayout=1", &tests)?;
     let test = format!("{TESTS}::nowayout_is_refused_before_it_is_opened");
-    let done = guest.call_within(TEST_LIMIT, &format!("/opt/unit --ignored --exact {test}"))?;
-    expect(done.code == Some(0), || format!("softdog loaded with nowayout: {}", done.text.trim()))
+    let done = guest.try_run_within(TEST_LIMIT, &format!("/opt/unit --ignored --exact {test}"))?;
+    ensure(done.exit_code == Some(0), || format!("softdog loaded with nowayout: {}", done.text.trim()))
 }
 
-pub(super) fn bites(rack: &Rack) -> Result<()> {
-    let tests = built::tests(rack, "palisade_agent")?;
+pub(super) fn check_expiry(rack: &Rack) -> Result<()> {
+    let tests = binaries::build_tests(rack, "palisade_agent")?;
     // A process that dies says no farewell; one that hangs feeds no more; a kernel that hangs runs nobody who could.
     for (name, driver, end) in [
         ("killed", "i6300esb", "kill -KILL $(cat /tmp/armed)"),
@@ -58,28 +58,29 @@ pub(super) fn bites(rack: &Rack) -> Result<()> {
         guest.run(&format!("/opt/unit --ignored --exact {TESTS}::fed_until_killed >/tmp/words 2>&1 &"))?;
         guest.wait_for(TIMEOUT, "test -s /tmp/armed")?;
         // Fed, it lets its machine live past the time-out.
-        guest.call(&format!("sleep {}", TIMEOUT.as_secs() + 2))?;
+        guest.try_run(&format!("sleep {}", TIMEOUT.as_secs() + 2))?;
         let start = Instant::now();
-        guest.order(end)?;
+        guest.send_without_waiting(end)?;
         // The board's own tells QEMU; the kernel's own resets the machine, which is not started again.
         let event = if driver == "softdog" { "SHUTDOWN" } else { "WATCHDOG" };
-        let bite = guest.qmp().event(event, TIMEOUT + SLACK)?.during(format!("{name}: the event {event}"))?;
+        let bite =
+            guest.qmp().await_event(event, TIMEOUT + SLACK)?.context(format!("{name}: the event {event}"))?;
         let after = start.elapsed();
         println!("     {name}: {driver} set to {TIMEOUT:?} bit {:.2} s later", after.as_secs_f64());
-        expect(after + EARLY >= TIMEOUT, || format!("{name}: bit after {after:?}, armed with {TIMEOUT:?}"))?;
+        ensure(after + EARLY >= TIMEOUT, || format!("{name}: bit after {after:?}, armed with {TIMEOUT:?}"))?;
         let what = bite.get(if driver == "softdog" { "reason" } else { "action" }).and_then(Value::as_str);
         let want = if driver == "softdog" { "guest-reset" } else { "poweroff" };
-        expect(what == Some(want), || format!("{name}: {bite}"))?;
-        expect(guest.ends_within(SLACK), || format!("{name}: still there after the bite"))?;
+        ensure(what == Some(want), || format!("{name}: {bite}"))?;
+        ensure(guest.await_exit(SLACK), || format!("{name}: still there after the bite"))?;
     }
     Ok(())
 }
 
-fn boot(rack: &Rack, name: &str, driver: &str, tests: &Path) -> Result<Guest> {
-    let mut hardware = Hardware::default();
-    hardware.device(["-device", "i6300esb", "-action", "watchdog=poweroff"]);
-    hardware.files.program(tests, "/opt/unit")?;
-    let mut guest = Guest::start(rack, name, hardware)?;
+fn boot(rack: &Rack, name: &str, driver: &str, tests: &Path) -> Result<QemuGuest> {
+    let mut hardware = GuestHardware::default();
+    hardware.add_device(["-device", "i6300esb", "-action", "watchdog=poweroff"]);
+    hardware.files.add_program(tests, "/opt/unit")?;
+    let mut guest = QemuGuest::start(rack, name, hardware)?;
     guest.run(&format!("modprobe {driver} && test -c /dev/watchdog0"))?;
     Ok(guest)
 }

@@ -4,13 +4,13 @@
 
 use std::fmt;
 
-use crate::lab::workload::Run;
+use crate::lab::workload::WorkloadRun;
 
 /// An Ethernet address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mac(pub [u8; 6]);
+pub struct EthernetAddress(pub [u8; 6]);
 
-impl fmt::Display for Mac {
+impl fmt::Display for EthernetAddress {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
     }
@@ -18,11 +18,11 @@ impl fmt::Display for Mac {
 
 /// A machine says that it has the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Word {
+pub(super) struct AddressAnnouncement {
     /// The machine.
-    pub(super) from: Mac,
+    pub(super) sender: EthernetAddress,
     /// Whether it answers a question. Otherwise, it tells the whole network unasked.
-    pub(super) asked: bool,
+    pub(super) is_reply: bool,
     /// When it was heard, by [`crate::lab::clock_ms`].
     pub(super) at_ms: u64,
 }
@@ -33,27 +33,29 @@ const CHANGES_MAX: usize = 256;
 const FIRST_LINE_MS: u64 = 1000;
 
 /// What was said from one question to the next.
-type Round = Vec<Word>;
+type Round = Vec<AddressAnnouncement>;
 
 /// All that was said about one address.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Holders {
+pub(super) struct AddressHolders {
     round: Round,
     before: Round,
     /// The first answer of each machine that answered after another one.
-    changes: Vec<Word>,
+    changes: Vec<AddressAnnouncement>,
     /// The first two machines that had it at the same time.
-    both: Option<(Word, Word)>,
+    both: Option<(AddressAnnouncement, AddressAnnouncement)>,
 }
 
-impl Holders {
+impl AddressHolders {
     /// The network is asked, and answers from now on.
-    pub(super) fn handle_question(&mut self) {
+    pub(super) fn handle_query(&mut self) {
         // Another machine answered before this one told, and still answered afterwards.
-        let told = self.before.iter().filter(|word| !word.asked);
+        let told = self.before.iter().filter(|word| !word.is_reply);
         let both = told.flat_map(|told| {
-            let others = self.before.iter().filter(|other| other.asked && other.from != told.from);
-            let still = |other: &&Word| self.round.iter().any(|word| word.asked && word.from == other.from);
+            let others = self.before.iter().filter(|other| other.is_reply && other.sender != told.sender);
+            let still = |other: &&AddressAnnouncement| {
+                self.round.iter().any(|word| word.is_reply && word.sender == other.sender)
+            };
             others.filter(still).map(|other| (*other, *told))
         });
         self.both = self.both.or(both.into_iter().next());
@@ -61,13 +63,14 @@ impl Holders {
     }
 
     /// A machine says that it has the address.
-    pub(super) fn handle_word(&mut self, word: Word) {
-        if word.asked {
+    pub(super) fn handle_announcement(&mut self, word: AddressAnnouncement) {
+        if word.is_reply {
             // Two answers to one question.
-            let other = self.round.iter().find(|other| other.asked && other.from != word.from);
+            let other = self.round.iter().find(|other| other.is_reply && other.sender != word.sender);
             self.both = self.both.or(other.map(|other| (*other, word)));
             // What two machines say in turn tells nothing more.
-            let is_new = self.both.is_none() && self.changes.last().is_none_or(|last| last.from != word.from);
+            let is_new =
+                self.both.is_none() && self.changes.last().is_none_or(|last| last.sender != word.sender);
             if is_new && self.changes.len() < CHANGES_MAX {
                 self.changes.push(word);
             }
@@ -77,31 +80,31 @@ impl Holders {
 
     /// The first answer of each machine that answered after another one.
     #[must_use]
-    pub(super) fn changes(&self) -> &[Word] {
+    pub(super) fn holder_changes(&self) -> &[AddressAnnouncement] {
         &self.changes
     }
 
     /// Two machines that had the address at the same time.
     #[must_use]
-    pub(super) fn both(&self) -> Option<(Word, Word)> {
+    pub(super) fn simultaneous_holders(&self) -> Option<(AddressAnnouncement, AddressAnnouncement)> {
         self.both
     }
 
     /// A machine that answered, and answered again after another one had taken over, although the workload was not started there anew.
     /// `host` names the machines that may run the workload; `runs` are its runs on all of them.
     #[must_use]
-    pub(super) fn returned<'a>(
+    pub(super) fn stale_holder<'a>(
         &self,
-        host: impl Fn(Mac) -> Option<&'a str>,
-        runs: &[Run],
-    ) -> Option<(Word, Word)> {
+        host: impl Fn(EthernetAddress) -> Option<&'a str>,
+        runs: &[WorkloadRun],
+    ) -> Option<(AddressAnnouncement, AddressAnnouncement)> {
         let taken_over = self.changes.iter().zip(self.changes.iter().skip(1)).enumerate();
         taken_over
-            .filter(|(at, (_, again))| self.changes.iter().take(*at).any(|word| word.from == again.from))
+            .filter(|(at, (_, again))| self.changes.iter().take(*at).any(|word| word.sender == again.sender))
             .map(|(_, (other, again))| (*other, *again))
             .find(|(other, again)| {
-                let (Some(_), Some(name)) = (host(other.from), host(again.from)) else { return false };
-                let begun = runs.iter().filter(|run| run.host == name).map(|run| run.first_ms);
+                let (Some(_), Some(name)) = (host(other.sender), host(again.sender)) else { return false };
+                let begun = runs.iter().filter(|run| run.host == name).map(|run| run.first_line_at_ms);
                 let last = begun.filter(|first_ms| *first_ms <= again.at_ms + FIRST_LINE_MS).max();
                 last.is_none_or(|first_ms| first_ms < other.at_ms)
             })
@@ -112,27 +115,31 @@ impl Holders {
 mod tests {
     use super::*;
 
-    const A: Mac = Mac([2, 0, 0, 0, 0, 1]);
-    const B: Mac = Mac([2, 0, 0, 0, 0, 2]);
+    const A: EthernetAddress = EthernetAddress([2, 0, 0, 0, 0, 1]);
+    const B: EthernetAddress = EthernetAddress([2, 0, 0, 0, 0, 2]);
 
     /// Each round is what follows a question: small letters answer it, capital letters tell everybody.
-    fn heard(rounds: &[&str]) -> Holders {
-        let (mut holders, mut at_ms) = (Holders::default(), 0);
+    fn heard(rounds: &[&str]) -> AddressHolders {
+        let (mut holders, mut at_ms) = (AddressHolders::default(), 0);
         for round in rounds {
-            holders.handle_question();
+            holders.handle_query();
             for letter in round.chars() {
                 at_ms += 100;
                 let from = if letter.eq_ignore_ascii_case(&'a') { A } else { B };
-                holders.handle_word(Word { from, asked: letter.is_lowercase(), at_ms });
+                holders.handle_announcement(AddressAnnouncement {
+                    sender: from,
+                    is_reply: letter.is_lowercase(),
+                    at_ms,
+                });
             }
         }
-        holders.handle_question();
-        holders.handle_question();
+        holders.handle_query();
+        holders.handle_query();
         holders
     }
 
-    fn pair(holders: &Holders) -> Option<(Mac, Mac)> {
-        holders.both().map(|(one, other)| (one.from, other.from))
+    fn pair(holders: &AddressHolders) -> Option<(EthernetAddress, EthernetAddress)> {
+        holders.simultaneous_holders().map(|(one, other)| (one.sender, other.sender))
     }
 
     #[test]
@@ -163,19 +170,20 @@ mod tests {
 
     #[test]
     fn a_machine_has_it_again_only_with_a_new_start() {
-        let host = |mac: Mac| Some(if mac == A { "a" } else { "b" });
-        let run = |host: &str, first_ms: u64| Run {
+        let host = |mac: EthernetAddress| Some(if mac == A { "a" } else { "b" });
+        let run = |host: &str, first_ms: u64| WorkloadRun {
             host: host.into(),
             boot_id: "boot".into(),
             pid: 7,
-            first_ms,
-            last_ms: first_ms + 50,
+            first_line_at_ms: first_ms,
+            last_line_at_ms: first_ms + 50,
         };
         // Heard at 100 ms, 200 ms and 300 ms.
         let holders = heard(&["a", "b", "a"]);
-        assert_eq!(holders.both(), None);
-        let returned =
-            |runs: &[Run]| holders.returned(host, runs).map(|(other, again)| (other.from, again.at_ms));
+        assert_eq!(holders.simultaneous_holders(), None);
+        let returned = |runs: &[WorkloadRun]| {
+            holders.stale_holder(host, runs).map(|(other, again)| (other.sender, again.at_ms))
+        };
         assert_eq!(returned(&[run("a", 50), run("b", 150)]), Some((B, 300)));
         assert_eq!(returned(&[run("a", 50), run("b", 150), run("a", 250)]), None);
         assert_eq!(
@@ -184,7 +192,7 @@ mod tests {
             "started too late"
         );
         // The workload never ran on the machine that had it meanwhile: somebody added the address there by hand.
-        let stranger = |mac: Mac| (mac == A).then_some("a");
-        assert_eq!(holders.returned(stranger, &[run("a", 50)]), None);
+        let stranger = |mac: EthernetAddress| (mac == A).then_some("a");
+        assert_eq!(holders.stale_holder(stranger, &[run("a", 50)]), None);
     }
 }

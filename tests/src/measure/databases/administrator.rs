@@ -1,15 +1,15 @@
 //! What a database administrator does in any month. None of it is a fault.
 
 use crate::lab::Lab;
+use crate::lab::error::{Context, Result};
 use crate::lab::random::Random;
-use crate::lab::trouble::{Context, Result};
-use crate::lab::writers::Writers;
+use crate::lab::writers::DatabaseWriters;
 
 const PSQL: &str = "runuser -u postgres -- psql -XAtq -v ON_ERROR_STOP=1";
 const CONFIG: &str = "/etc/postgresql/${PG}/main";
 const PROGRAMS: &str = "/usr/lib/postgresql/${PG}/bin";
 /// The end of a command for which the administrator does not wait.
-pub(super) const IN_BACKGROUND: &str = ">/dev/null 2>&1 </dev/null &";
+pub(super) const BACKGROUND_SUFFIX: &str = ">/dev/null 2>&1 </dev/null &";
 /// A load writes about 1 KiB of WAL for each row.
 pub(super) const ROWS_PER_MIB: u64 = 1024;
 /// More than a standby may be behind while nothing happens, and little enough for a short round.
@@ -41,7 +41,7 @@ const SETTINGS: [(&str, &[&str]); 6] = [
 
 /// One piece of work.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Work {
+pub(super) enum AdminTask {
     /// Adds a setting to `postgresql.conf`, and reloads.
     Edits(&'static str, &'static str),
     AltersSystem(&'static str, &'static str),
@@ -57,7 +57,7 @@ pub(super) enum Work {
     },
     Loads,
     /// A query on the standby holds up the replay of a `TRUNCATE`.
-    Reports,
+    RunsBlockingReport,
     PausesReplay,
     Restarts,
     /// A minor upgrade of both hosts.
@@ -66,20 +66,20 @@ pub(super) enum Work {
 
 /// Makes the tables for the work.
 pub(super) fn prepare(lab: &Lab, primary: &str) -> Result<()> {
-    lab.shell(
+    lab.run_shell(
         primary,
         &format!("{PSQL} -c 'create table loaded (n int, t text)' -c 'create table reported ()'"),
     )
 }
 
-impl Work {
+impl AdminTask {
     pub(super) fn choose(random: &mut Random) -> Result<Self> {
-        let (name, values) = *random.one_of(&SETTINGS)?;
-        let value = *random.one_of(values)?;
+        let (name, values) = *random.choose(&SETTINGS)?;
+        let value = *random.choose(values)?;
         let (edits, alters) = (Self::Edits(name, value), Self::AltersSystem(name, value));
-        let restarts = *random.one_of(&[Self::Restarts, Self::Upgrades])?;
+        let restarts = *random.choose(&[Self::Restarts, Self::Upgrades])?;
         let spoils =
-            Self::SpoilsOwnFile { command: random.one_of(&OWN_FILES)?, on_standby: random.below(2) == 0 };
+            Self::SpoilsOwnFile { command: random.choose(&OWN_FILES)?, on_standby: random.below(2) == 0 };
         let rolls_back =
             Self::RollsBack { standby: random.below(2) == 0, reboots_both: random.below(2) == 0 };
         let all = [
@@ -89,44 +89,47 @@ impl Work {
             alters,
             alters,
             Self::Loads,
-            Self::Reports,
+            Self::RunsBlockingReport,
             Self::PausesReplay,
             restarts,
             spoils,
             spoils,
             rolls_back,
         ];
-        random.one_of(&all).copied()
+        random.choose(&all).copied()
     }
 
     /// Whether the workload may run on the other host afterwards.
-    pub(super) fn restarts(self) -> bool {
+    pub(super) fn may_move_workload(self) -> bool {
         matches!(self, Self::Restarts | Self::Upgrades | Self::RollsBack { .. })
     }
 
-    pub(super) fn carry_out(
+    pub(super) fn run(
         self,
         lab: &mut Lab,
-        writers: &Writers,
+        writers: &DatabaseWriters,
         primary: &str,
         standby: &str,
     ) -> Result<()> {
         let reload = format!("{PSQL} -c 'select pg_reload_conf()'");
         // A standby may be restarting for a changed setting.
         let ask = |lab: &mut Lab, host: &str, command: &str| {
-            lab.wait_until(super::WELL, "an answer of PostgreSQL", |lab| lab.shell(host, command))
+            lab.wait_until(super::RECOVERY_TIMEOUT, "an answer of PostgreSQL", |lab| {
+                lab.run_shell(host, command)
+            })
         };
         match self {
-            Self::Edits(name, value) => lab.shell(
+            Self::Edits(name, value) => lab.run_shell(
                 primary,
                 &format!("echo \"{name} = '{value}'\" >>{CONFIG}/postgresql.conf && {reload}"),
             ),
-            Self::AltersSystem(name, value) => {
-                lab.shell(primary, &format!("{PSQL} -c \"alter system set {name} = '{value}'\" && {reload}"))
-            }
+            Self::AltersSystem(name, value) => lab.run_shell(
+                primary,
+                &format!("{PSQL} -c \"alter system set {name} = '{value}'\" && {reload}"),
+            ),
             Self::SpoilsOwnFile { command, on_standby } => {
                 let host = if on_standby { standby } else { primary };
-                lab.shell(host, &format!("cd {CONFIG} && {command}"))?;
+                lab.run_shell(host, &format!("cd {CONFIG} && {command}"))?;
                 ask(lab, host, &reload)
             }
             Self::RollsBack { standby: true, reboots_both } => {
@@ -136,13 +139,13 @@ impl Work {
                 roll_back(lab, writers, primary, standby, reboots_both)
             }
             Self::Loads => {
-                let rows = rows(LOAD_MIB * ROWS_PER_MIB);
-                lab.shell(
+                let rows = rows_query(LOAD_MIB * ROWS_PER_MIB);
+                lab.run_shell(
                     primary,
-                    &format!("{PSQL} -c 'truncate loaded; insert into loaded {rows}' {IN_BACKGROUND}"),
+                    &format!("{PSQL} -c 'truncate loaded; insert into loaded {rows}' {BACKGROUND_SUFFIX}"),
                 )
             }
-            Self::Reports => report(lab, primary, standby),
+            Self::RunsBlockingReport => report(lab, primary, standby),
             Self::PausesReplay => ask(lab, standby, &format!("{PSQL} -c 'select pg_wal_replay_pause()'")),
             Self::Restarts => restart(lab, primary),
             Self::Upgrades => upgrade(lab, primary),
@@ -151,67 +154,75 @@ impl Work {
 }
 
 /// A query with so many rows for a load.
-pub(super) fn rows(count: u64) -> String {
+pub(super) fn rows_query(count: u64) -> String {
     format!("select n, repeat($$x$$, 980) from generate_series(1, {count}) n")
 }
 
-fn roll_back(lab: &mut Lab, writers: &Writers, host: &str, other: &str, reboots_both: bool) -> Result<()> {
+fn roll_back(
+    lab: &mut Lab,
+    writers: &DatabaseWriters,
+    host: &str,
+    other: &str,
+    reboots_both: bool,
+) -> Result<()> {
     let snapshot = super::folder().join("snapshot").display().to_string();
     let order = |verb| format!("palisade workload {verb} {} --reason 'a test'", super::WORKLOAD);
-    super::return_all(lab, writers)?;
-    lab.shell(host, &format!("{snapshot} take"))?;
-    super::return_all(lab, writers)?;
-    lab.shell(other, &order("stop --yes"))?;
-    lab.shell(host, &format!("{snapshot} restore"))?;
+    super::repair_all(lab, writers)?;
+    lab.run_shell(host, &format!("{snapshot} take"))?;
+    super::repair_all(lab, writers)?;
+    lab.run_shell(other, &order("stop --yes"))?;
+    lab.run_shell(host, &format!("{snapshot} restore"))?;
     lab.machine(host)?.switch_off()?;
     if reboots_both {
         lab.machine(other)?.switch_off()?;
     }
-    lab.wait_until(super::WELL, "the order to start", |lab| {
+    lab.wait_until(super::RECOVERY_TIMEOUT, "the order to start", |lab| {
         for machine in
             [lab.machine(host)?, lab.machine(other)?].into_iter().filter(|machine| !machine.is_on())
         {
             machine.switch_on()?;
         }
-        lab.shell(host, &order("start --no-wait"))
+        lab.run_shell(host, &order("start --no-wait"))
     })
 }
 
 fn report(lab: &Lab, primary: &str, standby: &str) -> Result<()> {
     let query = "select pg_sleep(600), (select count(*) from reported)";
-    lab.shell(standby, &format!("PGAPPNAME=report {PSQL} -c '{query}' {IN_BACKGROUND}"))?;
+    lab.run_shell(standby, &format!("PGAPPNAME=report {PSQL} -c '{query}' {BACKGROUND_SUFFIX}"))?;
     let runs = format!(
         "{PSQL} -c \"select 1 from pg_stat_activity where application_name = 'report' and wait_event is not null\" | grep -q ''"
     );
-    lab.wait_until(super::WELL, "the report", |lab| lab.shell(standby, &runs))?;
-    lab.shell(primary, &format!("{PSQL} -c 'truncate reported' {IN_BACKGROUND}"))
+    lab.wait_until(super::RECOVERY_TIMEOUT, "the report", |lab| lab.run_shell(standby, &runs))?;
+    lab.run_shell(primary, &format!("{PSQL} -c 'truncate reported' {BACKGROUND_SUFFIX}"))
 }
 
 /// Ends the reports, and resumes the replay. A host that is off, or whose server does not run, has nothing to end.
-pub(super) fn tidy_up(lab: &Lab) {
+pub(super) fn clean_up(lab: &Lab) {
     let ends = "select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'report'";
     let resumes = "select pg_wal_replay_resume() where pg_is_in_recovery()";
     for host in &lab.hardware.hosts {
-        drop(lab.shell(host, &format!("timeout 5 {PSQL} -c \"{ends}\" -c '{resumes}'")));
+        drop(lab.run_shell(host, &format!("timeout 5 {PSQL} -c \"{ends}\" -c '{resumes}'")));
     }
 }
 
 /// Afterwards, the primary has the `max_connections` of its files.
 fn restart(lab: &Lab, host: &str) -> Result<()> {
-    lab.shell(host, &format!("palisade copy restart {} --reason 'a test' --yes", super::WORKLOAD))?;
+    lab.run_shell(host, &format!("palisade copy restart {} --reason 'a test' --yes", super::WORKLOAD))?;
     let mut primary = None;
-    lab.wait_until(super::WELL, "a primary", |lab| super::roles(lab).map(|(now, _)| primary = Some(now)))?;
+    lab.wait_until(super::RECOVERY_TIMEOUT, "a primary", |lab| {
+        super::primary_and_standby(lab).map(|(now, _)| primary = Some(now))
+    })?;
     let wanted = format!("runuser -u postgres -- {PROGRAMS}/postgres -D {CONFIG} -C max_connections");
     let is_in_effect = format!("test \"$({PSQL} -c 'show max_connections')\" = \"$({wanted})\"");
-    lab.shell(&primary.during("the primary")?, &is_in_effect)
+    lab.run_shell(&primary.context("the primary")?, &is_in_effect)
 }
 
 /// Replaces the server's file as dpkg does. Afterwards, both servers run the new file.
 pub(super) fn upgrade(lab: &Lab, host: &str) -> Result<()> {
     let replace = format!("cd {PROGRAMS} && cp -p postgres postgres.new && mv postgres.new postgres");
-    lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, &replace))?;
+    lab.hardware.hosts.iter().try_for_each(|host| lab.run_shell(host, &replace))?;
     restart(lab, host)?;
     let server = "$(head -n 1 /var/lib/postgresql/${PG}/main/postmaster.pid)";
     let is_new = format!("test \"$(readlink /proc/{server}/exe)\" = {PROGRAMS}/postgres");
-    lab.hardware.hosts.iter().try_for_each(|host| lab.shell(host, &is_new))
+    lab.hardware.hosts.iter().try_for_each(|host| lab.run_shell(host, &is_new))
 }

@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::administrator::IN_BACKGROUND;
-use super::{SET_UP, TABLE, WELL, WORKLOAD, folder, promise, story};
-use crate::lab::hardware::Hardware;
-use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::writers::Writers;
+use super::administrator::BACKGROUND_SUFFIX;
+use super::{
+    CREATE_TABLE_COMMAND, RECOVERY_TIMEOUT, SETUP_SCRIPT, WORKLOAD, diagnostics, folder, takeover_promise,
+};
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::hardware::LabHardware;
+use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, shell, wait};
 use crate::measure::bench;
 
@@ -60,62 +62,62 @@ const ROUNDS: [Round; 2] = [
 pub fn run(times: usize) -> Result<()> {
     let install = [concat!(env!("CARGO_MANIFEST_DIR"), "/packages.sh"), "patroni"];
     let installed =
-        std::process::Command::new("sh").args(install).args(PACKAGES).status().during("packages.sh")?;
-    installed.success().then_some(()).during("the installation of Patroni")?;
+        std::process::Command::new("sh").args(install).args(PACKAGES).status().context("packages.sh")?;
+    installed.success().then_some(()).context("the installation of Patroni")?;
     println!("{:<28} {:>8} {:>8} {:>8}", "ms without a write", "median", "best", "worst");
     for (system, round) in
         [System::Palisade, System::Patroni].into_iter().flat_map(|system| ROUNDS.map(|round| (system, round)))
     {
-        let mut lab = Lab::build(&Hardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
+        let mut lab = Lab::build(&LabHardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
         system
             .measure(&mut lab, round, times)
-            .map_err(|trouble| Trouble::new(format!("{trouble}\n{}", story(&lab))))?;
+            .map_err(|trouble| LabError::new(format!("{trouble}\n{}", diagnostics(&lab))))?;
     }
     Ok(())
 }
 
 impl System {
     fn measure(self, lab: &mut Lab, (buffers, incidents): Round, times: usize) -> Result<()> {
-        lab.shell("a", &format!("echo {buffers} >/srv/buffers"))?;
+        lab.run_shell("a", &format!("echo {buffers} >/srv/buffers"))?;
         ["c", "b", "a"].into_iter().try_for_each(|host| self.install(lab, host))?;
-        lab.shell(self.await_roles(lab)?.0, TABLE)?;
+        lab.run_shell(self.await_roles(lab)?.0, CREATE_TABLE_COMMAND)?;
         let login = format!(
             "'host={SERVERS} user=client dbname=postgres target_session_attrs=read-write connect_timeout=2'"
         );
-        lab.shell("c", &format!("pgbench --initialize --quiet --scale 2 {login}"))?;
+        lab.run_shell("c", &format!("pgbench --initialize --quiet --scale 2 {login}"))?;
         let load = format!("timeout 12 pgbench --no-vacuum --client 2 --rate 100 --time 10 {login}");
-        lab.shell("c", &format!("while :; do {load}; sleep 0.2; done {IN_BACKGROUND}"))?;
-        let writers = Writers::start(lab, SERVERS)?;
+        lab.run_shell("c", &format!("while :; do {load}; sleep 0.2; done {BACKGROUND_SUFFIX}"))?;
+        let writers = DatabaseWriters::start(lab, SERVERS)?;
         for &(name, incident) in incidents {
             let gaps = (0..times).map(|_| self.gap_ms(lab, &writers, incident)).collect::<Result<_>>()?;
-            bench::row(&format!("{self:?}: {name}"), gaps, None);
+            bench::report_case(&format!("{self:?}: {name}"), gaps, None);
         }
-        writers.check().map(drop)
+        writers.check_no_rows_lost().map(drop)
     }
 
     fn install(self, lab: &Lab, host: &str) -> Result<()> {
         match self {
-            Self::Patroni => lab.shell(host, &shell::read(&folder().join("patroni"))?),
+            Self::Patroni => lab.run_shell(host, &shell::read(&folder().join("patroni"))?),
             Self::Palisade => {
-                lab.shell(host, &shell::read(&folder().join(SET_UP))?)?;
-                lab.shell(host, "pg_conftool set shared_buffers $(cat /srv/buffers)")?;
+                lab.run_shell(host, &shell::read(&folder().join(SETUP_SCRIPT))?)?;
+                lab.run_shell(host, "pg_conftool set shared_buffers $(cat /srv/buffers)")?;
                 let table = format!(
                     "\n[[workload]]\nid = 1\nname = '{WORKLOAD}'\nhosts = ['a', 'b']\npostgres = {{ cluster = '${{PG}}/main', standby_timeout = '30s' }}"
                 );
-                lab.wait_until(WELL, "a quorum", |lab| {
-                    lab.shell(host, "palisade status --json | grep -q '\"quorate\": *true'")
+                lab.wait_until(RECOVERY_TIMEOUT, "a quorum", |lab| {
+                    lab.run_shell(host, "palisade status --json | grep -q '\"quorate\": *true'")
                 })?;
-                lab.shell(host, &format!("echo \"{table}\" >>/etc/palisade/cluster.toml"))?;
-                lab.signal(host, "HUP")
+                lab.run_shell(host, &format!("echo \"{table}\" >>/etc/palisade/cluster.toml"))?;
+                lab.signal_agent(host, "HUP")
             }
         }
     }
 
     /// The longest time without a write, until the database has its standby again.
-    fn gap_ms(self, lab: &mut Lab, writers: &Writers, incident: Incident) -> Result<u64> {
+    fn gap_ms(self, lab: &mut Lab, writers: &DatabaseWriters, incident: Incident) -> Result<u64> {
         let (primary, standby) = self.await_roles(lab)?;
         if let Incident::DirtySwitchover = incident {
-            lab.shell(primary, DIRTY_GIB)?;
+            lab.run_shell(primary, DIRTY_GIB)?;
         }
         wait::pause(LOAD_TIME);
         let begun = clock_ms();
@@ -123,7 +125,7 @@ impl System {
             Incident::PrimaryDies => Some(primary),
             Incident::StandbyDies => Some(standby),
             Incident::StandbyAndBmcDie => {
-                lab.bmc(standby)?.stop();
+                lab.bmc(standby)?.unplug();
                 Some(standby)
             }
             Incident::Switchover | Incident::DirtySwitchover => None,
@@ -131,9 +133,9 @@ impl System {
         match (lost, self) {
             (Some(host), _) => lab.machine(host)?.switch_off(),
             (None, Self::Palisade) => {
-                lab.shell("c", &format!("palisade workload move {WORKLOAD} --to {standby} --reason test"))
+                lab.run_shell("c", &format!("palisade workload move {WORKLOAD} --to {standby} --reason test"))
             }
-            (None, Self::Patroni) => lab.shell(
+            (None, Self::Patroni) => lab.run_shell(
                 "c",
                 &format!(
                     "patronictl -c /var/lib/postgresql/patroni.yml switchover --candidate {standby} --force"
@@ -143,12 +145,12 @@ impl System {
         if lost.is_none() {
             // `patronictl` may return before the switchover has begun. Each question takes a processor from the server that starts.
             wait::pause(LOAD_TIME);
-            lab.wait_until(WELL, "the switchover", |lab| lab.shell(standby, HAS_STANDBY))?;
+            lab.wait_until(RECOVERY_TIMEOUT, "the switchover", |lab| lab.run_shell(standby, HAS_STANDBY))?;
         }
         // A write that was under way may still be acknowledged.
         let struck = clock_ms() + 100;
-        lab.wait_until(WELL, "a write", |_| {
-            writers.first_after(struck).map(drop).during("an acknowledged row")
+        lab.wait_until(RECOVERY_TIMEOUT, "a write", |_| {
+            writers.first_acknowledged_after(struck).map(drop).context("an acknowledged row")
         })?;
         if let Incident::StandbyAndBmcDie = incident {
             lab.bmc(standby)?.start()?;
@@ -158,7 +160,7 @@ impl System {
                 lab.machine(host)?.switch_on()?;
             }
             if let Self::Patroni = self {
-                lab.wait_until(WELL, "the boot", |lab| self.install(lab, host))?;
+                lab.wait_until(RECOVERY_TIMEOUT, "the boot", |lab| self.install(lab, host))?;
             }
         }
         self.await_roles(lab)?;
@@ -168,18 +170,22 @@ impl System {
     /// The primary and its synchronous standby.
     fn await_roles(self, lab: &Lab) -> Result<(&'static str, &'static str)> {
         let counts = |primary: &str, standby: &str| match self {
-            Self::Palisade => promise::promised(lab, primary, standby).is_ok_and(|time| time.is_some()),
+            Self::Palisade => takeover_promise::promised_takeover_time(lab, primary, standby)
+                .is_ok_and(|time| time.is_some()),
             Self::Patroni => lab
-                .shell(primary, "patronictl -c /var/lib/postgresql/patroni.yml list | grep 'Sync Standby'")
+                .run_shell(
+                    primary,
+                    "patronictl -c /var/lib/postgresql/patroni.yml list | grep 'Sync Standby'",
+                )
                 .is_ok(),
         };
         let mut roles = None;
-        wait::until_slow(Instant::now() + WELL, || {
+        wait::poll_slowly(Instant::now() + RECOVERY_TIMEOUT, || {
             roles = [("a", "b"), ("b", "a")].into_iter().find(|(primary, standby)| {
-                lab.shell(primary, HAS_STANDBY).is_ok() && counts(primary, standby)
+                lab.run_shell(primary, HAS_STANDBY).is_ok() && counts(primary, standby)
             });
             roles.is_some()
         });
-        roles.during("a primary with a synchronous standby")
+        roles.context("a primary with a synchronous standby")
     }
 }

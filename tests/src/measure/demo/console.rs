@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use super::file;
-use crate::lab::power::Machine;
-use crate::lab::trouble::{Context, Result, Trouble};
-use crate::lab::{INSIDE, Lab, api, cleanup, shell};
+use super::file_path;
+use crate::lab::error::{Context, LabError, Result};
+use crate::lab::power::LabMachine;
+use crate::lab::{Lab, NSENTER_ARGUMENTS, api, cleanup, shell};
 use crate::scenario::play_text;
 
 /// In the lab's directory. A step can run a command as root, so only root may enter it.
@@ -25,18 +25,18 @@ const END: &str = "end";
 
 /// Opens the shell, and plays the steps that it sends until it ends.
 pub(super) fn run(lab: &mut Lab, links: &str) -> Result<()> {
-    DirBuilder::new().mode(0o700).create(lab.dir.join(FOLDER)).during(FOLDER)?;
-    let listener = UnixListener::bind(lab.dir.join(SOCKET)).during(SOCKET)?;
-    let mut bash = bash(lab, links)?.spawn().during("bash")?;
+    DirBuilder::new().mode(0o700).create(lab.dir.join(FOLDER)).context(FOLDER)?;
+    let listener = UnixListener::bind(lab.dir.join(SOCKET)).context(SOCKET)?;
+    let mut bash = bash(lab, links)?.spawn().context("bash")?;
     let dir = lab.dir.clone();
     thread::spawn(move || {
         // Its status is that of the visitor's last command.
         drop(bash.wait());
-        play(&dir, &[END.to_owned()])
+        play_steps(&dir, &[END.to_owned()])
     });
     loop {
-        let (mut stream, _) = listener.accept().during(SOCKET)?;
-        let steps = io::read_to_string(&stream).during(SOCKET)?;
+        let (mut stream, _) = listener.accept().context(SOCKET)?;
+        let steps = io::read_to_string(&stream).context(SOCKET)?;
         if steps == END {
             return Ok(());
         }
@@ -52,7 +52,7 @@ fn bash(lab: &Lab, links: &str) -> Result<Command> {
     let start = r#"echo 0 >"$1/cgroup.procs" && exec nsenter --net="/run/netns/$2" bash --rcfile "$3" -i"#;
     let mut bash = Command::new("sh");
     bash.args(["-c", start, "sh"]).arg(cleanup::cgroup(&lab.id)?.join("infra"));
-    bash.arg(lab.network.netns("broker")).arg(file("bashrc"));
+    bash.arg(lab.network.netns("broker")).arg(file_path("bashrc"));
     bash.env("LAB", shell::own_program()?).env("LAB_DIR", &lab.dir).env("LAB_LINKS", links);
     Ok(bash)
 }
@@ -61,36 +61,36 @@ fn bash(lab: &Lab, links: &str) -> Result<Command> {
 ///
 /// # Errors
 /// The lab has ended, or a step has failed.
-pub fn play(dir: &Path, steps: &[String]) -> Result<()> {
-    let mut stream = UnixStream::connect(dir.join(SOCKET)).during(SOCKET)?;
-    stream.write_all(steps.join("\n").as_bytes()).during(SOCKET)?;
-    stream.shutdown(Shutdown::Write).during(SOCKET)?;
-    let trouble = io::read_to_string(stream).during(SOCKET)?;
-    if trouble.is_empty() { Ok(()) } else { Err(Trouble::new(trouble)) }
+pub fn play_steps(dir: &Path, steps: &[String]) -> Result<()> {
+    let mut stream = UnixStream::connect(dir.join(SOCKET)).context(SOCKET)?;
+    stream.write_all(steps.join("\n").as_bytes()).context(SOCKET)?;
+    stream.shutdown(Shutdown::Write).context(SOCKET)?;
+    let trouble = io::read_to_string(stream).context(SOCKET)?;
+    if trouble.is_empty() { Ok(()) } else { Err(LabError::new(trouble)) }
 }
 
 /// Becomes a command on the first of these hosts that has a quorum, or else on the first one that runs.
 ///
 /// # Errors
 /// All of them are off or hang.
-pub fn enter(dir: &Path, hosts: &[String], command: &[String]) -> Result<()> {
-    let machines = hosts.iter().map(|host| Machine::load(&dir.join("hosts").join(host)));
+pub fn exec_on_host(dir: &Path, hosts: &[String], command: &[String]) -> Result<()> {
+    let machines = hosts.iter().map(|host| LabMachine::load(&dir.join("hosts").join(host)));
     let mut machines = machines.collect::<Result<Vec<_>>>()?;
     machines.retain(|machine| machine.is_on() && !machine.is_frozen());
-    let has_quorum = |machine: &&Machine| {
+    let has_quorum = |machine: &&LabMachine| {
         api::status(machine).is_ok_and(|status| status.get("quorate") == Some(&true.into()))
     };
     let Some(machine) = machines.iter().find(has_quorum).or(machines.first()) else {
         let hosts = hosts.join(", ");
-        return Err(Trouble::new(format!(
+        return Err(LabError::new(format!(
             "{hosts}: off or hung. To reset a host, run `power-off HOST` and `power-on HOST`"
         )));
     };
-    let path = format!("{}:{}", machine.dir.display(), std::env::var("PATH").during("PATH")?);
+    let path = format!("{}:{}", machine.dir.display(), std::env::var("PATH").context("PATH")?);
     let mut inside = Command::new("nsenter");
-    inside.args(INSIDE).args(["--target", &machine.init_pid()?.to_string(), "--"]).args(command);
+    inside.args(NSENTER_ARGUMENTS).args(["--target", &machine.init_pid()?.to_string(), "--"]).args(command);
     // A login has nothing of the client's environment, such as the address of its database.
     inside.env_clear().env("PATH", path);
     inside.envs(std::env::vars_os().filter(|(name, _)| name == "TERM" || name == "LANG" || name == "TZ"));
-    Err(inside.exec()).during("nsenter")
+    Err(inside.exec()).context("nsenter")
 }

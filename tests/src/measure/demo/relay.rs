@@ -6,14 +6,14 @@ use std::{io, thread};
 
 use nix::sched::{CloneFlags, setns};
 
-use crate::lab::trouble::{Context, Result};
+use crate::lab::error::{Context, Result};
 
 /// Listens until this process ends. Returns the port, which is another one if `wanted_port` is taken.
 pub(super) fn open(wanted_port: u16, netns: &str, host_port: u16) -> Result<u16> {
     let listen = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    let listener = listen(wanted_port).or_else(|_| listen(0)).during("a port on localhost")?;
-    let port = listener.local_addr().during("a port on localhost")?.port();
-    let netns = File::open(format!("/run/netns/{netns}")).during(netns)?;
+    let listener = listen(wanted_port).or_else(|_| listen(0)).context("a port on localhost")?;
+    let port = listener.local_addr().context("a port on localhost")?.port();
+    let netns = File::open(format!("/run/netns/{netns}")).context(netns)?;
     thread::spawn(move || {
         // This thread and its children move there. The listener stays where it was opened.
         if let Err(error) = setns(netns, CloneFlags::CLONE_NEWNET) {

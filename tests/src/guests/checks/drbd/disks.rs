@@ -1,11 +1,11 @@
 //! The disks below a DRBD resource fail.
 
-use super::KEEPER;
-use super::resource::IS_PRIMARY;
+use super::KEEPER_PID;
+use super::resource::IS_PRIMARY_COMMAND;
 use crate::guests::Rack;
-use crate::guests::checks::expect;
-use crate::guests::checks::pair::{HOSTS, Load, Pair};
-use crate::lab::trouble::{Context, Result};
+use crate::guests::checks::ensure;
+use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload};
+use crate::lab::error::{Context, Result};
 
 /// DRBD logs this for each request that it answers with an error.
 const NO_ERROR: &str = "! dmesg | grep 'neither local nor remote'";
@@ -13,103 +13,105 @@ const NO_ERROR: &str = "! dmesg | grep 'neither local nor remote'";
 const AWAITS_REBUILD: &str = "palisade status --json >/tmp/status && grep -qw copy_failed /tmp/status && \
     grep -q 'palisade replica rebuild' /tmp/status && grep -q cs:StandAlone /proc/drbd";
 
-pub(super) fn says(words: &str) -> String {
+pub(super) fn status_contains_command(words: &str) -> String {
     format!("palisade status | tr -s '\\n ' ' ' | grep -qF '{words}'")
 }
 
 /// The workload moves without a failed write. The host is then switched off, and returns with its old disk.
-pub(super) fn fail_under_primary(pair: &mut Pair<'_>, primary: usize) -> Result<()> {
+pub(super) fn fail_under_primary(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
     pair.fail_disk(primary)?;
-    pair.wait(1 - primary, IS_PRIMARY)?;
-    pair.wait(primary, &says("the disk /dev/vda cannot be used"))?;
+    pair.wait_for(1 - primary, IS_PRIMARY_COMMAND)?;
+    pair.wait_for(primary, &status_contains_command("the disk /dev/vda cannot be used"))?;
     pair.guest(primary)?.run(NO_ERROR)?;
     pair.switch_off(primary)
 }
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack, Load::Records)?;
-    replace_standby(&mut pair).during("the standby's disk is replaced")?;
-    lose_primary_in_resynchronisation(&mut pair).during("the primary is lost in a resynchronisation")?;
-    stay_without_disk(&mut pair).during("the primary stays without its disk")?;
-    lose_power_at_once(&mut pair).during("the power fails just after the disk")
+    let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
+    replace_standby(&mut pair).context("the standby's disk is replaced")?;
+    lose_primary_in_resynchronisation(&mut pair).context("the primary is lost in a resynchronisation")?;
+    stay_without_disk(&mut pair).context("the primary stays without its disk")?;
+    lose_power_at_once(&mut pair).context("the power fails just after the disk")
 }
 
-fn replace_standby(pair: &mut Pair<'_>) -> Result<()> {
+fn replace_standby(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     pair.fail_disk(standby)?;
-    pair.wait(standby, &says("the disk /dev/vda cannot be used"))?;
-    pair.goes_on()?;
+    pair.wait_for(standby, &status_contains_command("the disk /dev/vda cannot be used"))?;
+    pair.await_new_writes()?;
     pair.switch_off(standby)?;
     pair.replace_disk(standby)?;
     // Otherwise its fence would switch it off again.
-    let name = HOSTS.get(standby).during("a name")?;
-    pair.wait(1 - standby, &format!("palisade why {name} | grep -q 'confirmed off'"))?;
+    let name = HOSTS.get(standby).context("a name")?;
+    pair.wait_for(1 - standby, &format!("palisade why {name} | grep -q 'confirmed off'"))?;
     pair.bring_back(standby)?;
-    pair.wait(standby, &says("run `drbdadm create-md shop`"))?;
-    pair.wait(standby, "PATH=/sbin:$PATH drbdadm create-md shop")?;
+    pair.wait_for(standby, &status_contains_command("run `drbdadm create-md shop`"))?;
+    pair.wait_for(standby, "PATH=/sbin:$PATH drbdadm create-md shop")?;
     pair.repair()?;
-    pair.has_all().map(drop)
+    pair.check_all_records().map(drop)
 }
 
 /// The only complete copy is away, so the workload waits for it.
-fn lose_primary_in_resynchronisation(pair: &mut Pair<'_>) -> Result<()> {
+fn lose_primary_in_resynchronisation(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
     let [name, standby] = [primary, 1 - primary].map(|id| HOSTS.get(id).copied().unwrap_or_default());
     pair.limit_disk(1 - primary, 0, 100 << 10)?;
     pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason test --yes"))?;
-    pair.wait(1 - primary, "grep -q cs:SyncTarget /proc/drbd")?;
+    pair.wait_for(1 - primary, "grep -q cs:SyncTarget /proc/drbd")?;
     pair.switch_off(primary)?;
     pair.limit_disk(1 - primary, 0, 0)?;
-    pair.wait(
+    pair.wait_for(
         1 - primary,
         &format!(
             "palisade why {name} | grep -q 'confirmed off' && {}",
-            says(&format!("no complete replica of the data of shop, and waits for {name}"))
+            status_contains_command(&format!(
+                "no complete replica of the data of shop, and waits for {name}"
+            ))
         ),
     )?;
-    expect(pair.primaries().is_empty(), || "half a copy has become the primary".to_owned())?;
+    ensure(pair.primaries().is_empty(), || "half a copy has become the primary".to_owned())?;
     pair.repair()?;
-    pair.has_all().map(drop)
+    pair.check_all_records().map(drop)
 }
 
 /// The other host is drained, so the workload stays. Then both hosts lose their power, and the failed disk works again.
-fn stay_without_disk(pair: &mut Pair<'_>) -> Result<()> {
+fn stay_without_disk(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
-    let standby = HOSTS.get(1 - primary).during("a name")?;
+    let standby = HOSTS.get(1 - primary).context("a name")?;
     pair.guest(primary)?.run(&format!("palisade host drain {standby} --reason test"))?;
     pair.fail_disk(primary)?;
-    pair.wait(primary, &says("the disk /dev/vda has failed"))?;
+    pair.wait_for(primary, &status_contains_command("the disk /dev/vda has failed"))?;
     // A new process cannot ask the disk for its name.
-    pair.guest(primary)?.run(&format!("kill -KILL {KEEPER}"))?;
-    pair.wait(
+    pair.guest(primary)?.run(&format!("kill -KILL {KEEPER_PID}"))?;
+    pair.wait_for(
         primary,
-        &format!("[ -n \"{KEEPER}\" ] && palisade copy list | grep -q 'writes the disk of {standby}'"),
+        &format!("[ -n \"{KEEPER_PID}\" ] && palisade copy list | grep -q 'writes the disk of {standby}'"),
     )?;
-    pair.goes_on()?;
+    pair.await_new_writes()?;
     pair.guest(primary)?
-        .run(&format!("{IS_PRIMARY} && {NO_ERROR} && ! palisade status --before-reboot {standby}"))?;
+        .run(&format!("{IS_PRIMARY_COMMAND} && {NO_ERROR} && ! palisade status --before-reboot {standby}"))?;
     lose_power(pair, primary)?;
-    pair.guest(primary)?.call(&format!("palisade host undrain {standby} --reason test"))?;
+    pair.guest(primary)?.try_run(&format!("palisade host undrain {standby} --reason test"))?;
     pair.repair()?;
-    pair.has_all().map(drop)
+    pair.check_all_records().map(drop)
 }
 
 /// No host has noticed the failure. The old primary starts with its old data, and the other disk keeps the writes that only it has.
-fn lose_power_at_once(pair: &mut Pair<'_>) -> Result<()> {
+fn lose_power_at_once(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
-    let standby = HOSTS.get(1 - primary).during("a name")?;
-    pair.guest(primary)?.run(&format!("kill -STOP {KEEPER}"))?;
+    let standby = HOSTS.get(1 - primary).context("a name")?;
+    pair.guest(primary)?.run(&format!("kill -STOP {KEEPER_PID}"))?;
     pair.fail_disk(primary)?;
-    pair.wait(primary, "grep -q ds:Diskless/ /proc/drbd")?;
-    pair.goes_on()?;
+    pair.wait_for(primary, "grep -q ds:Diskless/ /proc/drbd")?;
+    pair.await_new_writes()?;
     lose_power(pair, primary)?;
-    pair.wait(1 - primary, AWAITS_REBUILD)?;
+    pair.wait_for(1 - primary, AWAITS_REBUILD)?;
     pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason saved --yes"))?;
     pair.repair().map(drop)
 }
 
 /// Both hosts at once, and both return.
-pub(super) fn lose_power(pair: &mut Pair<'_>, primary: usize) -> Result<()> {
+pub(super) fn lose_power(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
     pair.guest(1 - primary)?.freeze()?;
     pair.switch_off(primary)?;
     pair.switch_off(1 - primary)?;

@@ -2,14 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use super::KEEPER;
+use super::KEEPER_PID;
 use super::disks::lose_power;
 use crate::guests::Rack;
-use crate::guests::checks::expect;
-use crate::guests::checks::hypervisor::{ALLOW_SLOW_STARTS, LIMIT, NOTHING_DENIED, PROCESS, RUNS, run};
-use crate::guests::checks::pair::{HOSTS, Load, Pair, are_all_in};
+use crate::guests::checks::ensure;
+use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload, check_all_present};
+use crate::guests::checks::hypervisor::{
+    ALLOW_SLOW_STARTS_COMMAND, GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, NO_DENIALS_COMMAND, TIMEOUT, run,
+};
+use crate::lab::error::{Context, Result};
 use crate::lab::random::Random;
-use crate::lab::trouble::{Context, Result};
 use crate::lab::wait;
 
 const BACKUP: &str = r#"[[backup]]\nname = "shop"\nworkload = "shop"\nrestic = { repository = "sftp:a:/srv/backups", password = { file = "/etc/palisade/shop.pass" } }"#;
@@ -27,116 +29,116 @@ enum Fault {
 }
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack, Load::Guest)?;
-    protect(&mut pair).during("the guest is protected")?;
-    migrate(&mut pair, 10).during("the guest migrates")?;
-    drain(&mut pair).during("its host is drained")?;
-    lose_host(&mut pair).during("its host is lost")?;
-    back_up_and_restore(&mut pair).during("it is backed up and restored")?;
-    (0..HOSTS.len()).try_for_each(|id| run(&mut pair, id, NOTHING_DENIED).map(drop))
+    let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
+    protect(&mut pair).context("the guest is protected")?;
+    migrate(&mut pair, 10).context("the guest migrates")?;
+    drain(&mut pair).context("its host is drained")?;
+    lose_host(&mut pair).context("its host is lost")?;
+    back_up_and_restore(&mut pair).context("it is backed up and restored")?;
+    (0..HOSTS.len()).try_for_each(|id| run(&mut pair, id, NO_DENIALS_COMMAND).map(drop))
 }
 
-pub(in crate::guests::checks) fn with_other_disks(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack, Load::Guest)?;
-    protect(&mut pair).during("the guest is protected")?;
-    change_disks(&mut pair).during("its disks change")?;
-    hand_back(&mut pair).during("the guest is handed back")?;
-    (0..HOSTS.len()).try_for_each(|id| run(&mut pair, id, NOTHING_DENIED).map(drop))
+pub(in crate::guests::checks) fn check_with_other_disks(rack: &Rack) -> Result<()> {
+    let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
+    protect(&mut pair).context("the guest is protected")?;
+    change_disks(&mut pair).context("its disks change")?;
+    hand_back(&mut pair).context("the guest is handed back")?;
+    (0..HOSTS.len()).try_for_each(|id| run(&mut pair, id, NO_DENIALS_COMMAND).map(drop))
 }
 
 /// Each fault comes at random moments between the order and the end of a migration.
-pub(in crate::guests::checks) fn with_faults<const SEED: u64>(rack: &Rack) -> Result<()> {
+pub(in crate::guests::checks) fn check_with_faults<const SEED: u64>(rack: &Rack) -> Result<()> {
     use Fault::{HostsPart, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
-    let mut pair = Pair::start(rack, Load::Guest)?;
-    protect(&mut pair).during("the guest is protected")?;
-    run(&mut pair, 0, ALLOW_SLOW_STARTS)?;
-    leave_process_behind(&mut pair).during("the keeper leaves a process that cannot be killed")?;
-    let (takes, mut random) = (migrate(&mut pair, 1).during("the guest migrates")?, Random::new(SEED));
+    let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
+    protect(&mut pair).context("the guest is protected")?;
+    run(&mut pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
+    leave_process_behind(&mut pair).context("the keeper leaves a process that cannot be killed")?;
+    let (takes, mut random) = (migrate(&mut pair, 1).context("the guest migrates")?, Random::new(SEED));
     let faults = [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPart];
     for (number, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
         let percent = random.below(100) as u32;
         let round = format!("round {number}: {fault:?} at {percent} % of a migration");
         println!("{round}");
-        interrupt(&mut pair, fault, takes * percent / 100).during(round)?;
+        interrupt(&mut pair, fault, takes * percent / 100).context(round)?;
     }
-    settle(&mut pair).map(drop)
+    await_failover_ready(&mut pair).map(drop)
 }
 
 /// A read of a suspended volume stands for a `drbdadm primary` that waits for its handler. systemd cannot start the keeper's unit meanwhile.
-fn leave_process_behind(pair: &mut Pair<'_>) -> Result<()> {
+fn leave_process_behind(pair: &mut HostPair<'_>) -> Result<()> {
     let unit = "/sys/fs/cgroup/system.slice/palisade-workload-drbd.service";
     let hang = format!(
         "in-debian /bin/sh -ec 'lvcreate --quiet --size 4M --name hangs data; dmsetup suspend data-hangs; \
          (echo 0 >{unit}/cgroup.procs; exec dd if=/dev/data/hangs of=/dev/null iflag=direct) >/dev/null 2>&1 &'"
     );
-    let standby = 1 - settle(pair)?;
+    let standby = 1 - await_failover_ready(pair)?;
     run(pair, standby, &hang)?;
-    pair.wait(standby, "grep -q 'State:.D' /proc/$(pidof dd)/status")?;
-    run(pair, standby, &format!("kill -KILL {KEEPER}"))?;
-    pair.wait(standby, "systemctl is-active palisade-workload-drbd-second")?;
+    pair.wait_for(standby, "grep -q 'State:.D' /proc/$(pidof dd)/status")?;
+    run(pair, standby, &format!("kill -KILL {KEEPER_PID}"))?;
+    pair.wait_for(standby, "systemctl is-active palisade-workload-drbd-second")?;
     migrate(pair, 1)?;
     run(pair, standby, "in-debian /bin/sh -c 'dmsetup resume data-hangs'").map(drop)
 }
 
-pub(super) fn move_to(host: usize) -> Result<String> {
-    Ok(format!("palisade workload move shop --to {} --reason test", HOSTS.get(host).during("a name")?))
+pub(super) fn move_command(host: usize) -> Result<String> {
+    Ok(format!("palisade workload move shop --to {} --reason test", HOSTS.get(host).context("a name")?))
 }
 
 /// Waits until the other host could take over. Returns the host of the guest.
-pub(super) fn settle(pair: &mut Pair<'_>) -> Result<usize> {
+pub(super) fn await_failover_ready(pair: &mut HostPair<'_>) -> Result<usize> {
     let primary = pair.repair()?;
-    let name = HOSTS.get(primary).during("a name")?;
-    pair.wait(primary, &format!("{RUNS} && palisade status --before-reboot {name}"))?;
-    let records = pair.has_all()?;
+    let name = HOSTS.get(primary).context("a name")?;
+    pair.wait_for(primary, &format!("{GUEST_RUNS_COMMAND} && palisade status --before-reboot {name}"))?;
+    let records = pair.check_all_records()?;
     println!("the guest runs on {name}, with all {records} records");
     Ok(primary)
 }
 
-pub(super) fn protect(pair: &mut Pair<'_>) -> Result<()> {
+pub(super) fn protect(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "define")?;
-    pair.goes_on()?;
+    pair.await_new_writes()?;
     run(pair, 0, "virsh dominfo shop | grep 'libvirt-.*(enforcing)'")?;
-    let before = run(pair, 0, PROCESS)?;
+    let before = run(pair, 0, GUEST_PID_COMMAND)?;
     run(pair, 0, "palisade guest add --all --copy --yes")?;
-    expect(run(pair, 0, PROCESS)? == before, || "the guest was restarted".to_owned())
+    ensure(run(pair, 0, GUEST_PID_COMMAND)? == before, || "the guest was restarted".to_owned())
 }
 
 /// Returns how long the last one took.
-fn migrate(pair: &mut Pair<'_>, times: usize) -> Result<Duration> {
+fn migrate(pair: &mut HostPair<'_>, times: usize) -> Result<Duration> {
     let mut took = Duration::ZERO;
     for _ in 0..times {
-        let sender = settle(pair)?;
+        let sender = await_failover_ready(pair)?;
         let begun = Instant::now();
-        run(pair, sender, &move_to(1 - sender)?)?;
+        run(pair, sender, &move_command(1 - sender)?)?;
         took = begun.elapsed();
-        pair.wait(1 - sender, RUNS)?;
+        pair.wait_for(1 - sender, GUEST_RUNS_COMMAND)?;
     }
-    pair.goes_on()?;
+    pair.await_new_writes()?;
     for id in 0..HOSTS.len() {
-        pair.wait(id, "! in-debian drbdsetup show shop | grep -q allow-two-primaries")?;
+        pair.wait_for(id, "! in-debian drbdsetup show shop | grep -q allow-two-primaries")?;
     }
     let boots = boots(pair)?;
-    expect(boots == "1", || format!("the guest has booted {boots} times")).map(|()| took)
+    ensure(boots == "1", || format!("the guest has booted {boots} times")).map(|()| took)
 }
 
-fn drain(pair: &mut Pair<'_>) -> Result<()> {
-    let (sender, before) = (settle(pair)?, boots(pair)?);
-    let name = HOSTS.get(sender).during("a name")?;
+fn drain(pair: &mut HostPair<'_>) -> Result<()> {
+    let (sender, before) = (await_failover_ready(pair)?, boots(pair)?);
+    let name = HOSTS.get(sender).context("a name")?;
     run(pair, sender, &format!("palisade host drain {name} --reason test"))?;
-    pair.wait(1 - sender, RUNS)?;
+    pair.wait_for(1 - sender, GUEST_RUNS_COMMAND)?;
     run(pair, sender, &format!("palisade host undrain {name} --reason test"))?;
-    settle(pair)?;
-    expect(boots(pair)? == before, || "the guest was restarted".to_owned())
+    await_failover_ready(pair)?;
+    ensure(boots(pair)? == before, || "the guest was restarted".to_owned())
 }
 
 /// How often the guest has booted, by its records.
-fn boots(pair: &mut Pair<'_>) -> Result<String> {
-    Ok(pair.ask_primary("records read | cut -d' ' -f2 | sort -u | wc -l")?.trim().to_owned())
+fn boots(pair: &mut HostPair<'_>) -> Result<String> {
+    Ok(pair.run_on_primary("records read | cut -d' ' -f2 | sort -u | wc -l")?.trim().to_owned())
 }
 
 /// Returns the host of the guest.
-fn configure_backup(pair: &mut Pair<'_>) -> Result<usize> {
-    let primary = settle(pair)?;
+fn configure_backup(pair: &mut HostPair<'_>) -> Result<usize> {
+    let primary = await_failover_ready(pair)?;
     let configure = format!(
         "cd /os/etc/palisade && umask 077 && echo secret >shop.pass && printf '\\n{BACKUP}\\n' >>cluster.toml && palisade push"
     );
@@ -144,41 +146,41 @@ fn configure_backup(pair: &mut Pair<'_>) -> Result<usize> {
 }
 
 /// The restored disk has all that was acknowledged before the backup, and the second guest goes on writing to it.
-fn back_up_and_restore(pair: &mut Pair<'_>) -> Result<()> {
+fn back_up_and_restore(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = configure_backup(pair)?;
-    let before = pair.acknowledged();
+    let before = pair.acknowledged_writes();
     run(pair, primary, "palisade backup run shop --init && palisade backup prove shop")?;
     let (restore, read) =
         ("palisade restore shop --as /srv/copy --yes", "records read /os/srv/copy/dev/drbd101");
     run(pair, primary, restore)?;
     let restored = run(pair, primary, read)?;
-    are_all_in(&before, &restored)?;
+    check_all_present(&before, &restored)?;
     let second = "$(virsh list --all --name | grep restored)";
     run(pair, primary, &format!("virsh start {second}"))?;
-    pair.wait(primary, &format!("[ $({read} | wc -l) -gt {} ]", restored.lines().count()))?;
+    pair.wait_for(primary, &format!("[ $({read} | wc -l) -gt {} ]", restored.lines().count()))?;
     run(pair, primary, &format!("virsh destroy {second}")).map(drop)
 }
 
-fn lose_host(pair: &mut Pair<'_>) -> Result<()> {
-    let primary = settle(pair)?;
+fn lose_host(pair: &mut HostPair<'_>) -> Result<()> {
+    let primary = await_failover_ready(pair)?;
     pair.switch_off(primary)?;
-    pair.wait(1 - primary, RUNS)?;
-    pair.goes_on()?;
-    pair.has_all().map(drop)
+    pair.wait_for(1 - primary, GUEST_RUNS_COMMAND)?;
+    pair.await_new_writes()?;
+    pair.check_all_records().map(drop)
 }
 
-fn change_disks(pair: &mut Pair<'_>) -> Result<()> {
-    let primary = settle(pair)?;
+fn change_disks(pair: &mut HostPair<'_>) -> Result<()> {
+    let primary = await_failover_ready(pair)?;
     run(pair, primary, "palisade guest grow shop vda 16M --yes && palisade guest add-disk shop 4M --yes")?;
-    settle(pair)?;
-    run(pair, primary, &move_to(1 - primary)?)?;
+    await_failover_ready(pair)?;
+    run(pair, primary, &move_command(1 - primary)?)?;
     lose_power(pair, 1 - primary)?;
-    let primary = settle(pair)?;
+    let primary = await_failover_ready(pair)?;
     let sizes = run(pair, primary, "virsh -q 'domblkinfo shop vda; domblkinfo shop vdb' | grep Capacity")?;
-    expect(sizes.contains("16777216") && sizes.contains("4194304"), || format!("the guest sees {sizes}"))
+    ensure(sizes.contains("16777216") && sizes.contains("4194304"), || format!("the guest sees {sizes}"))
 }
 
-fn hand_back(pair: &mut Pair<'_>) -> Result<()> {
+fn hand_back(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = configure_backup(pair)?;
     let remove = "palisade guest remove shop --to /var/lib/libvirt/images/back --yes";
     run(pair, primary, "mkdir -p /os/var/lib/libvirt/images/back")?;
@@ -188,21 +190,21 @@ fn hand_back(pair: &mut Pair<'_>) -> Result<()> {
         primary,
         &format!("sed -i '/^.*backup]]/,/^restic/d' /os/etc/palisade/cluster.toml && {remove}"),
     )?;
-    pair.goes_on()?;
+    pair.await_new_writes()?;
     let image = "/var/lib/libvirt/images/back/shop-vda.qcow2";
     let read = format!(
         "! grep -q cs: /proc/drbd && in-debian qemu-img convert -U -O raw {image} /root/raw && records read /os/root/raw"
     );
     let records = run(pair, primary, &read)?;
-    are_all_in(&pair.acknowledged(), &records)
+    check_all_present(&pair.acknowledged_writes(), &records)
 }
 
-fn interrupt(pair: &mut Pair<'_>, fault: Fault, after: Duration) -> Result<()> {
-    let sender = settle(pair)?;
+fn interrupt(pair: &mut HostPair<'_>, fault: Fault, after: Duration) -> Result<()> {
+    let sender = await_failover_ready(pair)?;
     let receiver = 1 - sender;
     pair.guest(sender)?.run(&format!(
         "rm -f /tmp/moved; (({}; touch /tmp/moved) >/tmp/move.log 2>&1 &)",
-        move_to(receiver)?
+        move_command(receiver)?
     ))?;
     wait::pause(after);
     match fault {
@@ -212,13 +214,13 @@ fn interrupt(pair: &mut Pair<'_>, fault: Fault, after: Duration) -> Result<()> {
         Fault::ReceiversAgentIsKilled => kill_agent(pair, receiver, sender)?,
         Fault::HostsPart => drop(pair.guest(sender)?.run("ip link set eth0 down")?),
     }
-    pair.goes_on()
+    pair.await_new_writes()
 }
 
 /// systemd starts it again. Returns when the migration is over.
-fn kill_agent(pair: &mut Pair<'_>, host: usize, sender: usize) -> Result<()> {
+fn kill_agent(pair: &mut HostPair<'_>, host: usize, sender: usize) -> Result<()> {
     pair.guest(host)?.run("kill -KILL $(pidof palisade-agent)")?;
     // A host whose agent returns late is fenced, so the wait may fail.
-    drop(pair.guest(sender)?.wait_for(LIMIT, "test -e /tmp/moved"));
-    pair.wait(1 - host, "! grep -q ro:Primary/Primary /proc/drbd")
+    drop(pair.guest(sender)?.wait_for(TIMEOUT, "test -e /tmp/moved"));
+    pair.wait_for(1 - host, "! grep -q ro:Primary/Primary /proc/drbd")
 }

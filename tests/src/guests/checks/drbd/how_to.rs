@@ -1,17 +1,17 @@
 //! A reader follows the how-to pages about DRBD.
 
 use crate::guests::Rack;
-use crate::guests::checks::hypervisor::{LIMIT, run};
-use crate::guests::checks::pair::{HOSTS, Load, Pair};
+use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload};
+use crate::guests::checks::hypervisor::{TIMEOUT, run};
 use crate::how_to;
-use crate::lab::trouble::{Context, Result};
+use crate::lab::error::{Context, Result};
 
 /// The empty disk, the service and its files that the pages name. The image has all packages.
 const PREPARE: &str = "in-debian /bin/sh -ec 'vgremove --quiet data; pvremove --quiet /dev/vda; ln -s vda /dev/sdb; : >/etc/apt/sources.list; \
     printf \"[Service]\\nExecStart=sleep infinity\\n\" >/etc/systemd/system/shop.service; mkdir /srv/shop; hostname >/srv/shop/origin'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
-    let pair = &mut Pair::start(rack, Load::Guests)?;
+    let pair = &mut HostPair::start(rack, PairWorkload::ManyGuests)?;
     for host in 0..HOSTS.len() {
         run(pair, host, PREPARE)?;
         follow(pair, host, "replicate-a-vm", "Prepare both hosts")?;
@@ -19,26 +19,26 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     run(pair, 0, "NAME=erp define")?;
     follow(pair, 0, "replicate-a-vm", "Replicate the VMs")?;
     follow(pair, 0, "replicate-a-vm", "Check it")?;
-    pair.writes_on(1, 1)?;
+    pair.await_writes_on(1, 1)?;
 
     for host in 0..HOSTS.len() {
         follow(pair, host, "replicate-a-file-system", "Create the resource")?;
     }
-    pair.wait(0, "grep -q '^ 0: cs:Connected' /proc/drbd")?;
+    pair.wait_for(0, "grep -q '^ 0: cs:Connected' /proc/drbd")?;
     follow(pair, 0, "replicate-a-file-system", "Fill it")?;
     follow(pair, 0, "replicate-a-file-system", "Add the workload")?;
-    pair.wait(
+    pair.wait_for(
         0,
         "systemctl is-active shop && in-debian mountpoint /srv/shop && grep -x a /os/srv/shop/origin",
     )?;
-    pair.wait(0, "palisade replica list shop | grep 'standby  yes .*follows a'")?;
+    pair.wait_for(0, "palisade replica list shop | grep 'standby  yes .*follows a'")?;
     follow(pair, 0, "replicate-a-file-system", "Check it")
 }
 
-fn follow(pair: &mut Pair<'_>, host: usize, page: &str, heading: &str) -> Result<()> {
+fn follow(pair: &mut HostPair<'_>, host: usize, page: &str, heading: &str) -> Result<()> {
     how_to::follow(page, heading, |_, line| {
-        pair.guest(host)?.call_within(LIMIT, &format!("in-debian {line}"))
+        pair.guest(host)?.try_run_within(TIMEOUT, &format!("in-debian {line}"))
     })
-    .during(format!("{page}, \"{heading}\""))
-    .map_err(|trouble| pair.with_story(&trouble))
+    .context(format!("{page}, \"{heading}\""))
+    .map_err(|trouble| pair.with_diagnostics(&trouble))
 }

@@ -4,10 +4,10 @@ use std::fs::File;
 
 use serde_json::json;
 
-use crate::guests::checks::expect;
-use crate::guests::checks::pair::{HOSTS, LIMIT, Load, Pair, are_all_in};
-use crate::guests::{Hardware, scripts};
-use crate::lab::trouble::{Context, Result, Trouble};
+use crate::guests::checks::ensure;
+use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload, TIMEOUT, check_all_present};
+use crate::guests::{GuestHardware, scripts_dir};
+use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Binaries, shell, wait};
 
 /// Of the disk that DRBD keeps, with DRBD's own data.
@@ -27,7 +27,7 @@ const RESOURCE: &str = "resource shop {
 const BOTH_COMPLETE: &str =
     "[ $(cat /var/lib/palisade/copies/drbd-shop-*/palisade-copy.json | grep -o '\"life\"' | wc -l) -eq 3 ]";
 /// Of the backup, only `scrub` is used.
-pub(in crate::guests::checks) const WORKLOAD: &str = r#"
+pub(in crate::guests::checks) const WORKLOAD_CONFIG: &str = r#"
 [[workload]]
 id = 1
 name = "shop"
@@ -43,13 +43,13 @@ workload = "shop"
 command = { repository = "/mnt", paths = ["/srv"], save = ["/bin/false"], list = ["/bin/false"], restore = ["/bin/false"] }
 scrub = { every = "7d" }
 "#;
-pub(super) const IS_PRIMARY: &str = "grep -qE '^ *(0|101): .* ro:Primary/' /proc/drbd";
+pub(super) const IS_PRIMARY_COMMAND: &str = "grep -qE '^ *(0|101): .* ro:Primary/' /proc/drbd";
 /// The standby itself has to know it, or it could not take over.
 const KNOWS_BOTH_COMPLETE: &str =
     "[ $(palisade copy list shop --json | grep -o '\"complete\":true' | wc -l) -eq 2 ]";
 
-impl Pair<'_> {
-    /// Switches both hosts on for the first time, with [`Load::Records`].
+impl HostPair<'_> {
+    /// Switches both hosts on for the first time, with [`PairWorkload::RecordScript`].
     pub(in crate::guests::checks) fn create_resource(&mut self) -> Result<()> {
         for (id, name) in HOSTS.iter().enumerate() {
             self.replace_disk(id)?;
@@ -62,37 +62,37 @@ impl Pair<'_> {
             self.guest(id)?
                 .run("export PATH=/sbin:$PATH; drbdadm create-md --force shop && drbdadm up shop")?;
         }
-        self.wait(0, "grep -q cs:Connected /proc/drbd")?;
+        self.wait_for(0, "grep -q cs:Connected /proc/drbd")?;
         (0..HOSTS.len()).try_for_each(|id| self.start_agent(id))?;
         // Refused until both hosts tell that they have no copy.
-        self.wait(0, "PATH=/sbin:$PATH palisade copy origin shop")
+        self.wait_for(0, "PATH=/sbin:$PATH palisade copy origin shop")
     }
 
     /// Each request to the disk below DRBD fails, until the host is switched on again.
     pub(super) fn fail_disk(&mut self, id: usize) -> Result<()> {
         let order = json!({ "command-line": "drive_del data" });
-        self.guest(id)?.qmp().order("human-monitor-command", &order).map(drop)
+        self.guest(id)?.qmp().execute("human-monitor-command", &order).map(drop)
     }
 
     /// The disk below DRBD reads and writes only so many bytes in a second. 0: any number.
     pub(super) fn limit_disk(&mut self, id: usize, reads: u64, writes: u64) -> Result<()> {
         let limits = json!({ "device": "data", "bps": 0, "bps_rd": reads, "bps_wr": writes, "iops": 0, "iops_rd": 0, "iops_wr": 0 });
-        self.guest(id)?.qmp().order("block_set_io_throttle", &limits).map(drop)
+        self.guest(id)?.qmp().execute("block_set_io_throttle", &limits).map(drop)
     }
 
     /// Gives a host that is off an empty disk.
     pub(super) fn replace_disk(&self, id: usize) -> Result<()> {
-        let disk = self.rack.dir().join(format!("data-{}", HOSTS.get(id).during("a name")?));
-        File::create(&disk).and_then(|file| file.set_len(BYTES)).during(disk.display())
+        let disk = self.rack.dir().join(format!("data-{}", HOSTS.get(id).context("a name")?));
+        File::create(&disk).and_then(|file| file.set_len(BYTES)).context(disk.display())
     }
 
     /// Brings both hosts back until both copies have every write. Returns the primary.
     pub(super) fn repair(&mut self) -> Result<usize> {
         let primary = self.on_primary(true, |pair, primary| {
-            pair.guest(primary)?.wait_for(LIMIT / 12, BOTH_COMPLETE)?;
+            pair.guest(primary)?.wait_for(TIMEOUT / 12, BOTH_COMPLETE)?;
             pair.guest(1 - primary)?.run(KNOWS_BOTH_COMPLETE).map(|_| primary)
         })?;
-        self.goes_on().map(|()| primary)
+        self.await_new_writes().map(|()| primary)
     }
 
     /// Waits until there is a primary and `ask` succeeds with it. A host may still be fenced for the last fault, so it may go away meanwhile.
@@ -101,66 +101,70 @@ impl Pair<'_> {
         brings_back: bool,
         mut ask: impl FnMut(&mut Self, usize) -> Result<T>,
     ) -> Result<T> {
-        let mut answer = Err(Trouble::new("nobody was asked"));
-        wait::until_slow(wait::deadline(LIMIT * 2), || {
+        let mut answer = Err(LabError::new("nobody was asked"));
+        wait::poll_slowly(wait::deadline(TIMEOUT * 2), || {
             let back = (0..HOSTS.len()).filter(|_| brings_back).try_for_each(|id| self.bring_back(id));
             let primaries = self.primaries();
             answer = back.and_then(|()| match primaries.as_slice() {
                 [primary] => ask(self, *primary),
-                _ => Err(Trouble::new(format!("{} hosts are primary", primaries.len()))),
+                _ => Err(LabError::new(format!("{} hosts are primary", primaries.len()))),
             });
             // Only a guest may have two, while it migrates.
-            answer.is_ok() || (primaries.len() > 1 && self.load == Load::Records)
+            answer.is_ok() || (primaries.len() > 1 && self.workload == PairWorkload::RecordScript)
         });
-        answer.map_err(|trouble| self.with_story(&trouble))
+        answer.map_err(|trouble| self.with_diagnostics(&trouble))
     }
 
     /// The hosts on which the resource is primary.
     pub(super) fn primaries(&mut self) -> Vec<usize> {
         (0..HOSTS.len())
-            .filter(|id| self.guest(*id).and_then(|guest| guest.run(IS_PRIMARY)).is_ok())
+            .filter(|id| self.guest(*id).and_then(|guest| guest.run(IS_PRIMARY_COMMAND)).is_ok())
             .collect()
     }
 
     /// Runs one line of shell on the primary.
-    pub(super) fn ask_primary(&mut self, command: &str) -> Result<String> {
+    pub(super) fn run_on_primary(&mut self, command: &str) -> Result<String> {
         self.on_primary(false, |pair, primary| pair.guest(primary)?.run(command))
     }
 
     /// Two primaries would write different records with one number, so one of them would be missing. Returns the number of records.
-    pub(super) fn has_all(&mut self) -> Result<usize> {
-        self.has_no_twin()?;
-        let records = self.ask_primary(&format!("records read && {IS_PRIMARY}"))?;
-        let acknowledged = self.acknowledged();
-        are_all_in(&acknowledged, &records).map(|()| acknowledged.len())
+    pub(super) fn check_all_records(&mut self) -> Result<usize> {
+        self.check_no_split_brain()?;
+        let records = self.run_on_primary(&format!("records read && {IS_PRIMARY_COMMAND}"))?;
+        let acknowledged = self.acknowledged_writes();
+        check_all_present(&acknowledged, &records).map(|()| acknowledged.len())
     }
 
     /// Gives a host the disks and the configuration of all resources.
     pub(in crate::guests::checks) fn configure(&mut self, id: usize) -> Result<()> {
-        let command = format!("resources {}", self.resources);
+        let command = format!("resources {}", self.resource_count);
         self.guest(id)?
-            .call_within(LIMIT, &command)
-            .and_then(|done| expect(done.code == Some(0), || done.text))
+            .try_run_within(TIMEOUT, &command)
+            .and_then(|done| ensure(done.exit_code == Some(0), || done.text))
     }
 }
 
-/// The programs and the resource for [`Load::Records`].
-pub(in crate::guests::checks) fn equip(hardware: &mut Hardware) -> Result<()> {
-    let programs = Binaries::beside()?;
+/// The programs and the resource for [`PairWorkload::RecordScript`].
+pub(in crate::guests::checks) fn add_to_hardware(hardware: &mut GuestHardware) -> Result<()> {
+    let programs = Binaries::find()?;
     let files = &mut hardware.files;
     files
-        .program(&programs.palisade, "/opt/palisade")?
-        .program(&programs.agent(), "/opt/palisade-agent")?
-        .program(&programs.palisade.with_file_name("palisade-jobs"), "/opt/palisade-jobs")?;
-    let tools = crate::kept().join("guests/drbd-utils");
+        .add_program(&programs.palisade, "/opt/palisade")?
+        .add_program(&programs.agent(), "/opt/palisade-agent")?
+        .add_program(&programs.palisade.with_file_name("palisade-jobs"), "/opt/palisade-jobs")?;
+    let tools = crate::persistent_dir().join("guests/drbd-utils");
     for tool in
         ["sbin/drbdadm", "sbin/drbdsetup", "sbin/drbdmeta", "lib/drbd/drbdadm-84", "lib/drbd/drbdsetup-84"]
     {
-        files.program(&tools.join(tool), &format!("/{tool}"))?;
+        files.add_program(&tools.join(tool), &format!("/{tool}"))?;
     }
     for script in ["records", "resources"] {
-        files.copy(&scripts().join(script), &format!("/opt/{script}"))?;
+        files.add_file(&scripts_dir().join(script), &format!("/opt/{script}"))?;
     }
-    files.write("/etc/drbd.conf", format!("global {{ usage-count no; }}\n{RESOURCE}").as_bytes(), 0o644)?;
+    files.add_content(
+        "/etc/drbd.conf",
+        format!("global {{ usage-count no; }}\n{RESOURCE}").as_bytes(),
+        0o644,
+    )?;
     Ok(())
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::guest::{move_to, protect};
+use super::guest::{move_command, protect};
 use crate::guests::Rack;
-use crate::guests::checks::expect;
+use crate::guests::checks::ensure;
+use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload};
 use crate::guests::checks::hypervisor::run;
-use crate::guests::checks::pair::{HOSTS, Load, Pair};
-use crate::lab::trouble::{Context, Result};
-use crate::measure::bench::geometric_mean;
+use crate::lab::error::{Context, Result};
+use crate::measure::bench::format_geometric_mean;
 
 /// With as many volumes as the guest's resource, because DRBD flushes all of them together.
 const BY_HAND: &str = "resource hand { net { protocol C; allow-two-primaries yes; } \
@@ -19,9 +19,9 @@ const WRITE_TURNS: usize = 150;
 const MIGRATION_TURNS: usize = 16;
 
 pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
-    let mut pair = Pair::start(rack, Load::Guest)?;
-    protect(&mut pair).during("the guest is protected")?;
-    set_up_by_hand(&mut pair).during("DRBD is set up by hand")?;
+    let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
+    protect(&mut pair).context("the guest is protected")?;
+    set_up_by_hand(&mut pair).context("DRBD is set up by hand")?;
     // The guest does not write to its second disk.
     run(&mut pair, 0, "palisade guest add-disk shop 16M --yes && virsh -q suspend shop")?;
     writes(&mut pair, "bs=4k count=20")?;
@@ -29,7 +29,7 @@ pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
     migrations(&mut pair)
 }
 
-fn set_up_by_hand(pair: &mut Pair<'_>) -> Result<()> {
+fn set_up_by_hand(pair: &mut HostPair<'_>) -> Result<()> {
     let make =
         "for name in hand0 hand1 hand2; do in-debian lvcreate --quiet --size 20M --name $name data; done";
     for id in 0..HOSTS.len() {
@@ -41,7 +41,7 @@ fn set_up_by_hand(pair: &mut Pair<'_>) -> Result<()> {
             ),
         )?;
     }
-    pair.wait(0, "[ $(grep -c ' [123]: cs:Connected' /proc/drbd) = 3 ]")?;
+    pair.wait_for(0, "[ $(grep -c ' [123]: cs:Connected' /proc/drbd) = 3 ]")?;
     run(pair, 0, "drbdadm new-current-uuid --clear-bitmap hand/0 hand/1 hand/2 && drbdadm primary hand")?;
     let guest = "sed -e s/shop/hand/ -e 's/disk type=.file./disk type=\"block\"/; s/type=.qcow2./type=\"raw\"/' \
         -e 's,file=./var.*qcow2.,dev=\"/dev/drbd1\",' /os/root/shop.xml >/os/root/hand.xml";
@@ -55,28 +55,28 @@ fn set_up_by_hand(pair: &mut Pair<'_>) -> Result<()> {
     .map(drop)
 }
 
-fn writes(pair: &mut Pair<'_>, blocks: &str) -> Result<()> {
+fn writes(pair: &mut HostPair<'_>, blocks: &str) -> Result<()> {
     let turns = format!(
         "in-debian /bin/sh -ec 'for turn in $(seq {WRITE_TURNS}); do for minor in 102 3 3 102; do dd if=/dev/zero of=/dev/drbd$minor {blocks} oflag=direct,dsync; done; done'"
     );
     let said = run(pair, 0, &turns)?;
     let seconds = |line: &str| line.split_once("copied, ")?.1.split_once(" s")?.0.parse().ok();
     let times: Vec<f64> = said.lines().filter_map(seconds).collect();
-    expect(times.len() == 4 * WRITE_TURNS, || format!("`dd` has not told the time of each run: {said}"))?;
+    ensure(times.len() == 4 * WRITE_TURNS, || format!("`dd` has not told the time of each run: {said}"))?;
     let ratios: Vec<f64> = times.as_chunks().0.iter().flat_map(|[a, b, c, d]| [a / b, d / c]).collect();
-    println!("time of writes with {blocks}, against DRBD by hand: {}", geometric_mean(&ratios));
+    println!("time of writes with {blocks}, against DRBD by hand: {}", format_geometric_mean(&ratios));
     Ok(())
 }
 
-fn migrations(pair: &mut Pair<'_>) -> Result<()> {
+fn migrations(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "virsh -q 'resume shop; start hand'")?;
-    pair.wait(0, "! palisade guest list | grep -q paused")?;
+    pair.wait_for(0, "! palisade guest list | grep -q paused")?;
     let (mut ours, mut by_hand) = (Vec::new(), Vec::new());
     for (from, to) in [(0, 1), (1, 0)].into_iter().cycle().take(MIGRATION_TURNS) {
-        run(pair, from, &move_to(to)?)?;
+        run(pair, from, &move_command(to)?)?;
         ours.push(downtime(pair, to, "shop")?);
         run(pair, to, "drbdadm primary hand")?;
-        let place = format!("qemu+ssh://{}/system", HOSTS.get(to).during("a name")?);
+        let place = format!("qemu+ssh://{}/system", HOSTS.get(to).context("a name")?);
         run(
             pair,
             from,
@@ -89,13 +89,13 @@ fn migrations(pair: &mut Pair<'_>) -> Result<()> {
     let there_and_back = |pauses: &[Duration]| pauses.iter().sum::<Duration>();
     let pairs = ours.chunks(2).map(there_and_back).zip(by_hand.chunks(2).map(there_and_back));
     let ratios: Vec<f64> = pairs.map(|(ours, by_hand)| ours.div_duration_f64(by_hand)).collect();
-    println!("pause of a migration, against `virsh migrate` by hand: {}", geometric_mean(&ratios));
+    println!("pause of a migration, against `virsh migrate` by hand: {}", format_geometric_mean(&ratios));
     Ok(())
 }
 
 /// From the stop of the guest on one host to its start on this one, as libvirt has measured it.
-fn downtime(pair: &mut Pair<'_>, host: usize, guest: &str) -> Result<Duration> {
+fn downtime(pair: &mut HostPair<'_>, host: usize, guest: &str) -> Result<Duration> {
     let job = run(pair, host, &format!("virsh -q domjobinfo {guest} --completed --rawstats"))?;
     let ms = job.lines().find_map(|line| line.strip_prefix("downtime:")?.trim().parse().ok());
-    ms.map(Duration::from_millis).during(format!("the downtime in {job}"))
+    ms.map(Duration::from_millis).context(format!("the downtime in {job}"))
 }

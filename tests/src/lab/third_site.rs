@@ -1,0 +1,48 @@
+//! What a lab with two sites has at its third place: a broker that hosts reach with TLS and a login, and a DNS server.
+
+use std::path::Path;
+
+use super::error::Result;
+use super::network::BROKER_ADDRESS;
+use super::shell;
+
+/// The broker's listener for the hosts.
+pub(super) const LISTENER_CONFIG: &str =
+    "listener 8883\ncertfile broker.pem\nkeyfile broker.key\npassword_file passwd\n";
+/// How the hosts reach it, as lines of `[witness]`.
+pub(super) const LOGIN_CONFIG: &str = "ca = \"/etc/palisade/broker.pem\"\nusername = \"hosts\"\npassword = { file = \"/etc/palisade/broker.pass\" }\n";
+const PASSWORD: &str = "lab-broker-password";
+/// The key with which hosts sign updates of the zone `lan`.
+const DNS_KEY: &str = "SAMfZGxcX5wXuuQH5Q1gCHBP+MHZmVwwLwZqXaA3uBE=";
+/// The first content of that zone.
+pub(super) const INITIAL_ZONE: &str =
+    "@ 60 SOA ns admin 1 3600 600 86400 1\n@ 60 NS ns\nns 60 A 10.77.1.250\n";
+
+/// Makes the broker's certificate and password file in its folder, as manual/how-to/broker-with-tls.md does. Returns the files that each host needs.
+pub(super) fn create_secrets(broker: &Path) -> Result<Vec<(&'static str, String)>> {
+    shell::make_dir(broker)?;
+    let make = format!(
+        "cd {} && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=palisade-broker -extensions usr_cert \
+         -addext subjectAltName=IP:{BROKER_ADDRESS} -keyout broker.key -out broker.pem && mosquitto_passwd -b -c passwd hosts {PASSWORD}",
+        broker.display()
+    );
+    shell::run("sh", &["-c", &make])?;
+    Ok(vec![
+        ("broker.pem", shell::read(&broker.join("broker.pem"))?),
+        ("broker.pass", format!("{PASSWORD}\n")),
+        (
+            "dns.key",
+            format!("key \"hosts\" {{\n    algorithm hmac-sha256;\n    secret \"{DNS_KEY}\";\n}};\n"),
+        ),
+    ])
+}
+
+/// The configuration of Knot DNS, with all its files in one folder.
+pub(super) fn dns_config(dir: &Path) -> String {
+    let dir = dir.display();
+    format!(
+        "server:\n  rundir: {dir}\n  listen: {BROKER_ADDRESS}@53\n  user: root:root\ndatabase:\n  storage: {dir}\n\
+         key:\n  - id: hosts\n    algorithm: hmac-sha256\n    secret: {DNS_KEY}\nacl:\n  - id: hosts\n    key: hosts\n    action: update\n\
+         zone:\n  - domain: lan\n    storage: {dir}\n    file: lan.zone\n    zonefile-sync: -1\n    acl: hosts\n"
+    )
+}
