@@ -80,10 +80,10 @@ pub(crate) fn check_parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
                     me.name
                 ))),
                 PartKind::Drbd(Drbd { resource }) => {
-                    wrong.extend(palisade_copies::check_drbd(resource).err().map(told));
+                    wrong.extend(palisade_replication::check_drbd(resource).err().map(told));
                 }
                 PartKind::CustomReplica(copy) => {
-                    wrong.extend(palisade_copies::check_scripted(copy).into_iter().map(told));
+                    wrong.extend(palisade_replication::check_scripted(copy).into_iter().map(told));
                 }
                 PartKind::Systemd(_)
                 | PartKind::Libvirt(_)
@@ -102,7 +102,7 @@ pub(crate) fn check_parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
 fn is_lost(workload: &palisade_core::config::Workload, resource: &str) -> bool {
     crate::guests::replicated::drbd_resource(workload).is_some()
         && !Path::new(&format!("/etc/drbd.d/{resource}.res")).exists()
-        && palisade_copies::check_drbd(resource).is_err()
+        && palisade_replication::check_drbd(resource).is_err()
 }
 
 /// Loads each secret and forgets it again: what was only noted, and what is wrong.

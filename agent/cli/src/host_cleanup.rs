@@ -71,7 +71,7 @@ pub(crate) fn remove_cluster(logins: &[KeyRevocation]) -> Result<CleanupReport, 
     check_agent_stopped()?;
     let config = Path::new(CONFIG_PATH);
     let mut cleaned = CleanupReport::default();
-    palisade_copies::stop_keepers()?;
+    palisade_replication::stop_keepers()?;
     // Without a usable configuration, the keys are unknown. `palisade init` reuses those that it finds.
     if let Ok(usable) = accepted::load_usable(config) {
         let cluster = usable.config.cluster();

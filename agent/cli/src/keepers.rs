@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use palisade_copies::KeeperAction;
+use palisade_replication::KeeperAction;
 
 /// `None`: these arguments are those of another command.
 pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
@@ -22,7 +22,7 @@ pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
                 "status" => KeeperAction::Status,
                 _ => return None,
             };
-            Some(palisade_copies::run(verb, kind, name, Path::new(socket)))
+            Some(palisade_replication::run(verb, kind, name, Path::new(socket)))
         }
         _ => None,
     }

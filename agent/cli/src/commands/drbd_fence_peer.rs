@@ -14,5 +14,5 @@ pub(crate) fn run(_: &Options) -> CommandResult {
             "DRBD runs this command when it has lost the other host. Write it into the section `handlers` of the DRBD resource: `fence-peer \"/usr/bin/palisade drbd-fence-peer\";`",
         )
     })?;
-    Ok(palisade_copies::fence_peer(&resource))
+    Ok(palisade_replication::fence_peer(&resource))
 }

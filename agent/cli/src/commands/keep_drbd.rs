@@ -18,6 +18,6 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    palisade_copies::keep_drbd(&options.socket, options.background)?;
+    palisade_replication::keep_drbd(&options.socket, options.background)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -155,7 +155,7 @@ fn take_step(step: &Step) -> CommandResult {
             let parcel = arrived_parcel()?;
             let files: Vec<_> =
                 unpacked(&parcel)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
-            palisade_copies::setup::install_configuration(cluster, &files)?;
+            palisade_replication::setup::install_configuration(cluster, &files)?;
         }
         Step::Running => print(&json(&running(&load_config(Path::new(CONFIG_PATH))?)?)?),
         Step::Returned => {
@@ -166,7 +166,7 @@ fn take_step(step: &Step) -> CommandResult {
                     .unwrap_or_default(),
             );
             if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
-                palisade_copies::stop_keepers()?;
+                palisade_replication::stop_keepers()?;
             }
         }
         Step::Task { name } => print(&remote_tasks::carry_out(name, &arrived_parcel()?)?),

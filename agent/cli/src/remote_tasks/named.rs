@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_client::guests::GuestSpec;
-use palisade_copies::setup::{self, DatabaseFacts, DatabaseRequirements, ReplicationRoute, SetupFindings};
-use palisade_copies::upgrade::{self, MajorUpgrade};
 use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{self, AdoptionCandidate, DiscoveredGuest, HostFitness};
 use palisade_guests::cpu_compatibility::{self, CpuMismatches};
@@ -16,6 +14,10 @@ use palisade_jobs::backup::LocalBackup;
 use palisade_os::config_file::accepted;
 use palisade_postgres::PgCluster;
 use palisade_proto::HostId;
+use palisade_replication::setup::{
+    self, DatabaseFacts, DatabaseRequirements, ReplicationRoute, SetupFindings,
+};
+use palisade_replication::upgrade::{self, MajorUpgrade};
 use zeroize::Zeroizing;
 
 use super::RemoteTask;

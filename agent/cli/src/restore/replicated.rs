@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use palisade_client::replication::data_locator;
-use palisade_copies::SavedReplicaFile;
 use palisade_core::config::{PartKind, Workload};
 use palisade_jobs::backup::LocalBackup;
 use palisade_jobs::backup::restore::PlannedRestore;
 use palisade_proto::HostId;
+use palisade_replication::SavedReplicaFile;
 
 use crate::backups::BackupContext;
 use crate::command::CommandError;
@@ -58,7 +58,7 @@ impl<'a> ReplicatedData<'a> {
     ) -> Result<(), String> {
         saved.map_or(Ok(()), SavedReplicaFile::restore)?;
         if is_origin {
-            palisade_copies::declare_origin(self.kind.name(), &data_locator(self.kind), self.me)?;
+            palisade_replication::declare_origin(self.kind.name(), &data_locator(self.kind), self.me)?;
         }
         Ok(())
     }

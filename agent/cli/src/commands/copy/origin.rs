@@ -65,7 +65,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         };
         return Err(CommandError::failed(why));
     }
-    palisade_copies::declare_origin(part.kind.name(), &data_locator(&part.kind), me.id)?;
+    palisade_replication::declare_origin(part.kind.name(), &data_locator(&part.kind), me.id)?;
     data_generation::await_origin_generation(name, &me.name, copies.data_generation)?;
     print(&format!(
         "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use clap::Args;
 use palisade_client::{AGENT_SOCKET, format_size, is_agent_absent};
-use palisade_copies::setup::{DatabaseFacts, OriginDatabase};
 use palisade_os::time;
+use palisade_replication::setup::{DatabaseFacts, OriginDatabase};
 use plan::SetupPlan;
 
 use crate::command::{CommandError, CommandResult, format_duration, print};

@@ -1,4 +1,4 @@
-//! `palisade copy upgrade`: the steps of the plan `upgrade-WORKLOAD`. `steps` has their conditions, and `palisade_copies::upgrade` the work on each host.
+//! `palisade copy upgrade`: the steps of the plan `upgrade-WORKLOAD`. `steps` has their conditions, and `palisade_replication::upgrade` the work on each host.
 
 mod database;
 mod steps;

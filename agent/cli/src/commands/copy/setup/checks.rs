@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use palisade_copies::setup::{self, DatabaseFacts, OriginDatabase, ReplicationRoute};
 use palisade_postgres::PgCluster as Database;
+use palisade_replication::setup::{self, DatabaseFacts, OriginDatabase, ReplicationRoute};
 
 use super::plan::SetupPlan;
 use super::{DatabasesBeforeSetup, ReplicaHosts};
@@ -150,7 +150,7 @@ fn objections(
 }
 
 fn missing_locales(needed: &[String], name: &str, there: &DatabaseFacts) -> Option<String> {
-    let has = |locale: &String| palisade_copies::setup::has_locale(&there.locales, locale);
+    let has = |locale: &String| palisade_replication::setup::has_locale(&there.locales, locale);
     let missing: Vec<&str> = needed.iter().filter(|locale| !has(locale)).map(String::as_str).collect();
     (!missing.is_empty()).then(|| {
         format!("{name} lacks the locale {}. Add it with `dpkg-reconfigure locales`", missing.join(", "))

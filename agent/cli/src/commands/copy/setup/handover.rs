@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use palisade_client::AGENT_SOCKET;
-use palisade_copies::setup::{self, DatabaseRequirements};
 use palisade_core::config::{ConfigWithText, OrderKind};
 use palisade_proto::HostId;
+use palisade_replication::setup::{self, DatabaseRequirements};
 
 use super::plan::SetupPlan;
 use super::{DatabasesBeforeSetup, ReplicaHosts};
@@ -135,7 +135,7 @@ fn release(plan: &SetupPlan, here: &TargetHost) -> Result<(), CommandError> {
     if plan.agents_running {
         setup::stop(&plan.database)?;
     }
-    Ok(palisade_copies::declare_origin("postgres", &plan.database.to_string(), id)?)
+    Ok(palisade_replication::declare_origin("postgres", &plan.database.to_string(), id)?)
 }
 
 fn stop(plan: &SetupPlan) -> Result<(), CommandError> {

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{DesiredState, ReplicaStatus, ReplicationStatus, WorkloadStatus};
-use palisade_copies::upgrade::{MajorUpgrade, UpgradeRecord};
 use palisade_core::config::{Backup, ConfigWithText, PartKind, Workload};
 use palisade_core::record::AlarmCode;
 use palisade_os::wait;
 use palisade_postgres::PgCluster;
+use palisade_replication::upgrade::{MajorUpgrade, UpgradeRecord};
 
 use crate::command::{CommandError, print};
 use crate::config_change::{edit_or_advise_manual_push, push_with_files};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use palisade_copies::upgrade::{self, MajorUpgrade, UpgradeRecord};
 use palisade_jobs::backup::LocalBackup;
 use palisade_postgres::PgCluster;
+use palisade_replication::upgrade::{self, MajorUpgrade, UpgradeRecord};
 
 use super::database::{DatabaseToUpgrade, is_usable};
 use crate::command::CommandError;
