@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_core::config::{Broker, Login, Telemetry};
+use palisade_config::{Broker, Login, Telemetry};
 use palisade_os::secret;
 use ring::digest;
 use zeroize::Zeroizing;

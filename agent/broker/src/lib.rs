@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 pub use credentials::BrokerCredentials;
-use palisade_core::config::Broker;
+use palisade_config::Broker;
 use palisade_mqtt::{MqttConnection, MqttEvent, OversizedMessage};
 use palisade_proto::broker::BrokerError;
 use rumqttc::{
@@ -358,7 +358,7 @@ fn jittered(wait: Duration) -> Duration {
 mod tests {
     use std::net::TcpListener;
 
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
     use palisade_testing::run_async;
 
     use super::*;

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use palisade_core::config::BrokerTls;
+use palisade_config::BrokerTls;
 use palisade_os::secret;
 use palisade_proto::broker::explain_client_cert_error;
 use ring::digest;
@@ -129,7 +129,7 @@ fn certificates(path: &Path, print: &mut digest::Context) -> Result<Vec<Certific
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
     use palisade_testing::broker::{TestBroker, TestCa, free_port};
     use palisade_testing::run_async;
     use rumqttc::{AsyncClient, Publish};

@@ -5,7 +5,7 @@ use std::path::Path;
 use palisade_client::routes::{self, AgentRequest};
 use palisade_client::verdict::StatusWithVerdict;
 use palisade_client::{OrderBody, OrderResponse, Status};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use super::command::CommandError;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use palisade_client::jobs::{JobFiles, JobProgress};
 use palisade_client::{AGENT_SOCKET, Status, format_size, join_with_and, time};
-use palisade_core::config::{Backup, BackupTask, Cluster, Host};
+use palisade_config::{Backup, BackupTask, Cluster, Host};
 use palisade_jobs::backup::LocalBackup;
 use palisade_jobs::start::{start, unit_name};
 use palisade_jobs::{Job, JobAssignment};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_agent::health::bmc::{self, BmcLanConfig};
-use palisade_core::config::{Cluster, SecretRef};
+use palisade_config::{Cluster, SecretRef};
 use palisade_devices::{DeviceAccess, DriverContext, Secret};
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity, DeviceResponse};
 use palisade_os::secret;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::SystemTime;
 
-use palisade_core::config::Operator;
+use palisade_config::Operator;
 use palisade_core::record;
 use palisade_journal::certificate::{self, BYTES_MAX};
 use palisade_journal::{self as journal, JournalLine, LineHash, incident};

@@ -3,7 +3,7 @@
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
-use palisade_core::config::closest_names;
+use palisade_config::closest_names;
 
 /// Commands of other cluster software, and what does their work here.
 const GUESSES: [(&str, &str); 19] = [

@@ -9,7 +9,7 @@ pub(crate) mod outdated_hosts;
 mod push;
 
 use palisade_agent::run::active_config;
-use palisade_core::config::{ConfigEditor, ConfigError, ConfigWithText};
+use palisade_config::{ConfigEditor, ConfigError, ConfigWithText};
 
 pub(crate) use self::push::{
     ConfirmPush, StagingReports, bundle_files, distribute, missing_key_message, push, push_with_files,

@@ -12,8 +12,8 @@ use palisade_agent::workload::address;
 use palisade_agent::workload::ocf::{self, OcfCheckError};
 use palisade_agent::{fences, identity, watchdog};
 use palisade_broker::tls;
-use palisade_core::config::part::Drbd;
-use palisade_core::config::{Cluster, Device, PartKind, SecretRef};
+use palisade_config::part::Drbd;
+use palisade_config::{Cluster, Device, PartKind, SecretRef};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::secret;
@@ -99,7 +99,7 @@ pub(crate) fn check_parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
 }
 
 /// A host with new disks needs the configuration before it gets the volumes of its copied guests.
-fn is_lost(workload: &palisade_core::config::Workload, resource: &str) -> bool {
+fn is_lost(workload: &palisade_config::Workload, resource: &str) -> bool {
     crate::guests::replicated::drbd_resource(workload).is_some()
         && !Path::new(&format!("/etc/drbd.d/{resource}.res")).exists()
         && palisade_replication::check_drbd(resource).is_err()

@@ -6,7 +6,7 @@ use std::sync::Once;
 use clap::Args;
 /// The configuration, unless a command names another.
 pub(crate) use palisade_client::CONFIG_PATH;
-use palisade_core::config::{Cluster, ConfigWithText};
+use palisade_config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
 use super::command::CommandError;

@@ -9,7 +9,7 @@ mod unit_settings;
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::WorkloadOptions;
 use palisade_agent::workload::container::{self, OriginalSettings, base_arguments};
-use palisade_core::config::part::ContainerSet;
+use palisade_config::part::ContainerSet;
 use palisade_os::systemd::unit_property;
 
 use crate::hand_back::shell_quote;
@@ -89,7 +89,7 @@ fn restoring_command(set: &ContainerSet, original: &OriginalSettings) -> String 
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::part::{Compose, ContainerEngine};
+    use palisade_config::part::{Compose, ContainerEngine};
 
     use super::*;
 

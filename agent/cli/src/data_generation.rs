@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use palisade_client::status::{ReplicaRole, ReplicationStatus, Status};
 use palisade_client::{AGENT_SOCKET, OrderBody};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::wait;
 
 use crate::command::{CommandError, print};

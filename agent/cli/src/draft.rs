@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use palisade_core::config::quote_toml;
+use palisade_config::quote_toml;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
 
 use crate::bmc_login::BmcCredentials;
@@ -333,7 +333,7 @@ pub(crate) fn host_with_guid<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) ->
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::{Cluster, FencingMode};
+    use palisade_config::{Cluster, FencingMode};
 
     use super::*;
     use crate::this_host::DEFAULT_AGENT_PORT;

@@ -9,7 +9,7 @@ use clap::Args;
 use palisade_client::home_host::{AwayWorkload, away_workloads};
 use palisade_client::move_retry::add_retry_host;
 use palisade_client::{AGENT_SOCKET, Status, join_with_and};
-use palisade_core::config::{Cluster, OrderKind};
+use palisade_config::{Cluster, OrderKind};
 use palisade_os::wait;
 
 use crate::command::{CommandError, CommandResult, print};

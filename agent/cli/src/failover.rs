@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::agent_socket;
 use crate::command::{CommandError, CommandResult};

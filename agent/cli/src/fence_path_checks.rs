@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_agent::{fences, identity};
-use palisade_core::config::{Cluster, Device, DeviceHints};
+use palisade_config::{Cluster, Device, DeviceHints};
 use palisade_devices::DeviceAccess;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceReading, DeviceResponse, VerifiedFencePath};
 

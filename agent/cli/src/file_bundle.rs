@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-pub(crate) use palisade_core::config::referenced_files::{
+pub(crate) use palisade_config::referenced_files::{
     PUBLIC_MODE, SECRET_MODE, all_secrets, broker_certificates, required_files,
 };
 
@@ -55,11 +55,9 @@ pub(crate) fn unpack(mut parcel: &[u8]) -> Option<Vec<BundledFile<'_>>> {
 }
 
 /// The files of the keys of the cluster and of the witness that can be read, each with the SHA-256 of its content.
-pub(crate) fn key_file_digests(
-    cluster: &palisade_core::config::Cluster,
-) -> Vec<(std::path::PathBuf, Vec<u8>)> {
-    let read = |key: &palisade_core::config::KeyRef| {
-        let palisade_core::config::SecretRef::File(path) = &key.secret else { return None };
+pub(crate) fn key_file_digests(cluster: &palisade_config::Cluster) -> Vec<(std::path::PathBuf, Vec<u8>)> {
+    let read = |key: &palisade_config::KeyRef| {
+        let palisade_config::SecretRef::File(path) = &key.secret else { return None };
         let content = Zeroizing::new(std::fs::read(path).ok()?);
         Some((path.clone(), ring::digest::digest(&ring::digest::SHA256, &content).as_ref().to_vec()))
     };

@@ -5,7 +5,7 @@ pub(crate) mod rebuild;
 pub(crate) mod replicated;
 
 use palisade_client::guests::{GuestSpec, guests_of};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use crate::command::CommandError;
 

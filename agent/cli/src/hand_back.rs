@@ -1,7 +1,7 @@
 //! The commands with which a person returns the services of workloads to a host, once no agent runs them any more.
 
-use palisade_core::config::part::{Address, Command, CustomReplica, Drbd, Libvirt, Ocf, Postgres, Systemd};
-use palisade_core::config::{Cluster, Host, PartKind};
+use palisade_config::part::{Address, Command, CustomReplica, Drbd, Libvirt, Ocf, Postgres, Systemd};
+use palisade_config::{Cluster, Host, PartKind};
 
 /// What remains to be done on this host after the removal of Palisade. Empty if the host has run no workloads.
 pub(crate) fn instructions(cluster: &Cluster, me: &Host) -> String {

@@ -6,7 +6,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use palisade_client::{AGENT_SOCKET, is_agent_absent};
-use palisade_core::config::{Cluster, SecretRef};
+use palisade_config::{Cluster, SecretRef};
 use palisade_os::config_file::accepted;
 use palisade_os::destroy::{self, OwnershipCheck, unused_path};
 use palisade_os::file::{self, with_path};

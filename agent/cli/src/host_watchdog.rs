@@ -5,7 +5,7 @@ pub(crate) mod trial;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::watchdog::{self, TrialVerdict};
-use palisade_core::config::{Cluster, WatchdogSettings};
+use palisade_config::{Cluster, WatchdogSettings};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::unit_property;

@@ -22,7 +22,7 @@ use palisade_agent::identity;
 use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::HostStatus;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::Workload;
+use palisade_config::Workload;
 use palisade_journal::JournalLine;
 use palisade_journal::excerpt::{
     JournalSource as _, NEWEST_RECORD_COUNT, NEWEST_RECORD_COUNT_FOR_NAME, read_excerpt,
@@ -155,7 +155,7 @@ pub(crate) fn read(
 pub(crate) fn load_cluster_names(config: &Path) -> ClusterNames {
     let Ok(usable) = load_usable(config) else { return ClusterNames::default() };
     let cluster = usable.config.cluster();
-    let host = |device: &palisade_core::config::Device| {
+    let host = |device: &palisade_config::Device| {
         Some((device.name.clone(), cluster.host(device.target_host)?.name.clone()))
     };
     let workload = |workload: &Workload| {

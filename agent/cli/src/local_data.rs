@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::part::{ContainerSet, Systemd};
-use palisade_core::config::{PartKind, Workload};
+use palisade_config::part::{ContainerSet, Systemd};
+use palisade_config::{PartKind, Workload};
 use palisade_os::file::{self, ReadError};
 use palisade_os::host;
 use palisade_os::systemd::unit_property;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use palisade_client::status::HostState;
 use palisade_client::{AGENT_SOCKET, Status, is_agent_absent};
-use palisade_core::config::{Cluster, MachineId};
+use palisade_config::{Cluster, MachineId};
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};
 

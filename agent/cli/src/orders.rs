@@ -10,8 +10,8 @@ use palisade_client::order_effect::{AcceptedFenceOrder, OrderEffect};
 use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{HostState, Status, WorkloadStatus};
 use palisade_client::{AGENT_SOCKET, OrderBody};
-use palisade_core::config::order::SubjectKind;
-use palisade_core::config::{OrderKind, closest_names};
+use palisade_config::order::SubjectKind;
+use palisade_config::{OrderKind, closest_names};
 
 use super::command::{CommandError, CommandResult, NO_REASON, print};
 use super::order_effect::WaitOptions;

@@ -5,7 +5,7 @@ pub(crate) mod import;
 use std::net::IpAddr;
 use std::path::Path;
 
-use palisade_core::config::{Cluster, Workload};
+use palisade_config::{Cluster, Workload};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::unit_property;
 use palisade_os::{config_file, file};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use palisade_client::plans::{PlanRun, PlanRunState, QuestionId, StepRun, StepState};
 use palisade_client::{AGENT_SOCKET, OrderBody, RestorePoint};
-use palisade_core::config::{Cluster, OrderKind, Plan};
+use palisade_config::{Cluster, OrderKind, Plan};
 use palisade_jobs::plan;
 
 use crate::command::{CommandError, CommandResult, print};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_agent::run::active_config;
 use palisade_client::Status;
-use palisade_core::config::{Cluster, Device};
+use palisade_config::{Cluster, Device};
 use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_agent::workload::container::{OriginalSettings, wrapping_units};
-use palisade_core::config::part::Systemd;
-use palisade_core::config::{Cluster, PartKind, Workload};
+use palisade_config::part::Systemd;
+use palisade_config::{Cluster, PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::{systemctl, unit_property};
 use palisade_os::wait;

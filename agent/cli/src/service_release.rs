@@ -3,8 +3,8 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use palisade_core::config::part::{HandOverInstructions, Libvirt, Systemd};
-use palisade_core::config::{Cluster, PartKind};
+use palisade_config::part::{HandOverInstructions, Libvirt, Systemd};
+use palisade_config::{Cluster, PartKind};
 use palisade_libvirt::{DomainRef, LIST_ALL_ARGS};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::{SYSTEMCTL, unit_property};

@@ -1,7 +1,7 @@
 //! Ends shadow mode, in which fences are only recorded.
 
 use palisade_client::join_with_and;
-use palisade_core::config::ConfigWithText;
+use palisade_config::ConfigWithText;
 
 use crate::command::{CommandError, print};
 use crate::config_change::push;

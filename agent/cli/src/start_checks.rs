@@ -3,7 +3,7 @@
 use palisade_agent::identity;
 use palisade_agent::run::RUN_DIR;
 use palisade_agent::workload::{self, CanStart, WorkloadOptions, WorkloadReadiness};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use crate::command::CommandError;
 

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use palisade_agent::recording::redact_segment;
-use palisade_core::config::RedactedConfig;
+use palisade_config::RedactedConfig;
 use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use zeroize::Zeroizing;

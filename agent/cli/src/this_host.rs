@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
-use palisade_core::config::part::HandOverInstructions;
-use palisade_core::config::{Cluster, Workload};
+use palisade_config::part::HandOverInstructions;
+use palisade_config::{Cluster, Workload};
 use palisade_os::config_file;
 use palisade_os::program::{self, ProgramErrorKind, ProgramOutput, TimeLimit};
 use palisade_os::systemd::{self, SYSTEMCTL};

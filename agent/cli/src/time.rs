@@ -21,7 +21,7 @@ pub(crate) fn length(text: &str) -> Option<u64> {
         let sound = units.into_iter().all(|unit| unit != "M");
         humantime::parse_duration(text).ok().filter(|_| sound)
     };
-    match palisade_core::config::parse_duration(text) {
+    match palisade_config::parse_duration(text) {
         Some(length) => Some(length.0),
         None => longer().and_then(|length| u64::try_from(length.as_millis()).ok()),
     }

@@ -1,6 +1,6 @@
 //! The witness host: logs in to it, and generates and installs the file from which it serves a cluster.
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::secret;
 use palisade_proto::ClockDrift;
 use zeroize::Zeroizing;

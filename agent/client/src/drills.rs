@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-pub use palisade_core::config::DrillKind;
+pub use palisade_config::DrillKind;
 use serde::{Deserialize, Serialize};
 
 use crate::duration::format_seconds;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use crate::home_host::{AwayWorkload, away_workloads};
 use crate::status::{HostHealth, Status};

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::{Cluster, PartKind, SecretRef};
+use palisade_config::{Cluster, PartKind, SecretRef};
 use palisade_core::guest::GuestReading;
 use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::secret::SecretKey;

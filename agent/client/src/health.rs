@@ -8,7 +8,7 @@ mod findings;
 mod request;
 pub mod summary;
 
-use palisade_core::config::ProbeLevel;
+use palisade_config::ProbeLevel;
 use serde::{Deserialize, Serialize};
 
 pub use findings::{AcceptedFindings, FindingTracker, PartAlarm};

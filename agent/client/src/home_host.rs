@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use palisade_core::config::{Cluster, Workload};
+use palisade_config::{Cluster, Workload};
 
 use crate::status::{HostState, Status, WorkloadStatus};
 

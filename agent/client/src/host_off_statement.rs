@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use palisade_core::config::Operator;
+use palisade_config::Operator;
 use ring::signature::{ED25519, UnparsedPublicKey};
 
 /// The namespace of the signature (`ssh-keygen -Y sign -n`). A signature for another purpose is not valid here.
@@ -243,7 +243,7 @@ fn of_ed25519(mut blob: &[u8]) -> Option<&[u8]> {
 mod tests {
     use std::process::Command;
 
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
     use palisade_testing::TempDir;
     use palisade_testing::keys::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_core::health::ProbeReport;
 use serde::{Deserialize, Serialize};
 

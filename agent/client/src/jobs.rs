@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
-pub use palisade_core::config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
+pub use palisade_config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::host;
@@ -425,7 +425,7 @@ pub fn plan_jobs_since_boot() -> io::Result<Vec<String>> {
 /// # Errors
 /// /run/palisade cannot be read.
 pub fn running_backup_jobs() -> io::Result<Vec<String>> {
-    let jobs = of_this_boot(&palisade_core::config::BackupTask::Save.job_name(""))?;
+    let jobs = of_this_boot(&palisade_config::BackupTask::Save.job_name(""))?;
     Ok(jobs.into_iter().filter(|job| JobFiles(job).is_running()).collect())
 }
 

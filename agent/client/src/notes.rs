@@ -1,7 +1,7 @@
 //! Notes: small documents of `palisade-jobs` that every member keeps on its disk. The agents store them and pass them on, and know only
 //! their heads. `drills`, `plans` and `notices` have their contents.
 
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::record;
 use serde::{Deserialize, Serialize};
 

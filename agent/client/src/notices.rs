@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-pub use palisade_core::config::NotifyEvent;
+pub use palisade_config::NotifyEvent;
 use serde::{Deserialize, Serialize};
 
 /// The name of the note.

@@ -5,8 +5,8 @@
 pub mod signed;
 pub mod waiting;
 
-use palisade_core::config::order::{OrderArguments, OrderKind, OrderRequest, OrderSubject, SubjectKind};
-use palisade_core::config::{Cluster, SignedOrderSettings};
+use palisade_config::order::{OrderArguments, OrderKind, OrderRequest, OrderSubject, SubjectKind};
+use palisade_config::{Cluster, SignedOrderSettings};
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
 

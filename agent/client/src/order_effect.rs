@@ -9,7 +9,7 @@ mod service_health;
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::record::AlarmCode;
 
 use crate::order::UnresolvedOrder;

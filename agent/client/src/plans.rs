@@ -5,7 +5,7 @@ mod question;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use palisade_core::config::{Plan, PlanStep, UpdateStep};
+use palisade_config::{Plan, PlanStep, UpdateStep};
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;

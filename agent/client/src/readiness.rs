@@ -6,7 +6,7 @@
 
 use crate::status::NoteState;
 use crate::verdict::{ClusterCondition, ClusterVerdict};
-use palisade_core::config::BackupTask;
+use palisade_config::BackupTask;
 use palisade_core::status::{FencePathStatus, Status};
 use serde::Serialize;
 

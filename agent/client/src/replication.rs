@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use palisade_config::PartKind;
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
-use palisade_core::config::PartKind;
 use palisade_core::status::{DatabaseServerStatus, ReplicaStatus};
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};

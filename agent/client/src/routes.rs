@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::SystemTime;
 
-use palisade_core::config::OrderKind;
-use palisade_core::config::order::OrderAccess;
+use palisade_config::OrderKind;
+use palisade_config::order::OrderAccess;
 use palisade_os::time::from_unix_seconds;
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_libvirt::{STATUS_FOLDER, trial_start, unprotected_mark};
 use palisade_os::file::{self, ReadError};
 use palisade_proto::HostId;

@@ -10,7 +10,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use palisade_core::config::{Cluster, ProbeId};
+use palisade_config::{Cluster, ProbeId};
 use palisade_core::health::{CapacitySample, HostProbes, ProbeSample};
 use palisade_proto::{HostId, Time};
 

@@ -11,8 +11,8 @@ use palisade_proto::wire::{MAINTENANCE_VERSION, UNMANAGED_VERSION};
 use palisade_proto::{Duration, HostId, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-use crate::config::Cluster;
 use crate::record::{self, Event};
+use palisade_config::Cluster;
 
 /// The longest that fencing may be disarmed for at once.
 pub(crate) const MAX_DISARM_DURATION: Duration = Duration::secs(24 * 3600);

@@ -20,4 +20,3 @@ mod view_support;
 
 pub use engine::Engine;
 pub use input::EngineInput;
-pub use palisade_config as config;

@@ -8,12 +8,12 @@ use palisade_ladder::attempt::SETTLE_DEADLINE_FACTOR;
 use palisade_ladder::{DeviceCommand, FenceEffect};
 use palisade_proto::{Duration, HostId, Time};
 
-use crate::config::Cluster;
 use crate::record::{DeviceAnswerCode, Event, WithheldStep};
+use palisade_config::Cluster;
 
 /// How long it can take from an order to power this host off until the host has really lost its power.
 pub(crate) fn power_timeout(cluster: &Cluster, host: HostId) -> Duration {
-    let takes = |device: &crate::config::Device| {
+    let takes = |device: &palisade_config::Device| {
         let switching = device.power_timeout.max(device.answer_timeout.times(SETTLE_DEADLINE_FACTOR));
         Duration(switching.0.saturating_add(device.min_off_time.0))
     };

@@ -20,12 +20,12 @@ use core::ops::Deref;
 use palisade_proto::{Incarnation, WorkloadId};
 use serde::{Deserialize, Serialize};
 
-pub use crate::config::OrderKind;
 pub use alarm::{AlarmCode, AlarmSubject};
 pub use fences::{Dead, FenceDecided, FenceFailed, Isolated, OrderAnswered, OrderIntended, Withheld};
 pub use health::{Alarm, AlarmCleared, Probe};
 pub use members::{Admitted, Away, Electorate, Founded, Left, Lock, Reboots, Started};
 pub use operators::{AdminChange, Configuration, Desired, Job, MaintenanceEntry, Operator, UnmanagedEntry};
+pub use palisade_config::OrderKind;
 pub use quorum::{LostHost, Quorum, SelfFenced, View, Witness};
 pub use reason::{
     DeviceAnswerCode, FenceFailure, FenceReason, ProofBasis, RefusalCode, WithheldReason, WithheldStep,

@@ -22,8 +22,8 @@ use std::net::IpAddr;
 use palisade_proto::{Duration, QuorumThreshold};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{FailurePolicy, ProbeLevel};
 use crate::health::ProbeVerdict;
+use palisade_config::{FailurePolicy, ProbeLevel};
 
 pub use alarms::{ActiveAlarm, AlarmStatus};
 pub use coverage::{CoverageGap, CoverageGapCause, FailoverCoverage};
@@ -134,7 +134,7 @@ pub struct Status {
     pub alarm_codes: Vec<AlarmStatus>,
     /// The jobs of this host, such as backups, as their probes last saw them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub jobs: Vec<crate::config::job::JobStatus>,
+    pub jobs: Vec<palisade_config::job::JobStatus>,
     /// The state of drills, plans and notifications, as this host's notes have it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<NoteHead>,

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use palisade_config::{Cluster, Device, SecretRef};
 use palisade_core::action::DeviceOrderId;
-use palisade_core::config::{Cluster, Device, SecretRef};
 use palisade_devices::scsi::FenceSender;
 use palisade_devices::{DeviceAccess, DeviceHandle, DriverContext, PathCheckSchedule, Secret, Warrant};
 use palisade_ladder::attempt::may_have_acted;

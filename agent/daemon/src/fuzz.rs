@@ -11,7 +11,7 @@ pub use crate::witness::fuzz::witness_answer;
 
 use std::sync::OnceLock;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 /// Three hosts with a power device each, the witness, a storage and a workload.
 #[expect(clippy::panic, reason = "this configuration is a constant, so it is always valid")]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use nix::time::{ClockId, clock_gettime};
-use palisade_core::config::{Cluster, Host, MachineId};
+use palisade_config::{Cluster, Host, MachineId};
 use palisade_os::file::ReadError;
 use palisade_os::host;
 

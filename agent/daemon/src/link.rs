@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use nix::ifaddrs::InterfaceAddress;
 use nix::net::if_::InterfaceFlags;
-use palisade_core::config::{Cluster, Host};
+use palisade_config::{Cluster, Host};
 use palisade_core::record::AlarmCode;
 use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, OpenError, Opener, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};

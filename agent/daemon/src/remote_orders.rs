@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::order::signed::{OrderAnswer, SignableOrder};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::time::now_ms;
 use palisade_proto::Time;
 use tokio::sync::{mpsc, oneshot};

@@ -36,9 +36,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_client::replication::ReplicaDetails;
+use palisade_config::Cluster;
 use palisade_core::Engine;
 use palisade_core::action::ExitKind;
-use palisade_core::config::Cluster;
 use palisade_core::persisted::StartupDecision;
 use palisade_devices::SendDeadline;
 use palisade_os::config_file;
@@ -266,7 +266,7 @@ struct Agent {
     /// Who waits for what comes of it, if anybody does.
     reload_reply: Option<tokio::sync::oneshot::Sender<api::OrderResponse>>,
     /// The broker that the session with the witness goes by, and the print of its secrets.
-    witness_broker: Option<palisade_core::config::Broker>,
+    witness_broker: Option<palisade_config::Broker>,
     witness_fingerprint: Option<[u8; 32]>,
     state_published_us: u64,
     /// When this shell last looked for alarms of its own, and whether the engine was told of any.

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use palisade_config::{Cluster, Probe, Workload, WorkloadCheck};
 use palisade_core::action::ServiceHealth;
-use palisade_core::config::{Cluster, Probe, Workload, WorkloadCheck};
 use palisade_core::health::{CheckSample, ProbeVerdict, WorkloadChecks};
 use palisade_proto::{MAX_WORKLOADS, Time, WorkloadId, WorkloadSet};
 use tokio::sync::mpsc;

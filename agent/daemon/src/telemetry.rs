@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use palisade_broker::{BrokerCredentials, SessionHandler, SessionSettings, SessionStatus};
-use palisade_core::config::{Cluster, ProbeLevel};
+use palisade_config::{Cluster, ProbeLevel};
 use palisade_core::health::HealthLevelReport;
 use palisade_core::status::Status;
 use rumqttc::{AsyncClient, LastWill, Publish, QoS};

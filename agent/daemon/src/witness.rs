@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
+use palisade_config::Cluster;
 use palisade_core::EngineInput;
-use palisade_core::config::Cluster;
 use palisade_core::record::AlarmCode;
 use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{self, MAX_DATAGRAM, MAX_MESSAGE};

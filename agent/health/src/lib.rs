@@ -29,7 +29,7 @@ use std::time::{Duration, SystemTime};
 use palisade_client::health::{
     self, CheckResult, HostCheckRequest, MeasureKind, PartGroup, PartHealth, PartReading, SpaceLimits,
 };
-use palisade_core::config::ProbeLevel;
+use palisade_config::ProbeLevel;
 use palisade_os::file::{self, ReadError};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::sync;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use palisade_client::routes::{self, AgentError, AgentRequest};
 use palisade_client::{AGENT_SOCKET, OrderBody, OrderResponse, Status};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 /// The state of the cluster, as this host's agent sees it.
 pub(crate) fn status() -> Result<Status, String> {

@@ -45,7 +45,7 @@ use ledger::BackupLedger;
 pub use owner::{BackupOrigin, SnapshotOwner};
 use palisade_client::jobs::JobFiles;
 use palisade_client::{Status, format_size};
-use palisade_core::config::{
+use palisade_config::{
     Backup, BackupTask, BackupTool, Cluster, PartKind, ScrubTool, SecretRef, referenced_files,
 };
 pub use selection::SnapshotFilter;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::interrupted_jobs;
-use palisade_core::config::{CLEAN_UP_JOB, Cluster};
+use palisade_config::{CLEAN_UP_JOB, Cluster};
 
 use crate::backup::LOCK_NOTE;
 use crate::job::{Job, JobAssignment, JobError, JobOutput};

@@ -24,7 +24,7 @@ mod writes;
 use palisade_client::Status;
 use palisade_client::drills::{Drill, DrillEvent, DrillStage, DrillVerdict};
 use palisade_client::notes::NoteHead;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_core::record::{self, AlarmCode};
 
 use crate::job::Job;

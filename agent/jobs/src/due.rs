@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use palisade_client::jobs::{DualTimestamp, JobRecord};
-use palisade_core::config::WeeklyTimes;
+use palisade_config::WeeklyTimes;
 use palisade_os::time::from_unix_ms;
 
 use crate::job::JobLane;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::health::evacuation::{self, EvacuationMove};
 use palisade_client::{AGENT_SOCKET, Status};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_core::record::AlarmCode;
 use palisade_os::time::duration_ms;
 

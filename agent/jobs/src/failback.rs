@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::failback::{FailbackTracker, candidates};
 use palisade_client::{Status, routes};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::time::duration_ms;
 
 use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use palisade_client::Status;
 use palisade_client::jobs::{JobFailureCause, JobRecord};
 use palisade_client::status::LocalWorkloadState;
-use palisade_core::config::WeeklyTimes;
+use palisade_config::WeeklyTimes;
 use palisade_os::file::ReadError;
 
 use crate::failure::JobFailure;

@@ -37,7 +37,7 @@ pub use failure::JobFailure;
 pub use job::{Job, JobAssignment, JobError, JobLane, JobOutput};
 pub use palisade_client::truncate_line;
 use palisade_client::{CONFIG_PATH, Status, time};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::file::with_path;
 pub use run::JobRun;
 

@@ -22,7 +22,7 @@ use palisade_client::Status;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{MutePeriod, NOTICES_NOTE, Notice, Notices, NotifyEvent, host_note_name};
 use palisade_client::status::NoteState;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_core::record::AlarmCode;
 
 use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};

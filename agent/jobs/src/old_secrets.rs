@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::{Status, join_with_and};
-use palisade_core::config::{Cluster, referenced_files};
+use palisade_config::{Cluster, referenced_files};
 
 use crate::job::{Job, JobAssignment, JobError, JobOutput};
 use crate::run::JobRun;

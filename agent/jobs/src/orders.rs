@@ -10,7 +10,7 @@ use palisade_client::jobs::JobFiles;
 use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::plans::QuestionId;
 use palisade_client::{MissingRequirements, OrderResponse, ProtectionLossesResponse, RestorePoint};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 
 use crate::plan::operator_answer::OperatorAnswer;

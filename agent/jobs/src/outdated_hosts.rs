@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::status::HostStatus;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use crate::job::{Job, JobAssignment, JobError, JobOutput};
 use crate::run::JobRun;

@@ -26,7 +26,7 @@ use palisade_client::plans::{PlanRun, PlanRunState, StepState};
 use palisade_client::status::NoteState;
 use palisade_client::time::restore_point;
 use palisade_client::{RestorePoint, Status};
-use palisade_core::config::{Cluster, Plan, closest_names};
+use palisade_config::{Cluster, Plan, closest_names};
 use palisade_core::record::AlarmCode;
 
 pub use update::describe_obstacles;

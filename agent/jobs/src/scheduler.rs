@@ -10,7 +10,7 @@ use palisade_client::jobs::{DualTimestamp, JobFiles, JobScheduling, become_sched
 use palisade_client::notes::JOBS_SOCKET;
 use palisade_client::status_watch::{self, StatusWatcher};
 use palisade_client::{CONFIG_PATH, Status};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::time::duration_ms;
 
 use crate::agent::status;

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::{Repository, SecretRef};
+use palisade_config::{Repository, SecretRef};
 
 use crate::with_path;
 

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use palisade_client::replication::{ReplicaDetails, ReplicaSettings};
+use palisade_config::part::CustomReplica;
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
-use palisade_core::config::part::CustomReplica;
 use palisade_os::program::RunningProgram;
 use palisade_os::time;
 use palisade_proto::HostId;

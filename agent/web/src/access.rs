@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::tokens::{TokenError, TokenRole, TokenStore};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use zeroize::Zeroizing;
 
 use crate::request_error::{RequestError, RequestErrorKind};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use palisade_core::config::SecretRef;
+use palisade_config::SecretRef;
 use palisade_os::secret;
 use palisade_os::time::unix_now;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use palisade_client::{Status, join_with_and};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::record::{Event, FenceFailed, Operator, Workload, WorkloadChangeReason, WorkloadState};
 use palisade_journal::incident::{
     self, ClusterNames, IncidentReport, TimedRecord, TimelineStep, WorkloadNeeds,

@@ -38,7 +38,7 @@ use std::sync::{Arc, Mutex};
 
 use nix::unistd::{self, User};
 use palisade_client::tokens;
-use palisade_core::config::WebSettings;
+use palisade_config::WebSettings;
 use palisade_os::config_file;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::TcpListener;

@@ -4,8 +4,8 @@ use palisade_client::home_host;
 use palisade_client::order::is_valid_name;
 use palisade_client::status::{HostState, HostStatus, NoteState, Status, WorkloadStatus};
 use palisade_client::verdict::Problem;
-use palisade_core::config::OrderKind;
-use palisade_core::config::order::SubjectKind;
+use palisade_config::OrderKind;
+use palisade_config::order::SubjectKind;
 
 use crate::view::{ClusterView, ReportedBackup, ViewScope};
 

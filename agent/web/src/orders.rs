@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use palisade_client::order::UnresolvedOrder;
 use palisade_client::order::signed::{OrderAnswer, VALIDITY_MAX};
 use palisade_client::order::waiting::{HeldOrder, HeldOrderState};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use serde::{Deserialize, Serialize};
 
 use crate::request_error::{RequestError, RequestErrorKind};

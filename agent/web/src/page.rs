@@ -34,7 +34,7 @@ use axum::http::request::Parts;
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
 use maud::{DOCTYPE, Markup, html};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::sync::lock;
 use palisade_os::time::duration_ms;
 

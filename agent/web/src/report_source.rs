@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use palisade_broker::SessionSettings;
 use palisade_client::tokens::TokenRole;
-use palisade_core::config::order::OrderAccess;
-use palisade_core::config::{OrderKind, Telemetry};
+use palisade_config::order::OrderAccess;
+use palisade_config::{OrderKind, Telemetry};
 use tokio::sync::mpsc;
 
 use crate::App;

@@ -10,8 +10,8 @@ use palisade_client::move_retry::refuses_only_for_failures;
 use palisade_client::plans::PrintablePlan;
 use palisade_client::status::{HostStatus, NoteHead, Status, WorkloadStatus};
 use palisade_client::verdict::{ClusterCondition, ClusterVerdict, Problem, ProblemTopic};
-use palisade_core::config::BackupTask;
-use palisade_core::config::job::JobStatus;
+use palisade_config::BackupTask;
+use palisade_config::job::JobStatus;
 use serde::Serialize;
 
 use crate::clusters::ClusterData;

@@ -1,6 +1,6 @@
 //! The cluster's configuration: any text is a cluster or a message that an operator can use.
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_proto::fuzz::assert_printable;
 use palisade_proto::{MAX_HOSTS, MAX_WORKLOADS};
 

@@ -3,8 +3,8 @@
 mod harness;
 mod heartbeats;
 
+use palisade_config::ProbeId;
 use palisade_core::action::{OrderRequest, StorageHealth, WorkloadReport, WorkloadRunState};
-use palisade_core::config::ProbeId;
 use palisade_core::health::{ProbeVerdict as Health, UnhealthyProbe};
 use palisade_ladder::{
     DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,

@@ -1,6 +1,6 @@
 //! A sample of the status that an agent reports.
 
-use palisade_core::config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
+use palisade_config::job::{JobFailureCause, JobProgress, JobStatus, PassedRestoreTest};
 use palisade_core::status::{
     AddressStatus, CheckStatus, HostStatus, JournalStatus, ReplicaStatus, ReplicationStatus, Status,
     WitnessStatus, WorkloadStatus,

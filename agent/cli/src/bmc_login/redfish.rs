@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use palisade_core::config::MachineId;
+use palisade_config::MachineId;
 use palisade_devices::redfish::ServerCertificate;
 use palisade_ladder::DeviceError as DeviceFailure;
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use palisade_client::sanitize_line;
-use palisade_core::config::Operator;
+use palisade_config::Operator;
 use palisade_core::record::{self, Event};
 use palisade_journal::certificate::{self, BYTES_MAX, OperatorAction, VerifiedCertificate, cross_check};
 use palisade_journal::incident::{self, IncidentReport};

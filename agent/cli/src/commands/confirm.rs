@@ -10,7 +10,7 @@ use palisade_client::host_off_statement::{
 };
 use palisade_client::routes::{self, ConfirmOptions};
 use palisade_client::{AGENT_SOCKET, OrderBody, Status};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::agent_socket;
 use crate::command::{CommandError, CommandResult, NO_REASON, print};

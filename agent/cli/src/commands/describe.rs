@@ -11,7 +11,7 @@ use clap::Args;
 use palisade_agent::health::bmc::{self, BmcLanConfig};
 use palisade_agent::identity;
 use palisade_client::order::is_valid_name;
-use palisade_core::config::quote_toml;
+use palisade_config::quote_toml;
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
 
 use crate::command::{CommandError, CommandResult, print};
@@ -164,7 +164,7 @@ fn tables(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::identity;
 use palisade_client::{AGENT_SOCKET, OrderBody, Status, is_agent_absent, join_with_and};
-use palisade_core::config::{Cluster, MachineId, OrderKind, Workload};
+use palisade_config::{Cluster, MachineId, OrderKind, Workload};
 use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
 use witness::WitnessHost;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use palisade_client::order_effect::{DISARM_PENDING_WARNING, EffectProgress, disarm_progress};
 use palisade_client::{AGENT_SOCKET, Status};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::wait;
 
 use crate::command::{CommandError, CommandResult, NO_REASON, format_duration, print};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::command::{CommandResult, NO_REASON};
 use crate::config_files::{CONFIG_PATH, JOURNAL_PATH};

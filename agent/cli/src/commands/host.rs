@@ -8,7 +8,7 @@ mod replace;
 mod update;
 
 use clap::{Args, Subcommand};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::command::CommandResult;
 use crate::orders::{self, ResumeHostOptions};

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use from_pacemaker::PacemakerImport;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use sites::SiteOption;
 use zeroize::Zeroizing;
 

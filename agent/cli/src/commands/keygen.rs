@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::{Cluster, KeyRef, SecretRef, quote_toml};
+use palisade_config::{Cluster, KeyRef, SecretRef, quote_toml};
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 
 use crate::command::{CommandError, CommandResult, print};

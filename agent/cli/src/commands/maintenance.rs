@@ -1,7 +1,7 @@
 //! `palisade maintenance`: takes a host out of the cluster while an operator works on it.
 
 use clap::{Args, Subcommand};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::command::{CommandResult, NO_REASON};
 use crate::order_effect::{OrderEffect, WaitOptions};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Command, CommandFactory};
-use palisade_core::config::reference::{self, Setting};
+use palisade_config::reference::{self, Setting};
 use roff::{Roff, bold, italic, roman};
 
 use super::CommandLine;

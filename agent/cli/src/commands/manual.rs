@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use clap::CommandFactory;
-use palisade_core::config::order::OrderAccess;
-use palisade_core::config::{OrderKind, reference};
+use palisade_config::order::OrderAccess;
+use palisade_config::{OrderKind, reference};
 
 use super::*;
 

@@ -18,8 +18,8 @@ use palisade_client::order::signed::{
     OrderAnswer, SIGNATURE_NAMESPACE, SignableOrder, VALIDITY_MAX, split_signatures,
 };
 use palisade_client::plans::QuestionId;
-use palisade_core::config::OrderKind;
-use palisade_core::config::order::OrderAccess;
+use palisade_config::OrderKind;
+use palisade_config::order::OrderAccess;
 use palisade_os::time::truncate_to_seconds;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rumqttc::{AsyncClient, Publish, QoS};

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::run::active_config;
 use palisade_client::{AGENT_SOCKET, Status, is_agent_absent};
-use palisade_core::config::Workload;
+use palisade_config::Workload;
 
 use crate::agent_socket;
 use crate::changed_parts::RunningWorkloads;

@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode, Stdio};
 use clap::{Args, Subcommand};
 use palisade_agent::health::bmc;
 use palisade_agent::{identity, watchdog};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::config_file::accepted;
 use palisade_os::staged::StagedFile;
 use palisade_os::systemd::unit_property;

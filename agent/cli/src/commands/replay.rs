@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::recording::{SegmentEnding, SegmentHead, SegmentReader};
-use palisade_core::config::TimingOverride;
+use palisade_config::TimingOverride;
 use palisade_core::replay::{self, TimedDecision};
 
 use crate::command::{CommandError, CommandResult, print};

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::order::check_reason;
-use palisade_core::config::{ConfigWithText, KeyRef, SecretRef, quote_toml};
+use palisade_config::{ConfigWithText, KeyRef, SecretRef, quote_toml};
 use ring::digest::{SHA256, digest};
 use zeroize::Zeroizing;
 

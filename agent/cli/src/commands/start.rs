@@ -13,7 +13,7 @@ use palisade_client::Status;
 use palisade_client::order_effect::OrderEffect;
 use palisade_client::status::HostState;
 use palisade_client::verdict::{ClusterCondition, Problem, StatusWithVerdict};
-use palisade_core::config::{ConfigWithText, FencingMode};
+use palisade_config::{ConfigWithText, FencingMode};
 use palisade_core::record::AlarmCode;
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};

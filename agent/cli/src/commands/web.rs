@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use files::SettingsFolder;
 use palisade_client::tokens::TokenRole;
-use palisade_core::config::WebSettings;
+use palisade_config::WebSettings;
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 use palisade_web::SETTINGS_PATH;
 use palisade_web::certificate::{self, CERTIFICATE_PATH, KEY_PATH, TlsIdentity};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palisade_client::{AGENT_SOCKET, OrderBody};
-use palisade_core::config::{Cluster, OrderKind, Workload};
+use palisade_config::{Cluster, OrderKind, Workload};
 use palisade_core::status::{ReplicaRole, Status};
 use palisade_os::wait;
 

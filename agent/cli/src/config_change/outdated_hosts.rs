@@ -8,7 +8,7 @@ use std::path::Path;
 
 use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
-use palisade_core::config::{Cluster, ConfigEditor};
+use palisade_config::{Cluster, ConfigEditor};
 
 use super::push::{bundle_files, distribute, files_to_send};
 use crate::agent_socket;
@@ -94,7 +94,7 @@ fn send(host: TargetHost, cluster: &Cluster, text: &str) -> Result<&'static str,
         })?;
     let is_outdated = |facts: &HostFacts| {
         // Another machine may have got its name or its address.
-        palisade_core::config::MachineId::parse(&facts.machine_uuid) == machine
+        palisade_config::MachineId::parse(&facts.machine_uuid) == machine
             && revision(facts, cluster).is_some_and(|its| its < cluster.revision)
     };
     let seen = gather(&hosts, [])?;

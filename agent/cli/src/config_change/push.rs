@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use palisade_agent::run::active_config;
 use palisade_client::join_with_and;
-use palisade_core::config::{Cluster, ConfigWithText, SecretRef};
+use palisade_config::{Cluster, ConfigWithText, SecretRef};
 use zeroize::Zeroizing;
 
 use super::outdated_hosts;

@@ -2,9 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use palisade_core::config::{
-    Backup, BackupTool, Cluster, Host, NotifyTransport, Repository, ScrubTool, SecretRef,
-};
+use palisade_config::{Backup, BackupTool, Cluster, Host, NotifyTransport, Repository, ScrubTool, SecretRef};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_os::secret::{self, SecretError};
 use zeroize::Zeroizing;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_agent::workload::container::compose_command;
-use palisade_core::config::part::ContainerEngine;
+use palisade_config::part::ContainerEngine;
 use palisade_os::program::{self, TimeLimit};
 use serde_json::Value;
 

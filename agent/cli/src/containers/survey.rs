@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::workload::container::{self, DEFAULT_FILES, WrappedContainers, has_default_name};
-use palisade_core::config::part::{Compose, ContainerEngine, ContainerSet};
+use palisade_config::part::{Compose, ContainerEngine, ContainerSet};
 use palisade_os::file;
 use palisade_os::systemd::unit_text;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_client::join_with_and;
-use palisade_core::config::Workload;
+use palisade_config::Workload;
 use palisade_guests::cpu_compatibility::{self, CpuMismatches, libvirt_uri};
 use palisade_libvirt::SYSTEM_URI;
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use palisade_client::{AGENT_SOCKET, format_size};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_guests::disk_replication::{DiskCopyProgress, DrbdLayout};
 use palisade_os::wait;
 

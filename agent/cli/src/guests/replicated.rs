@@ -6,7 +6,7 @@ use std::time::Duration;
 use palisade_client::guests::is_drbd_volume;
 use palisade_client::status::WorkloadStatus;
 use palisade_client::{AGENT_SOCKET, format_size, jobs};
-use palisade_core::config::{Cluster, PartKind, Workload};
+use palisade_config::{Cluster, PartKind, Workload};
 use palisade_guests::disk_replication::{DiskCopyProgress, DrbdLayout, GuestFacts, HostStorageFacts};
 use palisade_os::wait::{self, PollResult, WaitError};
 

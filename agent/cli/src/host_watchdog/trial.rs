@@ -34,7 +34,7 @@ pub(crate) fn last_test() -> Result<(String, Option<WatchdogTrial>), CommandErro
 
 /// Returns only if the watchdog does not reset this host.
 pub(crate) fn run_reset_test(
-    configured: Option<&palisade_core::config::WatchdogSettings>,
+    configured: Option<&palisade_config::WatchdogSettings>,
     yes: bool,
 ) -> CommandResult {
     let (boot, last) = last_test()?;

@@ -8,7 +8,7 @@ pub(crate) mod local_files;
 
 pub(crate) use key_lines::KeyRevocation;
 use palisade_client::join_with_and;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use super::login::SudoMode;
 use super::{HostConnections, TargetHost, require_all_ok, run_in_parallel, ssh_host_name};

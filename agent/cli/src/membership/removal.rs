@@ -7,7 +7,7 @@ use std::time::Duration;
 use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::{ClusterConcern, DepartureKind, Forecast, HostStatus, WorkloadStatus};
 use palisade_client::{AGENT_SOCKET, OrderBody, Status};
-use palisade_core::config::{Cluster, ConfigWithText, Host as ConfiguredHost, OrderKind, Site};
+use palisade_config::{Cluster, ConfigWithText, Host as ConfiguredHost, OrderKind, Site};
 use palisade_os::config_file::accepted;
 use palisade_os::systemd::systemctl_argv;
 use palisade_proto::HostId;

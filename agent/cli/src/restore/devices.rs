@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::Workload;
+use palisade_config::Workload;
 use palisade_guests::backup::devices::{self, PreservedDevice, StagedVolumeState};
 use palisade_jobs::backup::restore::{PlannedRestore, RestoredPath};
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};

@@ -9,7 +9,7 @@ use palisade_client::restore::workload_awaiting_start;
 use palisade_client::status::{CheckState, HostHealth, RestoredDataRole, WorkloadStatus};
 use palisade_client::verdict::unmanaged_message;
 use palisade_client::{AGENT_SOCKET, OrderBody};
-use palisade_core::config::{BackupTask, OrderKind, Workload};
+use palisade_config::{BackupTask, OrderKind, Workload};
 use palisade_jobs::JobRun;
 use palisade_jobs::backup::restore::{PlacementError, PlannedRestore};
 use palisade_jobs::backup::{LocalBackup, first_start};

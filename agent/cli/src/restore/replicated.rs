@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_client::replication::data_locator;
-use palisade_core::config::{PartKind, Workload};
+use palisade_config::{PartKind, Workload};
 use palisade_jobs::backup::LocalBackup;
 use palisade_jobs::backup::restore::PlannedRestore;
 use palisade_proto::HostId;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::{PartKind, Workload};
+use palisade_config::{PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::systemctl;
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::ReplicaRole;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_guests::disk_replication::{DrbdLayout, LayoutHost};
 use palisade_jobs::backup::restore::PlannedRestore;
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD};
 use memchr::memmem;
-use palisade_core::config::is_secret_name;
+use palisade_config::is_secret_name;
 
 const REMOVED: &[u8] = b"[removed]";
 /// A shorter secret cannot be told from other text.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::run::active_config;
-use palisade_core::config::{Cluster, RedactedConfig, SecretRef, WebSettings};
+use palisade_config::{Cluster, RedactedConfig, SecretRef, WebSettings};
 use palisade_os::file;
 use palisade_os::staged::StagedFile;
 use zeroize::Zeroizing;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use palisade_core::config::{Cluster, Workload};
+use palisade_config::{Cluster, Workload};
 
 use super::{PartGroup, PartHealth, PartReport};
 use crate::status::{HostState, Status};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_core::config::{FailurePolicy, HostCheckSettings, ProbeLevel};
+use palisade_config::{FailurePolicy, HostCheckSettings, ProbeLevel};
 use palisade_core::health::{
     CorrectedMemoryErrors, Hysteresis, ProbeFinding, ProbeReport, ProbeVerdict, Trend,
 };

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::{Cluster, PartKind, ProbeKind, probe};
+use palisade_config::{Cluster, PartKind, ProbeKind, probe};
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 

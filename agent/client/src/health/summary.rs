@@ -1,6 +1,6 @@
 //! The parts of a host by their groups, as `palisade health` and the web UI show them.
 
-use palisade_core::config::ClusterProbe;
+use palisade_config::ClusterProbe;
 use palisade_core::health::{ProbeReport, ProbeVerdict};
 
 use super::{PartGroup, PartHealth, PartReport};

@@ -8,8 +8,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use palisade_core::config::OrderKind;
-use palisade_core::config::order::OrderAccess;
+use palisade_config::OrderKind;
+use palisade_config::order::OrderAccess;
 use serde::{Deserialize, Serialize};
 
 use crate::RestorePoint;

@@ -198,7 +198,7 @@ impl HeldOrderStore {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::OrderKind;
+    use palisade_config::OrderKind;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! What works, and needs a person all the same.
 
-use palisade_core::config::{ClusterProbe, FailurePolicy};
+use palisade_config::{ClusterProbe, FailurePolicy};
 use palisade_core::health::{NOT_A_MEMBER, ProbeVerdict as Grade};
 use palisade_core::record::AlarmCode;
 

@@ -1,6 +1,6 @@
 //! Which absences are planned, and which problems only follow from the absence of a host.
 
-use palisade_core::config::ClusterProbe;
+use palisade_config::ClusterProbe;
 use palisade_core::record::AlarmCode;
 
 use super::outages::Outage;

@@ -1,6 +1,6 @@
 //! The losses that are not covered, by the agent's forecast, and the problems that explain them.
 
-use palisade_core::config::ClusterProbe;
+use palisade_config::ClusterProbe;
 use palisade_core::record::AlarmCode;
 
 use super::{Problem, ProblemTopic};

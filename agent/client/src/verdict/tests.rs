@@ -1,4 +1,4 @@
-use palisade_core::config::{FailurePolicy, ProbeLevel};
+use palisade_config::{FailurePolicy, ProbeLevel};
 use palisade_core::health::ProbeVerdict as Grade;
 use palisade_core::record::{AlarmCode, AlarmSubject};
 

@@ -9,9 +9,9 @@ use palisade_proto::{HostId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use crate::action::EngineAction;
-use crate::config::{Cluster, ProbeId};
 use crate::record::{self, AlarmCode, AlarmSubject, Event};
 use crate::status::AlarmStatus;
+use palisade_config::{Cluster, ProbeId};
 
 /// The most alarms at once: two of each kind for each host. Further ones are dropped; those that stand say enough. SAFE-1: the
 /// alarms by which the engine decides are never dropped. There are at most two of them for each workload, and one for each host.

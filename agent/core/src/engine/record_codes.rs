@@ -5,9 +5,9 @@ use palisade_proto::message::{HealthClass, MemberPresence};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::action::OrderRequest;
-use crate::config::order::OrderArguments;
 use crate::engine::Engine;
 use crate::record::{self, AlarmSubject, FenceReason, OrderKind, ProofBasis, WithheldReason, WithheldStep};
+use palisade_config::order::OrderArguments;
 
 impl Engine {
     /// The evidence of a proof, with the configured names.

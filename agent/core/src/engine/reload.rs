@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use palisade_proto::{Incarnation, Time, WorkloadId};
 
-use crate::config::{Cluster, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::{WorkloadPhase, has_workload_changed};
 use crate::persisted::describe_change_while_running;
 use crate::record;
+use palisade_config::{Cluster, Workload};
 
 impl Engine {
     /// A new configuration was read and checked.

@@ -350,7 +350,7 @@ impl Engine {
             && self.electorate.deaths().iter().any(|death| death.incarnation.host == host)
     }
 
-    pub(super) fn host_status(&self, host: &crate::config::Host, now: Time) -> HostStatus {
+    pub(super) fn host_status(&self, host: &palisade_config::Host, now: Time) -> HostStatus {
         let id = host.id;
         let accepted = self.last_accepted(id);
         let counted = self.electorate.incarnations_of(id).next();
@@ -453,7 +453,7 @@ impl Engine {
 
     fn workload_status(
         &self,
-        workload: &crate::config::Workload,
+        workload: &palisade_config::Workload,
         memory_left: Option<u64>,
         now: Time,
     ) -> WorkloadStatus {
@@ -585,7 +585,7 @@ impl Engine {
 
     /// The hosts of a workload that are neither heard nor known to be off. They may have a quorum of their own, so any of them may have
     /// started the workload since its last heartbeat.
-    fn silent_hosts_of(&self, workload: &crate::config::Workload, now: Time) -> Vec<HostId> {
+    fn silent_hosts_of(&self, workload: &palisade_config::Workload, now: Time) -> Vec<HostId> {
         let mut silent = Vec::new();
         for host in workload.hosts.iter().filter_map(|host| self.cluster.host(*host)) {
             if host.id == self.me.host || self.heard_peers().any(|last| last.heartbeat.from.host == host.id) {
@@ -598,7 +598,7 @@ impl Engine {
         silent
     }
 
-    fn check_status(&self, workload: &crate::config::Workload) -> Option<CheckStatus> {
+    fn check_status(&self, workload: &palisade_config::Workload) -> Option<CheckStatus> {
         let runs = self.workloads.local_phases().get(&workload.id) == Some(&WorkloadPhase::Running);
         workload.checks().next().filter(|_| runs)?;
         let (state, why) = match self.service_health(workload.id) {

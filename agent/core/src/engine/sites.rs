@@ -7,10 +7,10 @@ use palisade_proto::{HostId, Incarnation, Time};
 
 use super::alarms::AlarmScope;
 use crate::admin::host_bit;
-use crate::config::{Site, Workload};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 use crate::status::{SiteState, SiteStatus};
+use palisade_config::{Site, Workload};
 
 impl Engine {
     /// Whether an operator has drained all hosts of a site.
@@ -98,7 +98,7 @@ impl Engine {
             self.electorate.living_voters().filter(|who| site.contains(who.host)).collect();
         if unproven.is_empty() {
             let stays_off =
-                |host: &&crate::config::Host| self.alarms.is_active((host.id, AlarmCode::HostStaysOff));
+                |host: &&palisade_config::Host| self.alarms.is_active((host.id, AlarmCode::HostStaysOff));
             let power = self
                 .cluster
                 .hosts_at(site)

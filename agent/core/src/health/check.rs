@@ -7,7 +7,7 @@ use palisade_proto::{Duration, Time};
 
 use super::{ProbeSample, ProbeVerdict};
 use crate::action::ServiceHealth;
-use crate::config::{Probe, ProbeKind, Workload};
+use palisade_config::{Probe, ProbeKind, Workload};
 
 /// Until the first answer, a check runs this often, so that a workload counts as started soon after it answers.
 const SOON: Duration = Duration::secs(1);
@@ -56,7 +56,7 @@ impl WorkloadChecks {
     /// Those of a workload that runs since `now`: because the agent has started it, or as far as the agent knows.
     #[must_use]
     pub fn new(workload: &Workload, started: bool, now: Time) -> Self {
-        let course = |check: crate::config::WorkloadCheck<'_>| Course {
+        let course = |check: palisade_config::WorkloadCheck<'_>| Course {
             probe: check.probe.clone(),
             from: u8::try_from(check.first_part_to_restart).unwrap_or(u8::MAX),
             started,
@@ -196,7 +196,7 @@ mod tests {
     use palisade_proto::WorkloadId;
 
     use super::*;
-    use crate::config::Cluster;
+    use palisade_config::Cluster;
 
     /// A workload that may take 10 s for its first answer, and is checked every 2 s.
     fn checks(started: bool) -> WorkloadChecks {
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn a_guest_has_the_time_of_a_boot_to_connect_its_agent() {
         let mut guest = checks(true);
-        guest.courses[0].probe.kind = ProbeKind::GuestAgent(crate::config::probe::GuestAgent);
+        guest.courses[0].probe.kind = ProbeKind::GuestAgent(palisade_config::probe::GuestAgent);
         assert_eq!(course(guest.clone(), "????y???"), "....yyy?");
         assert_eq!(course(guest, &"?".repeat(157)), ".".repeat(155) + "??");
         assert_eq!(course(checks(true), "????"), "..??");

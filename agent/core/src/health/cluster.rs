@@ -1,8 +1,8 @@
 //! L4, and the part of L3 that no host can see on itself alone: what this host's own status says of the cluster.
 
 use super::ProbeFinding;
-use crate::config::ClusterProbe;
 use crate::status::{FencePathStatus, Status};
+use palisade_config::ClusterProbe;
 
 /// The answer to each question about the cluster on a host that has not joined it.
 pub const NOT_A_MEMBER: &str = "this host is not a cluster member yet";

@@ -9,8 +9,8 @@ use super::{
     Anomaly, CorrectedMemoryErrors, Hysteresis, MetricBaseline, MetricName, ProbeFinding, ProbeSample,
     ProbeVerdict, Trend, UnhealthyProbe,
 };
-use crate::config::sample::MEMORY_ERRORS_METRIC;
-use crate::config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeLevel};
+use palisade_config::sample::MEMORY_ERRORS_METRIC;
+use palisade_config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeLevel};
 
 /// The most numbers that have a baseline (SAFE-12); further ones are measured and not compared.
 const METRICS_MAX: usize = 512;

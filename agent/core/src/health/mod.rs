@@ -21,8 +21,8 @@ pub use trend::Trend;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::ProbeId;
-pub use crate::config::sample::{CapacitySample, MetricName, ProbeFinding, ProbeSample, ProbeVerdict};
+use palisade_config::ProbeId;
+pub use palisade_config::sample::{CapacitySample, MetricName, ProbeFinding, ProbeSample, ProbeVerdict};
 
 /// A probe of this host that is not plainly healthy, as the engine is told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{AlarmCode, AlarmSubject, Record};
-use crate::config::ProbeLevel;
 use crate::health::ProbeVerdict;
+use palisade_config::ProbeLevel;
 
 /// The verdict of a probe on this host changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use palisade_ladder::{DeviceError, DeviceReading, DeviceResponse};
 use serde::de::{IntoDeserializer, value};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::config::OrderKind;
+use palisade_config::OrderKind;
 
 /// Why a host is to be fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

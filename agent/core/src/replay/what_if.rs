@@ -13,9 +13,9 @@ use palisade_proto::{HostId, Incarnation, Seq, Time};
 
 use super::{RecordedStep, ReplayDivergence, StepOutcome, TimedDecision, build_divergence};
 use crate::action::{DeviceOrderId, EngineAction, JournalTicket};
-use crate::config::{ConfigError, TimingOverride};
 use crate::record::Event;
 use crate::{Engine, EngineInput};
+use palisade_config::{ConfigError, TimingOverride};
 
 /// Own heartbeats whose answers are still looked for; a lease's worth is far less.
 const SENT_MAX: usize = 4096;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use palisade_config::{Cluster, ProbeId};
 use palisade_core::action::{EngineAction, OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
-use palisade_core::config::{Cluster, ProbeId};
 use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, Event};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use palisade_config::Cluster;
 use palisade_core::action::{DeviceOrder, StorageHealth, WorkloadAction, WorkloadReport};
-use palisade_core::config::Cluster;
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, Event};
 use palisade_ladder::{

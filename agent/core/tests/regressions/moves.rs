@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use palisade_config::Cluster;
 use palisade_core::action::{
     OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport, WorkloadRunState,
 };
-use palisade_core::config::Cluster;
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_proto::message::{HealthClass, Placement, VoteGrant};
 use palisade_proto::{ColdStartId, Heartbeat, HostId, Incarnation, Time, WorkloadId};

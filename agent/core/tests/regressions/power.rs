@@ -1,7 +1,7 @@
 //! Power that a fence has cut: to whom it comes back, and who stays off.
 
+use palisade_config::ProbeId;
 use palisade_core::action::{OrderRequest, RequestRefusedError, WorkloadReport};
-use palisade_core::config::ProbeId;
 use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
 use palisade_core::persisted::StateFileContent;
 use palisade_core::record::{self, Event, WithheldReason};

@@ -185,7 +185,7 @@ fn alarms_about_a_host_end_with_its_place_in_the_configuration() {
 }
 
 /// Workload 0 with an address after its program.
-fn with_address() -> Arc<palisade_core::config::Cluster> {
+fn with_address() -> Arc<palisade_config::Cluster> {
     let parts =
         text(3, "", &[0]).replace("[workload.command]", "[[workload.parts]]\n[workload.parts.command]");
     parsed(&(parts + "[[workload.parts]]\naddress = \"10.0.0.50/24\"\n"))

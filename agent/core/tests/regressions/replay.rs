@@ -14,10 +14,10 @@ use crate::common;
 use std::sync::Arc;
 
 use common::{Bench, life, text};
+use palisade_config::{ConfigWithText, ProbeId, TimingOverride};
 use palisade_core::action::{
     DeviceOrderId, JournalTicket, OrderRequest, StorageHealth, WorkloadReport, WorkloadRunState,
 };
-use palisade_core::config::{ConfigWithText, ProbeId, TimingOverride};
 use palisade_core::health::{self, UnhealthyProbe};
 use palisade_core::record::{self, Event};
 use palisade_core::replay::{ComparedDecision, RecordedStep, StepOutcome, replay, replay_what_if};

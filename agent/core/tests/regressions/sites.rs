@@ -1,6 +1,6 @@
 //! The rules of two sites (PROTOCOL, "Sites") that few simulated histories or none can break.
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_core::record::AlarmCode;
 use palisade_core::status::SiteState;
 use palisade_proto::Time;

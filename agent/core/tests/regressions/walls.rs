@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use palisade_config::Cluster;
 use palisade_core::action::{DeviceOrder, WorkloadReport};
-use palisade_core::config::Cluster;
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse};
 use palisade_proto::message::{MemberPresence, VoteGrant};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use hyper::StatusCode;
 use palisade_client::routes::STATUS_PATH;
 use palisade_client::verdict::{ClusterVerdict, StatusWithVerdict};
-use palisade_core::config::OrderKind;
-use palisade_core::config::order::SubjectKind;
+use palisade_config::OrderKind;
+use palisade_config::order::SubjectKind;
 use palisade_core::status::{
     ClusterConcern, DepartureKind, Forecast, HostUnprotectedGuests, Status, VoteSufficiency,
 };

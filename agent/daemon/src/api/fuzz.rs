@@ -10,7 +10,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::status::Status;
 use palisade_journal::fuzz::sample_journal;
 use palisade_proto::fuzz::{FuzzInput, assert_printable};

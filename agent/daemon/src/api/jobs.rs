@@ -7,7 +7,7 @@ use palisade_client::notes::{JOBS_SOCKET, JobsOrder, JobsRequest};
 use palisade_client::order::UnresolvedOrder;
 use palisade_client::push::{PushAnswer, PushRequest, PushTask};
 use palisade_client::{MissingRequirements, ProtectionLossesResponse, RunningBackups};
-use palisade_core::config::order::SubjectKind;
+use palisade_config::order::SubjectKind;
 use palisade_core::record::{self, AlarmSubject, RefusalCode};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use palisade_client::move_retry::refuses_only_for_failures;
 use palisade_client::order::UnresolvedOrder;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::status::{LocalWorkloadState, WorkloadStatus};
 use palisade_proto::Time;
 use tokio::sync::oneshot;

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use palisade_client::order::operators_needed;
 use palisade_client::tokens::{TokenRole, TokenStore};
 use palisade_client::{NEEDS_SECOND_OPERATOR_STATUS, RestorePoint, join_with_and};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use super::ApiCaller;
 use super::routes::{ApiError, ApiState, DiskArea, READ_TIMEOUT};

@@ -6,7 +6,7 @@ use hyper::{Request, StatusCode};
 use palisade_client::order::{UnresolvedOrder, check_reason};
 use palisade_client::routes::ConfirmOptions;
 use palisade_client::{OrderBody, PROTECTION_LOSSES_SUFFIX, ProtectionLossesResponse};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::record::{AlarmSubject, Operator};
 use palisade_proto::Time;
 use serde::Deserialize;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use palisade_client::time::now_ms;
+use palisade_config::{Cluster, PartKind};
 use palisade_core::action::{PeerCheckResult, WorkloadReport};
-use palisade_core::config::{Cluster, PartKind};
 use palisade_core::status::{CheckState, PeerCheckState, Status, WorkloadStatus};
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};

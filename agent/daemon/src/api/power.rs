@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use palisade_core::config::{Cluster, Host};
+use palisade_config::{Cluster, Host};
 use palisade_core::status::Status;
 use palisade_ladder::{DeviceId, DeviceReading, DeviceResponse, FenceEffect};
 use palisade_proto::HostId;

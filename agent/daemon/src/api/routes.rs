@@ -25,7 +25,7 @@ use palisade_client::{
     CRASH_FORECASTS_PATH, FORECAST_PATH, MISSING_REQUIREMENTS_PATH, PROTECTION_LOSSES_SUFFIX,
     unprotected_guests,
 };
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::status::{CheckState, DepartureKind, LocalWorkloadState, Status};
 use palisade_journal::NAMES_MAX;
 use palisade_journal::incident::selection::JournalExcerpt;

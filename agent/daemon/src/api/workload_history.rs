@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use palisade_client::format_versions::WORKLOAD_HISTORY;
 use palisade_client::time::now_ms;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_core::status::{CheckState, LocalWorkloadState, PeerCheckState, Status};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::sync::lock;

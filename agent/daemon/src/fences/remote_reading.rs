@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_devices::Warrant;
 use palisade_ladder::{DeviceError, DeviceId, DeviceResponse, FenceEffect};
 use tokio::sync::{mpsc, oneshot};

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_proto::Incarnation;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Mutex};
 
-use palisade_core::config::probe::HttpServer;
+use palisade_config::probe::HttpServer;
 use palisade_devices::unverified_tls;
 use palisade_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

@@ -2,8 +2,8 @@
 
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
 use palisade_client::notes::JOBS_SOCKET;
-use palisade_core::config::BackupTask;
-use palisade_core::config::sample::JobSample;
+use palisade_config::BackupTask;
+use palisade_config::sample::JobSample;
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 

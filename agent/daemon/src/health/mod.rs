@@ -29,10 +29,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use palisade_client::inventory::{HostUsage, Utilization};
+use palisade_config::job::JobStatus;
+use palisade_config::{Cluster, Probe, ProbeId, ProbeKind};
 use palisade_core::EngineInput;
 use palisade_core::action::StorageHealth;
-use palisade_core::config::job::JobStatus;
-use palisade_core::config::{Cluster, Probe, ProbeId, ProbeKind};
 use palisade_core::health::{HealthLevelReport, HostProbes, ProbeSample, ProbeVerdict};
 use palisade_os::sync::lock;
 use palisade_proto::message::HealthClass;

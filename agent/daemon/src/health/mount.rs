@@ -9,7 +9,7 @@ mod history;
 
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::{Cluster, Part, PartKind, Workload};
+use palisade_config::{Cluster, Part, PartKind, Workload};
 use palisade_core::status::{LocalWorkloadState, Status};
 use palisade_os::host;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use palisade_client::health::{
     CheckResult, HostCheckRequest, MeasureKind, PartGroup, PartHealth, PartReading, STATE_FOLDER,
 };
-use palisade_core::config::{Cluster, HostCheckSettings, ProbeLevel};
+use palisade_config::{Cluster, HostCheckSettings, ProbeLevel};
 use palisade_os::time::duration_ms;
 use palisade_proto::{HostId, Time};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

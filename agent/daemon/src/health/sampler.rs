@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitStatus;
 
-use palisade_core::config::{Probe, with_probe};
+use palisade_config::{Probe, with_probe};
 use palisade_core::status::Status;
 use palisade_os::time::duration_ms;
 use tokio::net::{TcpSocket, TcpStream};
@@ -19,7 +19,7 @@ use crate::bus::SystemdManager;
 use crate::workload::process::{self, OutputTarget, ProgramExit, ProgramSpec, RunError};
 
 // The types that every measurement uses.
-pub(super) use palisade_core::config::probe;
+pub(super) use palisade_config::probe;
 pub(super) use palisade_core::health::ProbeSample;
 pub(super) use std::time::{Duration, Instant};
 
@@ -173,7 +173,7 @@ pub(super) fn first_line(output: &str) -> String {
 #[cfg(test)]
 mod tests {
     use nix::libc;
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
     use palisade_core::health::ProbeVerdict;
 
     use super::*;

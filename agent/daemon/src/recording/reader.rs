@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use palisade_core::config::{ConfigError, ConfigWithText};
+use palisade_config::{ConfigError, ConfigWithText};
 use palisade_core::record::Event;
 use palisade_core::replay::{RecordedStep, StepOutcome};
 use palisade_core::{Engine, EngineInput};

@@ -2,8 +2,8 @@
 
 use std::ops::Deref;
 
+use palisade_config::ConfigWithText;
 use palisade_core::action::EngineAction;
-use palisade_core::config::ConfigWithText;
 use palisade_core::replay::StepOutcome;
 use palisade_core::{Engine, EngineInput};
 use palisade_os::time::now_ms;

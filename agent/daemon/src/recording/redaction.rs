@@ -1,7 +1,7 @@
 //! SAFE-6: a segment for `palisade report`, whose configurations have only what is known to be harmless.
 
+use palisade_config::{Cluster, RedactedConfig};
 use palisade_core::EngineInput;
-use palisade_core::config::{Cluster, RedactedConfig};
 
 use super::SegmentReader;
 use super::format::MAGIC;

@@ -317,8 +317,7 @@ fn each_start_and_each_configuration_begins_a_segment_of_its_own() {
         let mut flight = RecordedHost::start("", recorder);
         flight.run_for(500, &[1, 2]);
         written(&shared);
-        let other =
-            palisade_core::config::ConfigWithText::parse(&config_text("# another\n"), "test").unwrap();
+        let other = palisade_config::ConfigWithText::parse(&config_text("# another\n"), "test").unwrap();
         flight.handle(palisade_core::EngineInput::ConfigReloaded(other));
         flight.run_for(500, &[1, 2]);
         flight.finish();

@@ -3,7 +3,7 @@ use std::path::Path;
 use palisade_client::host_off_statement;
 use palisade_client::order::UnresolvedOrder;
 use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder, split_signatures};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use super::*;
 use crate::remote_orders::verification::VerifiedOrder;

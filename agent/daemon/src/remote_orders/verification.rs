@@ -11,7 +11,7 @@ use palisade_client::order::signed::{
     MESSAGE_BYTES_MAX, SIGNATURE_NAMESPACE, SignableOrder, VALIDITY_MAX, split_signatures,
 };
 use palisade_client::order::{UnresolvedOrder, operators_needed};
-use palisade_core::config::{Cluster, Operator, OrderKind};
+use palisade_config::{Cluster, Operator, OrderKind};
 
 use crate::counters::OrderRefusalKind;
 

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use palisade_core::config::{Cluster, ConfigWithText};
+use palisade_config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
 use super::AgentSetup;

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use palisade_core::config::ConfigWithText;
+use palisade_config::ConfigWithText;
 use palisade_os::config_file::{self, accepted};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

@@ -3,8 +3,8 @@
 //! A host that is cut off keeps its workloads, so confirming it would run them twice. A confirmation is therefore refused while a power
 //! device reports `on`, unless the operator overrides that. The engine records the refusal or the override with the order.
 
+use palisade_config::FencingMode;
 use palisade_core::action::{OrderRequest, VerifiedStatement};
-use palisade_core::config::FencingMode;
 use palisade_core::status::HostState;
 use palisade_proto::{HostId, Time};
 

@@ -6,9 +6,9 @@ use palisade_client::host_off_statement::{
     HostOffStatement, STATEMENT_NAMESPACE, StatementError, UNKNOWN_INCARNATION, verify_signer,
 };
 use palisade_client::order::UnresolvedOrder;
+use palisade_config::Host;
 use palisade_core::action::{OrderRequest, VerifiedStatement as Word};
 use palisade_core::action::{ServiceHealth, WorkloadReport};
-use palisade_core::config::Host;
 use palisade_core::guest::GuestReport;
 use palisade_core::record::{self, AlarmCode, AlarmSubject};
 use palisade_core::status::Status;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use palisade_client::format_seconds;
-use palisade_core::config::Workload;
+use palisade_config::Workload;
 use palisade_core::record::{self, Event, WorkloadChangeReason, WorkloadState};
 use palisade_core::status::{Status, WorkloadStatus};
 use palisade_proto::WorkloadId;

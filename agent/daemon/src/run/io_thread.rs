@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use palisade_broker::SessionStatus;
 use palisade_client::notes::NoteHead;
+use palisade_config::Cluster;
 use palisade_core::EngineInput;
-use palisade_core::config::Cluster;
 use palisade_devices::SendDeadline;
 use palisade_devices::scsi::FenceSender;
 use palisade_proto::{Incarnation, Time};

@@ -143,7 +143,7 @@ impl Agent {
         fingerprint: Option<[u8; 32]>,
         telemetry: palisade_broker::BrokerCredentials,
     ) {
-        let broker = |cluster: &palisade_core::config::Cluster| {
+        let broker = |cluster: &palisade_config::Cluster| {
             cluster.witness.as_ref().map(|witness| witness.broker.clone())
         };
         let same = self.io_senders.witness.is_some()

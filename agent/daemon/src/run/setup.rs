@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use palisade_broker::BrokerCredentials;
-use palisade_core::config::{Cluster, ConfigWithText, KeyRef, MachineId};
+use palisade_config::{Cluster, ConfigWithText, KeyRef, MachineId};
 use palisade_os::{config_file, secret};
 use palisade_proto::HostId;
 use palisade_proto::seal::{Keyring, RootKey};

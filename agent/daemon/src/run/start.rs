@@ -8,8 +8,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::{fs, io};
 
+use palisade_config::Cluster;
 use palisade_core::admin::AdminState;
-use palisade_core::config::Cluster;
 use palisade_core::owed_power_on;
 use palisade_core::persisted::{
     PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup, incarnation_id,

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
-use palisade_core::config::{self, Cluster};
+use palisade_config::Cluster;
 use palisade_core::persisted::PersistedState;
 use palisade_core::record::AlarmCode;
 use palisade_core::{Engine, EngineInput};
@@ -37,7 +37,7 @@ const HOW_TO_TEST: &str =
 /// The configured watchdog, open or not.
 pub(super) struct WatchdogHandle {
     /// The settings with which the device runs. They follow the configuration only while it is stopped.
-    configured: Option<config::WatchdogSettings>,
+    configured: Option<palisade_config::WatchdogSettings>,
     /// It cannot change while an agent runs.
     trial: Option<WatchdogTrial>,
     /// What that trial said when the device was armed.
@@ -115,7 +115,7 @@ impl WatchdogHandle {
     }
 
     /// SAFE-4: others take its host for dead once it must have bitten. Its driver may have been loaded only now.
-    fn may_prove(&mut self, watchdog: &config::WatchdogSettings) -> Result<(), String> {
+    fn may_prove(&mut self, watchdog: &palisade_config::WatchdogSettings) -> Result<(), String> {
         if !watchdog.runs_while_frozen {
             return Ok(());
         }

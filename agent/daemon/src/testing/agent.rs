@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use palisade_client::OrderResponse;
 use palisade_client::order::UnresolvedOrder;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::status::{ClusterConcern, Forecast, QuorumForecast, VoteSufficiency};
 pub use palisade_testing::sample_status;
 use tokio::sync::mpsc;

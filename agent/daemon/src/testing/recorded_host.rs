@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use palisade_config::ConfigWithText;
 use palisade_core::action::{EngineAction, JournalTicket, WorkloadReport, WorkloadRunState};
-use palisade_core::config::ConfigWithText;
 use palisade_core::persisted::{
     PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup, incarnation_id,
 };

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use palisade_client::format_versions::WATCHDOG_TEST;
-use palisade_core::config::WatchdogSettings;
+use palisade_config::WatchdogSettings;
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
@@ -207,7 +207,7 @@ impl WatchdogTrial {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
 
     use super::*;
 

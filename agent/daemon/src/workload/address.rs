@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_core::config::part;
+use palisade_config::part;
 use palisade_core::status::Status;
 use palisade_os::sync::lock;
 use palisade_proto::message::MacAddress;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use palisade_config::Cluster;
 use palisade_core::action::WorkloadReport;
-use palisade_core::config::Cluster;
 use palisade_proto::{HostId, WorkloadId};
 
 use super::driver::{ProcessTracking, SharedDriverState};

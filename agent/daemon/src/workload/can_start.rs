@@ -9,8 +9,8 @@ mod program;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use palisade_config::{Cluster, Workload};
 use palisade_core::action::WorkloadReport;
-use palisade_core::config::{Cluster, Workload};
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_proto::{HostId, WorkloadId};
 

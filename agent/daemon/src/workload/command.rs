@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use palisade_core::config::part;
+use palisade_config::part;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;

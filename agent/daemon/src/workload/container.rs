@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_core::config::part::{self, ContainerEngine, ContainerSet};
+use palisade_config::part::{self, ContainerEngine, ContainerSet};
 use palisade_os::sync::lock;
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_core::config::with_part;
+use palisade_config::with_part;
 use palisade_core::guest::GuestCondition;
 use palisade_os::sync::lock;
 use tokio::sync::{Mutex, watch};

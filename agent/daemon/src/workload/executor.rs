@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palisade_client::guests::{GuestKeeperMessage, has_arrived_by_migration};
+use palisade_config::{Cluster, PartKind};
 use palisade_core::action::{ReplicaOrder, WorkloadAction};
-use palisade_core::config::{Cluster, PartKind};
 use palisade_core::guest::GuestCondition;
 use palisade_proto::{HostId, MAX_WORKLOADS, WorkloadId, WorkloadSet};
 use tokio::sync::{Semaphore, mpsc};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use palisade_client::guests::GuestSpec;
+use palisade_config::{Cluster, Workload};
 use palisade_core::action::WorkloadReport;
-use palisade_core::config::{Cluster, Workload};
 use palisade_core::guest::{GuestReading, GuestReport};
 use palisade_proto::{WorkloadId, WorkloadSet};
 

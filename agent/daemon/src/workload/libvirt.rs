@@ -12,7 +12,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palisade_client::guests::{GuestStartMethod, GuestStep, is_waiting_in_migration, pending_writes_file};
-use palisade_core::config::part;
+use palisade_config::part;
 use palisade_core::guest::GuestCondition;
 use palisade_libvirt::{DomainRef, DomainState, LIST_ALL_ARGS, PauseReason, STATUS_FOLDER, SYSTEM_URI};
 use palisade_os::sync::lock;

@@ -34,7 +34,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use palisade_core::config::{Part, PartKind, Workload};
+use palisade_config::{Part, PartKind, Workload};
 use palisade_devices::SendDeadline;
 use palisade_proto::WorkloadId;
 

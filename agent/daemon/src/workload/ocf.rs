@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_core::config::part;
+use palisade_config::part;
 
 use super::command::{CommandDriver, ProgramConventions};
 use super::driver::{PartBackend, PartContext, PartDriver, PartSettings, PartTimeouts, StartError};
@@ -216,7 +216,7 @@ fn base_environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
 mod tests {
     use std::sync::Arc;
 
-    use palisade_core::config::PartKind;
+    use palisade_config::PartKind;
     use palisade_proto::WorkloadId;
 
     use super::super::driver::{ProcessTracking, SharedDriverState};

@@ -10,7 +10,7 @@ use std::process::Command as Process;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palisade_core::config::part;
+use palisade_config::part;
 
 use super::command::CommandDriver;
 use super::driver::{PartDriver, PartTimeouts, ProcessTracking, SharedDriverState, StopSignal};

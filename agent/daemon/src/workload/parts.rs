@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
-use palisade_core::config::PartKind;
+use palisade_config::PartKind;
 use palisade_core::guest::GuestCondition;
 
 use super::autostart::Autostart;
@@ -461,7 +461,7 @@ impl WorkloadParts {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::part;
+    use palisade_config::part;
 
     use super::*;
 

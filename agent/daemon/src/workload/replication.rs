@@ -18,8 +18,8 @@ use keeper_link::{COMMAND_BEGIN_TIMEOUT, KeeperLauncher, KeeperLink};
 use palisade_client::replication::{
     ReplicaHost, ReplicaKeeperCommand, ReplicaSettings, data_locator, keeper_socket,
 };
+use palisade_config::{Cluster, PartKind, Workload, part};
 use palisade_core::action::ReplicaOrder;
-use palisade_core::config::{Cluster, PartKind, Workload, part};
 use palisade_os::sync::lock;
 use palisade_os::{file, secret};
 use palisade_proto::HostId;

@@ -2,8 +2,8 @@
 
 use std::pin::pin;
 
+use palisade_config::Cluster;
 use palisade_core::action::{WorkloadAction, WorkloadReport};
-use palisade_core::config::Cluster;
 use palisade_core::guest::GuestReport;
 use palisade_proto::WorkloadId;
 use tokio::sync::{Semaphore, watch};

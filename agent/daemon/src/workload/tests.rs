@@ -9,7 +9,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palisade_core::config::part;
+use palisade_config::part;
 
 use super::driver::{ProcessTracking, SharedDriverState, StopSignal};
 use super::parts::WorkloadParts;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_core::config::part;
+use palisade_config::part;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::sync::lock;
 

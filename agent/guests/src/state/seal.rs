@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use palisade_client::guests::GuestStateKeys;
-use palisade_core::config::SecretRef;
+use palisade_config::SecretRef;
 use palisade_os::config_file::CONFIG_PATH;
 use palisade_os::config_file::accepted::load_usable;
 use palisade_os::file::{self, Durability, FileAccess};

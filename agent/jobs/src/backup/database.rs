@@ -16,7 +16,7 @@ use std::time::SystemTime;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::User;
 use palisade_client::replication::REPLICA_FILE;
-use palisade_core::config::part::Postgres;
+use palisade_config::part::Postgres;
 use palisade_os::destroy::OwnershipCheck as _;
 use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::program::{self, TimeLimit};

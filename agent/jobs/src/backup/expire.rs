@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use palisade_client::jobs::{JobFailureCause, JobFiles};
-use palisade_core::config::BackupTask;
+use palisade_config::BackupTask;
 
 use super::ledger::BackupLedger;
 use super::restore::RESTORE_JOB;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::jobs::{JobFiles, JobRecord};
-use palisade_core::config::{BackupTask, Schedule, WeeklyTimes};
+use palisade_config::{BackupTask, Schedule, WeeklyTimes};
 
 use super::ledger::BackupLedger;
 use super::{LocalBackup, restore_test, save, scrub, snapshot_marks, verify, wal_archive};

@@ -10,7 +10,7 @@ use palisade_client::format_versions;
 use palisade_client::jobs::{JobFiles, JobRecord};
 use palisade_client::notes::{Note, NoteHead};
 use palisade_client::status::NoteState;
-use palisade_core::config::Backup;
+use palisade_config::Backup;
 use serde::{Deserialize, Serialize};
 
 use super::retention_hold::RetentionHolds;

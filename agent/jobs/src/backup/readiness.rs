@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nix::unistd::User;
 use palisade_client::Status;
-use palisade_core::config::{BACKUP_READINESS_JOB, BackupTool};
+use palisade_config::{BACKUP_READINESS_JOB, BackupTool};
 
 use super::ledger::BackupLedger;
 use super::tool::{self, RepositoryIdentity, RepositoryTool};

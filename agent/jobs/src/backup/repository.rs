@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use palisade_client::jobs::{JobFailureCause, JobFiles};
-use palisade_core::config::{BackupTask, Repository};
+use palisade_config::{BackupTask, Repository};
 use palisade_os::host;
 
 use super::ledger::{BackupLedger, RepositoryVerdict};

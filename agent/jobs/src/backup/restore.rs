@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use palisade_client::jobs::JobFailureCause;
 pub use palisade_client::restore::RESTORE_JOB;
-use palisade_core::config::BackupTool;
+use palisade_config::BackupTool;
 
 use super::attributes::FileAttributes;
 pub use super::restore_paths::RestoredPath;

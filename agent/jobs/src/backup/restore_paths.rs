@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::guests::guests_of;
-use palisade_core::config::{BackupTool, Workload};
+use palisade_config::{BackupTool, Workload};
 use palisade_guests::backup::{devices, disk_ownership};
 use palisade_os::file;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use palisade_client::jobs::{JobFailureCause, PassedRestoreTest};
 use palisade_client::{CONFIG_PATH, format_duration};
-use palisade_core::config::{Cluster, RestoreTest};
+use palisade_config::{Cluster, RestoreTest};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, WORK_NAME_MARKER};
 use palisade_os::time::duration_ms;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use palisade_core::config::Retention;
+use palisade_config::Retention;
 
 use super::ledger::BackupSeries;
 use super::{BackupSnapshot, SnapshotOwner};

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use palisade_client::jobs::JobFiles;
-use palisade_core::config::BackupTask;
+use palisade_config::BackupTask;
 use serde::{Deserialize, Serialize};
 
 use super::ledger::BackupLedger;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use palisade_client::format_duration;
 use palisade_client::jobs::JobFailureCause;
-use palisade_core::config::Schedule;
+use palisade_config::Schedule;
 use palisade_os::time::duration_ms;
 
 use super::ledger::BackupLedger;

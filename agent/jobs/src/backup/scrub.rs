@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use palisade_client::jobs::JobFailureCause;
 use palisade_client::{OrderBody, Status};
-use palisade_core::config::{OrderKind, ScrubTool};
+use palisade_config::{OrderKind, ScrubTool};
 use palisade_drbd::VolumeStates;
 use palisade_postgres::files::CORRUPT_DATA_MARKER;
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
-use palisade_core::config::Repository;
+use palisade_config::Repository;
 use palisade_os::{file, host};
 
 use super::shrink_detection::SizeHistory;

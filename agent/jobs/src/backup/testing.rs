@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use super::{BackupSnapshot, LocalBackup, SnapshotOwner};
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use palisade_core::config::{BackupTool, Repository};
+use palisade_config::{BackupTool, Repository};
 use palisade_os::time::unix_ms;
 use serde::Serialize;
 

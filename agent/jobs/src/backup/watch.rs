@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::NoteHead;
-use palisade_core::config::{BACKUP_READINESS_JOB, Backup, Cluster};
+use palisade_config::{BACKUP_READINESS_JOB, Backup, Cluster};
 
 use super::LocalBackup;
 use super::ledger::{self, BackupLedger};

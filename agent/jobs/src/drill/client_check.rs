@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use palisade_core::config::{ProbeKind, Workload};
+use palisade_config::{ProbeKind, Workload};
 use serde::{Deserialize, Serialize};
 
 /// What one client asks again and again.
@@ -116,7 +116,7 @@ impl fmt::Display for ServiceEndpoint {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::Status;
 use palisade_client::drills::{Drill, DrillKind, DrillStage};
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::file;
 use palisade_os::program::{TimeLimit, output};
 use palisade_os::wait;

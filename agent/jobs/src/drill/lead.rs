@@ -10,7 +10,7 @@ use palisade_client::drills::{Drill, DrillKind, DrillStage, DrillVerdict};
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::{HostState, SiteState};
 use palisade_client::{OrderBody, Status};
-use palisade_core::config::{Cluster, OrderKind};
+use palisade_config::{Cluster, OrderKind};
 use palisade_os::time::duration_ms;
 
 use super::round::{DrillRound, MAX_ORDER_AGE, MOVE_TIMEOUT, POLL_INTERVAL};

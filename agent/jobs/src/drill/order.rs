@@ -6,7 +6,7 @@ use palisade_client::Status;
 use palisade_client::drills::{Drill, DrillFault, DrillKind, DrillStage, DrillVerdict};
 use palisade_client::notes::NoteHead;
 use palisade_client::status::WorkloadStatus;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use super::{abort, journaled_change, new_event, note_name, preflight, update};
 use crate::notes::{self, NoteChange, RequiredHosts};

@@ -9,7 +9,7 @@ use palisade_client::routes::{self, AgentError};
 use palisade_client::status::{DepartureKind, Forecast, SiteState, WorkloadStatus};
 use palisade_client::verdict::{ClusterCondition, ClusterVerdict, Problem, ProblemTopic, unmanaged_message};
 use palisade_client::{AGENT_SOCKET, RunningBackups, Status, format_seconds};
-use palisade_core::config::{CHECK_PLANS_JOB, Cluster, ClusterProbe, Host, PowerAfterFence, ProbeKind};
+use palisade_config::{CHECK_PLANS_JOB, Cluster, ClusterProbe, Host, PowerAfterFence, ProbeKind};
 use palisade_core::record::AlarmCode;
 use palisade_os::time::duration_ms;
 

@@ -8,7 +8,7 @@ use palisade_client::drills::{
 };
 use palisade_client::status::WorkloadStatus;
 use palisade_client::{Status, format_seconds, join_with_and};
-use palisade_core::config::{Cluster, Workload};
+use palisade_config::{Cluster, Workload};
 use palisade_os::time::duration_ms;
 
 use super::attempts::ClientAttempts;

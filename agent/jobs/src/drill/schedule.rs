@@ -7,7 +7,7 @@ use palisade_client::drills::DrillFault;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::NotifyEvent;
 use palisade_client::status::NoteState;
-use palisade_core::config::{Cluster, DrillSchedule, TimeWindow};
+use palisade_config::{Cluster, DrillSchedule, TimeWindow};
 use serde::{Deserialize, Serialize};
 
 use super::{order, preflight};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use palisade_client::drills::{DrillVerdict, TestWrites, TestWritesStage, WorkloadMeasurement};
 use palisade_client::status::WorkloadStatus;
 use palisade_client::{Status, format_seconds};
-use palisade_core::config::Workload;
+use palisade_config::Workload;
 
 use super::attempts::ClientAttempts;
 use super::client_check::{self, ClientCheck};

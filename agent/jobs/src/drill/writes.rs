@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::Status;
 use palisade_client::drills::{Drill, TestWritesStage, WriteCounts};
-use palisade_core::config::{Cluster, PartKind, Workload};
+use palisade_config::{Cluster, PartKind, Workload};
 use palisade_os::program::{TimeLimit, output};
 use palisade_os::time::duration_ms;
 use palisade_os::wait;

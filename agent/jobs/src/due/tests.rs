@@ -1,5 +1,5 @@
 use palisade_client::jobs::RunOutcome;
-use palisade_core::config::Schedule;
+use palisade_config::Schedule;
 
 use super::*;
 use crate::time;

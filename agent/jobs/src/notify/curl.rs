@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use palisade_client::jobs::JobFailureCause;
-use palisade_core::config::{Mail, MaybeSecret, SecretRef, SmtpRelay, Webhook};
+use palisade_config::{Mail, MaybeSecret, SecretRef, SmtpRelay, Webhook};
 
 use super::delivery_schedule::DeliveryFault;
 use super::send::{DeliveryAccepted, DeliveryError};

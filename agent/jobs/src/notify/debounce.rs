@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use palisade_client::notices::{NoticeProblem, Notices};
-use palisade_core::config::NotifyChannel;
+use palisade_config::NotifyChannel;
 
 use super::delivery_schedule;
 use super::incidents::{self, ObservedProblem, workload_down_key};

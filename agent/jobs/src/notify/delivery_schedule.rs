@@ -3,7 +3,7 @@
 //! The messages about an incident become rarer, unless something goes down that the last message has not called down.
 
 use palisade_client::notices::{Notice, NoticeDelivery, NoticeProblem, Notices};
-use palisade_core::config::{NotifyChannel, NotifyTransport, WebhookFormat};
+use palisade_config::{NotifyChannel, NotifyTransport, WebhookFormat};
 
 use super::incidents::{UNRESOLVED_RETENTION_MS, is_urgent};
 

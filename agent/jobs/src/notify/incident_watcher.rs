@@ -11,7 +11,7 @@ use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, Notices, NotifyEvent
 use palisade_client::status::{CoverageGapCause, HostHealth, HostState, NoteHead};
 use palisade_client::verdict::{ClusterVerdict, Problem, ProblemTopic, STARTING_TOPIC_PREFIX};
 use palisade_client::{Status, routes};
-use palisade_core::config::{Cluster, NotifyChannel};
+use palisade_config::{Cluster, NotifyChannel};
 use palisade_core::record::{AlarmCode, Event, ProofBasis};
 use palisade_os::time::duration_ms;
 use serde::Deserialize;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notices::{NOTICES_NOTE, Notice, Notices};
-use palisade_core::config::{Cluster, NotifyChannel, NotifyTransport, Webhook};
+use palisade_config::{Cluster, NotifyChannel, NotifyTransport, Webhook};
 
 use super::delivery_schedule::{self, DeliveryFault};
 use super::message::{NotificationMessage, NotificationOrigin};

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use palisade_client::notices::{Notice, NoticeDelivery, NoticeProblem, NoticeState, NotifyEvent};
-use palisade_core::config::NotifyChannel;
+use palisade_config::NotifyChannel;
 use palisade_proto::Duration;
 use serde::Serialize;
 

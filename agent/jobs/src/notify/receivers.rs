@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::notices::{MutePeriod, NOTICES_NOTE, Notices, NotifyEvent, host_note_name};
-use palisade_core::config::NotifyChannel;
+use palisade_config::NotifyChannel;
 use proptest::prelude::*;
 use serde_json::Value;
 

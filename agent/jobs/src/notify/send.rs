@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_core::config::{Mail, NotifyTransport, Webhook};
+use palisade_config::{Mail, NotifyTransport, Webhook};
 
 use super::curl::CurlRequest;
 use super::delivery_schedule::DeliveryFault;

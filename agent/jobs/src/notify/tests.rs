@@ -2,7 +2,7 @@
 
 use palisade_client::notes::NOTE_BYTES_MAX;
 use palisade_client::notices::{MutePeriod, NoticeState, Notices, NotifyEvent};
-use palisade_core::config::{Cluster, NotifyChannel};
+use palisade_config::{Cluster, NotifyChannel};
 use proptest::prelude::*;
 
 use super::debounce::ProblemDebouncer;

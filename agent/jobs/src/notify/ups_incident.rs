@@ -3,7 +3,7 @@
 use palisade_client::Status;
 use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, NotifyEvent};
 use palisade_client::plans::PlanRun;
-use palisade_core::config::{NotifyChannel, NotifyTransport, POWER_DOWN_PLAN};
+use palisade_config::{NotifyChannel, NotifyTransport, POWER_DOWN_PLAN};
 
 use super::incidents::{self, ObservedProblem};
 use crate::notes;

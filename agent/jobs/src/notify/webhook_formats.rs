@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use palisade_client::format_versions::NOTIFICATION;
 use palisade_client::notices::{NoticeState, NotifyEvent};
-use palisade_core::config::{TemplatePiece, Webhook, WebhookFormat};
+use palisade_config::{TemplatePiece, Webhook, WebhookFormat};
 use palisade_os::time::from_unix_ms;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use palisade_client::plans::{PlanRun, PlanRunState, QuestionId, StepState};
 use palisade_client::{RestorePoint, Status};
-use palisade_core::config::PlanStep;
+use palisade_config::PlanStep;
 
 use super::{advance_step, note_name, restore_point, set_step_state};
 use crate::notes::{self, NoteChange, RequiredHosts};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::plans::{PlanRun, PlanRunState};
 use palisade_client::{OrderBody, Status};
-use palisade_core::config::{Cluster, NotifyChannel, OrderKind, POWER_DOWN_PLAN};
+use palisade_config::{Cluster, NotifyChannel, OrderKind, POWER_DOWN_PLAN};
 use palisade_os::systemd::systemctl;
 use palisade_os::time::duration_ms;
 use palisade_os::wait;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::Status;
-use palisade_core::config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, ProgramStep, UpdateStep, UpgradeStep};
+use palisade_config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, ProgramStep, UpdateStep, UpgradeStep};
 use palisade_os::systemd::SYSTEMCTL;
 
 use super::find_plan;

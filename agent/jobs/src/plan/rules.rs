@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use palisade_client::plans::{PlanRun, PlanRunState, StepRun, StepState};
 use palisade_client::{RestorePoint, Status};
-use palisade_core::config::{Plan, PlanStep};
+use palisade_config::{Plan, PlanStep};
 
 use super::step::StepExecutor;
 use super::{MAX_RESULT_BYTES, saved_steps, set_step_state};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_client::Status;
 use palisade_client::plans::{PlanRun, PlanRunState, StepState};
-use palisade_core::config::{Cluster, PlanStep};
+use palisade_config::{Cluster, PlanStep};
 
 use super::rules::{self, RunUpdate, StepAction};
 use super::step::StepExecutor;

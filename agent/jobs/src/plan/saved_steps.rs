@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use palisade_client::plans::{PlanRun, StepRun};
 use palisade_client::{CONFIG_PATH, Status};
-use palisade_core::config::{Cluster, POWER_DOWN_PLAN, PlanStep};
+use palisade_config::{Cluster, POWER_DOWN_PLAN, PlanStep};
 use palisade_os::config_file;
 use palisade_os::file::{Durability, FileAccess, replace};
 use sha2::{Digest as _, Sha256};

@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Waker};
 
 use palisade_client::plans::PlanRunState;
-use palisade_core::config::Plan;
+use palisade_config::Plan;
 
 use super::operator_answer::OperatorAnswer;
 use crate::job::JobAssignment;

@@ -8,7 +8,7 @@ use palisade_client::order_effect::OrderEffect;
 use palisade_client::plans::PlanRun;
 use palisade_client::status::DesiredState;
 use palisade_client::{AGENT_SOCKET, Status};
-use palisade_core::config::{Cluster, PlanStep, ProgramStep, UpdateStep};
+use palisade_config::{Cluster, PlanStep, ProgramStep, UpdateStep};
 
 use super::power_off::MAINS_STOP_TIMEOUT;
 use super::{note_name, rules, update};

@@ -12,7 +12,7 @@ use palisade_client::plans::{PlanRun, StepState};
 use palisade_client::status::DepartureKind;
 use palisade_client::verdict::RebootVerdict;
 use palisade_client::{AGENT_SOCKET, Status, routes};
-use palisade_core::config::{Cluster, PartKind, RebootPolicy, UpdateStep};
+use palisade_config::{Cluster, PartKind, RebootPolicy, UpdateStep};
 use palisade_os::systemd::systemctl;
 
 use super::step::StepExecutor;

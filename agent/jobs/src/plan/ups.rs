@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use palisade_core::config::probe::UpsStatus;
+use palisade_config::probe::UpsStatus;
 use palisade_os::destroy::{KnownContent, OwnershipCheck as _};
 use palisade_os::program::{TimeLimit, output};
 

@@ -1,7 +1,7 @@
 //! Keeps a file `environment` from changing where backups go, how they are encrypted and when they are deleted: cluster.toml alone says
 //! that. A line that only repeats cluster.toml is harmless. Pure, apart from the function that reads other secrets.
 
-use palisade_core::config::{Repository, SecretRef};
+use palisade_config::{Repository, SecretRef};
 
 use super::parser::{EnvironmentVariable, LineError};
 
@@ -171,7 +171,7 @@ fn option(name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::Cluster;
+    use palisade_config::Cluster;
 
     use super::*;
 

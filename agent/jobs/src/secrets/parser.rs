@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use palisade_core::config::is_webhook_url;
+use palisade_config::is_webhook_url;
 
 const QUOTES: [char; 2] = ['"', '\''];
 const TYPOGRAPHIC: [char; 5] = ['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{2019}'];

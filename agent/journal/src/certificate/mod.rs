@@ -14,7 +14,7 @@ mod tests;
 
 use std::fmt;
 
-use palisade_core::config::Operator;
+use palisade_config::Operator;
 use serde::{Deserialize, Serialize};
 
 use crate::{ChainErrorKind, JournalLine, LineHash};

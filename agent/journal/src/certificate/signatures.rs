@@ -2,7 +2,7 @@
 
 use palisade_client::host_off_statement::{self, HostOffStatement, StatementError};
 use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder, split_signatures};
-use palisade_core::config::Operator;
+use palisade_config::Operator;
 use palisade_core::record::{self, Event};
 
 use crate::JournalLine;

@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use palisade_client::host_off_statement::{HostOffStatement, STATEMENT_NAMESPACE};
 use palisade_client::order::signed::{SIGNATURE_NAMESPACE, SignableOrder};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::record::{self, AlarmSubject, Event, LostHost, NamedIncarnation};
 use palisade_testing::{TempDir, keys};
 use proptest::prelude::*;

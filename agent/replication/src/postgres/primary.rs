@@ -66,7 +66,7 @@ struct Others {
 
 pub(super) fn hang_timeout(settings: &ReplicaSettings) -> Duration {
     Duration::from_millis(
-        settings.hang_timeout_ms.unwrap_or(palisade_core::config::part::Postgres::DEFAULT_HANG_TIMEOUT.0),
+        settings.hang_timeout_ms.unwrap_or(palisade_config::part::Postgres::DEFAULT_HANG_TIMEOUT.0),
     )
 }
 

@@ -13,7 +13,7 @@ use palisade_client::status::{
     DepartureKind, Forecast, HostStatus, Status, WorkloadStatus, join_with_and, join_with_or,
 };
 use palisade_client::verdict::candidate_hosts;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::sync::lock;
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;

@@ -9,8 +9,8 @@ use palisade_client::order::UnresolvedOrder;
 use palisade_client::order_effect::{AcceptedFenceOrder, EFFECT_TIMEOUT, EffectProgress, OrderEffect};
 use palisade_client::plans::PlanRunState;
 use palisade_client::status::{NoteState, Status};
-use palisade_core::config::OrderKind;
-use palisade_core::config::order::SubjectKind;
+use palisade_config::OrderKind;
+use palisade_config::order::SubjectKind;
 use palisade_os::time::duration_ms;
 use serde::{Deserialize, Serialize};
 

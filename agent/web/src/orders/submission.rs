@@ -12,7 +12,7 @@ use palisade_client::plans::QuestionId;
 use palisade_client::routes::{self, AgentError, AgentRequest, ConfirmOptions};
 use palisade_client::time::restore_point;
 use palisade_client::{OrderBody, OrderResponse};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::sync::lock;
 use serde::Deserialize;
 use zeroize::Zeroize as _;

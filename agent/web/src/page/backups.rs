@@ -3,7 +3,7 @@
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::format_duration;
-use palisade_core::config::job::JobStatus;
+use palisade_config::job::JobStatus;
 
 use super::widgets::{
     abbreviate_names, format_ago, prose_with_commands, rating_label, state_label, table, text_markup,

@@ -6,7 +6,7 @@ use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES_NOTE, Notice, host_note_name};
 use palisade_client::status::{HostState, HostStatus, NoteState};
 use palisade_client::verdict::{Problem, describe_coverage, fence_delay_left_ms, no_watchdog_note};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_core::record::AlarmCode;
 
 use super::cards::ClusterCards;

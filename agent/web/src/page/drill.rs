@@ -5,7 +5,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::drills::{Drill, DrillVerdict};
 use palisade_client::duration::decimal_seconds;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use super::time::date_time_from_ms;
 use super::widgets::{prose_with_commands, state_label, table, text_markup};

@@ -5,7 +5,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::health::{self, summary};
 use palisade_client::status::HostStatus;
-use palisade_core::config::FailurePolicy;
+use palisade_config::FailurePolicy;
 use palisade_core::health::{ProbeReport, ProbeVerdict};
 
 use super::cards::{ClusterCards, meter};

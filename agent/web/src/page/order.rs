@@ -5,8 +5,8 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, PlanRunState};
 use palisade_client::{format_duration, join_with_and};
-use palisade_core::config::OrderKind;
-use palisade_core::config::order::SubjectKind;
+use palisade_config::OrderKind;
+use palisade_config::order::SubjectKind;
 use palisade_os::sync::lock;
 
 use super::time::{date_time, mark_up_timestamps, precise_time};

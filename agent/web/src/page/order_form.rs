@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use palisade_client::format_command;
 use palisade_client::order::{REASON_CHARS_MAX, UnresolvedOrder, check_reason};
 use palisade_client::plans::{PlanRun, QuestionId};
-use palisade_core::config::{OrderKind, parse_duration};
+use palisade_config::{OrderKind, parse_duration};
 use palisade_os::sync::lock;
 use serde::Deserialize;
 

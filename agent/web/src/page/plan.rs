@@ -4,7 +4,7 @@ use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::plans::{PlanRun, PlanRunState, PrintablePlan, StepState};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use super::time::date_time_from_ms;
 use super::widgets::{prose_with_commands, state_label, table, text_markup, value_with_freshness};

@@ -7,7 +7,7 @@ use palisade_client::RestorePoint;
 use palisade_client::backups::{BackupListing, ListedBackup};
 use palisade_client::plans::{PlanRun, QuestionId};
 use palisade_client::time::restore_point;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use super::PageRequest;
 use super::time::date_time_from_ms;

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use palisade_client::status::{HostUnprotectedGuests, UnprotectedGuestsReading};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use super::PageRequest;
 use super::widgets::{join_names, prose_with_commands, state_label, table, value_with_freshness};

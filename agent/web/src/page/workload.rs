@@ -8,7 +8,7 @@ use palisade_client::duration::format_whole_duration;
 use palisade_client::status::{ReplicaRole, ReplicaStatus, WorkloadStatus};
 use palisade_client::verdict::host_in_fence_delay;
 use palisade_client::{RestorePoint, format_duration, join_with_and, replica_wording};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_journal::incident::outages::WorkloadOutage;
 
 use super::cluster::{self, MAX_LISTED_ENTRIES};

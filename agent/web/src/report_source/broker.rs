@@ -13,7 +13,7 @@ use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
 use palisade_client::Status;
 use palisade_client::order::is_valid_name;
 use palisade_client::order::signed::OrderAnswer;
-use palisade_core::config::Telemetry;
+use palisade_config::Telemetry;
 use palisade_journal::JournalLine;
 use palisade_os::sync::lock;
 use palisade_os::time::checked_since_epoch;

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
+use palisade_config::Cluster;
 use palisade_core::Engine;
 use palisade_core::action::{DeviceOrder, EngineAction, JournalTicket, WorkloadAction};
-use palisade_core::config::Cluster;
 use palisade_core::persisted::{
     PersistedState, StartupDecision, StartupFacts, StateFileContent, decide_startup,
 };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use super::deviation::{Deviation as D, LONG_FAULT_STEPS, NO_GROUP, SHORT_FAULT_STEPS};
 use super::world::ModelWorld;

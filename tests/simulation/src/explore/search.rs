@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use super::fingerprint::FingerprintBuffers;
 use super::scene::Scene;

@@ -6,9 +6,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use palisade_config::{Cluster, Workload};
 use palisade_core::Engine;
 use palisade_core::action::{DeviceOrderId, JournalTicket, ReplicaReport, WorkloadReport};
-use palisade_core::config::{Cluster, Workload};
 use palisade_core::persisted::PersistedState;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
 use palisade_proto::{

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use palisade_config::OnQuorumLoss;
 use palisade_core::action::DeviceOrder;
-use palisade_core::config::OnQuorumLoss;
 use palisade_core::record::{NamedIncarnation, ProofBasis};
 use palisade_ladder::DeviceCommand;
 use palisade_proto::arbiter::BEACON_TTL;

@@ -1,7 +1,7 @@
 //! Probes of hosts that fail: the real board of each agent, fed with samples of what is really so; and what no host may do for a
 //! cause that it shares with half of them.
 
-use palisade_core::config::ProbeKind;
+use palisade_config::ProbeKind;
 use palisade_core::engine::Engine;
 use palisade_core::health::{CapacitySample, HostProbes, ProbeSample};
 use palisade_core::record::{self, Event as Record, WorkloadChangeReason};

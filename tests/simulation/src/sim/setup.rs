@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use super::sites::SimSites;
 use super::{BmcBehavior, Rng};
@@ -207,7 +207,7 @@ impl ClusterSetup {
         let watchdog =
             (rng.chance(400) && !wild).then(|| (lease * 5).div_ceil(1000).max(rng.pick(&[6, 7, 10])));
         // Grace and the kill end before the watchdog does.
-        let most_grace = |timeout: u64| timeout * 1000 - palisade_core::config::KILL_TIMEOUT.0 - 1;
+        let most_grace = |timeout: u64| timeout * 1000 - palisade_config::KILL_TIMEOUT.0 - 1;
         let grace = watchdog.map_or(3000, |timeout| most_grace(timeout).min(3000));
         // The ratio of two rates stays within the bound: (1+r)/(1-r) <= 1+drift.
         let most = (drift_ppm * 1_000_000 / (2_000_000 + drift_ppm)) as i64 - 1;

@@ -2,8 +2,8 @@
 
 pub mod scenarios;
 
+use palisade_config::Workload;
 use palisade_core::action::{DeviceOrder, OrderRequest};
-use palisade_core::config::Workload;
 use palisade_proto::{Duration, WorkloadId};
 
 use super::world::SimWorld;

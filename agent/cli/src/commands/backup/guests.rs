@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::{Cluster, ConfigWithText};
+use palisade_config::{Cluster, ConfigWithText};
 
 use crate::backups::{BackupContext, create_repositories, describe_covered_guests};
 use crate::command::{CommandError, CommandResult, io_error, print};

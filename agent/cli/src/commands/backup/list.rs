@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
 use palisade_client::{format_size, time};
-use palisade_core::config::{BACKUP_READINESS_JOB, Backup, BackupTask};
+use palisade_config::{BACKUP_READINESS_JOB, Backup, BackupTask};
 use palisade_jobs::backup::{BackupSnapshot, LocalBackup, SnapshotOwner};
 use palisade_os::time::from_unix_ms;
 use serde::Serialize;

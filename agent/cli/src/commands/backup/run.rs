@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::join_with_and;
-use palisade_core::config::BackupTask;
+use palisade_config::BackupTask;
 use palisade_jobs::backup::LocalBackup;
 
 use crate::backups::{BackupContext, create_repositories, set_pin, warn_of_older_releases};

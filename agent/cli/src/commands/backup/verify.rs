@@ -1,7 +1,7 @@
 //! `palisade backup verify`.
 
 use clap::Args;
-use palisade_core::config::BackupTask;
+use palisade_config::BackupTask;
 
 use crate::backups::BackupContext;
 use crate::command::CommandResult;

@@ -12,8 +12,8 @@ use clap::Args;
 use palisade_agent::identity;
 use palisade_agent::workload::{CanStart, WorkloadReadiness, address};
 use palisade_client::join_with_and;
-use palisade_core::config::part::HandOverInstructions;
-use palisade_core::config::{Cluster, FailurePolicy, OnQuorumLoss, Part, PartKind, TimingProfile, Workload};
+use palisade_config::part::HandOverInstructions;
+use palisade_config::{Cluster, FailurePolicy, OnQuorumLoss, Part, PartKind, TimingProfile, Workload};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_proto::Duration;
 

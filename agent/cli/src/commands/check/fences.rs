@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::{Cluster, Device};
+use palisade_config::{Cluster, Device};
 
 use crate::command::{CommandError, CommandResult, format_table, print};
 use crate::config_files::{ConfigFileArgument, load_config_without_fallback};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use palisade_agent::{fences, identity, watchdog};
-use palisade_core::config::{Cluster, Device};
+use palisade_config::{Cluster, Device};
 use palisade_devices::survey::{DeviceSurvey, SurveyTranscript, survey_device};
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceResponse};
 

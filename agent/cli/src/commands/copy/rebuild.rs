@@ -2,7 +2,7 @@
 
 use clap::Args;
 use palisade_client::OrderBody;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::command::{CommandResult, NO_REASON};
 use crate::orders;

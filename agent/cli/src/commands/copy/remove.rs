@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
-use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
+use palisade_config::{Cluster, OrderKind, PartKind, Workload};
 use palisade_postgres::PgCluster as Database;
 
 use crate::command::{CommandError, CommandResult, print};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::status::{DatabaseServerStatus, ReplicaRole, ReplicaStatus, WorkloadStatus};
 use palisade_client::{AGENT_SOCKET, OrderBody};
-use palisade_core::config::{OrderKind, Part, PartKind};
+use palisade_config::{OrderKind, Part, PartKind};
 use palisade_os::wait::{self, PollResult, WaitError};
 
 use crate::command::CommandError;

@@ -1,6 +1,6 @@
 //! Removes the cluster's file from the witness host, which would otherwise refuse a new cluster with the same name.
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::secret;
 use zeroize::Zeroizing;
 

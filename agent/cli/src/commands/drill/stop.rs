@@ -1,7 +1,7 @@
 //! `palisade drill stop`.
 
 use clap::Args;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::command::{CommandResult, NO_REASON};
 use crate::orders;

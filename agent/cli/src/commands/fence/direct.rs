@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use palisade_agent::identity;
-use palisade_core::config::{Cluster, Device, FencingMode, Host};
+use palisade_config::{Cluster, Device, FencingMode, Host};
 use palisade_ladder::{DeviceId, FenceEffect};
 use palisade_proto::HostId;
 

@@ -8,7 +8,7 @@ use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::{
     DepartureKind, FenceObstacle, FindingTopic, Forecast, VoteSufficiency, WorkloadForecast,
 };
-use palisade_core::config::{Cluster, Device, FencingMode, Host};
+use palisade_config::{Cluster, Device, FencingMode, Host};
 use palisade_ladder::FenceEffect;
 
 use crate::command::{CommandError, CommandResult, format_ago, format_table, print};

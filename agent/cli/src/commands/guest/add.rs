@@ -13,7 +13,7 @@ use palisade_client::AGENT_SOCKET;
 use palisade_client::guests::GuestSpec;
 use palisade_client::status::Status;
 use palisade_client::versions::VERSION;
-use palisade_core::config::ConfigWithText;
+use palisade_config::ConfigWithText;
 use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{AdoptionCandidate, HostFitness};
 use palisade_os::wait;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::guests::guests_of;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, load_config};

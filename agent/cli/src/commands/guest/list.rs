@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{Status, WorkloadStatus};
-use palisade_core::config::{BackupTask, Cluster};
+use palisade_config::{BackupTask, Cluster};
 use serde::Serialize;
 
 use crate::agent_socket;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
-use palisade_core::config::{OrderKind, Workload};
+use palisade_config::{OrderKind, Workload};
 use palisade_guests::adoption::DiscoveredGuest;
 use palisade_guests::deletion::DeletedGuest;
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 
 use clap::Args;
-use palisade_core::config::{Cluster, ConfigWithText, MachineId};
+use palisade_config::{Cluster, ConfigWithText, MachineId};
 
 use crate::bmc_login::{BmcTarget, check_host_names};
 use crate::command::{CommandError, CommandResult, print};

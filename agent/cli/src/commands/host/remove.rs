@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_agent::run::active_config;
 use palisade_client::forecast::HostsToLose;
-use palisade_core::config::ConfigEditor;
+use palisade_config::ConfigEditor;
 
 use crate::command::{CommandResult, print};
 use crate::config_files::load_config_with_text;

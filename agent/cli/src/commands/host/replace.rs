@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::Status;
-use palisade_core::config::{
+use palisade_config::{
     ConfigWithText, Device, DeviceKind, Host as ConfiguredHost, MachineId, SecretRef, quote_toml,
 };
 

@@ -8,7 +8,7 @@ use palisade_client::AGENT_SOCKET;
 use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
 use palisade_client::verdict::RebootVerdict;
-use palisade_core::config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
+use palisade_config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
 use palisade_jobs::plan::describe_obstacles;
 
 use crate::command::{CommandError, CommandResult, print};

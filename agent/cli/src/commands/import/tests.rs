@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use palisade_agent::testing::TempDir;
-use palisade_core::config::{Cluster, DeviceKind, FencingMode, PartKind};
+use palisade_config::{Cluster, DeviceKind, FencingMode, PartKind};
 
 use super::*;
 
@@ -69,9 +69,8 @@ fn a_cluster_of_crmsh_is_carried_over_as_far_as_it_can_be() {
     let PartKind::Libvirt(domain) = &dns2.parts[0].kind else { panic!("{text}") };
     assert_eq!((domain.domain.as_str(), domain.migrates_live), ("dns2", true));
     // Its own list of operations comes before that of its template.
-    let limits = |part: &palisade_core::config::Part| {
-        [part.start_timeout, part.stop_timeout].map(|time| time.unwrap().0)
-    };
+    let limits =
+        |part: &palisade_config::Part| [part.start_timeout, part.stop_timeout].map(|time| time.unwrap().0);
     assert_eq!([limits(&dns1.parts[0]), limits(&dns2.parts[0])], [[90_000, 180_000], [90_000, 20_000]]);
     let devices: Vec<(&str, u8)> =
         cluster.devices.iter().map(|device| (device.name.as_str(), device.level)).collect();

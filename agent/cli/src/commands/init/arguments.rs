@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use super::{Options, broker, sites};
 use crate::bmc_login;

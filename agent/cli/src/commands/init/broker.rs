@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use palisade_broker::{BrokerCredentials, SessionSettings};
-use palisade_core::config::quote_toml;
-use palisade_core::config::{self, Cluster, SecretRef};
+use palisade_config::quote_toml;
+use palisade_config::{Cluster, SecretRef};
 use palisade_os::secret;
 use rumqttc::{ConnectReturnCode, ConnectionError, TlsError};
 use rustls::CertificateError;
@@ -201,7 +201,7 @@ pub(super) fn config_lines(url: &str, has_ca: bool, user: Option<&str>) -> Strin
 }
 
 /// The broker that an agent takes from these lines.
-fn understood(lines: &str) -> Result<config::Broker, String> {
+fn understood(lines: &str) -> Result<palisade_config::Broker, String> {
     let host = DraftHost {
         name: "x".to_owned(),
         site: None,

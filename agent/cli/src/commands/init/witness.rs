@@ -2,7 +2,7 @@
 
 use std::net::ToSocketAddrs;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use zeroize::Zeroizing;
 
 use super::broker::{self, WitnessBroker, WitnessMachine};

@@ -1,7 +1,7 @@
 //! `palisade notify unmute`.
 
 use clap::Args;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::command::CommandResult;
 use crate::orders;

@@ -7,7 +7,7 @@ use palisade_broker::{SessionHandler, SessionSettings, SessionStatus};
 use palisade_client::Status;
 use palisade_client::order::signed::SignableOrder;
 use palisade_client::order_effect::{AcceptedFenceOrder, EFFECT_TIMEOUT, EffectProgress, OrderEffect};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use rumqttc::{AsyncClient, Publish};
 use tokio::sync::{mpsc, watch};
 

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use palisade_client::plans::{PlanRun, PlanRunState, QuestionId};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_jobs::{notes, plan};
 
 use crate::command::{CommandError, CommandResult};

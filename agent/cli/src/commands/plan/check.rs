@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::jobs::JobFiles;
-use palisade_core::config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, UpgradeStep};
+use palisade_config::{CHECK_PLANS_JOB, Cluster, Plan, PlanStep, UpgradeStep};
 use palisade_jobs::JobRun;
 use palisade_jobs::plan::preflight::{local_restore_problems, missing_on_members};
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::order::check_reason;
-use palisade_core::config::{OrderKind, PlanStep};
+use palisade_config::{OrderKind, PlanStep};
 use palisade_jobs::plan::check_accepts_restore_point;
 use palisade_jobs::plan::power_off::shut_down_for_ups;
 

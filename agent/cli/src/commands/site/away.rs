@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 
 use crate::command::{CommandResult, NO_REASON};
 use crate::order_effect::{OrderEffect, WaitOptions};

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::status::Status;
 use palisade_client::{AGENT_SOCKET, join_with_and};
-use palisade_core::config::{Cluster, OrderKind, Workload};
+use palisade_config::{Cluster, OrderKind, Workload};
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, load_config};

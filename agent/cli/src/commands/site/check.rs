@@ -9,7 +9,7 @@ use palisade_agent::run::active_config;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::{self, DepartureKind};
-use palisade_core::config::WitnessSharedFate;
+use palisade_config::WitnessSharedFate;
 use serde::Serialize;
 
 use crate::command::{CommandResult, format_table, print};

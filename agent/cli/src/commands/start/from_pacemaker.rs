@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_core::config::{Cluster, ConfigWithText};
+use palisade_config::{Cluster, ConfigWithText};
 use palisade_os::destroy;
 use palisade_os::wait::{PollResult, WaitError, until};
 

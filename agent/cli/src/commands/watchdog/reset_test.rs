@@ -7,7 +7,7 @@ use palisade_client::AGENT_SOCKET;
 use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
 use palisade_client::verdict::RebootVerdict;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::join_with_and;
-use palisade_core::config::{Cluster, ConfigEditor, ConfigWithText, FencingMode, quote_toml};
+use palisade_config::{Cluster, ConfigEditor, ConfigWithText, FencingMode, quote_toml};
 
 use super::reset_test::WatchdogResetTest;
 use crate::command::{CommandError, CommandResult, format_duration, format_table, print};

@@ -1,6 +1,6 @@
 //! Changes `web.toml` line by line, so that comments and other settings stay.
 
-use palisade_core::config::quote_toml;
+use palisade_config::quote_toml;
 
 use super::{BROKER_CA_PATH, BROKER_PASSWORD_PATH, Options};
 
@@ -49,7 +49,7 @@ fn set(lines: &mut Vec<String>, first: usize, key: &str, value: &str) {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use palisade_core::config::WebSettings;
+    use palisade_config::WebSettings;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use clap::Args;
 use palisade_client::order_effect::EFFECT_TIMEOUT;
 use palisade_client::status::{Status, WorkloadStatus};
 use palisade_client::{AGENT_SOCKET, OrderBody, format_duration, jobs, join_with_and};
-use palisade_core::config::{Cluster, ConfigWithText, OrderKind, PartKind, Workload};
+use palisade_config::{Cluster, ConfigWithText, OrderKind, PartKind, Workload};
 use palisade_os::wait;
 
 use crate::command::{CommandError, CommandResult, print};

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::verdict::StatusWithVerdict;
 use palisade_client::{AGENT_SOCKET, OrderBody, join_with_and};
-use palisade_core::config::{Cluster, OrderKind, PartKind, Workload};
+use palisade_config::{Cluster, OrderKind, PartKind, Workload};
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_change::{edit_config_with_diff, load_config_to_push, outdated_hosts, push_without_asking};

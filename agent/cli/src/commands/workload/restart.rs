@@ -7,7 +7,7 @@ use clap::Args;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use palisade_client::order_effect::EFFECT_TIMEOUT;
 use palisade_client::{AGENT_SOCKET, OrderBody, home_host};
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::wait;
 
 use crate::command::{CommandError, CommandResult, print};

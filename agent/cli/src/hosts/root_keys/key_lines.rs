@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use palisade_core::config::{Cluster, MachineId};
+use palisade_config::{Cluster, MachineId};
 use serde::{Deserialize, Serialize};
 
 const TAG_PREFIX: &str = "palisade:";

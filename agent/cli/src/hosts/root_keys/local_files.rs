@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
-use palisade_core::config::{ConfigEditor, ConfigWithText};
+use palisade_config::{ConfigEditor, ConfigWithText};
 use palisade_os::file::{self, Durability, FileAccess, with_path};
 
 use super::key_lines::{KeyRevocation, SshFiles};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use palisade_core::config::quote_toml;
+use palisade_config::quote_toml;
 
 use super::devices::{ImportedDevice, SecretsByPath};
 use super::toml_format::{format_list, sanitize_comment, sanitize_name};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use palisade_core::config::quote_toml;
+use palisade_config::quote_toml;
 use zeroize::Zeroizing;
 
 use super::cib::{Cib, Primitive};

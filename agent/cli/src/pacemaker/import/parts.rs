@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use palisade_core::config::{is_secret_name, is_secret_option, quote_toml};
+use palisade_config::{is_secret_name, is_secret_option, quote_toml};
 
 use super::cib::Primitive;
 use super::messages::Severity;

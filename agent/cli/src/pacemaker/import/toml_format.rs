@@ -1,6 +1,6 @@
 //! Values as `cluster.toml` has them. Pure.
 
-use palisade_core::config::quote_toml;
+use palisade_config::quote_toml;
 
 pub(super) fn format_list(texts: &[String]) -> String {
     format!("[{}]", texts.iter().map(|text| quote_toml(text)).collect::<Vec<_>>().join(", "))

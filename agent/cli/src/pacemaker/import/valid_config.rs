@@ -1,6 +1,6 @@
 //! Holds back what `palisade check config` would reject, so that the rest of the new file can be used. Pure.
 
-use palisade_core::config::{Cluster, ConfigError};
+use palisade_config::{Cluster, ConfigError};
 
 use super::config_file::{ImportedConfig, TableKind};
 use super::messages::{ImportMessages, Severity, format_single};

@@ -9,9 +9,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::record;
+use palisade_config::FencingMode;
 
 /// The members that this host is confirming off.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -6,9 +6,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WitnessVerdict};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{KILL_TIMEOUT, OnQuorumLoss};
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
+use palisade_config::{KILL_TIMEOUT, OnQuorumLoss};
 
 /// A witness that has not answered for so long is taken for lost. If it lives, it consents or refuses earlier: a quorum that has ended is
 /// forgotten after 15 s (`BEACON_TTL`).

@@ -13,9 +13,9 @@ use palisade_proto::{HostId, Incarnation, Time, mutant};
 
 use super::{FenceAuthority, OrderPurpose, RunningFence};
 use crate::action::{DeviceOrderId, EngineAction};
-use crate::config::{Device, FencingMode, PowerAfterFence};
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceReason, WithheldReason, WithheldStep};
+use palisade_config::{Device, FencingMode, PowerAfterFence};
 
 /// The most victims fenced at once, most workloads first (ARCHITECTURE, "Proof").
 const MAX_AT_ONCE: usize = 4;

@@ -7,9 +7,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
 
 use super::{OrderPurpose, PendingRestore};
-use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, ProofBasis};
+use palisade_config::FencingMode;
 
 impl Engine {
     /// The one way beside its power in which a host can be cut off.
@@ -69,7 +69,7 @@ impl Engine {
             .into_iter()
             .flat_map(|effect| self.reachable_fence_devices(who.host, effect));
         let devices: Vec<_> = devices.map(|(_, device)| device).collect();
-        if !crate::config::Device::is_isolation_due(&devices, running.failed_power_level) {
+        if !palisade_config::Device::is_isolation_due(&devices, running.failed_power_level) {
             return;
         }
         let plan = self.fence_plan(who.host, effect, running.start_mode);

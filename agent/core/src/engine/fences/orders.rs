@@ -13,9 +13,9 @@ use super::{
     FenceAuthority, InFlightOrder, OrderAwaitingJournal, OrderPurpose, RunningFence, reading_from_answer,
 };
 use crate::action::{DeviceOrder, DeviceOrderId, EngineAction, JournalTicket};
-use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, WithheldReason, WithheldStep};
+use palisade_config::FencingMode;
 
 impl Engine {
     /// SAFE-5: the intent is on the disk before a command that changes anything leaves. A reading changes nothing and waits

@@ -7,9 +7,9 @@ use palisade_proto::mutant::Mutant;
 use palisade_proto::{HostId, Incarnation, Time, mutant};
 
 use super::power::stays_off_alarm_key;
-use crate::config::PowerAfterFence;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceFailure, WithheldReason, WithheldStep};
+use palisade_config::PowerAfterFence;
 
 impl Engine {
     pub(super) fn apply_fence_outcome(

@@ -14,10 +14,10 @@ use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time, mutant};
 
 use super::outcomes::describe_answer;
 use super::{FIREWALL_RETRY_DELAY, OrderPurpose, PeerFirewall};
-use crate::config::{Device, FencingMode};
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmKey;
 use crate::record::{self, AlarmCode};
+use palisade_config::{Device, FencingMode};
 
 /// Whoever flushes the rules of a host takes the wall down with them: so often a wall that stands is read again.
 const WATCH: Duration = Duration::secs(1);

@@ -9,9 +9,9 @@ use palisade_proto::Incarnation;
 use palisade_proto::message::MemberPresence;
 
 use super::OrderPurpose;
-use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::persisted::OutsideControlReason;
+use palisade_config::FencingMode;
 
 impl Engine {
     /// The test of a device has found a disk without a reservation.

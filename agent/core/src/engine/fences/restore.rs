@@ -9,10 +9,10 @@ use palisade_proto::{Duration, HostId, Incarnation, Time, mutant};
 
 use super::power::stays_off_alarm_key;
 use super::{MAX_RESTORE_RETRY_DELAY, OrderPurpose, PendingRestore};
-use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmKey;
 use crate::record::AlarmCode;
+use palisade_config::FencingMode;
 
 impl Engine {
     pub(super) fn begin_restore(&mut self, host: HostId, effect: FenceEffect, whom: Incarnation) {

@@ -7,9 +7,9 @@ use palisade_proto::{Duration, HostId, Incarnation};
 
 use super::power::stays_off_alarm_key;
 use crate::admin::host_bit;
-use crate::config::PowerAfterFence;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
+use palisade_config::PowerAfterFence;
 
 /// A host that was fenced should have booted by then. Servers with much memory need up to ten minutes.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::secs(15 * 60);

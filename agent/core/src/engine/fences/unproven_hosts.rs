@@ -4,9 +4,9 @@
 use palisade_ladder::DeviceReading;
 use palisade_proto::{HostId, Incarnation, Time};
 
-use crate::config::FencingMode;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
+use palisade_config::FencingMode;
 
 impl Engine {
     /// The lost hosts that are not proven dead because no fence is sent or none succeeds. Each with the reason and the way out.

@@ -7,9 +7,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation};
 
 use super::Forecaster;
-use crate::config::{Device, FencingMode, Workload};
 use crate::record::AlarmCode;
 use crate::status::{DepartureKind, FenceForecast, FenceObstacle};
+use palisade_config::{Device, FencingMode, Workload};
 
 impl Forecaster<'_> {
     pub(super) fn forecast_fences(&self, orphans: &[&Workload]) -> Vec<FenceForecast> {

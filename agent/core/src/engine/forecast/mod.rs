@@ -10,13 +10,13 @@ mod workloads;
 
 use palisade_proto::{HostId, Incarnation, Time};
 
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 use crate::status::{
     ClusterConcern, DepartureKind, Forecast, QuorumForecast, StartRefusal, Status, VoteSufficiency,
     WorkloadStatus,
 };
+use palisade_config::Workload;
 
 /// The alarms of a host that would not be admitted after a reboot.
 const KEEP_OUT: [AlarmCode; 2] = [AlarmCode::ConfigurationRefused, AlarmCode::HostNotArmed];

@@ -5,9 +5,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, QuorumThreshold};
 
 use super::Forecaster;
-use crate::config::OnQuorumLoss;
 use crate::record::AlarmCode;
 use crate::status::{DepartureKind, QuorumForecast, VoteSufficiency, quorum_margin};
+use palisade_config::OnQuorumLoss;
 
 impl Forecaster<'_> {
     pub(super) fn forecast_quorum(&self) -> QuorumForecast {

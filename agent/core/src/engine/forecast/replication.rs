@@ -4,11 +4,11 @@ use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{Duration, HostId, Incarnation};
 
 use super::Forecaster;
-use crate::config::Workload;
 use crate::status::{
     ClusterConcern, DepartureKind, LocalWorkloadState, ReplicaStatus, ReplicationStatus, StartRefusal,
     TakeoverObstacle, WorkloadFate, WorkloadForecast,
 };
+use palisade_config::Workload;
 
 impl Forecaster<'_> {
     /// Whether this member would lose writes if it took over, or why it cannot. `lacks_writes`: the member itself says so now.

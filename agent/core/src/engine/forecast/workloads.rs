@@ -9,10 +9,10 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
 use super::Forecaster;
-use crate::config::Workload;
 use crate::status::{
     DepartureKind, LocalWorkloadState, StartRefusal, TakeoverObstacle, WorkloadFate, WorkloadForecast,
 };
+use palisade_config::Workload;
 
 /// The workloads that have been given a new host so far.
 type Placed = Vec<(WorkloadId, Incarnation)>;

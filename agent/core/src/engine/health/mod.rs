@@ -11,9 +11,9 @@ use palisade_proto::{Time, WorkloadId, WorkloadSet};
 use serde::{Deserialize, Serialize};
 
 use crate::action::StorageHealth;
-use crate::config::{Cluster, ProbeId};
 use crate::health::UnhealthyProbe;
 use crate::persisted::PersistedState;
+use palisade_config::{Cluster, ProbeId};
 
 /// The state of a probe that is not healthy, or was not healthy in its last sample.
 #[derive(Clone, Debug, Serialize, Deserialize)]

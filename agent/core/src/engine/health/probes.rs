@@ -9,10 +9,10 @@ use palisade_proto::wire::PROBES_AND_ADMIN_VERSION;
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId, mutant};
 
 use super::ProbeState;
-use crate::config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeKind};
 use crate::engine::Engine;
 use crate::health::{ProbeVerdict, UnhealthyProbe};
 use crate::record::{self, AlarmCode};
+use palisade_config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeKind};
 
 /// For so long after it was not served in time a host takes itself for worse than others: what it missed was its own doing.
 const BLAME: Duration = Duration::secs(10);

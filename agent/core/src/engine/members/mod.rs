@@ -16,7 +16,7 @@ use palisade_proto::{ColdStartId, Duration, Heartbeat, HostId, Incarnation, Seq,
 use serde::{Deserialize, Serialize};
 
 use crate::action::{ExitKind, JournalTicket};
-use crate::config::Cluster;
+use palisade_config::Cluster;
 
 /// The knowledge of this host about another one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

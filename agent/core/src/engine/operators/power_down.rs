@@ -7,12 +7,12 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Time, WorkloadId};
 
 use crate::action::RequestRefusedError;
-use crate::config::{KILL_TIMEOUT, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::persisted::PowerDownTimes;
 use crate::record::{AlarmCode, WorkloadChangeReason};
 use crate::status::PowerDownStatus;
+use palisade_config::{KILL_TIMEOUT, Workload};
 
 /// The other hosts on the same UPS get their orders within this time. A workload that stopped sooner would start on one of them.
 const GATHER: Duration = Duration::secs(2);

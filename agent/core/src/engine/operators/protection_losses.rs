@@ -3,10 +3,10 @@
 use palisade_proto::{HostId, Time};
 
 use crate::action::OrderRequest;
-use crate::config::{FencingMode, Workload};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
 use crate::status::{ClusterConcern, DepartureKind, Status};
+use palisade_config::{FencingMode, Workload};
 
 impl Engine {
     /// The protection that the cluster loses by this order, a sentence each. `reports` is as for [`Self::forecast`]. Without it, only the

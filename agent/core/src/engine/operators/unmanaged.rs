@@ -10,9 +10,9 @@ use palisade_proto::{Duration, HostId, WorkloadId, WorkloadSet};
 use super::admin_orders::min_wire_version;
 use crate::action::RequestRefusedError;
 use crate::admin::MAX_MAINTENANCE_DURATION;
-use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::record::AlarmCode;
+use palisade_config::{PartKind, Workload};
 
 impl Engine {
     /// The workloads that no host checks, restarts or moves.

@@ -8,8 +8,8 @@ use palisade_proto::Incarnation;
 use palisade_proto::mutant::{self, Mutant};
 
 use super::view::health_weight;
-use crate::config::Workload;
 use crate::engine::Engine;
+use palisade_config::Workload;
 
 impl Engine {
     /// Whether `group` asks before `others`.

@@ -6,10 +6,10 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Incarnation, QuorumThreshold, Seq, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Cluster, SiteLayout};
 use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 use crate::persisted::PersistedState;
+use palisade_config::{Cluster, SiteLayout};
 
 /// The most changes of the sites that may follow each other before the members agree (SAFE-12).
 const CHANGES_MAX: usize = 8;

@@ -4,9 +4,9 @@ use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Time, mutant};
 
-use crate::config::OnQuorumLoss;
 use crate::engine::Engine;
 use crate::record;
+use palisade_config::OnQuorumLoss;
 
 impl Engine {
     /// Whether this host has given up its workloads, because it has had no quorum for `grace`, or because this life is over.

@@ -4,9 +4,9 @@ use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, mutant};
 
 use crate::action::EngineAction;
-use crate::config::OnQuorumLoss;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
+use palisade_config::OnQuorumLoss;
 
 /// The rest before another try to arm a watchdog that could not be armed.
 pub(super) const REARM_DELAY: palisade_proto::Duration = palisade_proto::Duration::secs(1);

@@ -3,9 +3,9 @@
 use palisade_proto::{HostId, Incarnation};
 
 use super::WorkloadPhase;
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::AlarmCode;
+use palisade_config::Workload;
 
 impl Engine {
     /// The workloads that are to run beside this one.

@@ -9,9 +9,9 @@ use palisade_proto::{Duration, Heartbeat, Incarnation, Time, WorkloadId};
 
 use super::WorkloadPhase;
 use crate::action::{WorkloadAction, WorkloadRunState};
-use crate::config::PartKind;
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
+use palisade_config::PartKind;
 
 /// For so long two hosts may say that they run one guest: where it was from is asked to look again, which takes as long at most. Then
 /// the one that came later was started past the agent.

@@ -9,8 +9,8 @@ use palisade_proto::message::{HealthClass, MEMORY_UNIT};
 use palisade_proto::wire::POWER_DEBT_VERSION;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
-use crate::config::Workload;
 use crate::engine::Engine;
+use palisade_config::Workload;
 
 /// For `spread`, a workload of an unknown size counts as this much.
 const USUAL_MEMORY: u64 = 1 << 30;

@@ -7,9 +7,9 @@ use palisade_proto::message::HealthClass;
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, WorkloadId, mutant};
 
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
+use palisade_config::Workload;
 
 /// After so many failures within [`FAILURE_MEMORY`] another host is placed (ARCHITECTURE, "Workloads").
 pub(super) const MAX_FAILURES: u32 = 3;

@@ -12,11 +12,11 @@ use super::WorkloadPhase;
 use super::lost_storage::GuestStorageLoss;
 use super::migration::{FailedMove, LiveMigration};
 use crate::action::WorkloadAction;
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::guest::{GuestCondition, GuestReading, GuestReport};
 use crate::record::{AlarmCode, WorkloadChangeReason};
 use crate::status::{GuestStatus, MigrationStatus};
+use palisade_config::Workload;
 
 /// So many guests start on a host at the same time. More would only wait for each other, and miss their time limits.
 const STARTS_AT_ONCE: usize = 4;

@@ -13,8 +13,8 @@ use palisade_proto::{Incarnation, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadPhase;
-use crate::config::Workload;
 use crate::engine::Engine;
+use palisade_config::Workload;
 
 /// The member on which each workload last ran during one unbroken quorum of this host.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -10,11 +10,11 @@ use palisade_proto::{Duration, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadPhase;
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::guest::{GuestCondition, StorageFault, StorageFaultImpact};
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 use crate::status::StartRefusal;
+use palisade_config::Workload;
 
 /// Within this time, the other hosts have read the storage again, and have noticed that it hangs.
 const LOST_HERE_ALONE: Duration = Duration::secs(20);

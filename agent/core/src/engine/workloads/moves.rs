@@ -9,10 +9,10 @@ use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
 
 use super::{PendingMove, WorkloadPhase};
 use crate::action::RequestRefusedError;
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::persisted::OutsideControlReason;
 use crate::record::WorkloadChangeReason;
+use palisade_config::Workload;
 
 /// How long a stop or a start is expected to take where only the unit says so: systemd's own default.
 const BY_ITS_UNIT: Duration = Duration::secs(90);

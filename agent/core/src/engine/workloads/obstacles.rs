@@ -4,8 +4,8 @@
 use palisade_proto::HostId;
 use palisade_proto::message::HealthClass;
 
-use crate::config::Workload;
 use crate::engine::Engine;
+use palisade_config::Workload;
 
 impl Engine {
     /// Why this host cannot take the workload, as far as this one knows.

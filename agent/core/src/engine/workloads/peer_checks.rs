@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::moves::time_for_move;
 use super::{PendingMove, WorkloadPhase};
 use crate::action::{PeerCheckResult, ServiceHealth};
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{AlarmCode, WorkloadChangeReason};
 use crate::status::{PeerCheckState, PeerCheckStatus, join_with_and};
+use palisade_config::Workload;
 
 /// A peer has to fail for this long before it counts. Switches and routers may need a few seconds to learn the new place of an address.
 const FAILURE_TOLERANCE: Duration = Duration::secs(10);

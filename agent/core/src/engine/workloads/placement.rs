@@ -7,9 +7,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation, WorkloadId};
 
 use super::WorkloadPhase;
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode};
+use palisade_config::Workload;
 
 impl Engine {
     /// PROTOCOL, "Acting": "The coordinator names in `place` who should run an orphan (nobody in V busy with it)."

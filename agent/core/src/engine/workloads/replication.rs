@@ -36,9 +36,9 @@ use standby_timeout::{SilentStandby, StandbyPromiseState};
 
 use super::WorkloadPhase;
 use crate::action::{EngineAction, ReplicaOrder, ReplicaReport};
-use crate::config::Cluster;
 use crate::engine::Engine;
 use crate::persisted::PersistedState;
+use palisade_config::Cluster;
 
 /// This host's copy of one workload's data.
 #[derive(Debug, Default, Serialize, Deserialize)]

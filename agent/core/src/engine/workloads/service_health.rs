@@ -15,9 +15,9 @@ use super::WorkloadPhase;
 use super::failures::MAX_FAILURES;
 use super::peer_checks::PeerReachability;
 use crate::action::{JournalTicket, ServiceHealth, WorkloadAction};
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, WorkloadChangeReason, WorkloadState};
+use palisade_config::Workload;
 
 /// After so long a service that no host has made to answer is tried again; each time after twice as long.
 const TRIED_AGAIN: Duration = Duration::secs(600);

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use palisade_core::config::{Cluster, Host};
+use palisade_config::{Cluster, Host};
 use palisade_os::sync::lock;
 use palisade_proto::HostId;
 use palisade_proto::seal::Keyring;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-use palisade_core::config::ProbeLevel;
+use palisade_config::ProbeLevel;
 use palisade_core::record::{self, AlarmCode, LostHost, NamedIncarnation};
 use palisade_core::status::{AlarmStatus, FencePathStatus};
 use palisade_os::time::unix_ms;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use palisade_core::config::part;
+use palisade_config::part;
 use palisade_os::sync::lock;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};

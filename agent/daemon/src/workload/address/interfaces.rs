@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
-use palisade_core::config::part;
+use palisade_config::part;
 
 use super::netlink;
 use super::packet::{ETHERNET, INFINIBAND, LinkHardware};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_os::sync::lock;
 use palisade_proto::WorkloadSet;
 use palisade_proto::message::{MacAddress, NeighbourInfo};

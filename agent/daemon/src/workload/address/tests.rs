@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::libc;
-use palisade_core::config::part;
+use palisade_config::part;
 use palisade_core::status::AddressStatus;
 use palisade_devices::SendDeadline;
 

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use palisade_core::config::{Cluster, PartKind, part};
+use palisade_config::{Cluster, PartKind, part};
 use palisade_core::status::{Status, WorkloadStatus};
 use palisade_os::sync::lock;
 use tokio::task::JoinHandle;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use palisade_core::config::{PartKind, Workload, part};
+use palisade_config::{PartKind, Workload, part};
 
 use super::CanStart;
 use crate::bus::BusError;

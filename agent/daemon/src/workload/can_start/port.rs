@@ -6,8 +6,8 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use palisade_core::config::probe::HttpServer;
-use palisade_core::config::{PartKind, ProbeKind, Workload};
+use palisade_config::probe::HttpServer;
+use palisade_config::{PartKind, ProbeKind, Workload};
 
 use super::CanStart;
 

@@ -1,6 +1,6 @@
 //! Whether the programs of a workload's checks are installed. Without them, the workload would run on this host unchecked.
 
-use palisade_core::config::{ProbeKind, Workload};
+use palisade_config::{ProbeKind, Workload};
 
 use super::CanStart;
 use crate::health::PSQL;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use palisade_core::config::part::{Compose, ContainerEngine};
+use palisade_config::part::{Compose, ContainerEngine};
 
 use super::docker::SOCKET;
 use super::podman::PODMAN;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_core::config::part::{Compose, ContainerEngine, ContainerSet};
+use palisade_config::part::{Compose, ContainerEngine, ContainerSet};
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;

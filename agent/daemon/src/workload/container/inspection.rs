@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::libc::ESRCH;
-use palisade_core::config::part::ContainerEngine;
+use palisade_config::part::ContainerEngine;
 use serde::Deserialize;
 
 use super::super::ObservedState;

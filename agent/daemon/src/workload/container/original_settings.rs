@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::part::ContainerSet;
+use palisade_config::part::ContainerSet;
 use palisade_os::file::{self, Durability, FileAccess};
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use palisade_core::config::part::{Compose, ContainerEngine, ContainerSet};
+use palisade_config::part::{Compose, ContainerEngine, ContainerSet};
 use tokio::time::Instant;
 
 use super::super::helper_program::{HelperError, HelperProgram};

@@ -79,7 +79,7 @@ fn depends_on(container: &Container, other: &Container) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use palisade_core::config::part::ContainerEngine;
+    use palisade_config::part::ContainerEngine;
 
     use super::super::inspection::ContainerProcess;
     use super::*;

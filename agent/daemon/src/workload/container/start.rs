@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use palisade_core::config::part::{Compose, ContainerSet};
+use palisade_config::part::{Compose, ContainerSet};
 use palisade_os::file::{self, Durability, FileAccess};
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use palisade_core::config::part::{ContainerEngine, ContainerSet};
+use palisade_config::part::{ContainerEngine, ContainerSet};
 use tokio::time::Instant;
 
 use super::super::cgroup::Cgroup;

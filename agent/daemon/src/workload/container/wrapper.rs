@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::part::{ContainerEngine, ContainerSet};
+use palisade_config::part::{ContainerEngine, ContainerSet};
 use palisade_os::file::{self, ReadError};
 
 use super::compose::has_default_name;
@@ -165,7 +165,7 @@ fn option<'a>(words: &[&'a str], names: &[&str]) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_core::config::part::Compose;
+    use palisade_config::part::Compose;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use palisade_client::guests::{
     GuestKeeperCommand, GuestKeeperMessage, GuestSpec, GuestStartMethod, GuestStateKeys, GuestStep, guests_of,
 };
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_core::guest::GuestReading;
 use palisade_os::secret::load_key;
 use palisade_os::sync::lock;

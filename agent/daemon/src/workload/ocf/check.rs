@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command as Process, Output, Stdio};
 use std::time::Duration;
 
-use palisade_core::config::part;
+use palisade_config::part;
 
 use super::{OCF, base_environment, environment, parse_metadata};
 use crate::workload::process::EnvVar;

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use palisade_proto::WorkloadId;
 
 use super::{WorkloadParts, resulting_state};

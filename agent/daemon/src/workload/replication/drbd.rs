@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use palisade_client::replication::{
     KEEPALIVE_INTERVAL, KeepResourceRequest, ReplicaKeeperCommand, drbd_minors_file, open_marker_file,
 };
-use palisade_core::config::part;
+use palisade_config::part;
 use palisade_drbd::VolumeStates;
 use palisade_os::sync::lock;
 use tokio::net::UnixStream;

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::Workload;
+use palisade_config::Workload;
 use palisade_guests::backup as state;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 use palisade_libvirt::definition::DiskSource;

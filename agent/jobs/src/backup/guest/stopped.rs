@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use palisade_client::Status;
-use palisade_core::config::BackupTool;
+use palisade_config::BackupTool;
 use palisade_libvirt::backup_xml::{self, WritableDisk};
 
 use super::export::{NETWORK_DISK_FOLDER, disk_path};

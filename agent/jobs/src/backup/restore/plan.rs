@@ -2,7 +2,7 @@
 
 use palisade_client::guests::guests_of;
 use palisade_client::restore::{RestorePlan, WalReplay};
-use palisade_core::config::BackupTool;
+use palisade_config::BackupTool;
 use palisade_guests::backup::preflight::{check_backup_authenticity, check_start_requirements};
 
 use super::PlannedRestore;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use palisade_core::config::{BackupCommand, Repository};
+use palisade_config::{BackupCommand, Repository};
 
 use super::{
     BackupSnapshot, FetchRequest, FetchResult, RepositoryIdentity, RepositoryTool, SavedBackup, VERIFY_PARTS,

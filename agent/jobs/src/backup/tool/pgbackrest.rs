@@ -22,7 +22,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use palisade_client::jobs::JobFailureCause;
-use palisade_core::config::{BackupTool, Repository};
+use palisade_config::{BackupTool, Repository};
 
 use super::{
     BackupSnapshot, FetchRequest, FetchResult, RepositoryIdentity, RepositoryTool, SavedBackup, needs_full,

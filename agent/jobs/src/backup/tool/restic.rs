@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palisade_client::jobs::JobFailureCause;
-use palisade_core::config::Repository;
+use palisade_config::Repository;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

@@ -25,7 +25,7 @@ use chains::ChainRepository;
 use integrity::IntactFiles;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::JobFailureCause;
-use palisade_core::config::Repository;
+use palisade_config::Repository;
 use palisade_libvirt::backup_xml;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::Status;
 use palisade_client::plans::{PlanRun, PlanRunState, StepState};
-use palisade_core::config::{Plan, PlanStep};
+use palisade_config::{Plan, PlanStep};
 
 use super::world::SimulatedTransport;
 use crate::notes::protocol::{self, NoteTransport};

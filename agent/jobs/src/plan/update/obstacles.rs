@@ -3,7 +3,7 @@
 use palisade_client::Status;
 use palisade_client::status::{CheckState, StartRefusal};
 use palisade_client::verdict::unmanaged_message;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 /// A reason to wait or to stop, in words.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Ends that no fence has brought about, and lesser things.
 
-use palisade_core::config::ProbeLevel;
+use palisade_config::ProbeLevel;
 use palisade_core::health::ProbeVerdict;
 
 use super::*;

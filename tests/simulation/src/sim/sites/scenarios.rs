@@ -109,7 +109,7 @@ pub fn run(seed: u64, tracing: bool) -> Told {
         ..ClusterSetup::with_defaults(hosts, true, false)
     };
     if round_trip == 200 {
-        let wan = palisade_core::config::Timing::for_profile(palisade_core::config::TimingProfile::Wan);
+        let wan = palisade_config::Timing::for_profile(palisade_config::TimingProfile::Wan);
         (setup.heartbeat_ms, setup.lease_ms, setup.suspect_ms) =
             (wan.heartbeat_interval.0, wan.lease.0, wan.suspect_after.0);
     }

@@ -7,7 +7,7 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use palisade_agent::identity;
-use palisade_core::config::{Cluster, Host, Workload};
+use palisade_config::{Cluster, Host, Workload};
 use palisade_guests::cpu_compatibility::libvirt_uri;
 use palisade_os::program::{self, TimeLimit};
 

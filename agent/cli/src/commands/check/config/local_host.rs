@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use nix::ifaddrs::getifaddrs;
 use palisade_agent::identity;
-use palisade_core::config::{Cluster, Host};
+use palisade_config::{Cluster, Host};
 
 /// Lines for the operator, and warnings. Both are empty if this machine is not a host of the cluster.
 pub(super) fn report(cluster: &Cluster) -> (Vec<String>, Vec<String>) {

@@ -1,7 +1,7 @@
 //! Everything that happens by itself at a time, in words, so that an operator sees whether the file says what was meant.
 
 use palisade_client::join_with_and;
-use palisade_core::config::{
+use palisade_config::{
     Backup, BackupTool, Cluster, DrillKind, DrillSettings, NotifyChannel, NotifyTransport, Schedule,
     SecretAgeReminders, TimeWindow, format_interval,
 };

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use palisade_client::status::TakeoverReadiness;
-use palisade_core::config::OrderKind;
+use palisade_config::OrderKind;
 use palisade_os::wait::PollResult;
 
 use super::super::servers::{DatabaseServers, DatabaseWorkloadStatus, STEP_TIMEOUT};

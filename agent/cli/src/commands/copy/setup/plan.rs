@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use palisade_client::status::{ReplicaStatus, Status};
-use palisade_core::config::{Cluster, ConfigWithText, PartKind, Workload};
+use palisade_config::{Cluster, ConfigWithText, PartKind, Workload};
 use palisade_postgres::PgCluster as Database;
 
 use super::Options;

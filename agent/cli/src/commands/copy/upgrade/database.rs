@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use palisade_client::AGENT_SOCKET;
 use palisade_client::status::{DesiredState, ReplicaStatus, ReplicationStatus, WorkloadStatus};
-use palisade_core::config::{Backup, ConfigWithText, PartKind, Workload};
+use palisade_config::{Backup, ConfigWithText, PartKind, Workload};
 use palisade_core::record::AlarmCode;
 use palisade_os::wait;
 use palisade_postgres::PgCluster;

@@ -9,7 +9,7 @@ use palisade_agent::fences::device_access;
 use palisade_agent::journal::{DurableRecord, Journal, JournalHealth, JournalWriterOptions};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::sanitize_line;
-use palisade_core::config::{Cluster, Device, Host};
+use palisade_config::{Cluster, Device, Host};
 use palisade_core::record::{
     self, AlarmCode, AlarmSubject, Event, FenceFailure, FenceReason, NamedIncarnation, OrderKind, ProofBasis,
     WithheldReason, WithheldStep,

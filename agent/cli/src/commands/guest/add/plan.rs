@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use palisade_client::guests::GuestSpec;
-use palisade_core::config::{ConfigWithText, quote_toml};
+use palisade_config::{ConfigWithText, quote_toml};
 use palisade_guests::adoption::{AdoptionCandidate, DiscoveredGuest, HostFitness};
 
 use crate::command::CommandError;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use palisade_client::format_size;
 use palisade_client::guests::GuestSpec;
-use palisade_core::config::{ConfigWithText, PartKind, quote_toml};
+use palisade_config::{ConfigWithText, PartKind, quote_toml};
 use palisade_guests::disk_replication::{DrbdLayout, GuestFacts, HostStorageFacts, LayoutHost};
 
 use super::plan::{GuestAddPlan, HOST_DEVICE_REASON, INCOMPATIBLE_CPU_REASON};

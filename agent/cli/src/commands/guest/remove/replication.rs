@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use palisade_client::guests::GuestSpec;
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 
 use crate::command::{CommandError, print};
 use crate::guests::replicated::{self, ReplicatedGuest};

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_core::config::Cluster;
+use palisade_config::Cluster;
 use roxmltree::{Document, Node};
 
 /// Settings that are obeyed by a table of the new file, under another name.
@@ -77,7 +77,7 @@ impl<'a> Output<'a> {
     }
 
     /// The workload in use that contains a resource.
-    fn workload(&self, id: &str) -> Option<&palisade_core::config::Workload> {
+    fn workload(&self, id: &str) -> Option<&palisade_config::Workload> {
         let name = self.parts.get(id)?.1?;
         self.cluster.workloads.iter().find(|workload| workload.name == name)
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use palisade_client::join_with_and;
-use palisade_core::config::part::ContainerEngine;
-use palisade_core::config::quote_toml;
+use palisade_config::part::ContainerEngine;
+use palisade_config::quote_toml;
 
 use crate::containers::{ContainerSource, ContainerSurvey, EngineFinding};
 

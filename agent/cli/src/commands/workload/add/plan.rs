@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use palisade_client::join_with_and;
-use palisade_core::config::{Cluster, ConfigError, ConfigWithText, Workload, quote_toml};
+use palisade_config::{Cluster, ConfigError, ConfigWithText, Workload, quote_toml};
 
 use super::containers::{ContainerPart, HostSurveys};
 use super::{Options, fail_on_obstacles};
@@ -280,7 +280,7 @@ fn wrapper_warnings(surveys: &HostSurveys<'_>) -> Vec<String> {
 mod tests {
     use clap::{Args as _, Command, FromArgMatches as _};
 
-    use palisade_core::config::part::ContainerEngine;
+    use palisade_config::part::ContainerEngine;
 
     use super::*;
     use crate::containers::{ContainerSource, ContainerSurvey, EngineFinding};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use palisade_client::AGENT_SOCKET;
-use palisade_core::config::{ConfigWithText, OrderKind};
+use palisade_config::{ConfigWithText, OrderKind};
 
 use super::super::{failover_trial, remove};
 use super::Options;

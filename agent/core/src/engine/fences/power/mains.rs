@@ -7,8 +7,8 @@ use palisade_ladder::ProofKind;
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Heartbeat, HostId, Incarnation};
 
-use crate::config::Probe;
 use crate::engine::Engine;
+use palisade_config::Probe;
 
 impl Engine {
     /// An incarnation has been proven dead. Its host waits for the mains if a power failure was the cause.

@@ -13,13 +13,13 @@ use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Time};
 
 use super::state::HostPowerState;
 use crate::admin::host_bit;
-use crate::config::{FencingMode, PowerAfterFence};
 use crate::engine::Engine;
 use crate::engine::alarms::AlarmKey;
 use crate::engine::cold_start::CONFIRMING_READINGS;
 use crate::engine::fences::FenceAuthority;
 use crate::engine::fences::returning_hosts::RETURN_TIMEOUT;
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
+use palisade_config::{FencingMode, PowerAfterFence};
 
 /// A debt younger than this is safe to keep even if another member may have paid it: no server is powered on, boots and is switched off
 /// by a person in so short a time.

@@ -3,10 +3,10 @@
 use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{Duration, HostId, Incarnation, WorkloadId};
 
-use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::record::AlarmCode;
+use palisade_config::{PartKind, Workload};
 
 /// A standby that restarts is back sooner.
 const SINGLE: Duration = Duration::secs(10);

@@ -11,10 +11,10 @@ use palisade_proto::replication::{MAX_GENERATIONS, ReplicaState, SuccessorSet, S
 use palisade_proto::{Duration, HostId, Seq, WorkloadId};
 
 use crate::action::RequestRefusedError;
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::record::ReplicaChange;
+use palisade_config::Workload;
 
 /// A keeper reports within this time after a boot or a setup, even on a cold disk. Until then, a workload that waits for it is no fault.
 const KEEPER_START: Duration = Duration::secs(30);

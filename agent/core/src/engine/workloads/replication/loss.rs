@@ -3,9 +3,9 @@
 use palisade_proto::replication::SyncSet;
 use palisade_proto::{Time, WorkloadId};
 
-use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::record;
+use palisade_config::{PartKind, Workload};
 
 impl Engine {
     /// Whether this host waits only for absent hosts, and was the primary with all of them in sync when it last knew of them.

@@ -4,8 +4,8 @@ use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use crate::action::{EngineAction, ReplicaOrder, RequestRefusedError};
-use crate::config::Workload;
 use crate::engine::Engine;
+use palisade_config::Workload;
 
 impl Engine {
     /// An operator accepts the loss of the acknowledged writes that this host's copy lacks, so that the workload can start here. `loss` is a

@@ -7,10 +7,10 @@
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId};
 
 use super::LocalReplica;
-use crate::config::Workload;
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::record::WorkloadChangeReason;
+use palisade_config::Workload;
 
 /// Readers get no data from a standby that lacks older writes than this.
 const LAG_MAX: Duration = Duration::secs(5);

@@ -10,10 +10,10 @@ use palisade_proto::{Duration, Incarnation, Seq, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::LocalReplica;
-use crate::config::PartKind;
 use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 use crate::persisted::StandbyPromise;
+use palisade_config::PartKind;
 
 /// A promise is renewed so many times within its timeout. Each renewal writes the state file.
 const RENEWALS: u64 = 8;

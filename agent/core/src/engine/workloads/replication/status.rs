@@ -6,10 +6,10 @@ use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
 
 use super::takeover::MissingWritesReason;
-use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::status::{ReplicaRole, ReplicaStatus, ReplicationStatus};
+use palisade_config::{PartKind, Workload};
 
 impl Engine {
     pub(in crate::engine) fn replication_status(&self, workload: &Workload) -> Option<ReplicationStatus> {

@@ -8,8 +8,8 @@ use palisade_proto::{Duration, HostId, Incarnation, Seq, WorkloadId};
 
 use super::LocalReplica;
 use super::generation::first_successors;
-use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
+use palisade_config::{PartKind, Workload};
 
 /// Why this host's copy may lack acknowledged writes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,9 +3,9 @@
 use palisade_proto::{Duration, HostId, WorkloadId};
 
 use crate::action::{EngineAction, ReplicaOrder, ReplicaTask, RequestRefusedError};
-use crate::config::{PartKind, Workload};
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
+use palisade_config::{PartKind, Workload};
 
 /// For so long a primary does not let a standby count that is about to restart. The next order stops the standby within that time.
 const RELEASE: Duration = Duration::secs(3);

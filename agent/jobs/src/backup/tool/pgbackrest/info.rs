@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use palisade_core::config::Repository;
+use palisade_config::Repository;
 use palisade_os::time::checked_from_unix_seconds;
 use serde::Deserialize;
 

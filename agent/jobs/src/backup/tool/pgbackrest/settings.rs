@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use nix::sys::statvfs::statvfs;
-use palisade_core::config::Repository;
+use palisade_config::Repository;
 use palisade_postgres::files::{
     ARCHIVE_SCRIPT, FIRST_REPOSITORY_FILE, LEGACY_PGBACKREST_FILE, SECOND_REPOSITORY_FILE,
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use palisade_core::config::{Retention, Schedule};
+use palisade_config::{Retention, Schedule};
 
 use super::{BackupSnapshot, CLUSTER_TAG_PREFIX, MACHINE_TAG_PREFIX, Restic};
 use crate::backup::LocalBackup;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use archive::{ARCHIVE_FILE, ArchiveHeader, SavedDisk};
 use mounted::MountedSnapshot;
 use palisade_client::jobs::JobFailureCause;
-use palisade_core::config::Repository;
+use palisade_config::Repository;
 use palisade_libvirt::backup_xml;
 
 use super::{ReadLock, Restic};

@@ -127,7 +127,7 @@ mod tests {
         let mut backup = crate::backup::testing::backup("");
         backup.settings.repositories[0].location = place.to_owned();
         backup.settings.repositories[0].password =
-            Some(palisade_core::config::SecretRef::File("/run/password".into()));
+            Some(palisade_config::SecretRef::File("/run/password".into()));
         backup
     }
 
