@@ -50,7 +50,7 @@ impl SimWorld {
         self.lying_bmc.has_lied && !self.is_repaired_for(ENDS_WITHIN)
     }
 
-    pub(super) fn note_repair(&mut self) {
+    pub(super) fn note_double_run_at_repair(&mut self) {
         self.lying_bmc.ran_twice_at_repair = self.runs_twice();
     }
 
