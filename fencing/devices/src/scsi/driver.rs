@@ -276,7 +276,7 @@ impl ScsiJob<'_> {
     /// SAFE-4: a host that lost its key writes on where another one has its Host Identifier and is registered.
     fn is_known_by_nobody_else(&self, lun: &str, look: &Registrations) -> Result<(), DeviceError> {
         let of_host = self.config.fenced_host_keys();
-        let known_by = lock(&self.known_by);
+        let known_by = lock(self.known_by);
         let other = look.registrants.iter().filter(|there| !of_host.contains(there.key));
         let mut other = other.filter_map(|there| there.host.map(|host| (host, there.key)));
         match other.find(|(host, _)| known_by.contains(host)) {
@@ -287,7 +287,7 @@ impl ScsiJob<'_> {
 
     fn remember(&self, look: &Registrations) {
         let of_host = self.config.fenced_host_keys();
-        let mut known_by = lock(&self.known_by);
+        let mut known_by = lock(self.known_by);
         let its = look.registrants.iter().filter(|there| of_host.contains(there.key));
         for host in its.filter_map(|there| there.host) {
             if known_by.contains(&host) {
