@@ -21,8 +21,8 @@ rule "only agent/libvirt names a guest to virsh" '--domain[" ]' "agent/libvirt/|
 rule "only agent/drbd reads the state of DRBD" '"/proc/drbd"' "agent/drbd/|$tests" agent
 rule "only agent/postgres names the files of its configuration" '"(postgresql\.auto\.conf|start\.conf|conf\.d/palisade-slots\.conf)"' \
     "agent/postgres/|$tests" agent
-rule "only agent/libvirt reads the XML of a guest" 'roxmltree' "agent/libvirt/|/import/|/ocf\.rs|guests/src/needs\.rs" agent
-rule "only tasks.rs sends a task to another host" '"remote"' "src/tasks\.rs|$tests" agent/cli
+rule "only agent/libvirt reads the XML of a guest" 'roxmltree' "agent/libvirt/|/import/|/ocf\.rs|guests/src/requirements\.rs" agent
+rule "only remote_tasks.rs sends a task to another host" '"remote"' "src/remote_tasks\.rs|$tests" agent/cli
 # Code that two commands need is a module of agent/cli/src. The rules differ in how many `super::` lead from a file to the list of commands.
 commands=agent/cli/src/commands
 rule "no code imports a command by its full path" '\bcommands::[a-z{*]' '^$' agent/cli/src
@@ -43,7 +43,7 @@ rule "a type is named after what it holds" '\b(struct|enum) (Told|Said|Kept|Seen
 rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAYS):' "$tests" agent
 # The witness and the lab do not link agent/os, and have one lock function each.
 rule "only palisade_os::sync handles a poisoned lock" 'PoisonError|\|[a-z_]+\| [a-z_]+\.into_inner\(\)' \
-    "agent/os/src/sync\.rs|witness/mqtt/src/names\.rs|tests/src/lab/mod\.rs" agent fencing witness tests/src
+    "agent/os/src/sync\.rs|witness/mqtt/src/dns_cache\.rs|tests/src/lab/mod\.rs" agent fencing witness tests/src
 rule "only palisade_os::time converts Unix timestamps" 'UNIX_EPOCH *([-+]|\.(elapsed|checked_))|duration_since\([A-Za-z:]*UNIX_EPOCH' \
     "agent/os/src/time\.rs|$tests" agent fencing
 rule "only palisade_os::time converts a duration to milliseconds" 'as_millis\(\).*unwrap_or\(u64::MAX\)' \
@@ -57,7 +57,7 @@ rule "only palisade_os::systemd names systemctl" '"systemctl"' \
 # Bytes with separators, as in a MAC address or a fingerprint, are not plain hexadecimal.
 rule "the crate hex encodes and decodes bytes" \
     '\{[a-z]*:02x\}"\)\)(\.collect(::<String>)?\(\)|$)|u8::from_str_radix\(&?[a-z]+(\[|\.get\().*, 16\)|to_digit\(16\)' \
-    "agent/config/src/tests/|$unconverted" agent fencing tests/src
+    "agent/config/src/tests/" agent fencing tests/src
 for name in $(sed -n 's/^|.*| `\([a-z0-9_/.-]*\)` |$/\1/p' SECURITY.md); do
     if [ -e "tests/$name" ] || grep -rqE --include='*.rs' "fn $name\(" agent fencing witness; then
         passed=$((passed + 1))
