@@ -37,7 +37,7 @@ listed=$(grep -oE '[a-z_/]+\.rs' agent/DESTROYING.md | sort -u | paste -sd '|')
 rule "DESTROYING.md lists what other programs destroy" \
     '"(blkdiscard|create-md|invalidate|--discard-my-data|forget|unlock|expire|undefine|snapshot-delete|checkpoint-delete)"|\("pg_rewind"|drop table|select pg_drop_replication_slot\(\$' \
     "$listed|$tests" agent
-rule "DESTROYING.md lists each check of ownership" 'impl.* (destroy::)?Owner for' "$listed" agent
+rule "DESTROYING.md lists each check of ownership" 'impl.* (destroy::)?OwnershipCheck for' "$listed" agent
 rule "a comment is clear without the one before it" '^\s*//[/!]? The same' '^$' agent fencing witness tests
 rule "a type is named after what it holds" '\b(struct|enum) (Told|Said|Kept|Seen)\b' "$tests" agent
 rule "the name of a time says what it is" 'const (LOOK|AGAIN|BEGINS|SETTLES|STAYS):' "$tests" agent
