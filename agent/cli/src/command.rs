@@ -83,7 +83,7 @@ impl CommandError {
     }
 }
 
-/// A plain message reports work that has failed, with exit status 1. Wrong usage and an invalid configuration need [`Failure::usage`].
+/// A plain message reports work that has failed, with exit status 1. Wrong usage and an invalid configuration need [`CommandError::usage`].
 impl From<String> for CommandError {
     fn from(message: String) -> Self {
         Self::failed(message)

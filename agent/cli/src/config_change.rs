@@ -1,8 +1,8 @@
 //! The steps with which a command changes `cluster.toml` on all hosts.
 //!
-//! 1. Read this host's file: [`load_config_to_push`], or [`written`] if the command reports earlier edits through [`confirm_changes`].
+//! 1. Read this host's file: [`load_config_to_push`], or [`load_config_with_text`] if the command reports earlier edits through [`confirm_changes`].
 //! 2. Edit its text and validate the result: [`apply_edit`], or [`edit_config_with_diff`] and [`edit_or_advise_manual_push`], which also word the errors.
-//! 3. Show the difference and ask: [`confirm_changes`]. A command that describes the change in its own words calls [`terminal::ask`].
+//! 3. Show the difference and ask: [`confirm_changes`]. A command that describes the change in its own words calls [`terminal::require_confirmation`].
 //! 4. Push the new file, and roll all hosts back if one of them fails: [`push_with_files`] and its shorthands.
 
 pub(crate) mod outdated_hosts;

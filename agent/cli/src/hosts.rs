@@ -1,7 +1,7 @@
 //! Commands on the hosts of a cluster: by the system's ssh as an administrator uses it, and without ssh on this host.
 //!
-//! ssh asks for passwords itself, and once for each host: all later commands use the same connection. `agents` takes the steps of a push
-//! without ssh, `login` becomes root, and `installing` and `root_keys` prepare a new machine.
+//! ssh asks for passwords itself, and once for each host: all later commands use the same connection. `agent_relay` takes the steps of a push
+//! without ssh, `login` becomes root, and `installation` and `root_keys` prepare a new machine.
 
 mod agent_relay;
 pub(crate) mod installation;

@@ -1,7 +1,7 @@
 //! The work that a command has another host do, with one function for each task and the type of its answer. [`HostConnections::ask`] sends a task,
 //! and `palisade remote` carries it out.
 //!
-//! [`HostConnections::ask`]: crate::hosts::Hosts::ask
+//! [`HostConnections::ask`]: crate::hosts::HostConnections::ask
 
 mod named;
 

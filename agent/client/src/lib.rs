@@ -50,7 +50,7 @@ pub use wording::{format_command, format_size, join_with_and, sanitize_line, tru
 pub const AGENT_SOCKET: &str = "/run/palisade/agent.sock";
 /// After the path of an order: asks what the order would take away. An agent of an earlier release knows no such path, and does nothing.
 pub const PROTECTION_LOSSES_SUFFIX: &str = "/losses";
-/// With `?host=NAME` or `?site=NAME`, and `&how=` a [`status::Departure`]: what happens if these hosts go, as a [`status::Forecast`].
+/// With `?host=NAME` or `?site=NAME`, and `&how=` a [`status::DepartureKind`]: what happens if these hosts go, as a [`status::Forecast`].
 pub const FORECAST_PATH: &str = "/v1/prediction";
 /// What the crash of each member would lead to, as a list of [`status::Forecast`].
 pub const CRASH_FORECASTS_PATH: &str = "/v1/outlook";

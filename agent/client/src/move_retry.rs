@@ -10,7 +10,7 @@ pub fn refuses_only_for_failures(there: &Status, workload: &str) -> bool {
     refusals == Some(&[StartRefusal::FailedTooOften])
 }
 
-/// Adds the host of `there` to `can_run_on` of each workload that a move would try again on that host.
+/// Adds the host of `there` to `takeover_candidates` of each workload that a move would try again on that host.
 pub fn add_retry_host(status: &mut Status, there: &Status) {
     for workload in &mut status.workloads {
         if let Some(hosts) = &mut workload.takeover_candidates

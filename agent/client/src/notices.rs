@@ -130,7 +130,7 @@ pub struct NoticeProblem {
     /// Why, and what helps.
     #[serde(rename = "more")]
     pub reason_and_remedy: String,
-    /// Whether `more` says what a person can do.
+    /// Whether `reason_and_remedy` says what a person can do.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_remedy: bool,
     /// Whether it is over.
@@ -179,7 +179,7 @@ pub struct NoticeDelivery {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "is_open")]
     pub has_open_alert: bool,
-    /// The problems that the last message has called open, each by its `added`. Empty after an acknowledgement.
+    /// The problems that the last message has called open, each by its `added_in_revision`. Empty after an acknowledgement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "open")]
     pub open_problem_revisions: Vec<u32>,

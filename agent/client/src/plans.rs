@@ -254,7 +254,7 @@ pub struct PlanRun {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "ends_on")]
     pub step_may_run_on: Option<String>,
-    /// The deadline for the workloads, if a UPS has run out. A host of `lives` then stays on if its own UPS has not.
+    /// The deadline for the workloads, if a UPS has run out. A host of `shutdown_incarnations` then stays on if its own UPS has not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "within_ms")]
     pub ups_stop_timeout_ms: Option<u64>,

@@ -81,7 +81,7 @@ pub struct Problem {
     /// The hosts that have it.
     #[serde(skip)]
     pub reported_by: Vec<String>,
-    /// Its words in a title, if they are not the beginning of `what`.
+    /// Its words in a title, if they are not the beginning of `description`.
     #[serde(skip)]
     pub headline: Option<String>,
 }

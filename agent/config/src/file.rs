@@ -54,7 +54,7 @@ pub(crate) struct RawConfigFile {
     pub(crate) fencing: RawFencing,
     #[serde(default)]
     pub(crate) host: Vec<Spanned<RawHost>>,
-    /// Only what is not a list of tables: [`RawTableWithKind`](crate::table::RawTableWithKind) has taken the others.
+    /// Only what is not a list of tables: [`RawTableWithKind`](crate::kind_table::RawTableWithKind) has taken the others.
     #[serde(default, rename = "device")]
     _device: Vec<NoTable>,
     #[serde(default)]

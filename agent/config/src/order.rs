@@ -519,7 +519,7 @@ orders! {
 }
 
 impl OrderKind {
-    /// Whether it is a [`ReplicaTask`], whose `to` is the host of the copy.
+    /// Whether it is a [`ReplicaTask`], whose `target_host` is the host of the copy.
     #[must_use]
     pub fn is_replica_task(self) -> bool {
         matches!(

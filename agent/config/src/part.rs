@@ -1,7 +1,7 @@
 //! The parts of a workload, which are started in their order on one host, and stopped in reverse.
 //!
 //! One file a kind holds its table, and what people are told of it. A new kind is that file, its driver in `agent/daemon/src/workload`, and
-//! three lines: `mod` here and there, and one in `kinds!`. `written` takes parts out of the file.
+//! three lines: `mod` here and there, and one in `kinds!`. `raw` takes parts out of the file.
 
 mod address;
 mod command;

@@ -16,7 +16,7 @@ pub(crate) const DAYS: [(&str, u8); 7] =
 pub struct TimeWindow {
     /// In minutes since midnight.
     pub(crate) start_minute: u16,
-    /// The first minute after them. If it is not later than `from`, they end on the next day.
+    /// The first minute after them. If it is not later than `start_minute`, they end on the next day.
     pub(crate) end_minute: u16,
     /// Monday is 0. Empty: every day.
     pub(crate) weekdays: Vec<u8>,

@@ -95,7 +95,7 @@ pub struct Timing {
     pub join_timeout: Duration,
     /// How long a host must be silent in a cold start before its BMC is read.
     pub boot_wait: Duration,
-    /// How long a host that said `away` is not fenced.
+    /// How long a host that said `AgentRestarting` is not fenced.
     pub restart_hold: Duration,
     /// How long a cold start waits for a silent host before it may be sent off.
     pub cold_off_wait: Duration,

@@ -312,7 +312,7 @@ impl HostStatus {
     /// Whether the reporting host receives its heartbeats now, or is this host itself. Such a host is running, even if it is not a member.
     #[must_use]
     pub fn is_heard(&self) -> bool {
-        // Every release reports this field for exactly those hosts, and `heard_ms` alone does not tell how long a silence may last.
+        // Every release reports this field for exactly those hosts, and `heard_ago_ms` alone does not tell how long a silence may last.
         self.same_configuration.is_some()
     }
 
@@ -347,14 +347,14 @@ pub struct WorkloadStatus {
     #[serde(default)]
     #[serde(rename = "not_yet_on")]
     pub transitioning_hosts: Vec<String>,
-    /// Those of `not_yet_on` that have claimed it or are starting it.
+    /// Those of `transitioning_hosts` that have claimed it or are starting it.
     #[serde(default)]
     pub claimed_on: Vec<String>,
     /// Lost hosts on which it may still run: no host starts it before each of them is confirmed off.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "waits_for")]
     pub awaits_fencing_of: Vec<String>,
-    /// Only while this host has no quorum: the silent hosts on which the workload may be running, although `on` does not name them.
+    /// Only while this host has no quorum: the silent hosts on which the workload may be running, although `busy_hosts` does not name them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "may_run_on")]
     pub possibly_running_on: Vec<String>,

@@ -37,7 +37,7 @@ const BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GuestState {
-    /// See [`GuestStateLocation::series`].
+    /// See [`GuestStateLocation::series_id`].
     pub(crate) series: String,
     /// The host whose libvirt is the truth. `None`: the state is restored from a backup.
     pub(crate) claim: Option<StateClaim>,
@@ -63,7 +63,7 @@ pub(crate) struct GuestState {
     /// Whether the claimant's libvirt has yet to get the snapshots. Until then, its empty list is not the truth.
     #[serde(rename = "owes_snapshots")]
     pub(crate) needs_snapshot_restore: bool,
-    /// See [`crate::images::stamp_nearby_images`].
+    /// See [`crate::image_staleness::stamp_nearby_images`].
     #[serde(rename = "images")]
     pub(crate) image_stamps: BTreeMap<PathBuf, FileStamp>,
     /// The target of each running block job, by its disk.

@@ -1,6 +1,6 @@
 //! Drills: faults on purpose.
 //!
-//! `order` begins a drill if `outlook` has no objection, and `schedule` does so by itself. The job `drill-lead` (`lead`) runs on a host that the
+//! `order` begins a drill if `preflight` has no objection, and `schedule` does so by itself. The job `drill-lead` (`lead`) runs on a host that the
 //! fault spares, measures each `round` with `client`, and judges by `verdict`. The job `drill-fault` (`fault`) runs on the hosts of the fault,
 //! and `drill-writes` (`writes`) beside the copies of a database. They meet in the note `drill-NUMBER`.
 //!

@@ -1,5 +1,5 @@
-//! Notifications. `watch` and `power` turn the state of the cluster into problems, `lookout` and `incidents` make incidents of them in the
-//! note of this host's `seat`, and `due` says when which host sends. The `job` `notify-NAME` does so: `message` and `webhook_formats` word a message, and `send` and
+//! Notifications. `incident_watcher` and `ups_incident` turn the state of the cluster into problems, `debounce` and `incidents` make incidents of them in the
+//! note of this host's `incident_note`, and `delivery_schedule` says when which host sends. The `job` `notify-NAME` does so: `message` and `webhook_formats` word a message, and `send` and
 //! `curl` hand it over.
 
 mod curl;

@@ -3,8 +3,8 @@
 //! It runs without privileges, and no other program waits for it. It cannot give an order by itself: the agent checks the operator's token or
 //! signature again.
 //!
-//! A `source` puts what hosts report into `clusters`. `view`, `incidents` and `history` say what that means, and `page` and `api` show it. Each request
-//! passes `server` and `gate` first.
+//! A `report_source` puts what hosts report into `clusters`. `view`, `incidents` and `history` say what that means, and `page` and `api` show it. Each request
+//! passes `server` and `middleware` first.
 
 mod access;
 mod api;

@@ -1,6 +1,6 @@
 //! The orders that were given here, and those that wait for a second operator on any host.
 //!
-//! `give` sends an order, `preview` says what it would do, `result` whether it has done that, and `follow` asks until each order has ended.
+//! `submission` sends an order, `preview` says what it would do, `result` whether it has done that, and `tracking` asks until each order has ended.
 //! The agent checks the tokens or the signatures, and how many operators an order needs. Its journal is the record.
 
 mod preview;

@@ -1,6 +1,6 @@
 //! The reading that a driver has just taken. An order that follows it at once need not ask the same again.
 //!
-//! It serves one order, and is never handed out as a reading: each [`palisade_ladder::Command::Read`] asks the device (SAFE-4).
+//! It serves one order, and is never handed out as a reading: each [`palisade_ladder::DeviceCommand::Read`] asks the device (SAFE-4).
 
 use std::time::Duration;
 

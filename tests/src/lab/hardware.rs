@@ -209,7 +209,7 @@ pub enum DiskKind {
     /// ext4 in a file: it can be made to hang (`disk a hangs`).
     #[serde(rename = "own")]
     Ext4File,
-    /// As `Own`, with room for a database and its restored copies.
+    /// As `Ext4File`, with room for a database and its restored copies.
     #[serde(rename = "large")]
     LargeExt4File,
 }

@@ -31,7 +31,7 @@ pub struct SyncSet {
     /// The life that wrote it. `None`: the copies have not been used yet.
     #[serde(rename = "by")]
     pub written_by: Option<Incarnation>,
-    /// The lives with complete copies, in rising order. `by` is one of them.
+    /// The lives with complete copies, in rising order. `written_by` is one of them.
     #[serde(rename = "complete")]
     pub complete_replicas: Vec<Incarnation, MAX_REPLICAS>,
     /// The hosts that may take over from this sync set with a loss that the configuration accepts (`max_loss`).
@@ -186,6 +186,6 @@ pub enum ReplicaMigration {
 pub struct NoticeAge {
     /// The workload.
     pub workload: WorkloadId,
-    /// Apart from `behind`, the notice was the same in each heartbeat from `seq - age` on.
+    /// Apart from `max_lag`, the notice was the same in each heartbeat from `seq - age` on.
     pub unchanged_heartbeats: u8,
 }

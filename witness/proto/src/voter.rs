@@ -133,7 +133,7 @@ impl<const LEASES: usize, const VIEW: usize> Voter<LEASES, VIEW> {
         Ok(())
     }
 
-    /// Drops the lease of one incarnation: a host does so when it is dead or says `away`; the witness never does.
+    /// Drops the lease of one incarnation: a host does so when it is dead or says `AgentRestarting`; the witness never does.
     pub fn drop_lease(&mut self, holder: Incarnation) {
         self.leases.retain(|lease| lease.holder != holder);
     }

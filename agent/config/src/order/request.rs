@@ -29,7 +29,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Have this host give a workload to another one. Without `to`, the coordinator places it.
+    /// Have this host give a workload to another one. Without `target_host`, the coordinator places it.
     Move {
         workload: WorkloadId,
         #[serde(rename = "to")]
@@ -72,7 +72,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Have a host leave and stay out for about `length`. `None` ends that.
+    /// Have a host leave and stay out for about `duration`. `None` ends that.
     #[serde(rename = "Maintain")]
     SetMaintenance {
         host: HostId,
@@ -82,7 +82,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Start a workload with this host's copy, which may lack acknowledged writes. `loss` is a new random number, which names their loss.
+    /// Start a workload with this host's copy, which may lack acknowledged writes. `generation_nonce` is a new random number, which names their loss.
     AcceptLoss {
         workload: WorkloadId,
         #[serde(rename = "loss")]
@@ -91,7 +91,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Remove the copy of a workload's data on a host, and make it anew. Without `on`, it is the host that takes the order.
+    /// Remove the copy of a workload's data on a host, and make it anew. Without `host`, it is the host that takes the order.
     #[serde(rename = "RebuildCopy")]
     RebuildReplica {
         workload: WorkloadId,
@@ -101,7 +101,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// For `length`, a fence of the present life of a host counts neither in the budget nor towards a quarantine. Zero ends that.
+    /// For `duration`, a fence of the present life of a host counts neither in the budget nor towards a quarantine. Zero ends that.
     #[serde(rename = "Exempt")]
     ExemptFromFenceBudget {
         host: HostId,
@@ -128,7 +128,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Do something with the database server of the copy on a host. Without `on`, it is the host that takes the order.
+    /// Do something with the database server of the copy on a host. Without `host`, it is the host that takes the order.
     #[serde(rename = "CopyTask")]
     RunReplicaTask {
         workload: WorkloadId,
@@ -155,7 +155,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Leave a workload alone for about `length`. `None` ends that.
+    /// Leave a workload alone for about `duration`. `None` ends that.
     #[serde(rename = "Unmanage")]
     SetUnmanaged {
         workload: WorkloadId,
@@ -165,7 +165,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// The data on a host supersedes all other copies. Without `on`, it is the host that takes the order.
+    /// The data on a host supersedes all other copies. Without `host`, it is the host that takes the order.
     NewGeneration {
         workload: WorkloadId,
         #[serde(rename = "on")]

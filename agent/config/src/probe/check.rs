@@ -2,7 +2,7 @@
 //! to decide.
 //!
 //! `check = { http = URL }` is a probe of kind `http` with this URL. So a kind of probe can be a check once it names that setting in
-//! [`Kind::CHECK_SETTING`](super::Kind::CHECK_SETTING).
+//! [`ProbeDefinition::CHECK_SETTING`](super::ProbeDefinition::CHECK_SETTING).
 
 use std::borrow::Cow;
 

@@ -29,7 +29,7 @@ pub struct FailoverCoverage {
 pub struct CoverageGap {
     /// What is missing.
     pub cause: CoverageGapCause,
-    /// The loss of each of these hosts is not covered. For [`CoverageGapCause::Unreported`], these are the hosts that do not report.
+    /// The loss of each of these hosts is not covered. For [`CoverageGapCause::MemberUnreported`], these are the hosts that do not report.
     pub hosts: Vec<String>,
     /// The workloads that would not run, if the cause concerns only some.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -150,7 +150,7 @@ pub struct DatabaseServerStatus {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "seen_on")]
     pub wal_seen_by_host: BTreeMap<HostId, WalPosition>,
-    /// The server has not read its WAL to the end yet, so `seen_on` may still grow.
+    /// The server has not read its WAL to the end yet, so `wal_seen_by_host` may still grow.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_reading_wal: bool,
     /// This copy cannot join its primary, because clients use all connections there.

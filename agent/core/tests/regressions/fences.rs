@@ -57,7 +57,7 @@ fn a_late_intent_leaves_the_order_in_flight_alone() {
     assert_eq!(bench.offs(), [2], "and its answer counts");
 }
 
-/// I4: agents that are restarted together, as an upgrade does, miss one another's `away`. A process in whose view a member has
+/// I4: agents that are restarted together, as an upgrade does, miss one another's `AgentRestarting`. A process in whose view a member has
 /// never stood waits for it as for one that has announced a restart (found by exploration: it cut the power of a host whose
 /// agent was being restarted), and then waits no more.
 #[test]

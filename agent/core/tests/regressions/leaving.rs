@@ -43,7 +43,7 @@ fn a_life_that_has_not_looked_at_its_workloads_leaves_without_a_word() {
     assert_eq!(bench.sent.last().unwrap().presence, MemberPresence::Left);
 }
 
-/// PROTOCOL, "Leaving and restarting": "says `away` one to three times with V empty, sends and grants nothing more, and exits".
+/// PROTOCOL, "Leaving and restarting": "says `AgentRestarting` one to three times with V empty, sends and grants nothing more, and exits".
 #[test]
 fn a_restart_says_away_at_most_three_times_and_nothing_else() {
     let (b, c) = (life(1, 1), life(2, 1));
@@ -62,7 +62,7 @@ fn a_restart_says_away_at_most_three_times_and_nothing_else() {
     assert!(nothing_follows_the_exit(&bench));
 }
 
-/// A process whose disk hangs cannot end: it is fenced for its `away` if it says so before.
+/// A process whose disk hangs cannot end: it is fenced for its `AgentRestarting` if it says so before.
 #[test]
 fn a_restart_waits_for_the_disk_as_a_member() {
     let (b, c) = (life(1, 1), life(2, 1));

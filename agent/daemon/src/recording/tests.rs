@@ -83,7 +83,7 @@ fn a_flight_is_recorded_and_replays() {
 }
 
 /// A segment of each layout that was ever written. Those of a release are never edited. When this fails after a change of the engine,
-/// its inputs, its actions or its decisions: raise `LAYOUT`, unless this release has done so, write the new one (`cargo test -p
+/// its inputs, its actions or its decisions: raise `LAYOUT_VERSION`, unless this release has done so, write the new one (`cargo test -p
 /// palisade-agent --lib -- --ignored writes_a_golden_segment`), and commit it beside the old ones.
 #[test]
 fn golden_segments_replay_or_are_refused_by_their_layout() {

@@ -26,7 +26,7 @@ impl StateAgesFile {
         Self { since: since.map(|since| since.resumed(now)).unwrap_or_default(), file }
     }
 
-    /// See [`StateAges::incomplete_for_ms`].
+    /// See [`StateAges::out_of_sync_for_ms`].
     pub(super) fn incomplete_for_ms(&self, workload: &str, host: &str, now: Time) -> Option<u64> {
         self.since.out_of_sync_for_ms(workload, host, now)
     }

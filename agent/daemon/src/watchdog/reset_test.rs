@@ -39,7 +39,7 @@ pub struct WatchdogTrial {
     /// The watchdog has failed this test or an earlier one. Only a reset in time ends that, so an interrupted test does not.
     #[serde(default)]
     pub has_failed: bool,
-    /// The `hardware` of other watchdogs that have failed their last test.
+    /// The `hardware_id` of other watchdogs that have failed their last test.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "others_failed")]
     pub other_failed_hardware_ids: Vec<String>,

@@ -4,7 +4,7 @@
 //! - The `executor` takes the order. If several things are to be done with one workload, it decides what goes first. From the result it
 //!   makes the report for the engine (`report`).
 //! - `parts` starts and stops the parts of a workload in their order.
-//! - `driver` does what is the same for every kind of part. A kind has one file, such as `unit.rs`, which implements `Drive`.
+//! - `driver` does what is the same for every kind of part. A kind has one file, such as `unit.rs`, which implements `PartBackend`.
 //! - For guests, the program `palisade keep-guests` does all work with files (`libvirt/keeper.rs`).
 //!
 //! Every result is a state that was read after the work (`ObservedState`). Nothing here decides which workload runs on which host.

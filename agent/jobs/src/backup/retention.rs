@@ -1,7 +1,7 @@
 //! Decides which backups `keep` no longer wants, for every tool. The rules are restic's, in UTC. It reads no clock and deletes nothing.
 //!
 //! Never outdated: a backup that is not this cluster's, the newest complete one, the newest proven one, one that an operator counts on
-//! (`hold`), and any backup after a shrink.
+//! (`retention_hold`), and any backup after a shrink.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;

@@ -15,9 +15,9 @@ const APART_MS: i128 = 60_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each line says what its fields are")]
 pub enum CrossCheckResult {
-    /// They agree: `teller` had the word of `prover`, whose certificate holds the proof.
+    /// They agree: `reporter` had the word of `prover`, whose certificate holds the proof.
     Agree { reporter: String, prover: String, victim: String, proof: String },
-    /// `teller` had the word of `prover`, whose certificate knows of no such proof.
+    /// `reporter` had the word of `prover`, whose certificate knows of no such proof.
     Contradict { reporter: String, prover: String, victim: String },
     /// The certificate of `prover` was not given.
     ProverCertificateMissing { reporter: String, prover: String, victim: String },

@@ -48,7 +48,7 @@ pub struct CertificateHeader {
     /// The number and hash of the newest record of the journal when it was made; all up to it are here, unless there were too many.
     #[serde(rename = "newest")]
     pub newest_record_number: u64,
-    /// See `newest`.
+    /// See `newest_record_number`.
     pub newest_hash: String,
     /// When it was made: the wall clock of that host.
     #[serde(rename = "made")]

@@ -136,7 +136,7 @@ pub(super) enum KeeperStep {
     StopArchiver,
     /// With the reason.
     Kill(String),
-    /// Begin to compare the WAL up to `end` with that of the primary.
+    /// Begin to compare the WAL up to `wal_end` with that of the primary.
     CompareWithPrimary {
         primary: HostId,
         wal_end: Lsn,

@@ -57,7 +57,7 @@ pub(super) struct StandbyWatch {
     /// The result of the last one.
     pub(super) last_lineage: Option<Result<Lineage, String>>,
     pub(super) stall_detector: StandbyStallDetector,
-    /// The check that is in progress for `stall`.
+    /// The check that is in progress for `stall_detector`.
     pub(super) stall_check: Option<Receiver<Result<(), String>>>,
     /// Why the last of these checks failed. It is kept so that each reason is logged only once.
     pub(super) stall_cause: Option<String>,

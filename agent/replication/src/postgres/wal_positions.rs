@@ -35,7 +35,7 @@ pub(super) struct SeenPositions {
     #[serde(default)]
     #[serde(rename = "was_alone")]
     pub(super) was_unreplicated_primary: bool,
-    /// The last commit that this standby has applied, by the clock of `source`.
+    /// The last commit that this standby has applied, by the clock of `wal_source`.
     pub(super) newest_write_ms: Option<u64>,
     /// Where and when this host has gone on as the primary without a new timeline. PostgreSQL's history has no line about that.
     resumed: Vec<(WalPosition, u64)>,

@@ -18,7 +18,7 @@ pub struct DatabaseFacts {
     pub libc: String,
     /// The locales of this host, as `locale -a` lists them.
     pub locales: Vec<String>,
-    /// The data directory. `None`: there is no such cluster, or `fault` says why it is not known.
+    /// The data directory. `None`: there is no such cluster, or `config_error` says why it is not known.
     #[serde(rename = "data")]
     pub data_folder: Option<PathBuf>,
     /// The port of the next start.

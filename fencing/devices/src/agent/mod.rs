@@ -4,7 +4,7 @@
 //! status afterwards is the reading (SAFE-4). What cannot be had: a device's own name for itself. The settings alone say which
 //! plug, domain or blade is the host's, so [`FenceAgentDriver`] compares what it is given with what the agent says that it understands.
 //!
-//! From the bottom: `metadata` reads what an agent says of itself, `line` lets one in at a time, `driver` is the device.
+//! From the bottom: `metadata` reads what an agent says of itself, `address_lock` lets one in at a time, `driver` is the device.
 
 mod address_lock;
 mod driver;

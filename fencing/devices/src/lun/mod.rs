@@ -8,7 +8,7 @@
 //! What it cannot see: another target that serves the same LUN; at tgt a login that was begun before the cut and is finished after
 //! it; at LIO whom it remembers of a demo mode that was on, and is off again, after the cut.
 //!
-//! From the bottom: `tgt` and `lio` know one target each (pure), `point` says what is done over ssh.
+//! From the bottom: `tgt` and `lio` know one target each (pure), `scripts` says what is done over ssh.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;

@@ -8,7 +8,7 @@
 //! What it cannot see: frames that the host bridges or that are not of IP (AoE, FCoE), and what hardware (RDMA) or a program below
 //! netfilter (XDP, tc, DPDK) takes. A flowtable, which forwards established flows past every hook, is seen, and refused.
 //!
-//! From the bottom: `table` reads and writes the table (pure), `point` says what is done over ssh.
+//! From the bottom: `table` reads and writes the table (pure), `scripts` says what is done over ssh.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;

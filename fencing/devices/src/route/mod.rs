@@ -11,7 +11,7 @@
 //! What it cannot see: frames that the host bridges or that are not of IP, what hardware or a program below the kernel's routing
 //! takes (XDP, tc), packets that come through IPsec, whose source is not checked, and the flowtables of a host without nft.
 //!
-//! From the bottom: `table` reads rules, routes and checks (pure), `point` says what is done over ssh.
+//! From the bottom: `table` reads rules, routes and checks (pure), `scripts` says what is done over ssh.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;

@@ -1,8 +1,8 @@
 //! Hosts cut from shared disks by persistent reservations, those of SCSI (SPC-4 5.13) or of NVMe (Base Specification 2.0, 8.19),
 //! kind Write Exclusive - Registrants Only: only a path (SCSI) or a host (NVMe) that is registered may write.
 //!
-//! Each life of a host registers a key of its own on each of its paths, before it is taken in ([`Command::On`], for a device of this
-//! host itself). The others take that very key away ([`Command::Off`]: PREEMPT AND ABORT), on every logical unit; what the host had
+//! Each life of a host registers a key of its own on each of its paths, before it is taken in ([`DeviceCommand::On`], for a device of this
+//! host itself). The others take that very key away ([`DeviceCommand::Off`]: PREEMPT AND ABORT), on every logical unit; what the host had
 //! under way is aborted, and what it sends later, also after it was frozen for an hour, meets a reservation conflict. Off reads a
 //! logical unit only where no key of **any** life of that host is left on any path, and a reservation of our kind stands: without it
 //! everybody may write. The members make a lost reservation again (`driver/renewal.rs`).
@@ -14,11 +14,11 @@
 //! has seen its host under an identifier takes nothing for a cut while somebody else is registered by that. What no device has
 //! seen, none can tell.
 //!
-//! From the bottom: `key` names lives, `meaning` is what is said and answered, `codec` (SCSI) and `nvme` are its bytes (all of them
+//! From the bottom: `key` names lives, `reservation` is what is said and answered, `codec` (SCSI) and `nvme` are its bytes (all of them
 //! pure), `sg` and `passthrough` are the ways to a disk, `kernel` finds them, `io_path` is either of them, `driver` is the device.
 //!
-//! [`Command::On`]: palisade_ladder::Command::On
-//! [`Command::Off`]: palisade_ladder::Command::Off
+//! [`DeviceCommand::On`]: palisade_ladder::DeviceCommand::On
+//! [`DeviceCommand::Off`]: palisade_ladder::DeviceCommand::Off
 
 mod codec;
 mod driver;

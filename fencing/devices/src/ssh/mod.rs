@@ -5,7 +5,7 @@
 //! that is a [`HostBlocker`] of a kind of its own. A host is known by its host key, pinned in a file of ours; the client reads no other
 //! file and asks no agent, and no secret is in its arguments or environment (SAFE-6).
 //!
-//! From the bottom: `codec` reads what the client says (pure), `shell` is one login, `enforcing` is the device.
+//! From the bottom: `codec` reads what the client says (pure), `shell` is one login, `block_driver` is the device.
 
 mod block_driver;
 pub(crate) mod codec;

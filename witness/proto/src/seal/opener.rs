@@ -8,7 +8,7 @@ use super::{Keyring, MessageKind, MessageOrigin, MessageSender, OpenError};
 use crate::wire::{BASE_VERSION, HEADER_LEN, TAG_LEN};
 use crate::{IncarnationId, Seq};
 
-/// An authentic message: `sender`'s life `life` said it, in this cluster.
+/// An authentic message: `sender`'s life `incarnation` said it, in this cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenedMessage<'out> {
     /// Its kind: the one that the opener was made for.

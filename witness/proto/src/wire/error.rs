@@ -102,7 +102,7 @@ impl fmt::Display for MessageField {
 pub enum DecodeError {
     /// They end too early.
     Truncated,
-    /// Their first byte is a version that is not read here: see [`super::VERSION`] and [`super::HEARTBEAT_VERSION`].
+    /// Their first byte is a version that is not read here: see [`super::BASE_VERSION`] and [`super::HEARTBEAT_VERSION`].
     UnsupportedVersion {
         /// That byte.
         got: u8,

@@ -43,7 +43,7 @@ impl Engine {
     }
 
     /// PROTOCOL, "Acting": "The coordinator of a quorate view fences every member of E\D not in V (except un-admitted ones it
-    /// hears, within join_timeout, and those `away`, within restart_hold)."
+    /// hears, within join_timeout, and those `AgentRestarting`, within restart_hold)."
     pub(in crate::engine) fn needs_fencing(&self, who: Incarnation) -> bool {
         if !self.electorate.is_living_voter(who) || self.quorum.view().contains(&who) || who == self.me {
             return false;
@@ -60,8 +60,8 @@ impl Engine {
         self.recent_heartbeat_of(who).is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Joining)
     }
 
-    /// "The coordinator does not fence x until restart_hold [...] after it first accepted `away`". A process in whose view a
-    /// member has never stood cannot know whether that has said `away`: agents that are restarted together, as an upgrade
+    /// "The coordinator does not fence x until restart_hold [...] after it first accepted `AgentRestarting`". A process in whose view a
+    /// member has never stood cannot know whether that has said `AgentRestarting`: agents that are restarted together, as an upgrade
     /// does, miss one another's word. So it waits as long from its own beginning on.
     pub(in crate::engine) fn restart_hold_end(&self, who: Incarnation) -> Option<Time> {
         let away = self.peers.get(who.host).and_then(|peer| peer.away_since);

@@ -30,7 +30,7 @@ struct Forecaster<'a> {
     member_statuses: Option<&'a [Status]>,
     /// The members that stay, the coordinator first.
     survivors: Vec<Incarnation>,
-    /// The lives of `hosts` that may run workloads.
+    /// The lives of `departing_hosts` that may run workloads.
     departing_incarnations: Vec<Incarnation>,
     now: Time,
 }

@@ -13,7 +13,7 @@ use crate::record::{self, WorkloadChangeReason};
 
 /// `left` is said "at once and a few times more": so often, so far apart.
 const LEFT_WORDS: (u8, Duration) = (4, Duration::ms(60));
-/// `away` is said "one to three times", close together: the restart should be short.
+/// `AgentRestarting` is said "one to three times", close together: the restart should be short.
 const AWAY_WORDS: (u8, Duration) = (3, Duration::ms(20));
 
 /// How long a restart waits for the disk. A full one never answers; one that hangs for longer ends in a fence all the same.
@@ -90,11 +90,11 @@ impl Engine {
             && self.exit_state.pending_exit.as_ref().is_some_and(|leaving| leaving.process_keeps_running)
     }
 
-    /// "Restart (upgrade [...]): x voids its grants and unanswered asks, says `away` one to three times with V empty, sends and
+    /// "Restart (upgrade [...]): x voids its grants and unanswered asks, says `AgentRestarting` one to three times with V empty, sends and
     /// grants nothing more, and exits without stopping its watchdog; its workloads run on."
     ///
-    /// It begins once the disk has taken the record of it: a process that waits for its disk cannot end, and whoever said `away` and
-    /// is not back in time is fenced. Whoever is not admitted yet says no `away`, and goes before its peers count it.
+    /// It begins once the disk has taken the record of it: a process that waits for its disk cannot end, and whoever said `AgentRestarting` and
+    /// is not back in time is fenced. Whoever is not admitted yet says no `AgentRestarting`, and goes before its peers count it.
     pub fn handle_restart(&mut self, now: Time) {
         self.begin_input(now);
         if let Some(leaving) = &mut self.exit_state.pending_exit {

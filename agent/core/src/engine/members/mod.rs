@@ -27,7 +27,7 @@ pub(crate) struct Peer {
     pub(crate) last_accepted: Option<AcceptedHeartbeat>,
     /// An incarnation not known must echo at least this seq of ours.
     min_fresh_seq: Seq,
-    /// When this incarnation first said `away`; cleared once it is reachable again.
+    /// When this incarnation first said `AgentRestarting`; cleared once it is reachable again.
     pub(crate) away_since: Option<Time>,
     /// Since when this incarnation has said that it is admitted and that its watchdog is armed.
     pub(crate) armed_since: Option<Time>,
@@ -61,7 +61,7 @@ pub(crate) struct AcceptedHeartbeat {
 pub(crate) struct Membership {
     presence: MemberPresence,
     cold_start_id: Option<ColdStartId>,
-    /// A heartbeat that echoes at least this seq was built after `found` became what it is, and after this life was admitted, if it is.
+    /// A heartbeat that echoes at least this seq was built after `lineage` became what it is, and after this life was admitted, if it is.
     cold_start_seq: Seq,
 }
 

@@ -27,7 +27,7 @@ impl Engine {
         self.alarms.is_active((id, AlarmCode::HostNotArmed))
     }
 
-    /// The reasons for `not_armed` in the status.
+    /// The reasons for `not_armed_reasons` in the status.
     pub(in crate::engine) fn autostart_reasons(&self) -> Vec<String> {
         let workloads = self.cluster.workloads.iter();
         let alarms =

@@ -1,7 +1,7 @@
 //! Moves: an operator has this host give one workload to another host. "A move is stop, then start" (ARCHITECTURE, "Workloads"), each by its
 //! own rules: this host stops it and refuses it, and the coordinator places what nobody runs. No start is any less guarded for it.
 //!
-//! PROTOCOL has no word for where to: until somebody runs it, whoever gives it away names the host in the `place` of its own
+//! PROTOCOL has no word for where to: until somebody runs it, whoever gives it away names the host in the `placements` of its own
 //! heartbeats, which counts for an order from the coordinator alone, and which a coordinator takes for a request.
 
 use palisade_proto::message::{MAX_PLACEMENTS, Placement};
@@ -154,7 +154,7 @@ impl Engine {
         let own = self.workloads.moves.get(&id).and_then(|moving| in_view(moving.destination?));
         own.or_else(|| {
             let said = self.quorum.view().iter().filter_map(|who| self.heartbeat_of(*who));
-            // Of one who coordinated a moment ago `place` may still be an order of then: such a host does not refuse it.
+            // Of one who coordinated a moment ago `placements` may still be an order of then: such a host does not refuse it.
             let refusing = said.filter(|said| said.refused_workloads.contains(id));
             let mut requested =
                 refusing.flat_map(|said| said.placements.iter().filter(|place| place.target != said.from));

@@ -12,7 +12,7 @@ use crate::record::{self, AlarmCode};
 use palisade_config::Workload;
 
 impl Engine {
-    /// PROTOCOL, "Acting": "The coordinator names in `place` who should run an orphan (nobody in V busy with it)."
+    /// PROTOCOL, "Acting": "The coordinator names in `placements` who should run an orphan (nobody in V busy with it)."
     pub(in crate::engine) fn run_placement(&mut self) {
         self.track_last_runs();
         if !self.is_coordinator(self.now) {

@@ -7,7 +7,7 @@
 //! `takeover` decides whether this host may become the primary, and `standbys` which copies a primary waits for. `generation` keeps older
 //! data from undoing a restore, and `standby_timeout` lets a primary go on without a silent standby. The data program itself is
 //! the task of the workload's driver. `notices` exchanges the sync sets, and `migration` lets a guest move live.
-//! `shown`, `alarms`, `loss` and `records` tell people.
+//! `status`, `alarms`, `loss` and `records` tell people.
 
 mod alarms;
 mod generation;
@@ -54,7 +54,7 @@ pub(crate) struct LocalReplica {
     storing_sync_set: Option<SyncSet>,
     /// An operator accepts the loss of writes if this host becomes the primary: a random number for this loss.
     accepted_loss: Option<u64>,
-    /// The claim for which `known` was written.
+    /// The claim for which `known_sync_set` was written.
     proposed_for_claim: Option<Seq>,
     /// The hosts that the data program was told to wait for, with the number of that order.
     wait_order: Option<(Vec<HostId>, u64)>,

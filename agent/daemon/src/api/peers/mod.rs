@@ -89,7 +89,7 @@ impl PeerRequest {
         Ok(bytes)
     }
 
-    /// Reads what another host has sent. `by` then lacks the host, which the caller adds.
+    /// Reads what another host has sent. `caller` then lacks the host, which the caller adds.
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
         let (head, body) = bytes.split_at_checked(end).unwrap_or_default();

@@ -43,7 +43,7 @@ impl KeeperOrders {
             | ReplicaOrder::StopReplicating => {}
         }
         let kind = std::mem::discriminant(order);
-        // A host that waits for other copies follows none any more. SAFE-13: a standby must never get an earlier `WaitFor` without hosts again.
+        // A host that waits for other copies follows none any more. SAFE-13: a standby must never get an earlier `WaitForStandbys` without hosts again.
         let is_over = |open: &ReplicaOrder| {
             matches!(
                 (open, order),

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 /// A question occupies a thread, and a silent host keeps it for seconds (SAFE-12).
 static QUESTIONS: Semaphore = Semaphore::const_new(2);
 
-/// The copies of the hosts whose heartbeats arrive. One whose host could not be asked is not `answered`.
+/// The copies of the hosts whose heartbeats arrive. One whose host could not be asked is not `has_host_answered`.
 pub(super) async fn fetch_statuses(id: WorkloadId) -> Option<Vec<ReplicaStatus>> {
     let _place = QUESTIONS.try_acquire().ok()?;
     let copies = move |status: Status| status.workloads.into_iter().find(|one| one.id == id.0)?.replication;

@@ -22,7 +22,7 @@ pub(in super::super) struct ChangeDetails<'a> {
 
 /// Where the workload is at the end of the change.
 pub(in super::super) enum FinalState<'a> {
-    /// It runs. `answers`: what its checks say, if it has any.
+    /// It runs. `is_answering`: what its checks say, if it has any.
     Runs { record: &'a TimedRecord, is_answering: Option<bool> },
     /// A host is to run it.
     Placed { host: &'a str },

@@ -25,12 +25,12 @@ pub(super) enum ChangeReason<'a> {
     ManualMigration,
     /// Its host could not serve or left, with the operator's order behind that.
     HostGaveUpWorkload { reason: String, order: Option<ExclusionOrder<'a>> },
-    /// An alarm about the workload. `host`: the lost host for which it waits. `lacks`: what happened to the storages and workloads that it
+    /// An alarm about the workload. `host_incident`: the lost host for which it waits. `unmet_needs`: what happened to the storages and workloads that it
     /// needs.
     Alarm { alarm: TypedRecord<'a, Alarm>, host_incident: Option<Box<Behind>>, unmet_needs: Vec<String> },
     /// What happened to its host.
     HostIncident(Box<Behind>),
-    /// No record tells. `first`: the cluster had just formed, and starts its workloads.
+    /// No record tells. `is_first`: the cluster had just formed, and starts its workloads.
     Unknown { is_first: bool },
 }
 

@@ -63,7 +63,7 @@ pub(in crate::postgres) enum PromotionPhase {
     /// Until the server has read which standbys to wait for.
     Configuring,
     Promoting,
-    /// As `Ending`, for a server that refuses the keeper's login. Clients may well be able to log in.
+    /// As `Promoting`, for a server that refuses the keeper's login. Clients may well be able to log in.
     PromotingWithoutLogin,
 }
 

@@ -223,7 +223,7 @@ impl Engine {
 
 // Heartbeats.
 impl Engine {
-    /// Returns the field `offs` of this host's heartbeat.
+    /// Returns the field `pending_power_offs` of this host's heartbeat.
     pub(in crate::engine) fn advertised_power_offs(&self) -> PendingPowerOffs {
         if self.knows_older_agent(POWER_OFFS_VERSION) || mutant::is_active(Mutant::OffUntold) {
             return PendingPowerOffs::default();

@@ -217,7 +217,7 @@ impl Engine {
     fn timeout_of_silent(&self, id: WorkloadId, who: Incarnation) -> Option<Duration> {
         let configured = self.configured_standby_timeout(id)?;
         let copy = self.workloads.replicas.get(&id)?;
-        // The promise is only about `complete`. A silent successor could still take over with a loss.
+        // The promise is only about `complete_replicas`. A silent successor could still take over with a loss.
         let is_still_successor = copy.known_sync_set.successors.contains(who.host)
             == copy.stored_sync_set.successors.contains(who.host);
         if copy.known_sync_set.complete_replicas.contains(&who)

@@ -117,7 +117,7 @@ impl Engine {
         let complete = || newest.complete_replicas.iter().map(|who| who.host);
         let given_up = successors.filter(|host| !knows_newest(*host));
         let missing: BTreeSet<HostId> = complete().chain(given_up).filter(|host| !is_here(*host)).collect();
-        // SAFE-13, PROTOCOL, "A copy without a sync set beside it counts as absent": this host may itself have written a newer sync set,
+        // SAFE-13, PROTOCOL, "A replica without a sync set beside it counts as absent": this host may itself have written a newer sync set,
         // before its copy was made anew.
         let has_sync_set =
             copy.advertised_state() != ReplicaState::Absent || mutant::is_active(Mutant::CopyOwnEmptyCounts);

@@ -23,7 +23,7 @@ pub(super) struct FakeAgent {
     me: Incarnation,
     workload: Workload,
     commands: VecDeque<ReplicaKeeperCommand>,
-    /// The last `FollowPrimary` or `WaitFor`.
+    /// The last `FollowPrimary` or `WaitForStandbys`.
     role: Option<ReplicaOrder>,
     /// `None`: the keeper has not reported yet.
     state: Option<ReplicaState>,
