@@ -150,7 +150,8 @@ fn seeds_with_generations_and_silent_standbys_lose_nothing() {
     // 20460: the only host with the newest generation is taken out of the configuration.
     // 21301: a rebuild has been ordered, and has not begun when all seems well.
     // 65638: the agent leaves the cluster during a restore, and forgets the generation before it has stored it.
-    let rare = [534, 2980, 16_261, 20_460, 21_301, 65_638];
+    // 88620: a BMC wrongly reads `off` outside a fence, then `on` during the fence, and wrongly `off` again for the next fence.
+    let rare = [534, 2980, 16_261, 20_460, 21_301, 65_638, 88_620];
     passes(sim::Plot::DataGenerations, (0..25).chain(rare));
     passes(sim::Plot::SilentStandby, 0..15);
 }

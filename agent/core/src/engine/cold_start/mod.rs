@@ -151,6 +151,14 @@ impl ColdStart {
         }
     }
 
+    /// SAFE-4: the device has reported `on`, perhaps to a fence or a path test. Its earlier readings of `off` must not confirm a later one.
+    pub(crate) fn forget_off_readings(&mut self, host: HostId, device: DeviceId) {
+        if let Some(readings) = self.power_readings.get_mut(&host) {
+            readings.read_off_at.remove(&device);
+            readings.consecutive_off_readings.remove(&device);
+        }
+    }
+
     pub(crate) fn last_reading(&self, host: HostId) -> Option<DeviceReading> {
         let reads = self.power_readings.get(&host)?;
         if reads.is_on {

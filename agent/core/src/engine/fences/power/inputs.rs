@@ -99,6 +99,7 @@ impl Engine {
         }
         if reading == DeviceReading::On {
             self.fences.power.host_mut(host).note_device_reads_on(device, asked, self.now);
+            self.cold_start.forget_off_readings(host, device);
         }
         self.note_reading_in_delay(host, device, reading, asked);
         // A PDU behind a BMC reads `on` while the host is off.
