@@ -62,7 +62,7 @@ impl PostgresKeeper {
             KeeperStep::ReportWritesEnded => agent.send(&ReplicaKeeperMessage::StoppedUnexpectedly),
             KeeperStep::WriteReplicaFile(file) => self.write_replica_file(file)?,
             KeeperStep::SavePositions(saving) => {
-                drop(self.wal_positions.save(&self.state_machine.positions, *saving))
+                self.wal_positions.save(&self.state_machine.positions, *saving);
             }
             KeeperStep::Configure { primary, sync_standbys: waits_for } => {
                 self.server.configure(&self.state_machine.settings, *primary, waits_for)?;
