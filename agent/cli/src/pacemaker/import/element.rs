@@ -20,7 +20,7 @@ pub(super) struct CibElement<'a> {
 
 /// Something that was never read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Unread<'a> {
+pub(super) struct UnreadItem<'a> {
     /// The name of the attribute, or of the element.
     pub(super) name: &'a str,
     /// The id of the element, or of the nearest one around it that has an id.
@@ -103,19 +103,20 @@ impl<'a> CibElement<'a> {
     }
 
     /// What was never read in this element.
-    pub(super) fn unread_items(self) -> Vec<Unread<'a>> {
+    pub(super) fn unread_items(self) -> Vec<UnreadItem<'a>> {
         let (mut unread, mut open) = (Vec::new(), vec![(self, "")]);
         while let Some((element, around)) = open.pop() {
             let owner = if element.id().is_empty() { around } else { element.id() };
             if !element.is_noted(0) {
-                unread.push(Unread { name: element.tag(), owner_id: owner });
+                unread.push(UnreadItem { name: element.tag(), owner_id: owner });
                 continue;
             }
             let attributes = element.node.attributes().enumerate();
             let missed = attributes.filter(|(at, attribute)| {
                 !["id", "id-ref"].contains(&attribute.name()) && !element.is_noted(at + 1)
             });
-            unread.extend(missed.map(|(_, attribute)| Unread { name: attribute.name(), owner_id: owner }));
+            unread
+                .extend(missed.map(|(_, attribute)| UnreadItem { name: attribute.name(), owner_id: owner }));
             open.extend(element.untracked_children().map(|inner| (inner, owner)));
         }
         unread.reverse();
