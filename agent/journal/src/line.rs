@@ -29,10 +29,10 @@ impl LineHash {
 
     /// Of bytes that are no line.
     pub(crate) fn from_content(bytes: &[u8]) -> Self {
-        Self::of(&[bytes])
+        Self::from_parts(&[bytes])
     }
 
-    pub(crate) fn of(bytes: &[&[u8]]) -> Self {
+    pub(crate) fn from_parts(bytes: &[&[u8]]) -> Self {
         let mut context = digest::Context::new(&digest::SHA256);
         bytes.iter().for_each(|part| context.update(part));
         let mut hash = [0; 32];
@@ -184,7 +184,7 @@ pub fn encode(
     out.extend_from_slice(&draft.event);
     drop(write!(out, r#","prev":"{prev}""#));
     let body = out.get(start..).unwrap_or_default();
-    let hash = LineHash::of(&[body, b"}"]);
+    let hash = LineHash::from_parts(&[body, b"}"]);
     drop(writeln!(out, r#","hash":"{hash}"}}"#));
     hash
 }
@@ -193,7 +193,7 @@ pub fn encode(
 pub fn verify_hash(line: &[u8]) -> Option<LineHash> {
     const TAIL: usize = r#","hash":"""#.len() + 64 + 1;
     let (body, tail) = line.split_at_checked(line.len().checked_sub(TAIL)?)?;
-    let hash = LineHash::of(&[body, b"}"]);
+    let hash = LineHash::from_parts(&[body, b"}"]);
     let expected = format!(r#","hash":"{hash}"}}"#);
     (tail == expected.as_bytes()).then_some(hash)
 }
@@ -222,7 +222,7 @@ mod tests {
             r#"{{"n":1,"time":"1970-01-01T00:00:00.000Z","boot_ms":5,"host":"a","life":"0011223344556677","event":{{"kind":"started"}},"prev":"{zeros}""#
         );
         assert_eq!(text, format!("{body},\"hash\":\"{hash}\"}}\n"));
-        assert_eq!(LineHash::of(&[body.as_bytes(), b"}"]), hash);
+        assert_eq!(LineHash::from_parts(&[body.as_bytes(), b"}"]), hash);
         assert_eq!(verify_hash(text.trim_end().as_bytes()), Some(hash));
         let read: JournalLine = serde_json::from_str(&text).unwrap();
         assert_eq!((read.number, read.boot_ms, read.event["kind"].as_str()), (1, 5, Some("started")));
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn any_flipped_bit_is_found() {
-        let (bytes, _) = line(7, "1", LineHash::of(&[b"before"]));
+        let (bytes, _) = line(7, "1", LineHash::from_parts(&[b"before"]));
         let bytes = bytes.trim_ascii_end();
         for at in 0..bytes.len() {
             for bit in 0..8 {
