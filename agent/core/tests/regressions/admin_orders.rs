@@ -97,15 +97,18 @@ fn a_drained_host_gives_its_workloads_away_and_stays_a_member() {
     bench.report(WorkloadReport::Stopped);
     bench.live_new(300, &b_and_c(), |_| ());
     assert!(
-        bench.told().placements.iter().all(|place| place.target == life(1, 1))
-            && !bench.told().placements.is_empty()
+        bench.last_heartbeat().placements.iter().all(|place| place.target == life(1, 1))
+            && !bench.last_heartbeat().placements.is_empty()
     );
-    assert_eq!((bench.told().admin_orders.version, bench.told().admin_orders.drained_hosts_mask), (1, 1));
+    assert_eq!(
+        (bench.last_heartbeat().admin_orders.version, bench.last_heartbeat().admin_orders.drained_hosts_mask),
+        (1, 1)
+    );
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.has_alarm("a is drained by an operator"));
     // A host never fences itself because of an operator's order, even if the stop fails.
     bench.drain_host(0, false).unwrap();
     bench.live_new(100, &b_and_c(), |_| ());
-    assert!(!bench.has_alarm("drained") && bench.told().admin_orders.version == 2);
+    assert!(!bench.has_alarm("drained") && bench.last_heartbeat().admin_orders.version == 2);
 }
 
 #[test]
@@ -182,7 +185,7 @@ fn the_higher_version_holds_everywhere_and_is_told_on() {
         ..AdminOrders::default()
     };
     bench.live_new(100, &b_and_c(), |word| word.admin_orders = admin_orders.clone());
-    let told = bench.told().admin_orders.clone();
+    let told = bench.last_heartbeat().admin_orders.clone();
     assert!(
         told.version == 7 && told.drained_hosts_mask == 1 && (4_000..=5_000).contains(&told.disarmed_for.0),
         "{told:?}"
@@ -193,7 +196,7 @@ fn the_higher_version_holds_everywhere_and_is_told_on() {
     bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = older.clone());
     let same = AdminOrders { disarmed_for: Duration::secs(9), ..admin_orders };
     bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = same.clone());
-    assert!(bench.told().admin_orders.disarmed_for.0 < 4_000);
+    assert!(bench.last_heartbeat().admin_orders.disarmed_for.0 < 4_000);
     assert_eq!(bench.recorded(|event| matches!(event, Event::AdminChange { .. })), 1);
     assert_eq!(
         (bench.saved.admin_state.version, bench.saved.admin_state.drained_host_mask),
@@ -209,11 +212,11 @@ fn a_new_boot_asks_a_peer_for_how_much_longer() {
         (saved.admin_state.version, saved.admin_state.is_disarm_time_unknown) = (3, true);
     };
     let mut bench = runs(journal);
-    assert_eq!(bench.told().admin_orders.disarmed_for, Duration(0));
+    assert_eq!(bench.last_heartbeat().admin_orders.disarmed_for, Duration(0));
     bench.live_new(100, &b_and_c(), |word| {
         word.admin_orders = AdminOrders { version: 3, disarmed_for: HOUR, ..AdminOrders::default() };
     });
-    assert!(bench.told().admin_orders.disarmed_for.0 > 3_000_000);
+    assert!(bench.last_heartbeat().admin_orders.disarmed_for.0 > 3_000_000);
 }
 
 /// Two operators at once, on two hosts: neither's word is lost, and both hosts end with the same.
@@ -224,17 +227,17 @@ fn two_orders_of_one_version_both_hold() {
     bench.live_new(100, &b_and_c(), |word| {
         word.admin_orders = AdminOrders { version: 1, drained_hosts_mask: 4, ..AdminOrders::default() };
     });
-    let told = bench.told().admin_orders.clone();
+    let told = bench.last_heartbeat().admin_orders.clone();
     assert!(told.version == 2 && told.drained_hosts_mask == 4 && told.disarmed_for.0 > 3_000_000, "{told:?}");
     bench.live_new(500, &b_and_c(), |word| word.admin_orders = told.clone());
-    assert_eq!(bench.told().admin_orders.version, 2, "they agree");
+    assert_eq!(bench.last_heartbeat().admin_orders.version, 2, "they agree");
     // One disarmed where the other armed: the longer time holds on both.
     bench.disarm(Duration(0)).unwrap();
     bench.live_new(100, &b_and_c(), |word| {
         word.admin_orders =
             AdminOrders { version: 3, drained_hosts_mask: 4, disarmed_for: HOUR, ..AdminOrders::default() };
     });
-    let told = &bench.told().admin_orders;
+    let told = &bench.last_heartbeat().admin_orders;
     assert!(told.version == 4 && told.disarmed_for.0 > 3_000_000, "{told:?}");
 }
 
@@ -261,7 +264,7 @@ impl Bench {
     /// b hears what a told last, and c lives as ever, until there is nothing new to tell.
     fn settle_admin_orders(&mut self) {
         for _ in 0..3 {
-            let admin_orders = self.told().admin_orders.clone();
+            let admin_orders = self.last_heartbeat().admin_orders.clone();
             self.live_new(100, &b_and_c(), |word| word.admin_orders = admin_orders.clone());
         }
     }
@@ -279,16 +282,20 @@ fn a_host_in_maintenance_leaves_and_says_so_until_it_is_let_back() {
     bench.maintain(0, Some(HOUR)).unwrap();
     bench.settle_admin_orders();
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
-    assert_eq!(bench.told().presence, MemberPresence::Admitted, "not before what it runs is stopped");
+    assert_eq!(
+        bench.last_heartbeat().presence,
+        MemberPresence::Admitted,
+        "not before what it runs is stopped"
+    );
     bench.report(WorkloadReport::Stopped);
     bench.live_new(1_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
-    let told = bench.told().clone();
+    let told = bench.last_heartbeat().clone();
     assert_eq!(told.presence, MemberPresence::Left);
     assert!(bench.saved.has_left && bench.exits().is_empty(), "the process stays");
     bench.live_new(20_000, &b_and_c(), |word| word.admin_orders = maintained(0, HOUR));
     let said = bench.sent.iter().filter(|word| word.presence == MemberPresence::Left).count();
-    assert!(said >= 100 && bench.told().seq > told.seq && bench.offs().is_empty(), "{said}");
-    let of_b = bench.told().echo_of(HostId::new(1).unwrap()).map(|echo| echo.sender);
+    assert!(said >= 100 && bench.last_heartbeat().seq > told.seq && bench.offs().is_empty(), "{said}");
+    let of_b = bench.last_heartbeat().echo_of(HostId::new(1).unwrap()).map(|echo| echo.sender);
     assert_eq!(of_b, Some(life(1, 1)), "a cold start waits for its echo");
     assert!(bench.has_alarm("a is in maintenance: it runs no workloads"));
     bench.maintain(0, None).unwrap();
@@ -412,12 +419,12 @@ fn a_maintenance_that_lasts_too_long_is_told_and_goes_on() {
     bench.live_new(2_000, &b_and_c(), |_| ());
     assert!(bench.has_alarm("b is in maintenance for longer than planned"));
     assert_eq!(
-        bench.told().admin_orders.maintenance,
+        bench.last_heartbeat().admin_orders.maintenance,
         [HostMaintenance { host: HostId::new(1).unwrap(), remaining: Duration(0) }]
     );
     bench.maintain(1, None).unwrap();
     bench.live_new(100, &b_and_c(), |_| ());
-    assert!(!bench.has_alarm("maintenance") && bench.told().admin_orders.maintenance.is_empty());
+    assert!(!bench.has_alarm("maintenance") && bench.last_heartbeat().admin_orders.maintenance.is_empty());
 }
 
 #[test]
@@ -428,7 +435,7 @@ fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
         saved.admin_state.maintenance_until.insert(life(2, 1).host, Time(BEGIN).after(HOUR));
     });
     bench.live_new(500, &b_and_c(), |word| word.max_wire_version = UNMANAGED_VERSION - 1);
-    assert_eq!(bench.told().admin_orders, AdminOrders::default());
+    assert_eq!(bench.last_heartbeat().admin_orders, AdminOrders::default());
     assert_eq!(bench.maintain(2, None), Err(RequestRefusedError::OlderAgentsPresent));
 
     let (reason, by) = ("test".to_owned(), "root".to_owned());
@@ -437,7 +444,7 @@ fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
         .unwrap();
     bench.maintain(2, None).unwrap();
     bench.live_new(500, &b_and_c(), |word| word.max_wire_version = UNMANAGED_VERSION - 1);
-    assert_eq!(bench.told().admin_orders, AdminOrders { version: 3, ..AdminOrders::default() });
+    assert_eq!(bench.last_heartbeat().admin_orders, AdminOrders { version: 3, ..AdminOrders::default() });
 }
 
 #[test]
@@ -453,7 +460,7 @@ fn somebody_is_left_and_can_read_it() {
     assert_eq!(bench.maintain(0, Some(HOUR)), Err(RequestRefusedError::LastHost));
     bench.live_new(500, &b_and_c(), |word| word.max_wire_version = 3);
     assert_eq!(
-        bench.told().admin_orders,
+        bench.last_heartbeat().admin_orders,
         AdminOrders::default(),
         "who cannot read all of it hears nothing of it"
     );

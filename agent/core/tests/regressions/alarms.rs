@@ -359,7 +359,7 @@ fn a_host_with_alarms_says_so() {
     bench.live_while_b_runs_it(3_000, &[b, c], None);
     let told = |bench: &mut Bench| {
         bench.live_while_b_runs_it(300, &[b, c], None);
-        !bench.told().failed_probes.is_empty()
+        !bench.last_heartbeat().failed_probes.is_empty()
     };
     assert!(!told(&mut bench), "{:?}", bench.status().alarms);
     bench.engine.handle_external_alarms(true, Time(bench.now));
@@ -370,7 +370,7 @@ fn a_host_with_alarms_says_so() {
     assert!(told(&mut bench));
     // And hears it of others.
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
-    word.failed_probes = bench.told().failed_probes.clone();
+    word.failed_probes = bench.last_heartbeat().failed_probes.clone();
     bench.hear(word);
     let attention: Vec<bool> = bench.status().hosts.iter().map(|host| host.needs_attention).collect();
     assert_eq!(attention, [true, true, false]);

@@ -60,7 +60,7 @@ fn hangs(bench: &mut Bench, answered: bool) {
 
 fn elsewhere(bench: &Bench) -> bool {
     let other = Placement { workload: W, target: life(1, 1) };
-    bench.told().refused_workloads.contains(W) && bench.told().placements.contains(&other)
+    bench.last_heartbeat().refused_workloads.contains(W) && bench.last_heartbeat().placements.contains(&other)
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_service_that_hangs_starts_again_in_place_and_the_third_time_elsewhere() {
         let status = bench.engine.status(Time(bench.now)).workloads.remove(0);
         assert_eq!(status.last_failure, Some(format!("the http check failed: no answer (failure {time})")));
         started(&mut bench);
-        assert!(bench.told().is_running(W));
+        assert!(bench.last_heartbeat().is_running(W));
     }
     hangs(&mut bench, true);
     assert_eq!(bench.acts[2..], [(W, WorkloadAction::Stop)]);

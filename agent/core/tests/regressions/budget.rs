@@ -113,7 +113,10 @@ fn the_age_of_a_fence_goes_from_host_to_host() {
     assert!(told(&mut bench, 6).iter().all(|ago| (590..=597).contains(ago)));
     assert_eq!(told(&mut bench, 5), [0_u32; 0], "b could not read it");
     bench.live(6_000, &[b]);
-    assert!(bench.told().dead.contains(c) && !bench.told().fenced.contains(c), "it is over");
+    assert!(
+        bench.last_heartbeat().dead.contains(c) && !bench.last_heartbeat().fenced.contains(c),
+        "it is over"
+    );
 }
 
 /// Two victims, of whom the budget allows one: that is one alarm, which stands.

@@ -106,7 +106,7 @@ fn accept_loss(bench: &mut Bench) {
 }
 
 fn told(bench: &Bench) -> SyncSet {
-    bench.told().replica_notices.first().expect("a notice").sync_set.clone()
+    bench.last_heartbeat().replica_notices.first().expect("a notice").sync_set.clone()
 }
 
 fn orders(bench: &Bench, is_wanted: fn(&ReplicaOrder) -> bool) -> usize {
@@ -442,8 +442,8 @@ pub(crate) fn safe_13_a_host_that_joins_takes_no_sync_set() {
         word.replica_notices = [notice(&sync_set(3, 1, b, &[b]), true)].into_iter().collect();
         bench.hear(word);
     }
-    assert_eq!(bench.told().presence, MemberPresence::Joining);
-    assert_eq!(bench.told().lineage, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    assert_eq!(bench.last_heartbeat().presence, MemberPresence::Joining);
+    assert_eq!(bench.last_heartbeat().lineage, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
     assert_eq!(told(&bench), old);
 }
 
@@ -475,7 +475,7 @@ fn safe_13_after_two_accepted_losses_an_operator_chooses() {
     found(&mut bench, &own);
     live(&mut bench, 3000, &other, false);
     assert_eq!(told(&bench), own);
-    assert!(bench.told().refused_workloads.contains(SHOP));
+    assert!(bench.last_heartbeat().refused_workloads.contains(SHOP));
     accept_loss(&mut bench);
     live(&mut bench, 3000, &other, false);
     assert_eq!(
@@ -501,7 +501,10 @@ fn without_copies_a_heartbeat_is_that_of_the_release_before() {
     let before = sync_set(3, 0, b, &[copied.me(), b]);
     found(&mut copied, &before);
     copied.live(3000, &[b, life(2, 1)]);
-    assert_eq!((copied.told().max_wire_version, copied.told().replica_notices.len()), (HEARTBEAT_VERSION, 0));
+    assert_eq!(
+        (copied.last_heartbeat().max_wire_version, copied.last_heartbeat().replica_notices.len()),
+        (HEARTBEAT_VERSION, 0)
+    );
     assert!(!starts(&copied));
     copied.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
 }
@@ -552,7 +555,7 @@ pub(crate) fn safe_13_the_copy_of_a_workload_that_has_run_twice_follows_nobody()
     live(&mut bench, 200, &proposed, false);
     bench.report(WorkloadReport::Started);
     live(&mut bench, 200, &proposed, false);
-    assert!(bench.told().is_running(SHOP));
+    assert!(bench.last_heartbeat().is_running(SHOP));
 
     let theirs = sync_set(9, 0, b, &[b]);
     let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
@@ -658,5 +661,5 @@ fn a_stopped_database_starts_on_its_last_primary_although_that_is_degraded() {
             word.health = HealthClass::Degraded;
         }
     });
-    assert_eq!(bench.told().placements.iter().map(|place| place.target).collect::<Vec<_>>(), [b]);
+    assert_eq!(bench.last_heartbeat().placements.iter().map(|place| place.target).collect::<Vec<_>>(), [b]);
 }

@@ -65,7 +65,7 @@ fn a_copy_that_is_recent_enough_for_the_configuration_raises_no_alarm() {
     ] {
         let workload =
             format!("[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\n{max_loss}{programs}");
-        let mut shop = Shop::of(&workload, origin());
+        let mut shop = Shop::with_workload(&workload, origin());
         shop.follow_behind(14_000, behind);
         assert_eq!(shop.copies().replicas[0].state.name(), "primary");
         let alarm = shop.alarm(AlarmCode::ReplicaMissing);
@@ -163,7 +163,7 @@ fn after_two_accepted_losses_an_operator_chooses_the_data() {
 fn a_host_without_a_copy_asks_for_the_host_that_was_taken_out() {
     let only_b = sync_set(&[], 1, life(1, 8), &[life(1, 8)]);
     for (hosts, way_out) in [("\"b\"", "Start b"), ("\"c\"", "Add b there again")] {
-        let mut shop = Shop::of(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
+        let mut shop = Shop::with_workload(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
         shop.report(ReplicaReport::FoundOnDisk {
             state: ReplicaState::Partial,
             sync_set: SyncSet::default(),

@@ -128,7 +128,7 @@ pub(crate) fn ce65_the_watchdog_is_fed_without_a_quorum_as_long_as_all_members_h
         let delayed = crate::common::cluster(3, &format!("{DELAY}{WATCHDOG}"));
         bench.engine.handle_reload(delayed, Time(bench.now)).unwrap();
         pass(&mut bench, 3_000, &peers()[..if is_heard { 2 } else { 1 }]);
-        assert_eq!(bench.told().watchdog_bound, Duration::ms(32_300 + 60_600));
+        assert_eq!(bench.last_heartbeat().watchdog_bound, Duration::ms(32_300 + 60_600));
         let lost = bench.now;
         pass(&mut bench, 100_000, &[]);
         let fed =
@@ -173,11 +173,15 @@ fn ce66_a_watchdog_is_stopped_only_when_all_members_have_heard_that_it_proves_no
         ordered_by: by
     }));
     pass(&mut bench, 500, &peers()[..1]);
-    assert!(bench.told().watchdog_bound.0 == 0 && !is_stopped(&bench) && awaited(&bench) == ["a", "b", "c"]);
+    assert!(
+        bench.last_heartbeat().watchdog_bound.0 == 0
+            && !is_stopped(&bench)
+            && awaited(&bench) == ["a", "b", "c"]
+    );
     pass(&mut bench, 500, &peers());
     assert!(
         is_stopped(&bench)
-            && bench.told().admin_orders.is_disarm_acknowledged
+            && bench.last_heartbeat().admin_orders.is_disarm_acknowledged
             && awaited(&bench) == ["b", "c"]
     );
     pass(&mut bench, 90_000, &[]);
@@ -279,8 +283,8 @@ pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
     assert!(stands(&bench, AlarmCode::UnmanagedOverdue) && !stands(&bench, AlarmCode::WorkloadUnmanaged));
     assert!(
         bench.acts.is_empty()
-            && bench.told().is_running(W0)
-            && bench.told().admin_orders.unmanaged.len() == 1
+            && bench.last_heartbeat().is_running(W0)
+            && bench.last_heartbeat().admin_orders.unmanaged.len() == 1
     );
     assert!(order(&mut bench, unmanage(None)));
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));

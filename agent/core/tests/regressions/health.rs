@@ -106,37 +106,42 @@ fn a_host_that_cannot_serve_gives_its_workloads_away() {
     bench.unhealthy(&[("gate", ProbeVerdict::Healthy, ProbeVerdict::Failed)]);
     bench.live_with(500, &[]);
     assert_eq!(
-        bench.told().failed_probes.as_slice(),
+        bench.last_heartbeat().failed_probes.as_slice(),
         [ProbeId::from_name("gate").0],
         "a first failure is told"
     );
-    assert_eq!((bench.told().health, bench.acts.len()), (HealthClass::Healthy, 0), "and is no verdict");
+    assert_eq!(
+        (bench.last_heartbeat().health, bench.acts.len()),
+        (HealthClass::Healthy, 0),
+        "and is no verdict"
+    );
     bench.fails("gate");
     bench.live_with(HOLD_MS - 50, &[]);
     assert_eq!(
-        (bench.told().health, bench.acts.len()),
+        (bench.last_heartbeat().health, bench.acts.len()),
         (HealthClass::Degraded, 0),
         "others may fail as well"
     );
     bench.live_with(100, &[]);
     assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
     assert!(
-        bench.told().health == HealthClass::Failed && bench.told().refused_workloads.contains(WorkloadId(0))
+        bench.last_heartbeat().health == HealthClass::Failed
+            && bench.last_heartbeat().refused_workloads.contains(WorkloadId(0))
     );
     bench.report(WorkloadReport::Stopped);
     bench.live_with(500, &[]);
     assert!(
-        !bench.told().placements.is_empty()
-            && bench.told().placements.iter().all(|place| place.target == life(1, 1))
+        !bench.last_heartbeat().placements.is_empty()
+            && bench.last_heartbeat().placements.iter().all(|place| place.target == life(1, 1))
     );
     assert!(!bench.reboots() && bench.has_alarm("probe gate has failed on a: no answer"));
     bench.unhealthy(&[]);
     bench.live_with(100, &[]);
-    assert_eq!(bench.told().health, HealthClass::Healthy);
+    assert_eq!(bench.last_heartbeat().health, HealthClass::Healthy);
     assert!(
         !bench.has_alarm("gate")
-            && bench.told().failed_probes.is_empty()
-            && bench.told().refused_workloads.is_empty()
+            && bench.last_heartbeat().failed_probes.is_empty()
+            && bench.last_heartbeat().refused_workloads.is_empty()
     );
 }
 
@@ -165,7 +170,7 @@ fn safe_8_a_cause_that_half_of_the_hosts_share_moves_nothing() {
         bench.live_with(5_000, &[probe]);
         assert!(bench.acts.is_empty() && !bench.reboots(), "{probe}");
         assert!(bench.has_alarm("fails on 2 of 3 hosts"));
-        assert_eq!(bench.told().health, HealthClass::Degraded);
+        assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);
         bench.live_with(200, &[]);
         assert!(!bench.acts.is_empty(), "{probe}: b is well again, a is not");
         assert!(!bench.has_alarm("check what they share"));
@@ -193,7 +198,7 @@ fn safe_8_probes_of_one_cause_fail_as_one() {
         bench.fails("array-a");
         if !cause.is_empty() {
             bench.live_with(300, &[]);
-            assert_eq!(bench.told().failed_probes.as_slice(), [ProbeId::from_name("array").0]);
+            assert_eq!(bench.last_heartbeat().failed_probes.as_slice(), [ProbeId::from_name("array").0]);
             let waits = if every_of_c == "2s" { 3 * 2_000 - 3 * 500 } else { 0 };
             bench.live_with(HOLD_MS + waits - 350, &["array"]);
             assert!(bench.acts.is_empty() && !bench.reboots());
@@ -218,7 +223,7 @@ fn a_failure_that_is_seen_no_more_moves_nothing() {
     bench.live_with(5_000, &[]);
     assert!(bench.acts.is_empty() && !bench.reboots());
     assert_eq!(
-        bench.told().failed_probes.as_slice(),
+        bench.last_heartbeat().failed_probes.as_slice(),
         [ProbeId::from_name("core").0],
         "the peers do not rely on it yet"
     );
@@ -231,14 +236,14 @@ fn who_has_not_looked_yet_ails() {
     let mut bench = Bench::start(cluster(""), StateFileContent::Absent, BEGIN);
     bench.wait(400);
     bench.live_with(400, &[]);
-    assert_eq!(bench.told().failed_probes.len(), 3, "what leads to nothing is not told");
+    assert_eq!(bench.last_heartbeat().failed_probes.len(), 3, "what leads to nothing is not told");
     bench.unhealthy(&[]);
     bench.live_with(400, &[]);
-    assert!(bench.told().failed_probes.is_empty());
+    assert!(bench.last_heartbeat().failed_probes.is_empty());
     // Nobody is told what he could not read.
     bench.fails("gate");
     bench.live(400, &[b, c]);
-    assert!(bench.told().failed_probes.is_empty());
+    assert!(bench.last_heartbeat().failed_probes.is_empty());
 }
 
 /// SAFE-8: a peer that may not look at it, that had no room to name it, or that could not be told, vouches for nothing.
@@ -385,11 +390,15 @@ fn what_may_have_to_be_given_away_is_not_taken() {
     let mut bench = runs("");
     bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Failed)]);
     bench.live_with(300, &[]);
-    assert!(bench.told().refused_workloads.contains(WorkloadId(0)) && bench.acts.is_empty());
+    assert!(bench.last_heartbeat().refused_workloads.contains(WorkloadId(0)) && bench.acts.is_empty());
     // A missing tool is no reason.
     bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Unknown)]);
     bench.live_with(300, &[]);
-    assert!(bench.told().refused_workloads.is_empty(), "{:?}", bench.told().refused_workloads);
+    assert!(
+        bench.last_heartbeat().refused_workloads.is_empty(),
+        "{:?}",
+        bench.last_heartbeat().refused_workloads
+    );
     assert!(
         bench.has_alarm("probe core has no result on a"),
         "{:?}",
@@ -454,8 +463,8 @@ fn what_stays_and_ends_by_itself_is_started_again() {
         bench.live_with(500, &[]);
         assert_eq!(bench.acts.len(), 2);
         assert!(
-            bench.told().placements.iter().all(|place| place.target == life(1, 1))
-                && !bench.told().placements.is_empty()
+            bench.last_heartbeat().placements.iter().all(|place| place.target == life(1, 1))
+                && !bench.last_heartbeat().placements.is_empty()
         );
         assert!(!bench.has_alarm("should leave a"));
     }
@@ -471,9 +480,9 @@ fn what_stays_on_another_host_is_placed_there() {
         word.health = HealthClass::Failed;
         word.refused_workloads.insert(WorkloadId(1));
     });
-    assert!(bench.told().placements.is_empty() && bench.has_alarm("workload w1 runs nowhere"));
+    assert!(bench.last_heartbeat().placements.is_empty() && bench.has_alarm("workload w1 runs nowhere"));
     bench.live_changed(200, |word| word.health = HealthClass::Failed);
-    let place = bench.told().placements.first().copied().expect("it is placed");
+    let place = bench.last_heartbeat().placements.first().copied().expect("it is placed");
     assert_eq!((place.workload, place.target), (WorkloadId(1), life(1, 1)));
     bench.live_changed(200, |word| {
         word.health = HealthClass::Failed;
@@ -540,7 +549,7 @@ fn a_storage_concerns_those_that_need_it_alone() {
     bench.fails("disk");
     bench.live_with(5_000, &[]);
     assert!(bench.acts.is_empty());
-    assert_eq!(bench.told().health, HealthClass::Degraded);
+    assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);
 }
 
 #[test]
@@ -575,7 +584,7 @@ fn a_failed_backup_is_an_alarm_and_leaves_the_host_healthy() {
     bench.fails("backup-x");
     bench.live_with(2_500, &[]);
     assert!(bench.has_alarm("probe backup-x has failed on a") && bench.acts.is_empty());
-    assert_eq!(bench.told().health, HealthClass::Healthy);
+    assert_eq!(bench.last_heartbeat().health, HealthClass::Healthy);
 }
 
 #[test]
@@ -600,9 +609,9 @@ fn a_host_that_was_not_served_ranks_itself_lower_for_a_while() {
         "no lease is longer for it"
     );
     bench.live_with(1_000, &[]);
-    assert_eq!(bench.told().health, HealthClass::Degraded);
+    assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);
     bench.live_with(10_000, &[]);
-    assert_eq!(bench.told().health, HealthClass::Healthy);
+    assert_eq!(bench.last_heartbeat().health, HealthClass::Healthy);
 }
 
 /// A reload forgets what is not looked at any more, and judges the rest by the new words.

@@ -156,7 +156,7 @@ pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_i
     pass(&mut bench, 1_000, &[host_b()]);
     desire(&mut bench, W0, true);
     pass(&mut bench, 1_000, &[host_b()]);
-    assert_eq!(bench.told().placements.as_slice(), [Placement { workload: W0, target: host_b() }]);
+    assert_eq!(bench.last_heartbeat().placements.as_slice(), [Placement { workload: W0, target: host_b() }]);
     assert!(waits_for(&bench).is_empty() && !has_started(&bench, W0));
 }
 

@@ -73,13 +73,13 @@ fn a_restart_waits_for_the_disk_as_a_member() {
         bench.engine.handle_restart(palisade_proto::Time(bench.now));
         bench.live(8_000, &[b, c]);
         assert!(bench.engine.is_quorate(palisade_proto::Time(bench.now)) && bench.exits().is_empty());
-        assert_eq!(bench.told().presence, MemberPresence::Admitted);
+        assert_eq!(bench.last_heartbeat().presence, MemberPresence::Admitted);
         if answers {
             bench.release_disk();
         }
         bench.live(if answers { 100 } else { 2_500 }, &[b, c]);
         assert_eq!(
-            (bench.told().presence, bench.exits()),
+            (bench.last_heartbeat().presence, bench.exits()),
             (MemberPresence::AgentRestarting, vec![ExitKind::AgentRestart])
         );
     }

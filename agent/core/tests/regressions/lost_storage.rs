@@ -98,7 +98,7 @@ fn a_guest_whose_disk_fails_on_this_host_alone_is_killed_and_refused() {
     assert_eq!(host.live(2), [(ERP, WorkloadAction::Kill)]);
     host.report(ERP, WorkloadReport::Stopped);
     assert_eq!(host.live(60), []);
-    assert!(host.bench.told().refused_workloads.contains(ERP) && !host.has_rebooted());
+    assert!(host.bench.last_heartbeat().refused_workloads.contains(ERP) && !host.has_rebooted());
 }
 
 #[test]
@@ -156,7 +156,9 @@ fn safe_1_a_host_whose_storage_hangs_gives_the_rest_away_and_reboots() {
     assert_eq!(host.live(2), [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)]);
     host.report(SERVICE, WorkloadReport::Stopped);
     assert!(
-        host.live(5).is_empty() && !host.has_rebooted() && host.bench.told().busy_workloads.contains(ERP)
+        host.live(5).is_empty()
+            && !host.has_rebooted()
+            && host.bench.last_heartbeat().busy_workloads.contains(ERP)
     );
     host.report(MAIL, WorkloadReport::Stopped);
     assert!(host.has_rebooted());

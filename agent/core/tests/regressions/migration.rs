@@ -71,7 +71,7 @@ fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
         sees(&mut bench, seen);
         live(&mut bench, 500, false);
         assert_eq!(asked(&mut bench), []);
-        assert!(bench.told().is_running(VM));
+        assert!(bench.last_heartbeat().is_running(VM));
     }
 }
 
@@ -102,7 +102,7 @@ fn a_stopped_guest_goes_on_after_a_start_by_hand_that_began_like_an_arrival() {
         report(&mut bench, WorkloadReport::StateObserved(seen));
     }
     assert_eq!(asked(&mut bench), []);
-    assert!(bench.told().is_running(VM));
+    assert!(bench.last_heartbeat().is_running(VM));
 }
 
 #[test]
@@ -119,13 +119,13 @@ fn safe_1_a_guest_that_is_gone_elsewhere_is_looked_for_here_and_adopted() {
         live(&mut bench, 500, false);
         assert_eq!(asked(&mut bench), [WorkloadAction::PollState]);
         assert!(
-            bench.told().busy_workloads.contains(VM) && !bench.told().is_running(VM),
+            bench.last_heartbeat().busy_workloads.contains(VM) && !bench.last_heartbeat().is_running(VM),
             "nobody starts it before that"
         );
         sees(&mut bench, if arrives { WorkloadRunState::Running } else { WorkloadRunState::Stopped });
         live(&mut bench, 500, false);
         assert_eq!(asked(&mut bench), if arrives { vec![] } else { vec![WorkloadAction::Start] });
-        assert_eq!(bench.told().is_running(VM), arrives);
+        assert_eq!(bench.last_heartbeat().is_running(VM), arrives);
         assert!(!bench.has_alarm("vm"));
     }
 }
@@ -157,10 +157,13 @@ fn a_guest_that_moves_to_and_fro_is_no_failure() {
         live(&mut bench, 300, false);
         sees(&mut bench, WorkloadRunState::Running);
         live(&mut bench, 300, false);
-        assert!(bench.told().is_running(VM));
+        assert!(bench.last_heartbeat().is_running(VM));
         sees(&mut bench, WorkloadRunState::Stopped);
         live(&mut bench, 300, true);
-        assert!(!bench.told().busy_workloads.contains(VM) && !bench.told().refused_workloads.contains(VM));
+        assert!(
+            !bench.last_heartbeat().busy_workloads.contains(VM)
+                && !bench.last_heartbeat().refused_workloads.contains(VM)
+        );
     }
     assert!(!bench.has_alarm("failed"));
 }
@@ -226,8 +229,8 @@ fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_
     bench.engine.handle_workload_report(VM, WorkloadReport::Stopped, Time(bench.now));
     bench.drain();
     live(&mut bench, 1_000, false);
-    assert!(bench.told().busy_workloads.contains(VM));
+    assert!(bench.last_heartbeat().busy_workloads.contains(VM));
     live(&mut bench, 300, true);
     assert_eq!(asked(&mut bench), []);
-    assert!(!bench.told().busy_workloads.contains(VM));
+    assert!(!bench.last_heartbeat().busy_workloads.contains(VM));
 }

@@ -97,7 +97,7 @@ impl Bench {
     }
 
     fn placed(&self) -> Vec<Incarnation> {
-        let told = self.told();
+        let told = self.last_heartbeat();
         // Its own workloads that do not run yet stand there, too, and are not orders.
         let orders =
             told.placements.iter().filter(|place| place.workload == W && !told.busy_workloads.contains(W));
@@ -123,12 +123,12 @@ fn a_move_is_a_stop_here_and_a_start_there() {
     bench.report(WorkloadReport::Stopped);
     bench.live(300, &b_and_c());
     assert_eq!(bench.placed(), [life(2, 1)], "not b, which is named first");
-    assert!(bench.told().refused_workloads.contains(W));
+    assert!(bench.last_heartbeat().refused_workloads.contains(W));
     bench.live_saying(300, busy_on(2));
-    assert!(bench.placed().is_empty() && !bench.told().refused_workloads.contains(W), "it is over");
+    assert!(bench.placed().is_empty() && !bench.last_heartbeat().refused_workloads.contains(W), "it is over");
     // Should c be lost, a may run it again.
     bench.live(300, &b_and_c());
-    assert!(bench.told().busy_workloads.contains(W));
+    assert!(bench.last_heartbeat().busy_workloads.contains(W));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_host_that_is_about_to_fail_comes_after_one_that_is_degraded() {
     let mut bench = runs(&anywhere(), &[W]);
     bench.engine.handle_about_to_fail(true, Time(bench.now));
     bench.live_saying(300, |word| word.max_wire_version = u8::MAX);
-    let sign = bench.told().failed_probes.clone();
+    let sign = bench.last_heartbeat().failed_probes.clone();
     bench.moves(None).unwrap();
     let ail = |word: &mut Heartbeat| {
         word.health = HealthClass::Degraded;
@@ -173,7 +173,7 @@ fn a_coordinator_follows_only_the_request_of_the_host_that_gives_a_workload_away
             }
         });
         let placed = if refuses { vec![life(2, 1)] } else { vec![] };
-        assert_eq!((bench.placed(), bench.told().busy_workloads.contains(W)), (placed, !refuses));
+        assert_eq!((bench.placed(), bench.last_heartbeat().busy_workloads.contains(W)), (placed, !refuses));
     }
 }
 
@@ -228,9 +228,12 @@ fn what_nobody_has_taken_in_time_may_run_here_again() {
     bench.moves(Some(2)).unwrap();
     bench.report(WorkloadReport::Stopped);
     bench.live(99_000, &b_and_c());
-    assert_eq!((bench.placed(), bench.told().refused_workloads.contains(W)), (vec![life(2, 1)], true));
+    assert_eq!(
+        (bench.placed(), bench.last_heartbeat().refused_workloads.contains(W)),
+        (vec![life(2, 1)], true)
+    );
     bench.live_saying(2_000, |word| word.refused_workloads = [W].into_iter().collect());
-    assert!(bench.told().busy_workloads.contains(W));
+    assert!(bench.last_heartbeat().busy_workloads.contains(W));
 }
 
 const ROOMY: &str = "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\", \"c\"]\nmemory = \"6GiB\"\nCOMMAND\

@@ -81,7 +81,7 @@ fn mac_addresses_are_told_now_and_then_and_to_no_older_agent() {
         bench.engine.handle_own_neighbour_info(neighbour(1, holds), Time(bench.now));
         bench.drain();
         bench.wait(10);
-        assert_eq!(bench.told().neighbour_info == neighbour(1, holds), at_once, "{holds:?}");
+        assert_eq!(bench.last_heartbeat().neighbour_info == neighbour(1, holds), at_once, "{holds:?}");
     }
     bench.wait(500);
     let told = |bench: &mut Bench, speaks: u8| {

@@ -71,10 +71,10 @@ pub(crate) fn ce57_an_order_is_told_until_it_cannot_take_effect_any_more_also_by
         bench.now + 50,
     );
     live(&mut bench, 1_000, &[b, c], DeviceReading::On, |_| ());
-    assert!(bench.told().pending_power_offs.is_expected(c.host));
+    assert!(bench.last_heartbeat().pending_power_offs.is_expected(c.host));
     assert_eq!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().state, HostState::Fencing);
     live(&mut bench, 30_000, &[b, c], DeviceReading::On, |_| ());
-    assert_eq!(bench.told().pending_power_offs, PendingPowerOffs::default());
+    assert_eq!(bench.last_heartbeat().pending_power_offs, PendingPowerOffs::default());
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn an_order_is_not_told_in_a_version_that_a_member_cannot_read() {
     live(&mut bench, 500, &[b], DeviceReading::On, |word| {
         word.max_wire_version = palisade_proto::wire::POWER_OFFS_VERSION - 1
     });
-    assert_eq!(bench.told().pending_power_offs, PendingPowerOffs::default());
+    assert_eq!(bench.last_heartbeat().pending_power_offs, PendingPowerOffs::default());
 }
 
 #[test]
@@ -100,7 +100,7 @@ pub(crate) fn ce57_a_host_that_is_told_kills_its_workloads_and_leaves() {
     bench.report(WorkloadReport::Stopped);
     live(&mut bench, 5_000, &members, DeviceReading::On, tells);
     assert_eq!(
-        (bench.told().presence, bench.exits()),
+        (bench.last_heartbeat().presence, bench.exits()),
         (MemberPresence::Left, vec![]),
         "no new life while the order stands"
     );

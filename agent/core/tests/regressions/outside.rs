@@ -43,7 +43,7 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
         let mut bench = Bench::start(cluster_of(3, "", &[0]), saved, BEGIN + 3_000);
         let keeps_old = |word: &mut Heartbeat| word.config_digest = old;
         live(&mut bench, 3_000, &others(), DeviceReading::On, keeps_old);
-        assert!(bench.told().busy_workloads.contains(VM));
+        assert!(bench.last_heartbeat().busy_workloads.contains(VM));
         if others_follow {
             live(&mut bench, 500, &others(), DeviceReading::On, |_| ());
         }
@@ -52,7 +52,7 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
             live(&mut bench, 200, &others(), DeviceReading::On, keeps_old);
             bench.report(WorkloadReport::Stopped);
         }
-        let left = bench.told();
+        let left = bench.last_heartbeat();
         assert_eq!(left.presence, MemberPresence::Left);
         assert_eq!(
             (left.busy_workloads.contains(VM), left.desired_workloads.stopped.contains(VM)),
@@ -89,15 +89,15 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
     };
     sees(&mut bench, GuestCondition::MigratedAway, WorkloadRunState::Stopped);
     live(&mut bench, 10_000, &others(), DeviceReading::On, |_| ());
-    assert!(bench.told().busy_workloads.contains(VM));
+    assert!(bench.last_heartbeat().busy_workloads.contains(VM));
     live(&mut bench, 20_000, &others(), DeviceReading::On, |_| ());
     assert!(
-        bench.told().desired_workloads.stopped.contains(VM)
+        bench.last_heartbeat().desired_workloads.stopped.contains(VM)
             && bench.has_alarm("to a host outside the cluster")
     );
     sees(&mut bench, GuestCondition::Arrived, WorkloadRunState::Running);
     live(&mut bench, 1_000, &others(), DeviceReading::On, |_| ());
-    assert!(bench.told().is_running(VM) && !bench.has_alarm("outside the cluster"));
+    assert!(bench.last_heartbeat().is_running(VM) && !bench.has_alarm("outside the cluster"));
     assert!(
         bench.acts.iter().all(|(id, act)| *id != VM || *act == WorkloadAction::PollState),
         "{:?}",
@@ -113,7 +113,7 @@ fn a_host_that_is_not_meant_for_a_guest_looks_when_another_host_reports_it() {
     report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::Arrived)));
     report(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
     live(&mut bench, 500, &others(), DeviceReading::On, |_| ());
-    assert!(bench.told().is_running(VM));
+    assert!(bench.last_heartbeat().is_running(VM));
     bench.acts.clear();
     live(&mut bench, 500, &others(), DeviceReading::On, |word| {
         if word.from == others()[0] {
@@ -132,7 +132,7 @@ fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {
     report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
     report(&mut bench, WorkloadReport::Stopped);
     bench.wait(1_000);
-    assert!(!bench.told().busy_workloads.contains(VM));
+    assert!(!bench.last_heartbeat().busy_workloads.contains(VM));
 }
 
 /// The host would wait for ever until the other one is no longer busy with the guest.
@@ -165,7 +165,7 @@ fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_ru
                 word.busy_workloads.insert(VM);
             }
         });
-        let left = bench.told();
+        let left = bench.last_heartbeat();
         assert_eq!(
             (left.presence, left.busy_workloads.contains(VM), left.desired_workloads.stopped.contains(VM)),
             (MemberPresence::Left, !is_found, !is_found)

@@ -146,7 +146,7 @@ pub(crate) fn ce69_the_power_is_still_owed_after_a_restart_of_the_agent_or_the_h
 #[test]
 pub(crate) fn ce69_the_other_members_take_over_what_a_dead_one_owed() {
     let (mut bench, b, c) = ordered_off();
-    assert_eq!(bench.told().pending_power_offs.power_on_owed_mask, 0b100);
+    assert_eq!(bench.last_heartbeat().pending_power_offs.power_on_owed_mask, 0b100);
 
     let d = life(3, 1);
     bench = Bench::new(4, "", &[b, c, d]);
@@ -310,10 +310,10 @@ fn each_new_debt_of_another_member_can_be_ended_by_a_confirmation() {
         live(&mut bench, 500, &[b], DeviceReading::Off, |word| {
             word.pending_power_offs.power_on_owed_mask = 0b100
         });
-        assert_eq!(bench.told().pending_power_offs.confirmed_off_mask, 0);
+        assert_eq!(bench.last_heartbeat().pending_power_offs.confirmed_off_mask, 0);
         bench.confirm(2).unwrap();
         live(&mut bench, 500, &[b], DeviceReading::Off, |_| ());
-        assert_eq!(bench.told().pending_power_offs.confirmed_off_mask, 0b100);
+        assert_eq!(bench.last_heartbeat().pending_power_offs.confirmed_off_mask, 0b100);
     }
 }
 

@@ -15,7 +15,7 @@ fn running() -> Bench {
     lives(&mut bench, 2_500);
     bench.report(WorkloadReport::Started);
     lives(&mut bench, 500);
-    assert!(bench.told().is_running(W) && bench.acts == [(W, WorkloadAction::Start)]);
+    assert!(bench.last_heartbeat().is_running(W) && bench.acts == [(W, WorkloadAction::Start)]);
     bench
 }
 
@@ -43,7 +43,7 @@ fn a_part_that_ends_starts_again_in_place() {
         assert_eq!(intents(&bench), 1 + failure, "SAFE-5: recorded before");
         lives(&mut bench, 500);
         assert!(
-            bench.told().busy_workloads.contains(W) && !bench.told().is_running(W),
+            bench.last_heartbeat().busy_workloads.contains(W) && !bench.last_heartbeat().is_running(W),
             "it stays here, and does not serve"
         );
         let part = "part 2 (systemd db.service)".to_owned();
@@ -56,7 +56,7 @@ fn a_part_that_ends_starts_again_in_place() {
         assert_eq!(bench.recorded(told), failure);
         bench.report(WorkloadReport::Started);
         lives(&mut bench, 500);
-        assert!(bench.told().is_running(W) && bench.acts.len() == 1 + failure);
+        assert!(bench.last_heartbeat().is_running(W) && bench.acts.len() == 1 + failure);
         let status = bench.engine.status(Time(bench.now)).workloads.remove(0);
         let expected = format!("part 2 (systemd db.service) has stopped (failure {failure})");
         assert_eq!((status.last_failure, status.starting_part), (Some(expected), None));
@@ -69,7 +69,10 @@ fn a_part_that_ends_starts_again_in_place() {
     assert!(killed.ends_with("could not be stopped: part 1: exit status 1"), "{killed}");
     lives(&mut bench, 500);
     let elsewhere = Placement { workload: W, target: life(1, 1) };
-    assert!(bench.told().refused_workloads.contains(W) && bench.told().placements.contains(&elsewhere));
+    assert!(
+        bench.last_heartbeat().refused_workloads.contains(W)
+            && bench.last_heartbeat().placements.contains(&elsewhere)
+    );
     assert_eq!(
         bench.recorded(|event| matches!(
             event,
@@ -126,7 +129,7 @@ fn a_failed_start_that_cannot_be_ended_is_said_to_be_unknown() {
     )));
     assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).local_state.name(), "unknown");
     lives(&mut bench, 500);
-    assert!(bench.told().busy_workloads.contains(W), "SAFE-1");
+    assert!(bench.last_heartbeat().busy_workloads.contains(W), "SAFE-1");
 }
 
 #[test]

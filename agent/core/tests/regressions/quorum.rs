@@ -227,7 +227,7 @@ fn a_reload_adds_a_watchdog() {
     assert!(arms(&bench) == 1 && announces_no_bound(&bench));
     bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     bench.live(500, &[b, c]);
-    assert_eq!(bench.told().watchdog_bound.0, 32_300);
+    assert_eq!(bench.last_heartbeat().watchdog_bound.0, 32_300);
 }
 
 /// SAFE-4: c would wait for 15.8 s, while the device had a time-out of a minute.
@@ -249,7 +249,7 @@ fn safe_4_a_watchdog_gets_other_settings_only_when_all_members_have_heard_that_i
         assert!(announces_no_bound(&bench) && (arms(&bench), disarms(&bench)) == (1, 1));
         bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
         bench.live(500, &[b, c]);
-        assert_eq!(bench.told().watchdog_bound.0, 183_800);
+        assert_eq!(bench.last_heartbeat().watchdog_bound.0, 183_800);
     }
 }
 

@@ -90,7 +90,7 @@ fn safe_1_workloads_that_start_the_same_thing_are_held_back() {
     saved.electorate = vec![me, b, c];
     let mut bench = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
     bench.live(3_000, &[b, c]);
-    assert!(bench.acts.is_empty() && bench.told().refused_workloads.contains(WorkloadId(1)));
+    assert!(bench.acts.is_empty() && bench.last_heartbeat().refused_workloads.contains(WorkloadId(1)));
     assert!(
         bench.has_alarm("workload w0 is not started: this start command")
             && bench.engine.is_quorate(Time(bench.now))
@@ -114,7 +114,7 @@ fn only_who_knows_a_workload_vouches_that_it_does_not_run_there() {
         Time(bench.now),
     );
     bench.drain();
-    assert!(bench.told().known_workloads.is_empty(), "nobody else has spoken since");
+    assert!(bench.last_heartbeat().known_workloads.is_empty(), "nobody else has spoken since");
     // b has read the new one, c has not, and knows only what it knew.
     let mut known = [WorkloadId(0)].into_iter().collect();
     let live = |bench: &mut Bench, known, ms: u64| {
@@ -133,7 +133,10 @@ fn only_who_knows_a_workload_vouches_that_it_does_not_run_there() {
         }
     };
     live(&mut bench, known, 2_000);
-    assert!(bench.told().busy_workloads.contains(added) && bench.told().known_workloads.contains(added));
+    assert!(
+        bench.last_heartbeat().busy_workloads.contains(added)
+            && bench.last_heartbeat().known_workloads.contains(added)
+    );
     assert!(!bench.acts.contains(&(added, WorkloadAction::Start)), "it may run on c");
     known.insert(added);
     live(&mut bench, known, 500);
@@ -155,7 +158,7 @@ fn a_workload_that_a_reload_brings_is_busy_until_it_was_looked_at() {
     let seen = |bench: &mut Bench, seen| {
         bench.engine.handle_workload_report(added, WorkloadReport::StateObserved(seen), Time(bench.now));
         bench.live(300, &[b, c]);
-        bench.told().busy_workloads.contains(added)
+        bench.last_heartbeat().busy_workloads.contains(added)
     };
     assert!(seen(&mut bench, WorkloadRunState::Unknown("the bus is slow".to_owned())));
     assert!(seen(&mut bench, WorkloadRunState::Running), "until its kill has ended");
@@ -203,7 +206,7 @@ fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
     bench.cluster = with_address();
     bench.engine.handle_reload(with_address(), Time(bench.now)).unwrap();
     bench.live(300, &[b, c]);
-    assert!(bench.told().is_running(id));
+    assert!(bench.last_heartbeat().is_running(id));
     bench.wait(50);
     let mut word = bench.word(b, bench.now * 1000, &[b, c]);
     word.busy_workloads.insert(id);
@@ -215,14 +218,16 @@ fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
     bench.report(WorkloadReport::AddedPartsNotRunning { first_part: 1 });
     bench.live(300, &[b, c]);
     assert!(
-        bench.told().is_running(id),
+        bench.last_heartbeat().is_running(id),
         "else the other hosts of a guest look for it, and are busy at the recheck"
     );
     bench.release_disk();
     assert_eq!(bench.acts[1..], [(id, WorkloadAction::Restart { first_part: 1 })]);
     bench.report(WorkloadReport::AddedPartsFailed("taken".to_owned()));
     bench.live(300, &[b, c]);
-    assert!(bench.told().is_running(id) && bench.has_alarm("without the parts that were added: taken"));
+    assert!(
+        bench.last_heartbeat().is_running(id) && bench.has_alarm("without the parts that were added: taken")
+    );
     bench.report(WorkloadReport::AddedPartsNotRunning { first_part: 1 });
     bench.report(WorkloadReport::Started);
     assert!(bench.acts.len() == 3 && !bench.has_alarm("without the parts"));

@@ -61,13 +61,13 @@ fn what_fails_on_every_host_is_tried_again_less_and_less_often() {
     // While b can run it, it is b's.
     bench.fail_for(70_000, |_| ());
     assert_eq!((bench.starts().len(), bench.next_try_ms()), (starts.len(), None));
-    assert!(bench.told().refused_workloads.contains(W));
+    assert!(bench.last_heartbeat().refused_workloads.contains(W));
     // b has failed, too: this host failed least recently.
     bench.live_new(500, &b_and_c(), refuses);
     assert_eq!(bench.starts().len(), starts.len() + 1);
     bench.report(WorkloadReport::Started);
     bench.live_new(500, &b_and_c(), refuses);
-    assert!(!bench.has_alarm("runs nowhere") && !bench.told().refused_workloads.contains(W));
+    assert!(!bench.has_alarm("runs nowhere") && !bench.last_heartbeat().refused_workloads.contains(W));
 }
 
 /// "A drained host keeps its duty": what the other hosts then fail to start returns to it, and so does what a probe has driven away.
@@ -81,12 +81,12 @@ fn what_no_other_host_can_start_returns_to_the_drained_host() {
     assert_eq!(bench.acts, [(W, WorkloadAction::Start), (W, WorkloadAction::Stop)]);
     bench.report(WorkloadReport::Stopped);
     bench.live_new(5_000, &b_and_c(), |_| ());
-    assert!(bench.told().refused_workloads.contains(W), "b may take its time");
+    assert!(bench.last_heartbeat().refused_workloads.contains(W), "b may take its time");
     // A storage may come a moment after an agent.
     bench.live_new(2_000, &b_and_c(), refuses);
     bench.live_new(2_000, &b_and_c(), |_| ());
     bench.live_new(2_500, &b_and_c(), refuses);
-    assert!(bench.told().refused_workloads.contains(W) && bench.acts.len() == 2);
+    assert!(bench.last_heartbeat().refused_workloads.contains(W) && bench.acts.len() == 2);
     bench.live_new(1_000, &b_and_c(), refuses);
     assert_eq!(bench.acts[2..], [(W, WorkloadAction::Start)]);
     bench.report(WorkloadReport::Started);
@@ -110,7 +110,7 @@ fn what_runs_on_a_drained_host_is_not_stopped_for_another_try() {
         }
     };
     bench.fail_for(610_000, runs_on_b);
-    assert!(bench.told().refused_workloads.contains(W) && bench.starts().len() == 3);
+    assert!(bench.last_heartbeat().refused_workloads.contains(W) && bench.starts().len() == 3);
 }
 
 /// A move whose target fails is over, and not only when all the time-outs of the workload have passed.

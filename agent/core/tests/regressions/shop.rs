@@ -50,10 +50,10 @@ pub(crate) struct Script {
 
 impl Shop {
     pub(crate) fn new(sync_set: SyncSet) -> Self {
-        Self::of(WORKLOAD, sync_set)
+        Self::with_workload(WORKLOAD, sync_set)
     }
 
-    pub(crate) fn of(workload: &str, sync_set: SyncSet) -> Self {
+    pub(crate) fn with_workload(workload: &str, sync_set: SyncSet) -> Self {
         let cluster = parsed(&(text(3, "", &[]) + workload));
         let mut saved = PersistedState::new(0);
         (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
@@ -71,7 +71,7 @@ impl Shop {
 
     /// a is the primary, and b's copy counts. b promises this timeout.
     pub(crate) fn with_standby(workload: &str, standby_timeout: Option<Duration>) -> Self {
-        let mut shop = Self::of(workload, origin());
+        let mut shop = Self::with_workload(workload, origin());
         shop.1.standby_timeout = standby_timeout;
         shop.follow(3_000);
         shop.report(ReplicaReport::StandbyConnected(b().host));

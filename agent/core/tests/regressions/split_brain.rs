@@ -27,7 +27,7 @@ fn running(host: u8, others: &[Incarnation]) -> Bench {
     });
     bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Running));
     live(&mut bench, 2_500, others, DeviceReading::On, |_| ());
-    assert!(bench.told().is_running(DB));
+    assert!(bench.last_heartbeat().is_running(DB));
     bench
 }
 

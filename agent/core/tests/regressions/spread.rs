@@ -45,7 +45,7 @@ fn placement_and_forecast_spread_guests_by_free_memory() {
         ("spread = true", [0, 0], "ccbc"),
     ] {
         let bench = cluster(setting, memory, false);
-        let places = bench.told().placements.iter().filter(|place| place.workload.0 > 0);
+        let places = bench.last_heartbeat().placements.iter().filter(|place| place.workload.0 > 0);
         let placed: String = places.map(|place| char::from(b'a' + place.target.host.number())).collect();
         assert_eq!(placed, expected, "{setting} {memory:?}");
         let bench = cluster(setting, memory, true);

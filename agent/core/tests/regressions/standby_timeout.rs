@@ -51,7 +51,7 @@ fn safe_13_a_standby_without_a_quorum_counts_again_only_when_it_has_heard_the_pr
     for (silence_ms, hears_primary, takes_over) in
         [(5_000, false, true), (11_000, false, false), (11_000, true, true)]
     {
-        let mut shop = Shop::of(&workload(Some("10s")), SyncSet::default());
+        let mut shop = Shop::with_workload(&workload(Some("10s")), SyncSet::default());
         let primary = notice(sync_set(&[], 0, b(), &[shop.0.me(), b()]), ReplicaState::Usable, true);
         shop.live(2_500, Some(&primary));
         shop.0.wait(silence_ms);

@@ -80,13 +80,13 @@ fn a_host_tells_its_votes_only_while_all_of_its_view_are_in_doubt() {
     let (b, c) = (life(1, 1), life(2, 1));
     let mut bench = Bench::new(3, "", &[b, c]);
     live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
-    assert_eq!(bench.told().pending_power_offs.no_exclusion_for_ms, 0);
+    assert_eq!(bench.last_heartbeat().pending_power_offs.no_exclusion_for_ms, 0);
     live(&mut bench, 2_500, &[], DeviceReading::On, |_| ());
     live(&mut bench, 500, &[b], DeviceReading::On, |word| word.pending_power_offs.possibly_off_mask = 0b10);
     assert!(
-        bench.told().pending_power_offs.no_exclusion_for_ms > 5_000,
+        bench.last_heartbeat().pending_power_offs.no_exclusion_for_ms > 5_000,
         "{:?}",
-        bench.told().pending_power_offs
+        bench.last_heartbeat().pending_power_offs
     );
 }
 

@@ -98,7 +98,7 @@ impl Bench {
 fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
     let c = life(2, 1);
     let mut bench = lost();
-    assert!(bench.told().firewall_blocks.is_empty(), "b was last heard to read version 1 alone");
+    assert!(bench.last_heartbeat().firewall_blocks.is_empty(), "b was last heard to read version 1 alone");
     let order = bench.wall_order().unwrap();
     assert_eq!((order.command, bench.engine.order_target(order.id)), (DeviceCommand::Off, Some(c)));
     // SAFE-2: no longer than the quorum lasts.
@@ -111,21 +111,25 @@ fn safe_4_everybody_reads_back_what_it_keeps_out_after_the_order() {
     bench.b_walls(&[], before);
     bench.wait(200);
     assert!(
-        bench.told().firewall_blocks.contains(c) && bench.told().verified_firewall_blocks.is_empty(),
+        bench.last_heartbeat().firewall_blocks.contains(c)
+            && bench.last_heartbeat().verified_firewall_blocks.is_empty(),
         "ordered is not done"
     );
     assert!(bench.saved.firewall_blocks == [c], "a restart of the agent knows it");
     bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.wait(20);
-    assert!(bench.told().verified_firewall_blocks.contains(c));
+    assert!(bench.last_heartbeat().verified_firewall_blocks.contains(c));
     // b says so, in answer to what was said before the order.
     for _ in 0..10 {
         bench.b_walls(&[c], before - 1_000_000);
         bench.wait(50);
     }
-    assert!(bench.told().isolated.is_empty(), "its wall may have been up for something else, and be gone");
+    assert!(
+        bench.last_heartbeat().isolated.is_empty(),
+        "its wall may have been up for something else, and be gone"
+    );
     bench.live_walled(500, c);
-    assert!(bench.told().isolated.contains(c) && !bench.is_dead(c));
+    assert!(bench.last_heartbeat().isolated.contains(c) && !bench.is_dead(c));
     assert_eq!(bench.acts, [(WorkloadId(0), palisade_core::action::WorkloadAction::Start)]);
 }
 
@@ -140,7 +144,7 @@ fn safe_1_a_wall_does_not_free_a_workload_with_an_address() {
     let mut bench = lost_of(&parsed(&text.replacen(program, parts, 1)));
     bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.live_walled(2_000, c);
-    assert!(bench.told().isolated.contains(c) && !bench.is_dead(c));
+    assert!(bench.last_heartbeat().isolated.contains(c) && !bench.is_dead(c));
     assert_eq!(bench.acts, [], "c may still answer clients");
     let mut word = bench.word(b, bench.now * 1000 + 2, &[b]);
     word.dead = names(&[c]);
@@ -157,11 +161,11 @@ fn a_wall_that_is_gone_is_put_up_again_while_its_life_goes_on() {
     bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.live_walled(1_000, c);
     bench.report(WorkloadReport::Started);
-    assert!(bench.told().isolated.contains(c));
+    assert!(bench.last_heartbeat().isolated.contains(c));
     bench.live_walled(1_100, c);
     bench.wall_reads(DeviceReading::On);
     bench.live_walled(100, c);
-    assert!(!bench.told().verified_firewall_blocks.contains(c), "it is not said to stand");
+    assert!(!bench.last_heartbeat().verified_firewall_blocks.contains(c), "it is not said to stand");
     bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     // The order is of no matter any more: whoever has the proof may act on it.
     bench.live_walled(1_000, c);
@@ -201,7 +205,10 @@ fn a_new_process_keeps_the_walls_of_the_one_before_and_no_others() {
     let mut kept = Bench::start(cluster(), StateFileContent::Found(Box::new(saved.clone())), BEGIN);
     kept.wall_reads(DeviceReading::Off);
     kept.wait(300);
-    assert!(kept.told().verified_firewall_blocks.contains(c), "nobody is heard who could not read it");
+    assert!(
+        kept.last_heartbeat().verified_firewall_blocks.contains(c),
+        "nobody is heard who could not read it"
+    );
     assert!(kept.orders.iter().all(|order| order.command != DeviceCommand::On));
     saved.firewall_blocks = Vec::new();
     let mut other = Bench::start(cluster(), StateFileContent::Found(Box::new(saved)), BEGIN);
@@ -230,7 +237,7 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     say(&mut bench, true, &[c], &[b, c]);
     bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     say(&mut bench, true, &[c], &[b, c]);
-    assert!(bench.told().verified_firewall_blocks.contains(c) && !bench.engine.admitted());
+    assert!(bench.last_heartbeat().verified_firewall_blocks.contains(c) && !bench.engine.admitted());
     // The coordinator is lost, or restarts, or has somebody to talk to who reads less: none of that is a word about c.
     bench.wait(5_000);
     say(&mut bench, false, &[], &[b]);
@@ -246,7 +253,7 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     next.wall_reads(DeviceReading::Off);
     next.wait(2_000);
     assert!(
-        next.told().verified_firewall_blocks.contains(c)
+        next.last_heartbeat().verified_firewall_blocks.contains(c)
             && next.orders.iter().all(|order| order.command != DeviceCommand::On)
     );
     say(&mut bench, true, &[], &[b]);
@@ -254,7 +261,7 @@ fn a_host_that_is_not_taken_in_yet_follows_the_coordinator_alone() {
     bench.answer(&order, DeviceResponse::Reading(DeviceReading::Off));
     bench.wall_done(DeviceCommand::On, DeviceReading::On);
     say(&mut bench, true, &[], &[b]);
-    assert!(bench.told().firewall_blocks.is_empty());
+    assert!(bench.last_heartbeat().firewall_blocks.is_empty());
 }
 
 /// SAFE-4: whoever reads another configuration keeps out other addresses.
@@ -272,9 +279,9 @@ fn safe_4_a_peer_with_another_configuration_keeps_out_somebody_else() {
         word.config_digest = [9; 8];
         bench.hear(word);
     }
-    assert!(bench.told().isolated.is_empty());
+    assert!(bench.last_heartbeat().isolated.is_empty());
     bench.live_walled(2_000, c);
-    assert!(bench.told().isolated.contains(c));
+    assert!(bench.last_heartbeat().isolated.contains(c));
 }
 
 /// A wall outlasts the fence that it was for: a life that everybody takes for a member again ends, and its next one is let through.
@@ -311,7 +318,7 @@ fn shadow_mode_puts_nothing_up_and_lets_go() {
     bench.wall_reads(DeviceReading::On);
     bench.live(3_000, &[b]);
     assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::Off), "flushed, and left so");
-    assert!(bench.told().isolated.is_empty() && bench.offs().is_empty());
+    assert!(bench.last_heartbeat().isolated.is_empty() && bench.offs().is_empty());
     let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
     word.dead = names(&[c]);
     bench.hear(word);
@@ -341,7 +348,7 @@ fn a_firewall_that_will_not_is_asked_ever_less_often() {
         bench.live_walled(100, c);
     }
     assert!((4..=8).contains(&offs), "{offs} within a minute");
-    assert!(bench.told().isolated.is_empty());
+    assert!(bench.last_heartbeat().isolated.is_empty());
 }
 
 /// A firewall that does not do what it is told proves nothing, and says so.
@@ -354,11 +361,14 @@ fn a_wall_that_cannot_be_put_up_is_an_alarm_and_no_proof() {
     bench.engine.handle_device_answer(order.id, Err(failed), Time(bench.now));
     bench.live_walled(500, c);
     assert!(bench.has_alarm("this host cannot change its firewall rules for c: refused: exit status 127"));
-    assert!(bench.told().isolated.is_empty() && !bench.told().verified_firewall_blocks.contains(c));
+    assert!(
+        bench.last_heartbeat().isolated.is_empty()
+            && !bench.last_heartbeat().verified_firewall_blocks.contains(c)
+    );
     bench.live_walled(1_000, c);
     bench.wall_reads(DeviceReading::On);
     bench.wall_done(DeviceCommand::Off, DeviceReading::Off);
     bench.live_walled(500, c);
     assert!(!bench.has_alarm("firewall rules"));
-    assert!(bench.told().isolated.contains(c));
+    assert!(bench.last_heartbeat().isolated.contains(c));
 }

@@ -121,15 +121,15 @@ fn failures_are_counted_within_a_window_and_forgotten_after_it_or_when_an_operat
         bench.report(WorkloadReport::StartFailed("its storage is away".to_owned()));
         bench.live(500, &[b, c]);
     }
-    assert!(bench.told().refused_workloads.contains(W) && bench.has_alarm("failed 3 times"));
+    assert!(bench.last_heartbeat().refused_workloads.contains(W) && bench.has_alarm("failed 3 times"));
     // Mended: it was never stopped, and is to be tried again wherever it has failed.
-    let version = bench.told().desired_workloads.version;
+    let version = bench.last_heartbeat().desired_workloads.version;
     let (reason, by) = ("mended".to_owned(), "root".to_owned());
     let start = OrderRequest::SetDesiredState { workload: W, should_run: true, reason, ordered_by: by };
     assert!(bench.engine.handle_request(start, Time(bench.now)).is_ok());
     bench.live(500, &[b, c]);
-    assert!(!bench.told().refused_workloads.contains(W) && !bench.has_alarm("failed 3 times"));
-    assert!(bench.told().desired_workloads.version > version, "the others hear of it");
+    assert!(!bench.last_heartbeat().refused_workloads.contains(W) && !bench.has_alarm("failed 3 times"));
+    assert!(bench.last_heartbeat().desired_workloads.version > version, "the others hear of it");
 }
 
 /// A start that waits for another workload waits until that one runs, here or elsewhere: a claim serves nobody.
@@ -142,13 +142,13 @@ fn a_workload_starts_once_those_before_it_run() {
     bench.live(30_000, &[b, c]);
     assert_eq!(bench.acts, [(W, WorkloadAction::Start)]);
     assert!(
-        bench.told().busy_workloads.contains(W) && !bench.told().is_running(W),
+        bench.last_heartbeat().busy_workloads.contains(W) && !bench.last_heartbeat().is_running(W),
         "the others wait as well"
     );
     assert!(!bench.has_alarm("late"), "a start may take its time");
     bench.report(WorkloadReport::Started);
     bench.live(500, &[b, c]);
-    assert!(bench.told().is_running(W));
+    assert!(bench.last_heartbeat().is_running(W));
     assert_eq!(bench.acts[1..], [(late, WorkloadAction::Start)]);
 
     // Nor is it claimed while b starts it.
@@ -191,14 +191,18 @@ fn a_workload_whose_state_cannot_be_told_is_not_started_here() {
         "its status program /srv/w cannot be run".to_owned(),
     )));
     bench.live(3_000, &[b, c]);
-    assert!(bench.told().refused_workloads.contains(W) && bench.acts.is_empty());
+    assert!(bench.last_heartbeat().refused_workloads.contains(W) && bench.acts.is_empty());
     assert!(
         bench.has_alarm("the state of workload w0 on a is unknown: its status program /srv/w cannot be run")
     );
-    assert_eq!(bench.told().placements.first().map(|place| place.target), Some(b), "b may run it as well");
+    assert_eq!(
+        bench.last_heartbeat().placements.first().map(|place| place.target),
+        Some(b),
+        "b may run it as well"
+    );
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     bench.live(500, &[b, c]);
-    assert!(!bench.told().refused_workloads.contains(W) && !bench.has_alarm("is unknown"));
+    assert!(!bench.last_heartbeat().refused_workloads.contains(W) && !bench.has_alarm("is unknown"));
 }
 
 /// SAFE-1: of too many alarms the last ones are dropped, and none that keeps a workload from starting.
@@ -222,7 +226,7 @@ fn safe_1_a_state_that_is_unknown_counts_however_many_alarms_there_are() {
     }
     bench.drain();
     bench.live(3_000, &[b, c]);
-    assert!(bench.told().refused_workloads.contains(WorkloadId(255)));
+    assert!(bench.last_heartbeat().refused_workloads.contains(WorkloadId(255)));
     assert_eq!(bench.acts, [(W, WorkloadAction::Kill)]);
 }
 
@@ -270,10 +274,10 @@ fn a_workload_can_be_stopped_while_it_starts() {
         }
         bench.live(500, &[b, c]);
         assert_eq!(bench.acts[1..], [(W, WorkloadAction::Stop)]);
-        assert!(bench.told().busy_workloads.contains(W), "SAFE-1: it may still run");
+        assert!(bench.last_heartbeat().busy_workloads.contains(W), "SAFE-1: it may still run");
         bench.report(WorkloadReport::Stopped);
         bench.live(500, &[b, c]);
-        assert!(!bench.told().busy_workloads.contains(W) && bench.acts.len() == 2);
+        assert!(!bench.last_heartbeat().busy_workloads.contains(W) && bench.acts.len() == 2);
     }
 }
 
