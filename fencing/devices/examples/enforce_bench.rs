@@ -23,7 +23,7 @@ use enforcing::points::{self, ADM, B, checking, tgtd};
 use enforcing::{Lab, run};
 use palisade_devices::ssh::{BlockDriver, HostBlocker};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
-use side_by_side::tell;
+use side_by_side::print_times;
 
 const RUNS: usize = 10;
 
@@ -69,8 +69,8 @@ async fn compare<P: HostBlocker>(
         theirs.push(started.elapsed());
         by_hand(lab, undo);
     }
-    tell(&format!("palisade, kind {kind}"), ours);
-    tell(&format!("{kind} by hand"), theirs);
+    print_times(&format!("palisade, kind {kind}"), ours);
+    print_times(&format!("{kind} by hand"), theirs);
 }
 
 #[tokio::main(flavor = "current_thread")]

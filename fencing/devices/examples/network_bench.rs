@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use haproxy_peers::HOST_B;
 use palisade_devices::FenceDriver;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
-use side_by_side::tell;
+use side_by_side::print_times;
 use switch_peers::AGENT;
 use tempfile::TempDir;
 
@@ -62,8 +62,8 @@ async fn compare(runs: usize, mut device: impl FenceDriver, names: [&str; 2], by
         tool.push(started.elapsed());
         ours(&mut device, DeviceCommand::On).await;
     }
-    tell(names[0], driver);
-    tell(names[1], tool);
+    print_times(names[0], driver);
+    print_times(names[1], tool);
 }
 
 /// Off the run loop: its peers may live on it.

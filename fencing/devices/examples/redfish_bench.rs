@@ -23,7 +23,7 @@ use palisade_devices::FenceDriver as _;
 use palisade_devices::redfish::RedfishDriver;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use redfish_peers::{Sushy, UUID, device};
-use side_by_side::tell;
+use side_by_side::print_times;
 
 const RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -69,7 +69,7 @@ async fn main() {
         assert_eq!(fence_redfish(sushy.address.port()).await, Some(0));
         theirs.push(started.elapsed());
     }
-    tell("palisade, warm", warm);
-    tell("palisade, cold", cold);
-    tell("fence_redfish -o status", theirs);
+    print_times("palisade, warm", warm);
+    print_times("palisade, cold", cold);
+    print_times("fence_redfish -o status", theirs);
 }
