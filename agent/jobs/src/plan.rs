@@ -2,7 +2,7 @@
 //!
 //! `begin_run` writes the note `plan-NAME`, and the job of the same name (`runner`) works through it with `step`. While a plan waits, no process
 //! runs: `operator_answer` changes the note, and the job starts again. `preflight` looks whether a plan could run.
-//! `rules` has the decisions by which no step runs twice. `point` reads the time to which a plan restores.
+//! `rules` has the decisions by which no step runs twice.
 //! `saved_steps` has the steps with which a run has begun, and `ending` sees to it that a stopped run leaves no process.
 //! `power_off` shuts this host down, and `ups` reads whether it has to. `update` has the steps that update a host.
 
