@@ -112,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    /// The kinds of the obstacles before the drain, after it, and after the update.
+    /// The initials of the obstacles' kinds before the drain, after it, and after the update.
     fn kinds(change: fn(&mut Status)) -> [String; 3] {
         let cluster = crate::backup::testing::cluster(
             "[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\nsystemd = \"db.service\"",
@@ -151,16 +151,16 @@ mod tests {
     #[test]
     fn an_update_waits_for_work_and_stops_at_a_fault() {
         assert_eq!(kinds(|_| {}), ["", "", ""]);
-        assert_eq!(kinds(|status| status.hosts[0].drained = true), ["L", "", ""]);
-        assert_eq!(kinds(|status| status.host = "b".to_owned()), ["F", "F", ""]);
+        assert_eq!(kinds(|status| status.hosts[0].drained = true), ["N", "", ""]);
+        assert_eq!(kinds(|status| status.host = "b".to_owned()), ["T", "T", ""]);
         assert_eq!(
             kinds(|status| status.workloads[0].last_failure = Some("it ended".to_owned())),
-            ["L", "L", ""]
+            ["N", "N", ""]
         );
         assert_eq!(
             kinds(|status| status.workloads[0].check =
                 Some(CheckStatus { state: CheckState::Waiting, last_failure: None })),
-            ["F", "F", ""]
+            ["T", "T", ""]
         );
         assert_eq!(
             kinds(|status| status.workloads[0].refusals = Some(vec![StartRefusal::Drained])),
@@ -169,14 +169,14 @@ mod tests {
         assert_eq!(
             kinds(|status| status.workloads[0].refusals =
                 Some(vec![StartRefusal::Drained, StartRefusal::MissingPrerequisite])),
-            ["", "", "F"]
+            ["", "", "T"]
         );
-        assert_eq!(kinds(|status| copy(status).is_in_sync = false), ["", "", "W"]);
+        assert_eq!(kinds(|status| copy(status).is_in_sync = false), ["", "", "O"]);
         assert_eq!(kinds(|status| copy(status).is_in_sync = true), ["", "", ""]);
         assert_eq!(kinds(|status| copy(status).data_age_ms = Some(900)), ["", "", ""]);
         assert_eq!(
             kinds(|status| copy(status).takeover_obstacle = Some("no library".to_owned())),
-            ["", "", "F"]
+            ["", "", "T"]
         );
     }
 }
