@@ -75,7 +75,7 @@ impl Forecast {
         findings
     }
 
-    /// The reasons for a "no", a sentence each. Empty if the prediction [holds](Self::is_met).
+    /// The reasons for a "no", a sentence each. Empty if the forecast [is safe](Self::is_safe).
     #[must_use]
     pub fn objections(&self) -> Vec<String> {
         let mut told: Vec<String> = self.quorum_objection().into_iter().collect();
