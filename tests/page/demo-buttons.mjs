@@ -57,6 +57,7 @@ async function goesHome() {
   await answers();
 }
 
+// Some orders have two buttons: one on the page of their subject, and one that names the subject, beside the problem that the order solves.
 const acts = {
   async "drills the crash of each workload"() {
     for (const workload of ["web", "shop"]) {
@@ -80,13 +81,13 @@ const acts = {
       await answers();
       await press(path, `Fail back ${workload} to a`);
       assert.equal(await hostOf(workload), "a");
-      for (const words of ["Stop", "Start"]) await press(path, words);
+      for (const words of ["Stop", "Start", "Stop", `Start ${workload}`]) await press(path, words);
       await goesHome();
     }
   },
 
   async "unmanages the web service"() {
-    for (const words of ["Unmanage", "Manage again"]) await press("workloads/web", words);
+    for (const words of ["Unmanage", "Manage again", "Unmanage", "Manage web again"]) await press("workloads/web", words);
     await answers();
   },
 
@@ -104,7 +105,13 @@ const acts = {
   },
 
   async "drains a host, and maintains it"() {
-    for (const [begin, end] of [["Drain", "Undrain"], ["Begin maintenance", "End maintenance"]]) {
+    const pairs = [
+      ["Drain", "Undrain"],
+      ["Drain", "Undrain a"],
+      ["Begin maintenance", "End maintenance"],
+      ["Begin maintenance", "End maintenance of a"],
+    ];
+    for (const [begin, end] of pairs) {
       await press("hosts/a", begin);
       assert.notEqual(await hostOf("web"), "a");
       await press("hosts/a", end);
@@ -116,10 +123,12 @@ const acts = {
     await press("hosts/a", "Fence");
     await goesHome();
     // A fenced host is powered on again by itself, but one that was off already is not.
-    await type("power-off a");
-    await waitFor('.hosts[0].state == "dead"');
-    await press("hosts/a", "Unfence");
-    await goesHome();
+    for (const words of ["Unfence", "Unfence a"]) {
+      await type("power-off a");
+      await waitFor('.hosts[0].state == "dead"');
+      await press("hosts/a", words);
+      await goesHome();
+    }
   },
 
   async "drills a host"() {
