@@ -10,7 +10,9 @@ const { address, errors, shown, shows, visitor } = await import("./helpers.mjs")
 const page = await visitor({}, link);
 page.context().setDefaultTimeout(LIMIT_MS);
 
-const offered = new Set();
+// The link of each button, by its label. An alarm offers the same link as the page of its subject, under another label.
+const offered = new Map();
+const followed = new Set();
 // tests/page/demo.mjs presses this one after it has pulled a cord.
 const pressed = new Set(["Confirm that X is off…"]);
 const kindOf = (words) => words.replace(/\b([abc]|web|shop)\b/g, "X");
@@ -20,7 +22,9 @@ async function open(path, words) {
   await page.goto(`${address}${path}`);
   const button = page.locator(`.offers a:text-is('${words}')`).first();
   await button.waitFor();
-  for (const text of await page.locator(".offers a").allTextContents()) offered.add(kindOf(text));
+  const links = await page.locator(".offers a").evaluateAll((all) => all.map((link) => [link.textContent, link.href]));
+  for (const [text, href] of links) offered.set(kindOf(text), kindOf(href));
+  followed.add(kindOf(await button.evaluate((link) => link.href)));
   await button.click();
   await shows(page, "h1", /\?$/);
   // The page offers no form for a drill while the cluster still recovers from the previous act.
@@ -57,7 +61,6 @@ async function goesHome() {
   await answers();
 }
 
-// Some orders have two buttons: one on the page of their subject, and one that names the subject, beside the problem that the order solves.
 const acts = {
   async "drills the crash of each workload"() {
     for (const workload of ["web", "shop"]) {
@@ -81,13 +84,13 @@ const acts = {
       await answers();
       await press(path, `Fail back ${workload} to a`);
       assert.equal(await hostOf(workload), "a");
-      for (const words of ["Stop", "Start", "Stop", `Start ${workload}`]) await press(path, words);
+      for (const words of ["Stop", "Start"]) await press(path, words);
       await goesHome();
     }
   },
 
   async "unmanages the web service"() {
-    for (const words of ["Unmanage", "Manage again", "Unmanage", "Manage web again"]) await press("workloads/web", words);
+    for (const words of ["Unmanage", "Manage again"]) await press("workloads/web", words);
     await answers();
   },
 
@@ -105,13 +108,7 @@ const acts = {
   },
 
   async "drains a host, and maintains it"() {
-    const pairs = [
-      ["Drain", "Undrain"],
-      ["Drain", "Undrain a"],
-      ["Begin maintenance", "End maintenance"],
-      ["Begin maintenance", "End maintenance of a"],
-    ];
-    for (const [begin, end] of pairs) {
+    for (const [begin, end] of [["Drain", "Undrain"], ["Begin maintenance", "End maintenance"]]) {
       await press("hosts/a", begin);
       assert.notEqual(await hostOf("web"), "a");
       await press("hosts/a", end);
@@ -123,12 +120,10 @@ const acts = {
     await press("hosts/a", "Fence");
     await goesHome();
     // A fenced host is powered on again by itself, but one that was off already is not.
-    for (const words of ["Unfence", "Unfence a"]) {
-      await type("power-off a");
-      await waitFor('.hosts[0].state == "dead"');
-      await press("hosts/a", words);
-      await goesHome();
-    }
+    await type("power-off a");
+    await waitFor('.hosts[0].state == "dead"');
+    await press("hosts/a", "Unfence");
+    await goesHome();
   },
 
   async "drills a host"() {
@@ -153,7 +148,7 @@ const acts = {
     await page.goto(`${address}workloads/shop`);
     await shows(page, ".offers", "Stop");
     assert.doesNotMatch(await page.textContent(".offers"), /Unmanage/);
-    assert.deepEqual([...offered].filter((words) => !pressed.has(words)), []);
+    assert.deepEqual([...offered].filter(([words, href]) => !pressed.has(words) && !followed.has(href)), []);
     terminal.stdin.write("exit\n");
     assert.deepEqual(await once(terminal, "exit"), [0, null]);
   },
