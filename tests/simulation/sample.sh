@@ -9,7 +9,7 @@ seeds() {
 case $1 in
     all) options=$(seeds 20000) ;;
     harmless) options="$(seeds 300) --plot $1" ;;
-    sites | large-sites | guests) options="$(seeds 5000) --plot $1" ;;
+    sites | large-sites | guests | lost-storage) options="$(seeds 5000) --plot $1" ;;
     single | forecast) options="$(seeds 100000) --plot $1" ;;
     disks | power-dip | silent-standby) options="$(seeds 20000) --plot $1" ;;
     # 100,000 seeds of these take over an hour of processor time, so each has four pieces.

@@ -16,10 +16,18 @@ pub fn find(cluster: &Cluster, me: HostId) -> UnprotectedGuestsReading {
     let own = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me));
     let protected: Vec<&str> =
         own.flat_map(|workload| workload.guests()).map(|guest| guest.domain.as_str()).collect();
-    running(Path::new(STATUS_FOLDER), &protected).map_or_else(
+    running_except(&protected).map_or_else(
         |error| UnprotectedGuestsReading::Unreadable(error.to_string()),
         UnprotectedGuestsReading::Running,
     )
+}
+
+/// The guests that run on this host, except those with these settings `domain`.
+///
+/// # Errors
+/// libvirt's files cannot be read.
+pub fn running_except(protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {
+    running(Path::new(STATUS_FOLDER), protected)
 }
 
 fn running(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {

@@ -176,6 +176,7 @@ impl Cluster {
                 quarantine_window: Duration(0),
                 powers_on_after_outage: false,
                 power_devices_site_local: false,
+                storage_timeout: None,
             },
             hosts: Vec::new(),
             sites: Vec::new(),

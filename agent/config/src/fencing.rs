@@ -3,9 +3,14 @@
 use palisade_proto::Duration;
 use serde::Deserialize;
 
-use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText};
+use crate::config_reader::{ConfigReader, SpannedNumber, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::{Setting, SettingsTable};
+
+/// Longer than a change of paths, the restart of a switch and the lease of NFS 4, which all pass without help.
+const DEFAULT_STORAGE_TIMEOUT: Duration = Duration::secs(180);
+/// The other hosts need this long to notice that they have lost the storage too.
+const MIN_STORAGE_TIMEOUT: Duration = Duration::secs(20);
 
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
         "[fencing]",
@@ -28,6 +33,8 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
                 .with_description("a host that is fenced this many times within `quarantine_window` stays off until you run `palisade unfence`. 0 disables this limit"),
             Setting::new("quarantine_window", "time", "1h", "\"1h\"")
                 .with_description("the period in which fences are counted for `quarantine_after`"),
+            Setting::new("storage_timeout", "time of at least 20s, or never", "3min", "\"never\"")
+                .with_description("how long a virtual machine may be without its disks, while another host can read them, before it fails over. If the storage hangs, the failover needs a fence of the host"),
         ],
     );
 
@@ -52,6 +59,8 @@ pub struct FencingSettings {
     pub powers_on_after_outage: bool,
     /// Whether the devices that switch the power of a host can be reached only from its own site.
     pub power_devices_site_local: bool,
+    /// How long a guest may be without its disks before it fails over. `None`: it never fails over for this reason.
+    pub storage_timeout: Option<Duration>,
 }
 
 /// Whether fences are ordered.
@@ -85,6 +94,7 @@ pub(crate) struct RawFencing {
     pub(crate) power_from: Option<SpannedText>,
     quarantine_after: Option<SpannedNumber>,
     quarantine_window: Option<SpannedText>,
+    storage_timeout: Option<SpannedText>,
 }
 
 impl ConfigReader<'_> {
@@ -137,6 +147,22 @@ impl ConfigReader<'_> {
             quarantine_window,
             powers_on_after_outage: ends_power_failure,
             power_devices_site_local: power_from_own_site,
+            storage_timeout: self.read_storage_timeout(raw.storage_timeout.as_ref())?,
         })
+    }
+
+    fn read_storage_timeout(&self, text: Option<&SpannedText>) -> Result<Option<Duration>, ConfigError> {
+        let Some(text) = text else { return Ok(Some(DEFAULT_STORAGE_TIMEOUT)) };
+        if text.get_ref().trim().eq_ignore_ascii_case("never") {
+            return Ok(None);
+        }
+        match self.read_duration(text) {
+            Ok(timeout) if timeout >= MIN_STORAGE_TIMEOUT => Ok(Some(timeout)),
+            Ok(_) | Err(_) => Err(self.error(
+                text.span(),
+                format!("`{}` is not a valid `storage_timeout`", printable(text.get_ref())),
+                format!("write a time of at least {MIN_STORAGE_TIMEOUT}, such as \"3min\", or \"never\""),
+            )),
+        }
     }
 }

@@ -15,7 +15,7 @@ const HARMLESS: &str = "address addresses affinity after_off after_power_failure
     ocf on on_failure on_quorum_loss order_deadline other_site passwords path paths podman port postgres power_down_within power_from power_timeout \
     preferred_site priv_protocol privilege process profile project proof proofs prove provider push_by qmp quarantine_window reads_from reboot recovery \
     rejoin_hold repeat replication replication_address repository resource restart_hold restore runtime serial server server_address site slow \
-    smtp socket spool ssh start_after start_timeout stop_timeout storage suspect system systemd target tcp timeout tls_name to two_operators \
+    smtp socket spool ssh start_after start_timeout stop_timeout storage storage_timeout suspect system systemd target tcp timeout tls_name to two_operators \
     undrain unit ups uri user username uuid within workload xml";
 /// Of these, only the server is harmless.
 const URLS: [&str; 4] = ["url", "http", "proxy", "web_url"];

@@ -33,8 +33,6 @@ pub struct GuestReading {
     /// Why this host could not start the guest, with the way out.
     #[serde(rename = "obstacle")]
     pub start_obstacle: Option<String>,
-    /// Whether this host lacks a disk or the state of the guest. That counts only if QEMU has paused the guest, which keeps its files open.
-    pub has_lost_storage: bool,
     /// How the running guest differs from its file `xml`.
     #[serde(rename = "differs")]
     pub difference_from_xml: Option<String>,
@@ -64,7 +62,7 @@ pub struct StorageFault {
     pub reason: String,
     /// What that means for the guest.
     pub impact: StorageFaultImpact,
-    /// A running guest that Palisade does not protect, and that a reboot of this host would end.
+    /// An unprotected guest whose disks still work, and that a fence of this host would end. Ignored guests do not count.
     #[serde(rename = "bystander")]
     pub unprotected_guest: Option<String>,
 }
@@ -78,7 +76,7 @@ pub enum StorageFaultImpact {
     /// The guest could not start on this host. If it runs here, its disks work.
     #[serde(rename = "NoStart")]
     PreventsStart,
-    /// The guest runs here without a disk, but the storage may still be changing to another path.
+    /// The guest runs here without a disk, but the other hosts cannot tell yet whether they could read that disk.
     #[serde(rename = "Stalls")]
     IoStalled,
     /// The guest runs here without a disk, and its writes end with its process.

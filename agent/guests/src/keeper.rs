@@ -3,6 +3,7 @@
 //! A guest has a thread while there is work for it, so a storage that hangs holds up only its own guests. A second one saves its UEFI
 //! variables and its TPM, which must not wait while the first one asks libvirt. The program ends with the agent's end of its input.
 
+mod bystanders;
 mod cluster;
 mod connections;
 mod guest;
@@ -21,9 +22,8 @@ use cluster::ClusterGuestView;
 use guest::{GuestThread, GuestThreadMessage};
 use palisade_client::guests::{GuestKeeperCommand, GuestKeeperMessage, GuestSpec, is_waiting_in_migration};
 use palisade_core::guest::{GuestReading, StorageFaultImpact};
-use palisade_libvirt::STATUS_FOLDER;
 use palisade_os::sync::lock;
-use palisade_os::{file, wait};
+use palisade_os::wait;
 use pending_writes::PendingWrites;
 use watches::FileWatches;
 
@@ -52,6 +52,8 @@ struct GuestKeeper {
     memory: Mutex<Option<u64>>,
     /// When a guest was last prepared for its start.
     last_start: Mutex<Option<Instant>>,
+    /// An unprotected guest that still has its disks while a protected one has lost them.
+    working_bystander: Mutex<Option<String>>,
 }
 
 /// One guest. Its threads end when this is dropped.
@@ -68,6 +70,8 @@ struct KeptGuest {
     /// The last result of its thread, and what the agent has heard.
     reading: Option<GuestReading>,
     told: Option<GuestReading>,
+    /// Its thread has found that this host lacks one of its disks, or its state.
+    lacks_storage: bool,
     /// A thread follows the writes that have not reached its storage.
     is_unwritten: bool,
     /// Whether this host has run the guest last.
@@ -119,6 +123,7 @@ pub fn run() -> Result<(), String> {
         watches: FileWatches::new()?,
         memory: Mutex::default(),
         last_start: Mutex::default(),
+        working_bystander: Mutex::default(),
     });
     let [watching, polling, asking] = [(); 3].map(|()| Arc::clone(&keeper));
     spawn("files", move || watching.watches.forward_events(|domain| watching.wake(domain)));
@@ -184,6 +189,7 @@ impl GuestKeeper {
                 busy_since: None,
                 reading: None,
                 told: None,
+                lacks_storage: false,
                 is_unwritten: false,
                 holds_claim: false,
             };
@@ -199,6 +205,7 @@ impl GuestKeeper {
         if round.is_multiple_of(count / MEASURED_AT_ONCE + 1) {
             self.measure_memory(|domain| lock(&self.guests).contains_key(domain));
         }
+        self.check_bystanders();
         let (readers, mut changed) = self.host.disks.schedule_readings();
         for keeper in std::iter::repeat_n(self, readers).map(Arc::clone) {
             spawn("disks", move || {
@@ -216,7 +223,7 @@ impl GuestKeeper {
                 let reading = kept.reading.get_or_insert_default();
                 reading.start_obstacle =
                     Some(format!("its storage, or libvirt, has not answered for {} s", HANGS.as_secs()));
-                reading.has_lost_storage = true;
+                kept.lacks_storage = true;
                 changed.push(domain.clone());
             }
         }
@@ -252,7 +259,8 @@ impl GuestKeeper {
     /// Tells the agent the reading of a guest with the faults of its disks, if that has changed.
     fn publish_reading(self: &Arc<Self>, domain: &str) {
         let mut all = lock(&self.guests);
-        let Some(mut reading) = all.get(domain).and_then(|kept| kept.reading.clone()) else { return };
+        let Some(KeptGuest { reading: Some(reading), lacks_storage, .. }) = all.get(domain) else { return };
+        let mut reading = reading.clone();
         let answers = self.host.disks.guest_readings(domain);
         let most = |place: &StorageLocation, answer: &StorageReading| match place {
             // The server may only refuse a further connection.
@@ -269,25 +277,21 @@ impl GuestKeeper {
         };
         storage::add_worst_fault(
             &mut reading,
+            *lacks_storage,
             domain,
             &answers,
             || libvirt::running_definition(domain),
             most,
         );
         if let Some(fault) = &mut reading.storage_fault {
-            // Without that folder, no guest runs.
-            let files = file::list_names(STATUS_FOLDER.as_ref()).unwrap_or_default();
-            let mut running = files.iter().filter_map(|file| file.strip_suffix(".xml"));
-            fault.unprotected_guest = running
-                .find(|name| *name != palisade_libvirt::trial_start::DOMAIN_NAME && !all.contains_key(*name))
-                .map(str::to_owned);
+            fault.unprotected_guest.clone_from(&lock(&self.working_bystander));
         }
         let Some(kept) = all.get_mut(domain) else { return };
         let has_returned = kept.told.as_ref().is_some_and(|told| told.storage_fault.is_some())
             && answers.iter().all(|(_, answer)| answer.fault().is_none());
-        if has_returned && reading.has_lost_storage {
+        if has_returned && kept.lacks_storage {
             // The guest's thread has not looked since. Its obstacle would raise an alarm of its own for a moment.
-            (reading.start_obstacle, reading.has_lost_storage) = (None, false);
+            reading.start_obstacle = None;
         }
         if has_lost_disk(&reading) && !kept.is_unwritten {
             self.follow_writes(

@@ -95,6 +95,11 @@ pub(crate) fn is_active(name: &str) -> bool {
 
 /// The guest as it runs, without a question to libvirt, which may hang on the guest's storage.
 pub(crate) fn running_definition(name: &str) -> Option<GuestDefinition> {
+    running_definition_by_name(name)
+}
+
+/// The same for a guest that has this name in libvirt now.
+pub(crate) fn running_definition_by_name(name: &str) -> Option<GuestDefinition> {
     GuestDefinition::from_status_xml(&fs::read_to_string(running_file(name)).ok()?)
 }
 

@@ -218,8 +218,8 @@ impl GuestHost {
     }
 
     /// Lets the disks of a running guest be read before its state is, whose storage may hang.
-    pub(crate) fn watch_running_disks(&self, domain: &str) {
-        let disks = crate::libvirt::running_definition(domain).into_iter().flat_map(|guest| guest.disks);
+    pub(crate) fn watch_running_disks(&self, domain: &str, running: Option<GuestDefinition>) {
+        let disks = running.into_iter().flat_map(|guest| guest.disks);
         let used = disks.filter(|disk| disk.is_writable).filter_map(|disk| {
             let place = match &disk.source {
                 DiskSource::File(path) | DiskSource::Device(path) => StorageLocation::Path(path.clone()),
@@ -235,7 +235,7 @@ impl GuestHost {
                 is_created_by_hook: comes_later,
             })
         });
-        self.disks.watch(domain, |_| false, used.collect());
+        self.disks.watch(domain, |old| old.disk.is_some(), used.collect());
     }
 
     /// Reads the images and devices that a guest writes to now. Returns why one of them cannot be read.

@@ -156,6 +156,12 @@ fn seeds_with_generations_and_silent_standbys_lose_nothing() {
     passes(sim::Plot::SilentStandby, 0..15);
 }
 
+/// PROTOCOL, "Lost storage", with SAFE-1 and SAFE-8.
+#[test]
+fn safe_8_lost_storage_never_costs_the_quorum_or_exceeds_the_budget() {
+    passes(sim::Plot::LostStorage, 0..12);
+}
+
 /// PROTOCOL, "Sites", with SAFE-2, SAFE-8 and SAFE-11: all invariants with two sites, and each story a few times.
 #[test]
 fn seeds_with_sites_pass() {

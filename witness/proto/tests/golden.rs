@@ -158,6 +158,12 @@ fn heartbeats() {
     let mut standby = owed.clone();
     standby.replica_notices[0].is_disk_unread = true;
     standby.replica_notices[0].standby_timeout = Some(Duration::secs(30));
+    let notice = palisade_proto::message::StorageLossNotice {
+        requests_fence: true,
+        consent_mask: 0b10,
+        reboot_order_mask: 0b100,
+    };
+    let storage_loss = Heartbeat { storage_loss: notice, ..heartbeat() };
     for (heartbeat, text) in [
         (heartbeat(), include_str!("golden/heartbeat.hex")),
         (left, include_str!("golden/heartbeat-left.hex")),
@@ -175,6 +181,7 @@ fn heartbeats() {
         (unmanaged, include_str!("golden/heartbeat-unmanaged.hex")),
         (owed, include_str!("golden/heartbeat-owed.hex")),
         (standby, include_str!("golden/heartbeat-standby.hex")),
+        (storage_loss, include_str!("golden/heartbeat-storage-loss.hex")),
     ] {
         let mut out = [0; MAX_DATAGRAM];
         let len = encode_heartbeat(&heartbeat, &mut out).unwrap();

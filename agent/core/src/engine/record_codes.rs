@@ -56,6 +56,11 @@ impl Engine {
                 "the host has been unreachable since this agent started".to_owned(),
                 FenceReason::NeverReached,
             ),
+            Some(_) if self.requests_storage_fence(who) => {
+                let why =
+                    "the host has lost the storage of its guests, and another host can read it".to_owned();
+                (why, FenceReason::LostStorage)
+            }
             Some(accepted) if self.recent_heartbeat_of(who).is_none() => {
                 let silent_ms = self.now.since(accepted.received_at).0;
                 (format!("unreachable for {silent_ms} ms"), FenceReason::Unreachable { silent_ms })

@@ -31,6 +31,10 @@ pub enum FenceReason {
     /// It can be reached, but not from every member.
     #[serde(rename = "not_linked")]
     PartlyConnected,
+    /// Its guests hang on a storage that another host can read.
+    LostStorage,
+    /// The same, but no fence device can power it off, so it is told to reboot itself.
+    LostStorageWithoutDevice,
     /// An operator ordered it.
     Operator {
         /// Who.

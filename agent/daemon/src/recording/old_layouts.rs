@@ -22,6 +22,8 @@ const GROWN: &[(u32, &str, usize)] = &[
     (30, "ExitState", 3),
     (30, "DeviceAttempt", 12),
     (30, "FencingState", 15),
+    (30, "GuestReading", 8),
+    (30, "Heartbeat", 38),
     (30, "LocalReplica", 25),
     (30, "LostHosts", 12),
     (30, "LocalPowerOff", 7),
@@ -110,6 +112,7 @@ pub(super) const POWER_STATES_LAYOUT: u32 = 30;
 const REMOVED: &[(u32, &str, usize, RemovedType)] = &[
     (POWER_STATES_LAYOUT, "ColdStart", 5, RemovedType::TimeOfEachHost),
     (POWER_STATES_LAYOUT, "FencingState", 11, RemovedType::OffsUnderWay),
+    (30, "GuestReading", 2, RemovedType::Flag),
     (POWER_STATES_LAYOUT, "LostHosts", 1, RemovedType::TimeOfEachHost),
     (POWER_STATES_LAYOUT, "LostHosts", 11, RemovedType::Hosts),
 ];
@@ -117,6 +120,7 @@ const REMOVED: &[(u32, &str, usize, RemovedType)] = &[
 /// postcard does not describe its values, so even skipping one needs its type.
 #[derive(Clone, Copy)]
 enum RemovedType {
+    Flag,
     Hosts,
     TimeOfEachHost,
     OffsUnderWay,
@@ -172,6 +176,7 @@ impl<'de, A: SeqAccess<'de>> OldStruct<A> {
                 continue;
             }
             match removed {
+                RemovedType::Flag => drop(self.inner.next_element::<bool>()?),
                 RemovedType::Hosts => drop(self.inner.next_element::<BTreeSet<HostId>>()?),
                 RemovedType::TimeOfEachHost => drop(self.inner.next_element::<BTreeMap<HostId, Time>>()?),
                 RemovedType::OffsUnderWay => drop(self.inner.next_element::<SavedPowerOffs>()?),

@@ -185,6 +185,7 @@ impl RecordedHost {
             replica_notices: Default::default(),
             notice_ages: Default::default(),
             pending_power_offs: Default::default(),
+            storage_loss: Default::default(),
         }
     }
 

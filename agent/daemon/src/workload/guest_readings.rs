@@ -76,7 +76,6 @@ impl GuestReadings {
         for (_, one) in self.each.values().filter(|(of, _)| *of == id) {
             let one = one.clone()?;
             all.memory_bytes = all.memory_bytes.saturating_add(one.memory_bytes);
-            all.has_lost_storage |= one.has_lost_storage;
             (all.start_obstacle, all.difference_from_xml, all.not_saved_reason) = (
                 all.start_obstacle.or(one.start_obstacle),
                 all.difference_from_xml.or(one.difference_from_xml),

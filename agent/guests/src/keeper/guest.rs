@@ -81,7 +81,10 @@ pub(super) struct GuestThread {
 impl GuestThread {
     pub(super) fn new(keeper: Arc<GuestKeeper>, custody: GuestCustody) -> Self {
         if !custody.guest.gets_disks_later {
-            custody.host.watch_running_disks(&custody.guest.domain);
+            custody.host.watch_running_disks(
+                &custody.guest.domain,
+                libvirt::running_definition(&custody.guest.domain),
+            );
         }
         let now = Instant::now();
         let (saved, seen, saved_files, running, released, prepared, unsaved, tell_at) = Default::default();
@@ -419,6 +422,7 @@ impl GuestThread {
         };
         (reading.not_saved_reason, reading.start_obstacle) =
             if keeps { (trouble, None) } else { (None, trouble) };
+        let mut lacks_storage = false;
         match found.as_ref().map_err(String::clone).and_then(|_| custody.next_definition(state)) {
             // An earlier part may mount the file or the state.
             Err(_)
@@ -436,7 +440,7 @@ impl GuestThread {
                 return;
             }
             Err(why) => {
-                reading.has_lost_storage = custody.uses_libvirt_definition();
+                lacks_storage = custody.uses_libvirt_definition();
                 reading.start_obstacle = Some(why);
             }
             Ok(guest) => {
@@ -446,8 +450,7 @@ impl GuestThread {
                     guest.memory_bytes.max(self.running.as_ref().map_or(0, |running| running.memory_bytes))
                 };
                 let obstacle = custody.host.start_obstacle(&guest, custody.guest.gets_disks_later);
-                reading.has_lost_storage =
-                    obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
+                lacks_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
                 // The host of a running guest saves each change within a moment.
                 let is_at_rest = !is_active
                     && !lock(&self.keeper.cluster_view).active_elsewhere.contains(&custody.guest.workload);
@@ -487,7 +490,11 @@ impl GuestThread {
         self.read_at =
             Instant::now() + if reading.is_disk_locked_elsewhere { RETRY_DELAY } else { interval * rarer };
         self.awaits_lock = reading.is_disk_locked_elsewhere;
-        self.keeper.with_guest(self.name(), |kept| (kept.reading, kept.holds_claim) = (Some(reading), keeps));
+        self.keeper.with_guest(self.name(), |kept| {
+            kept.reading = Some(reading);
+            kept.lacks_storage = lacks_storage;
+            kept.holds_claim = keeps;
+        });
         self.keeper.publish_reading(self.name());
     }
 

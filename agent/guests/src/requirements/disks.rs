@@ -181,9 +181,7 @@ impl DiskMonitor {
         });
         known.due = idle.into_iter().rev().map(|(place, _)| place.clone()).collect();
         let is_held_up = known.entries.values().any(|entry| entry.is_busy && age(entry) >= SLOW);
-        let is_lost = |entry: &&Entry| {
-            matches!(entry.answer(), Some(StorageReading::NoAnswerFor(_) | StorageReading::Failed(_)))
-        };
+        let is_lost = |entry: &&Entry| entry.answer().is_some_and(|answer| answer.is_lost());
         let concerned =
             known.entries.values().filter(is_lost).flat_map(|entry| entry.users.clone()).collect();
         (if is_held_up { known.due.len() } else { known.due.len().min(1) }, concerned)

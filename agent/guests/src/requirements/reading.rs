@@ -114,6 +114,11 @@ impl std::fmt::Display for StorageLocation {
 }
 
 impl StorageReading {
+    /// Whether the storage fails or hangs. A missing file does not count, because a running guest keeps it open.
+    pub(crate) fn is_lost(&self) -> bool {
+        matches!(self, Self::Failed(_) | Self::NoAnswerFor(_))
+    }
+
     /// What is wrong with the disk, to follow its name.
     pub(crate) fn fault(&self) -> Option<String> {
         match self {

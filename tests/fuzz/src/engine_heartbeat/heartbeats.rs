@@ -86,6 +86,7 @@ pub(super) fn mutated_heartbeat(bench: &EngineHarness, bytes: &mut FuzzInput<'_>
         replica_notices: Default::default(),
         notice_ages: Default::default(),
         pending_power_offs: Default::default(),
+        storage_loss: Default::default(),
     };
     for _ in 0..bytes.read_u8() % 8 {
         change(&mut word, bench, bytes);

@@ -67,6 +67,7 @@ impl SimWorld {
             EngineAction::Record { ticket, event } => {
                 self.trace(|| format!("{}: {event}", HOST_NAMES[host]));
                 self.check_common_cause(host, &event);
+                self.check_withdrawal(host, &event);
                 let is_split_brain = matches!(&*event, Record::Alarm(alarm) if alarm.code == Some(record::AlarmCode::SplitBrain));
                 self.lying_bmc.was_reported |=
                     is_split_brain && !self.has_generation_that_others_missed(host);
@@ -198,7 +199,7 @@ impl SimWorld {
             };
             self.machines[host].workload_runs.insert(id, run);
         }
-        let fails = starts && self.machines[host].starts_fail;
+        let fails = starts && (self.machines[host].starts_fail || self.storage.is_lost(host, id));
         self.queue.push(self.now + takes, SimEvent::WorkloadDone { host, boot, id, step, fails });
     }
 
@@ -227,6 +228,9 @@ impl SimWorld {
                     WorkloadReport::Started
                 }
                 RunPhase::Running => return,
+                RunPhase::Stopping | RunPhase::Killing if self.storage.hangs(host, id) => {
+                    WorkloadReport::StopFailed("its storage hangs".to_owned())
+                }
                 _ if run.has_address => run.end_program_only(),
                 RunPhase::Starting | RunPhase::CleaningUp => {
                     machine.workload_runs.remove(&id);

@@ -133,6 +133,10 @@ pub(super) enum SimEvent {
     PollDisk {
         host: usize,
     },
+    ReadGuestStorage {
+        host: usize,
+        process: u64,
+    },
     SampleProbes {
         host: usize,
         process: u64,
@@ -166,6 +170,7 @@ impl SimEvent {
             | Self::StartAgent { host, .. }
             | Self::PollWorkloads { host, .. }
             | Self::PollDisk { host }
+            | Self::ReadGuestStorage { host, .. }
             | Self::SampleProbes { host, .. } => Some(*host),
             Self::WitnessRequest(_)
             | Self::BmcExecutes { .. }

@@ -161,6 +161,7 @@ impl SimWorld {
             self.machines[host].has_power
                 && !self.machines[host].is_frozen
                 && self.machines[host].is_isolation_path_open
+                && !self.storage.is_lost(host, id)
         };
         let can_arrive = is_up(from)
             && is_up(to)

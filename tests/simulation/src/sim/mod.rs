@@ -22,6 +22,7 @@ mod guests;
 mod hosts;
 mod invariants;
 mod lemmas;
+mod lost_storage;
 mod lying_bmc;
 mod machine;
 mod maintenance;
@@ -146,6 +147,15 @@ fn world(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -
             ..setup.with_replicas(&rng)
         },
         Some(Plot::Guests) => ClusterSetup { has_guests: true, has_addresses: false, ..setup },
+        Some(Plot::LostStorage) => ClusterSetup {
+            has_guests: true,
+            has_storage_losses: true,
+            has_addresses: false,
+            workload_count: setup.host_count * 2 - 1,
+            fence_budget: rng.pick(&[1, (setup.host_count as u64 / 2).max(1), 31]),
+            budget_window_ms: rng.pick(&[30_000, 60_000]),
+            ..setup.without_probes(&rng)
+        },
         Some(Plot::Sites) => setup.with_sites(&rng, false),
         Some(Plot::LargeSites) => setup.with_sites(&rng, true),
         Some(Plot::Forecast) => {
@@ -156,7 +166,11 @@ fn world(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -
         _ => setup,
     };
     let setup = if is_delayed { setup.with_fence_delay(&rng) } else { setup };
-    let (boots, mut timeline) = timeline::draw(&mut rng, &setup, history.plot);
+    let (boots, mut timeline) = if history.plot == Some(Plot::LostStorage) {
+        lost_storage::draw_timeline(&mut rng, &setup, lost_storage::has_other_faults(history.seed))
+    } else {
+        timeline::draw(&mut rng, &setup, history.plot)
+    };
     if is_delayed && history.plot != Some(Plot::WrongConfirmations) {
         tolerated_faults::add_watchdog_changes(&mut rng, &setup, &mut timeline);
     }
@@ -175,6 +189,7 @@ fn world(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -
         world.expect_unbroken_quorum();
     }
     world.has_time_limits |= history.plot == Some(Plot::SingleFailure);
+    world.storage.has_other_faults = lost_storage::has_other_faults(history.seed);
     world.expects_no_harm = history.plot == Some(Plot::ToleratedFaults);
     world.expects_no_common_cause = history.plot == Some(Plot::ProbeFailures);
     world

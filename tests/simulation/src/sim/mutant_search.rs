@@ -129,6 +129,7 @@ fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
         M::OldGenerationSucceeds => (Some(Plot::DataGenerations), 413, 3000),
         M::StandbyNeverExpires => (Some(Plot::SilentStandby), 19, 300),
         M::StandbyRestartRenews => (Some(Plot::SilentStandby), 530, 2000),
+        M::StorageFenceUnagreed => (Some(Plot::LostStorage), 0, 300),
         M::StandbyTrustsOldHeartbeat => (Some(Plot::SilentStandby), 19, 1000),
         M::CopyDisklessLeavesOut => (Some(Plot::DiskFailures), 29, 500),
         M::CopyDisklessStays => (Some(Plot::DiskFailures), 14, 100),

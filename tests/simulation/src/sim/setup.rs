@@ -113,6 +113,8 @@ pub struct ClusterSetup {
     pub accepts_storage_proof: bool,
     /// All workloads are virtual machines that migrate.
     pub has_guests: bool,
+    /// The hosts read the disks of these guests, and may lose them.
+    pub has_storage_losses: bool,
     /// Each host looks at two things, of which one drains it and one has it fence itself.
     pub has_probes: bool,
     /// Rate of each host's clock and of the witness's (last), in parts per million.
@@ -173,6 +175,7 @@ impl ClusterSetup {
             has_shared_address: false,
             accepts_storage_proof: false,
             has_guests: false,
+            has_storage_losses: false,
             has_probes: false,
             clock_drifts_ppm: vec![0; hosts + 1],
             exceeds_drift_bound: false,
@@ -254,6 +257,7 @@ impl ClusterSetup {
             has_shared_address: rng.fork(12).chance(50),
             accepts_storage_proof: rng.fork(40).chance(400),
             has_guests: false,
+            has_storage_losses: false,
             has_probes: rng.fork(5).chance(200),
             clock_drifts_ppm: clock_ppm,
             exceeds_drift_bound: wild,
@@ -359,6 +363,9 @@ impl ClusterSetup {
             ms(self.budget_window_ms),
             self.quarantine_after_fences
         );
+        if self.has_storage_losses {
+            let _ = writeln!(text, "storage_timeout = {}", ms(super::lost_storage::STORAGE_TIMEOUT_MS));
+        }
         text.extend(self.sites.map(SimSites::fencing_config));
         for (id, name) in HOST_NAMES.iter().enumerate().take(self.host_count) {
             let _ = writeln!(

@@ -175,6 +175,8 @@ pub enum DecodeError {
     NoticeAgeCountMismatch,
     /// Version 11 without an order to power off, or version 13 with nothing new.
     MissingPowerOffs,
+    /// Version 15 with an empty notice about lost storage.
+    MissingStorageLoss,
     /// Version 12 with nothing new, or with unmanaged workloads that are not in strictly rising order.
     UnmanagedNotSorted,
     /// Version 14 with nothing new, or without one entry for each notice.
@@ -251,6 +253,7 @@ impl fmt::Display for DecodeError {
             Self::UnmanagedNotSorted => f.write_str("the unmanaged workloads in a heartbeat of version 12 are missing or not sorted"),
             Self::StandbyCountMismatch => f.write_str("the standby entries in a heartbeat of version 14 are missing, or do not match its notices"),
             Self::MissingPowerOffs => f.write_str("a heartbeat of version 11 or 13 must report on orders to power off, but this one does not"),
+            Self::MissingStorageLoss => f.write_str("a heartbeat of version 15 must report on lost storage, but this one does not"),
             Self::FailedProbesNotSorted => {
                 f.write_str("the failing probes in the heartbeat are not sorted, or contain a probe twice")
             }

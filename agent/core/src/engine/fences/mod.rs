@@ -13,6 +13,7 @@ mod reservations;
 mod restore;
 mod returning_hosts;
 mod sites;
+mod storage_loss;
 mod unproven_hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -302,6 +303,8 @@ pub(crate) struct LostHosts {
     /// The boot clock has no time for a fence before the boot. It has the time zero in `fence_times`, and was so much earlier.
     #[serde(default)]
     fences_before_boot: BTreeMap<Incarnation, Duration>,
+    #[serde(default)]
+    storage_fence: storage_loss::StorageFence,
 }
 
 impl LostHosts {
@@ -316,6 +319,7 @@ impl LostHosts {
             coordinator_since: None,
             expected_back_since: BTreeMap::new(),
             fence_delays: delay::FenceDelays::default(),
+            storage_fence: storage_loss::StorageFence::default(),
             fences_before_boot: saved.fences_before_boot.iter().copied().collect(),
         }
     }

@@ -66,6 +66,24 @@ impl Engine {
         reports: Option<&[Status]>,
         now: Time,
     ) -> Forecast {
+        self.forecaster(hosts, departure, reports, now).answer()
+    }
+
+    /// Whether the other hosts keep their quorum and their workloads if this one falls silent. Only this host's view of the witness counts.
+    pub(in crate::engine) fn quorum_survives_crash_of(&self, host: HostId) -> bool {
+        let hosts = [host];
+        let forecaster = self.forecaster(&hosts, DepartureKind::Crash, None, self.now);
+        let quorum = forecaster.forecast_quorum();
+        quorum.is_quorate() && !forecaster.outlasts_grace(&quorum)
+    }
+
+    fn forecaster<'a>(
+        &'a self,
+        hosts: &'a [HostId],
+        departure: DepartureKind,
+        reports: Option<&'a [Status]>,
+        now: Time,
+    ) -> Forecaster<'a> {
         let goes = |who: &Incarnation| hosts.contains(&who.host);
         let survivors = self.quorum.view().iter().copied().filter(|who| !goes(who)).collect();
         let can_be_asked = |who: &Incarnation| !departure.is_planned() || self.quorum.view().contains(who);
@@ -79,7 +97,6 @@ impl Engine {
             departing_incarnations: lives,
             now,
         }
-        .answer()
     }
 }
 
@@ -165,6 +182,7 @@ impl Forecaster<'_> {
             |workload: &Workload| self.start_refusals(who, workload).contains(&StartRefusal::Leaving);
         (who == engine.me || is_connected)
             && !engine.is_in_maintenance(who.host)
+            && !engine.requests_storage_fence(who)
             && !engine.cluster.workloads.first().is_some_and(leaves)
     }
 

@@ -177,6 +177,7 @@ impl Engine {
             replica_notices: heapless::Vec::new(),
             notice_ages: heapless::Vec::new(),
             pending_power_offs: self.advertised_power_offs(),
+            storage_loss: self.advertised_storage_loss(),
         }
     }
 

@@ -37,7 +37,7 @@ pub(super) struct LocalGuests {
     /// This host leaves, and waits until then for such guests.
     pub(super) awaits_arrivals_until: Option<Time>,
     pub(super) has_stopped_awaiting_arrivals: bool,
-    /// This host gives its workloads away, and then reboots, because a storage hangs.
+    /// This host gives its workloads away, and is then fenced, because a storage hangs.
     #[serde(default)]
     pub(super) is_evacuating: bool,
 }

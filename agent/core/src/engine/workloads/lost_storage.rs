@@ -1,7 +1,8 @@
-//! Guests whose disks this host cannot read. Such a guest leaves only if another host reads its disks.
+//! Decides what happens to a guest whose disks this host cannot read.
 //!
-//! SAFE-1: no write of the guest may arrive after it has started elsewhere. If the storage hangs, the kernel keeps these writes, and only a
-//! reboot ends them. The host first gives its other workloads away. Never: a kill while all hosts have lost the storage.
+//! Nothing happens until the guest has been without its disks for `storage_timeout` while another host can read them. If the storage
+//! returns errors, the guest is killed, and starts elsewhere. If the storage hangs, the kernel keeps the guest's last writes, which must
+//! not arrive after that start (SAFE-1). So this host asks to be fenced (`fences/storage_loss.rs`), and first moves what still works.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +11,18 @@ use palisade_proto::{Duration, Time, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::WorkloadPhase;
+use crate::action::{ServiceHealth, StorageHealth};
 use crate::engine::Engine;
 use crate::guest::{GuestCondition, StorageFault, StorageFaultImpact};
 use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
-use crate::status::StartRefusal;
 use palisade_config::Workload;
 
-/// Within this time, the other hosts have read the storage again, and have noticed that it hangs.
-const LOST_HERE_ALONE: Duration = Duration::secs(20);
-/// This host has waited for an answer before it reports a hang, and the others have done so at the same time.
-const HANGS_HERE_ALONE: Duration = Duration::secs(15);
-/// After an outage of the storage itself, a host may find it so much later than the others, because its retries have become rare. This is
-/// the longest pause of TCP.
-const LOST_AFTER_OTHERS: Duration = Duration::secs(120);
+/// After an outage of the storage itself, a host may find it this much later than the others, because its retries have become rare. This
+/// is the longest pause between two retransmissions of TCP.
+const EXTRA_WAIT_AFTER_SHARED_OUTAGE: Duration = Duration::secs(120);
 /// A guest answers its check again within this time after its storage has returned.
 const RECOVERY: Duration = Duration::secs(60);
-/// An alarm names so many guests.
+/// An alarm names at most this many guests.
 const NAMED_MAX: usize = 3;
 const UNKILLABLE: WorkloadPhase = WorkloadPhase::Stopping { is_kill: true, has_kill_failed: true };
 
@@ -34,18 +31,17 @@ const UNKILLABLE: WorkloadPhase = WorkloadPhase::Stopping { is_kill: true, has_k
 pub(super) struct GuestStorageLoss {
     /// Since when another host could have taken the guest.
     since: Option<Time>,
-    /// Meanwhile, there was a time in which none could.
+    /// Whether there was a time during this loss in which no other host could.
     was_shared: bool,
-    /// When it last ran here without a disk.
+    /// When the guest last ran here without a disk.
     last: Option<Time>,
 }
 
 /// How a guest gets to a host that has its storage.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Remedy {
-    /// With QEMU's error.
-    Stop(String),
-    Kill,
-    Reboot,
+    KillGuest,
+    FenceHost,
 }
 
 impl Engine {
@@ -80,142 +76,141 @@ impl Engine {
 
     pub(super) fn run_lost_storage(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
-        let guests = self.workloads.guests.by_workload.iter_mut();
-        let concerned = guests.filter_map(|(id, guest)| {
-            if guest.reading.storage_fault.is_none() && guest.pause.is_none() {
+        let mut affected = Vec::new();
+        for (id, guest) in &mut self.workloads.guests.by_workload {
+            if guest.reading.storage_fault.is_some() {
+                affected.extend(cluster.workload(*id));
+            } else {
                 guest.storage_loss =
                     GuestStorageLoss { last: guest.storage_loss.last, ..GuestStorageLoss::default() };
-                return None;
             }
-            cluster.workload(*id)
-        });
-        let mut reboots_for = None;
-        for workload in concerned.collect::<Vec<_>>() {
-            let id = workload.id;
-            let lost =
-                self.fault(id).map(|fault| format!("{}: {}", fault.name, fault.reason)).unwrap_or_default();
-            let reason = |why| WorkloadChangeReason::Evacuated { reason: why, drained: false };
+        }
+        let mut needs_fence = None;
+        for workload in affected {
             match self.due_remedy(workload) {
-                Some(Remedy::Stop(error)) => self.stop_workload(
-                    id,
-                    reason(format!(
-                        "the guest is paused, because only this host has lost its storage ({error})"
-                    )),
-                ),
-                Some(Remedy::Kill) => {
-                    let why = reason(format!("only this host has lost its storage ({lost})"));
-                    self.record_workload_state(id, WorkloadState::Stopping, why.to_string(), Some(why));
-                    self.kill_workload(id);
-                }
-                Some(Remedy::Reboot) => reboots_for = reboots_for.or(Some((workload, lost))),
+                Some(Remedy::KillGuest) => self.kill_guest_without_storage(workload),
+                Some(Remedy::FenceHost) => needs_fence = needs_fence.or(Some(workload)),
                 None => {}
             }
         }
-        let withheld = reboots_for.as_ref().and_then(|(workload, _)| self.why_it_stays_up(workload.id));
-        let reboots_for = reboots_for.filter(|_| withheld.is_none());
-        self.has_unsent_changes |= self.workloads.guests.is_evacuating != reboots_for.is_some();
-        self.workloads.guests.is_evacuating = reboots_for.is_some();
-        let what = self.lost_storages_in_words(withheld);
-        self.alarms.set(&mut self.actions, AlarmCode::GuestStorageLost, what);
-        if let Some((workload, lost)) = reboots_for {
-            self.evacuate(format!(
-                "only this host has lost the storage of {} ({lost}), and only a reboot ends the writes that it still holds",
-                workload.name
-            ));
+
+        let local_obstacle = needs_fence.and_then(|workload| self.reason_to_spare_host(workload.id));
+        self.set_storage_fence_request(needs_fence.is_some() && local_obstacle.is_none());
+        let obstacle = needs_fence.and_then(|_| local_obstacle.or_else(|| self.withdrawal_obstacle()));
+        let evacuates_for = needs_fence.filter(|_| obstacle.is_none());
+        self.has_unsent_changes |= self.workloads.guests.is_evacuating != evacuates_for.is_some();
+        self.workloads.guests.is_evacuating = evacuates_for.is_some();
+        let alarm = self.describe_lost_storages(obstacle);
+        self.alarms.set(&mut self.actions, AlarmCode::GuestStorageLost, alarm);
+        if let Some(workload) = evacuates_for {
+            self.evacuate_and_withdraw(workload);
         }
     }
 
-    /// The remedy, once this host has lacked the storage for long enough while another host has it.
+    /// Keeps the time of the guest's loss, and returns the remedy once that time is over.
     fn due_remedy(&mut self, workload: &Workload) -> Option<Remedy> {
-        let (id, now) = (workload.id, self.now);
-        let is_held = self.is_network_disturbed() || self.is_unmanaged(id) || self.exit_state.has_begun();
-        let may_act = self.is_quorate(now) && !is_held;
-        let (remedy, has_elsewhere) = (self.remedy(workload), self.has_destination(workload));
+        let id = workload.id;
+        let now = self.now;
+        let remedy = self.remedy(id);
         let is_lost = remedy.is_some() || self.storage_fault(id).is_some();
-        let hangs = self.fault(id).is_some_and(|fault| fault.impact == StorageFaultImpact::IoHangs);
-        let alone = if hangs { HANGS_HERE_ALONE } else { LOST_HERE_ALONE };
-        let loss = &mut self.guest_mut(id).storage_loss;
-        loss.last = is_lost.then_some(now).or(loss.last);
-        loss.was_shared = is_lost && (loss.was_shared || !has_elsewhere);
-        loss.since = (remedy.is_some() && has_elsewhere && may_act).then(|| loss.since.unwrap_or(now));
-        // A guest that QEMU has paused has had its answer from the storage.
-        let may_return = loss.was_shared && !matches!(remedy, Some(Remedy::Stop(_)));
-        let due = loss.since?.after(if may_return { LOST_AFTER_OTHERS } else { alone });
-        loss.since.take_if(|_| now >= due && matches!(remedy, Some(Remedy::Kill)));
-        self.wake_at(due);
-        remedy.filter(|_| now >= due)
-    }
+        let has_destination = self.has_destination(workload);
 
-    fn remedy(&self, workload: &Workload) -> Option<Remedy> {
-        let (guest, here) = (self.guest(workload.id)?, *self.workloads.local_phases.get(&workload.id)?);
-        // An earlier release does not read the disks, and so takes a guest also without them.
-        let impact = self
-            .fault(workload.id)
-            .filter(|_| !self.hears_older_agent(POWER_DEBT_VERSION))
-            .map(|fault| fault.impact);
-        // It cannot shut down, or migrate, without its disks.
-        let has_process =
-            matches!(here, WorkloadPhase::Running | WorkloadPhase::Stopping { is_kill: false, .. });
-        if self.workloads.desired_state.stopped.contains(workload.id) {
+        let loss = &mut self.guest_mut(id).storage_loss;
+        if is_lost {
+            loss.last = Some(now);
+        }
+        loss.was_shared = is_lost && (loss.was_shared || !has_destination);
+        loss.since = if is_lost && has_destination { loss.since.or(Some(now)) } else { None };
+        let extra_wait = if loss.was_shared { EXTRA_WAIT_AFTER_SHARED_OUTAGE } else { Duration(0) };
+        let due = loss.since?.after(self.cluster.fencing.storage_timeout?).after(extra_wait);
+        self.wake_at(due);
+
+        let is_held_back =
+            self.is_unmanaged(id) || self.exit_state.has_begun() || self.is_network_disturbed();
+        if now < due || is_held_back || !self.is_quorate(now) {
             return None;
         }
-        let lacks_files = || {
-            guest.reading.has_lost_storage
-                || self.start_refusals(workload).any(|refusal| refusal == StartRefusal::StorageNotHealthy)
-        };
-        match (impact, guest.pause.as_ref().map(|pause| &pause.cause)) {
-            (Some(_), _) if here == UNKILLABLE => Some(Remedy::Reboot),
-            // A person has stopped it for a purpose, and it needs no disk meanwhile.
-            (
-                _,
-                Some(
-                    GuestCondition::PausedByHand
-                    | GuestCondition::SelfSuspended
-                    | GuestCondition::SavedToFile,
-                ),
-            ) => None,
-            (Some(StorageFaultImpact::IoHangs), _) if has_process => Some(Remedy::Reboot),
-            (Some(StorageFaultImpact::IoFails), _) if has_process => Some(Remedy::Kill),
-            (_, Some(GuestCondition::StorageFailed(error)))
-                if here == WorkloadPhase::Running && lacks_files() =>
-            {
-                Some(Remedy::Stop(error.clone()))
-            }
-            (Some(_) | None, Some(_) | None) => None,
+        remedy
+    }
+
+    fn remedy(&self, id: WorkloadId) -> Option<Remedy> {
+        let phase = *self.workloads.local_phases.get(&id)?;
+        let impact = self.fault(id)?.impact;
+        // An agent of version 0.4 does not read the disks, so it would take the guest even without them.
+        if self.workloads.desired_state.stopped.contains(id) || self.hears_older_agent(POWER_DEBT_VERSION) {
+            return None;
+        }
+        if phase == UNKILLABLE {
+            return Some(Remedy::FenceHost);
+        }
+        // A guest that was paused on purpose needs no disk meanwhile.
+        let is_paused_on_purpose = matches!(
+            self.guest(id)?.pause.as_ref().map(|pause| &pause.cause),
+            Some(GuestCondition::PausedByHand | GuestCondition::SelfSuspended | GuestCondition::SavedToFile)
+        );
+        // A guest that is being stopped can neither shut down nor migrate without its disks.
+        let has_process =
+            matches!(phase, WorkloadPhase::Running | WorkloadPhase::Stopping { is_kill: false, .. });
+        if is_paused_on_purpose || !has_process {
+            return None;
+        }
+        match impact {
+            StorageFaultImpact::IoFails => Some(Remedy::KillGuest),
+            StorageFaultImpact::IoHangs => Some(Remedy::FenceHost),
+            StorageFaultImpact::FileMissing
+            | StorageFaultImpact::PreventsStart
+            | StorageFaultImpact::IoStalled => None,
         }
     }
 
-    /// The workloads of this host. It is also busy with a guest while it looks whether that has arrived.
-    fn kept_here(&self) -> impl Iterator<Item = (WorkloadId, WorkloadPhase)> {
-        let here = self.workloads.local_phases.iter().map(|(id, here)| (*id, *here));
-        here.filter(|(_, here)| *here != WorkloadPhase::NotCheckedYet)
+    fn kill_guest_without_storage(&mut self, workload: &Workload) {
+        let why = WorkloadChangeReason::Evacuated { reason: self.describe_loss(workload), drained: false };
+        self.record_workload_state(workload.id, WorkloadState::Stopping, why.to_string(), Some(why));
+        self.kill_workload(workload.id);
+        // If the kill leaves writes behind, they get the whole timeout to fail before the host is fenced.
+        self.guest_mut(workload.id).storage_loss.since = None;
     }
 
-    /// What stands against a reboot for this guest.
-    fn why_it_stays_up(&mut self, id: WorkloadId) -> Option<String> {
-        let of_cluster = self.reboot_obstacle().map(str::to_owned);
-        let bystander = self.fault(id).and_then(|fault| fault.unprotected_guest.as_ref());
-        let mut here = self
-            .kept_here()
-            .filter(|(id, _)| !self.has_sent_guest(*id))
-            .filter_map(|(id, _)| self.cluster.workload(id));
-        of_cluster
-            .or_else(|| bystander.map(|name| format!("that would end the unprotected guest {name}")))
-            .or_else(|| {
-                Some(format!("no other host can run {}", here.find(|one| !self.has_destination(one))?.name))
-            })
+    /// The workloads on this host that the lost storage has not harmed.
+    fn working_workloads(&self) -> impl Iterator<Item = &Workload> {
+        // A host is also busy with a guest while it only checks whether the guest has arrived.
+        let here =
+            self.workloads.local_phases.iter().filter(|(_, phase)| **phase != WorkloadPhase::NotCheckedYet);
+        here.filter_map(|(id, _)| self.cluster.workload(*id)).filter(|workload| !self.is_hanging(workload))
     }
 
-    /// Gives away what still works, and then reboots.
-    fn evacuate(&mut self, why: String) {
-        let works = |(id, here): &(WorkloadId, WorkloadPhase)| {
-            *here != UNKILLABLE && self.storage_fault(*id).is_none()
-        };
-        let working: Vec<_> = self.kept_here().filter(works).collect();
+    fn is_hanging(&self, workload: &Workload) -> bool {
+        let mut storages = self.cluster.storages.iter().zip(self.health.storages());
+        let has_failed_storage = storages.any(|(storage, health)| {
+            matches!(health, StorageHealth::Failed(_)) && workload.required_storages.contains(&storage.name)
+        });
+        has_failed_storage
+            || self.storage_fault(workload.id).is_some()
+            || self.workloads.local_phases.get(&workload.id) == Some(&UNKILLABLE)
+            || matches!(self.service_health(workload.id), Some(ServiceHealth::Unresponsive { .. }))
+    }
+
+    /// Names something that still works on this host, and that a fence would end for good. `id` is the guest that needs the fence.
+    fn reason_to_spare_host(&self, id: WorkloadId) -> Option<String> {
+        if let Some(name) = self.fault(id).and_then(|fault| fault.unprotected_guest.as_ref()) {
+            return Some(format!("that would end the unprotected guest {name}"));
+        }
+        let stuck = self
+            .working_workloads()
+            .find(|one| !self.has_sent_guest(one.id) && !self.has_destination(one))?;
+        Some(format!("no other host can run {}", stuck.name))
+    }
+
+    fn evacuate_and_withdraw(&mut self, hanging: &Workload) {
+        let why = format!(
+            "{}, and only a fence ends the writes that this host still holds",
+            self.describe_loss(hanging)
+        );
+        let working: Vec<WorkloadId> = self.working_workloads().map(|workload| workload.id).collect();
         if working.is_empty() {
-            return self.reboot_now(why);
+            return self.withdraw_for_storage_fence(&why);
         }
-        for (id, _) in working {
+        for id in working {
             self.evacuate_workload(
                 id,
                 WorkloadChangeReason::Evacuated { reason: why.clone(), drained: false },
@@ -223,8 +218,13 @@ impl Engine {
         }
     }
 
-    /// `withheld`: why this host does not reboot.
-    fn lost_storages_in_words(&self, withheld: Option<String>) -> Option<String> {
+    fn describe_loss(&self, workload: &Workload) -> String {
+        let fault = self.fault(workload.id).map(|fault| format!(" ({})", fault.reason)).unwrap_or_default();
+        format!("this host has lost the storage of {}{fault}", workload.name)
+    }
+
+    /// `fence_obstacle` is the reason why this host is not fenced although that is due.
+    fn describe_lost_storages(&self, fence_obstacle: Option<String>) -> Option<String> {
         let (host, mut storages) = (self.host_name(self.me.host), BTreeMap::<&str, Vec<_>>::new());
         for id in self.workloads.guests.by_workload.keys().copied() {
             if let Some(fault) = self.shared_storage_fault(id) {
@@ -241,12 +241,22 @@ impl Engine {
             Some(format!("{host} cannot read the storage {name}: {}{guests}", worst.reason))
         });
         let all = each.reduce(|all, one| format!("{all}. {one}"))?;
-        Some(match withheld {
-            Some(why) => format!(
-                "{all}. Only a reboot of {host} lets another host take over, but {why}. Repair the storage, or run `palisade fence {host}` on another host"
+        if let Some(why) = fence_obstacle {
+            return Some(format!(
+                "{all}. Another host can take over only after {host} is fenced, but {why}. Repair the storage, or run `palisade fence {host}` on another host"
+            ));
+        }
+        let is_guest_affected =
+            self.workloads.local_phases.keys().any(|id| self.storage_fault(*id).is_some());
+        let outlook = match self.cluster.fencing.storage_timeout {
+            _ if !is_guest_affected => String::new(),
+            Some(timeout) => format!(
+                ". The guests without a disk fail over if this lasts for {timeout} while another host can read the storage"
             ),
-            None => format!("{all}. Check the storage, and its mount or its paths on {host}"),
-        })
+            None => ". The guests without a disk do not fail over, because `storage_timeout` is \"never\""
+                .to_owned(),
+        };
+        Some(format!("{all}. Check the storage, and its mount or its paths on {host}{outlook}"))
     }
 
     fn some_of(&self, guests: &[WorkloadId]) -> Option<String> {

@@ -342,6 +342,8 @@ pub(in super::super) fn fence_requested(decision: &TypedRecord<'_, FenceDecided>
             | FenceReason::NotAdmitted { .. }
             | FenceReason::NotReturned { .. }
             | FenceReason::PartlyConnected
+            | FenceReason::LostStorage
+            | FenceReason::LostStorageWithoutDevice
             | FenceReason::Other,
         )
         | None => format!("{decided} at {}", time_of_day(at)),

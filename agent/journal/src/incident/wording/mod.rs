@@ -86,7 +86,9 @@ pub(super) fn fence_reason(decision: &FenceDecided) -> String {
         FenceReason::Operator { ordered_by: by, reason } => {
             format!("operator {} ordered the fence: {reason}", operator_name(by))
         }
-        FenceReason::Other => decision.reason_text.clone(),
+        FenceReason::LostStorage | FenceReason::LostStorageWithoutDevice | FenceReason::Other => {
+            decision.reason_text.clone()
+        }
     }
 }
 

@@ -1,0 +1,46 @@
+//! Finds the unprotected guests that a fence of this host would harm.
+//!
+//! While a protected guest is without its disks, the disks of all unprotected guests are read too. A guest that hangs as well loses
+//! nothing by a fence, and neither does one that an operator has marked with `palisade guest ignore`.
+
+use palisade_client::unprotected_guests;
+use palisade_os::sync::lock;
+
+use super::{GuestKeeper, has_lost_disk};
+use crate::libvirt;
+
+impl GuestKeeper {
+    pub(super) fn check_bystanders(&self) {
+        let guests = lock(&self.guests);
+        let is_any_disk_lost = guests.values().any(|kept| kept.told.as_ref().is_some_and(has_lost_disk));
+        let protected: Vec<&str> = guests.keys().map(String::as_str).collect();
+        if !is_any_disk_lost {
+            self.host.disks.retain(|domain| guests.contains_key(domain));
+            *lock(&self.working_bystander) = None;
+            return;
+        }
+        *lock(&self.working_bystander) = match unprotected_guests::running_except(&protected) {
+            Ok(others) => {
+                let mut working = others
+                    .into_iter()
+                    .filter(|guest| !guest.is_ignored)
+                    .map(|guest| guest.name)
+                    .collect::<Vec<_>>();
+                working.retain(|name| !self.has_bystander_lost_disk(name));
+                working.into_iter().next()
+            }
+            Err(error) => Some(format!("that may run here ({error})")),
+        };
+    }
+
+    fn has_bystander_lost_disk(&self, name: &str) -> bool {
+        // No domain has a slash in its name, so this key is not that of a protected guest.
+        let key = format!("unprotected/{name}");
+        let readings = self.host.disks.guest_readings(&key);
+        if readings.is_empty() {
+            let running = libvirt::running_definition_by_name(name);
+            self.host.watch_running_disks(&key, running);
+        }
+        readings.iter().any(|(_, answer)| answer.is_lost())
+    }
+}

@@ -1,0 +1,154 @@
+//! Any subset of the hosts loses the storage of the guests with an even id. The reaction must never cost the quorum or exceed the budget.
+
+use std::collections::BTreeMap;
+
+use palisade_core::action::WorkloadReport;
+use palisade_core::guest::{GuestReading, GuestReport, StorageFault, StorageFaultImpact};
+use palisade_core::record::Event as Record;
+use palisade_proto::WorkloadId;
+
+use super::event::SimEvent;
+use super::faults::{BmcMode, Fault, FaultTimeline};
+use super::timeline::add_mixed_faults;
+use super::world::SimWorld;
+use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
+
+/// The shortest `storage_timeout` that a configuration accepts.
+pub(super) const STORAGE_TIMEOUT_MS: u64 = 20_000;
+const READ_INTERVAL: Micros = ms(2000);
+/// The cluster stands, and its guests run.
+const BEGIN: Micros = ms(15_000);
+
+/// The state of the shared storage on each host.
+#[derive(Debug, Default)]
+pub(super) struct SimStorage {
+    /// The hosts that have lost it, each with whether it hangs there or returns errors.
+    losses: BTreeMap<usize, bool>,
+    /// Each host that has withdrawn for its fence, with its boot and the time.
+    withdrawals: Vec<(usize, u64, Micros)>,
+    /// The history has faults that can cost a quorum or spend the budget by themselves.
+    pub(super) has_other_faults: bool,
+}
+
+/// Half of the histories have only faults that are harmless on their own.
+pub(super) fn has_other_faults(seed: u64) -> bool {
+    seed % 4 >= 2
+}
+
+/// When the hosts boot, and which of them lose the storage.
+pub(super) fn draw_timeline(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    has_other_faults: bool,
+) -> (Vec<Micros>, FaultTimeline) {
+    let mut line = FaultTimeline::new();
+    let length = ms(rng.range(30_000, 200_000));
+    let share = rng.pick(&[300, 600, 600, 1000]);
+    let spread = ms(rng.pick(&[1, 1, 500, 30_000]));
+    for host in 0..setup.host_count {
+        if rng.chance(share) {
+            let at = BEGIN + rng.below(spread);
+            line.push((at, Fault::StorageLost { host, hangs: rng.chance(800) }));
+            if rng.chance(400) {
+                line.push((at + rng.below(length), Fault::StorageReturns { host }));
+            }
+        }
+        if rng.chance(150) {
+            line.push((BEGIN, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
+        }
+        if setup.has_witness && rng.chance(150) {
+            line.push((BEGIN, Fault::WitnessLinkCut { host, is_cut: true }));
+        }
+    }
+    if has_other_faults {
+        // They strike at about the time at which the first host withdraws.
+        add_mixed_faults(rng, setup, BEGIN + ms(STORAGE_TIMEOUT_MS - 2000), ms(10_000), &mut line);
+    }
+    line.retain(|(at, _)| *at < BEGIN + length);
+    line.push((BEGIN + length, Fault::RepairAll { dead_for_good: None }));
+    line.sort_by_key(|(at, _)| *at);
+    ((0..setup.host_count).map(|_| rng.below(ms(300))).collect(), line)
+}
+
+impl SimStorage {
+    pub(super) fn lose(&mut self, host: usize, hangs: bool) {
+        self.losses.insert(host, hangs);
+    }
+
+    pub(super) fn restore(&mut self, host: usize) {
+        self.losses.remove(&host);
+    }
+
+    /// Whether this guest can neither start on this host nor migrate from or to it.
+    pub(super) fn is_lost(&self, host: usize, id: WorkloadId) -> bool {
+        id.0.is_multiple_of(2) && self.losses.contains_key(&host)
+    }
+
+    /// Whether the host keeps the writes of this guest, so that no kill ends it.
+    pub(super) fn hangs(&self, host: usize, id: WorkloadId) -> bool {
+        self.is_lost(host, id) && self.losses[&host]
+    }
+}
+
+impl SimWorld {
+    /// Reports each guest as `palisade keep-guests` would.
+    pub(super) fn read_guest_storage(&mut self, host: usize, process: u64) {
+        if !self.is_current_process(host, process) {
+            return;
+        }
+        self.check_quorum_survives(host);
+        for id in (0..).map(WorkloadId).take(self.setup.workload_count) {
+            let mut reading = GuestReading::default();
+            if self.storage.is_lost(host, id) {
+                let impact = if !self.machines[host].workload_runs.contains_key(&id) {
+                    StorageFaultImpact::PreventsStart
+                } else if self.storage.hangs(host, id) {
+                    StorageFaultImpact::IoHangs
+                } else {
+                    StorageFaultImpact::IoFails
+                };
+                let reason = "drawn".to_owned();
+                reading.start_obstacle = Some(reason.clone());
+                reading.storage_fault =
+                    Some(StorageFault { name: "/vm".to_owned(), reason, impact, unprotected_guest: None });
+            }
+            let report = WorkloadReport::Guest(GuestReport::Reading(reading));
+            self.with_engine(host, |engine, now| engine.handle_workload_report(id, report, now));
+        }
+        self.queue.push(self.now + READ_INTERVAL, SimEvent::ReadGuestStorage { host, process });
+    }
+
+    /// A member may be without a quorum only for as long as a change of the view takes.
+    fn check_quorum_survives(&mut self, host: usize) {
+        let machine = &self.machines[host];
+        let Some(process) = &machine.process else { return };
+        let Some(admitted_at) = process.admitted_at else { return };
+        let is_quorate = process.engine.is_quorate(machine.clock.time(self.now));
+        let gap = self.now.saturating_sub(process.unquorate_since.max(admitted_at));
+        let is_too_long = gap > ms(self.setup.suspect_ms + 4 * self.setup.lease_ms);
+        if !is_quorate && is_too_long && !process.engine.is_leaving() && !self.storage.has_other_faults {
+            self.fail(format!("Lost storage: {} has had no quorum for {} ms", HOST_NAMES[host], gap / 1000));
+        }
+    }
+
+    /// SAFE-8: no host withdraws while the budget is spent by hosts that have withdrawn, and have been reset since.
+    pub(super) fn check_withdrawal(&mut self, host: usize, event: &Record) {
+        if !matches!(event, Record::SelfFenced(fenced) if fenced.reason.contains("lost the storage")) {
+            return;
+        }
+        // A little less than the hosts' window, because their clocks drift.
+        let window = ms(self.setup.budget_window_ms) * 9 / 10;
+        let counts = |(other, boot, at): &&(usize, u64, Micros)| {
+            let was_reset = self.machines[*other].boot_count != *boot || !self.machines[*other].is_up;
+            was_reset && self.now < at + window
+        };
+        let spent = self.storage.withdrawals.iter().filter(counts).count() as u64;
+        if spent >= self.setup.fence_budget && !self.storage.has_other_faults {
+            self.fail(format!(
+                "SAFE-8: {} withdraws, although {spent} hosts were just fenced",
+                HOST_NAMES[host]
+            ));
+        }
+        self.storage.withdrawals.push((host, self.machines[host].boot_count, self.now));
+    }
+}
