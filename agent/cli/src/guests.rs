@@ -4,6 +4,7 @@ pub(crate) mod processors;
 pub(crate) mod rebuild;
 pub(crate) mod replicated;
 
+use palisade_client::guest_identity::libvirt_name;
 use palisade_client::guests::{GuestSpec, guests_of};
 use palisade_config::Cluster;
 
@@ -17,13 +18,14 @@ pub(crate) fn configured_guests(cluster: &Cluster) -> Vec<GuestSpec> {
     all
 }
 
-/// The guest with this name in libvirt, or the guest of the workload with this name.
+/// The guest that has this name as its setting `domain`, as the name of its workload, or in libvirt.
 pub(crate) fn find_guest(cluster: &Cluster, name: &str) -> Result<GuestSpec, CommandError> {
     let all = configured_guests(cluster);
     let found = all
         .iter()
         .find(|guest| guest.domain == name)
-        .or_else(|| all.iter().find(|guest| guest.workload == name));
+        .or_else(|| all.iter().find(|guest| guest.workload == name))
+        .or_else(|| all.iter().find(|guest| libvirt_name(&guest.domain) == name));
     found.cloned().ok_or_else(|| match all.as_slice() {
         [] => CommandError::usage(format!("there is no guest `{name}`. cluster.toml has no guests")),
         all => crate::orders::unknown_name_error(

@@ -42,7 +42,8 @@ pub(crate) fn stop_and_disable_all(cluster: &Cluster) -> Result<(), String> {
         if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
             && let Ok(all) =
                 program::stdout(&mut program::command("virsh", &LIST_ALL_ARGS), TimeLimit::QUICK_QUERY)
-            && let Some(domain) = DomainRef::find_in_list(&all, domain)
+            && let Some(domain) =
+                DomainRef::find_in_list(&all, &palisade_client::guest_identity::libvirt_name(domain))
         {
             quietly("virsh", &domain.command_args(&["autostart", "--disable"]));
         }

@@ -11,12 +11,13 @@ use palisade_proto::HostId;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
+use crate::guest_identity::libvirt_name;
 use crate::{Status, routes};
 
 /// A guest that this host may run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestSpec {
-    /// Its name in libvirt.
+    /// The setting `domain`. [`libvirt_name`] gives the name that libvirt has for it now.
     pub domain: String,
     /// The name of its workload.
     pub workload: String,
@@ -40,11 +41,17 @@ impl GuestSpec {
     }
 }
 
+/// libvirt's file for the guest with this setting `domain`. It exists while the guest has a process.
+#[must_use]
+pub fn status_file(domain: &str) -> PathBuf {
+    Path::new(STATUS_FOLDER).join(format!("{}.xml", libvirt_name(domain)))
+}
+
 /// Whether libvirt has noted that a guest arrives, or stands still for the last step of a live migration. Each program that runs meanwhile
 /// takes the processor from libvirt, and so makes the guest wait longer. False is always a safe answer, because the caller then asks libvirt.
 #[must_use]
 pub fn is_waiting_in_migration(domain: &str) -> bool {
-    let status = std::fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{domain}.xml")));
+    let status = std::fs::read_to_string(status_file(domain));
     // A libvirt that has ended leaves the file behind.
     status
         .is_ok_and(|status| waiting_process(&status).is_some_and(|pid| Path::new("/proc").join(pid).exists()))
@@ -53,7 +60,7 @@ pub fn is_waiting_in_migration(domain: &str) -> bool {
 /// Whether libvirt has noted that a migration has brought a guest to this host.
 #[must_use]
 pub fn has_arrived_by_migration(domain: &str) -> bool {
-    let status = std::fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{domain}.xml")));
+    let status = std::fs::read_to_string(status_file(domain));
     status.is_ok_and(|status| status.contains("<domstatus state='running' reason='migrated'"))
 }
 

@@ -7,6 +7,7 @@ pub mod duration;
 pub mod failback;
 pub mod forecast;
 pub mod format_versions;
+pub mod guest_identity;
 pub mod guests;
 pub mod health;
 pub mod home_host;

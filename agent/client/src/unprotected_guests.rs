@@ -8,6 +8,7 @@ use palisade_libvirt::{STATUS_FOLDER, trial_start, unprotected_mark};
 use palisade_os::file::{self, ReadError};
 use palisade_proto::HostId;
 
+use crate::guest_identity::libvirt_name;
 use crate::status::{UnprotectedGuest, UnprotectedGuestsReading};
 
 /// The unprotected guests of this host, whose id is `me`. A host without libvirt has none.
@@ -27,7 +28,8 @@ pub fn find(cluster: &Cluster, me: HostId) -> UnprotectedGuestsReading {
 /// # Errors
 /// libvirt's files cannot be read.
 pub fn running_except(protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {
-    running(Path::new(STATUS_FOLDER), protected)
+    let names: Vec<String> = protected.iter().map(|domain| libvirt_name(domain)).collect();
+    running(Path::new(STATUS_FOLDER), &names.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 fn running(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {

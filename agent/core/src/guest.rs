@@ -10,7 +10,7 @@ pub enum GuestReport {
     NotReadYet,
     /// The result of the regular check.
     #[serde(rename = "Read")]
-    Reading(GuestReading),
+    Reading(Box<GuestReading>),
     /// libvirt's reason for the state that the next report has.
     Condition(GuestCondition),
     /// The progress of a live migration from this host, in bytes of memory.
@@ -50,6 +50,9 @@ pub struct GuestReading {
     #[serde(default)]
     #[serde(rename = "is_locked")]
     pub is_disk_locked_elsewhere: bool,
+    /// The name under which the guest runs here, if it was renamed in libvirt.
+    #[serde(default)]
+    pub new_name: Option<String>,
 }
 
 /// A storage with a disk or the state of a guest, which this host cannot read.

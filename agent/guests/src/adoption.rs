@@ -6,10 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use palisade_client::format_size;
+use palisade_client::guest_identity::{self, LOCAL_STATE_FOLDER, libvirt_name};
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{DomainRef, STATUS_FOLDER, unprotected_mark};
+use palisade_os::config_file::CONFIG_PATH;
+use palisade_os::config_file::accepted::load_usable;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
@@ -39,6 +42,9 @@ pub struct DiscoveredGuest {
     /// Whether it runs, and is marked as meant to be unprotected.
     #[serde(rename = "is_ignored")]
     pub is_marked_unprotected: bool,
+    /// Its setting `domain`, if cluster.toml has it. That differs from its name after a rename.
+    #[serde(default)]
+    pub configured_domain: Option<String>,
 }
 
 /// A running guest that is to be protected.
@@ -91,8 +97,10 @@ pub fn discover_guests() -> Result<Vec<DiscoveredGuest>, String> {
     }
     let (active, autostarted) =
         (libvirt::list_domains(&[])?, libvirt::list_domains(&["--all", "--autostart"])?);
+    let configured = configured_domains()?;
     let found = |guest: (DomainRef, String)| {
         Ok(DiscoveredGuest {
+            configured_domain: configured.get(&guest.1).cloned(),
             is_active: active.contains(&guest),
             has_autostart: autostarted.contains(&guest),
             is_marked_unprotected: is_ignored(&guest.1)?,
@@ -102,6 +110,24 @@ pub fn discover_guests() -> Result<Vec<DiscoveredGuest>, String> {
     };
     let all = libvirt::list_domains(&["--all"])?.into_iter();
     all.filter(|(_, name)| name != palisade_libvirt::trial_start::DOMAIN_NAME).map(found).collect()
+}
+
+/// The setting `domain` of each guest in this host's configuration, by the guest's name in libvirt.
+///
+/// A host that was away while a guest was removed still has its UUID. That is forgotten here, before a new guest can get the same `domain`.
+fn configured_domains() -> Result<BTreeMap<String, String>, String> {
+    if !file::exists(Path::new(CONFIG_PATH))? {
+        return Ok(BTreeMap::new());
+    }
+    let file = load_usable(Path::new(CONFIG_PATH))?;
+    let guests = file.config.cluster().workloads.iter().flat_map(|workload| workload.guests());
+    let domains: BTreeSet<&String> = guests.map(|guest| &guest.domain).collect();
+    for known in file::list_names(Path::new(LOCAL_STATE_FOLDER))? {
+        if !domains.contains(&known) {
+            guest_identity::forget(&known)?;
+        }
+    }
+    Ok(domains.into_iter().map(|domain| (libvirt_name(domain), domain.clone())).collect())
 }
 
 fn is_ignored(name: &str) -> Result<bool, String> {
@@ -115,7 +141,8 @@ fn is_ignored(name: &str) -> Result<bool, String> {
 /// # Errors
 /// libvirt does not answer, or no longer has the guest.
 pub fn set_marked_unprotected(name: &str, is_ignored: bool) -> Result<(), String> {
-    let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt no longer has the guest {name}"))?;
+    let domain =
+        Domain::read_by_name(name)?.ok_or_else(|| format!("libvirt no longer has the guest {name}"))?;
     let set = unprotected_mark::set_args(&domain.uuid.to_string());
     let mut words = if is_ignored {
         set.iter().map(String::as_str).collect()
@@ -164,7 +191,7 @@ pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String>
     let storage =
         folder.as_deref().map_or(SharedStorage::Unknown, |folder| custody.shared_storage_of(folder));
     Ok(AdoptionCandidate {
-        identities: custody.host.disk_identities(&definition, &storage, &BTreeMap::new()),
+        identities: custody.host.disk_identities(&guest.domain, &definition, &storage, &BTreeMap::new()),
         name: guest.domain.clone(),
         state_folder: folder,
         marks,
@@ -189,7 +216,7 @@ impl AdoptionCandidate {
 
 /// All that keeps this host from starting a guest that runs on another one.
 pub(crate) fn find_start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> Option<StartObstacle> {
-    let obstacle = host.start_obstacle(guest, false);
+    let obstacle = host.start_obstacle(&guest.name, guest, false);
     let is_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
     let doubt = TrialStart::for_definition(guest)
         .filter(|_| !is_storage)
@@ -255,8 +282,9 @@ pub fn check_host_fitness(
 pub fn adopt(me: &str, guest: &GuestSpec, same_disks: &[PathBuf]) -> Result<GuestStateLocation, String> {
     let mut custody = custody(me, guest);
     let _lock = custody.local_state.lock()?;
-    if is_ignored(&guest.domain)? {
-        set_marked_unprotected(&guest.domain, false)?;
+    let name = libvirt_name(&guest.domain);
+    if is_ignored(&name)? {
+        set_marked_unprotected(&name, false)?;
     }
     // A state that an earlier stay in the cluster has left is outdated.
     let found = custody.read_saved_state()?;
@@ -272,7 +300,8 @@ pub fn adopt(me: &str, guest: &GuestSpec, same_disks: &[PathBuf]) -> Result<Gues
     disable_autostart(&guest.domain).map(|()| custody.state_location(&saved))
 }
 
-fn has_autostart(name: &str) -> Result<Option<DomainRef>, String> {
+fn has_autostart(domain: &str) -> Result<Option<DomainRef>, String> {
+    let name = &libvirt_name(domain);
     Ok(libvirt::list_domains(&["--all", "--autostart"])?
         .into_iter()
         .find(|(_, other)| other == name)

@@ -145,7 +145,7 @@ pub fn restore_state(
 pub fn define_clone(name: &str, xml: &str, bytes: &[u8], folder: &Path) -> Result<(), String> {
     let state = GuestState::decode(bytes)?;
     libvirt::define(xml, &folder.join("second-guest.xml"))?;
-    let guest = Domain::read(name)?.and_then(|domain| domain.persistent);
+    let guest = Domain::read_by_name(name)?.and_then(|domain| domain.persistent);
     state.install_firmware_files(
         &guest.ok_or_else(|| format!("libvirt has no guest named {name}"))?,
         folder,

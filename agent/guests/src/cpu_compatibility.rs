@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use palisade_client::guest_identity::libvirt_name;
 use palisade_libvirt::processor::{self, GuestProcessor};
 use palisade_libvirt::{connect_args, extract_errors, parse_list};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
@@ -40,7 +41,9 @@ pub fn find_cpu_mismatches(from: &str, to: &str, guests: &[String]) -> Result<Cp
 /// The guests by their processors. One `virsh` reads all of them.
 fn running(uri: &str, guests: &[String]) -> Result<BTreeMap<GuestProcessor, Vec<String>>, String> {
     let list = virsh(uri, &["list", "--uuid", "--name"], &[])?;
-    let meant = parse_list(&list).filter(|(_, name)| guests.iter().any(|guest| guest == name));
+    let domains: BTreeMap<String, &String> =
+        guests.iter().map(|domain| (libvirt_name(domain), domain)).collect();
+    let meant = parse_list(&list).filter(|(_, name)| domains.contains_key(*name));
     let dumps: Vec<String> = meant.map(|(domain, _)| domain.command_args(&["dumpxml"]).join(" ")).collect();
     let mut found: BTreeMap<GuestProcessor, Vec<String>> = BTreeMap::new();
     if dumps.is_empty() {
@@ -50,7 +53,7 @@ fn running(uri: &str, guests: &[String]) -> Result<BTreeMap<GuestProcessor, Vec<
     for xml in virsh(uri, &[&dumps.join("; ")], &[])?.trim().split_inclusive("\n</domain>") {
         let (name, processor) = GuestProcessor::from_guest_xml(xml.trim())
             .ok_or("`virsh dumpxml` has not printed a definition")?;
-        found.entry(processor).or_default().push(name);
+        found.entry(processor).or_default().extend(domains.get(&name).map(|domain| (*domain).clone()));
     }
     Ok(found)
 }

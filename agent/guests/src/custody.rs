@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use palisade_client::guest_identity::{self, GuestIdentity};
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
@@ -238,7 +239,7 @@ impl GuestCustody {
     fn identify_disks(&self, saved: &mut SavedGuestState, are_right: bool) -> Result<(), String> {
         let (guest, known) = (saved.state.definition()?, std::mem::take(&mut saved.state.disk_identities));
         let storage = self.shared_storage_of(&self.state_folder_for(&guest, Some(&saved.folder)));
-        saved.state.disk_identities = self.host.disk_identities(&guest, &storage, &known);
+        saved.state.disk_identities = self.host.disk_identities(self.name(), &guest, &storage, &known);
         if !are_right {
             saved.state.disk_identities.extend(known);
         }
@@ -254,6 +255,32 @@ impl GuestCustody {
         }
         state.redefine(new);
         Ok(())
+    }
+
+    /// Lets all programs of this host find the guest of this state by its UUID.
+    pub(crate) fn record_identity(&self, state: &GuestState) -> Result<(), String> {
+        let GuestDefinition { uuid, name, .. } = state.definition()?;
+        match uuid {
+            Some(uuid) if self.uses_libvirt_definition() => {
+                let is_last_host = self.local_state.holds_claim(state)?;
+                guest_identity::record(self.name(), &GuestIdentity { uuid, name, is_last_host })
+            }
+            Some(_) | None => guest_identity::forget(self.name()),
+        }
+    }
+
+    /// Why the name of the guest keeps it from being defined on this host.
+    pub(crate) fn name_conflict(&self, guest: &GuestDefinition) -> Option<String> {
+        let other = guest_identity::uuid_of(&guest.name)?;
+        let is_ours =
+            guest.uuid.as_ref() == Some(&other) || guest_identity::libvirt_name(self.name()) == guest.name;
+        if is_ours || !self.uses_libvirt_definition() {
+            return None;
+        }
+        Some(format!(
+            "this host has another guest named {}, with the UUID {other}. Shut that one down, and rename it with `virsh domrename`",
+            guest.name
+        ))
     }
 
     /// Whether there is a state, and this host holds the claim on it.
@@ -276,7 +303,8 @@ impl GuestCustody {
         saved.state.claim =
             Some(StateClaim { host: self.host_name.clone(), token: token.clone(), ..StateClaim::default() });
         self.write_state(saved)?;
-        self.local_state.record_claim(&token)
+        self.local_state.record_claim(&token)?;
+        self.record_identity(&saved.state)
     }
 
     /// Saves the UEFI variables and the TPM of a state that this host has claimed. This needs no answer of libvirt, so it is quick.

@@ -179,6 +179,7 @@ impl GuestHost {
     /// So does a device while a restored image stands in for it.
     pub(crate) fn disk_identities(
         &self,
+        domain: &str,
         guest: &GuestDefinition,
         storage: &SharedStorage,
         before: &BTreeMap<String, DiskIdentity>,
@@ -186,7 +187,7 @@ impl GuestHost {
         let layers = self.layers(guest);
         let paths = || layers.iter().filter_map(|layer| layer.path.as_deref());
         let mut all = before.clone();
-        all.retain(|device, _| paths().any(|path| is_restore_image(&guest.name, Path::new(device), path)));
+        all.retain(|device, _| paths().any(|path| is_restore_image(domain, Path::new(device), path)));
         all.extend(layers.into_iter().filter_map(|layer| {
             let identity = layer.identity(storage).or_else(|| before.get(&layer.key).cloned())?;
             Some((layer.key, identity))
@@ -323,7 +324,7 @@ mod tests {
         let known = |path: &str| (path.to_owned(), device(&[("device/wwid", path)], ""));
         let before = BTreeMap::from(["/dev/sdb", "/dev/sdc"].map(known));
         assert_eq!(
-            GuestHost::default().disk_identities(&guest, &SharedStorage::Unknown, &before),
+            GuestHost::default().disk_identities("erp", &guest, &SharedStorage::Unknown, &before),
             [known("/dev/sdb")].into()
         );
     }

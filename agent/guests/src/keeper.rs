@@ -12,7 +12,7 @@ mod storage;
 mod trial_schedule;
 mod watches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, Write as _};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use cluster::ClusterGuestView;
 use guest::{GuestThread, GuestThreadMessage};
+use palisade_client::guest_identity::libvirt_name;
 use palisade_client::guests::{GuestKeeperCommand, GuestKeeperMessage, GuestSpec, is_waiting_in_migration};
 use palisade_core::guest::{GuestReading, StorageFaultImpact};
 use palisade_os::sync::lock;
@@ -165,7 +166,7 @@ impl GuestKeeper {
     fn configure(self: &Arc<Self>, me: &str, guests: Vec<GuestSpec>) {
         let is_ours = |domain: &str| guests.iter().any(|guest| guest.domain == domain);
         // The agent starts a guest as soon as it is read, so it needs the memory first.
-        self.measure_memory(is_ours);
+        self.measure_memory(guests.iter().map(|guest| guest.domain.clone()).collect());
         let mut all = lock(&self.guests);
         all.retain(|domain, _| is_ours(domain));
         self.host.disks.retain(is_ours);
@@ -203,7 +204,8 @@ impl GuestKeeper {
         wait::pause(POLL_INTERVAL);
         let count = lock(&self.guests).len();
         if round.is_multiple_of(count / MEASURED_AT_ONCE + 1) {
-            self.measure_memory(|domain| lock(&self.guests).contains_key(domain));
+            let domains = lock(&self.guests).keys().cloned().collect();
+            self.measure_memory(domains);
         }
         self.check_bystanders();
         let (readers, mut changed) = self.host.disks.schedule_readings();
@@ -318,8 +320,9 @@ impl GuestKeeper {
         });
     }
 
-    fn measure_memory(&self, is_ours: impl Fn(&str) -> bool) {
-        let Some(bytes) = crate::memory::total_bytes_for_guests(is_ours) else { return };
+    fn measure_memory(&self, domains: Vec<String>) {
+        let names: BTreeSet<String> = domains.into_iter().map(|domain| libvirt_name(&domain)).collect();
+        let Some(bytes) = crate::memory::total_bytes_for_guests(|name| names.contains(name)) else { return };
         // libvirt alone would start the guests again that this host has run together, also if they overcommit its memory.
         let stopped = lock(&self.cluster_view).stopped.clone();
         let held = |kept: &KeptGuest| {

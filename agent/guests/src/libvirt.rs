@@ -1,5 +1,7 @@
 //! The libvirt of this host. Definitions and snapshots are asked of `virsh`. Its files only tell when to ask, and hold what `virsh` cannot
 //! give: the UEFI variables and the TPM.
+//!
+//! An argument `domain` is the setting of that name, and finds the guest also after a rename. An argument `name` is the name in libvirt.
 
 use std::cell::RefCell;
 use std::fs;
@@ -8,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_client::guest_identity::libvirt_name;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{
     DEFINITIONS_FOLDER, DomainRef, STATUS_FOLDER, SYSTEM_URI, connect_args, extract_errors,
@@ -72,12 +75,17 @@ pub(crate) fn list_domains(options: &[&str]) -> Result<Vec<(DomainRef, String)>,
     Ok(parse_list(&all).map(|(uuid, name)| (uuid, name.to_owned())).collect())
 }
 
-pub(crate) fn is_defined(name: &str) -> Result<bool, file::ReadError> {
-    file::exists(&Path::new(DEFINITIONS_FOLDER).join(format!("{name}.xml")))
+pub(crate) fn is_defined(domain: &str) -> Result<bool, file::ReadError> {
+    file::exists(&definition_file(&libvirt_name(domain)))
+}
+
+fn definition_file(name: &str) -> PathBuf {
+    Path::new(DEFINITIONS_FOLDER).join(format!("{name}.xml"))
 }
 
 /// Whether libvirt has written a guest's definition since its process began on this host.
-pub(crate) fn is_defined_since_start(name: &str) -> bool {
+pub(crate) fn is_defined_since_start(domain: &str) -> bool {
+    let name = libvirt_name(domain);
     let written =
         |folder, end| Path::new(folder).join(format!("{name}.{end}")).metadata().ok()?.modified().ok();
     written(DEFINITIONS_FOLDER, "xml")
@@ -89,22 +97,22 @@ fn running_file(name: &str) -> PathBuf {
     Path::new(STATUS_FOLDER).join(format!("{name}.xml"))
 }
 
-pub(crate) fn is_active(name: &str) -> bool {
-    running_file(name).exists()
+pub(crate) fn is_active(domain: &str) -> bool {
+    running_file(&libvirt_name(domain)).exists()
 }
 
 /// The guest as it runs, without a question to libvirt, which may hang on the guest's storage.
-pub(crate) fn running_definition(name: &str) -> Option<GuestDefinition> {
-    running_definition_by_name(name)
+pub(crate) fn running_definition(domain: &str) -> Option<GuestDefinition> {
+    running_definition_by_name(&libvirt_name(domain))
 }
 
-/// The same for a guest that has this name in libvirt now.
 pub(crate) fn running_definition_by_name(name: &str) -> Option<GuestDefinition> {
     GuestDefinition::from_status_xml(&fs::read_to_string(running_file(name)).ok()?)
 }
 
 /// The number of the guest's QEMU.
-pub(crate) fn qemu_pid(name: &str) -> Option<u32> {
+pub(crate) fn qemu_pid(domain: &str) -> Option<u32> {
+    let name = libvirt_name(domain);
     fs::read_to_string(Path::new(STATUS_FOLDER).join(format!("{name}.pid"))).ok()?.trim().parse().ok()
 }
 
@@ -144,7 +152,8 @@ pub(crate) struct DomainCache(RefCell<Option<([FileSetStamp; 2], Domain)>>);
 
 impl DomainCache {
     /// Like [`Domain::read`], but asks libvirt only if something may have changed.
-    pub(crate) fn read(&self, name: &str) -> Result<Option<Domain>, String> {
+    pub(crate) fn read(&self, domain: &str) -> Result<Option<Domain>, String> {
+        let name = &libvirt_name(domain);
         let files = [DEFINITIONS_FOLDER, STATUS_FOLDER]
             .map(|folder| stamp_files([format!("{folder}/{name}.xml").into()]));
         let known = self.0.take().and_then(|([lasting, running], domain)| match &files {
@@ -154,7 +163,7 @@ impl DomainCache {
             [_, ended] if ended.is_empty() && !lasting.is_empty() => Some(Domain { running: None, ..domain }),
             [_, _] => None,
         });
-        let domain = if known.is_some() { known } else { Domain::read(name)? };
+        let domain = if known.is_some() { known } else { Domain::read_by_name(name)? };
         self.0.replace(domain.clone().map(|domain| (files, domain)));
         Ok(domain)
     }
@@ -171,8 +180,13 @@ pub(crate) struct Domain {
 }
 
 impl Domain {
-    pub(crate) fn read(name: &str) -> Result<Option<Self>, String> {
-        let (is_defined, is_active) = (is_defined(name)?, is_active(name));
+    pub(crate) fn read(domain: &str) -> Result<Option<Self>, String> {
+        Self::read_by_name(&libvirt_name(domain))
+    }
+
+    pub(crate) fn read_by_name(name: &str) -> Result<Option<Self>, String> {
+        let is_defined = file::exists(&definition_file(name))?;
+        let is_active = running_file(name).exists();
         if !is_defined && !is_active {
             return Ok(None);
         }
@@ -219,9 +233,11 @@ impl Domain {
         Ok(names.lines().filter(|name| !name.is_empty()).map(str::to_owned).collect())
     }
 
-    pub(crate) fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, VirshError> {
+    pub(crate) fn snapshots(&self, domain: &str) -> Result<Vec<Snapshot>, VirshError> {
         // If the folder cannot be read, libvirt is asked.
-        if file::list(&Path::new(SNAPSHOT_FOLDER).join(name)).is_ok_and(|files| files.is_empty()) {
+        if file::list(&Path::new(SNAPSHOT_FOLDER).join(libvirt_name(domain)))
+            .is_ok_and(|files| files.is_empty())
+        {
             return Ok(Vec::new());
         }
         let current = self.run_virsh(&["snapshot-current", "--name"]).unwrap_or_default();

@@ -112,13 +112,17 @@ impl GuestHost {
     /// provide files and interfaces.
     pub(crate) fn start_obstacle(
         &self,
+        domain: &str,
         guest: &GuestDefinition,
         gets_disks_later: bool,
     ) -> Option<StartObstacle> {
-        note_interfaces(guest);
+        note_interfaces(domain, guest);
         let gets_devices_later = gets_disks_later || has_hook();
-        let missing =
-            if gets_disks_later { Vec::new() } else { self.unreadable_disks(guest, gets_devices_later) };
+        let missing = if gets_disks_later {
+            Vec::new()
+        } else {
+            self.unreadable_disks(domain, guest, gets_devices_later)
+        };
         let is_storage = missing.iter().any(|(disk, _)| disk.is_writable);
         let lacks = |need: &HostRequirement| match need {
             HostRequirement::File(what, path) if !gets_disks_later => lacking(fs::metadata(path).map(drop))
@@ -177,6 +181,7 @@ impl GuestHost {
     /// The disks that this host cannot read, the written ones first. All are read regularly from now on.
     fn unreadable_disks<'a>(
         &self,
+        domain: &str,
         guest: &'a GuestDefinition,
         gets_devices_later: bool,
     ) -> Vec<(&'a GuestDisk, String)> {
@@ -203,17 +208,17 @@ impl GuestHost {
             };
             let used: Vec<UsedStorage> = places.into_iter().enumerate().map(used).collect();
             self.disks.watch(
-                &guest.name,
+                domain,
                 |old| old.disk.as_ref().is_some_and(|old| old.target == *target),
                 used.clone(),
             );
             let why = used
                 .iter()
-                .find_map(|used| used.start_obstacle(&guest.name, &self.disks.last_reading(&used.location)));
+                .find_map(|used| used.start_obstacle(domain, &self.disks.last_reading(&used.location)));
             unreadable.extend(why.map(|why| (*disk, why)));
         }
         let is_gone = |old: &GuestDisk| disks.iter().all(|disk| disk.target != old.target);
-        self.disks.watch(&guest.name, |old| old.disk.as_ref().is_some_and(is_gone), Vec::new());
+        self.disks.watch(domain, |old| old.disk.as_ref().is_some_and(is_gone), Vec::new());
         unreadable
     }
 
@@ -332,7 +337,7 @@ fn has_usb_device(vendor: u64, product: u64) -> bool {
 }
 
 /// Tells the host's checks which links the guest needs. If that fails, they find its bridges once it runs.
-fn note_interfaces(guest: &GuestDefinition) {
+fn note_interfaces(domain: &str, guest: &GuestDefinition) {
     let link = |need: &HostRequirement| match need {
         HostRequirement::Interface(name) => Some(name.clone()),
         HostRequirement::Network(name) => {
@@ -344,7 +349,7 @@ fn note_interfaces(guest: &GuestDefinition) {
         | HostRequirement::PassthroughUsb(..) => None,
     };
     let names = guest.requirements.iter().filter_map(link).map(|name| name + "\n");
-    let (names, path) = (names.collect::<String>(), palisade_client::health::interfaces_file(&guest.name));
+    let (names, path) = (names.collect::<String>(), palisade_client::health::interfaces_file(domain));
     if file::read_text_or_empty(&path).is_ok_and(|known| known != names) {
         drop(file::replace(
             &path,

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use firmware_files::is_on_shared_storage;
 use palisade_client::format_versions::GUEST_STATE;
+pub(crate) use palisade_client::guest_identity::LOCAL_STATE_FOLDER;
 use palisade_client::guests::is_drbd_volume;
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
@@ -31,7 +32,6 @@ use crate::with_path;
 /// The folder beside the disks, which has a folder for each guest.
 pub(crate) const SHARED_STATE_FOLDER: &str = ".palisade";
 pub(crate) const STATE_FILE: &str = "state.json";
-pub(crate) const LOCAL_STATE_FOLDER: &str = "/var/lib/palisade/guests";
 /// SAFE-12: the UEFI variables of an ARM guest have 64 MiB.
 const BYTES_MAX: u64 = 256 << 20;
 
@@ -318,7 +318,7 @@ impl LocalGuestState {
 
     /// Forgets the guest, but not the files that were set aside.
     pub(crate) fn forget(&self) {
-        for name in ["place.json", "claim", "accepted", "scratch.xml", "writing"] {
+        for name in ["place.json", "identity.json", "claim", "accepted", "scratch.xml", "writing"] {
             drop(PrivateFiles.remove(&self.folder.join(name)));
         }
         drop(remove_empty_folder(&self.folder));

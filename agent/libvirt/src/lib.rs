@@ -43,6 +43,13 @@ pub fn is_connection_error(errors: &str) -> bool {
         .any(|words| errors.contains(words))
 }
 
+/// The UUID of the guest in a file that libvirt has written into [`STATUS_FOLDER`] or [`DEFINITIONS_FOLDER`].
+#[must_use]
+pub fn uuid_in_file(text: &str) -> Option<&str> {
+    let (_, domain) = text.split_once("<domain ")?;
+    Some(domain.split_once("<uuid>")?.1.split_once("</uuid>")?.0)
+}
+
 /// The size of a disk as its guest sees it, in the answer of `domblkinfo`.
 #[must_use]
 pub fn parse_disk_capacity(answer: &str) -> Option<u64> {

@@ -82,7 +82,7 @@ impl Host {
     }
 
     fn reads(&mut self, id: WorkloadId, reading: GuestReading) {
-        self.report(id, WorkloadReport::Guest(GuestReport::Reading(reading)));
+        self.report(id, WorkloadReport::Guest(GuestReport::Reading(Box::new(reading))));
     }
 
     fn has_rebooted(&self) -> bool {

@@ -15,7 +15,7 @@ const SILENT: [&str; 2] = ["Guest agent not available for now", "Guest agent did
 
 impl ProbeDriver for probe::GuestAgent {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        let Some(name) = context.guest.clone() else {
+        let Some(name) = context.guest.as_deref().map(palisade_client::guest_identity::libvirt_name) else {
             return ProbeSample::NotMeasurable(
                 "`guest_agent` can only be the `check` of a workload".to_owned(),
             );

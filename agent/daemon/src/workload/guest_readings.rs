@@ -81,11 +81,12 @@ impl GuestReadings {
                 all.difference_from_xml.or(one.difference_from_xml),
                 all.not_saved_reason.or(one.not_saved_reason),
             );
+            all.new_name = all.new_name.or(one.new_name);
             all.state_locations.extend(one.state_locations);
             all.is_disk_locked_elsewhere |= one.is_disk_locked_elsewhere;
             all.storage_fault =
                 all.storage_fault.into_iter().chain(one.storage_fault).max_by_key(|fault| fault.impact);
         }
-        Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Reading(all))))
+        Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Reading(Box::new(all)))))
     }
 }

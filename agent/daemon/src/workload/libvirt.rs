@@ -79,7 +79,7 @@ impl PartSettings for part::Libvirt {
         let unit = format!("palisade-workload-{}-libvirt.service", of.part_tag);
         let description = format!("libvirt for Palisade workload {}", of.workload_name);
         PartDriver::from(DomainDriver {
-            virsh: Virsh { uri: host.options.libvirt_uri.clone(), domain_name: name.clone() },
+            virsh: Virsh { uri: host.options.libvirt_uri.clone(), domain: name.clone() },
             settings: self.clone(),
             host: host.clone(),
             limits: of.timeouts(),
@@ -112,8 +112,11 @@ impl PartBackend for DomainDriver {
             | DomainState::Paused(_)
             | DomainState::Other => {}
         }
-        let start =
-            self.host.guest_keeper.run_step(self.name(), GuestStep::PrepareStart, self.limits.start).await?;
+        let start = self
+            .host
+            .guest_keeper
+            .run_step(self.domain(), GuestStep::PrepareStart, self.limits.start)
+            .await?;
         *self.journey.lock().await = MigrationState::after_start(false);
         let runs = self.create(&start.ok_or_else(|| format!("{} has no definition", self.name()))?).await?;
         *self.journey.lock().await = MigrationState::after_start(true);
@@ -239,7 +242,7 @@ impl PartBackend for DomainDriver {
     }
 
     async fn autostart(&self) -> Autostart {
-        let (definitions, name) = (Path::new(palisade_libvirt::DEFINITIONS_FOLDER), self.name());
+        let (definitions, name) = (Path::new(palisade_libvirt::DEFINITIONS_FOLDER), &self.name());
         if self.virsh.uri == SYSTEM_URI && state_cache::starts_at_next_boot(definitions, name) {
             let what = format!(
                 "libvirt starts domain {name} at the next boot. Run `virsh autostart --once --disable` for it, so that only the agent starts it"
@@ -284,7 +287,7 @@ impl PartBackend for DomainDriver {
 impl DomainDriver {
     /// The state, without a question to libvirt where its files tell.
     async fn poll_state(&self) -> Result<DomainState, String> {
-        if self.virsh.uri == SYSTEM_URI && is_waiting_in_migration(self.name()) {
+        if self.virsh.uri == SYSTEM_URI && is_waiting_in_migration(self.domain()) {
             return Ok(DomainState::Paused(PauseReason::Transient));
         }
         let answers = async {
@@ -301,7 +304,7 @@ impl DomainDriver {
                 STATUS_TIMEOUT,
             )
         };
-        self.last_state.cached_or_query(Path::new(STATUS_FOLDER), self.name(), answers, has_left, ask).await
+        self.last_state.cached_or_query(Path::new(STATUS_FOLDER), &self.name(), answers, has_left, ask).await
     }
 
     async fn query_state(&self) -> Result<DomainState, String> {
@@ -314,7 +317,7 @@ impl DomainDriver {
     /// SAFE-1: whether writes of a guest that has ended may still reach its storage. The keeper needs a moment to rule that out.
     async fn leaves_writes(&self) -> bool {
         let written = async {
-            while pending_writes_file(self.name()).exists() {
+            while pending_writes_file(self.domain()).exists() {
                 sleep(WRITTEN_WITHIN / 20).await;
             }
         };
@@ -361,7 +364,7 @@ impl DomainDriver {
         self.journey.lock().await.note_stop();
         if was_saved && migration_state::saved_memory_path(&self.virsh).exists() {
             let list = self.virsh.run(&LIST_ALL_ARGS, STATUS_TIMEOUT).await?;
-            if let Some(uuid) = DomainRef::find_in_list(&list, self.name()) {
+            if let Some(uuid) = DomainRef::find_in_list(&list, &self.name()) {
                 self.create(&GuestStartMethod::AlreadyDefined(uuid.to_string())).await?;
             }
         }
@@ -370,8 +373,11 @@ impl DomainDriver {
 
     /// A failure has an alarm of its own, and does not keep the guest from stopping.
     async fn save_guest_state(&self) {
-        if let Err(why) =
-            self.host.guest_keeper.run_step(self.name(), GuestStep::SaveState, GUEST_STATE_SAVE_TIMEOUT).await
+        if let Err(why) = self
+            .host
+            .guest_keeper
+            .run_step(self.domain(), GuestStep::SaveState, GUEST_STATE_SAVE_TIMEOUT)
+            .await
         {
             tracing::warn!("the state of guest {} is not saved: {why}", self.name());
         }
@@ -431,13 +437,19 @@ impl DomainDriver {
         )
     }
 
-    fn name(&self) -> &str {
-        &self.virsh.domain_name
+    /// The setting `domain`, by which the keeper knows the guest.
+    fn domain(&self) -> &str {
+        &self.virsh.domain
+    }
+
+    /// The guest's present name in libvirt.
+    fn name(&self) -> String {
+        self.virsh.name()
     }
 
     async fn destroy(&self) -> Result<(), String> {
         // The process first: a libvirt daemon that hangs must not keep a guest alive.
-        let process = kill_process(Path::new(STATUS_FOLDER), self.name());
+        let process = kill_process(Path::new(STATUS_FOLDER), &self.name());
         match self.virsh.run_on_domain("destroy", &[], DESTROY).await {
             Ok(_) => Ok(()),
             Err(why) => match (process, self.query_state().await) {

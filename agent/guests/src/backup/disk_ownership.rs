@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use palisade_client::guest_identity::libvirt_name;
 use palisade_client::guests::GuestSpec;
 use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 use palisade_libvirt::{DEFINITIONS_FOLDER, STATUS_FOLDER};
@@ -76,10 +77,12 @@ pub fn check_unused_by_other_guests(name: &str, paths: &[PathBuf]) -> Result<(),
             && !own.as_ref().is_some_and(|own| uses(own, path))
     };
     let in_doubt: Vec<&PathBuf> = paths.iter().filter(is_in_doubt).collect();
-    for other in known_guests()?.iter().filter(|other| *other != name && !in_doubt.is_empty()) {
-        let in_libvirt =
-            Domain::read(other)?.into_iter().flat_map(|domain| [domain.persistent, domain.running]);
-        for guest in in_libvirt.chain([saved(other)]).flatten() {
+    let own_name = libvirt_name(name);
+    for other in known_guests()?.iter().filter(|_| !in_doubt.is_empty()) {
+        let domain = if *other == own_name { None } else { Domain::read_by_name(other)? };
+        let in_libvirt = domain.into_iter().flat_map(|domain| [domain.persistent, domain.running]);
+        let in_state = if other == name { None } else { saved(other) };
+        for guest in in_libvirt.chain([in_state]).flatten() {
             if let Some(path) = in_doubt.iter().find(|path| uses(&guest, path)) {
                 return Err(format!(
                     "{} is now a disk of guest {other}. Give that guest another disk, or restore with --as DIR",

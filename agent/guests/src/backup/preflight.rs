@@ -70,7 +70,7 @@ pub fn check_start_requirements(guest: &GuestSpec, state: &[u8]) -> Result<Vec<S
     let remark = |GuestDisk { target, source, .. }: &GuestDisk| {
         format!("Drive {target} stays empty, because {source} no longer exists.")
     };
-    match GuestHost::default().start_obstacle(&saved, guest.gets_disks_later) {
+    match GuestHost::default().start_obstacle(&guest.domain, &saved, guest.gets_disks_later) {
         Some(obstacle) => Err(obstacle.reason),
         None => Ok(ejected.iter().map(remark).collect()),
     }

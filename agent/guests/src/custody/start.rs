@@ -120,6 +120,9 @@ impl GuestCustody {
         // The last regular reading may be older than the deletion of the guest.
         self.host.find_unreadable_disk(self.name()).map_or(Ok(()), Err)?;
         let mut found = self.read_saved_state()?;
+        if let Some(saved) = &found {
+            self.record_identity(&saved.state)?;
+        }
         let is_held = self.holds_claim(found.as_ref())?;
         // This host's libvirt has all of the guest, so it also starts while the storage takes no state, with an alarm.
         let is_at_home = is_held && self.uses_libvirt_definition() && libvirt::is_defined(self.name())?;
@@ -131,6 +134,7 @@ impl GuestCustody {
         }
         let state = found.as_ref().map(|saved| &saved.state);
         let mut guest = self.next_definition(state)?;
+        self.name_conflict(&guest).map_or(Ok(()), Err)?;
         self.staleness_reason(&guest, state).map_or(Ok(()), Err)?;
         found.as_ref().and_then(|saved| self.disk_mismatch(&guest, saved)).map_or(Ok(()), Err)?;
         if let Some(state) = state.filter(|_| !is_held) {
@@ -173,6 +177,8 @@ impl GuestCustody {
         let mut saved = match self.read_saved_state()? {
             Some(saved) if self.local_state.holds_claim(&saved.state)? => saved,
             Some(saved) => {
+                self.record_identity(&saved.state)?;
+                self.name_conflict(&saved.state.definition()?).map_or(Ok(()), Err)?;
                 self.undefine_outdated(&saved.state)?;
                 saved.state.install_firmware_files(
                     &saved.state.definition()?,

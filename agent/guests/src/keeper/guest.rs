@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use palisade_client::guest_identity::libvirt_name;
 use palisade_client::guests::{
     GuestKeeperMessage, GuestStartMethod, GuestStep, is_drbd_volume, is_waiting_in_migration,
 };
@@ -250,11 +251,12 @@ impl GuestThread {
 
     /// The files that change with libvirt's definition, state or snapshots of the guest.
     fn signature(&self) -> FileSetStamp {
-        let (file, snapshots) =
-            (format!("{}.xml", self.name()), Path::new(SNAPSHOT_FOLDER).join(self.name()));
+        let name = libvirt_name(self.name());
+        let file = format!("{name}.xml");
+        let snapshots = Path::new(SNAPSHOT_FOLDER).join(&name);
         let watch = |folder: &Path, file: &str| self.keeper.watches.add(self.name(), folder, file);
         [DEFINITIONS_FOLDER, STATUS_FOLDER].into_iter().for_each(|folder| watch(Path::new(folder), &file));
-        watch(Path::new(SNAPSHOT_FOLDER), self.name());
+        watch(Path::new(SNAPSHOT_FOLDER), &name);
         watch(&snapshots, "");
         // A failure changes the signature, and the reading of the snapshots then reports it.
         let snapshots = file::list(&snapshots).unwrap_or_default();
@@ -365,6 +367,9 @@ impl GuestThread {
 
     /// Saves what has changed if this host holds the claim, or has to take it.
     fn keep(&mut self, found: &mut Option<SavedGuestState>) -> Result<(), String> {
+        if let Some(saved) = found {
+            self.custody.record_identity(&saved.state)?;
+        }
         let is_active = libvirt::is_active(self.name());
         if self.has_returned() {
             self.released = None;
@@ -418,6 +423,7 @@ impl GuestThread {
         let state = found.as_ref().ok().and_then(|saved| Some(&saved.as_ref()?.state));
         let mut reading = GuestReading {
             state_locations: custody.local_state.state_location().into_iter().collect(),
+            new_name: Some(libvirt_name(self.name())).filter(|name| is_active && name != self.name()),
             ..GuestReading::default()
         };
         (reading.not_saved_reason, reading.start_obstacle) =
@@ -449,7 +455,8 @@ impl GuestThread {
                 } else {
                     guest.memory_bytes.max(self.running.as_ref().map_or(0, |running| running.memory_bytes))
                 };
-                let obstacle = custody.host.start_obstacle(&guest, custody.guest.gets_disks_later);
+                let obstacle =
+                    custody.host.start_obstacle(self.name(), &guest, custody.guest.gets_disks_later);
                 lacks_storage = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
                 // The host of a running guest saves each change within a moment.
                 let is_at_rest = !is_active
@@ -464,7 +471,11 @@ impl GuestThread {
                 };
                 let tried = (!keeps && obstacle.is_none()).then_some(&guest);
                 let of_trial = self.trial.start_failure(tried, &custody.guest.workload, &self.keeper);
-                let certain = obstacle.map(|obstacle| obstacle.reason).or_else(other_disk).or_else(misplaced);
+                let certain = obstacle
+                    .map(|obstacle| obstacle.reason)
+                    .or_else(other_disk)
+                    .or_else(misplaced)
+                    .or_else(|| custody.name_conflict(&guest));
                 let lock = self.awaited_lock(&guest);
                 reading.is_disk_locked_elsewhere = lock.is_some();
                 reading.start_obstacle =

@@ -13,10 +13,12 @@ pub(super) mod scratch;
 pub(super) mod stopped;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use palisade_client::guest_identity::libvirt_name;
+use palisade_client::guests::status_file;
 use palisade_client::jobs::JobFailureCause;
 use palisade_libvirt::{
     DomainRef, DomainState, PauseReason, STATUS_FOLDER, SYSTEM_URI, backup_xml, connect_args,
@@ -42,7 +44,7 @@ fn virsh(words: &[&str]) -> Command {
 }
 
 fn find_domain(name: &str) -> Result<DomainRef, String> {
-    DomainRef::find(name, |words| run_virsh(&mut virsh(words)))?
+    DomainRef::find(&libvirt_name(name), |words| run_virsh(&mut virsh(words)))?
         .ok_or_else(|| format!("libvirt has no guest named {name}"))
 }
 
@@ -76,7 +78,7 @@ pub(crate) fn destroy(name: &str) -> Result<(), String> {
 
 /// The socket of the backup job that this process begins. AppArmor and SELinux let QEMU make a socket only in the guest's own folder.
 pub(super) fn backup_socket_path(name: &str) -> Result<PathBuf, String> {
-    let path = Path::new(STATUS_FOLDER).join(format!("{name}.xml"));
+    let path = status_file(name);
     let status = fs::read_to_string(&path)
         .map_err(|error| format!("{name} does not run ({}: {error})", path.display()))?;
     let folder =
@@ -114,11 +116,9 @@ pub(super) fn live_images(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
 
 /// Asks about a running guest. `None`: it does not run.
 fn query_running_guest(name: &str, words: &[&str]) -> Result<Option<String>, String> {
-    query_guest(name, words).map(Some).or_else(|why| {
-        match Path::new(STATUS_FOLDER).join(format!("{name}.xml")).try_exists() {
-            Ok(false) => Ok(None),
-            Ok(true) | Err(_) => Err(why),
-        }
+    query_guest(name, words).map(Some).or_else(|why| match status_file(name).try_exists() {
+        Ok(false) => Ok(None),
+        Ok(true) | Err(_) => Err(why),
     })
 }
 

@@ -112,7 +112,7 @@ impl SimWorld {
                 reading.storage_fault =
                     Some(StorageFault { name: "/vm".to_owned(), reason, impact, unprotected_guest: None });
             }
-            let report = WorkloadReport::Guest(GuestReport::Reading(reading));
+            let report = WorkloadReport::Guest(GuestReport::Reading(Box::new(reading)));
             self.with_engine(host, |engine, now| engine.handle_workload_report(id, report, now));
         }
         self.queue.push(self.now + READ_INTERVAL, SimEvent::ReadGuestStorage { host, process });

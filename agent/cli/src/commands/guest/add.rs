@@ -1,5 +1,6 @@
 //! `palisade guest add`: brings running virtual machines under protection.
 
+mod naming;
 mod plan;
 mod replication;
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
+use palisade_client::guest_identity::libvirt_name;
 use palisade_client::guests::GuestSpec;
 use palisade_client::status::Status;
 use palisade_client::versions::VERSION;
@@ -48,6 +50,9 @@ pub(crate) struct Options {
     /// Add all running guests of all hosts that are not protected yet, except those that `guest ignore` has marked.
     #[arg(long)]
     all: bool,
+    /// The name of the workload, if you add one guest. By default, it follows from the name of the guest.
+    #[arg(long, value_name = "WORKLOAD", conflicts_with = "all")]
+    name: Option<String>,
     /// A directory that all hosts share, for the state of the guests. A guest needs it if none of its disks is a file.
     #[arg(long, value_name = "DIR")]
     state: Option<String>,
@@ -74,6 +79,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             "--state {folder}: write the whole path, which begins with a slash"
         )));
     }
+    if let Some(name) = &options.name {
+        naming::check_chosen_name(name, options.names.len())?;
+    }
     let before = load_config_to_push()?;
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate {
@@ -86,7 +94,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     vouch(&hosts, &before, &status, options)?;
     // A host that is down may have an earlier release, which rejects the new settings.
     let mut plan = GuestAddPlan::new(before, hosts.absent_hosts().is_empty() && is_upgraded(&status));
-    let chosen = plan.select_guests(&found, &options.names, options.state.as_deref())?;
+    let chosen = plan.select_guests(&found, options)?;
     if options.copy {
         return replication::add(&hosts, &plan, &chosen, options);
     }
@@ -133,7 +141,21 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         host: seen.host,
         has_failover_host: is_fit(seen),
     });
-    await_protection(&added.collect::<Vec<_>>())
+    await_protection(&added.collect::<Vec<_>>())?;
+    check_none_left_out(&plan.objections)
+}
+
+/// With `--all`, the other guests are added first. A script or a plan must still see that the command has not protected all of them.
+fn check_none_left_out(objections: &[(String, String)]) -> CommandResult {
+    if objections.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let reasons: Vec<String> =
+        objections.iter().map(|(name, why)| format!("{name} is NOT PROTECTED: {why}")).collect();
+    Err(CommandError::failed(format!(
+        "{}. To leave a guest unprotected on purpose, run `palisade guest ignore NAME`",
+        reasons.join(". ")
+    )))
 }
 
 /// Whether all members run the agent of this version. An earlier one may go on running after the package is installed.
@@ -183,7 +205,9 @@ fn vouch(
     options: &Options,
 ) -> Result<(), CommandError> {
     let is_meant = |guest: &GuestSpec| {
-        !options.same_disk.is_empty() && guest.xml.is_none() && options.names.contains(&guest.domain)
+        let is_named =
+            options.names.contains(&guest.domain) || options.names.contains(&libvirt_name(&guest.domain));
+        !options.same_disk.is_empty() && guest.xml.is_none() && is_named
     };
     for guest in configured_guests(file.cluster()).into_iter().filter(is_meant) {
         let name = &guest.workload;

@@ -46,9 +46,10 @@ pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
             .all()
             .iter()
             .zip(&found)
-            .filter(|(_, guests)| guests.iter().any(|guest| guest.name == *name));
-        let (protecting, others): (Vec<_>, Vec<_>) =
-            with_it.map(|(host, _)| host).partition(|host| protects(&cluster, host, name));
+            .filter_map(|(host, guests)| Some((host, guests.iter().find(|guest| guest.name == *name)?)));
+        let (protecting, others): (Vec<_>, Vec<_>) = with_it.partition(|(host, guest)| {
+            guest.configured_domain.as_ref().is_some_and(|domain| protects(&cluster, host, domain))
+        });
         if others.is_empty() {
             return Err(match protecting.is_empty() {
                 true => CommandError::usage(format!(
@@ -59,7 +60,7 @@ pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
                 )),
             });
         }
-        marks.extend(others.into_iter().map(|host| (name, host)));
+        marks.extend(others.into_iter().map(|(host, _)| (name, host)));
     }
     for (name, host) in marks {
         hosts.ask(host, &remote_tasks::ignore_guest(name, &!undo))?;
@@ -73,8 +74,8 @@ pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-fn protects(cluster: &Cluster, host: &TargetHost, name: &str) -> bool {
+fn protects(cluster: &Cluster, host: &TargetHost, domain: &str) -> bool {
     cluster
         .host_named(&host.name)
-        .is_some_and(|host| guests_of(cluster, host.id).iter().any(|guest| guest.domain == name))
+        .is_some_and(|host| guests_of(cluster, host.id).iter().any(|guest| guest.domain == domain))
 }

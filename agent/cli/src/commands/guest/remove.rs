@@ -81,7 +81,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
     let deleted = deleted(&hosts, &removed)?;
     removed.retain(|guest| deleted.iter().all(|one| one.guest != *guest));
-    check_defined(&hosts, &removed)?;
+    let defined: Vec<DiscoveredGuest> =
+        hosts.ask_all(&remote_tasks::survey_guests())?.into_iter().flatten().collect();
+    check_defined(&hosts, &removed, &defined)?;
     for DeletedGuest { guest, .. } in &deleted {
         print(&format!(
             "No host has the disks of guest {} any more, so no host keeps its definition.\n",
@@ -111,17 +113,22 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     for host in hosts.all() {
         let held = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &removed))?;
         let found = hosts.ask(host, &remote_tasks::survey_guests())?;
-        let is_held = |one: &&DiscoveredGuest| {
-            removed.iter().zip(&held).any(|(guest, held)| guest.domain == one.name && held.is_some())
-        };
-        for DiscoveredGuest { name, is_active, has_autostart, .. } in found.iter().filter(is_held) {
+        for (guest, _) in removed.iter().zip(&held).filter(|(_, held)| held.is_some()) {
+            let before = find_defined(&defined, guest);
+            let is_it = |one: &&DiscoveredGuest| {
+                before.map_or(one.name == guest.domain, |before| one.uuid == before.uuid)
+            };
+            let Some(DiscoveredGuest { name, is_active, has_autostart, .. }) = found.iter().find(is_it)
+            else {
+                continue;
+            };
             let (state, boot) =
                 (if *is_active { "runs" } else { "is shut off" }, if *has_autostart { "on" } else { "off" });
             print(&format!(
                 "guest {name} {state} on {}, and belongs to libvirt there. Its autostart is {boot}\n",
                 host.name
             ));
-            kept.push(name.clone());
+            kept.push(guest.domain.clone());
         }
     }
     copied.iter().try_for_each(|leaving| leaving.retire_volumes(&hosts))?;
@@ -153,14 +160,20 @@ fn end_starts(workload: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
+fn find_defined<'a>(defined: &'a [DiscoveredGuest], guest: &GuestSpec) -> Option<&'a DiscoveredGuest> {
+    defined.iter().find(|one| one.configured_domain.as_ref() == Some(&guest.domain))
+}
+
 /// A stopped guest is defined only on its last host. After the removal, no command would define it on another one.
-fn check_defined(hosts: &HostConnections, guests: &[GuestSpec]) -> Result<(), CommandError> {
+fn check_defined(
+    hosts: &HostConnections,
+    guests: &[GuestSpec],
+    defined: &[DiscoveredGuest],
+) -> Result<(), CommandError> {
     if hosts.absent_hosts().is_empty() {
         return Ok(());
     }
-    let found: Vec<DiscoveredGuest> =
-        hosts.ask_all(&remote_tasks::survey_guests())?.into_iter().flatten().collect();
-    guests.iter().find(|guest| found.iter().all(|one| one.name != guest.domain)).map_or(Ok(()), |guest| {
+    guests.iter().find(|guest| find_defined(defined, guest).is_none()).map_or(Ok(()), |guest| {
         Err(CommandError::failed(format!(
             "only a host that is away has guest {0} in libvirt. Run `palisade guest define {0}` first",
             guest.workload

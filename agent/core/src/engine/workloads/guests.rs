@@ -17,6 +17,7 @@ use crate::guest::{GuestCondition, GuestReading, GuestReport};
 use crate::record::{AlarmCode, WorkloadChangeReason};
 use crate::status::{GuestStatus, MigrationStatus};
 use palisade_config::Workload;
+use palisade_config::part::Libvirt;
 
 /// So many guests start on a host at the same time. More would only wait for each other, and miss their time limits.
 const STARTS_AT_ONCE: usize = 4;
@@ -88,7 +89,7 @@ impl Engine {
         let Some(workload) = cluster.workload(id) else { return };
         match report {
             GuestReport::NotReadYet => self.has_unsent_changes |= self.workloads.guests.unread.insert(id),
-            GuestReport::Reading(reading) => self.take_reading(id, reading),
+            GuestReport::Reading(reading) => self.take_reading(id, *reading),
             GuestReport::Condition(GuestCondition::ShutDown) => {
                 let ran = self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running);
                 if ran
@@ -297,7 +298,9 @@ impl Engine {
             .pause
             .as_ref()
             .filter(|_| self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running))?;
-        let domain = self.cluster.workload(id)?.guests().next()?.shell_quoted_domain();
+        let configured = &self.cluster.workload(id)?.guests().next()?.domain;
+        let name = self.guest(id)?.reading.new_name.as_ref().unwrap_or(configured);
+        let domain = Libvirt::named(name).shell_quoted_domain();
         Some(match &pause.cause {
             GuestCondition::StorageFailed(error) => {
                 format!(

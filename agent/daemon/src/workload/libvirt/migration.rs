@@ -40,7 +40,7 @@ impl DomainDriver {
         let released = self
             .host
             .guest_keeper
-            .run_step(self.name(), GuestStep::PrepareMigration, GUEST_STATE_SAVE_TIMEOUT)
+            .run_step(self.domain(), GuestStep::PrepareMigration, GUEST_STATE_SAVE_TIMEOUT)
             .await;
         let place = format!("qemu+ssh://{to}/system");
         let failure = match released {

@@ -69,7 +69,7 @@ impl MigrationState {
             (Some(true), true) | (Some(false), false) => self.is_by_migration,
             (None, true) => false,
             (Some(false), true) => {
-                (virsh.uri == SYSTEM_URI && has_arrived_by_migration(&virsh.domain_name))
+                (virsh.uri == SYSTEM_URI && has_arrived_by_migration(&virsh.domain))
                     || says_migration(virsh).await
             }
             // A domain that is not persistent is gone with its process, and libvirt forgets the reasons when it restarts.
@@ -102,7 +102,7 @@ async fn says_migration(virsh: &Virsh) -> bool {
 
 /// The file with the saved memory of a guest.
 pub(super) fn saved_memory_path(virsh: &Virsh) -> PathBuf {
-    format!("{SAVED}/{}.save", virsh.domain_name).into()
+    format!("{SAVED}/{}.save", virsh.name()).into()
 }
 
 /// After a boot, another host may have run the guest. If none has, a start on this host still goes on from the saved memory.
@@ -117,7 +117,7 @@ fn was_saved_in_this_boot(virsh: &Virsh) -> bool {
 
 pub(super) fn final_state_from_log(virsh: &Virsh) -> Option<DomainState> {
     let end = || {
-        let mut file = File::open(format!("{LOGS}/{}.log", virsh.domain_name))?;
+        let mut file = File::open(format!("{LOGS}/{}.log", virsh.name()))?;
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_END)))?;
         let mut end = Vec::new();
         file.take(LOG_END).read_to_end(&mut end).map(|_| end)

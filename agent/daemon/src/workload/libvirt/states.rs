@@ -66,13 +66,13 @@ impl SharedDomainQueries {
         age: Duration,
         timeout: Duration,
     ) -> Result<DomainState, String> {
-        if !virsh.domain_name.is_ascii() {
+        if !virsh.name().is_ascii() {
             return Self::by_uuid(virsh, timeout).await;
         }
         let listed = self
             .states
             .read(virsh.run(&["list", "--all"], timeout), age, timeout, |list| {
-                DomainState::from_list_table(list, &virsh.domain_name)
+                DomainState::from_list_table(list, &virsh.name())
             })
             .await?;
         let Some(listed) = listed else { return Ok(DomainState::Off) };
@@ -86,8 +86,7 @@ impl SharedDomainQueries {
 
     /// For a domain whose name the table of all domains does not show as it is.
     async fn by_uuid(virsh: &Virsh, timeout: Duration) -> Result<DomainState, String> {
-        let Some(domain) =
-            DomainRef::find_in_list(&virsh.run(&LIST_ALL_ARGS, timeout).await?, &virsh.domain_name)
+        let Some(domain) = DomainRef::find_in_list(&virsh.run(&LIST_ALL_ARGS, timeout).await?, &virsh.name())
         else {
             return Ok(DomainState::Off);
         };
@@ -103,7 +102,7 @@ impl SharedDomainQueries {
     ) -> Result<Option<DomainRef>, String> {
         let ask = virsh.run(&["list", "--all", "--autostart", "--uuid", "--name"], timeout);
         self.autostarted
-            .read(ask, Duration::ZERO, timeout, |list| DomainRef::find_in_list(list, &virsh.domain_name))
+            .read(ask, Duration::ZERO, timeout, |list| DomainRef::find_in_list(list, &virsh.name()))
             .await
     }
 }

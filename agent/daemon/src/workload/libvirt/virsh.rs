@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, connect_args, extract_errors};
+use palisade_client::guest_identity::libvirt_name;
+use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI, connect_args, extract_errors};
 
 use super::super::process::{OutputTarget, ProgramExit, ProgramSpec, RunError, run};
 
@@ -11,10 +12,16 @@ const LIST_FOLLOWS: &str = "/running/";
 
 pub(super) struct Virsh {
     pub(super) uri: String,
-    pub(super) domain_name: String,
+    /// The setting `domain`.
+    pub(super) domain: String,
 }
 
 impl Virsh {
+    /// The name that libvirt has for the domain now.
+    pub(super) fn name(&self) -> String {
+        if self.uri == SYSTEM_URI { libvirt_name(&self.domain) } else { self.domain.clone() }
+    }
+
     /// Runs a command of `virsh` that is about this domain.
     pub(super) async fn run_on_domain(
         &self,
@@ -23,10 +30,11 @@ impl Virsh {
         timeout: Duration,
     ) -> Result<String, String> {
         let began = Instant::now();
-        let domain = match DomainRef::by_plain_name(&self.domain_name) {
+        let name = self.name();
+        let domain = match DomainRef::by_plain_name(&name) {
             Some(plain) => plain,
-            None => DomainRef::find_in_list(&self.run(&LIST_ALL_ARGS, timeout).await?, &self.domain_name)
-                .ok_or_else(|| format!("libvirt has no domain named {}", self.domain_name))?,
+            None => DomainRef::find_in_list(&self.run(&LIST_ALL_ARGS, timeout).await?, &name)
+                .ok_or_else(|| format!("libvirt has no domain named {name}"))?,
         };
         self.run(&domain.command_args(&[&[command], more].concat()), timeout.saturating_sub(began.elapsed()))
             .await
@@ -60,7 +68,7 @@ impl Virsh {
         }
         Err(format!(
             "virsh {command} {}: {}: {}",
-            self.domain_name,
+            self.name(),
             ended.describe(),
             extract_errors(&ended.output)
         ))
@@ -74,11 +82,12 @@ impl Virsh {
     ) -> Result<bool, String> {
         let output = self.answer(command, ended)?;
         let (printed, running) = output.rsplit_once(LIST_FOLLOWS).unwrap_or((&output, ""));
-        let runs = running.lines().any(|line| line == self.domain_name);
+        let name = self.name();
+        let runs = running.lines().any(|line| line == name);
         if runs || !printed.contains("error: ") {
             return Ok(runs);
         }
-        Err(format!("virsh {command} {}: {}", self.domain_name, extract_errors(printed)))
+        Err(format!("virsh {command} {}: {}", self.name(), extract_errors(printed)))
     }
 }
 

@@ -7,6 +7,7 @@ use palisade_client::guests::GuestSpec;
 use palisade_config::{ConfigWithText, quote_toml};
 use palisade_guests::adoption::{AdoptionCandidate, DiscoveredGuest, HostFitness};
 
+use super::{Options, naming};
 use crate::command::CommandError;
 use crate::config_change::edit_config_with_diff;
 use crate::guests::configured_guests;
@@ -126,14 +127,6 @@ impl<'a> SurveyedGuest<'a> {
     }
 }
 
-/// The name of a workload has only letters, digits, dots, underscores and hyphens, and at most 64 of them.
-fn workload_name(domain: &str) -> String {
-    let words = domain.split(|letter: char| !letter.is_ascii_alphanumeric() && !"._-".contains(letter));
-    let name: String =
-        words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-").chars().take(64).collect();
-    if name.is_empty() { "guest".to_owned() } else { name }
-}
-
 pub(super) struct GuestAddPlan<'a> {
     /// The guests of the configuration before the command.
     configured: Vec<GuestSpec>,
@@ -169,9 +162,9 @@ impl<'a> GuestAddPlan<'a> {
     pub(super) fn select_guests(
         &mut self,
         found: &[(&'a TargetHost, Vec<DiscoveredGuest>)],
-        names: &[String],
-        state: Option<&str>,
+        options: &Options,
     ) -> Result<Vec<(&'a TargetHost, GuestSpec)>, CommandError> {
+        let names = &options.names;
         let all = || found.iter().flat_map(|(host, guests)| guests.iter().map(move |guest| (*host, guest)));
         let known: BTreeSet<&String> = all().map(|(_, guest)| &guest.name).collect();
         if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
@@ -181,18 +174,24 @@ impl<'a> GuestAddPlan<'a> {
                 "no host has a guest `{unknown}`. The guests in libvirt: {known}"
             )));
         }
-        let mut chosen = Vec::new();
+        let is_protected = |guest: &DiscoveredGuest| {
+            let mut without_xml = self.configured.iter().filter(|configured| configured.xml.is_none());
+            without_xml.any(|configured| guest.configured_domain.as_ref() == Some(&configured.domain))
+        };
+        let protected: BTreeSet<&String> =
+            all().filter(|(_, guest)| is_protected(guest)).map(|(_, guest)| &guest.uuid).collect();
+        let mut chosen: Vec<(&TargetHost, GuestSpec)> = Vec::new();
         for name in known.into_iter().filter(|name| names.is_empty() || names.contains(name)) {
+            let same = || all().filter(|(_, guest)| guest.name == *name && !protected.contains(&guest.uuid));
+            if same().next().is_none() {
+                self.notes.extend((!names.is_empty()).then(|| format!("{name} is in cluster.toml already")));
+                continue;
+            }
             let configured = self.configured.iter().find(|guest| guest.domain == *name);
-            let same = || all().filter(|(_, guest)| guest.name == *name);
             let running: Vec<(&TargetHost, &DiscoveredGuest)> =
                 same().filter(|(_, guest)| guest.is_active).collect();
             let objection = match (configured, running.as_slice()) {
-                (Some(guest), _) if guest.xml.is_none() || names.is_empty() => {
-                    self.notes
-                        .extend((!names.is_empty()).then(|| format!("{name} is in cluster.toml already")));
-                    continue;
-                }
+                (Some(guest), _) if guest.xml.is_some() && names.is_empty() => continue,
                 (_, [_, ..])
                     if names.is_empty() && running.iter().all(|(_, guest)| guest.is_marked_unprotected) =>
                 {
@@ -203,6 +202,10 @@ impl<'a> GuestAddPlan<'a> {
                     self.notes.push(format!("{name} does not run, and is left to libvirt"));
                     continue;
                 }
+                (Some(other), _) if other.xml.is_none() => format!(
+                    "workload {0} protects another guest that was added under this name. Rename this one with `virsh domrename`, or run `palisade guest remove {0}` first",
+                    other.workload
+                ),
                 (_, []) => "it does not run. Start it on the host that has its newest definition".to_owned(),
                 (_, [(host, guest)]) => match same().find(|(_, other)| other.uuid != guest.uuid) {
                     Some((other, _)) => format!(
@@ -210,13 +213,20 @@ impl<'a> GuestAddPlan<'a> {
                         other.name
                     ),
                     None => {
-                        let (domain, workload, state) =
-                            (name.clone(), workload_name(name), state.map(Into::into));
+                        let is_taken = |workload: &str| {
+                            naming::is_used(self.new_config.cluster(), workload)
+                                || chosen
+                                    .iter()
+                                    .any(|(_, other)| other.workload.eq_ignore_ascii_case(workload))
+                        };
                         let new = GuestSpec {
-                            domain,
-                            workload,
+                            domain: name.clone(),
+                            workload: options
+                                .name
+                                .clone()
+                                .unwrap_or_else(|| naming::free_name(name, is_taken)),
                             xml: None,
-                            state_setting: state,
+                            state_setting: options.state.as_ref().map(Into::into),
                             storage: None,
                             gets_disks_later: false,
                         };

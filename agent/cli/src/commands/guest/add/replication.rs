@@ -11,7 +11,7 @@ use palisade_config::{ConfigWithText, PartKind, quote_toml};
 use palisade_guests::disk_replication::{DrbdLayout, GuestFacts, HostStorageFacts, LayoutHost};
 
 use super::plan::{GuestAddPlan, HOST_DEVICE_REASON, INCOMPATIBLE_CPU_REASON};
-use super::{AddedGuest, Options, await_protection, compare_processors, push};
+use super::{AddedGuest, Options, await_protection, check_none_left_out, compare_processors, push};
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_change::edit_config_with_diff;
 use crate::config_files::load_config_with_text;
@@ -63,7 +63,8 @@ pub(super) fn add(
         "No guest is restarted. The old disks stay until you delete them. Autostart is switched off, and cluster.toml gets a workload for each guest.\n",
     );
     require_confirmation(options.yes)?;
-    await_protection(&copies.iter().map(|copy| copy.carry_out(hosts)).collect::<Result<Vec<_>, _>>()?)
+    await_protection(&copies.iter().map(|copy| copy.carry_out(hosts)).collect::<Result<Vec<_>, _>>()?)?;
+    check_none_left_out(&objections)
 }
 
 /// `earlier`: the other guests of this command, which take devices, ports and room too.
@@ -76,7 +77,7 @@ fn examine<'a>(
 ) -> Result<Copy<'a>, CommandError> {
     let before = load_config_with_text()?;
     if before.cluster().workload_named(name).is_some_and(|workload| !matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Drbd(drbd) if drbd.resource == *name))) {
-        return Err(CommandError::failed(format!("cluster.toml already has a workload {name}. Remove it first, or rename the guest")));
+        return Err(CommandError::failed(format!("cluster.toml already has a workload {name}. Choose another name with --name")));
     }
     let guest = hosts.ask(on, &remote_tasks::guest_facts(domain))?;
     guest.disk_move_obstacle.clone().map_or(Ok(()), |why| Err(CommandError::failed(why)))?;

@@ -88,6 +88,8 @@ pub(super) fn is_backup_file(name: &str, domain: &str, boot_files: &[String]) ->
         || first == "state" && rest.strip_suffix(".json").is_some_and(is_backup)
         || first == "autostart" && is_backup(rest)
         || first == "backup" && rest.strip_suffix(".log").is_some_and(is_log)
-        || name.strip_suffix(".cpt") == Some(domain)
+        || name.strip_suffix(".cpt").is_some_and(|guest| {
+            guest == domain || guest == palisade_client::guest_identity::libvirt_name(domain)
+        })
         || boot_files.iter().any(is_boot_file)
 }

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use nix::sys::statvfs::statvfs;
+use palisade_client::guest_identity::libvirt_name;
 use palisade_client::jobs::JobFailureCause;
 use palisade_os::file;
 
@@ -152,7 +153,7 @@ impl VirtNbdBackup<'_> {
             .changed_bytes_since(id, number)
             .ok_or("another program has changed the guest's checkpoints or bitmaps")?;
         // The tool takes the parent of an increment from this list.
-        let listed = fs::read(folder.join(format!("{}.cpt", self.domain))).unwrap_or_default();
+        let listed = fs::read(folder.join(format!("{}.cpt", libvirt_name(self.domain)))).unwrap_or_default();
         let listed: Vec<String> = serde_json::from_slice(&listed).unwrap_or_default();
         let blocks =
             BlockMap::load(&folder).filter(|_| listed.into_iter().eq((0..=number).map(checkpoint_name)));
@@ -176,7 +177,7 @@ impl VirtNbdBackup<'_> {
         let mut command = Command::new("virtnbdbackup");
         command
             .args(["--noprogress", "--uri", palisade_libvirt::SYSTEM_URI])
-            .arg(format!("--domain={}", self.domain));
+            .arg(format!("--domain={}", libvirt_name(self.domain)));
         command.arg("--output").arg(folder).arg("--socketfile").arg(guest::backup_socket_path(self.domain)?);
         command.args(
             (!guest.read_only_disks.is_empty())
