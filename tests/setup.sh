@@ -61,6 +61,7 @@ if [ "$what" = tests ] || [ "$what" = system ]; then
     need tgtd tgt
     need restic restic
     need fusermount fuse3
+    need bindfs bindfs
     need rclone rclone
     need qemu-img qemu-utils
     # Not by pg_createcluster, which comes with pgbackrest too.

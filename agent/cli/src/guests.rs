@@ -21,10 +21,20 @@ pub(crate) fn configured_guests(cluster: &Cluster) -> Vec<GuestSpec> {
 /// The guest that has this name as its setting `domain`, as the name of its workload, or in libvirt.
 pub(crate) fn find_guest(cluster: &Cluster, name: &str) -> Result<GuestSpec, CommandError> {
     let all = configured_guests(cluster);
-    let found = all
-        .iter()
-        .find(|guest| guest.domain == name)
-        .or_else(|| all.iter().find(|guest| guest.workload == name))
+    let with_domain = |name: &str| all.iter().find(|guest| guest.domain == name);
+    let of_workload = all.iter().find(|guest| guest.workload == name);
+    if let Some((one, other)) = with_domain(name).zip(of_workload)
+        && one.workload != other.workload
+        // If the names are swapped, no name is clear, and the name in libvirt counts.
+        && with_domain(&one.workload).is_none()
+    {
+        return Err(CommandError::usage(format!(
+            "`{name}` is the name of one guest, and the workload of another one. Write `{}` for the first, or `{}` for the second",
+            one.workload, other.domain
+        )));
+    }
+    let found = with_domain(name)
+        .or(of_workload)
         .or_else(|| all.iter().find(|guest| libvirt_name(&guest.domain) == name));
     found.cloned().ok_or_else(|| match all.as_slice() {
         [] => CommandError::usage(format!("there is no guest `{name}`. cluster.toml has no guests")),

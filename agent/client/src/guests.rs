@@ -196,7 +196,7 @@ pub enum GuestStartMethod {
     /// Define the guest with this XML, and start it.
     #[serde(rename = "Define")]
     DefineAndStart(String),
-    /// Start it from this XML, without a lasting definition.
+    /// Start it from this XML, which does not become its lasting definition.
     #[serde(rename = "Create")]
     CreateTransient(String),
 }
@@ -209,7 +209,7 @@ pub enum GuestKeeperMessage {
     StepResult(u64, Result<Option<GuestStartMethod>, String>),
     /// The check of the guest with this name has another result than before.
     #[serde(rename = "Read")]
-    NewReading(String, GuestReading),
+    NewReading(String, Box<GuestReading>),
     /// The guest with this name may have started, paused or ended.
     #[serde(rename = "Changed")]
     StateChanged(String),

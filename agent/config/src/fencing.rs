@@ -33,8 +33,8 @@ pub(crate) const TABLE: SettingsTable = SettingsTable::new(
                 .with_description("a host that is fenced this many times within `quarantine_window` stays off until you run `palisade unfence`. 0 disables this limit"),
             Setting::new("quarantine_window", "time", "1h", "\"1h\"")
                 .with_description("the period in which fences are counted for `quarantine_after`"),
-            Setting::new("storage_timeout", "time of at least 20s, or never", "3min", "\"never\"")
-                .with_description("how long a virtual machine may be without its disks, while another host can read them, before it fails over. If the storage hangs, the failover needs a fence of the host"),
+            Setting::new("storage_timeout", "time", "3min", "\"5min\"")
+                .with_description("how long a virtual machine may be without its disks, while another host can read them, before it fails over. If the storage hangs, the failover needs a fence of the host. At least 20s, or never"),
         ],
     );
 

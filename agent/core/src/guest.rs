@@ -53,6 +53,9 @@ pub struct GuestReading {
     /// The name under which the guest runs here, if it was renamed in libvirt.
     #[serde(default)]
     pub new_name: Option<String>,
+    /// A CD of the guest that this host cannot read, with the consequence. The guest starts without it.
+    #[serde(default)]
+    pub missing_medium: Option<String>,
 }
 
 /// A storage with a disk or the state of a guest, which this host cannot read.

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
 use palisade_client::format_size;
 use palisade_client::guest_identity::{self, LOCAL_STATE_FOLDER, libvirt_name};
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
@@ -20,8 +22,9 @@ use serde::{Deserialize, Serialize};
 use crate::custody::GuestCustody;
 use crate::disk_identity::{self, DiskIdentity, SharedStorage};
 use crate::libvirt::{self, Domain};
+use crate::requirements::passthrough::{self, PassthroughModels};
 use crate::requirements::{GuestHost, StartObstacle};
-use crate::state::{LocalGuestState, STATE_FILE};
+use crate::state::{LocalGuestState, SHARED_STATE_FOLDER, STATE_FILE};
 use crate::trial_start::TrialStart;
 use crate::{unique_token, with_path};
 
@@ -59,7 +62,7 @@ pub struct AdoptionCandidate {
     pub state_folder: Option<PathBuf>,
     /// A new file in each folder that the other hosts must share.
     pub marks: Vec<PathBuf>,
-    /// Why its state cannot be saved.
+    /// Where and why its state cannot be saved, with the way out.
     #[serde(rename = "unwritable")]
     pub state_write_problem: Option<String>,
     /// Whether it has UEFI variables, and whether it has a TPM.
@@ -69,6 +72,8 @@ pub struct AdoptionCandidate {
     #[serde(rename = "is_tied")]
     pub has_passthrough_devices: bool,
     identities: BTreeMap<String, DiskIdentity>,
+    #[serde(default)]
+    passthrough_models: PassthroughModels,
 }
 
 /// What another host makes of a candidate.
@@ -181,10 +186,18 @@ pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String>
     shared.dedup();
     let (name, mut marks, mut unwritable) = (format!("{MARK}{}", unique_token()?), Vec::new(), None);
     for folder in shared {
-        match fs::write(folder.join(&name), "") {
-            Ok(()) => marks.push(folder.join(&name)),
-            Err(error) if Some(folder.as_path()) == of_state => unwritable = Some(with_path(&folder)(error)),
-            // An NFS server may keep root from the images.
+        let holds_state = Some(folder.as_path()) == of_state;
+        let is_beside_disks = guest.state_setting.is_none();
+        // An NFS server may keep root from the folder of the images. An administrator then makes the folder for the states.
+        let mut written = write_mark(&folder, &name);
+        if holds_state && is_beside_disks && written.is_err() && has_state_folder(&folder) {
+            written = write_mark(&folder.join(SHARED_STATE_FOLDER), &name);
+        }
+        match written {
+            Ok(mark) => marks.push(mark),
+            Err(error) if holds_state => {
+                unwritable = Some(describe_write_problem(&folder, is_beside_disks, &error))
+            }
             Err(_) => {}
         }
     }
@@ -192,6 +205,7 @@ pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String>
         folder.as_deref().map_or(SharedStorage::Unknown, |folder| custody.shared_storage_of(folder));
     Ok(AdoptionCandidate {
         identities: custody.host.disk_identities(&guest.domain, &definition, &storage, &BTreeMap::new()),
+        passthrough_models: passthrough::read_models(&definition),
         name: guest.domain.clone(),
         state_folder: folder,
         marks,
@@ -200,6 +214,29 @@ pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String>
         has_passthrough_devices: definition.passthrough_device_count() > 0,
         xml: definition.xml,
     })
+}
+
+fn write_mark(folder: &Path, name: &str) -> io::Result<PathBuf> {
+    let mark = folder.join(name);
+    fs::write(&mark, "").map(|()| mark)
+}
+
+/// The folder is listed, because an NFS client remembers for a while that a name was missing.
+fn has_state_folder(images: &Path) -> bool {
+    file::list_names(images).is_ok_and(|names| names.iter().any(|name| name == SHARED_STATE_FOLDER))
+}
+
+/// Completes the sentence "its state cannot be saved in".
+fn describe_write_problem(folder: &Path, is_beside_disks: bool, error: &io::Error) -> String {
+    let problem = with_path(folder)(error);
+    let is_nfs = statfs(folder).is_ok_and(|found| found.filesystem_type() == NFS_SUPER_MAGIC);
+    if !is_nfs || error.kind() != ErrorKind::PermissionDenied {
+        return format!("{problem}. Name a shared directory that root may write with --state DIR");
+    }
+    let name = if is_beside_disks { SHARED_STATE_FOLDER } else { "." };
+    format!(
+        "{problem}. The NFS server treats root as the user nobody (`root_squash`). On the server, run `install -d -o nobody -m 700 {name}` in that directory, or export it with `no_root_squash`"
+    )
 }
 
 /// Removes the files that [`examine_candidate`] has made.
@@ -268,7 +305,10 @@ pub fn check_host_fitness(
             _ if !has_libvirt => HostFitness::DisksNotShared("libvirt does not answer there".to_owned()),
             Some(obstacle) if obstacle.is_writable_disk => HostFitness::DisksNotShared(obstacle.reason),
             Some(obstacle) => HostFitness::MissingRequirement(obstacle.reason),
-            None => HostFitness::CanStart,
+            None => passthrough::model_mismatch(&guest, there, &candidate.passthrough_models)
+                .or_else(|| host.missing_device_doubt(&guest.name, &same))
+                .or_else(|| host.missing_medium_now(&guest))
+                .map_or(HostFitness::CanStart, HostFitness::MissingRequirement),
         })
     };
     candidates.iter().map(judge).collect()

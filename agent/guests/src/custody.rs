@@ -19,9 +19,9 @@ use palisade_os::time::from_unix_ms;
 use rules::SupersededDomain;
 
 use crate::disk_identity::{self, SharedStorage};
-use crate::image_staleness::{self, DiskImage};
+use crate::image_staleness::{self, DiskImage, FileStamp};
 use crate::libvirt::{self, Domain, DomainCache};
-use crate::requirements::GuestHost;
+use crate::requirements::{GuestHost, passthrough};
 use crate::state::seal::SealStatus;
 use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER, StateClaim, StateReader};
 use crate::unique_token;
@@ -199,6 +199,15 @@ impl GuestCustody {
         other.or_else(|| self.host.device_size_mismatch(self.name(), there, &state.device_sizes))
     }
 
+    /// Why a device that is passed through is not the one that the guest has used last, with the way out.
+    pub(crate) fn passthrough_mismatch(&self, guest: &GuestDefinition, state: &GuestState) -> Option<String> {
+        let why = passthrough::model_mismatch(guest, &state.claim.as_ref()?.host, &state.passthrough_models)?;
+        let name = &self.guest.workload;
+        Some(format!(
+            "{why}. Move the right device to that address. If this one is right, run `palisade workload stop {name}` and `palisade guest define {name}` on this host"
+        ))
+    }
+
     pub(crate) fn disk_images(&self, guest: &GuestDefinition) -> Vec<DiskImage> {
         self.host.images(guest).into_iter().map(|(_, image)| image).collect()
     }
@@ -235,13 +244,18 @@ impl GuestCustody {
         self.local_state.record_state_location(&self.state_location(saved))
     }
 
-    /// Notes what the disks are on this host. What is known of a disk changes only if they `are_right`, as for a guest that runs on them.
+    /// Notes what the disks and the passed-through devices are on this host. What is known of a disk changes only if they `are_right`, as for a guest that runs on them.
     fn identify_disks(&self, saved: &mut SavedGuestState, are_right: bool) -> Result<(), String> {
         let (guest, known) = (saved.state.definition()?, std::mem::take(&mut saved.state.disk_identities));
         let storage = self.shared_storage_of(&self.state_folder_for(&guest, Some(&saved.folder)));
         saved.state.disk_identities = self.host.disk_identities(self.name(), &guest, &storage, &known);
         if !are_right {
             saved.state.disk_identities.extend(known);
+        }
+        let known_models =
+            std::mem::replace(&mut saved.state.passthrough_models, passthrough::read_models(&guest));
+        if !are_right {
+            saved.state.passthrough_models.extend(known_models);
         }
         Ok(())
     }
@@ -359,8 +373,10 @@ impl GuestCustody {
     fn read_into(&self, state: &mut GuestState) -> Result<Option<Domain>, String> {
         for _ in 0..TURNS_MAX {
             let noted = state.definition()?;
-            let around =
+            let mut around =
                 image_staleness::stamp_nearby_images(&self.disk_images(&noted), &self.host.raw_images());
+            let targets = state.block_job_targets.values();
+            around.extend(targets.filter_map(|target| Some((target.clone(), FileStamp::read(target)?))));
             let Some(domain) = self.answer.read(self.name())? else { return Ok(None) };
             let next = match (&domain.persistent, &domain.running) {
                 (Some(lasting), _) if self.uses_libvirt_definition() => lasting,
@@ -378,15 +394,13 @@ impl GuestCustody {
                 (_, None) => return Ok(None),
             };
             self.redefine(state, next)?;
-            if !next.has_same_disks(&noted) {
+            let targets_before = state.block_job_targets.clone();
+            self.note_block_jobs(domain.running.as_ref(), state);
+            if !next.has_same_disks(&noted) || state.block_job_targets != targets_before {
                 continue;
             }
             state.import_firmware_files(next, SystemTime::UNIX_EPOCH)?;
-            let jobs = domain.running.iter().flat_map(|running| self.host.images(running));
-            (state.image_stamps, state.block_job_targets) = (
-                around,
-                jobs.filter_map(|(disk, image)| Some((image.path, disk.mirror_file.clone()?))).collect(),
-            );
+            state.image_stamps = around;
             if let Some((_, sum)) =
                 self.read_xml_file().ok().flatten().filter(|(file, _)| next.differences(file).is_empty())
             {
@@ -395,6 +409,18 @@ impl GuestCustody {
             return Ok(Some(domain));
         }
         Err("the guest's disks change all the time".to_owned())
+    }
+
+    fn note_block_jobs(&self, running: Option<&GuestDefinition>, state: &mut GuestState) {
+        state.block_job_targets.clear();
+        state.incomplete_block_jobs.clear();
+        for (disk, image) in running.iter().flat_map(|running| self.host.images(running)) {
+            let Some(target) = &disk.mirror_file else { continue };
+            if let Some(format) = &disk.incomplete_mirror_format {
+                state.incomplete_block_jobs.insert(image.path.clone(), format.clone());
+            }
+            state.block_job_targets.insert(image.path, target.clone());
+        }
     }
 
     fn exchange_snapshots(&self, domain: &Domain, state: &mut GuestState) -> Result<(), String> {

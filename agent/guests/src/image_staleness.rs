@@ -1,17 +1,19 @@
 //! Whether a saved definition is as new as the guest's disks. A host can be lost in the moment between a snapshot and its saving. The
 //! definition would then boot old data, and damage the newer image for good.
 //!
-//! So the images around each disk are noted with the definition: its overlays, its backing files, and the target of a block job. None of
-//! them is written while the definition is right.
+//! So the images around each disk are noted with the definition: its overlays and its backing files. None of them is written while
+//! the definition is right. The exception is the target of a block job, about which `block_jobs` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use palisade_os::file::{self, ReadError};
 use serde::{Deserialize, Serialize};
+
+use crate::requirements::reading::open_undelegated;
 
 /// A disk is flushed once more after its overlay was made. Later writes show that the guest has gone on with the disk itself.
 const SLACK_NS: i128 = 2_000_000_000;
@@ -38,8 +40,8 @@ impl FileStamp {
     }
 
     /// NFS has the newest attributes only of a file that is opened.
-    fn read(path: &Path) -> Option<Self> {
-        File::open(path)
+    pub(crate) fn read(path: &Path) -> Option<Self> {
+        open_undelegated(path)
             .and_then(|file| file.metadata())
             .or_else(|_| fs::metadata(path))
             .ok()
@@ -47,7 +49,7 @@ impl FileStamp {
             .map(Self::from_metadata)
     }
 
-    fn may_be_newer_than(self, other: Self) -> bool {
+    pub(crate) fn may_be_newer_than(self, other: Self) -> bool {
         i128::from(self.modified_ns) + SLACK_NS >= i128::from(other.modified_ns)
     }
 }
@@ -62,7 +64,7 @@ pub(crate) struct DiskImage {
 /// The backing file that a qcow2 image names. `None`: it has none, or is not a qcow2 image.
 fn backing_of(path: &Path) -> io::Result<Option<DiskImage>> {
     let mut header = Vec::new();
-    File::open(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
+    open_undelegated(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
     let Some((name, format)) = backing_in(&header) else { return Ok(None) };
     // Such as `nbd://...` or `json:{...}`.
     let is_file = !name.split('/').next().is_some_and(|first| first.contains(':'));
@@ -105,9 +107,8 @@ impl DiskImage {
         let is_own = |other: Metadata| (other.dev(), other.ino()) == (own.dev(), own.ino());
         // On NFS, root may have no right to list the folder of the disks.
         let files = file::list(folder).or_else(ReadError::default_if_denied)?;
-        let files =
-            files.into_iter().filter(|path| path.symlink_metadata().is_ok_and(|found| found.is_file()));
-        let files = files.filter(|path| path.to_str().is_some() && !foreign.contains(path));
+        let files = files.into_iter().filter(|path| path.to_str().is_some() && !foreign.contains(path));
+        let files = files.filter(|path| path.symlink_metadata().is_ok_and(|found| found.is_file()));
         let overlays = files.filter(|path| {
             backing_of(path)
                 .ok()
@@ -132,7 +133,7 @@ pub(crate) fn stamp_nearby_images(
 }
 
 /// Why a guest may have gone on with another image than one of these disks. `noted` is from [`stamp_nearby_images`] at the time of the definition.
-/// `mirrors` has the target of each block job of that time, by its disk.
+/// `mirrors` has the target of each block job of that time, by its disk. These targets are left out here.
 pub(crate) fn staleness_reason(
     disks: &[DiskImage],
     noted: &BTreeMap<PathBuf, FileStamp>,
@@ -159,14 +160,16 @@ pub(crate) fn staleness_reason(
         let was_written = |path: &PathBuf| {
             noted.get(path).is_some_and(|before| is_newer(path).is_some_and(|now| now != *before))
         };
-        let other = mirrors.get(&disk.path).filter(|path| is_newer(path).is_some()).cloned();
-        let other = other.or_else(|| disk.backing_chain().into_iter().find(was_written))?;
+        let mut backing =
+            disk.backing_chain().into_iter().filter(|path| mirrors.get(&disk.path) != Some(path));
+        let other = backing.find(was_written)?;
         Some(format!("a block job may have replaced its disk {shown} with {}", other.display()))
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::process::Command;
 
     use super::*;
@@ -188,7 +191,7 @@ mod tests {
     #[ignore = "needs qemu-utils"]
     fn a_definition_is_doubted_if_another_image_of_its_disk_was_written_since() {
         let dir = tempfile::tempdir().unwrap();
-        let [base, top, copy] = ["base", "top", "copy"].map(|name| dir.path().join(name));
+        let [base, top] = ["base", "top"].map(|name| dir.path().join(name));
         let (none, no_job) = (BTreeSet::new(), BTreeMap::new());
         let disk = |path: &PathBuf| [DiskImage { path: path.clone(), is_qcow2: true }];
         make(&base, "compat=1.1");
@@ -227,9 +230,8 @@ mod tests {
         assert_eq!(staleness_reason(&disk(&top), &snapshot, &no_job, &none), None);
         written(&base, 300);
         assert!(staleness_reason(&disk(&top), &snapshot, &no_job, &none).unwrap().ends_with("/base"));
-        make(&copy, "compat=1.1");
-        let job = BTreeMap::from([(base.clone(), copy)]);
-        assert!(staleness_reason(&disk(&base), &committed, &job, &none).unwrap().ends_with("/copy"));
+        let commit = BTreeMap::from([(top.clone(), base.clone())]);
+        assert_eq!(staleness_reason(&disk(&top), &snapshot, &commit, &none), None);
     }
 
     #[test]

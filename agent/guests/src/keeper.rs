@@ -14,6 +14,7 @@ mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, Write as _};
+use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -31,6 +32,7 @@ use watches::FileWatches;
 use crate::custody::GuestCustody;
 use crate::libvirt;
 use crate::requirements::GuestHost;
+use crate::requirements::disks::UsedStorage;
 use crate::requirements::reading::{SERVER_ERROR_REASON, StorageLocation, StorageReading};
 use crate::state::{StateReader, seal};
 
@@ -73,6 +75,8 @@ struct KeptGuest {
     told: Option<GuestReading>,
     /// Its thread has found that this host lacks one of its disks, or its state.
     lacks_storage: bool,
+    /// The disks that an operator has declared to be on all hosts.
+    vouched_disks: BTreeSet<PathBuf>,
     /// A thread follows the writes that have not reached its storage.
     is_unwritten: bool,
     /// Whether this host has run the guest last.
@@ -191,6 +195,7 @@ impl GuestKeeper {
                 reading: None,
                 told: None,
                 lacks_storage: false,
+                vouched_disks: BTreeSet::new(),
                 is_unwritten: false,
                 holds_claim: false,
             };
@@ -213,7 +218,7 @@ impl GuestKeeper {
             spawn("disks", move || {
                 keeper.host.disks.read_due(|domain| {
                     keeper.publish_reading(domain);
-                    keeper.with_guest(domain, |kept| kept.send(GuestThreadMessage::StorageChanged));
+                    keeper.with_guest(domain, |kept| kept.send(GuestThreadMessage::ReadAgain));
                 });
             });
         }
@@ -261,10 +266,13 @@ impl GuestKeeper {
     /// Tells the agent the reading of a guest with the faults of its disks, if that has changed.
     fn publish_reading(self: &Arc<Self>, domain: &str) {
         let mut all = lock(&self.guests);
-        let Some(KeptGuest { reading: Some(reading), lacks_storage, .. }) = all.get(domain) else { return };
+        let Some(KeptGuest { reading: Some(reading), lacks_storage, vouched_disks, .. }) = all.get(domain)
+        else {
+            return;
+        };
         let mut reading = reading.clone();
         let answers = self.host.disks.guest_readings(domain);
-        let most = |place: &StorageLocation, answer: &StorageReading| match place {
+        let most = |used: &UsedStorage, answer: &StorageReading| match &used.location {
             // The server may only refuse a further connection.
             StorageLocation::Network(remote)
                 if *answer != StorageReading::Failed(SERVER_ERROR_REASON.to_owned())
@@ -272,7 +280,11 @@ impl GuestKeeper {
             {
                 StorageFaultImpact::PreventsStart
             }
-            _ if !self.host.disks.is_long_standing_fault(place) => StorageFaultImpact::IoStalled,
+            // The other hosts count as able without this device, so they cannot show that the storage still works.
+            StorageLocation::Path(device) if used.is_created_by_hook && vouched_disks.contains(device) => {
+                StorageFaultImpact::IoStalled
+            }
+            place if !self.host.disks.is_long_standing_fault(place) => StorageFaultImpact::IoStalled,
             StorageLocation::Path(_) | StorageLocation::Network(_) | StorageLocation::StateFile(_) => {
                 StorageFaultImpact::IoHangs
             }
@@ -303,7 +315,7 @@ impl GuestKeeper {
             );
         }
         if kept.told.replace(reading.clone()).is_none_or(|told| told != reading) {
-            send_to_agent(&GuestKeeperMessage::NewReading(domain.to_owned(), reading));
+            send_to_agent(&GuestKeeperMessage::NewReading(domain.to_owned(), Box::new(reading)));
         }
     }
 

@@ -6,6 +6,7 @@
 
 pub mod adoption;
 pub mod backup;
+mod block_jobs;
 pub mod cpu_compatibility;
 mod custody;
 pub mod deletion;

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use palisade_client::guest_identity::libvirt_name;
-use palisade_libvirt::definition::GuestDefinition;
+use palisade_libvirt::definition::{DiskSource, GuestDefinition};
 use palisade_libvirt::{
     DEFINITIONS_FOLDER, DomainRef, STATUS_FOLDER, SYSTEM_URI, connect_args, extract_errors,
     is_connection_error, parse_list,
@@ -110,6 +110,16 @@ pub(crate) fn running_definition_by_name(name: &str) -> Option<GuestDefinition> 
     GuestDefinition::from_status_xml(&fs::read_to_string(running_file(name)).ok()?)
 }
 
+/// The image files that the running guests of this host write to. If they cannot be listed, there are none.
+pub(crate) fn images_in_use() -> Vec<PathBuf> {
+    let files = file::list_names(Path::new(STATUS_FOLDER)).unwrap_or_default();
+    let guests = files.iter().filter_map(|file| running_definition_by_name(file.strip_suffix(".xml")?));
+    let disks = guests.flat_map(|guest| guest.disks).filter(|disk| disk.is_writable);
+    disks
+        .filter_map(|disk| if let DiskSource::File(path) = disk.source { Some(path) } else { None })
+        .collect()
+}
+
 /// The number of the guest's QEMU.
 pub(crate) fn qemu_pid(domain: &str) -> Option<u32> {
     let name = libvirt_name(domain);
@@ -202,7 +212,9 @@ impl Domain {
         if file::read_text_or_empty(&running_file(name))?.contains("<mirror ") {
             for disk in GuestDefinition::parse(&virsh(&[dump("")])?)?.disks {
                 if let Some(same) = running.disks.iter_mut().find(|same| same.target == disk.target) {
-                    (same.mirror_file, same.copy_destination) = (disk.mirror_file, disk.copy_destination);
+                    same.mirror_file = disk.mirror_file;
+                    same.incomplete_mirror_format = disk.incomplete_mirror_format;
+                    same.copy_destination = disk.copy_destination;
                 }
             }
         }

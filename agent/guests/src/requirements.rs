@@ -1,7 +1,10 @@
 //! Whether this host has what a guest needs. An obstacle keeps the guest from starting here, so what cannot be found out is not an obstacle.
 
 pub(crate) mod disks;
+mod media;
+pub(crate) mod passthrough;
 pub(crate) mod reading;
+mod secrets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -37,6 +40,8 @@ pub(crate) struct GuestHost {
     answers: Mutex<BTreeMap<String, Arc<Mutex<Remembered>>>>,
     /// The raw images of each guest. The guest itself writes their first bytes, so these say nothing about a backing file.
     raw_images: Mutex<BTreeMap<String, Vec<PathBuf>>>,
+    /// Whether a passphrase is wrong, by the disk and the hash of the passphrase.
+    passphrase_results: Mutex<BTreeMap<(PathBuf, String), bool>>,
     pub(crate) disks: DiskMonitor,
 }
 
@@ -67,6 +72,11 @@ impl GuestHost {
         let mut one = lock(&one);
         one.take_if(|known| !is_valid(known));
         one.get_or_insert_with(|| (Instant::now(), ask())).1.clone()
+    }
+
+    /// The same for a result that takes long to find out.
+    pub(crate) fn remembered_flag(&self, question: &str, find_out: impl FnOnce() -> bool) -> bool {
+        self.remembered(question, || Ok(find_out().to_string())) == Ok(true.to_string())
     }
 
     fn ask(&self, words: &[&str]) -> Answer {
@@ -147,8 +157,7 @@ impl GuestHost {
                 refusal(self.remembered(&format!("network {name}"), || is_active(virsh(&["net-list", "--name"]))))
                     .map(|_| format!("libvirt's network {name} is not active. Define it, and run `virsh net-autostart {name}` and `virsh net-start {name}`"))
             }
-            HostRequirement::Secret(uuid) => refusal(self.ask(&["secret-dumpxml", "--secret", uuid]))
-                .map(|_| format!("libvirt lacks the secret {uuid}. Define it with its value")),
+            HostRequirement::Secret(secret) => self.secret_obstacle(secret),
             HostRequirement::File(..)
             | HostRequirement::Interface(_)
             | HostRequirement::PassthroughDevice(..)
@@ -158,23 +167,36 @@ impl GuestHost {
             (guest.tpm_folder.is_some() && palisade_os::program::find("swtpm").is_none())
                 .then(|| "its TPM needs the packages swtpm and swtpm-tools".to_owned())
         };
+        // A disk that cannot be read would hang the check of its passphrase. The guest's own host has opened its disks.
+        let has_disks = missing.is_empty() && !gets_disks_later && !crate::libvirt::is_active(domain);
+        let encrypted = guest.disks.iter().filter(|_| has_disks);
         let all = missing
             .into_iter()
             .map(|(_, why)| why)
+            .chain(encrypted.filter_map(|disk| self.passphrase_obstacle(disk)))
             .chain(guest.requirements.iter().filter_map(lacks))
             .chain(lacks_tpm());
         all.reduce(|all, why| format!("{all}. Also, {why}"))
             .map(|why| StartObstacle { reason: why, is_writable_disk: is_storage })
     }
 
-    /// The disk itself, and then its backing files.
-    fn places_of(&self, disk: &GuestDisk) -> Result<Vec<StorageLocation>, VirshError> {
+    /// The disk itself, and then its backing files. `running` is the guest as it runs on this host.
+    fn places_of(
+        &self,
+        disk: &GuestDisk,
+        running: Option<&GuestDefinition>,
+    ) -> Result<Vec<StorageLocation>, VirshError> {
         // The volume of a pool on Ceph has a name instead of a path.
         let Some(path) = self.path_of(&disk.source)?.filter(|path| path.is_absolute()) else {
             return Ok(disk.network_disk.clone().map(StorageLocation::Network).into_iter().collect());
         };
-        let backing = DiskImage { is_qcow2: disk.format == "qcow2" && path.is_file(), path: path.clone() }
-            .backing_chain();
+        // On NFS, a look at an image makes its guest wait until all its cached writes are sent. So libvirt's word counts for a running one.
+        let in_use = running.and_then(|running| running.disks.iter().find(|used| used.source == disk.source));
+        let backing = match in_use {
+            Some(used) => used.backing_files.clone(),
+            None => DiskImage { is_qcow2: disk.format == "qcow2" && path.is_file(), path: path.clone() }
+                .backing_chain(),
+        };
         Ok([path].into_iter().chain(backing).map(StorageLocation::Path).collect())
     }
 
@@ -186,13 +208,15 @@ impl GuestHost {
         gets_devices_later: bool,
     ) -> Vec<(&'a GuestDisk, String)> {
         let mut disks: Vec<&GuestDisk> = guest.disks.iter().filter(|disk| !disk.is_optional).collect();
+        let running = crate::libvirt::running_definition(domain);
         disks.sort_by_key(|disk| !disk.is_writable);
         let mut unreadable = Vec::new();
         for disk in &disks {
             let GuestDisk { target, source, .. } = disk;
             let comes_later = gets_devices_later && matches!(source, DiskSource::Device(_));
-            let places = match self.places_of(disk) {
+            let places = match self.places_of(disk, running.as_ref()) {
                 Ok(places) => places,
+                Err(_) if guest.is_spare_medium(disk) => continue,
                 Err(failure) => {
                     let why = refusal(Err(failure))
                         .map(|why| format!("its disk {target}, {source}, is not there: {why}"));
@@ -212,6 +236,9 @@ impl GuestHost {
                 |old| old.disk.as_ref().is_some_and(|old| old.target == *target),
                 used.clone(),
             );
+            if guest.is_spare_medium(disk) {
+                continue;
+            }
             let why = used
                 .iter()
                 .find_map(|used| used.start_obstacle(domain, &self.disks.last_reading(&used.location)));
@@ -220,6 +247,22 @@ impl GuestHost {
         let is_gone = |old: &GuestDisk| disks.iter().all(|disk| disk.target != old.target);
         self.disks.watch(domain, |old| old.disk.as_ref().is_some_and(is_gone), Vec::new());
         unreadable
+    }
+
+    /// Names a device that is missing on a host with a hook of libvirt. The hook may make it, but only an operator can vouch for that.
+    pub(crate) fn missing_device_doubt(&self, domain: &str, vouched: &BTreeSet<PathBuf>) -> Option<String> {
+        self.disks.guest_readings(domain).into_iter().find_map(|(used, answer)| {
+            let StorageLocation::Path(device) = &used.location else { return None };
+            if !used.is_created_by_hook || answer != reading::StorageReading::Missing || vouched.contains(device) {
+                return None;
+            }
+            Some(format!(
+                "its disk {}, {1}, does not exist. Connect its storage. If a hook of libvirt makes this device at each start, run `palisade guest add {2} --same-disk {1}`",
+                used.disk?.target,
+                device.display(),
+                palisade_libvirt::quote_for_shell(domain)
+            ))
+        })
     }
 
     /// Lets the disks of a running guest be read before its state is, whose storage may hang.

@@ -27,6 +27,7 @@ pub(crate) use volume::{is_blank_volume, is_standby_volume};
 use crate::disk_identity::DiskIdentity;
 use crate::image_staleness::FileStamp;
 use crate::libvirt::Snapshot;
+use crate::requirements::passthrough::PassthroughModels;
 use crate::with_path;
 
 /// The folder beside the disks, which has a folder for each guest.
@@ -69,6 +70,12 @@ pub(crate) struct GuestState {
     /// The target of each running block job, by its disk.
     #[serde(rename = "mirrors")]
     pub(crate) block_job_targets: BTreeMap<PathBuf, PathBuf>,
+    /// The format of the target of each of these jobs that has not finished its copy yet, by its disk.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) incomplete_block_jobs: BTreeMap<PathBuf, String>,
+    /// What the claimant has at the addresses of the devices that are passed through.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) passthrough_models: PassthroughModels,
     /// Whether libvirt has started the guest at boot before Palisade got it.
     pub(crate) had_autostart: bool,
     /// The folder to which the state has moved, together with the disks.

@@ -42,6 +42,8 @@ pub(crate) type TrialFailure = Option<String>;
 pub(crate) struct TrialStart {
     trial: TrialStartDefinition,
     result: PathBuf,
+    /// Has the last result for this guest, whatever has changed on the host since.
+    guest_result: PathBuf,
 }
 
 impl TrialStart {
@@ -60,7 +62,13 @@ impl TrialStart {
             network.sort();
         }
         let all = format!("{} {changed:?} {folders:?} {network:?}", trial.xml);
-        Some(Self { result: Path::new(RESULTS).join(hex::encode(digest(&SHA256, all.as_bytes()))), trial })
+        let file_for = |key: &str| Path::new(RESULTS).join(hex::encode(digest(&SHA256, key.as_bytes())));
+        Some(Self { result: file_for(&all), guest_result: file_for(&guest.name), trial })
+    }
+
+    /// Why the last trial of this guest has failed, such as the one of `palisade guest add`.
+    pub(crate) fn last_failure_of_guest(&self) -> TrialFailure {
+        fs::read_to_string(&self.guest_result).ok().filter(|why| !why.is_empty())
     }
 
     /// `None`: the trial is due.
@@ -107,12 +115,15 @@ impl TrialStart {
             Err(VirshError::NoAnswer(_)) => return None,
             Err(VirshError::Refused(why)) => Some(format!("a trial start has failed: {}", reason(&why))),
         };
-        drop(file::replace(
-            &self.result,
-            doubt.as_deref().unwrap_or_default().as_bytes(),
-            FileAccess::Private,
-            Durability::ProcessCrash,
-        ));
+        for path in [&self.result, &self.guest_result] {
+            // Without the file, the trial is only repeated sooner.
+            drop(file::replace(
+                path,
+                doubt.as_deref().unwrap_or_default().as_bytes(),
+                FileAccess::Private,
+                Durability::ProcessCrash,
+            ));
+        }
         Some(doubt)
     }
 }

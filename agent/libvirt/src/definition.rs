@@ -36,6 +36,8 @@ pub struct GuestDefinition {
     pub has_uefi: bool,
     /// The folder of its emulated TPM below the one of its UUID.
     pub tpm_folder: Option<&'static str>,
+    /// Whether its firmware tries a disk that it writes to. Otherwise it boots only from a CD or from the network.
+    boots_from_disk: bool,
     /// What it needs of a host.
     pub requirements: Vec<HostRequirement>,
 }
@@ -55,6 +57,10 @@ pub struct GuestDisk {
     pub index: String,
     /// The image has a backing file.
     pub has_backing: bool,
+    /// The backing files that the definition names, the nearest first. That of a running guest names all of them.
+    pub backing_files: Vec<PathBuf>,
+    /// The secret with the passphrase of an image that is encrypted with LUKS.
+    pub passphrase: Option<LibvirtSecret>,
     /// QEMU encrypts the image. A backup has the data as the guest sees it.
     pub is_encrypted: bool,
     /// False for a CD-ROM, and for a disk that is read-only.
@@ -65,6 +71,8 @@ pub struct GuestDisk {
     pub is_removable: bool,
     /// The file to which a block job writes, and which may replace the disk at any time.
     pub mirror_file: Option<PathBuf>,
+    /// The format of that file, for as long as the job has never had all data in it. Until then, the guest cannot switch to that file.
+    pub incomplete_mirror_format: Option<String>,
     /// The file or device to which a block job copies the disk, with whether it has all data.
     pub copy_destination: Option<(PathBuf, bool)>,
     /// Why a copy of its blocks cannot take its place.
@@ -100,8 +108,8 @@ pub enum HostRequirement {
     Interface(String),
     /// A virtual network of libvirt.
     Network(String),
-    /// A secret of libvirt, by its UUID.
-    Secret(String),
+    /// A secret of libvirt, with its value.
+    Secret(LibvirtSecret),
     /// A device that is passed through: what it is, and its path in sysfs.
     PassthroughDevice(String, PathBuf),
     /// A USB device that is passed through, by the ids of its vendor and its product.
@@ -141,6 +149,7 @@ impl GuestDefinition {
             has_uefi: has_flash || variables.is_some(),
             tpm_folder: tpm
                 .map(|backend| if backend.attribute("version") == Some("1.2") { "tpm1.2" } else { "tpm2" }),
+            boots_from_disk: boots_from_disk(root),
             requirements: needs(root),
         })
     }
@@ -163,6 +172,12 @@ impl GuestDefinition {
                 .iter()
                 .any(|own| own.is_writable && own.target == disk.target && own.source == disk.source)
         })
+    }
+
+    /// Whether this is a drive with a CD or a floppy disk without which the guest still boots.
+    #[must_use]
+    pub fn is_spare_medium(&self, disk: &GuestDisk) -> bool {
+        self.boots_from_disk && disk.is_removable && !disk.is_writable && disk.source != DiskSource::Empty
     }
 
     /// The devices of the host that are passed through.
@@ -244,6 +259,12 @@ impl GuestDefinition {
         })
     }
 
+    /// The XML in which the drives with these targets are empty.
+    pub fn xml_with_empty_drives<'a>(&self, targets: impl Iterator<Item = &'a str>) -> String {
+        // libvirt takes an empty file name for an empty drive.
+        self.xml_with_images(&targets.map(|target| (target.to_owned(), PathBuf::new())).collect::<Vec<_>>())
+    }
+
     /// The XML for restored disks, which have all their data themselves.
     pub fn xml_without_backing_files(&self) -> String {
         edited(&self.xml, |root| {
@@ -318,12 +339,25 @@ pub(crate) fn parse_disk(node: Node<'_, '_>) -> GuestDisk {
         format: child_attribute(node, "driver", "type").unwrap_or("raw").to_owned(),
         index: of_source("index").unwrap_or_default().to_owned(),
         has_backing: children(node, "backingStore").any(|backing| backing.has_children()),
+        backing_files: std::iter::successors(child(node, "backingStore"), |store| {
+            child(*store, "backingStore")
+        })
+        .filter_map(|store| {
+            child_attribute(store, "source", "file").or_else(|| child_attribute(store, "source", "dev"))
+        })
+        .map(PathBuf::from)
+        .collect(),
+        passphrase: passphrase(node),
         is_encrypted,
         is_optional: of_source("startupPolicy") == Some("optional"),
         is_removable: matches!(node.attribute("device"), Some("cdrom" | "floppy")),
         mirror_file: child(node, "mirror")
             .and_then(|mirror| child_attribute(mirror, "source", "file"))
             .map(PathBuf::from),
+        incomplete_mirror_format: child(node, "mirror")
+            .filter(|mirror| !mirror.has_attribute("ready"))
+            .and_then(|mirror| child_attribute(mirror, "format", "type"))
+            .map(str::to_owned),
         copy_destination: child(node, "mirror").and_then(|mirror| {
             let path = child_attribute(mirror, "source", "file")
                 .or_else(|| child_attribute(mirror, "source", "dev"))?;
@@ -341,6 +375,26 @@ pub(crate) fn parse_disk(node: Node<'_, '_>) -> GuestDisk {
         source,
         network_disk: NetworkDisk::parse(node),
     }
+}
+
+/// libvirt accepts the element `encryption` in the disk and in its `source`.
+fn passphrase(disk: Node<'_, '_>) -> Option<LibvirtSecret> {
+    let encryption = child(disk, "encryption").or_else(|| child(child(disk, "source")?, "encryption"))?;
+    if encryption.attribute("format") != Some("luks") {
+        return None;
+    }
+    LibvirtSecret::parse(child(encryption, "secret")?)
+}
+
+/// The boot order is either a list in `os`, or a number at each device. Without both, the guest boots from its first disk.
+fn boots_from_disk(root: Node<'_, '_>) -> bool {
+    let disks: Vec<_> = devices(root, "disk").filter(|disk| parse_disk(*disk).is_writable).collect();
+    let mut all_devices = children(root, "devices").flat_map(|all| all.children());
+    if all_devices.any(|device| child(device, "boot").is_some()) {
+        return disks.iter().any(|disk| child(*disk, "boot").is_some());
+    }
+    let order: Vec<_> = children(root, "os").flat_map(|os| children(os, "boot")).collect();
+    !disks.is_empty() && (order.is_empty() || order.iter().any(|boot| boot.attribute("dev") == Some("hd")))
 }
 
 fn needs(root: Node<'_, '_>) -> Vec<HostRequirement> {
@@ -376,12 +430,12 @@ fn needs(root: Node<'_, '_>) -> Vec<HostRequirement> {
     needs.extend(devices(root, "hostdev").filter_map(host_device));
     let secrets = children(root, "devices").flat_map(|all| all.descendants()).filter_map(|node| {
         match node.tag_name().name() {
-            "secret" => node.attribute("uuid"),
-            "encryption" => node.attribute("secret"),
+            "secret" => LibvirtSecret::parse(node),
+            "encryption" => node.attribute("secret").map(|uuid| LibvirtSecret::Uuid(uuid.to_owned())),
             _ => None,
         }
     });
-    needs.extend(secrets.map(|uuid| HostRequirement::Secret(uuid.to_owned())));
+    needs.extend(secrets.map(HostRequirement::Secret));
     needs
 }
 
@@ -457,6 +511,22 @@ mod tests {
         assert_eq!(kept.uuid.as_deref(), Some("3ef2c7a8-6b0b-4a86-9a39-0f1c2b7d5e10"));
         assert!(kept.xml.contains("<backend persistent_state='yes' type='emulator'/>"));
         assert_eq!(kept.xml_with_persistent_tpm(Some("other")), kept.xml);
+    }
+
+    #[test]
+    fn a_cd_is_spare_only_if_the_guest_boots_from_a_disk() {
+        for (old, new, is_spare) in [
+            ("</os>", "</os>", true),
+            ("</os>", "<boot dev='cdrom'/><boot dev='hd'/></os>", true),
+            ("</os>", "<boot dev='cdrom'/></os>", false),
+            ("<target dev='vda'/>", "<target dev='vda'/><boot order='2'/>", true),
+            ("<target dev='sda'/>", "<target dev='sda'/><boot order='1'/>", false),
+            ("<target dev='vda'/>", "<target dev='vda'/><readonly/>", false),
+        ] {
+            let guest = GuestDefinition::parse(&FILE.replace(old, new)).unwrap();
+            let spare: Vec<bool> = guest.disks.iter().map(|disk| guest.is_spare_medium(disk)).collect();
+            assert_eq!(spare, [false, is_spare], "{new}");
+        }
     }
 
     #[test]

@@ -62,7 +62,7 @@ cluster.toml:21:1: `bugdet` is not a valid setting here
 cluster.toml:21:1: `grace` is not a valid setting here
 21 | grace
    | ^^^^^
-  fix: if it is meant for [timing], move it there. Otherwise, valid settings here are: mode, budget, budget_window, after_off, after_power_failure, power_from, quarantine_after, quarantine_window
+  fix: if it is meant for [timing], move it there. Otherwise, valid settings here are: mode, budget, budget_window, after_off, after_power_failure, power_from, quarantine_after, quarantine_window, storage_timeout
 "#,
     );
     assert_refused(

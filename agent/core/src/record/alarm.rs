@@ -191,13 +191,15 @@ pub enum AlarmCode {
     GuestStorageLost,
     /// A workload answers on its own host, but another host that used to reach it no longer does.
     UnreachableFromPeer,
+    /// This host cannot read a CD of a guest, which starts with an empty drive here.
+    GuestMediumMissing,
     /// One of a later version.
     #[serde(other)]
     Other,
 }
 
 /// The names of the codes in snapshots of the engine (recordings since layout 15), in the order of both.
-const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
+const IN_SNAPSHOTS: [(AlarmCode, &str); 85] = [
     (AlarmCode::AddressContested, "address"),
     (AlarmCode::AddressUnreachable, "address link"),
     (AlarmCode::NotAdmitted, "admission"),
@@ -283,12 +285,14 @@ const IN_SNAPSHOTS: [(AlarmCode, &str); 84] = [
     (AlarmCode::HostFailing, "~19 host failing"),
     (AlarmCode::GuestStorageLost, "~20 guest storage"),
     (AlarmCode::UnreachableFromPeer, "~21 unreachable from peer"),
+    (AlarmCode::GuestMediumMissing, "~22 guest medium"),
 ];
 
 impl AlarmCode {
     /// The alarms of a host about one of its guests.
-    pub(crate) const GUEST_ALARMS: [Self; 6] = [
+    pub(crate) const GUEST_ALARMS: [Self; 7] = [
         Self::GuestCannotStart,
+        Self::GuestMediumMissing,
         Self::GuestDiffers,
         Self::GuestNotSaved,
         Self::GuestPaused,
@@ -384,7 +388,7 @@ mod tests {
         let last = IN_SNAPSHOTS.last().map(|(code, _)| *code);
         assert_eq!(
             (last, IN_SNAPSHOTS.len()),
-            (Some(AlarmCode::UnreachableFromPeer), AlarmCode::Other as usize)
+            (Some(AlarmCode::GuestMediumMissing), AlarmCode::Other as usize)
         );
     }
 }

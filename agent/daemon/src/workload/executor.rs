@@ -347,7 +347,7 @@ impl WorkloadExecutor {
     fn take_from_keeper(&mut self, message: GuestKeeperMessage) -> Option<ExecutorReport> {
         match message {
             GuestKeeperMessage::NewReading(domain, reading) => {
-                let report = self.guest_readings.update(&domain, reading);
+                let report = self.guest_readings.update(&domain, *reading);
                 for id in self.guest_readings.take_ready_workloads() {
                     self.begin_if_idle(id, WorkloadTask::Order(WorkloadAction::PollState));
                 }

@@ -81,6 +81,7 @@ impl GuestReadings {
                 all.difference_from_xml.or(one.difference_from_xml),
                 all.not_saved_reason.or(one.not_saved_reason),
             );
+            all.missing_medium = all.missing_medium.or(one.missing_medium);
             all.new_name = all.new_name.or(one.new_name);
             all.state_locations.extend(one.state_locations);
             all.is_disk_locked_elsewhere |= one.is_disk_locked_elsewhere;

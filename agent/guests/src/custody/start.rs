@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::Read as _;
+use std::path::Path;
 use std::time::Instant;
 
 use palisade_client::guests::GuestStartMethod;
@@ -9,6 +10,8 @@ use palisade_libvirt::definition::{GuestDefinition, MAX_XML_LEN};
 use ring::digest::{SHA256, digest};
 
 use super::{GuestCustody, SavedGuestState, rules};
+use crate::block_jobs::{self, UndecidedJob};
+use crate::image_staleness::DiskImage;
 use crate::libvirt::{self, Domain};
 use crate::state::GuestState;
 use crate::state::seal::SealStatus;
@@ -56,8 +59,8 @@ impl GuestCustody {
         match (saved, self.local_state.state_location()) {
             (Some(saved), _) => Ok(saved),
             (None, Some(place)) => Err(format!(
-                "this host does not have the guest's saved state in {}. Mount that storage here. If the guest's disks are not files on shared storage, write a shared directory as `state` into its table `libvirt`",
-                place.folder
+                "this host does not have the guest's saved state in {0}. Mount that storage here, or copy that folder along with the images. If the state is lost, run `palisade workload stop {1}`, and then `palisade guest define {1}` on the host that has run the guest last. If the guest's disks are not files on shared storage, write a shared directory as `state` into its table `libvirt`",
+                place.folder, self.guest.workload
             )),
             (None, None) => {
                 Domain::read(self.name())?.and_then(|domain| domain.persistent).ok_or_else(|| {
@@ -88,16 +91,21 @@ impl GuestCustody {
         if claim.is_none() && *came_with_disks {
             return None;
         }
-        let why = image_staleness::staleness_reason(
-            &self.disk_images(guest),
-            images,
-            mirrors,
-            &self.host.raw_images(),
-        )?;
+        let disks = self.disk_images(guest);
+        // An image that a guest runs on is not a forgotten snapshot, and a look at it would make that guest wait on NFS.
+        let mut foreign = self.host.raw_images();
+        foreign.extend(libvirt::images_in_use());
         let last = claim
             .as_ref()
             .filter(|claim| claim.host != self.host_name)
             .map(|claim| format!("Start {}, which may have a newer one. Otherwise ", claim.host));
+        let last = last.as_deref().unwrap_or("To go on, ");
+        if let Some(job) =
+            block_jobs::find_undecided_job(&disks, state.unwrap_or(&none), block_jobs::target_lacks_data)
+        {
+            return Some(self.describe_undecided_job(&job, last));
+        }
+        let why = image_staleness::staleness_reason(&disks, images, mirrors, &foreign)?;
         let way_out = match &self.guest.xml {
             Some(file) => {
                 format!("write the newest image into {}, or move the other image away", file.display())
@@ -109,9 +117,40 @@ impl GuestCustody {
                 )
             }
         };
+        Some(format!("its definition may be older than its disks: {why}. {last}{way_out}"))
+    }
+
+    /// `introduction` begins the sentence with the way out.
+    fn describe_undecided_job(&self, job: &UndecidedJob<'_>, introduction: &str) -> String {
+        let (disk, target, name) = (job.disk.display(), job.target.display(), &self.guest.workload);
+        let way_out = match &self.guest.xml {
+            Some(file) => {
+                format!("move {target} away, or write it into {} if the job was pivoted", file.display())
+            }
+            None => format!(
+                "run `palisade workload stop {name}` and `palisade guest define {name}`, and start the workload. Only if the job was pivoted, write {target} into the guest with `virsh edit` before that start"
+            ),
+        };
+        format!(
+            "a block job may have replaced its disk {disk} with {target}. Unless that job was pivoted, {disk} is the right image, and {target} may be incomplete. {introduction}{way_out}"
+        )
+    }
+
+    /// Why this host could not tell the right image if the guest's host were lost now, during a block job.
+    pub(crate) fn block_job_doubt(&self, guest: &GuestDefinition, state: &GuestState) -> Option<String> {
+        if state.block_job_targets.is_empty() {
+            return None;
+        }
+        let lacks_data = |disk: &DiskImage, target: &Path, format: &str| {
+            let question = format!("block job {} {}", disk.path.display(), target.display());
+            self.host.remembered_flag(&question, || block_jobs::target_lacks_data(disk, target, format))
+        };
+        let disks = self.disk_images(guest);
+        let job = block_jobs::find_undecided_job(&disks, state, lacks_data)?;
         Some(format!(
-            "its definition may be older than its disks: {why}. {}{way_out}",
-            last.as_deref().unwrap_or("To go on, ")
+            "a block job may replace its disk {} with {} at any moment, so that this host could not tell which one is right. Finish the job with `virsh blockjob --pivot`, or end it with `--abort`",
+            job.disk.display(),
+            job.target.display()
         ))
     }
 
@@ -137,6 +176,7 @@ impl GuestCustody {
         self.name_conflict(&guest).map_or(Ok(()), Err)?;
         self.staleness_reason(&guest, state).map_or(Ok(()), Err)?;
         found.as_ref().and_then(|saved| self.disk_mismatch(&guest, saved)).map_or(Ok(()), Err)?;
+        state.and_then(|state| self.passthrough_mismatch(&guest, state)).map_or(Ok(()), Err)?;
         if let Some(state) = state.filter(|_| !is_held) {
             self.undefine_outdated(state)?;
         }
@@ -157,7 +197,9 @@ impl GuestCustody {
         self.redefine(&mut saved.state, &guest)?;
         saved.state.needs_snapshot_restore |= !is_defined;
         saved.state.block_job_targets.clear();
+        saved.state.incomplete_block_jobs.clear();
         saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
+        let empty_drives = self.host.drives_to_empty(self.name(), &guest);
         if Instant::now() > deadline {
             return Err("another host may have started the guest meanwhile".to_owned());
         }
@@ -165,6 +207,15 @@ impl GuestCustody {
         let has_more = saved.state.uefi_variables.is_some() || !saved.state.tpm_files.is_empty();
         let may_go_unclaimed = is_at_home || (!self.uses_libvirt_definition() && (is_new || !has_more));
         self.claim(&mut saved).or_else(|why| if may_go_unclaimed { Ok(()) } else { Err(why) })?;
+        if !empty_drives.is_empty() {
+            // libvirt starts a guest that is defined from other XML too, and keeps the definition for its next start.
+            if self.uses_libvirt_definition() && !is_defined {
+                libvirt::define(&guest.xml, &self.local_state.scratch_file())?;
+            }
+            return Ok(GuestStartMethod::CreateTransient(
+                guest.xml_with_empty_drives(empty_drives.into_iter()),
+            ));
+        }
         Ok(match guest.uuid {
             _ if !self.uses_libvirt_definition() => GuestStartMethod::CreateTransient(guest.xml),
             Some(uuid) if is_defined => GuestStartMethod::AlreadyDefined(uuid),

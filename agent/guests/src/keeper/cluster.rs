@@ -98,10 +98,18 @@ pub(super) fn follow_cluster_status(keeper: &GuestKeeper) {
                 down_with_can_start_elsewhere: down,
                 state_locations: places.clone(),
             };
-            let before = std::mem::replace(&mut *lock(&keeper.cluster_view), now).state_locations;
+            let down = now.down_with_can_start_elsewhere.clone();
+            let before = std::mem::replace(&mut *lock(&keeper.cluster_view), now);
             for (domain, kept) in lock(&keeper.guests).iter_mut() {
-                if moved.contains(&kept.workload) || places.get(domain) != before.get(domain) {
+                if moved.contains(&kept.workload) || places.get(domain) != before.state_locations.get(domain)
+                {
                     kept.send(GuestThreadMessage::Changed);
+                }
+                // A host with a doubt offers itself only while the guest is down.
+                if before.down_with_can_start_elsewhere.contains_key(&kept.workload)
+                    && !down.contains_key(&kept.workload)
+                {
+                    kept.send(GuestThreadMessage::ReadAgain);
                 }
             }
         }

@@ -46,8 +46,8 @@ const LEARN: Duration = Duration::from_secs(5);
 pub(super) enum GuestThreadMessage {
     /// A file of the guest has changed, or the host on which it runs.
     Changed,
-    /// A disk or the state has another answer than before.
-    StorageChanged,
+    /// A disk or the state has another answer than before, or the guest has gone down or come up.
+    ReadAgain,
     Configure(Box<GuestCustody>),
     /// The number of a step, the step, and until when the agent waits for it.
     RunStep(u64, GuestStep, Instant),
@@ -103,7 +103,7 @@ impl GuestThread {
             unsaved,
             tell_at,
             read_at: now,
-            trial: TrialSchedule::default(),
+            trial: TrialSchedule::new(),
             awaits_lock: false,
             grown: None,
         }
@@ -137,7 +137,7 @@ impl GuestThread {
                 match message {
                     // Two writes within one tick of the kernel's clock leave the same time on a file.
                     GuestThreadMessage::Changed => self.saved_files.clear(),
-                    GuestThreadMessage::StorageChanged => self.read_at = Instant::now(),
+                    GuestThreadMessage::ReadAgain => self.read_at = Instant::now(),
                     GuestThreadMessage::Configure(custody) => {
                         // A save asks libvirt several times, and each reload comes here for all guests at once.
                         self.saved.take_if(|_| !self.custody.has_settings_of(&custody));
@@ -429,6 +429,7 @@ impl GuestThread {
         (reading.not_saved_reason, reading.start_obstacle) =
             if keeps { (trouble, None) } else { (None, trouble) };
         let mut lacks_storage = false;
+        let vouched_disks = state.map(|state| state.vouched_shared_disks.clone());
         match found.as_ref().map_err(String::clone).and_then(|_| custody.next_definition(state)) {
             // An earlier part may mount the file or the state.
             Err(_)
@@ -461,21 +462,36 @@ impl GuestThread {
                 // The host of a running guest saves each change within a moment.
                 let is_at_rest = !is_active
                     && !lock(&self.keeper.cluster_view).active_elsewhere.contains(&custody.guest.workload);
-                let doubt = || is_at_rest.then(|| custody.staleness_reason(&guest, state)).flatten();
+                let doubt = || match state {
+                    _ if is_at_rest => custody.staleness_reason(&guest, state),
+                    Some(state) if !is_active => custody.block_job_doubt(&guest, state),
+                    Some(_) | None => None,
+                };
                 let saved = found.as_ref().ok().and_then(Option::as_ref).filter(|_| !is_active);
-                let other_disk = || custody.disk_mismatch(&guest, saved?);
+                let other_disk = || {
+                    let saved = saved?;
+                    custody
+                        .disk_mismatch(&guest, saved)
+                        .or_else(|| custody.passthrough_mismatch(&guest, &saved.state))
+                };
                 let misplaced = || {
                     saved
                         .filter(|_| !keeps)
                         .and_then(|saved| saved.state.nvram_path_problem(&guest, &saved.folder))
                 };
                 let tried = (!keeps && obstacle.is_none()).then_some(&guest);
-                let of_trial = self.trial.start_failure(tried, &custody.guest.workload, &self.keeper);
-                let certain = obstacle
-                    .map(|obstacle| obstacle.reason)
+                let missing_device = tried.and_then(|_| {
+                    custody.host.missing_device_doubt(self.name(), &vouched_disks.clone().unwrap_or_default())
+                });
+                let of_trial =
+                    self.trial.start_failure(tried, missing_device, &custody.guest.workload, &self.keeper);
+                reading.missing_medium =
+                    custody.host.describe_missing_medium(self.name(), &guest, self.running.as_ref());
+                let certain = custody
+                    .name_conflict(&guest)
+                    .or(obstacle.map(|obstacle| obstacle.reason))
                     .or_else(other_disk)
-                    .or_else(misplaced)
-                    .or_else(|| custody.name_conflict(&guest));
+                    .or_else(misplaced);
                 let lock = self.awaited_lock(&guest);
                 reading.is_disk_locked_elsewhere = lock.is_some();
                 reading.start_obstacle =
@@ -504,6 +520,9 @@ impl GuestThread {
         self.keeper.with_guest(self.name(), |kept| {
             kept.reading = Some(reading);
             kept.lacks_storage = lacks_storage;
+            if let Some(disks) = vouched_disks {
+                kept.vouched_disks = disks;
+            }
             kept.holds_claim = keeps;
         });
         self.keeper.publish_reading(self.name());

@@ -15,7 +15,7 @@ pub(super) fn add_worst_fault(
     domain: &str,
     answers: &[(UsedStorage, StorageReading)],
     running: impl FnOnce() -> Option<GuestDefinition>,
-    most: impl Fn(&StorageLocation, &StorageReading) -> StorageFaultImpact,
+    most: impl Fn(&UsedStorage, &StorageReading) -> StorageFaultImpact,
 ) {
     let faults = answers.iter().filter(|(used, answer)| {
         // Without a CD, or with a missing file that is not needed yet, the guest has an obstacle of its own, or none.
@@ -24,9 +24,9 @@ pub(super) fn add_worst_fault(
     });
     let faults: Vec<_> = faults.collect();
     let running = (!faults.is_empty()).then(running).flatten();
-    let judged = faults.into_iter().map(|(used, answer)| {
-        (impact(used, answer, running.as_ref()).min(most(&used.location, answer)), used, answer)
-    });
+    let judged = faults
+        .into_iter()
+        .map(|(used, answer)| (impact(used, answer, running.as_ref()).min(most(used, answer)), used, answer));
     let Some((impact, used, answer)) = judged.max_by_key(|(impact, used, _)| (*impact, used.disk.is_some()))
     else {
         return;
@@ -63,9 +63,6 @@ fn impact(
     match answer {
         StorageReading::Failed(_) | StorageReading::NoAnswerFor(_) if !is_in_use => {
             StorageFaultImpact::PreventsStart
-        }
-        StorageReading::Failed(_) | StorageReading::NoAnswerFor(_) if used.is_created_by_hook => {
-            StorageFaultImpact::IoStalled
         }
         StorageReading::Failed(_) => StorageFaultImpact::IoFails,
         // QEMU's own connection ends with its process. The kernel's requests do not.

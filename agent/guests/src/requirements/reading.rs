@@ -1,10 +1,12 @@
 //! One reading of a disk: a block and the size, past this host's cache. It may hang for as long as the storage does.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
+use std::io::{self, ErrorKind, Seek as _, SeekFrom};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -13,10 +15,11 @@ use nix::libc;
 use nix::sys::stat::major;
 use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
-use palisade_libvirt::definition::{LibvirtSecret, NetworkDisk};
+use palisade_libvirt::definition::NetworkDisk;
 use palisade_os::file;
-use palisade_os::program::{self, ProcessGroup, TimeLimit};
+use palisade_os::program::{self, TimeLimit};
 
+use super::secrets::{SecretValue, read_secret, run_with_secret};
 use crate::disk_identity::DRBD_MAJOR;
 use crate::image_staleness::FileStamp;
 use crate::libvirt::virsh;
@@ -158,6 +161,22 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     })
 }
 
+/// The options with which QEMU's tools read an image although a guest, or a lost host, holds its locks.
+pub(crate) fn unlocked_file_options(image: &Path) -> String {
+    let driver = if image.starts_with("/dev") && !image.is_file() { "host_device" } else { "file" };
+    // QEMU's options have each comma of a value twice.
+    let name = image.to_string_lossy().replace(',', ",,");
+    format!("file.driver={driver},file.locking=off,file.filename={name}")
+}
+
+/// Lets a program that is to read this file run as its owner, if an NFS server keeps root from it.
+pub(crate) fn run_as_owner_if_denied(command: &mut Command, path: &Path) {
+    let is_denied = File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    if is_denied && let Ok(owner) = fs::metadata(path) {
+        command.uid(owner.uid()).gid(owner.gid());
+    }
+}
+
 /// For a file that another host replaces after this one has crashed. An NFS server makes that wait until the lease ends, if this host holds a
 /// delegation. Linux asks for none when it opens a file for direct I/O (`nfs4_map_atomic_open_share`).
 pub(crate) fn open_undelegated(path: &Path) -> io::Result<File> {
@@ -225,42 +244,20 @@ fn read_remote(remote: &NetworkDisk) -> Option<StorageReading> {
         "qemu-io",
         &["-r", "-c", "read 0 512", "--image-opts", remote.image_options.as_ref()?],
     );
-    let (input, mut secret) = io::pipe().ok()?;
-    if let Some(name) = &remote.secret {
+    let mut value = String::new();
+    if let Some(secret) = &remote.secret {
         command.args(["--object", "secret,id=secret,format=base64,file=/dev/stdin"]);
-        secret.write_all(value_of(name)?.trim().as_bytes()).ok()?;
+        let SecretValue::Known(known) = read_secret(secret, |words| virsh(words)) else { return None };
+        value = known;
     }
-    drop(secret);
-    let mut printed = String::new();
-    let ended: Result<_, program::ProgramError> = program::stream_lines(
-        command.env("LC_ALL", "C"),
-        input.into(),
-        ProcessGroup::Shared,
-        TimeLimit::After(ANSWER),
-        &mut || Ok(()),
-        &mut |_, line| printed += line,
-    );
-    match ended {
-        Ok(_) if printed.contains("read 512/512 bytes") => Some(StorageReading::Readable),
-        Ok(_) => {
+    match run_with_secret(&mut command, &value, TimeLimit::After(ANSWER))? {
+        Ok(printed) if printed.contains("read 512/512 bytes") => Some(StorageReading::Readable),
+        Ok(printed) => {
             printed.contains("read failed").then(|| StorageReading::Failed(SERVER_ERROR_REASON.to_owned()))
         }
         Err(error) => matches!(error.kind, program::ProgramErrorKind::TimedOut(_))
             .then_some(StorageReading::NoAnswerFor(ANSWER)),
     }
-}
-
-/// In Base64. libvirt does not give a private secret.
-fn value_of(secret: &LibvirtSecret) -> Option<String> {
-    let uuid = match secret {
-        LibvirtSecret::Uuid(uuid) => uuid.clone(),
-        LibvirtSecret::Usage(usage) => {
-            let all = virsh(&["secret-list"]).ok()?;
-            let mut rows = all.lines().filter_map(|line| line.trim().split_once(' '));
-            rows.find(|(_, its)| its.trim() == usage)?.0.to_owned()
-        }
-    };
-    virsh(&["secret-get-value", "--secret", &uuid]).ok()
 }
 
 /// A server that takes a connection proves nothing about the disk.

@@ -39,6 +39,29 @@ pub enum LibvirtSecret {
     Usage(String),
 }
 
+impl LibvirtSecret {
+    /// Reads an element `secret`.
+    pub(super) fn parse(secret: Node<'_, '_>) -> Option<Self> {
+        if let Some(uuid) = secret.attribute("uuid") {
+            return Some(Self::Uuid(uuid.to_owned()));
+        }
+        let kind = match secret.attribute("type")? {
+            "passphrase" => "volume",
+            other => other,
+        };
+        Some(Self::Usage(format!("{kind} {}", secret.attribute("usage")?)))
+    }
+}
+
+impl std::fmt::Display for LibvirtSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Uuid(uuid) => f.write_str(uuid),
+            Self::Usage(usage) => write!(f, "for the {usage}"),
+        }
+    }
+}
+
 impl NetworkDisk {
     pub(super) fn parse(disk: Node<'_, '_>) -> Option<Self> {
         let source = child(disk, "source")?;
@@ -53,16 +76,7 @@ impl NetworkDisk {
             })
             .collect();
         let login = child(source, "auth").or_else(|| child(disk, "auth"));
-        let secret = login.and_then(|login| child(login, "secret")).and_then(|secret| {
-            let usage = || {
-                Some(LibvirtSecret::Usage(format!(
-                    "{} {}",
-                    secret.attribute("type")?,
-                    secret.attribute("usage")?
-                )))
-            };
-            secret.attribute("uuid").map(|uuid| LibvirtSecret::Uuid(uuid.to_owned())).or_else(usage)
-        });
+        let secret = login.and_then(|login| child(login, "secret")).and_then(LibvirtSecret::parse);
         let place = match servers.first() {
             Some((host, _)) if protocol != "rbd" => host,
             Some(_) | None => name.split('/').next().unwrap_or_default(),

@@ -18,6 +18,8 @@ use crate::lab::{shell, wait};
 pub(super) const HOSTS: [&str; 2] = ["a", "b"];
 /// Two emulated machines that start an agent each, on two processors.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+/// The setting `storage_timeout`. It is shorter than the default, and longer than a change of paths.
+pub(super) const STORAGE_TIMEOUT: Duration = Duration::from_secs(40);
 /// So many writes show that the workload goes on. One or two may have been under way at a fault.
 const GOES_ON: usize = 5;
 
@@ -252,9 +254,13 @@ impl<'a> HostPair<'a> {
     }
 
     fn file(&self) -> Result<String> {
+        let storage_timeout = match self.workload {
+            PairWorkload::SharedGuest(_) => format!("storage_timeout = \"{}s\"\n", STORAGE_TIMEOUT.as_secs()),
+            _ => String::new(),
+        };
         let mut file = format!(
             "[cluster]\nname = \"{NAME}\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n\n\
-             [fencing]\nbudget = 31\nquarantine_after = 0\n\n\
+             [fencing]\nbudget = 31\nquarantine_after = 0\n{storage_timeout}\n\
              [witness]\nbroker = \"mqtt://10.0.2.2:1883\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/witness.key\" }} ]\n\n"
         );
         for (id, (name, bmc)) in HOSTS.iter().zip(&self.bmcs).enumerate() {

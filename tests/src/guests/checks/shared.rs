@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::ensure;
-use super::host_pair::{HOSTS, HostPair, PairWorkload, add_disks, address, check_all_present};
+use super::host_pair::{
+    HOSTS, HostPair, PairWorkload, STORAGE_TIMEOUT, add_disks, address, check_all_present,
+};
 use super::hypervisor::{self, GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, NO_DENIALS_COMMAND, TIMEOUT, run};
 use crate::guests::guest::STORAGE_NETWORKS;
 use crate::guests::{GuestHardware, QemuGuest, Rack, scripts_dir};
@@ -59,6 +61,10 @@ impl<'a> Site<'a> {
         run(&mut self.pair, 0, "virsh -q start shop")?;
         self.pair.await_writes_on(0, 1)?;
         self.start_by_hand = begun.elapsed();
+        if self.script == "nfs" {
+            run(&mut self.pair, 0, "storage is-refused")?;
+            self.ask_server("storage prepare")?;
+        }
         run(&mut self.pair, 0, "storage protect")?;
         self.settle(0)
     }
@@ -100,9 +106,9 @@ impl<'a> Site<'a> {
         };
         let of_paths = seconds(&run(&mut self.pair, host, "storage path-timeout")?)?;
         plug(&mut self.pair, false)?;
-        self.fails_over(1 - host, "a host loses the storage", of_paths)?;
+        self.fails_over(1 - host, "a host loses the storage", of_paths.max(STORAGE_TIMEOUT))?;
         if self.pair.guest(host)?.await_exit(Duration::ZERO) {
-            println!("that host has rebooted itself");
+            println!("that host was fenced");
             self.pair.bring_back(host)?;
         } else {
             plug(&mut self.pair, true)?;
@@ -119,15 +125,15 @@ impl<'a> Site<'a> {
         self.settle(1 - host)
     }
 
-    /// The guest writes on this host in time. `of_paths`: how long the other host's kernel waits for its paths.
-    fn fails_over(&mut self, to: usize, fault: &str, of_paths: Duration) -> Result<()> {
+    /// The guest writes on this host in time. `patience`: how long the other host waits for its storage.
+    fn fails_over(&mut self, to: usize, fault: &str, patience: Duration) -> Result<()> {
         let begun = Instant::now();
         self.pair.await_writes_on(to, 1)?;
         let (took, start) = (begun.elapsed(), self.start_by_hand);
-        let own = of_paths + seconds(&self.ask_server("storage lease")?)?;
+        let own = patience + seconds(&self.ask_server("storage lease")?)?;
         let added = took.saturating_sub(own + start);
         let parts =
-            format!("the storage {} s, a start by hand {start:.0?}, Palisade {added:.0?}", own.as_secs());
+            format!("time-outs {} s, a start by hand {start:.0?}, Palisade {added:.0?}", own.as_secs());
         print_measurement(fault, format!("{took:.0?} ({parts})"));
         self.has_all()?;
         ensure(added <= ADDED_MAX, || format!("Palisade has added more than {ADDED_MAX:?}"))

@@ -141,8 +141,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         host: seen.host,
         has_failover_host: is_fit(seen),
     });
-    await_protection(&added.collect::<Vec<_>>())?;
-    check_none_left_out(&plan.objections)
+    let protection = await_protection(&added.collect::<Vec<_>>());
+    check_none_left_out(&plan.objections).and(protection)
 }
 
 /// With `--all`, the other guests are added first. A script or a plan must still see that the command has not protected all of them.

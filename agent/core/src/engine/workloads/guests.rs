@@ -163,6 +163,13 @@ impl Engine {
                     .map(|how| format!("guest {name} differs from its XML file: {how}")),
             ),
             (
+                AlarmCode::GuestMediumMissing,
+                reading
+                    .missing_medium
+                    .as_ref()
+                    .map(|what| format!("guest {name} lacks a CD on {host}: {what}")),
+            ),
+            (
                 AlarmCode::GuestNotSaved,
                 unsaved.map(|why| format!("changes of guest {name} do not reach its other hosts: {why}")),
             ),
@@ -186,7 +193,10 @@ impl Engine {
 
     /// Why this host could not start the guests of a workload.
     pub(super) fn guest_start_obstacle(&self, id: WorkloadId) -> Option<&String> {
-        self.guest(id)?.reading.start_obstacle.as_ref()
+        let reading = &self.guest(id)?.reading;
+        // A live migration needs the CD, and only a guest that is down is better off without it.
+        let medium = reading.missing_medium.as_ref().filter(|_| self.other_host_running(id).is_some());
+        reading.start_obstacle.as_ref().or(medium)
     }
 
     /// A guest also waits for the reading of a more important one, whose memory it could take.

@@ -144,11 +144,11 @@ async fn keep_running(
             drop(
                 news.send(GuestKeeperMessage::NewReading(
                     domain,
-                    GuestReading {
+                    Box::new(GuestReading {
                         start_obstacle: why.clone(),
                         not_saved_reason: why,
                         ..GuestReading::default()
-                    },
+                    }),
                 ))
                 .await,
             );

@@ -66,9 +66,7 @@ impl<'a> SurveyedGuest<'a> {
             );
         }
         if let Some(why) = &self.candidate.state_write_problem {
-            return Some(format!(
-                "its state cannot be saved in {why}. Name a shared directory that root may write with --state DIR"
-            ));
+            return Some(format!("its state cannot be saved in {why}"));
         }
         let apart = self.other_hosts.iter().filter_map(|(host, fitness)| match fitness {
             HostFitness::DisksNotShared(why) => Some(format!(" {}: {why}.", host.name)),
@@ -214,7 +212,9 @@ impl<'a> GuestAddPlan<'a> {
                     ),
                     None => {
                         let is_taken = |workload: &str| {
-                            naming::is_used(self.new_config.cluster(), workload)
+                            // A guest whose own name is valid keeps it, whichever is added first.
+                            all().any(|(_, other)| other.name == workload && other.name != *name)
+                                || naming::is_used(self.new_config.cluster(), workload)
                                 || chosen
                                     .iter()
                                     .any(|(_, other)| other.workload.eq_ignore_ascii_case(workload))

@@ -1,0 +1,165 @@
+//! Checks that this host's libvirt has the secrets of a guest, and that a passphrase opens its encrypted disk.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use palisade_libvirt::definition::{GuestDisk, LibvirtSecret};
+use palisade_os::file;
+use palisade_os::program::{self, ProcessGroup, TimeLimit};
+use palisade_os::sync::lock;
+use ring::digest::{SHA256, digest};
+
+use super::{GuestHost, reading};
+use crate::libvirt::{VirshError, virsh};
+
+/// libvirt keeps each lasting secret here: its definition as UUID.xml, and its value in a second file.
+const SECRETS_FOLDER: &str = "/etc/libvirt/secrets";
+/// LUKS makes each attempt take about two seconds for each of its key slots.
+const UNLOCK_TIMEOUT: TimeLimit = TimeLimit::After(std::time::Duration::from_secs(12));
+/// SAFE-12: after this many results, the check of passphrases begins anew.
+const RESULTS_MAX: usize = 1024;
+
+/// SAFE-6: this type has no `Debug`.
+pub(super) enum SecretValue {
+    /// In Base64.
+    Known(String),
+    NotDefined,
+    /// The secret with this UUID is defined, but `secret-set-value` was never run for it.
+    NotSet(String),
+    /// libvirt does not answer, or keeps the value where this program cannot read it.
+    Unknown,
+}
+
+/// `ask` runs a command of `virsh` whose answer is no secret.
+pub(super) fn read_secret(
+    secret: &LibvirtSecret,
+    ask: impl Fn(&[&str]) -> Result<String, VirshError>,
+) -> SecretValue {
+    let Ok(list) = ask(&["secret-list"]) else { return SecretValue::Unknown };
+    let mut rows = list.lines().map(|line| line.trim().split_once(' ').unwrap_or((line.trim(), "")));
+    let found = rows.find(|(uuid, usage)| match secret {
+        LibvirtSecret::Uuid(wanted) => uuid.eq_ignore_ascii_case(wanted),
+        LibvirtSecret::Usage(wanted) => usage.trim() == wanted,
+    });
+    let Some((uuid, _)) = found else { return SecretValue::NotDefined };
+    // libvirt answers for a private secret only that it is private, so its files come first.
+    let folder = Path::new(SECRETS_FOLDER);
+    if let Ok(value) = fs::read_to_string(folder.join(format!("{uuid}.base64"))) {
+        return SecretValue::Known(value.trim().to_owned());
+    }
+    let mut files = file::list_names(folder).unwrap_or_default();
+    files.retain(|name| name.starts_with(uuid));
+    if files == [format!("{uuid}.xml")] {
+        return SecretValue::NotSet(uuid.to_owned());
+    }
+    match virsh(&["secret-get-value", "--secret", uuid]) {
+        Ok(value) => SecretValue::Known(value.trim().to_owned()),
+        Err(VirshError::Refused(why)) if why.contains("does not have a value") => {
+            SecretValue::NotSet(uuid.to_owned())
+        }
+        Err(_) => SecretValue::Unknown,
+    }
+}
+
+impl GuestHost {
+    fn secret(&self, secret: &LibvirtSecret) -> SecretValue {
+        let value = read_secret(secret, |words| self.ask(words));
+        if matches!(value, SecretValue::NotDefined) {
+            // The remembered list may be older than the secret.
+            return read_secret(secret, |words| virsh(words));
+        }
+        value
+    }
+
+    /// Why this host could not give the secret to QEMU.
+    pub(super) fn secret_obstacle(&self, secret: &LibvirtSecret) -> Option<String> {
+        match self.secret(secret) {
+            SecretValue::NotDefined => {
+                Some(format!("libvirt lacks the secret {secret}. Define it with its value"))
+            }
+            SecretValue::NotSet(uuid) => Some(format!(
+                "libvirt's secret {secret} has no value. Run `virsh secret-set-value {uuid} --interactive`"
+            )),
+            SecretValue::Known(_) | SecretValue::Unknown => None,
+        }
+    }
+
+    /// Why this host could not open an encrypted disk. Each passphrase is tried only once for each disk.
+    pub(super) fn passphrase_obstacle(&self, disk: &GuestDisk) -> Option<String> {
+        let secret = disk.passphrase.as_ref()?;
+        let path = self.path_of(&disk.source).ok()??;
+        let SecretValue::Known(value) = self.secret(secret) else { return None };
+        let key = (path.clone(), BASE64.encode(digest(&SHA256, value.as_bytes())));
+        let known = lock(&self.passphrase_results).get(&key).copied();
+        let is_wrong = known.unwrap_or_else(|| is_wrong_passphrase(&path, &disk.format, &value));
+        let mut results = lock(&self.passphrase_results);
+        if results.len() >= RESULTS_MAX {
+            results.clear();
+        }
+        results.insert(key, is_wrong);
+        is_wrong.then(|| {
+            format!("the value of libvirt's secret {secret} does not open its disk {}. Correct it with `virsh secret-set-value`", disk.target)
+        })
+    }
+}
+
+/// Only QEMU's refusal of the passphrase counts. Any other failure is for the readings of the disk to report.
+fn is_wrong_passphrase(image: &Path, format: &str, passphrase_base64: &str) -> bool {
+    let driver = if format == "qcow2" { "driver=qcow2,encrypt.key-secret" } else { "driver=luks,key-secret" };
+    let options = format!("{driver}=secret,{}", reading::unlocked_file_options(image));
+    let secret = "secret,id=secret,format=base64,file=/dev/stdin";
+    let mut command =
+        program::command("qemu-io", &["-r", "-c", "quit", "--object", secret, "--image-opts", &options]);
+    reading::run_as_owner_if_denied(&mut command, image);
+    run_with_secret(&mut command, passphrase_base64, UNLOCK_TIMEOUT)
+        .is_some_and(|printed| printed.is_ok_and(|printed| printed.contains("Invalid password")))
+}
+
+/// Runs a program that reads a secret from its standard input, and returns all that it prints. `None`: the secret cannot be passed.
+pub(super) fn run_with_secret(
+    command: &mut std::process::Command,
+    secret: &str,
+    limit: TimeLimit,
+) -> Option<Result<String, program::ProgramError>> {
+    let (input, mut writer) = io::pipe().ok()?;
+    // A program that runs as another user has to open the pipe again by its name.
+    nix::sys::stat::fchmod(&input, nix::sys::stat::Mode::from_bits_truncate(0o444)).ok()?;
+    writer.write_all(secret.as_bytes()).ok()?;
+    drop(writer);
+    let mut printed = String::new();
+    let ended = program::stream_lines(
+        command.env("LC_ALL", "C"),
+        input.into(),
+        ProcessGroup::Shared,
+        limit,
+        &mut || Ok(()),
+        &mut |_, line| printed += line,
+    );
+    Some(ended.map(|_| printed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs qemu-utils"]
+    fn only_a_passphrase_that_qemu_rejects_is_wrong() {
+        let folder = tempfile::tempdir().unwrap();
+        let image = folder.path().join("a,b.qcow2");
+        let options = "encrypt.format=luks,encrypt.key-secret=s,encrypt.iter-time=10";
+        let mut create = program::command(
+            "qemu-img",
+            &["create", "-q", "--object", "secret,id=s,data=right", "-f", "qcow2", "-o", options],
+        );
+        create.arg(&image).arg("1M");
+        // QEMU measures its processor time for the key derivation, and gives up if the kernel has counted none.
+        assert!((0..20).any(|_| create.status().unwrap().success()));
+        assert!(!is_wrong_passphrase(&image, "qcow2", &BASE64.encode("right")));
+        assert!(is_wrong_passphrase(&image, "qcow2", &BASE64.encode("wrong")));
+        assert!(!is_wrong_passphrase(&folder.path().join("missing"), "qcow2", &BASE64.encode("wrong")));
+    }
+}
