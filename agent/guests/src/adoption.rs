@@ -376,6 +376,30 @@ pub fn define(me: &str, guest: &GuestSpec, trusts: bool) -> Result<(), String> {
     custody.define().map(drop)
 }
 
+/// Saves a stopped guest now if this host, named `me`, holds its claim. The agent's program would do so only a moment after a change.
+///
+/// # Errors
+/// libvirt does not answer, or the state cannot be read or written.
+pub fn save_stopped_guest(me: &str, guest: &GuestSpec) -> Result<(), String> {
+    let mut custody = custody(me, guest);
+    let is_known =
+        custody.local_state.state_location().is_some_and(|place| !is_drbd_volume(place.folder.as_ref()));
+    if !is_known
+        || guest.gets_disks_later
+        || libvirt::is_active(&guest.domain)
+        || !libvirt::is_defined(&guest.domain)?
+    {
+        return Ok(());
+    }
+    let _lock = custody.local_state.lock()?;
+    match custody.read_saved_state()? {
+        Some(mut saved) if custody.local_state.holds_claim(&saved.state)? => {
+            custody.save(&mut saved).map(drop)
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// Ends what this host does for a guest that the configuration no longer has. If this host holds the claim, its libvirt keeps the guest, the
 /// saved state is removed, and the result is whether libvirt starts the guest at boot again.
 ///

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use palisade_core::guest::GuestStateLocation;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::file::{self, Durability, FileAccess};
 
 use crate::libvirt::{self, Domain};
@@ -112,14 +113,22 @@ pub fn restore_state(
     };
     own.record_state_location(&place)?;
     // The disks are where they were, so what is known about them still holds.
-    let GuestState { disk_identities: identities, vouched_shared_disks: same_disks, .. } =
-        StateReader::default()
-            .read(folder, &own)
-            .ok()
-            .flatten()
-            .filter(|now| now.seal != SealStatus::Broken)
-            .unwrap_or_default();
-    let saved = state.definition()?;
+    let GuestState {
+        disk_identities: identities, vouched_shared_disks: same_disks, definition: present, ..
+    } = StateReader::default()
+        .read(folder, &own)
+        .ok()
+        .flatten()
+        .filter(|now| now.seal != SealStatus::Broken)
+        .unwrap_or_default();
+    let mut saved = state.definition()?;
+    // A guest that was renamed since the backup keeps its name. Another guest may have the former one by now.
+    if let Ok(present) = GuestDefinition::parse(&present)
+        && present.uuid == saved.uuid
+        && present.name != saved.name
+    {
+        saved = GuestDefinition::parse(&saved.xml_with_name(&present.name))?;
+    }
     // libvirt takes an empty name for an empty drive.
     let ejected =
         preflight::missing_media(&saved).into_iter().map(|disk| (disk.target.clone(), PathBuf::new()));

@@ -5,9 +5,10 @@
 //!
 //! - The target is older than the disk, or has not changed since the state was saved.
 //! - The job had not finished its copy at that time, and the target still lacks data that the disk has.
+//! - The job merges a layer below the top one, which never replaces the disk.
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_os::program::{self, TimeLimit};
@@ -23,7 +24,7 @@ const MAP_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(6));
 /// A block job after which either of two images may be the right one.
 pub(crate) struct UndecidedJob<'a> {
     pub(crate) disk: &'a Path,
-    pub(crate) target: &'a Path,
+    pub(crate) target: PathBuf,
 }
 
 /// `lacks_data` is [`target_lacks_data`], or a remembered result of it.
@@ -33,26 +34,44 @@ pub(crate) fn find_undecided_job<'a>(
     lacks_data: impl Fn(&DiskImage, &Path, &str) -> bool,
 ) -> Option<UndecidedJob<'a>> {
     disks.iter().find_map(|disk| {
-        let target = state.block_job_targets.get(&disk.path)?;
-        let target_stamp = FileStamp::read(target)?;
-        let is_written = target_stamp.may_be_newer_than(FileStamp::read(&disk.path)?)
-            && state.image_stamps.get(target) != Some(&target_stamp);
-        let is_incomplete = || {
-            let format = state.incomplete_block_jobs.get(&disk.path);
-            format.is_some_and(|format| lacks_data(disk, target, format))
+        let disk_stamp = FileStamp::read(&disk.path)?;
+        let may_be_in_use = |image: &Path| {
+            FileStamp::read(image).is_some_and(|now| {
+                now.may_be_newer_than(disk_stamp) && state.image_stamps.get(image) != Some(&now)
+            })
         };
-        (is_written && !is_incomplete()).then_some(UndecidedJob { disk: &disk.path, target })
+        let known_target = state.block_job_targets.get(&disk.path);
+        if let Some(target) = known_target.filter(|target| may_be_in_use(target)) {
+            let format = state.incomplete_block_jobs.get(&disk.path);
+            if !format.is_some_and(|format| lacks_data(disk, target, format)) {
+                return Some(UndecidedJob { disk: &disk.path, target: target.clone() });
+            }
+        }
+        // A backing file is written only by a commit. If the state does not know that job, it may have been pivoted.
+        let chain = disk.backing_chain();
+        if state.inner_commits.get(&disk.path) == Some(&chain) {
+            return None;
+        }
+        let mut others = chain
+            .into_iter()
+            .filter(|image| Some(image) != known_target && state.image_stamps.contains_key(image));
+        others.find(|image| may_be_in_use(image)).map(|target| UndecidedJob { disk: &disk.path, target })
     })
 }
 
 /// Whether the disk has data at a place where the target has none. False also if that cannot be read.
 pub(crate) fn target_lacks_data(disk: &DiskImage, target: &Path, target_format: &str) -> bool {
-    let disk_format = if disk.is_qcow2 { "qcow2" } else { "raw" };
-    let Some(copied) = data_ranges(target, target_format) else { return false };
-    let Some(needed) = data_ranges(&disk.path, disk_format) else { return false };
-    needed.iter().any(|range| {
-        let candidate = copied.get(copied.partition_point(|one| one.end <= range.start));
-        candidate.is_none_or(|one| one.start > range.start || one.end < range.end)
+    let Some(copied) = read_map(target, target_format) else { return false };
+    let Some(needed) = read_map(&disk.path, if disk.is_qcow2 { "qcow2" } else { "raw" }) else {
+        return false;
+    };
+    // The second comparison is for a target that shares backing files with the disk. Their data says nothing about the copy.
+    [u32::MAX, 0].into_iter().any(|max_depth| {
+        let copied = data_ranges(&copied, max_depth);
+        data_ranges(&needed, max_depth).iter().any(|range| {
+            let candidate = copied.get(copied.partition_point(|one| one.end <= range.start));
+            candidate.is_none_or(|one| one.start > range.start || one.end < range.end)
+        })
     })
 }
 
@@ -61,27 +80,31 @@ pub(crate) fn target_lacks_data(disk: &DiskImage, target: &Path, target_format: 
 struct Extent {
     start: u64,
     length: u64,
+    /// 0 for the image itself, 1 for its backing file, and so on.
+    depth: u32,
     data: bool,
     zero: bool,
 }
 
-/// The ranges in which the image or one of its backing files has data, in order. Adjacent ranges are joined.
-fn data_ranges(image: &Path, format: &str) -> Option<Vec<Range<u64>>> {
+fn read_map(image: &Path, format: &str) -> Option<Vec<Extent>> {
     let mut command =
         program::command("qemu-img", &["map", "--force-share", "--output=json", "--image-opts"]);
     command.arg(format!("driver={format},{}", unlocked_file_options(image)));
     run_as_owner_if_denied(&mut command, image);
-    let extents: Vec<Extent> =
-        serde_json::from_str(&program::stdout(&mut command, MAP_TIMEOUT).ok()?).ok()?;
+    serde_json::from_str(&program::stdout(&mut command, MAP_TIMEOUT).ok()?).ok()
+}
+
+/// The ranges that have data in the layers down to `max_depth`, in order. Adjacent ranges are joined.
+fn data_ranges(map: &[Extent], max_depth: u32) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
-    for extent in extents.iter().filter(|extent| extent.data && !extent.zero) {
-        let end = extent.start.checked_add(extent.length)?;
+    for extent in map.iter().filter(|extent| extent.data && !extent.zero && extent.depth <= max_depth) {
+        let end = extent.start.saturating_add(extent.length);
         match ranges.last_mut() {
             Some(last) if last.end == extent.start => last.end = end,
             Some(_) | None => ranges.push(extent.start..end),
         }
     }
-    Some(ranges)
+    ranges
 }
 
 #[cfg(test)]
@@ -127,5 +150,32 @@ mod tests {
             let job = find_undecided_job(&disks, &state, target_lacks_data);
             assert_eq!(job.is_some(), is_undecided, "{copied:?} {was_incomplete} {has_changed}");
         }
+    }
+
+    #[test]
+    #[ignore = "needs qemu-utils"]
+    fn a_written_backing_file_needs_a_job_that_explains_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let [base, top] = ["base", "top"].map(|name| folder.path().join(name));
+        for (image, options) in [(&base, "compat=1.1"), (&top, "backing_file=base,backing_fmt=qcow2")] {
+            let mut create = program::command("qemu-img", &["create", "-f", "qcow2", "-o", options]);
+            program::stdout(create.arg(image).arg("8M"), MAP_TIMEOUT).unwrap();
+        }
+        write_mebibytes(&top, &[0, 5]);
+        let disks = [DiskImage { path: top.clone(), is_qcow2: true }];
+        let mut state = GuestState::default();
+        state.image_stamps.insert(base.clone(), FileStamp::read(&base).unwrap());
+        let undecided =
+            |state: &GuestState| find_undecided_job(&disks, state, target_lacks_data).map(|job| job.target);
+        assert_eq!(undecided(&state), None);
+
+        write_mebibytes(&base, &[0]);
+        assert_eq!(undecided(&state), Some(base.clone()));
+        let inner_commit =
+            GuestState { inner_commits: [(top.clone(), vec![base.clone()])].into(), ..state.clone() };
+        assert_eq!(undecided(&inner_commit), None);
+        state.block_job_targets.insert(top.clone(), base.clone());
+        state.incomplete_block_jobs.insert(top, "qcow2".to_owned());
+        assert_eq!(undecided(&state), None);
     }
 }

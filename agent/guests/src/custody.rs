@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use palisade_client::guest_identity::{self, GuestIdentity};
-use palisade_client::guests::{GuestSpec, is_drbd_volume};
+use palisade_client::guests::{GuestSpec, is_drbd_volume, status_file};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::OwnershipCheck;
@@ -222,7 +222,25 @@ impl GuestCustody {
         self.local_state.record_state_location(&self.state_location(&saved)).map(|()| saved)
     }
 
+    /// Writes a state that this host has claimed, unless another host or a restore has replaced it since it was read.
     pub(crate) fn write_state(&self, saved: &mut SavedGuestState) -> Result<(), String> {
+        if !is_drbd_volume(&saved.folder) {
+            let token = |state: &GuestState| state.claim.as_ref().map(|claim| claim.token.clone());
+            // A state that is missing or damaged is written anew.
+            let stored = StateReader::default().read(&saved.folder, &self.local_state).unwrap_or_default();
+            let is_replaced = |stored: GuestState| {
+                stored.seal != SealStatus::Broken
+                    && stored.series == saved.state.series
+                    && token(&stored) != token(&saved.state)
+            };
+            if stored.is_some_and(is_replaced) {
+                return Err("its state was replaced while this host saved it".to_owned());
+            }
+        }
+        self.overwrite_state(saved)
+    }
+
+    fn overwrite_state(&self, saved: &mut SavedGuestState) -> Result<(), String> {
         let guest = saved.state.definition()?;
         let folder = self.state_folder_for(&guest, Some(&saved.folder));
         let _writing = self.local_state.lock_writing()?;
@@ -316,7 +334,7 @@ impl GuestCustody {
         saved.state.restored_on = None;
         saved.state.claim =
             Some(StateClaim { host: self.host_name.clone(), token: token.clone(), ..StateClaim::default() });
-        self.write_state(saved)?;
+        self.overwrite_state(saved)?;
         self.local_state.record_claim(&token)?;
         self.record_identity(&saved.state)
     }
@@ -412,9 +430,14 @@ impl GuestCustody {
     }
 
     fn note_block_jobs(&self, running: Option<&GuestDefinition>, state: &mut GuestState) {
-        state.block_job_targets.clear();
-        state.incomplete_block_jobs.clear();
+        state.forget_block_jobs();
+        // Without the file, a written backing file only counts as a doubt.
+        let status = std::fs::read_to_string(status_file(self.name())).unwrap_or_default();
+        let merging = palisade_libvirt::disks_with_inner_commit(&status);
         for (disk, image) in running.iter().flat_map(|running| self.host.images(running)) {
+            if merging.contains(&disk.target) {
+                state.inner_commits.insert(image.path.clone(), image.backing_chain());
+            }
             let Some(target) = &disk.mirror_file else { continue };
             if let Some(format) = &disk.incomplete_mirror_format {
                 state.incomplete_block_jobs.insert(image.path.clone(), format.clone());

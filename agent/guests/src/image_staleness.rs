@@ -2,7 +2,7 @@
 //! definition would then boot old data, and damage the newer image for good.
 //!
 //! So the images around each disk are noted with the definition: its overlays and its backing files. None of them is written while
-//! the definition is right. The exception is the target of a block job, about which `block_jobs` decides.
+//! the definition is right, except by a block job. This module judges the overlays, and `block_jobs` the backing files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
@@ -132,38 +132,25 @@ pub(crate) fn stamp_nearby_images(
     backing.chain(disks.iter().flat_map(|disk| disk.overlays(foreign).unwrap_or_default())).collect()
 }
 
-/// Why a guest may have gone on with another image than one of these disks. `noted` is from [`stamp_nearby_images`] at the time of the definition.
-/// `mirrors` has the target of each block job of that time, by its disk. These targets are left out here.
+/// Why a guest may have gone on with a snapshot on top of one of these disks. `noted` is from [`stamp_nearby_images`] at the time of the
+/// definition.
 pub(crate) fn staleness_reason(
     disks: &[DiskImage],
     noted: &BTreeMap<PathBuf, FileStamp>,
-    mirrors: &BTreeMap<PathBuf, PathBuf>,
     foreign: &BTreeSet<PathBuf>,
 ) -> Option<String> {
     disks.iter().find_map(|disk| {
         let (own, shown) = (FileStamp::read(&disk.path)?, disk.path.display());
-        let is_newer = |path: &Path| FileStamp::read(path).filter(|stamp| stamp.may_be_newer_than(own));
-        let mut overlays = match disk.overlays(foreign) {
-            Ok(overlays) => overlays.into_iter(),
+        let overlays = match disk.overlays(foreign) {
+            Ok(overlays) => overlays,
             Err(error) => {
                 return Some(format!("a snapshot on top of its disk {shown} cannot be ruled out ({error})"));
             }
         };
-        if let Some((path, _)) =
-            overlays.find(|(path, stamp)| stamp.may_be_newer_than(own) && noted.get(path) != Some(stamp))
-        {
-            return Some(format!(
-                "{} is a snapshot on top of its disk {shown}, and may have newer data",
-                path.display()
-            ));
-        }
-        let was_written = |path: &PathBuf| {
-            noted.get(path).is_some_and(|before| is_newer(path).is_some_and(|now| now != *before))
-        };
-        let mut backing =
-            disk.backing_chain().into_iter().filter(|path| mirrors.get(&disk.path) != Some(path));
-        let other = backing.find(was_written)?;
-        Some(format!("a block job may have replaced its disk {shown} with {}", other.display()))
+        let (path, _) = overlays
+            .iter()
+            .find(|(path, stamp)| stamp.may_be_newer_than(own) && noted.get(path) != Some(stamp))?;
+        Some(format!("{} is a snapshot on top of its disk {shown}, and may have newer data", path.display()))
     })
 }
 
@@ -192,7 +179,7 @@ mod tests {
     fn a_definition_is_doubted_if_another_image_of_its_disk_was_written_since() {
         let dir = tempfile::tempdir().unwrap();
         let [base, top] = ["base", "top"].map(|name| dir.path().join(name));
-        let (none, no_job) = (BTreeSet::new(), BTreeMap::new());
+        let none = BTreeSet::new();
         let disk = |path: &PathBuf| [DiskImage { path: path.clone(), is_qcow2: true }];
         make(&base, "compat=1.1");
         let before = stamp_nearby_images(&disk(&base), &none);
@@ -201,13 +188,11 @@ mod tests {
         {
             make(&top, &format!("{options},backing_fmt=qcow2"));
             assert!(
-                staleness_reason(&disk(&base), &before, &no_job, &none)
-                    .unwrap()
-                    .contains("top is a snapshot on top")
+                staleness_reason(&disk(&base), &before, &none).unwrap().contains("top is a snapshot on top")
             );
         }
         assert_eq!(
-            staleness_reason(&disk(&base), &before, &no_job, &BTreeSet::from([top.clone()])),
+            staleness_reason(&disk(&base), &before, &BTreeSet::from([top.clone()])),
             None,
             "another guest can write any header"
         );
@@ -215,23 +200,19 @@ mod tests {
         written(&top, 99);
         // After a commit, the overlay is left over.
         let committed = stamp_nearby_images(&disk(&base), &none);
-        assert_eq!(staleness_reason(&disk(&base), &committed, &no_job, &none), None);
+        assert_eq!(staleness_reason(&disk(&base), &committed, &none), None);
         written(&top, 101);
-        assert!(staleness_reason(&disk(&base), &committed, &no_job, &none).is_some(), "it is used again");
+        assert!(staleness_reason(&disk(&base), &committed, &none).is_some(), "it is used again");
         written(&top, 50);
         assert_eq!(
-            staleness_reason(&disk(&base), &before, &no_job, &none),
+            staleness_reason(&disk(&base), &before, &none),
             None,
             "the guest has gone on with the base"
         );
 
         written(&top, 200);
         let snapshot = stamp_nearby_images(&disk(&top), &none);
-        assert_eq!(staleness_reason(&disk(&top), &snapshot, &no_job, &none), None);
-        written(&base, 300);
-        assert!(staleness_reason(&disk(&top), &snapshot, &no_job, &none).unwrap().ends_with("/base"));
-        let commit = BTreeMap::from([(top.clone(), base.clone())]);
-        assert_eq!(staleness_reason(&disk(&top), &snapshot, &commit, &none), None);
+        assert_eq!(staleness_reason(&disk(&top), &snapshot, &none), None);
     }
 
     #[test]

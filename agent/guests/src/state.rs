@@ -73,6 +73,9 @@ pub(crate) struct GuestState {
     /// The format of the target of each of these jobs that has not finished its copy yet, by its disk.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) incomplete_block_jobs: BTreeMap<PathBuf, String>,
+    /// The backing files of each disk for which a job merges a layer below the top one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) inner_commits: BTreeMap<PathBuf, Vec<PathBuf>>,
     /// What the claimant has at the addresses of the devices that are passed through.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) passthrough_models: PassthroughModels,
@@ -141,6 +144,12 @@ impl GuestState {
             (self.uefi_variables, self.tpm_files, self.snapshots) = Default::default();
         }
         self.definition.clone_from(&new.xml);
+    }
+
+    pub(crate) fn forget_block_jobs(&mut self) {
+        self.block_job_targets.clear();
+        self.incomplete_block_jobs.clear();
+        self.inner_commits.clear();
     }
 
     /// Notes in the claim that the state is saved now.

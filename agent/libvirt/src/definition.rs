@@ -259,6 +259,14 @@ impl GuestDefinition {
         })
     }
 
+    /// The XML with another name.
+    pub fn xml_with_name(&self, name: &str) -> String {
+        let element = format!("<name>{}</name>", crate::backup_xml::escape_xml(name));
+        edited(&self.xml, |root| {
+            child(root, "name").map(|old| (old.range(), element.clone())).into_iter().collect()
+        })
+    }
+
     /// The XML in which the drives with these targets are empty.
     pub fn xml_with_empty_drives<'a>(&self, targets: impl Iterator<Item = &'a str>) -> String {
         // libvirt takes an empty file name for an empty drive.

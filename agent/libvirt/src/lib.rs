@@ -50,6 +50,17 @@ pub fn uuid_in_file(text: &str) -> Option<&str> {
     Some(domain.split_once("<uuid>")?.1.split_once("</uuid>")?.0)
 }
 
+/// The disks, such as `vda`, for which `virsh blockcommit` merges a layer below the top one. Only libvirt's file in [`STATUS_FOLDER`] shows
+/// such a job (`qemuDomainObjPrivateXMLFormatBlockjobIterator`).
+#[must_use]
+pub fn disks_with_inner_commit(status: &str) -> Vec<String> {
+    let Ok(document) = roxmltree::Document::parse(status) else { return Vec::new() };
+    let jobs =
+        xml::children(document.root_element(), "blockjobs").flat_map(|all| xml::children(all, "blockjob"));
+    let commits = jobs.filter(|job| job.attribute("type") == Some("commit"));
+    commits.filter_map(|job| xml::child_attribute(job, "disk", "dst").map(str::to_owned)).collect()
+}
+
 /// The size of a disk as its guest sees it, in the answer of `domblkinfo`.
 #[must_use]
 pub fn parse_disk_capacity(answer: &str) -> Option<u64> {

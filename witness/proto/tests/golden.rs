@@ -159,6 +159,7 @@ fn heartbeats() {
     standby.replica_notices[0].is_disk_unread = true;
     standby.replica_notices[0].standby_timeout = Some(Duration::secs(30));
     let notice = palisade_proto::message::StorageLossNotice {
+        has_stranded_guests: true,
         requests_fence: true,
         consent_mask: 0b10,
         reboot_order_mask: 0b100,

@@ -118,6 +118,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         }
         Command::Start { on, waiting, .. } => {
             await_replicas(&on.workload);
+            crate::guests::save_edits(&on.workload);
             orders::give(OrderKind::Start, &on.workload, &on.reason, true)?;
             waiting.wait_for(OrderEffect::Runs(&on.workload))
         }

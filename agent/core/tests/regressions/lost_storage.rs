@@ -23,9 +23,14 @@ struct Host {
     notices: [Option<StorageLossNotice>; 2],
 }
 
-const QUIET: StorageLossNotice =
-    StorageLossNotice { requests_fence: false, consent_mask: 0, reboot_order_mask: 0 };
-const REQUESTS: StorageLossNotice = StorageLossNotice { requests_fence: true, ..QUIET };
+const QUIET: StorageLossNotice = StorageLossNotice {
+    has_stranded_guests: false,
+    requests_fence: false,
+    consent_mask: 0,
+    reboot_order_mask: 0,
+};
+const STRANDED: StorageLossNotice = StorageLossNotice { has_stranded_guests: true, ..QUIET };
+const REQUESTS: StorageLossNotice = StorageLossNotice { requests_fence: true, ..STRANDED };
 const CONSENTS_TO_A: StorageLossNotice = StorageLossNotice { consent_mask: 1, ..QUIET };
 const EVACUATION: [(WorkloadId, WorkloadAction); 2] =
     [(SERVICE, WorkloadAction::Stop), (MAIL, WorkloadAction::Stop)];
@@ -203,7 +208,7 @@ fn the_timeout_is_a_setting() {
 fn safe_1_a_host_whose_storage_hangs_moves_the_rest_and_withdraws_once_all_members_agree() {
     let mut host = Host { notices: [Some(CONSENTS_TO_A), Some(QUIET)], ..Host::new() };
     host.reads(ERP, lost(StorageFaultImpact::IoHangs));
-    assert_eq!((host.live(179), host.notice()), (vec![], QUIET));
+    assert_eq!((host.live(179), host.notice()), (vec![], STRANDED));
     assert_eq!((host.live(60), host.notice()), (vec![], REQUESTS));
     assert!(host.bench.has_alarm("c has not agreed"));
 
@@ -279,7 +284,7 @@ fn a_host_is_spared_for_what_works_and_cannot_move() {
         reading.storage_fault.as_mut().unwrap().unprotected_guest = bystander;
         host.reads(ERP, reading);
         assert!(host.live(200).is_empty() && !host.has_withdrawn() && host.bench.has_alarm(words), "{words}");
-        assert_eq!(host.notice(), QUIET);
+        assert!(!host.notice().requests_fence);
     }
 }
 

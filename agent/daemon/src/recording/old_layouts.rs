@@ -23,6 +23,7 @@ const GROWN: &[(u32, &str, usize)] = &[
     (30, "DeviceAttempt", 12),
     (30, "FencingState", 15),
     (30, "GuestReading", 8),
+    (30, "GuestStorageLoss", 3),
     (30, "Heartbeat", 38),
     (30, "LocalReplica", 25),
     (30, "LostHosts", 12),

@@ -80,13 +80,8 @@ impl GuestCustody {
         state: Option<&GuestState>,
     ) -> Option<String> {
         let none = GuestState::default();
-        let GuestState {
-            image_stamps: images,
-            block_job_targets: mirrors,
-            claim,
-            was_restored_with_disks: came_with_disks,
-            ..
-        } = state.unwrap_or(&none);
+        let GuestState { image_stamps: images, claim, was_restored_with_disks: came_with_disks, .. } =
+            state.unwrap_or(&none);
         // The operator has given up the newer images.
         if claim.is_none() && *came_with_disks {
             return None;
@@ -105,7 +100,7 @@ impl GuestCustody {
         {
             return Some(self.describe_undecided_job(&job, last));
         }
-        let why = image_staleness::staleness_reason(&disks, images, mirrors, &foreign)?;
+        let why = image_staleness::staleness_reason(&disks, images, &foreign)?;
         let way_out = match &self.guest.xml {
             Some(file) => {
                 format!("write the newest image into {}, or move the other image away", file.display())
@@ -196,8 +191,7 @@ impl GuestCustody {
         let is_defined = self.uses_libvirt_definition() && libvirt::is_defined(self.name())?;
         self.redefine(&mut saved.state, &guest)?;
         saved.state.needs_snapshot_restore |= !is_defined;
-        saved.state.block_job_targets.clear();
-        saved.state.incomplete_block_jobs.clear();
+        saved.state.forget_block_jobs();
         saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
         let empty_drives = self.host.drives_to_empty(self.name(), &guest);
         if Instant::now() > deadline {

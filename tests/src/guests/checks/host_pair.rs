@@ -256,7 +256,9 @@ impl<'a> HostPair<'a> {
     fn file(&self) -> Result<String> {
         let storage_timeout = match self.workload {
             PairWorkload::SharedGuest(_) => format!("storage_timeout = \"{}s\"\n", STORAGE_TIMEOUT.as_secs()),
-            _ => String::new(),
+            PairWorkload::RecordScript | PairWorkload::SingleGuest | PairWorkload::ManyGuests => {
+                String::new()
+            }
         };
         let mut file = format!(
             "[cluster]\nname = \"{NAME}\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n\n\

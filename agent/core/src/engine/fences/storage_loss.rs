@@ -49,6 +49,7 @@ impl Engine {
         }
         let state = &self.lost_hosts.storage_fence;
         StorageLossNotice {
+            has_stranded_guests: self.has_stranded_guests(),
             requests_fence: matches!(state.own, OwnRequest::Since(_)),
             consent_mask: state.consent.map_or(0, |who| host_bit(who.host)),
             reboot_order_mask: state.reboot_orders.iter().fold(0, |mask, who| mask | host_bit(who.host)),

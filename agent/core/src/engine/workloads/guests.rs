@@ -194,9 +194,15 @@ impl Engine {
     /// Why this host could not start the guests of a workload.
     pub(super) fn guest_start_obstacle(&self, id: WorkloadId) -> Option<&String> {
         let reading = &self.guest(id)?.reading;
-        // A live migration needs the CD, and only a guest that is down is better off without it.
-        let medium = reading.missing_medium.as_ref().filter(|_| self.other_host_running(id).is_some());
-        reading.start_obstacle.as_ref().or(medium)
+        if reading.start_obstacle.is_some() {
+            return reading.start_obstacle.as_ref();
+        }
+        // A live migration needs the CD. Only a guest that is down or stranded is better off without it.
+        let medium = reading.missing_medium.as_ref()?;
+        let its_host = self.current_heartbeat(self.other_host_running(id)?)?;
+        let is_stranded =
+            its_host.storage_loss.has_stranded_guests && its_host.refused_workloads.contains(id);
+        if is_stranded { None } else { Some(medium) }
     }
 
     /// A guest also waits for the reading of a more important one, whose memory it could take.

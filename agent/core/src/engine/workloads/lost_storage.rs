@@ -35,6 +35,9 @@ pub(super) struct GuestStorageLoss {
     was_shared: bool,
     /// When the guest last ran here without a disk.
     last: Option<Time>,
+    /// When the present loss began.
+    #[serde(default)]
+    began: Option<Time>,
 }
 
 /// How a guest gets to a host that has its storage.
@@ -54,6 +57,11 @@ impl Engine {
         self.fault(id).filter(|fault| {
             fault.impact >= StorageFaultImpact::IoStalled && self.workloads.local_phases.contains_key(&id)
         })
+    }
+
+    /// Whether a guest runs here without one of its disks.
+    pub(in crate::engine) fn has_stranded_guests(&self) -> bool {
+        self.workloads.local_phases.keys().any(|id| self.storage_fault(*id).is_some())
     }
 
     /// Whether its storage may be the reason why a guest does not answer. A restart would then only do harm.
@@ -114,12 +122,16 @@ impl Engine {
         let remedy = self.remedy(id);
         let is_lost = remedy.is_some() || self.storage_fault(id).is_some();
         let has_destination = self.has_destination(workload);
+        let round_trip = self.timing().suspect_after;
 
         let loss = &mut self.guest_mut(id).storage_loss;
         if is_lost {
             loss.last = Some(now);
         }
-        loss.was_shared = is_lost && (loss.was_shared || !has_destination);
+        loss.began = if is_lost { loss.began.or(Some(now)) } else { None };
+        // A host that lacks only a CD of the guest offers itself when it has heard of the loss.
+        let is_known_to_all = loss.began.is_some_and(|began| now >= began.after(round_trip));
+        loss.was_shared = is_known_to_all && (loss.was_shared || !has_destination);
         loss.since = if is_lost && has_destination { loss.since.or(Some(now)) } else { None };
         let extra_wait = if loss.was_shared { EXTRA_WAIT_AFTER_SHARED_OUTAGE } else { Duration(0) };
         let due = loss.since?.after(self.cluster.fencing.storage_timeout?).after(extra_wait);
@@ -246,10 +258,8 @@ impl Engine {
                 "{all}. Another host can take over only after {host} is fenced, but {why}. Repair the storage, or run `palisade fence {host}` on another host"
             ));
         }
-        let is_guest_affected =
-            self.workloads.local_phases.keys().any(|id| self.storage_fault(*id).is_some());
         let outlook = match self.cluster.fencing.storage_timeout {
-            _ if !is_guest_affected => String::new(),
+            _ if !self.has_stranded_guests() => String::new(),
             Some(timeout) => format!(
                 ". The guests without a disk fail over if this lasts for {timeout} while another host can read the storage"
             ),
