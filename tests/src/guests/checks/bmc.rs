@@ -39,6 +39,8 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         .context("`sh tests/setup.sh` installs what is missing")?;
     let palisade = Binaries::find()?.palisade;
     hardware.files.add_program(&palisade, "/opt/palisade")?;
+    // `palisade init` looks for root's ssh keys.
+    hardware.files.add_content("/etc/passwd", b"root:*:0:0::/root:/usr/bin/sh\n", 0o644)?;
     let mut guest = QemuGuest::start(rack, "guest", hardware)?;
     guest.run("modprobe ipmi_si && modprobe ipmi_devintf && test -c /dev/ipmi0")?;
     let told = remote(&["raw", "0x06", "0x37"])?;
