@@ -74,7 +74,7 @@ impl GuestHost {
         one.get_or_insert_with(|| (Instant::now(), ask())).1.clone()
     }
 
-    /// The same for a result that takes long to find out.
+    /// Remembers a result that takes long to find out, as long as an answer of libvirt.
     pub(crate) fn remembered_flag(&self, question: &str, find_out: impl FnOnce() -> bool) -> bool {
         self.remembered(question, || Ok(find_out().to_string())) == Ok(true.to_string())
     }

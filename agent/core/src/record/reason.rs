@@ -33,7 +33,7 @@ pub enum FenceReason {
     PartlyConnected,
     /// Its guests hang on a storage that another host can read.
     LostStorage,
-    /// The same, but no fence device can power it off, so it is told to reboot itself.
+    /// It has lost its storage, and no fence device can power it off, so it is told to reboot itself.
     LostStorageWithoutDevice,
     /// An operator ordered it.
     Operator {
