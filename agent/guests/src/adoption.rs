@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use nix::sys::statfs::{NFS_SUPER_MAGIC, statfs};
 use palisade_client::format_size;
-use palisade_client::guest_identity::{self, LOCAL_STATE_FOLDER, libvirt_name};
+use palisade_client::guest_identity::{self, GuestIdentity, LOCAL_STATE_FOLDER, libvirt_name};
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
@@ -133,6 +133,15 @@ fn configured_domains() -> Result<BTreeMap<String, String>, String> {
         }
     }
     Ok(domains.into_iter().map(|domain| (libvirt_name(domain), domain.clone())).collect())
+}
+
+/// Records which guest the setting `domain` will mean, before that guest is added.
+///
+/// # Errors
+/// This host's disk takes no file.
+pub fn record_identity(domain: &str, identity: &GuestIdentity) -> Result<(), String> {
+    let _lock = LocalGuestState::for_domain(domain).lock()?;
+    guest_identity::record(domain, identity)
 }
 
 fn is_ignored(name: &str) -> Result<bool, String> {

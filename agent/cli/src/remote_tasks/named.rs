@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use palisade_client::guest_identity::GuestIdentity;
 use palisade_client::guests::GuestSpec;
 use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{self, AdoptionCandidate, DiscoveredGuest, HostFitness};
@@ -129,6 +130,7 @@ tasks! {
     fn forget_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.remove_record() }
 
     fn survey_guests() -> Vec<DiscoveredGuest> { adoption::discover_guests() }
+    fn identify_guest(domain: &str, identity: &GuestIdentity) -> () { adoption::record_identity(domain, identity) }
     fn examine_guests(guests: &[GuestSpec]) -> Vec<AdoptionCandidate> { each(guests, adoption::examine_candidate) }
     fn judge_guests(there: &str, candidates: &[AdoptionCandidate], same_disks: &[PathBuf]) -> Vec<HostFitness> { adoption::check_host_fitness(there, candidates, same_disks) }
     fn unmark_guests(candidates: &[AdoptionCandidate]) -> () {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use palisade_client::AGENT_SOCKET;
-use palisade_client::guest_identity::libvirt_name;
+use palisade_client::guest_identity::{GuestIdentity, libvirt_name};
 use palisade_client::guests::GuestSpec;
 use palisade_client::status::Status;
 use palisade_client::versions::VERSION;
@@ -98,6 +98,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if options.copy {
         return replication::add(&hosts, &plan, &chosen, options);
     }
+    record_aliases(&hosts, &plan)?;
     for host in hosts.all() {
         let guests: Vec<_> =
             chosen.iter().filter(|(on, _)| *on == host).map(|(_, guest)| guest.clone()).collect();
@@ -143,6 +144,18 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     });
     let protection = await_protection(&added.collect::<Vec<_>>());
     check_none_left_out(&plan.objections).and(protection)
+}
+
+/// A host finds a guest whose setting `domain` is not its name only by its UUID.
+fn record_aliases(hosts: &HostConnections, plan: &GuestAddPlan<'_>) -> Result<(), CommandError> {
+    for (domain, (running_host, guest)) in &plan.aliased_guests {
+        for host in hosts.all() {
+            let (uuid, name) = (guest.uuid.clone(), guest.name.clone());
+            let identity = GuestIdentity { uuid, name, is_last_host: host == *running_host };
+            hosts.ask(host, &remote_tasks::identify_guest(domain, &identity))?;
+        }
+    }
+    Ok(())
 }
 
 /// With `--all`, the other guests are added first. A script or a plan must still see that the command has not protected all of them.

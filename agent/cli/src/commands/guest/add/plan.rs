@@ -1,6 +1,6 @@
 //! What `palisade guest add` will change, and what stands against it. Nothing here asks a host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use palisade_client::guests::GuestSpec;
@@ -129,8 +129,10 @@ pub(super) struct GuestAddPlan<'a> {
     /// The guests of the configuration before the command.
     configured: Vec<GuestSpec>,
     pub(super) new_config: ConfigWithText,
-    /// Whether all members know the setting `spread`.
-    may_spread: bool,
+    /// Whether all members run this release. An earlier one knows neither the setting `spread` nor a guest's UUID.
+    is_upgraded: bool,
+    /// The guests whose name is another guest's setting `domain`, by the setting that they get instead.
+    pub(super) aliased_guests: BTreeMap<String, (&'a TargetHost, DiscoveredGuest)>,
     lines: String,
     pub(super) guests: Vec<SurveyedGuest<'a>>,
     /// Each guest that cannot be added, and why.
@@ -139,12 +141,13 @@ pub(super) struct GuestAddPlan<'a> {
 }
 
 impl<'a> GuestAddPlan<'a> {
-    pub(super) fn new(before: ConfigWithText, may_spread: bool) -> Self {
+    pub(super) fn new(before: ConfigWithText, is_upgraded: bool) -> Self {
         let configured = configured_guests(before.cluster());
         Self {
             configured,
             new_config: before,
-            may_spread,
+            is_upgraded,
+            aliased_guests: BTreeMap::new(),
             lines: String::new(),
             guests: Vec::new(),
             objections: Vec::new(),
@@ -200,7 +203,7 @@ impl<'a> GuestAddPlan<'a> {
                     self.notes.push(format!("{name} does not run, and is left to libvirt"));
                     continue;
                 }
-                (Some(other), _) if other.xml.is_none() => format!(
+                (Some(other), _) if other.xml.is_none() && (options.copy || !self.is_upgraded) => format!(
                     "workload {0} protects another guest that was added under this name. Rename this one with `virsh domrename`, or run `palisade guest remove {0}` first",
                     other.workload
                 ),
@@ -219,7 +222,7 @@ impl<'a> GuestAddPlan<'a> {
                                     .iter()
                                     .any(|(_, other)| other.workload.eq_ignore_ascii_case(workload))
                         };
-                        let new = GuestSpec {
+                        let mut new = GuestSpec {
                             domain: name.clone(),
                             workload: options
                                 .name
@@ -230,10 +233,23 @@ impl<'a> GuestAddPlan<'a> {
                             storage: None,
                             gets_disks_later: false,
                         };
-                        chosen.push((
-                            *host,
-                            configured.map_or(new, |guest| GuestSpec { xml: None, ..guest.clone() }),
-                        ));
+                        match configured {
+                            None => {}
+                            Some(same) if same.xml.is_some() => new = GuestSpec { xml: None, ..same.clone() },
+                            Some(renamed) => {
+                                new.domain = naming::free_name(&new.workload, |domain| {
+                                    self.was_configured(domain)
+                                        || self.aliased_guests.contains_key(domain)
+                                        || all().any(|(_, other)| other.name == domain)
+                                });
+                                self.notes.push(format!(
+                                    "{name} is called {} from here on, because workload {} protects a guest that was added as {name}. Its name in libvirt stays",
+                                    new.domain, renamed.workload
+                                ));
+                                self.aliased_guests.insert(new.domain.clone(), (*host, (*guest).clone()));
+                            }
+                        }
+                        chosen.push((*host, new));
                         continue;
                     }
                 },
@@ -255,7 +271,7 @@ impl<'a> GuestAddPlan<'a> {
         let changed = seen.objection().map_or(Ok(()), Err).and_then(|()| {
             let changed = edit_config_with_diff(&self.new_config, |edit| match self.was_configured(name) {
                 true => edit.remove_xml(&seen.guest.workload, name),
-                false => edit.add_workload(&seen.workload(self.may_spread)),
+                false => edit.add_workload(&seen.workload(self.is_upgraded)),
             });
             changed.map_err(|why| format!("cluster.toml would not be valid with it:\n{why}"))
         });
