@@ -21,7 +21,7 @@ const RACK: &str = "10.0.2.2";
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 
 /// A shell condition: see [`GuestCluster::await_ready`].
-const SETTLED: &str = "palisade status >/tmp/status && grep -q 'connected hosts: a, b, c ' /tmp/status && ! grep -q 'NOT \\| never' /tmp/status";
+const SETTLED: &str = "palisade status >/tmp/status && grep -q 'connected hosts: a, b, c ' /tmp/status && ! grep -v 'have never run\\|has never run' /tmp/status | grep -q 'NOT \\| never'";
 
 /// What [`GuestCluster::start`] is made of, beside three hosts and a disk.
 #[derive(Clone, Copy, Debug, Default)]
