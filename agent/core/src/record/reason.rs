@@ -33,7 +33,7 @@ pub enum FenceReason {
     PartlyConnected,
     /// Its guests hang on a storage that another host can read.
     LostStorage,
-    /// It has lost its storage, and no fence device can power it off, so it is told to reboot itself.
+    /// The host has lost its storage, and no fence device can power it off, so the coordinator orders it to reboot.
     LostStorageWithoutDevice,
     /// An operator ordered it.
     Operator {

@@ -219,7 +219,7 @@ fn safe_1_a_host_whose_storage_hangs_moves_the_rest_and_withdraws_once_all_membe
     host.report(MAIL, WorkloadReport::Stopped);
     assert!(host.has_withdrawn());
 
-    // It stays silent and busy with the guest, and reboots only on an order.
+    // The host stays silent and busy with the guest, and reboots only on an order.
     let sent = host.bench.sent.len();
     host.report(ERP, WorkloadReport::StopFailed("writes are left".to_owned()));
     host.live(30);
