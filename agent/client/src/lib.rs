@@ -16,6 +16,7 @@ mod http;
 pub mod inventory;
 pub mod job_processes;
 pub mod jobs;
+pub mod live_restore;
 pub mod move_retry;
 mod no_agent_advice;
 pub mod notes;
