@@ -1,5 +1,6 @@
 //! The backups of the configuration, as commands about them need them.
 
+mod removed_guests;
 pub(crate) mod selection;
 
 use std::path::Path;

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::sync::mpsc;
 
 use clap::Args;
+use clap::builder::ArgPredicate;
 use live::LiveWorkload;
 use palisade_client::jobs::JobFiles;
 use palisade_client::time;
@@ -32,19 +33,22 @@ use crate::terminal;
 #[derive(Debug, Args)]
 #[command(after_help = examples!("restore shop --as /srv/restored", "restore shop --at '2h ago' --replace"))]
 pub(crate) struct Options {
-    /// The backup's name in the configuration.
+    /// The backup's name in the configuration, or the name of a guest that was removed.
     name: String,
     #[command(flatten)]
     choice: BackupSelection,
-    /// Restore only this file or directory of the backup.
+    /// Restore only this file or directory of the backup, or this disk of a guest: its target, such as vda, or its path.
     #[arg(long, value_name = "PATH")]
     only: Option<PathBuf>,
     /// Restore into this directory, and leave the present files alone. A virtual machine that restic has saved becomes a second guest.
     #[arg(long = "as", value_name = "DIR", conflicts_with = "replace")]
     other: Option<PathBuf>,
     /// Put the restored files in the place of the present ones, which are renamed.
-    #[arg(long)]
+    #[arg(long, default_value_if("to", ArgPredicate::IsPresent, "true"))]
     replace: bool,
+    /// Like --replace, but put the guest's disks and state into this directory, such as after its storage was lost.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["other", "only"], value_parser = guest_folder)]
+    to: Option<PathBuf>,
     /// With --replace of a guest on block devices: the directory for the restored images, and for the previous content of the devices.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
     images: PathBuf,
@@ -65,6 +69,15 @@ pub(crate) struct Options {
     yes: bool,
 }
 
+/// The directory is written into the guest's definition, which every host has to understand.
+fn guest_folder(text: &str) -> Result<PathBuf, String> {
+    let folder = std::path::absolute(text).map_err(|error| error.to_string())?;
+    if folder.iter().any(|name| name == "..") {
+        return Err("write a path without `..`".to_owned());
+    }
+    Ok(folder.components().collect())
+}
+
 impl Options {
     fn wanted<'a>(
         &'a self,
@@ -76,6 +89,7 @@ impl Options {
             point_in_time: at,
             only_path: self.only.as_deref(),
             target_folder: below,
+            new_guest_folder: self.to.as_deref(),
             image_folder: Some(&self.images),
             skips_damaged_data: self.salvage,
             trusts_backup: self.trust_backup,
@@ -86,7 +100,13 @@ impl Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let backups = BackupContext::load()?;
-    let backup = backups.find(&options.name)?;
+    let backup = backups.find_stored(&options.name)?;
+    if options.other.is_none() && backups.removed_guest(&options.name).is_some() {
+        return Err(CommandError::usage(format!(
+            "cluster.toml no longer has a backup `{}`, so there is nothing to replace. To restore it as a new guest, use --as DIR",
+            options.name
+        )));
+    }
     let live = if options.other.is_none() {
         LiveWorkload::for_backup(&backups, &backup, options.reason.as_deref())?
     } else {
@@ -145,7 +165,7 @@ fn restore(
         let record = |text: String| {
             let (BackupSnapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
             let into =
-                other.as_ref().map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
+                other.as_ref().or(options.to.as_ref()).map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
             let text = format!(
                 "the restore of backup {} (snapshot {id} in {repository}) into {into} {text}",
                 options.name

@@ -1,17 +1,24 @@
 //! The state of a guest in a backup. It is restored as the folder in which the state is saved, so it is swapped together with the disks.
 
+mod destinations;
 pub mod devices;
 pub mod disk_ownership;
+mod placement;
 pub mod preflight;
+mod present;
+mod state_move;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+pub use destinations::DiskDestination;
 use palisade_core::guest::GuestStateLocation;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::file::{self, Durability, FileAccess};
+pub use placement::{GuestPlacement, NEW_FOLDER_HINT, SavedGuest};
+pub use state_move::StateMove;
 
 use crate::libvirt::{self, Domain};
 use crate::state::seal::SealStatus;
@@ -72,74 +79,59 @@ pub fn capture_stopped_state(name: &str) -> Result<(String, (PathBuf, Vec<u8>)),
     Ok((saved.definition, (folder, state.encode()?)))
 }
 
-/// The definition from which a guest without `xml` starts next, if this host has its state.
-#[must_use]
-pub fn saved_definition(name: &str) -> Option<String> {
-    let own = LocalGuestState::for_domain(name);
-    Some(StateReader::default().read(Path::new(&own.state_location()?.folder), &own).ok()??.definition)
-}
-
-/// Makes the new folder `target` from a state in a backup. That folder is to take the place of `folder`. The restored disks have no
-/// snapshots, so the list is left out. The guest gets the `images` instead of the devices with these targets.
+/// Makes the new folder `target` from a state in a backup. That folder is to become the state folder of the `placement`, whose disks the
+/// definition then names. The restored disks have no snapshots, so the list is left out.
 ///
 /// # Errors
 /// The state is damaged, or the folder cannot be written.
 pub fn restore_state(
     me: &str,
-    name: &str,
+    placement: &GuestPlacement,
     bytes: &[u8],
-    folder: &Path,
     target: &Path,
     came_with_disks: bool,
-    images: &[(String, PathBuf)],
 ) -> Result<(), String> {
+    let name = &placement.guest.domain;
+    let folder = placement.state_folder().ok_or("the backup has changed. Run the command again")?;
     let (own, state) = (LocalGuestState::for_domain(name), GuestState::decode(bytes)?);
     let _lock = own.lock()?;
     let place = match own.state_location() {
-        Some(place) if Path::new(&place.folder) != folder => {
-            return Err(format!(
-                "the backup has the state of {name} in {}, but it is in {} now. Restore with `--as`",
-                folder.display(),
-                place.folder
-            ));
-        }
         Some(place) => place,
         // After the loss of a whole cluster, the other hosts learn the place from this one.
         None => GuestStateLocation {
-            domain: name.to_owned(),
+            domain: name.clone(),
             folder: folder.display().to_string(),
             series_id: unique_token()?,
         },
     };
     own.record_state_location(&place)?;
-    // The disks are where they were, so what is known about them still holds.
+    // What is known about the present disks still holds for those that stay at their paths.
     let GuestState {
         disk_identities: identities, vouched_shared_disks: same_disks, definition: present, ..
     } = StateReader::default()
-        .read(folder, &own)
+        .read(Path::new(&place.folder), &own)
         .ok()
         .flatten()
         .filter(|now| now.seal != SealStatus::Broken)
         .unwrap_or_default();
-    let mut saved = state.definition()?;
+    let mut saved = placement.adapt_definition(state.definition()?)?;
     // A guest that was renamed since the backup keeps its name. Another guest may have the former one by now.
-    if let Ok(present) = GuestDefinition::parse(&present)
+    let in_libvirt = || Domain::read(name).ok()??.persistent;
+    if let Some(present) = GuestDefinition::parse(&present).ok().or_else(in_libvirt)
         && present.uuid == saved.uuid
         && present.name != saved.name
     {
         saved = GuestDefinition::parse(&saved.xml_with_name(&present.name))?;
     }
-    // libvirt takes an empty name for an empty drive.
-    let ejected =
-        preflight::missing_media(&saved).into_iter().map(|disk| (disk.target.clone(), PathBuf::new()));
-    let definition = saved.xml_with_images(&ejected.chain(images.iter().cloned()).collect::<Vec<_>>());
+    let ejected = preflight::missing_media(&saved).into_iter().map(|disk| disk.target.as_str());
+    let definition = saved.xml_with_empty_drives(ejected);
     GuestState {
         definition,
         series: place.series_id,
         uefi_variables: state.uefi_variables,
         tpm_files: state.tpm_files,
         was_restored_with_disks: came_with_disks,
-        restored_on: Some(RestoredOnHost { host: me.to_owned(), needs_move_to_devices: !images.is_empty() }),
+        restored_on: Some(RestoredOnHost { host: me.to_owned(), needs_move_to_devices: placement.needs_move_to_devices }),
         disk_identities: identities,
         vouched_shared_disks: same_disks,
         ..GuestState::default()

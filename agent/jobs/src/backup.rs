@@ -14,6 +14,7 @@ mod ledger;
 mod new_guest_repository;
 mod owner;
 mod readiness;
+mod removed_guests;
 mod repository;
 pub mod restore;
 mod restore_paths;

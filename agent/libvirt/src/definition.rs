@@ -1,6 +1,7 @@
 //! What libvirt's XML says about a guest. Nothing here reads a file or asks libvirt.
 
 mod network_disk;
+mod relocation;
 
 use std::ops::Range;
 use std::path::PathBuf;

@@ -120,6 +120,8 @@ fn the_command_line_is_sound() {
         "palisade rotate-keys --reason yearly --witness board",
         "palisade restore shop",
         "palisade restore shop --replace --no-start",
+        "palisade restore erp --to /srv/new",
+        "palisade restore erp --replace --to /srv/new",
         "palisade restore shop --at 2026-12-24T15:30+01:00 --only /srv/shop/a --as /srv/b --yes",
         "palisade restore shop --at yesterday --proven --repository second --cluster paris --reason test",
         "palisade backup accept shop --reason tidied --yes",
@@ -178,6 +180,8 @@ fn the_command_line_is_sound() {
         "palisade restore shop --at 24.12.2026",
         "palisade backup run shop --anew",
         "palisade restore shop --as /srv/b --replace",
+        "palisade restore erp --to /srv/new --only vda",
+        "palisade restore erp --to /srv/new --as /srv/b",
     ] {
         assert_eq!(CommandLine::try_parse_from(line.split(' ')).unwrap_err().exit_code(), 2, "{line}");
     }

@@ -17,7 +17,7 @@ fn of<'a>(restore: &'a PlannedRestore<'_>) -> impl Iterator<Item = &'a RestoredP
 
 /// Whether the restore may begin. It `starts` the workload if an agent runs, and the operator has not forbidden that.
 pub(super) fn check(restore: &PlannedRestore<'_>, replaces: bool, starts: bool) -> Result<(), CommandError> {
-    let Some(device) = of(restore).next().map(|place| place.backup_path.display()) else { return Ok(()) };
+    let Some(device) = of(restore).next().map(|place| place.live_path.display()) else { return Ok(()) };
     match (replaces, starts) {
         (true, true) => Ok(()),
         (false, _) => Err(CommandError::failed(format!(
@@ -30,7 +30,7 @@ pub(super) fn check(restore: &PlannedRestore<'_>, replaces: bool, starts: bool) 
 }
 
 pub(super) fn describe(restore: &PlannedRestore<'_>, folder: &Path) -> String {
-    let all: String = of(restore).map(|place| format!("  {}\n", place.backup_path.display())).collect();
+    let all: String = of(restore).map(|place| format!("  {}\n", place.live_path.display())).collect();
     if all.is_empty() {
         return all;
     }
@@ -59,7 +59,7 @@ impl<'a> DeviceRestore<'a> {
         let guest = workload.guests().next();
         let domain = guest.map_or("", |guest| &guest.domain);
         let (state, disks): (Vec<_>, Vec<_>) = of(restore).partition(|place| {
-            guest.is_some_and(|guest| guest.state_path.as_ref() == Some(&place.backup_path))
+            guest.is_some_and(|guest| guest.state_path.as_ref() == Some(&place.live_path))
         });
         let made = |place: &'a RestoredPath| {
             Ok((
@@ -81,12 +81,12 @@ impl<'a> DeviceRestore<'a> {
     /// The guest runs from the images. No device changes.
     pub(super) fn save_device_content(&mut self) -> Result<(), String> {
         for (place, _) in &self.disks {
-            let kept = devices::preserve_device(self.domain, &place.backup_path, &place.target, || {
+            let kept = devices::preserve_device(self.domain, &place.live_path, &place.target, || {
                 place.spare_bytes()
             })?;
             print(&format!(
                 "the previous content of {} is kept as {}\n",
-                place.backup_path.display(),
+                place.live_path.display(),
                 kept.content_file.display()
             ));
             self.kept.push(kept);
@@ -105,7 +105,7 @@ impl<'a> DeviceRestore<'a> {
             .kept
             .iter()
             .zip(&self.disks)
-            .map(|(kept, (place, _))| (kept.disk.clone(), place.backup_path.clone()))
+            .map(|(kept, (place, _))| (kept.disk.clone(), place.live_path.clone()))
             .collect();
         if !places.is_empty() {
             let host = TargetHost { name: here.to_owned(), ssh_destination: None };

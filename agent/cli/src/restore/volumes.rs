@@ -62,10 +62,10 @@ impl LostVolumes {
     pub(super) fn check(&self, restore: &PlannedRestore<'_>) -> Result<(), CommandError> {
         let DrbdLayout { name, volumes, .. } = &self.layout;
         let mut devices = restore.paths.iter().filter(|place| place.is_for_device);
-        devices.find(|place| volumes.iter().all(|volume| volume.device() != place.backup_path)).map_or(Ok(()), |place| {
+        devices.find(|place| volumes.iter().all(|volume| volume.device() != place.live_path)).map_or(Ok(()), |place| {
             Err(CommandError::failed(format!(
                 "the backup has {}, which is not a device in /etc/drbd.d/{name}.res. Choose a backup from the time of that file, or restore with --as DIR",
-                place.backup_path.display()
+                place.live_path.display()
             )))
         })
     }

@@ -33,6 +33,20 @@ impl AllGuestsBackup {
         }
     }
 
+    /// The backup that the table has made of a guest whose workload had this name. `None`: no such repository can exist.
+    #[must_use]
+    pub fn backup_of_removed_guest(&self, name: &str) -> Option<Backup> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        if ["", ".", "..", MARKER].contains(&name) || !name.bytes().all(is_allowed) {
+            return None;
+        }
+        Some(Backup {
+            name: name.to_owned(),
+            tool: BackupTool::ResticGuest { domain: name.to_owned() },
+            ..in_folder(&self.settings, name)
+        })
+    }
+
     /// Whether the workload has a guest that is neither excepted nor saved by one of the `others`.
     fn covers(&self, workload: &Workload, others: &[Backup]) -> bool {
         workload.has_guest()

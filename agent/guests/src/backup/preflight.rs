@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use palisade_client::guests::GuestSpec;
 use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
 
+use super::GuestPlacement;
 use super::devices::read_current_state;
 use crate::libvirt::VirshError;
 use crate::requirements::GuestHost;
@@ -59,12 +60,13 @@ pub fn check_backup_authenticity(
 ///
 /// # Errors
 /// What this host lacks.
-pub fn check_start_requirements(guest: &GuestSpec, state: &[u8]) -> Result<Vec<String>, String> {
+pub fn check_start_requirements(placement: &GuestPlacement, state: &[u8]) -> Result<Vec<String>, String> {
+    let guest = &placement.guest;
     // That file is not restored.
     if guest.xml.is_some() {
         return Ok(Vec::new());
     }
-    let mut saved = GuestState::decode(state)?.definition()?;
+    let mut saved = placement.adapt_definition(GuestState::decode(state)?.definition()?)?;
     let ejected: Vec<GuestDisk> = missing_media(&saved).into_iter().cloned().collect();
     saved.disks.retain(|disk| !disk.is_writable && ejected.iter().all(|one| one.target != disk.target));
     let remark = |GuestDisk { target, source, .. }: &GuestDisk| {

@@ -1,6 +1,7 @@
 //! Brings data back from a backup. Nothing is overwritten: all data is first restored beside its place, and what it replaces is kept.
 
-mod plan;
+pub(super) mod plan;
+pub(super) mod storage;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -11,6 +12,7 @@ use std::time::SystemTime;
 use palisade_client::jobs::JobFailureCause;
 pub use palisade_client::restore::RESTORE_JOB;
 use palisade_config::BackupTool;
+use palisade_guests::backup::{GuestPlacement, StateMove};
 
 use super::attributes::FileAttributes;
 pub use super::restore_paths::RestoredPath;
@@ -42,6 +44,8 @@ pub struct RestoreRequest<'a> {
     pub only_path: Option<&'a Path>,
     /// Below this folder, instead of the paths that were saved.
     pub target_folder: Option<&'a Path>,
+    /// The directory that gets all disks and the state of a guest, instead of their present places.
+    pub new_guest_folder: Option<&'a Path>,
     /// The folder for the images of a guest's devices. `None`: no device is restored.
     pub image_folder: Option<&'a Path>,
     /// Go on past damaged data.
@@ -66,6 +70,8 @@ pub struct PlannedRestore<'a> {
     /// Why the restored guest could not start on this host.
     pub start_obstacle: Option<String>,
     guest_state: Option<Vec<u8>>,
+    /// Where the parts of a guest replace the live ones.
+    guest_placement: Option<GuestPlacement>,
     /// All of the backup is restored.
     is_whole: bool,
     /// The backup keeps its data and its id, also while the operator reads the question.
@@ -75,7 +81,7 @@ pub struct PlannedRestore<'a> {
 
 /// Restored data that is in its place, and can still be taken back.
 #[must_use]
-pub struct InPlace(RestoreSwap);
+pub struct InPlace(RestoreSwap, Option<StateMove>);
 
 /// Why restored data is not in its place.
 #[derive(Debug)]
@@ -128,7 +134,14 @@ impl<'a> PlannedRestore<'a> {
             ..wanted
         };
         let time = wanted.point_in_time.filter(|_| backup.settings.archives_wal()).unwrap_or(snapshot.time);
-        let (paths, left_out) = restore_paths::plan_paths(backup, &snapshot, &wanted, time)?;
+        let mut guest = plan::plan_guest(backup, tool.as_ref(), &snapshot, &wanted, run)?;
+        let resolved = RestoreRequest { only_path: guest.only_path.as_deref(), ..wanted };
+        let (paths, left_out) = restore_paths::plan_paths(backup, &snapshot, &resolved, guest.placement.as_ref(), time)?;
+        if let Some(placement) = &mut guest.placement {
+            for place in paths.iter().filter(|place| place.is_for_device) {
+                placement.start_from_image(&place.backup_path, &place.target);
+            }
+        }
         remarks.extend(left_out.iter().map(|path| {
             format!(
                 "Warning: cluster.toml does not name {}. To restore all of it, use --as DIR",
@@ -144,13 +157,14 @@ impl<'a> PlannedRestore<'a> {
             remarks,
             paths,
             start_obstacle: None,
-            guest_state: None,
+            guest_state: guest.state,
+            guest_placement: guest.placement,
             is_whole,
             lock,
             _marks,
         };
         if wanted.target_folder.is_none() {
-            restore.check_replacement(run)?;
+            restore.check_replacement()?;
         }
         Ok(restore)
     }
@@ -225,6 +239,9 @@ impl<'a> PlannedRestore<'a> {
         run.space_budget.take();
         // Before the workload is stopped for nothing.
         self.exchanges()?;
+        if let Some(placement) = &self.guest_placement {
+            placement.check_disks_unchanged()?;
+        }
         Ok(FetchResult { restored_to_time: reached, gap_reason: JobFailure::combine_all(gaps), hint: advice })
     }
 
@@ -264,12 +281,9 @@ impl<'a> PlannedRestore<'a> {
         let lost = place.backup_path.ancestors().skip(1).take_while(is_lost).last().filter(|_| asks_for_way);
         let without: Vec<PathBuf> =
             place.inner_mounts.iter().map(|point| place.backup_path_of(point)).collect();
-        let for_devices = self.paths.iter().filter(|place| place.is_for_device);
-        let images: Vec<_> =
-            for_devices.map(|place| (place.backup_path.clone(), place.target.clone())).collect();
         let wanted = FetchRequest {
             host: &self.backup.host,
-            device_images: &images,
+            guest_placement: self.guest_placement.as_ref(),
             guest_state: self.guest_state.as_deref(),
             snapshot: &self.snapshot,
             point_in_time: self.request.point_in_time,
@@ -371,9 +385,11 @@ impl<'a> PlannedRestore<'a> {
         let done = swap
             .apply()
             .and_then(|()| then())
-            .and_then(|()| run.unregister_leftover(&Leftover::Swap(swap.clone())));
+            .and_then(|()| run.unregister_leftover(&Leftover::Swap(swap.clone())))
+            // This comes last, so that the guest never uses a state that the clean-up after a crash would take away.
+            .and_then(|()| self.move_guest_state());
         match done {
-            Ok(()) => Ok(InPlace(swap)),
+            Ok(state_move) => Ok(InPlace(swap, state_move)),
             Err(why) => Err(match undo(swap, run) {
                 Ok(()) => PlacementError::PreviousDataIntact(why),
                 Err(stays) => PlacementError::RollbackFailed(format!(
@@ -381,6 +397,11 @@ impl<'a> PlannedRestore<'a> {
                 )),
             }),
         }
+    }
+
+    fn move_guest_state(&self) -> Result<Option<StateMove>, String> {
+        let Some(placement) = &self.guest_placement else { return Ok(None) };
+        placement.state_folder().map_or(Ok(None), |folder| StateMove::apply(&placement.guest, folder))
     }
 
     /// Puts the data of a restore that [only adds](Self::is_add_only) into its place while the workload runs. That is one renaming, so there is
@@ -429,6 +450,9 @@ impl InPlace {
     /// # Errors
     /// Why it stopped. The job `clean-up` tries again.
     pub fn roll_back(mut self, run: &JobRun<'_>) -> Result<Vec<PathBuf>, String> {
+        if let Some(state_move) = self.1.take() {
+            state_move.roll_back()?;
+        }
         let _held = self.0.hold_standby_stopped()?;
         let used = self.0.exchanges.drain(..).map(|exchange| exchange.for_undo_after_use(SystemTime::now()));
         let (exchanges, written): (Vec<_>, Vec<_>) = used.collect::<Result<_, _>>()?;

@@ -7,13 +7,15 @@ use std::time::SystemTime;
 
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
-use palisade_client::guests::guests_of;
-use palisade_config::{BackupTool, Workload};
-use palisade_guests::backup::{devices, disk_ownership};
+use palisade_client::guests::{guests_of, is_drbd_volume};
+use palisade_config::BackupTool;
+use palisade_guests::backup::{GuestPlacement, NEW_FOLDER_HINT, devices, disk_ownership};
 use palisade_os::file;
 
 use super::LocalBackup;
 use super::guest::export::NETWORK_DISK_FOLDER;
+use super::restore::plan::guest_domain;
+use super::restore::storage::check_storage_is_there;
 use super::restore::{RestoreRequest, STAGE_PREFIX};
 use super::swap::{checksum, is_reserved_entry, set_aside_name};
 use super::tool::{BackupSnapshot, path_below};
@@ -31,11 +33,13 @@ pub(super) const MANUAL_COPY_HINT: &str =
 pub struct RestoredPath {
     /// Its path in the backup.
     pub backup_path: PathBuf,
+    /// The path by which the workload uses it. This differs from the path in the backup if a guest has moved.
+    pub live_path: PathBuf,
     /// Where it comes to lie.
     pub target: PathBuf,
     /// Where the present content of the target is kept. `None`: there is none.
     pub set_aside_path: Option<PathBuf>,
-    /// The saved path is a device of a guest. The target is a new file, from which the running guest moves to that device.
+    /// The live path is a device of a guest. The target is a new file, from which the running guest moves to that device.
     pub is_for_device: bool,
     /// Where the data is restored at first: on the same file system as the target, so that the restored files can be renamed.
     pub(super) staging_folder: PathBuf,
@@ -89,6 +93,7 @@ impl RestoredPath {
             is_for_device: false,
             outer_staged_path: None,
             was_target_missing: !exists(&target),
+            live_path: saved.clone(),
             backup_path: saved,
             target,
         })
@@ -156,19 +161,29 @@ pub(super) fn plan_paths(
     backup: &LocalBackup,
     snapshot: &BackupSnapshot,
     wanted: &RestoreRequest<'_>,
+    guest: Option<&GuestPlacement>,
     time: SystemTime,
 ) -> Result<(Vec<RestoredPath>, Vec<PathBuf>), String> {
     let asked = asked(backup, snapshot, wanted.only_path)?;
     let (saved, left_out) =
         if wanted.target_folder.is_some() { (asked, Vec::new()) } else { named(backup, asked)? };
-    if let (BackupTool::ResticGuest { domain } | BackupTool::VirtNbdBackup { domain, .. }, None) =
-        (&backup.settings.tool, wanted.target_folder)
-    {
-        disk_ownership::check_unused_by_other_guests(domain, &saved)?;
+    let live_path = |saved: &Path| guest.map_or(saved, |guest| guest.live_path(saved)).to_owned();
+    if let (Some(domain), None) = (guest_domain(backup), wanted.target_folder) {
+        let live_paths: Vec<PathBuf> = saved.iter().map(|saved| live_path(saved)).collect();
+        disk_ownership::check_unused_by_other_guests(domain, &live_paths)?;
     }
     let target = |saved: &PathBuf| match wanted.target_folder {
         Some(folder) => Ok(resolve_parent(&path_below(folder, saved))),
-        None => for_device(backup, saved, wanted)?.map_or_else(|| live_target(backup, saved), Ok),
+        None => {
+            let live = live_path(saved);
+            if is_device(&live) && guest.is_some_and(|guest| guest.only_path.is_none() && guest.state_folder().is_none()) {
+                return Err(format!(
+                    "{} is a device, and this backup lacks the guest's definition. Restore with --as DIR",
+                    live.display()
+                ));
+            }
+            for_device(backup, &live, wanted)?.map_or_else(|| live_target(backup, &live), Ok)
+        }
     };
     let targets = saved.iter().map(target).collect::<Result<Vec<_>, _>>()?;
     let layout = MountLayout::read_after_automount(&targets)?;
@@ -181,9 +196,15 @@ pub(super) fn plan_paths(
                 &layout,
             )?;
         }
-        is_usable(backup, &target, &layout)?;
-        let is_for_device = wanted.target_folder.is_none() && is_device(&saved);
-        places.push(RestoredPath { is_for_device, ..RestoredPath::new(saved, target, time, &layout)? });
+        let live_path = live_path(&saved);
+        let is_for_device = wanted.target_folder.is_none() && is_device(&live_path);
+        let place = is_usable(backup, &target, &layout)
+            .and_then(|()| RestoredPath::new(saved, target, time, &layout))
+            .map(|place| RestoredPath { live_path, is_for_device, ..place });
+        places.push(match guest {
+            Some(guest) => check_guest_storage(place, guest, wanted, &layout)?,
+            None => place?,
+        });
     }
     let mut next = 0;
     while let Some(outer) = places.get(next) {
@@ -204,6 +225,35 @@ pub(super) fn plan_paths(
     }
     are_distinct(&places, &layout)?;
     Ok((places, left_out))
+}
+
+/// Rejects a missing part of a guest whose storage may be missing too, and adds the way out to each error about its `place`.
+fn check_guest_storage(
+    place: Result<RestoredPath, String>,
+    guest: &GuestPlacement,
+    wanted: &RestoreRequest<'_>,
+    layout: &MountLayout,
+) -> Result<RestoredPath, String> {
+    let with_hint = |why: String| match wanted.new_guest_folder {
+        Some(_) => why,
+        None => format!("{why}. {NEW_FOLDER_HINT}"),
+    };
+    let place = place.map_err(with_hint)?;
+    if place.is_for_device || !place.was_target_missing {
+        return Ok(place);
+    }
+    let Some(folder) = guest.storage_folder(&place.target) else { return Ok(place) };
+    let is_chosen = wanted.new_guest_folder.is_some_and(|chosen| resolve_path(chosen) == folder);
+    if is_chosen && exists(folder) {
+        return Ok(place);
+    }
+    let is_state_setting = guest.guest.configured_state_path().as_ref() == Some(&place.live_path);
+    match check_storage_is_there(folder, is_chosen || guest.is_new_to_cluster, layout) {
+        Ok(()) => Ok(place),
+        Err(why) if is_chosen => Err(format!("{why}, or create {}", folder.display())),
+        Err(why) if is_state_setting => Err(format!("{why}, or change or remove the guest's setting `state`")),
+        Err(why) => Err(with_hint(why)),
+    }
 }
 
 /// Each place with the others that one call of the tool restores with it. These have their stages in the same directory, so that their
@@ -260,7 +310,7 @@ fn asked(
     );
     if let BackupTool::ResticGuest { .. } = backup.settings.tool {
         why += &format!(
-            ". For a file inside the guest, run `palisade backup files {} /PATH --as DIR`",
+            ". A disk can also be named by its target, such as vda. For a file inside the guest, run `palisade backup files {} /PATH --as DIR`",
             backup.settings.name
         );
     }
@@ -294,36 +344,31 @@ fn is_device(path: &Path) -> bool {
 /// Where the data for a device of a guest is restored. `None`: the path is not a device of a guest.
 fn for_device(
     backup: &LocalBackup,
-    saved: &Path,
+    path: &Path,
     wanted: &RestoreRequest<'_>,
 ) -> Result<Option<PathBuf>, String> {
-    let BackupTool::ResticGuest { domain } = &backup.settings.tool else { return Ok(None) };
+    let Some(domain) = guest_domain(backup) else { return Ok(None) };
     let Some(folder) =
-        wanted.image_folder.filter(|_| is_device(saved) && !saved.starts_with(NETWORK_DISK_FOLDER))
+        wanted.image_folder.filter(|_| is_device(path) && !path.starts_with(NETWORK_DISK_FOLDER))
     else {
         return Ok(None);
     };
     if wanted.only_path.is_some() {
         return Err(format!(
             "{} is a device, and is restored only with the whole guest. Leave out --only, or add --as DIR",
-            saved.display()
+            path.display()
         ));
     }
     let cluster = crate::load_config()?;
-    if cluster
-        .workloads
-        .iter()
-        .flat_map(Workload::guests)
-        .any(|guest| guest.domain == *domain && guest.state_path.as_deref() == Some(saved))
-    {
-        return Ok(Some(resolve_parent(&devices::restored_state_folder(domain))));
-    }
     let me = cluster.host_named(&backup.host).map(|host| host.id);
-    let guest = me.and_then(|me| guests_of(&cluster, me).into_iter().find(|guest| guest.domain == *domain));
+    let guest = me.and_then(|me| guests_of(&cluster, me).into_iter().find(|guest| guest.domain == domain));
     let guest = guest
         .ok_or_else(|| format!("this host cannot run {domain}. Run the command on one of its `hosts`"))?;
-    disk_ownership::check_device_belongs_to_guest(&backup.host, guest, saved)?;
-    Ok(Some(devices::restore_image_path(domain, saved, &resolve_path(folder))))
+    if is_drbd_volume(path) && guest.state_setting.as_deref() == Some(path) {
+        return Ok(Some(resolve_parent(&devices::restored_state_folder(domain))));
+    }
+    disk_ownership::check_device_belongs_to_guest(&backup.host, guest, path)?;
+    Ok(Some(devices::restore_image_path(domain, path, &resolve_path(folder))))
 }
 
 /// Where the live data of a saved path is. The workload may have made the links inside its data, so these lead nowhere else.

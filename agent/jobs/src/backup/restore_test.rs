@@ -122,7 +122,7 @@ fn prove(
                 extra_paths: &[],
                 excluded_folders: &[],
                 host: &backup.host,
-                device_images: &[],
+                guest_placement: None,
                 guest_state: None,
                 staging_folder: &scratch,
                 destination: &path_below(&scratch, path),

@@ -13,6 +13,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use palisade_config::{BackupTool, Repository};
+use palisade_guests::backup::{GuestPlacement, SavedGuest};
 use palisade_os::time::unix_ms;
 use serde::Serialize;
 
@@ -178,8 +179,8 @@ pub(super) struct FetchRequest<'a> {
     pub(super) destination: &'a Path,
     /// The name of this host.
     pub(super) host: &'a str,
-    /// Each device of a guest that is replaced, with the file that gets its data first.
-    pub(super) device_images: &'a [(PathBuf, PathBuf)],
+    /// Where the parts of a guest replace the live ones. `None`: this is a copy, or the backup has no guest.
+    pub(super) guest_placement: Option<&'a GuestPlacement>,
     /// The state of a guest, as the plan of the restore has checked it.
     pub(super) guest_state: Option<&'a [u8]>,
     /// All other paths of the backup are restored too.
@@ -218,11 +219,6 @@ impl FetchRequest<'_> {
 
     fn paths(&self) -> impl Iterator<Item = &Path> {
         [self.path].into_iter().chain(self.extra_paths.iter().map(PathBuf::as_path))
-    }
-
-    /// Whether the path replaces the live one.
-    pub(super) fn replaces_live_data(&self) -> bool {
-        !self.device_images.is_empty() || self.destination == crate::mounts::resolve_path(self.path)
     }
 
     fn default_result(&self) -> FetchResult {
@@ -330,8 +326,8 @@ pub(super) trait RepositoryTool {
     /// Deletes these backups, which may be none, and the data that no other backup needs. A chain is given whole.
     fn delete(&self, outdated: &OutdatedSnapshots, run: &JobRun<'_>) -> Result<(), JobError>;
 
-    /// The state of the guest in a backup, if it has one.
-    fn guest_state(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<Vec<u8>>, JobError> {
+    /// The description, the disks and the state of the guest in a backup, if it has a guest.
+    fn saved_guest(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<SavedGuest>, JobError> {
         Ok(None)
     }
 

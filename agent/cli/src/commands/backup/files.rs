@@ -42,7 +42,7 @@ fn absolute(path: &str) -> Result<String, String> {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let backup = BackupContext::load()?.find(&options.name)?;
+    let backup = BackupContext::load()?.find_stored(&options.name)?;
     let run = JobRun::begin(RESTORE_JOB)?;
     let run = run.ok_or_else(|| CommandError::failed("another restore is under way on this host"))?;
     run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));

@@ -47,7 +47,7 @@ struct Row {
 pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
     let backups = BackupContext::load()?;
     let text = match name {
-        Some(name) => stored(&backups.find(name)?, cluster.as_deref(), *json)?,
+        Some(name) => stored(&backups.find_stored(name)?, cluster.as_deref(), *json)?,
         None => {
             let rows = backups
                 .cluster
@@ -57,8 +57,8 @@ pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
                 .collect::<Result<Vec<_>, _>>()?;
             match rows.as_slice() {
                 _ if *json => serde_json::to_string(&rows).map_err(CommandError::invalid_response)? + "\n",
-                [] => "no backup is configured\n".to_owned(),
-                rows => render(rows),
+                [] => "no backup is configured\n".to_owned() + &backups.describe_removed_guests(),
+                rows => render(rows) + &backups.describe_removed_guests(),
             }
         }
     };

@@ -4,10 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use palisade_config::Workload;
 use palisade_guests::backup as state;
-use palisade_libvirt::backup_xml::{self, WritableDisk};
-use palisade_libvirt::definition::DiskSource;
+use palisade_libvirt::backup_xml::WritableDisk;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
 
 use crate::backup::restore::{STAGE_PREFIX, create_stage};
@@ -27,27 +25,29 @@ pub(crate) fn read_ownership(file: &Path) -> Option<FileOwnership> {
     fs::metadata(file).ok().map(|file| (file.uid(), file.gid(), file.mode()))
 }
 
-/// Restores the state as one more path beside the `disks`.
-pub(crate) fn restore_guest_state(
-    domain: &str,
-    bytes: &[u8],
-    disks: &[WritableDisk],
-    fetch: &FetchRequest<'_>,
-) -> Result<(), String> {
+/// Restores the state as one more path beside the disks.
+pub(crate) fn restore_guest_state(bytes: &[u8], fetch: &FetchRequest<'_>) -> Result<(), String> {
     let target = fetch.staged_path();
     restore_test::create_traversable_folders(
         fetch.staging_folder,
         target.parent().unwrap_or(fetch.staging_folder),
     )?;
-    if fetch.replaces_live_data() {
-        let image = |(device, image): &(PathBuf, PathBuf)| {
-            Some((disks.iter().find(|disk| disk.file == *device)?.target.clone(), image.clone()))
-        };
-        let images: Vec<_> = fetch.device_images.iter().filter_map(image).collect();
-        state::restore_state(fetch.host, domain, bytes, fetch.path, &target, fetch.is_whole_backup, &images)
-    } else {
-        state::unpack_state(bytes, &target)
+    match fetch.guest_placement {
+        Some(placement) => state::restore_state(fetch.host, placement, bytes, &target, fetch.is_whole_backup),
+        None => state::unpack_state(bytes, &target),
     }
+}
+
+/// A saved disk, with the path and the format that it has after the restore.
+pub(crate) fn disk_at_destination(saved: &WritableDisk, fetch: &FetchRequest<'_>) -> Result<WritableDisk, String> {
+    let Some(placement) = fetch.guest_placement else { return Ok(saved.clone()) };
+    let destination = placement.disk(fetch.path).ok_or("the backup has changed. Run the command again")?;
+    Ok(WritableDisk {
+        file: destination.path.clone(),
+        format: destination.format.clone(),
+        has_backing: destination.has_backing,
+        ..saved.clone()
+    })
 }
 
 /// Restores a disk. `write` gets the path of the new image, and a socket for qemu-nbd.
@@ -85,49 +85,4 @@ fn give_to_guest(image: &Path, wanted: Option<FileOwnership>) -> std::io::Result
 /// These disks, after they were restored below a folder.
 pub(crate) fn relocate_disks(disks: Vec<WritableDisk>, folder: &Path) -> Vec<WritableDisk> {
     disks.into_iter().map(|disk| WritableDisk { file: path_below(folder, &disk.file), ..disk }).collect()
-}
-
-/// After a snapshot or a block copy, the guest starts from other files than a backup has, unless its definition is restored too.
-pub(crate) fn check_guest_uses_disk(
-    domain: &str,
-    disk: &WritableDisk,
-    gets_state: bool,
-) -> Result<(), String> {
-    if disk.is_encrypted {
-        return Err(format!(
-            "disk {} is encrypted, and a restored image is not. Restore with `--as`, and encrypt the image with `qemu-img convert`",
-            disk.target
-        ));
-    }
-    let cluster = crate::load_config()?;
-    let Some(guest) =
-        cluster.workloads.iter().flat_map(Workload::guests).find(|guest| guest.domain == domain)
-    else {
-        return Ok(());
-    };
-    let (xml, whose) = match &guest.xml {
-        Some(file) => (Some(palisade_os::file::read_text_or_empty(file)?), file.display().to_string()),
-        None if gets_state => return Ok(()),
-        None => (state::saved_definition(domain), "the definition in libvirt".to_owned()),
-    };
-    let path = |_: &str, source: &DiskSource| match source {
-        DiskSource::File(path) | DiskSource::Device(path) => Ok(path.into()),
-        // A pool is not asked, since it may be stopped together with the guest.
-        DiskSource::Volume { .. } | DiskSource::Network(_) | DiskSource::Empty => Ok(disk.file.clone()),
-    };
-    let Some(xml) = xml.filter(|xml| !xml.is_empty()) else { return Ok(()) };
-    let unreadable =
-        |why| format!("{whose} cannot be read: {why}. Correct that first, or restore with `--as`");
-    let disks = backup_xml::disks_to_save(&xml, path).map_err(unreadable)?.0;
-    match disks.iter().find(|one| one.target == disk.target) {
-        Some(used) if (&used.file, &used.format) != (&disk.file, &disk.format) => Err(format!(
-            "the backup has disk {} as the {} image {}, but {whose} starts the guest from the {} image {}. So the guest would not get the restored data. Correct that first, or restore with `--as`",
-            disk.target,
-            disk.format,
-            disk.file.display(),
-            used.format,
-            used.file.display()
-        )),
-        Some(_) | None => Ok(()),
-    }
 }

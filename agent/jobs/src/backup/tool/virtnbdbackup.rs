@@ -26,7 +26,8 @@ use integrity::IntactFiles;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::jobs::JobFailureCause;
 use palisade_config::Repository;
-use palisade_libvirt::backup_xml;
+use palisade_guests::backup::SavedGuest;
+use palisade_libvirt::backup_xml::{self, WritableDisk};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 
 use super::{BackupSnapshot, FetchRequest, FetchResult, RepositoryIdentity, RepositoryTool, SavedBackup};
@@ -117,16 +118,10 @@ impl<'a> VirtNbdBackup<'a> {
         let found = point.disks.iter().find(|(_, file)| *file == fetch.path);
         let (name, _) = found.ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
         let disk = point.read_disk(&folder, name, run)?;
-        if fetch.replaces_live_data() {
-            guest::restore::check_guest_uses_disk(
-                self.domain,
-                &disk,
-                fetch.is_whole_backup && point.state_folder.is_some(),
-            )?;
-        }
+        let restored = guest::restore::disk_at_destination(&disk, fetch)?;
         let saved = point.images.get(name).map(|image| (image.user, image.group, image.mode));
-        guest::restore::restore_disk(&disk, saved, fetch, run, |image, socket| {
-            restore::restore_disk(&folder, &point, &disk, image, socket, run)
+        guest::restore::restore_disk(&restored, saved, fetch, run, |image, socket| {
+            restore::restore_disk(&folder, &point, &disk, &restored, image, socket, run)
         })
     }
 }
@@ -227,9 +222,17 @@ impl RepositoryTool for VirtNbdBackup<'_> {
         Ok(chains_of(outdated).into_iter().try_for_each(|chain| self.chains().remove(chain))?)
     }
 
-    fn guest_state(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<Vec<u8>>, JobError> {
+    fn saved_guest(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<SavedGuest>, JobError> {
         let (folder, point) = self.chains().find_backup(&snapshot.id)?;
-        point.state_folder.as_ref().map(|_| state::read(&folder, &point, run)).transpose()
+        let mut disks = Vec::new();
+        for (target, file) in &point.disks {
+            disks.push(WritableDisk { file: file.clone(), ..point.read_disk(&folder, target, run)? });
+        }
+        let state = match &point.state_folder {
+            Some(path) => Some((path.clone(), state::read(&folder, &point, run)?)),
+            None => None,
+        };
+        Ok(Some(SavedGuest { domain_xml: point.read_xml(&folder, run)?, disks, state }))
     }
 
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {

@@ -15,6 +15,7 @@ use archive::{ARCHIVE_FILE, ArchiveHeader, SavedDisk};
 use mounted::MountedSnapshot;
 use palisade_client::jobs::JobFailureCause;
 use palisade_config::Repository;
+use palisade_guests::backup::SavedGuest;
 use palisade_libvirt::backup_xml;
 
 use super::{ReadLock, Restic};
@@ -207,8 +208,13 @@ impl RepositoryTool for ResticGuest<'_> {
         self.restic.delete(outdated, run)
     }
 
-    fn guest_state(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<Vec<u8>>, JobError> {
-        Ok(self.head(snapshot, run)?.map(|head| head.guest_state))
+    fn saved_guest(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<SavedGuest>, JobError> {
+        let Some(ArchiveHeader { manifest, guest_state, .. }) = self.head(snapshot, run)? else { return Ok(None) };
+        Ok(Some(SavedGuest {
+            disks: manifest.disks()?,
+            domain_xml: manifest.domain_xml,
+            state: Some((manifest.state_folder, guest_state)),
+        }))
     }
 
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
@@ -218,16 +224,14 @@ impl RepositoryTool for ResticGuest<'_> {
             return self.restic.fetch(fetch, run);
         };
         if contents.state_folder == fetch.path {
-            return Ok(restore::restore_guest_state(self.domain, state, &contents.disks()?, fetch)
+            return Ok(restore::restore_guest_state(state, fetch)
                 .map(|()| fetch.default_result())?);
         }
         let saved = contents.disks.iter().find(|disk| disk.path == fetch.path);
         let disk = contents.disks()?.into_iter().find(|disk| disk.file == fetch.path);
         let (saved, disk) =
             saved.zip(disk).ok_or_else(|| format!("the backup has no {}", fetch.path.display()))?;
-        if fetch.replaces_live_data() {
-            restore::check_guest_uses_disk(self.domain, &disk, fetch.is_whole_backup)?;
-        }
+        let disk = restore::disk_at_destination(&disk, fetch)?;
         let mut gap = None;
         restore::restore_disk(&disk, saved.ownership, fetch, run, |file, socket| {
             let mut image = ImageWriter::create(file, &disk, saved.bytes, &[], socket, run)?;

@@ -15,11 +15,12 @@ use crate::backup::guest::image::ImageWriter;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Makes the image `target` of a disk. If a file of the backup is damaged, the image is not usable.
+/// Makes the image `target` of a saved `disk`, in the format of `restored`. If a file of the backup is damaged, the image is not usable.
 pub(super) fn restore_disk(
     folder: &Path,
     point: &BackupManifest,
     disk: &WritableDisk,
+    restored: &WritableDisk,
     target: &Path,
     socket: PathBuf,
     run: &JobRun<'_>,
@@ -32,7 +33,8 @@ pub(super) fn restore_disk(
     }
     let bytes =
         point.images.get(&disk.target).map(|image| image.bytes).or(sizes.last().copied()).unwrap_or(0);
-    let mut image = ImageWriter::create(target, disk, bytes, &options(folder, point, disk), socket, run)?;
+    let options = if restored.format == disk.format { options(folder, point, restored) } else { Vec::new() };
+    let mut image = ImageWriter::create(target, restored, bytes, &options, socket, run)?;
     for (place, layer) in layers.iter().enumerate() {
         // Release 0.3.0 has continued a chain after a disk was resized.
         let end = sizes.iter().skip(place).copied().fold(bytes, u64::min);

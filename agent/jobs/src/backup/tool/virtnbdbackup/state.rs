@@ -39,12 +39,12 @@ impl VirtNbdBackup<'_> {
         let bytes = match fetch.guest_state {
             // The repository may have changed since the restore was planned.
             Some(checked) => checked.to_vec(),
-            None if fetch.replaces_live_data() => {
+            None if fetch.guest_placement.is_some() => {
                 return Err("the backup has changed. Run the command again".to_owned().into());
             }
             None => read(folder, point, run)?,
         };
-        Ok(restore::restore_guest_state(self.domain, &bytes, &[], fetch)?)
+        Ok(restore::restore_guest_state(&bytes, fetch)?)
     }
 }
 

@@ -66,7 +66,7 @@ fn a_disk_is_restored_sparse_and_only_from_a_whole_chain() {
     let [image, raw] = ["image", "raw"].map(|name| root.path().join(name));
     let restore = |point: &BackupManifest| {
         let disk = point.read_disk(&folder, "vda", &run).unwrap();
-        restore::restore_disk(&folder, point, &disk, &image, root.path().join("socket"), &run)
+        restore::restore_disk(&folder, point, &disk, &disk, &image, root.path().join("socket"), &run)
             .map_err(|why| why.to_string())
     };
     restore(&point).unwrap();

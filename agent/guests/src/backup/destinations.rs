@@ -1,0 +1,273 @@
+//! Decides where each disk of a backup is restored. Disks are matched by their target name, such as `vda`, because their paths change when
+//! a guest moves to other storage. Nothing here reads a file or asks libvirt.
+
+use std::path::{Path, PathBuf};
+
+use palisade_libvirt::definition::{DiskSource, GuestDisk};
+
+/// A disk in a backup.
+pub(super) struct SavedDisk {
+    pub(super) disk: GuestDisk,
+    pub(super) path: PathBuf,
+}
+
+/// A disk that the guest writes to now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PresentDisk {
+    pub(super) disk: GuestDisk,
+    /// `None` for a network disk, and for a volume that libvirt cannot find.
+    pub(super) path: Option<PathBuf>,
+    pub(super) backing_chain: Vec<PathBuf>,
+}
+
+impl PresentDisk {
+    fn is_at(&self, path: &Path) -> bool {
+        self.path.as_deref() == Some(path)
+    }
+
+    fn depends_on(&self, path: &Path) -> bool {
+        self.is_at(path) || self.backing_chain.iter().any(|file| file == path)
+    }
+}
+
+/// Where a disk of a backup is restored, and in which format.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskDestination {
+    /// Such as `vda`.
+    pub target: String,
+    /// The path of the disk in the backup.
+    pub saved_path: PathBuf,
+    /// The file or device that holds the disk when the restore has ended.
+    pub path: PathBuf,
+    /// The format of the restored image, and the driver type in the restored definition.
+    pub format: String,
+    /// The source in the restored definition. `None` leaves the disk as the backup defines it.
+    pub source: Option<DiskSource>,
+    /// Whether a definition may still name a backing file for the restored image.
+    pub has_backing: bool,
+}
+
+impl DiskDestination {
+    fn at_saved_path(saved: &SavedDisk) -> Self {
+        Self {
+            target: saved.disk.target.clone(),
+            saved_path: saved.path.clone(),
+            path: saved.path.clone(),
+            format: saved.disk.format.clone(),
+            source: None,
+            has_backing: saved.disk.has_backing,
+        }
+    }
+}
+
+/// Finds the present disk that corresponds to a saved one. A disk that was moved to another bus has a new target, but keeps its path.
+pub(super) fn matching_disk<'a>(
+    saved: &SavedDisk,
+    all_saved: &[SavedDisk],
+    present: &'a [PresentDisk],
+) -> Option<&'a PresentDisk> {
+    let has_new_target = |now: &PresentDisk| all_saved.iter().all(|one| one.disk.target != now.disk.target);
+    present
+        .iter()
+        .find(|now| now.disk.target == saved.disk.target)
+        .or_else(|| present.iter().find(|now| has_new_target(now) && now.depends_on(&saved.path)))
+}
+
+/// Maps a saved disk to the place where the guest has it now. `is_whole` means that all disks and the definition are restored together.
+pub(super) fn destination_in_place(
+    saved: &SavedDisk,
+    all_saved: &[SavedDisk],
+    present: &[PresentDisk],
+    is_whole: bool,
+) -> Result<DiskDestination, String> {
+    let target = &saved.disk.target;
+    let unmoved = DiskDestination::at_saved_path(saved);
+    let Some(now) = matching_disk(saved, all_saved, present) else {
+        if let Some(other) = present.iter().find(|now| now.depends_on(&saved.path)) {
+            return Err(format!(
+                "the guest no longer has disk {target}, and its disk {} now uses {}. Restore with --to DIR or --as DIR",
+                other.disk.target,
+                saved.path.display()
+            ));
+        }
+        return Ok(unmoved);
+    };
+    // The restore gives up the snapshots that are newer than the backup, so the guest returns to the image below them.
+    let is_on_snapshot = now.backing_chain.contains(&saved.path);
+    if is_whole && is_on_snapshot && !matches!(saved.disk.source, DiskSource::Device(_)) {
+        return Ok(unmoved);
+    }
+    let Some(path) = &now.path else {
+        // A pool may be stopped together with its guest.
+        if now.disk.source == saved.disk.source {
+            return Ok(unmoved);
+        }
+        return Err(format!(
+            "disk {target} is now {}, which has no path on this host. Restore with --to DIR or --as DIR",
+            now.disk.source
+        ));
+    };
+    Ok(DiskDestination {
+        path: path.clone(),
+        format: now.disk.format.clone(),
+        source: Some(now.disk.source.clone()),
+        has_backing: now.disk.has_backing || saved.disk.has_backing,
+        ..unmoved
+    })
+}
+
+/// Maps all saved disks to image files in `folder`. A disk keeps its file name, unless that name belongs to another file.
+pub(super) fn destinations_in_folder(
+    guest_name: &str,
+    all_saved: &[SavedDisk],
+    present: &[PresentDisk],
+    folder: &Path,
+    exists: impl Fn(&Path) -> bool,
+) -> Vec<DiskDestination> {
+    let mut destinations: Vec<DiskDestination> = Vec::new();
+    for saved in all_saved {
+        let now = matching_disk(saved, all_saved, present);
+        let (disk, last_path) = match now {
+            Some(now) => (&now.disk, now.path.as_ref()),
+            None => (&saved.disk, Some(&saved.path)),
+        };
+        let format = if disk.format == "raw" { "raw" } else { "qcow2" };
+        let is_image = |path: &&PathBuf| {
+            !matches!(disk.source, DiskSource::Device(_)) && !path.starts_with("/dev") && disk.format == format
+        };
+        let is_own_file = |path: &Path| match now {
+            Some(now) => now.is_at(path),
+            None => present.is_empty() && path == saved.path,
+        };
+        let is_free = |path: &PathBuf| {
+            destinations.iter().all(|other| other.path != *path) && (is_own_file(path) || !exists(path))
+        };
+        let stem = format!("{guest_name}-{}", saved.disk.target).replace('/', "-");
+        let new_name = |number: u32| match number {
+            1 => folder.join(format!("{stem}.{format}")),
+            _ => folder.join(format!("{stem}-{number}.{format}")),
+        };
+        let same_name = last_path.filter(is_image).and_then(|path| path.file_name()).map(|name| folder.join(name));
+        let mut names = same_name.into_iter().chain((1..u32::MAX).map(new_name));
+        let path = names.find(is_free).unwrap_or_else(|| new_name(1));
+        destinations.push(DiskDestination {
+            source: Some(DiskSource::File(path.clone())),
+            path,
+            format: format.to_owned(),
+            ..DiskDestination::at_saved_path(saved)
+        });
+    }
+    destinations
+}
+
+/// The saved paths of the disks that an operator may mean by `name`: a target, a saved path or a present path.
+pub(super) fn disks_named<'a>(name: &Path, all_saved: &'a [SavedDisk], present: &[PresentDisk]) -> Vec<&'a Path> {
+    let is_named = |saved: &&SavedDisk| {
+        name == Path::new(&saved.disk.target)
+            || name == saved.path
+            || matching_disk(saved, all_saved, present).is_some_and(|now| now.is_at(name))
+    };
+    all_saved.iter().filter(is_named).map(|saved| saved.path.as_path()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_libvirt::definition::GuestDefinition;
+
+    use super::*;
+
+    /// Parses disks such as `vda qcow2 /top /base, vdb raw /dev/sdb, vdc raw nbd`.
+    fn present(disks: &str) -> Vec<PresentDisk> {
+        let parse = |text: &str| {
+            let words: Vec<&str> = text.split_whitespace().collect();
+            let kind = match words[2] {
+                path if path.starts_with("/dev") => "dev",
+                path if path.starts_with('/') => "file",
+                _ => "protocol",
+            };
+            let xml = format!(
+                "<domain><devices><disk><target dev='{}'/><driver type='{}'/><source {kind}='{}'/></disk></devices></domain>",
+                words[0], words[1], words[2]
+            );
+            PresentDisk {
+                disk: GuestDefinition::parse(&xml).unwrap().disks.remove(0),
+                path: Some(PathBuf::from(words[2])).filter(|path| path.is_absolute()),
+                backing_chain: words[3..].iter().map(PathBuf::from).collect(),
+            }
+        };
+        disks.split_terminator(',').map(parse).collect()
+    }
+
+    fn saved(disks: &str) -> Vec<SavedDisk> {
+        let convert = |one: PresentDisk| SavedDisk {
+            disk: one.disk,
+            path: one.path.unwrap_or_else(|| "/dev/network/disk".into()),
+        };
+        present(disks).into_iter().map(convert).collect()
+    }
+
+    fn describe(destinations: &[DiskDestination]) -> String {
+        let words = destinations.iter().map(|one| format!("{} {}", one.format, one.path.display()));
+        words.collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn each_disk_is_restored_where_the_guest_has_it_now() {
+        for (then, now, is_whole, expected) in [
+            ("vda qcow2 /old/a", "vda qcow2 /old/a", true, Some("qcow2 /old/a")),
+            ("vda qcow2 /old/a", "vda raw /new/b", true, Some("raw /new/b")),
+            ("vda qcow2 /old/a", "vda raw /dev/vg/a", true, Some("raw /dev/vg/a")),
+            ("vda raw /dev/vg/a", "vda qcow2 /new/a", false, Some("qcow2 /new/a")),
+            ("vda raw /a, vdb raw /b", "vda raw /b, vdb raw /a", true, Some("raw /b, raw /a")),
+            // The guest has lost a disk, or is not known at all.
+            ("vda raw /a, vdb raw /b", "vda raw /new/a", true, Some("raw /new/a, raw /b")),
+            ("vda raw /a", "", true, Some("raw /a")),
+            ("vda raw /a, vdb raw /b", "vda raw /b", true, None),
+            ("vda raw /a, vdb raw /b", "vda qcow2 /top /b", false, None),
+            // The disk is on another bus.
+            ("vda raw /a", "sda qcow2 /a", false, Some("qcow2 /a")),
+            // Snapshots.
+            ("vda raw /a", "vda qcow2 /top /a", true, Some("raw /a")),
+            ("vda raw /a", "vda qcow2 /top /a", false, Some("qcow2 /top")),
+            ("vda raw /a", "vda qcow2 /top /template", true, Some("qcow2 /top")),
+            ("vda raw /dev/sdb", "vda qcow2 /top /dev/sdb", true, Some("qcow2 /top")),
+            ("vda qcow2 /top", "vda raw /a", true, Some("raw /a")),
+            // Network disks.
+            ("vda raw nbd", "vda raw /a", true, Some("raw /a")),
+            ("vda raw nbd", "vda raw nbd", true, Some("raw /dev/network/disk")),
+            ("vda raw /a", "vda raw nbd", true, None),
+        ] {
+            let all = saved(then);
+            let mapped: Result<Vec<_>, _> =
+                all.iter().map(|one| destination_in_place(one, &all, &present(now), is_whole)).collect();
+            assert_eq!(mapped.ok().map(|all| describe(&all)).as_deref(), expected, "{then} -> {now}");
+        }
+    }
+
+    #[test]
+    fn safe_14_a_disk_in_a_new_folder_never_takes_the_place_of_another_file() {
+        let exists = |path: &Path| path == Path::new("/new/taken") || path == Path::new("/new/vm-vdb.raw");
+        for (then, now, expected) in [
+            ("vda qcow2 /old/a", "", "qcow2 /new/a"),
+            ("vda qcow2 /old/a", "vda raw /other/b", "raw /new/b"),
+            ("vda raw /one/a, vdc raw /two/a", "", "raw /new/a, raw /new/vm-vdc.raw"),
+            ("vda raw /dev/sdb, vdb raw nbd", "", "raw /new/vm-vda.raw, raw /new/vm-vdb-2.raw"),
+            ("vda raw /old/taken", "", "raw /new/vm-vda.raw"),
+            ("vda raw /new/taken", "vda raw /old/taken", "raw /new/vm-vda.raw"),
+            ("vda raw /old/a", "vda raw /new/taken", "raw /new/taken"),
+            ("vda raw /new/taken", "", "raw /new/taken"),
+        ] {
+            let mapped = destinations_in_folder("vm", &saved(then), &present(now), Path::new("/new"), exists);
+            assert_eq!(describe(&mapped), expected, "{then} -> {now}");
+        }
+    }
+
+    #[test]
+    fn a_disk_is_named_by_its_target_or_by_either_path() {
+        let all = saved("vda raw /a, vdb raw /b");
+        for (name, expected) in [("vdb", 1), ("/a", 1), ("/c", 1), ("/b", 2), ("vdc", 0)] {
+            let found = disks_named(Path::new(name), &all, &present("vda raw /b, vdb raw /c"));
+            assert_eq!(found.len(), expected, "{name}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Reads where a guest has its disks and its state now, which may differ from what a backup says.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use palisade_client::guests::GuestSpec;
+use palisade_libvirt::definition::{DiskSource, GuestDefinition, GuestDisk};
+use palisade_os::file;
+
+use super::destinations::{PresentDisk, SavedDisk};
+use super::devices::is_restore_image;
+use crate::custody::GuestCustody;
+use crate::image_staleness::DiskImage;
+use crate::libvirt::{self, Domain};
+use crate::requirements::GuestHost;
+
+/// What this host knows about a guest that is to be restored.
+#[derive(Default)]
+pub(super) struct PresentGuest {
+    /// `None` on a rebuilt cluster, or if the state is lost and this host's libvirt lacks the guest.
+    pub(super) definition: Option<GuestDefinition>,
+    /// The content of the file that the setting `xml` names.
+    pub(super) xml_file: Option<GuestDefinition>,
+    pub(super) disks: Vec<PresentDisk>,
+    /// The folder of the state, which may be lost. `None` on a rebuilt cluster.
+    pub(super) state_folder: Option<PathBuf>,
+    /// The devices that the state knows.
+    devices: Vec<PathBuf>,
+}
+
+impl PresentGuest {
+    /// `saved_uuid` is the UUID in the backup. A restore that `is_whole` replaces the definition, so the running guest's disks count.
+    /// Otherwise those of the next start count.
+    pub(super) fn read(guest: &GuestSpec, saved_uuid: Option<&str>, is_whole: bool) -> Result<Self, String> {
+        let mut custody = GuestCustody::new("", guest.clone(), Arc::default());
+        let _lock = custody.local_state.lock()?;
+        // A damaged state is a reason for a restore, and must not prevent it.
+        let stored = custody.read_saved_state().unwrap_or_default();
+        let state = stored.as_ref().map(|stored| &stored.state);
+        let in_state = state.and_then(|state| state.definition().ok());
+        let mut xml_file = None;
+        let definition = match &guest.xml {
+            Some(path) if file::exists(path)? => {
+                let unreadable = |why| format!("{why}. Correct that first, or restore with --as DIR");
+                xml_file = custody.read_xml_file().map_err(unreadable)?.map(|(definition, _)| definition);
+                custody.next_definition(state).ok().or_else(|| xml_file.clone())
+            }
+            Some(_) => in_state,
+            None => {
+                let in_libvirt = definition_in_libvirt(&guest.domain, is_whole);
+                if custody.holds_claim(stored.as_ref())? {
+                    in_libvirt.or(in_state)
+                } else {
+                    // Without a state, only the UUID tells the guest from another one with its name.
+                    in_state.or(in_libvirt.filter(|found| found.uuid.as_deref() == saved_uuid))
+                }
+            }
+        };
+        let written = definition.iter().flat_map(|found| &found.disks).filter(|disk| disk.is_writable);
+        Ok(Self {
+            disks: written.map(|disk| locate(&custody.host, disk)).collect(),
+            definition,
+            xml_file,
+            state_folder: custody.local_state.state_location().map(|place| place.folder.into()),
+            devices: state.iter().flat_map(|state| state.disk_identities.keys()).map(PathBuf::from).collect(),
+        })
+    }
+
+    /// An interrupted restore leaves the guest on images that stand in for its devices. A new restore has to reach the devices.
+    pub(super) fn look_past_restore_images(&mut self, name: &str, saved: &[SavedDisk]) {
+        for now in &mut self.disks {
+            let Some(image) = &now.path else { continue };
+            let mut devices = self.devices.iter().chain(saved.iter().map(|disk| &disk.path));
+            if let Some(device) = devices.find(|device| is_restore_image(name, device, image)) {
+                now.disk.source = DiskSource::Device(device.clone());
+                now.path = Some(device.clone());
+            }
+        }
+    }
+}
+
+fn definition_in_libvirt(domain: &str, prefers_running: bool) -> Option<GuestDefinition> {
+    // A restore also works while libvirt is down. The saved state then has the same definition.
+    let Domain { persistent, running, .. } = Domain::read(domain).ok()??;
+    if prefers_running { running.or(persistent) } else { persistent.or(running) }
+}
+
+pub(super) fn locate(host: &GuestHost, disk: &GuestDisk) -> PresentDisk {
+    let path = host.path_of(&disk.source).ok().flatten().filter(|path| path.is_absolute());
+    let mut backing_chain = disk.backing_files.clone();
+    if let Some(path) = &path {
+        let image = DiskImage { path: path.clone(), is_qcow2: disk.format == "qcow2" && path.is_file() };
+        backing_chain.extend(image.backing_chain());
+    }
+    PresentDisk { disk: disk.clone(), path, backing_chain }
+}
+
+/// Whether the running guest has an image open that no path leads to any more, although it was not deleted. That is so after
+/// `umount --lazy`, and the directory of `path` is then a bare mount point, whatever was written to it since.
+pub(super) fn is_on_detached_storage(domain: &str, path: &Path) -> bool {
+    let Some(pid) = libvirt::qemu_pid(domain).filter(|_| !path.exists()) else { return false };
+    // The process may have ended meanwhile.
+    let descriptors = file::list(Path::new(&format!("/proc/{pid}/fd"))).unwrap_or_default();
+    let mut open_files = descriptors.iter().filter_map(|descriptor| file::link_target(descriptor).ok()?);
+    // The kernel appends " (deleted)" to the name of a deleted file.
+    open_files.any(|open| open.file_name() == path.file_name() && !open.exists())
+}

@@ -1,0 +1,116 @@
+//! Lets a guest use a state that was restored into another folder than its present one, and takes that back.
+//!
+//! The other hosts learn the new folder when the guest runs. Until then they look into the previous folder. If that still exists, it gets
+//! a pointer to the new one, so that no host starts the guest from its previous disks.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use palisade_client::guests::GuestSpec;
+use palisade_core::guest::GuestStateLocation;
+use palisade_os::file::{self, Durability, FileAccess};
+
+use crate::custody::GuestCustody;
+use crate::libvirt::{self, Domain};
+use crate::state::{GuestState, STATE_FILE, StateReader};
+use crate::with_path;
+
+/// A change of the folder from which a guest gets its state.
+#[must_use]
+pub struct StateMove {
+    custody: GuestCustody,
+    previous_location: GuestStateLocation,
+    previous: PreviousState,
+    new_folder: PathBuf,
+}
+
+/// What the guest had before the move.
+enum PreviousState {
+    /// The content of the state file that the pointer has replaced.
+    Replaced(Vec<u8>),
+    /// The state is lost or read-only. This is what this host's libvirt had of the guest.
+    InLibvirt(Box<GuestState>),
+    Unknown,
+}
+
+impl StateMove {
+    /// Returns `None` if the guest uses `folder` already. The workload must be stopped.
+    ///
+    /// # Errors
+    /// This host's disk takes no file. The guest then keeps its previous folder.
+    pub fn apply(guest: &GuestSpec, folder: &Path) -> Result<Option<Self>, String> {
+        let custody = GuestCustody::new("", guest.clone(), Arc::default());
+        let own = &custody.local_state;
+        let _lock = own.lock()?;
+        let Some(previous_location) = own.state_location().filter(|place| Path::new(&place.folder) != folder)
+        else {
+            return Ok(None);
+        };
+        let previous_folder = Path::new(&previous_location.folder);
+        // A failed reading means that the storage is lost, which is the usual reason for the move.
+        let stored = file::read_if_exists(&previous_folder.join(STATE_FILE)).unwrap_or_default();
+        let in_libvirt = capture_from_libvirt(&custody);
+        // SAFE-14: the next start replaces the definition, the UEFI variables and the TPM in libvirt.
+        match (&stored, &in_libvirt) {
+            (Some(bytes), _) => own.set_aside(STATE_FILE, bytes)?,
+            (None, Some(state)) => own.set_aside(STATE_FILE, &state.encode()?)?,
+            (None, None) => {}
+        }
+        let location = GuestStateLocation { folder: folder.display().to_string(), ..previous_location.clone() };
+        own.record_state_location(&location)?;
+        let mut previous = in_libvirt.map_or(PreviousState::Unknown, |state| PreviousState::InLibvirt(state.into()));
+        if let Some(bytes) = stored {
+            let pointer = GuestState { moved_to: Some(folder.to_owned()), ..GuestState::default() };
+            match pointer.write(previous_folder, own) {
+                Ok(()) => previous = PreviousState::Replaced(bytes),
+                Err(why) => eprintln!(
+                    "warning: the previous state cannot be marked as outdated: {why}. Unmount that storage on all hosts"
+                ),
+            }
+        }
+        Ok(Some(Self { custody, previous_location, previous, new_folder: folder.to_owned() }))
+    }
+
+    /// Lets the guest use its previous folder again. The workload must be stopped, and the restored state must still be in its place.
+    ///
+    /// # Errors
+    /// A file cannot be written, or libvirt rejects the previous definition.
+    pub fn roll_back(self) -> Result<(), String> {
+        let own = &self.custody.local_state;
+        let _lock = own.lock()?;
+        let previous_folder = Path::new(&self.previous_location.folder);
+        if let PreviousState::Replaced(bytes) = &self.previous {
+            let path = previous_folder.join(STATE_FILE);
+            file::replace(&path, bytes, FileAccess::Private, Durability::PowerFailure).map_err(with_path(&path))?;
+        }
+        own.record_state_location(&self.previous_location)?;
+        match &self.previous {
+            // The next start takes everything from that state.
+            PreviousState::Replaced(_) => Ok(()),
+            PreviousState::InLibvirt(state) => {
+                libvirt::define(&state.definition, &own.scratch_file())?;
+                state.install_firmware_files(&state.definition()?, previous_folder, own)
+            }
+            PreviousState::Unknown => {
+                // The failed start may have left a definition that names the restored disks.
+                let restored = StateReader::default().read(&self.new_folder, own)?;
+                match restored.filter(|state| own.holds_claim(state) == Ok(true)) {
+                    Some(state) => self.custody.undefine_outdated(&state),
+                    None => Ok(()),
+                }
+            }
+        }
+    }
+}
+
+fn capture_from_libvirt(custody: &GuestCustody) -> Option<GuestState> {
+    if !custody.uses_libvirt_definition() {
+        return None;
+    }
+    let definition = Domain::read(&custody.guest.domain).ok()??.persistent?;
+    let mut state = GuestState { definition: definition.xml.clone(), ..GuestState::default() };
+    // The UEFI variables may lie on the lost storage.
+    drop(state.import_firmware_files(&definition, SystemTime::UNIX_EPOCH));
+    Some(state)
+}

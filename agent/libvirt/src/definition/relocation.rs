@@ -1,0 +1,125 @@
+//! Changes where a definition has its disks and its UEFI variables, and leaves the rest of its text alone.
+
+use std::ops::Range;
+use std::path::Path;
+
+use roxmltree::Node;
+
+use super::{DiskSource, GuestDefinition, edited, parse_disk};
+use crate::backup_xml::escape_xml;
+use crate::xml::{child, devices};
+
+/// A part of the text, and what replaces it.
+type Change = (Range<usize>, String);
+
+impl GuestDefinition {
+    /// The XML in which the disk with this target has another source and format. A network source cannot be written, and changes nothing.
+    pub fn xml_with_disk(&self, target: &str, source: &DiskSource, format: &str) -> String {
+        edited(&self.xml, |root| {
+            let disk = devices(root, "disk").find(|disk| parse_disk(*disk).target == target);
+            disk.and_then(|disk| disk_changes(disk, source, format)).unwrap_or_default()
+        })
+    }
+
+    /// The XML with another file for the UEFI variables, if it names one.
+    pub fn xml_with_uefi_variables(&self, file: &Path) -> String {
+        let file = file.to_string_lossy();
+        edited(&self.xml, |root| {
+            let Some(nvram) = child(root, "os").and_then(|os| child(os, "nvram")) else { return Vec::new() };
+            match child(nvram, "source") {
+                Some(source) => vec![set_attribute(source, "file", &file)],
+                None => nvram.first_child().map(|text| (text.range(), escape_xml(&file))).into_iter().collect(),
+            }
+        })
+    }
+}
+
+fn disk_changes(disk: Node<'_, '_>, source: &DiskSource, format: &str) -> Option<Vec<Change>> {
+    let (kind, attributes) = match source {
+        DiskSource::File(path) => ("file", attribute("file", path.to_str()?)),
+        DiskSource::Device(path) => ("block", attribute("dev", path.to_str()?)),
+        DiskSource::Volume { pool, volume } => {
+            ("volume", format!("{} {}", attribute("pool", pool), attribute("volume", volume)))
+        }
+        DiskSource::Network(_) | DiskSource::Empty => return None,
+    };
+    let before = parse_disk(disk);
+    let source_range = child(disk, "source")?.range();
+    let mut changes = Vec::new();
+    if before.source != *source {
+        changes.push(set_attribute(disk, "type", kind));
+        changes.push((source_range.clone(), format!("<source {attributes}/>")));
+        changes.extend(child(disk, "auth").map(|login| (login.range(), String::new())));
+        // A file cannot be passed through as a SCSI device.
+        if kind == "file" && disk.attribute("device") == Some("lun") {
+            changes.push(set_attribute(disk, "device", "disk"));
+        }
+    }
+    if before.format != format {
+        if let Some(driver) = child(disk, "driver") {
+            changes.push(set_attribute(driver, "type", format));
+            // libvirt accepts these only with qcow2.
+            changes.extend(child(driver, "metadata_cache").map(|cache| (cache.range(), String::new())));
+            changes.extend(driver.attribute_node("discard_no_unref").map(|flag| (flag.range(), String::new())));
+        } else {
+            let driver = format!("<driver name='qemu' {}/>", attribute("type", format));
+            changes.push((source_range.end..source_range.end, driver));
+        }
+    }
+    Some(changes)
+}
+
+fn attribute(name: &str, value: &str) -> String {
+    format!("{name}='{}'", escape_xml(value))
+}
+
+fn set_attribute(element: Node<'_, '_>, name: &str, value: &str) -> Change {
+    if let Some(old) = element.attribute_node(name) {
+        return (old.range(), attribute(name, value));
+    }
+    let after_name = element.range().start + "<".len() + element.tag_name().name().len();
+    (after_name..after_name, format!(" {}", attribute(name, value)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn guest(content: &str) -> GuestDefinition {
+        GuestDefinition::parse(&format!("<domain>{content}</domain>")).unwrap()
+    }
+
+    #[test]
+    fn a_disk_gets_any_source_and_format() {
+        let sources = [
+            DiskSource::File("/new/a&b".into()),
+            DiskSource::Device("/dev/vg/a".into()),
+            DiskSource::Volume { pool: "pool".to_owned(), volume: "a".to_owned() },
+        ];
+        for disk in [
+            "<disk type='file'><driver type='qcow2'><metadata_cache/></driver><source file='/old'/>",
+            "<disk type='block' device='lun'><driver name='qemu'/><source dev='/dev/sdb'/>",
+            "<disk><source protocol='nbd'><host name='nas'/></source>",
+        ] {
+            let before = guest(&format!("<devices>{disk}<target dev='vda'/></disk></devices>"));
+            assert_eq!(before.xml_with_disk("vdb", &sources[0], "raw"), before.xml);
+            assert_eq!(before.xml_with_disk("vda", &before.disks[0].source, &before.disks[0].format), before.xml);
+            for (source, kind) in sources.iter().zip(["file", "block", "volume"]) {
+                for format in ["raw", "qcow2"] {
+                    let after = GuestDefinition::parse(&before.xml_with_disk("vda", source, format)).unwrap();
+                    assert_eq!((&after.disks[0].source, after.disks[0].format.as_str()), (source, format));
+                    assert!(after.xml.contains(&format!("<disk type='{kind}'")), "{}", after.xml);
+                    assert!(format != "raw" || !after.xml.contains("metadata_cache"), "{}", after.xml);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_uefi_variables_move_in_both_notations() {
+        for nvram in ["<nvram template='/t'>/old/a&amp;b</nvram>", "<nvram type='file'> <source file='/old'/></nvram>"] {
+            let xml = guest(&format!("<os>{nvram}</os>")).xml_with_uefi_variables(Path::new("/new/vars"));
+            assert_eq!(GuestDefinition::parse(&xml).unwrap().uefi_variables, Some("/new/vars".into()));
+        }
+    }
+}
