@@ -164,8 +164,10 @@ fn restore(
         agree(options, &restore, live)?;
         let record = |text: String| {
             let (BackupSnapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
-            let into =
-                other.as_ref().or(options.to.as_ref()).map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
+            let into = other
+                .as_ref()
+                .or(options.to.as_ref())
+                .map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
             let text = format!(
                 "the restore of backup {} (snapshot {id} in {repository}) into {into} {text}",
                 options.name

@@ -131,7 +131,10 @@ pub fn restore_state(
         uefi_variables: state.uefi_variables,
         tpm_files: state.tpm_files,
         was_restored_with_disks: came_with_disks,
-        restored_on: Some(RestoredOnHost { host: me.to_owned(), needs_move_to_devices: placement.needs_move_to_devices }),
+        restored_on: Some(RestoredOnHost {
+            host: me.to_owned(),
+            needs_move_to_devices: placement.needs_move_to_devices,
+        }),
         disk_identities: identities,
         vouched_shared_disks: same_disks,
         ..GuestState::default()

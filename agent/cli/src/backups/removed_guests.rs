@@ -16,7 +16,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 impl BackupContext {
     /// Like [`Self::find`], but also finds the backup of a removed guest. Use it only to read a repository.
     pub(crate) fn find_stored(&self, name: &str) -> Result<LocalBackup, CommandError> {
-        self.find(name).or_else(|unknown| self.removed_guest(name).filter(LocalBackup::may_have_repository).ok_or(unknown))
+        self.find(name).or_else(|unknown| {
+            self.removed_guest(name).filter(LocalBackup::may_have_repository).ok_or(unknown)
+        })
     }
 
     /// The backup that a guest with this name would have had. `None`: the name is in use, or no table saves all guests.
@@ -31,8 +33,9 @@ impl BackupContext {
     /// A line that names the removed guests with backups. It is empty if there are none.
     pub(crate) fn describe_removed_guests(&self) -> String {
         let notes = self.status.iter().flat_map(|status| &status.notes);
-        let candidates: Vec<LocalBackup> =
-            notes.filter_map(|note| self.removed_guest(note.name.strip_prefix(LEDGER_NOTE_PREFIX)?)).collect();
+        let candidates: Vec<LocalBackup> = notes
+            .filter_map(|note| self.removed_guest(note.name.strip_prefix(LEDGER_NOTE_PREFIX)?))
+            .collect();
         let (sender, found) = mpsc::channel();
         std::thread::spawn(move || {
             for backup in candidates.into_iter().filter(LocalBackup::has_used_repository) {

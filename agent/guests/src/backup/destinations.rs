@@ -133,7 +133,9 @@ pub(super) fn destinations_in_folder(
         };
         let format = if disk.format == "raw" { "raw" } else { "qcow2" };
         let is_image = |path: &&PathBuf| {
-            !matches!(disk.source, DiskSource::Device(_)) && !path.starts_with("/dev") && disk.format == format
+            !matches!(disk.source, DiskSource::Device(_))
+                && !path.starts_with("/dev")
+                && disk.format == format
         };
         let is_own_file = |path: &Path| match now {
             Some(now) => now.is_at(path),
@@ -147,7 +149,8 @@ pub(super) fn destinations_in_folder(
             1 => folder.join(format!("{stem}.{format}")),
             _ => folder.join(format!("{stem}-{number}.{format}")),
         };
-        let same_name = last_path.filter(is_image).and_then(|path| path.file_name()).map(|name| folder.join(name));
+        let same_name =
+            last_path.filter(is_image).and_then(|path| path.file_name()).map(|name| folder.join(name));
         let mut names = same_name.into_iter().chain((1..u32::MAX).map(new_name));
         let path = names.find(is_free).unwrap_or_else(|| new_name(1));
         destinations.push(DiskDestination {
@@ -161,7 +164,11 @@ pub(super) fn destinations_in_folder(
 }
 
 /// The saved paths of the disks that an operator may mean by `name`: a target, a saved path or a present path.
-pub(super) fn disks_named<'a>(name: &Path, all_saved: &'a [SavedDisk], present: &[PresentDisk]) -> Vec<&'a Path> {
+pub(super) fn disks_named<'a>(
+    name: &Path,
+    all_saved: &'a [SavedDisk],
+    present: &[PresentDisk],
+) -> Vec<&'a Path> {
     let is_named = |saved: &&SavedDisk| {
         name == Path::new(&saved.disk.target)
             || name == saved.path

@@ -36,7 +36,8 @@ impl SavedGuest {
     fn saved_disks(&self, definition: &GuestDefinition) -> Result<Vec<SavedDisk>, String> {
         let with_path = |saved: &WritableDisk| {
             let disk = definition.disks.iter().find(|disk| disk.target == saved.target);
-            let disk = disk.ok_or_else(|| format!("the backup does not describe its disk {}", saved.target))?;
+            let disk =
+                disk.ok_or_else(|| format!("the backup does not describe its disk {}", saved.target))?;
             Ok(SavedDisk { disk: disk.clone(), path: saved.file.clone() })
         };
         self.disks.iter().map(with_path).collect()
@@ -93,13 +94,21 @@ impl GuestPlacement {
             Some(folder) => {
                 check_can_relocate(&guest, saved)?;
                 let exists = |path: &Path| path.symlink_metadata().is_ok();
-                destinations::destinations_in_folder(&guest.domain, &saved_disks, &present.disks, folder, exists)
+                destinations::destinations_in_folder(
+                    &guest.domain,
+                    &saved_disks,
+                    &present.disks,
+                    folder,
+                    exists,
+                )
             }
             None => {
                 check_disks_are_known(&guest, saved, &present)?;
                 let needed = saved_disks.iter().filter(|disk| state.is_some() || is_restored(&disk.path));
                 needed
-                    .map(|disk| destinations::destination_in_place(disk, &saved_disks, &present.disks, is_whole))
+                    .map(|disk| {
+                        destinations::destination_in_place(disk, &saved_disks, &present.disks, is_whole)
+                    })
                     .collect::<Result<_, _>>()?
             }
         };
@@ -206,13 +215,21 @@ impl GuestPlacement {
         if paths_of(&present.disks) == self.present_paths {
             return Ok(());
         }
-        Err(format!("the disks of {} have changed during the restore. Run the command again", self.guest.domain))
+        Err(format!(
+            "the disks of {} have changed during the restore. Run the command again",
+            self.guest.domain
+        ))
     }
 
     /// Writes the planned paths and formats into a saved definition.
-    pub(super) fn adapt_definition(&self, mut definition: GuestDefinition) -> Result<GuestDefinition, String> {
-        let restored = self.disks.iter().filter_map(|disk| Some((&disk.target, disk.source.as_ref()?, &disk.format)));
-        let read_only = self.moved_read_only_disks.iter().map(|disk| (&disk.target, &disk.source, &disk.format));
+    pub(super) fn adapt_definition(
+        &self,
+        mut definition: GuestDefinition,
+    ) -> Result<GuestDefinition, String> {
+        let restored =
+            self.disks.iter().filter_map(|disk| Some((&disk.target, disk.source.as_ref()?, &disk.format)));
+        let read_only =
+            self.moved_read_only_disks.iter().map(|disk| (&disk.target, &disk.source, &disk.format));
         for (target, source, format) in restored.chain(read_only) {
             definition = GuestDefinition::parse(&definition.xml_with_disk(target, source, format))?;
         }
@@ -235,7 +252,9 @@ fn resolve_only(
     present: &PresentGuest,
 ) -> Result<PathBuf, String> {
     match destinations::disks_named(only, saved_disks, &present.disks).as_slice() {
-        [] if present.state_folder.as_deref() == Some(only) => Ok(saved.state_folder().unwrap_or(only).to_owned()),
+        [] if present.state_folder.as_deref() == Some(only) => {
+            Ok(saved.state_folder().unwrap_or(only).to_owned())
+        }
         [] => Ok(only.to_owned()),
         [path] => Ok(path.to_path_buf()),
         [_, _, ..] => Err(format!(
@@ -253,13 +272,20 @@ fn check_can_relocate(guest: &GuestSpec, saved: &SavedGuest) -> Result<(), Strin
         ));
     }
     if saved.state.is_none() {
-        return Err("this backup has only disks, and --to needs the guest's definition too. Restore with --as DIR".to_owned());
+        return Err(
+            "this backup has only disks, and --to needs the guest's definition too. Restore with --as DIR"
+                .to_owned(),
+        );
     }
     Ok(())
 }
 
 /// A guest whose state has moved has left the paths of the backup, so these are no fallback for a lost definition.
-fn check_disks_are_known(guest: &GuestSpec, saved: &SavedGuest, present: &PresentGuest) -> Result<(), String> {
+fn check_disks_are_known(
+    guest: &GuestSpec,
+    saved: &SavedGuest,
+    present: &PresentGuest,
+) -> Result<(), String> {
     match (&present.definition, present.state_folder.as_deref(), saved.state_folder()) {
         (None, Some(now), Some(then)) if now != then => Err(format!(
             "{} has moved since the backup, and this host cannot read its state in {}. Mount that storage, or run the command on the host that has run the guest last. {NEW_FOLDER_HINT}",

@@ -57,9 +57,11 @@ impl StateMove {
             (None, Some(state)) => own.set_aside(STATE_FILE, &state.encode()?)?,
             (None, None) => {}
         }
-        let location = GuestStateLocation { folder: folder.display().to_string(), ..previous_location.clone() };
+        let location =
+            GuestStateLocation { folder: folder.display().to_string(), ..previous_location.clone() };
         own.record_state_location(&location)?;
-        let mut previous = in_libvirt.map_or(PreviousState::Unknown, |state| PreviousState::InLibvirt(state.into()));
+        let mut previous =
+            in_libvirt.map_or(PreviousState::Unknown, |state| PreviousState::InLibvirt(state.into()));
         if let Some(bytes) = stored {
             let pointer = GuestState { moved_to: Some(folder.to_owned()), ..GuestState::default() };
             match pointer.write(previous_folder, own) {
@@ -82,7 +84,8 @@ impl StateMove {
         let previous_folder = Path::new(&self.previous_location.folder);
         if let PreviousState::Replaced(bytes) = &self.previous {
             let path = previous_folder.join(STATE_FILE);
-            file::replace(&path, bytes, FileAccess::Private, Durability::PowerFailure).map_err(with_path(&path))?;
+            file::replace(&path, bytes, FileAccess::Private, Durability::PowerFailure)
+                .map_err(with_path(&path))?;
         }
         own.record_state_location(&self.previous_location)?;
         match &self.previous {

@@ -350,8 +350,10 @@ impl GuestThread {
         let told = lock(&self.keeper.cluster_view).state_locations.get(self.name()).cloned();
         let own = self.custody.local_state.state_location();
         // The answers of the other hosts can be older than a stop of the guest, and than a restore that has moved its state since.
-        let is_elsewhere = lock(&self.keeper.cluster_view).active_elsewhere.contains(&self.custody.guest.workload);
-        let is_better = |runs_it: bool| own.is_none() || (runs_it && is_elsewhere && !libvirt::is_active(self.name()));
+        let is_elsewhere =
+            lock(&self.keeper.cluster_view).active_elsewhere.contains(&self.custody.guest.workload);
+        let is_better =
+            |runs_it: bool| own.is_none() || (runs_it && is_elsewhere && !libvirt::is_active(self.name()));
         if let Some((_, place)) = told.filter(|(runs_it, place)| {
             self.custody.uses_libvirt_definition() && is_better(*runs_it) && own.as_ref() != Some(place)
         }) {

@@ -10,7 +10,9 @@ impl LocalBackup {
     #[must_use]
     pub fn may_have_repository(&self) -> bool {
         let run = JobRun::for_queries();
-        tool::tools_for(self).iter().any(|tool| !matches!(tool.identity(&run), Ok(RepositoryIdentity::Missing)))
+        tool::tools_for(self)
+            .iter()
+            .any(|tool| !matches!(tool.identity(&run), Ok(RepositoryIdentity::Missing)))
     }
 
     /// Whether the cluster has stored a backup in one of its repositories. A directory must still exist, but no server is asked.
@@ -18,7 +20,8 @@ impl LocalBackup {
     pub fn has_used_repository(&self) -> bool {
         let used = BackupLedger::read(self).series(self).repositories;
         self.settings.repositories.iter().any(|repository| {
-            used.contains_key(&repository.location) && repository.local_directory().is_none_or(|path| path.exists())
+            used.contains_key(&repository.location)
+                && repository.local_directory().is_none_or(|path| path.exists())
         })
     }
 }

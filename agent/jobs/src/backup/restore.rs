@@ -136,7 +136,8 @@ impl<'a> PlannedRestore<'a> {
         let time = wanted.point_in_time.filter(|_| backup.settings.archives_wal()).unwrap_or(snapshot.time);
         let mut guest = plan::plan_guest(backup, tool.as_ref(), &snapshot, &wanted, run)?;
         let resolved = RestoreRequest { only_path: guest.only_path.as_deref(), ..wanted };
-        let (paths, left_out) = restore_paths::plan_paths(backup, &snapshot, &resolved, guest.placement.as_ref(), time)?;
+        let (paths, left_out) =
+            restore_paths::plan_paths(backup, &snapshot, &resolved, guest.placement.as_ref(), time)?;
         if let Some(placement) = &mut guest.placement {
             for place in paths.iter().filter(|place| place.is_for_device) {
                 placement.start_from_image(&place.backup_path, &place.target);

@@ -176,7 +176,9 @@ pub(super) fn plan_paths(
         Some(folder) => Ok(resolve_parent(&path_below(folder, saved))),
         None => {
             let live = live_path(saved);
-            if is_device(&live) && guest.is_some_and(|guest| guest.only_path.is_none() && guest.state_folder().is_none()) {
+            if is_device(&live)
+                && guest.is_some_and(|guest| guest.only_path.is_none() && guest.state_folder().is_none())
+            {
                 return Err(format!(
                     "{} is a device, and this backup lacks the guest's definition. Restore with --as DIR",
                     live.display()
@@ -251,7 +253,9 @@ fn check_guest_storage(
     match check_storage_is_there(folder, is_chosen || guest.is_new_to_cluster, layout) {
         Ok(()) => Ok(place),
         Err(why) if is_chosen => Err(format!("{why}, or create {}", folder.display())),
-        Err(why) if is_state_setting => Err(format!("{why}, or change or remove the guest's setting `state`")),
+        Err(why) if is_state_setting => {
+            Err(format!("{why}, or change or remove the guest's setting `state`"))
+        }
         Err(why) => Err(with_hint(why)),
     }
 }

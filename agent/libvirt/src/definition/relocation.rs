@@ -28,7 +28,9 @@ impl GuestDefinition {
             let Some(nvram) = child(root, "os").and_then(|os| child(os, "nvram")) else { return Vec::new() };
             match child(nvram, "source") {
                 Some(source) => vec![set_attribute(source, "file", &file)],
-                None => nvram.first_child().map(|text| (text.range(), escape_xml(&file))).into_iter().collect(),
+                None => {
+                    nvram.first_child().map(|text| (text.range(), escape_xml(&file))).into_iter().collect()
+                }
             }
         })
     }
@@ -60,7 +62,8 @@ fn disk_changes(disk: Node<'_, '_>, source: &DiskSource, format: &str) -> Option
             changes.push(set_attribute(driver, "type", format));
             // libvirt accepts these only with qcow2.
             changes.extend(child(driver, "metadata_cache").map(|cache| (cache.range(), String::new())));
-            changes.extend(driver.attribute_node("discard_no_unref").map(|flag| (flag.range(), String::new())));
+            changes
+                .extend(driver.attribute_node("discard_no_unref").map(|flag| (flag.range(), String::new())));
         } else {
             let driver = format!("<driver name='qemu' {}/>", attribute("type", format));
             changes.push((source_range.end..source_range.end, driver));
@@ -103,7 +106,10 @@ mod tests {
         ] {
             let before = guest(&format!("<devices>{disk}<target dev='vda'/></disk></devices>"));
             assert_eq!(before.xml_with_disk("vdb", &sources[0], "raw"), before.xml);
-            assert_eq!(before.xml_with_disk("vda", &before.disks[0].source, &before.disks[0].format), before.xml);
+            assert_eq!(
+                before.xml_with_disk("vda", &before.disks[0].source, &before.disks[0].format),
+                before.xml
+            );
             for (source, kind) in sources.iter().zip(["file", "block", "volume"]) {
                 for format in ["raw", "qcow2"] {
                     let after = GuestDefinition::parse(&before.xml_with_disk("vda", source, format)).unwrap();
@@ -117,7 +123,9 @@ mod tests {
 
     #[test]
     fn the_uefi_variables_move_in_both_notations() {
-        for nvram in ["<nvram template='/t'>/old/a&amp;b</nvram>", "<nvram type='file'> <source file='/old'/></nvram>"] {
+        for nvram in
+            ["<nvram template='/t'>/old/a&amp;b</nvram>", "<nvram type='file'> <source file='/old'/></nvram>"]
+        {
             let xml = guest(&format!("<os>{nvram}</os>")).xml_with_uefi_variables(Path::new("/new/vars"));
             assert_eq!(GuestDefinition::parse(&xml).unwrap().uefi_variables, Some("/new/vars".into()));
         }

@@ -39,7 +39,10 @@ pub(crate) fn restore_guest_state(bytes: &[u8], fetch: &FetchRequest<'_>) -> Res
 }
 
 /// A saved disk, with the path and the format that it has after the restore.
-pub(crate) fn disk_at_destination(saved: &WritableDisk, fetch: &FetchRequest<'_>) -> Result<WritableDisk, String> {
+pub(crate) fn disk_at_destination(
+    saved: &WritableDisk,
+    fetch: &FetchRequest<'_>,
+) -> Result<WritableDisk, String> {
     let Some(placement) = fetch.guest_placement else { return Ok(saved.clone()) };
     let destination = placement.disk(fetch.path).ok_or("the backup has changed. Run the command again")?;
     Ok(WritableDisk {

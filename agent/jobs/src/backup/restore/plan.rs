@@ -32,7 +32,8 @@ pub(super) fn plan_guest(
     wanted: &RestoreRequest<'_>,
     run: &JobRun<'_>,
 ) -> Result<GuestPlan, JobError> {
-    let mut plan = GuestPlan { only_path: wanted.only_path.map(Path::to_owned), placement: None, state: None };
+    let mut plan =
+        GuestPlan { only_path: wanted.only_path.map(Path::to_owned), placement: None, state: None };
     if wanted.target_folder.is_some() {
         if let Some(target) = wanted.only_path.filter(|only| only.is_relative())
             && let Some(saved) = tool.saved_guest(snapshot, run)?
@@ -44,7 +45,11 @@ pub(super) fn plan_guest(
     }
     let (Some(domain), Some(saved)) = (guest_domain(backup), tool.saved_guest(snapshot, run)?) else {
         if wanted.new_guest_folder.is_some() {
-            return Err("--to needs the backup of a virtual machine. To restore files to another place, use --as DIR".to_owned().into());
+            return Err(
+                "--to needs the backup of a virtual machine. To restore files to another place, use --as DIR"
+                    .to_owned()
+                    .into(),
+            );
         }
         return Ok(plan);
     };
@@ -104,10 +109,13 @@ impl PlannedRestore<'_> {
             }
         }
         // Only a program with the password can write a snapshot of restic.
-        if matches!(self.backup.settings.tool, BackupTool::VirtNbdBackup { .. }) && !self.request.trusts_backup {
+        if matches!(self.backup.settings.tool, BackupTool::VirtNbdBackup { .. })
+            && !self.request.trusts_backup
+        {
             // A single disk needs no proof if the operator has typed its path, or if the present guest has supplied it.
             let is_vouched_for = |place: &RestoredPath| {
-                let is_present_disk = placement.disk(&place.backup_path).is_some_and(|disk| disk.source.is_some());
+                let is_present_disk =
+                    placement.disk(&place.backup_path).is_some_and(|disk| disk.source.is_some());
                 self.request.only_path.is_some_and(|only| only == place.live_path || is_present_disk)
             };
             let unnamed = self.paths.iter().filter(|place| !is_vouched_for(place));

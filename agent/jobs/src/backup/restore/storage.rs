@@ -23,8 +23,9 @@ pub(in crate::backup) fn check_storage_is_there(
         return Ok(());
     }
     let names = file::list(nearest)?;
-    let is_stage =
-        |path: &Path| path.file_name().is_some_and(|name| name.as_bytes().starts_with(STAGE_PREFIX.as_bytes()));
+    let is_stage = |path: &Path| {
+        path.file_name().is_some_and(|name| name.as_bytes().starts_with(STAGE_PREFIX.as_bytes()))
+    };
     if names.iter().all(|path| is_stage(path)) && !layout.is_mount_point(nearest) {
         return Err(format!(
             "{} is empty, and may be the mount point of storage that is not mounted. Mount the storage",
@@ -32,7 +33,10 @@ pub(in crate::backup) fn check_storage_is_there(
         ));
     }
     if nearest != folder && !may_create {
-        return Err(format!("{} does not exist, so its storage may be gone. Mount the storage", folder.display()));
+        return Err(format!(
+            "{} does not exist, so its storage may be gone. Mount the storage",
+            folder.display()
+        ));
     }
     Ok(())
 }

@@ -222,7 +222,11 @@ impl RepositoryTool for VirtNbdBackup<'_> {
         Ok(chains_of(outdated).into_iter().try_for_each(|chain| self.chains().remove(chain))?)
     }
 
-    fn saved_guest(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<SavedGuest>, JobError> {
+    fn saved_guest(
+        &self,
+        snapshot: &BackupSnapshot,
+        run: &JobRun<'_>,
+    ) -> Result<Option<SavedGuest>, JobError> {
         let (folder, point) = self.chains().find_backup(&snapshot.id)?;
         let mut disks = Vec::new();
         for (target, file) in &point.disks {

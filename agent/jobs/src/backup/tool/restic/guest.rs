@@ -208,8 +208,14 @@ impl RepositoryTool for ResticGuest<'_> {
         self.restic.delete(outdated, run)
     }
 
-    fn saved_guest(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<SavedGuest>, JobError> {
-        let Some(ArchiveHeader { manifest, guest_state, .. }) = self.head(snapshot, run)? else { return Ok(None) };
+    fn saved_guest(
+        &self,
+        snapshot: &BackupSnapshot,
+        run: &JobRun<'_>,
+    ) -> Result<Option<SavedGuest>, JobError> {
+        let Some(ArchiveHeader { manifest, guest_state, .. }) = self.head(snapshot, run)? else {
+            return Ok(None);
+        };
         Ok(Some(SavedGuest {
             disks: manifest.disks()?,
             domain_xml: manifest.domain_xml,
@@ -224,8 +230,7 @@ impl RepositoryTool for ResticGuest<'_> {
             return self.restic.fetch(fetch, run);
         };
         if contents.state_folder == fetch.path {
-            return Ok(restore::restore_guest_state(state, fetch)
-                .map(|()| fetch.default_result())?);
+            return Ok(restore::restore_guest_state(state, fetch).map(|()| fetch.default_result())?);
         }
         let saved = contents.disks.iter().find(|disk| disk.path == fetch.path);
         let disk = contents.disks()?.into_iter().find(|disk| disk.file == fetch.path);
