@@ -249,6 +249,10 @@ fn check_guest_storage(
     if is_chosen && exists(folder) {
         return Ok(place);
     }
+    // The directories of a rebuilt cluster are all empty. There, a file system of its own has to do as a sign of the storage.
+    if guest.is_new_to_cluster && place.mount_point != Path::new("/") {
+        return Ok(place);
+    }
     let is_state_setting = guest.guest.configured_state_path().as_ref() == Some(&place.live_path);
     match check_storage_is_there(folder, is_chosen || guest.is_new_to_cluster, layout) {
         Ok(()) => Ok(place),
