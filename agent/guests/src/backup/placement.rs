@@ -58,6 +58,8 @@ pub struct GuestPlacement {
     pub needs_move_to_devices: bool,
     /// Whether the cluster has never had a state of this guest, as after a rebuild.
     pub is_new_to_cluster: bool,
+    /// The present disks that existed when the present state was saved.
+    pub disks_seen_by_state: Vec<PathBuf>,
     /// The read-only disks that have moved since the backup.
     moved_read_only_disks: Vec<GuestDisk>,
     /// The file for UEFI variables that the backup has outside of libvirt's folder.
@@ -132,6 +134,7 @@ impl GuestPlacement {
             state_folders: None,
             needs_move_to_devices: false,
             is_new_to_cluster: present.state_folder.is_none(),
+            disks_seen_by_state: present.disks_seen_by_state(),
             moved_read_only_disks: Vec::new(),
             uefi_variables: None,
             saved_uuid: described.uuid,

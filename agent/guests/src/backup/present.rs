@@ -24,8 +24,8 @@ pub(super) struct PresentGuest {
     pub(super) disks: Vec<PresentDisk>,
     /// The folder of the state, which may be lost. `None` on a rebuilt cluster.
     pub(super) state_folder: Option<PathBuf>,
-    /// The devices that the state knows.
-    devices: Vec<PathBuf>,
+    /// The sources of the disks that existed when the state was saved, or at an earlier save.
+    identified_sources: Vec<PathBuf>,
 }
 
 impl PresentGuest {
@@ -62,15 +62,26 @@ impl PresentGuest {
             definition,
             xml_file,
             state_folder: custody.local_state.state_location().map(|place| place.folder.into()),
-            devices: state.iter().flat_map(|state| state.disk_identities.keys()).map(PathBuf::from).collect(),
+            identified_sources: state
+                .iter()
+                .flat_map(|state| state.disk_identities.keys())
+                .map(PathBuf::from)
+                .collect(),
         })
+    }
+
+    /// The paths of the disks that the state has seen. A state that was written anew into a bare mount point has not seen those there.
+    pub(super) fn disks_seen_by_state(&self) -> Vec<PathBuf> {
+        let is_seen =
+            |now: &&PresentDisk| self.identified_sources.contains(&now.disk.source.to_string().into());
+        self.disks.iter().filter(is_seen).filter_map(|now| now.path.clone()).collect()
     }
 
     /// An interrupted restore leaves the guest on images that stand in for its devices. A new restore has to reach the devices.
     pub(super) fn look_past_restore_images(&mut self, name: &str, saved: &[SavedDisk]) {
         for now in &mut self.disks {
             let Some(image) = &now.path else { continue };
-            let mut devices = self.devices.iter().chain(saved.iter().map(|disk| &disk.path));
+            let mut devices = self.identified_sources.iter().chain(saved.iter().map(|disk| &disk.path));
             if let Some(device) = devices.find(|device| is_restore_image(name, device, image)) {
                 now.disk.source = DiskSource::Device(device.clone());
                 now.path = Some(device.clone());

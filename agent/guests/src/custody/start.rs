@@ -149,10 +149,22 @@ impl GuestCustody {
         ))
     }
 
+    /// A restore may have given the guest other disks since the last regular reading.
+    fn watch_disks_of_next_start(&mut self) {
+        // The start fails anyway if the state or the definition cannot be read.
+        let Ok(found) = self.read_saved_state() else { return };
+        if let Ok(guest) = self.next_definition(found.as_ref().map(|saved| &saved.state)) {
+            drop(self.host.start_obstacle(self.name(), &guest, self.guest.gets_disks_later));
+        }
+    }
+
     /// Gives libvirt the state of a guest that the agent is about to start, and claims the state. The agent waits until `deadline`.
     pub(crate) fn prepare_start(&mut self, deadline: Instant) -> Result<GuestStartMethod, String> {
         // The last regular reading may be older than the deletion of the guest.
-        self.host.find_unreadable_disk(self.name()).map_or(Ok(()), Err)?;
+        if self.host.find_unreadable_disk(self.name()).is_some() {
+            self.watch_disks_of_next_start();
+            self.host.find_unreadable_disk(self.name()).map_or(Ok(()), Err)?;
+        }
         let mut found = self.read_saved_state()?;
         if let Some(saved) = &found {
             self.record_identity(&saved.state)?;

@@ -254,7 +254,9 @@ fn check_guest_storage(
         return Ok(place);
     }
     let is_state_setting = guest.guest.configured_state_path().as_ref() == Some(&place.live_path);
-    match check_storage_is_there(folder, is_chosen || guest.is_new_to_cluster, layout) {
+    let has_seen_disk =
+        guest.disks_seen_by_state.iter().any(|disk| resolve_path(disk).parent() == Some(folder));
+    match check_storage_is_there(folder, is_chosen || guest.is_new_to_cluster, has_seen_disk, layout) {
         Ok(()) => Ok(place),
         Err(why) if is_chosen => Err(format!("{why}, or create {}", folder.display())),
         Err(why) if is_state_setting => {
