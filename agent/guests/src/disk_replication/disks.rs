@@ -175,9 +175,9 @@ pub fn copy_disks(
     begins: bool,
 ) -> Result<DiskCopyProgress, String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
-    if domain.persistent.as_ref().is_some_and(|_| {
-        domain.persistent.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
-    }) {
+    // A guest with `xml` has no persistent definition.
+    if domain.persistent.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
+    {
         return Ok(DiskCopyProgress { has_switched_disks: true, ..DiskCopyProgress::default() });
     }
     let guest = domain
