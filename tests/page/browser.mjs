@@ -10,6 +10,7 @@ import {
   shows, tabTo, timed, visitor,
 } from "./helpers.mjs";
 import { overview } from "./overview.mjs";
+import { restores } from "./restores.mjs";
 import { work } from "./work.mjs";
 
 let page;
@@ -47,6 +48,7 @@ async function fakeFleet(count, changes) {
 const acts = {
   ...overview,
   ...work,
+  ...restores,
 
   async "logs-in"() {
     page = await visitor();

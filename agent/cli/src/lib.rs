@@ -45,6 +45,7 @@ mod protection_losses;
 mod record_listing;
 mod remote_tasks;
 mod restore;
+mod running_restores;
 mod service_hand_back;
 mod service_release;
 mod shadow_mode;

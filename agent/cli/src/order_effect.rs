@@ -62,8 +62,15 @@ impl WaitOptions {
         let mut begun = Instant::now();
         let (mut last, mut told, mut migrates) = (String::new(), false, false);
         let (mut evacuation, mut line) = (EvacuationProgress::default(), ProgressLine::new());
-        while begun.elapsed() < EFFECT_TIMEOUT {
-            let late = begun.elapsed() >= SILENT;
+        loop {
+            let waited = begun.elapsed();
+            // Asking early leaves time for the effect to show after the transition has ended.
+            if waited >= EFFECT_TIMEOUT / 2 && is_in_transition(effect) {
+                begun = Instant::now();
+            } else if waited >= EFFECT_TIMEOUT {
+                break;
+            }
+            let late = waited >= SILENT;
             effect.set_age(sent.elapsed());
             if let Some(status) = poll(effect, late) {
                 effect.set_age(sent.elapsed());
@@ -108,6 +115,14 @@ impl WaitOptions {
             "the command was accepted, but after {minutes} min it has not taken effect: {last}. The command remains valid. To see the cause, run `palisade status`"
         )))
     }
+}
+
+/// Whether a host is starting or stopping the workload of an order. The workload's own time limits apply to that.
+fn is_in_transition(effect: &OrderEffect<'_>) -> bool {
+    let socket = Path::new(AGENT_SOCKET);
+    agent_socket::status(socket).is_ok_and(|status| {
+        effect.is_in_transition(&status, |host| agent_socket::status_of_host(socket, host).ok())
+    })
 }
 
 /// One line that a terminal rewrites. A log gets the count now and then.

@@ -162,6 +162,7 @@ fn restore(
             )));
         }
         agree(options, &restore, live)?;
+        let _announcement = crate::running_restores::RestoreAnnouncement::begin(&options.name);
         let record = |text: String| {
             let (BackupSnapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
             let into = other

@@ -18,8 +18,8 @@ use palisade_client::verdict::{
 use palisade_client::versions;
 use palisade_core::health::ProbeVerdict as Grade;
 
-use crate::agent_socket;
 use crate::command::{CommandError, CommandResult, format_ago, format_duration, format_table, print};
+use crate::{agent_socket, running_restores};
 
 /// In an incident, the versions of the other hosts are not worth a longer wait.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,6 +41,7 @@ pub(crate) fn show_and_return_verdict(socket: &Path, json: bool) -> Result<Clust
         replicas::merge_peer_status(socket, &mut status);
         palisade_client::guests::add_remote_guest_states(socket, &mut status);
         print(&render(&status, &verdict, SystemTime::now()));
+        print(&running_restores::describe_all(&running_restores::read_all(Some(&status), &status.host)));
         let members: Vec<Status> = members.collect();
         let notes =
             versions::mismatch_notes(versions::VERSION, &members.iter().chain([&status]).collect::<Vec<_>>());

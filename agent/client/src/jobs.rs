@@ -429,7 +429,7 @@ pub fn running_backup_jobs() -> io::Result<Vec<String>> {
     Ok(jobs.into_iter().filter(|job| JobFiles(job).is_running()).collect())
 }
 
-fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
+pub(crate) fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
     let names = file::list_names(RUNS.as_ref())?;
     let jobs = names.iter().filter_map(|name| name.strip_suffix(".lock").map(str::to_owned));
     Ok(jobs.filter(|job| job.starts_with(prefix)).collect())

@@ -31,6 +31,7 @@ pub mod replication;
 pub mod restore;
 mod restore_point;
 pub mod routes;
+pub mod running_restores;
 pub mod status_watch;
 pub mod time;
 pub mod tokens;

@@ -5,6 +5,7 @@
 mod fence;
 mod kills;
 mod service_health;
+mod transitions;
 
 use std::path::Path;
 use std::time::Duration;

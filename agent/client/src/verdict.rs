@@ -4,6 +4,7 @@
 mod alarms;
 mod causes;
 mod coverage;
+mod live_restores;
 mod outages;
 mod reboot;
 mod title;
@@ -180,7 +181,9 @@ impl ClusterVerdict {
     /// The verdict on what `status` tells.
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
-        Self::from_problems(&status.host, [(status.host.as_str(), problems(status, status))])
+        let mut all = problems(status, status);
+        all.extend(live_restores::problems(status));
+        Self::from_problems(&status.host, [(status.host.as_str(), all)])
     }
 
     /// The verdict without the alarms of the other hosts for which `has_own_report` is true. [`Self::for_host`] tells these.
@@ -277,6 +280,7 @@ fn problems(told: &Status, whole: &Status) -> Vec<Problem> {
     let outages = outages::find_outages(told);
     let mut alarms = alarms::find_problems(told, whole, &outages);
     alarms.extend(coverage::problems(told));
+    live_restores::remove_explained(&mut alarms, whole);
     causes::group_by_cause(outages, alarms, whole)
 }
 

@@ -19,6 +19,7 @@ mod order_form;
 pub(crate) mod plan;
 mod protection;
 mod restore_point;
+mod running_restores;
 mod time;
 mod unprotected_guests;
 mod widgets;

@@ -28,8 +28,8 @@ use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::{agent_socket, orders};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A service has answered by then, or the agent has given up on it.
-const ANSWERS: Duration = Duration::from_secs(600);
+/// This long after the end of its `start_timeout`, a service has answered, or the agent has given up on it.
+const ANSWER_MARGIN: Duration = Duration::from_secs(600);
 /// The program that keeps guests looks at them every 5 s.
 const NOTICED: Duration = Duration::from_secs(30);
 /// Without a `check`, a service that cannot read its data has to end within this time to be noticed.
@@ -349,6 +349,8 @@ impl<'a> LiveWorkload<'a> {
         WaitOptions::FOR_START.wait_for(OrderEffect::Runs(name))?;
         self.bring_here(restore)?;
         let started = Instant::now();
+        let grace_ms = self.workload.checks().map(|check| check.startup_grace.0).max().unwrap_or(0);
+        let limit = Duration::from_millis(grace_ms) + ANSWER_MARGIN;
         loop {
             let state = self.state()?;
             let Some(host) = state
@@ -381,12 +383,12 @@ impl<'a> LiveWorkload<'a> {
             {
                 Some((CheckState::Answers, _)) => break print(&format!("workload {name} answers\n")),
                 None if self.workload.checks().next().is_none() && started.elapsed() > SUCCESS_DELAY => break,
-                Some((state, why)) if *state == CheckState::Hangs || started.elapsed() > ANSWERS => {
+                Some((state, why)) if *state == CheckState::Hangs || started.elapsed() > limit => {
                     return Err(CommandError::failed(format!(
                         "workload {name} does not answer with the restored data: {why}"
                     )));
                 }
-                None if started.elapsed() > ANSWERS => {
+                None if started.elapsed() > limit => {
                     return Err(CommandError::failed(format!(
                         "workload {name} does not answer with the restored data"
                     )));

@@ -15,7 +15,7 @@ fn names(names: &[&str]) -> Vec<String> {
 }
 
 /// Hosts a, b and c. db runs on b, and log on c, which alone may run it.
-fn well() -> Status {
+pub(super) fn well() -> Status {
     let host = |name: &str| HostStatus {
         name: name.to_owned(),
         state: "member".into(),
@@ -50,7 +50,7 @@ fn well() -> Status {
     }
 }
 
-fn alarm(status: &mut Status, code: AlarmCode, about: AlarmSubject, what: &str) {
+pub(super) fn alarm(status: &mut Status, code: AlarmCode, about: AlarmSubject, what: &str) {
     status.alarms.push(what.to_owned());
     status.alarm_codes.push(AlarmStatus { code, subject: about, active_for_ms: Some(2 * MINUTE) });
 }

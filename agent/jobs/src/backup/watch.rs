@@ -1,4 +1,6 @@
-//! The scheduler's look at the records of the backups, which other hosts change.
+//! The scheduler's look at the records of the backups, which other hosts change, and at the restores of this host.
+
+mod restores;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +8,7 @@ use palisade_client::Status;
 use palisade_client::jobs::JobFiles;
 use palisade_client::notes::NoteHead;
 use palisade_config::{BACKUP_READINESS_JOB, Backup, Cluster};
+use restores::RestorePublisher;
 
 use super::LocalBackup;
 use super::ledger::{self, BackupLedger};
@@ -19,12 +22,14 @@ pub(crate) struct BackupWatcher {
     settings: Option<Vec<Backup>>,
     /// By the name of the note.
     seen: BTreeMap<String, (NoteHead, Needs)>,
+    restores: RestorePublisher,
 }
 
 impl BackupWatcher {
     /// Shows the runs of the other hosts to this host's programs. If a backup needs something new, the host checks again that it is ready.
     pub(crate) fn poll(&mut self, cluster: &Cluster, status: &Status) {
         super::first_start::clear_for_running(status);
+        self.restores.poll(cluster, status);
         let mut has_changed = self.settings.as_ref() != Some(&cluster.backups);
         for backup in &cluster.backups {
             let name = ledger::note_name(backup);

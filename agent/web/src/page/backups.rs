@@ -112,6 +112,7 @@ pub(super) fn section(visit: &PageRequest, view: &ClusterView<'_>, part: ViewSco
         ("State", ""),
     ];
     html! {
+        (super::running_restores::section(view, part))
         @if !rows.is_empty() || !matches!(part, ViewScope::Host(_)) {
             section {
                 h2 { "Backups" }

@@ -99,6 +99,7 @@ fn content(visit: &PageRequest, view: &ClusterView<'_>, trouble: Option<&str>, o
             }
             (orders)
             (under_way(visit, view))
+            (super::running_restores::section(view, ViewScope::All))
             @if let Some(status) = &status {
                 (ClusterCards { request: visit, view, status }.render())
                 (protection::section(visit, view, status))

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
+use palisade_client::running_restores::RunningRestore;
 use palisade_client::{format_size, time};
 use palisade_config::{BACKUP_READINESS_JOB, Backup, BackupTask};
 use palisade_jobs::backup::{BackupSnapshot, LocalBackup, SnapshotOwner};
@@ -16,6 +17,7 @@ use crate::backups::{BackupContext, format_progress_bar};
 use crate::command::{
     CommandError, CommandResult, format_ago, format_duration, format_table, io_error, print,
 };
+use crate::running_restores;
 
 /// Show each backup with its last result, its last restore test and its progress. With NAME, show the backups in the repository.
 #[derive(Debug, Args)]
@@ -42,10 +44,14 @@ struct Row {
     jobs: Vec<JobStatus>,
     /// The names of those of its jobs that wait for their turn.
     queued: Vec<String>,
+    /// Its restores that are under way, on any host.
+    restores: Vec<RunningRestore>,
 }
 
 pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
     let backups = BackupContext::load()?;
+    let mut restores = running_restores::read_all(backups.status.as_ref(), &backups.local_host_name);
+    restores.retain(|restore| name.as_ref().is_none_or(|name| *name == restore.backup));
     let text = match name {
         Some(name) => stored(&backups.find_stored(name)?, cluster.as_deref(), *json)?,
         None => {
@@ -53,7 +59,7 @@ pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
                 .cluster
                 .backups
                 .iter()
-                .map(|backup| row(&backups, backup))
+                .map(|backup| row(&backups, backup, &restores))
                 .collect::<Result<Vec<_>, _>>()?;
             match rows.as_slice() {
                 _ if *json => serde_json::to_string(&rows).map_err(CommandError::invalid_response)? + "\n",
@@ -63,6 +69,9 @@ pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
         }
     };
     print(&text);
+    if !json {
+        print(&running_restores::describe_all(&restores));
+    }
     if !json && !backups.cluster.backups.is_empty() && !has_scheduler() {
         eprintln!(
             "warning: no backups are made on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`"
@@ -162,7 +171,7 @@ fn marks(one: &BackupSnapshot) -> String {
         .join(", ")
 }
 
-fn row(backups: &BackupContext, backup: &Backup) -> Result<Row, CommandError> {
+fn row(backups: &BackupContext, backup: &Backup, restores: &[RunningRestore]) -> Result<Row, CommandError> {
     let here = backups.local_backup(backup);
     // The scheduler keeps these records current. To ask every member about each of hundreds of guests would take long.
     if !backup.is_guest_backup() || !has_scheduler() {
@@ -186,13 +195,14 @@ fn row(backups: &BackupContext, backup: &Backup) -> Result<Row, CommandError> {
         JobFiles(job).read_scheduling().is_ok_and(|plan| plan.is_some_and(|plan| plan.is_queued))
     };
     let queued = backup.tasks().map(|task| task.job_name(&backup.name)).filter(is_queued).collect();
-    Ok(Row { workload: here.workload, save, jobs, queued })
+    let restores = restores.iter().filter(|restore| restore.backup == backup.name).cloned().collect();
+    Ok(Row { workload: here.workload, save, jobs, queued, restores })
 }
 
 fn render(rows: &[Row]) -> String {
     let heads =
         ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST RESTORE TEST", "STATE"].map(str::to_owned).to_vec();
-    let cells = |Row { workload, save, jobs, queued }: &Row| {
+    let cells = |Row { workload, save, jobs, queued, .. }: &Row| {
         let saves =
             workload.as_ref().map_or_else(|| "each host".to_owned(), |name| format!("workload {name}"));
         let proven_ms =

@@ -211,6 +211,9 @@ impl Watch {
                     None => status_report::verdict_lines(status, verdict, wall, most),
                 };
                 lines.extend(shortened(told, most, "more problems"));
+                let restores = palisade_client::running_restores::in_cluster(status);
+                let restores = restores.iter().map(crate::running_restores::describe).collect();
+                lines.extend(shortened(restores, most, "more restores"));
                 lines.push(String::new());
                 lines.extend(head(status));
             }

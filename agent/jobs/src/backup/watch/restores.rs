@@ -1,0 +1,226 @@
+//! Keeps the note up to date that lists the restores of this host. `palisade_client::running_restores` reads it.
+//!
+//! The list is made from locks and records, so a killed command disappears from it by itself. An idle host only fails to find a lock and a
+//! record, and writes nothing.
+
+use std::collections::BTreeMap;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use palisade_client::jobs::{DualTimestamp, JobFiles, JobProgress, JobRecord};
+use palisade_client::notes::NoteHead;
+use palisade_client::running_restores::{self, LiveRestoreTrouble, RunningRestore};
+use palisade_client::{Status, live_restore, truncate_line};
+use palisade_config::Cluster;
+use serde::{Deserialize, Serialize};
+
+use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
+
+/// Each write of a note wakes the scheduler, so new progress alone is written at most this often. This is just below the scheduler's interval.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
+/// The job of a new live restore has started by then, and has replaced the record of an earlier one.
+const START_GRACE: Duration = Duration::from_secs(10);
+/// A live restore that copies nothing for this long needs an operator. Its virtual machine may hang meanwhile.
+const STALL_LIMIT: Duration = Duration::from_secs(180);
+/// Limits the failure of a job, because each status carries it (SAFE-12).
+const FAILURE_BYTES_MAX: usize = 400;
+/// Limits the restores in a note, so that the note stays below `NOTE_BYTES_MAX` (SAFE-12).
+const RESTORES_MAX: usize = 48;
+
+#[derive(Clone, Serialize, Deserialize)]
+struct RestoresNote {
+    restores: Vec<RunningRestore>,
+}
+
+impl NoteContent for RestoresNote {
+    fn head(&self) -> NoteHead {
+        running_restores::to_note_head(&self.restores)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct RestorePublisher {
+    /// By the name of the backup.
+    live: BTreeMap<String, LiveRestoreTracker>,
+    /// The last write of the note, and when it began. A member that does not answer holds up only this thread.
+    last_write: Option<(JoinHandle<()>, Instant)>,
+}
+
+impl RestorePublisher {
+    pub(super) fn poll(&mut self, cluster: &Cluster, status: &Status) {
+        let Some(host) = status.host_named(&status.host) else { return };
+        // After a failed reading, the note keeps its last list.
+        let Ok(restores) = self.read_restores(cluster, &status.host) else { return };
+        let name = running_restores::note_name(host.id);
+        let head = status.notes.iter().find(|head| head.name == name);
+        let published = head.map(running_restores::from_note_head).unwrap_or_default();
+        if restores == published {
+            return;
+        }
+        if let Some((thread, began)) = &self.last_write {
+            let is_too_soon =
+                began.elapsed() < PROGRESS_INTERVAL && differ_only_in_progress(&restores, &published);
+            if is_too_soon || !thread.is_finished() {
+                return;
+            }
+        }
+        let write = move || {
+            let note = RestoresNote { restores };
+            let change = |_, _: &Status| Ok(NoteChange::unjournaled(note.clone()));
+            // The next poll tries again.
+            drop(notes::update(&name, RequiredHosts::LocalOnly, change));
+        };
+        self.last_write = thread::Builder::new().spawn(write).ok().map(|thread| (thread, Instant::now()));
+    }
+
+    fn read_restores(&mut self, cluster: &Cluster, host: &str) -> Result<Vec<RunningRestore>, String> {
+        let describe = |backup: String, progress: JobProgress| {
+            let settings = cluster.backups.iter().find(|settings| settings.name == backup);
+            let workload = settings.and_then(|settings| cluster.workload(settings.workload?));
+            RunningRestore {
+                backup,
+                workload: workload.map(|workload| workload.name.clone()),
+                host: host.to_owned(),
+                is_live: false,
+                // This time changes with each reading, and so would the note.
+                progress: JobProgress { unchanged_ms: None, ..progress },
+                trouble: None,
+            }
+        };
+        let mut restores = Vec::new();
+        let command = running_restores::read_local_command().map_err(|error| error.to_string())?;
+        if let Some((backup, progress)) = command {
+            restores.push(describe(backup, progress));
+        }
+
+        let unfinished = live_restore::unfinished_backups().map_err(|error| error.to_string())?;
+        self.live.retain(|backup, _| unfinished.contains(backup));
+        let now = Instant::now();
+        for backup in unfinished {
+            let job = live_restore::job_name(&backup);
+            let progress = JobFiles(&job).progress();
+            // The next run replaces a record that cannot be read.
+            let record = JobFiles(&job).read_record().unwrap_or_default();
+            // A copy that has just ended must not count as a job that does not run.
+            if !live_restore::record_path(&backup).exists() {
+                continue;
+            }
+            let tracker = self.live.entry(backup.clone()).or_insert_with(|| LiveRestoreTracker::new(now));
+            let trouble = tracker.assess(progress.as_ref(), &record, now);
+            let progress = progress.unwrap_or_else(|| JobProgress {
+                step: "waiting for its job to start".to_owned(),
+                ..JobProgress::default()
+            });
+            restores.push(RunningRestore { is_live: true, trouble, ..describe(backup, progress) });
+        }
+        if restores.len() > RESTORES_MAX {
+            restores.sort_by_key(|restore| restore.trouble.is_none());
+            restores.truncate(RESTORES_MAX);
+        }
+        Ok(restores)
+    }
+}
+
+fn differ_only_in_progress(new: &[RunningRestore], old: &[RunningRestore]) -> bool {
+    let without_progress =
+        |restore: &RunningRestore| RunningRestore { progress: JobProgress::default(), ..restore.clone() };
+    new.iter().map(without_progress).eq(old.iter().map(without_progress))
+}
+
+/// Follows one live restore across the runs of its job. The job itself cannot tell how long it has been stuck, because each new run and each
+/// new step begins a new count.
+struct LiveRestoreTracker {
+    first_seen: Instant,
+    last_advanced: Instant,
+    /// The copied bytes of the last step that has counted any.
+    done_bytes: Option<u64>,
+    /// The start of the run that has advanced last.
+    advancing_run: Option<DualTimestamp>,
+}
+
+impl LiveRestoreTracker {
+    fn new(now: Instant) -> Self {
+        Self { first_seen: now, last_advanced: now, done_bytes: None, advancing_run: None }
+    }
+
+    /// Takes a reading of the job, and says whether the restore needs an operator. `progress` is absent while the job does not run.
+    fn assess(
+        &mut self,
+        progress: Option<&JobProgress>,
+        record: &JobRecord,
+        now: Instant,
+    ) -> Option<LiveRestoreTrouble> {
+        if let Some(progress) = progress.filter(|progress| progress.total_bytes > 0) {
+            if self.done_bytes.is_some_and(|before| progress.done_bytes > before) {
+                self.last_advanced = now;
+                self.advancing_run.clone_from(&record.last_started_at);
+            }
+            self.done_bytes = Some(progress.done_bytes);
+        }
+        if now.duration_since(self.first_seen) < START_GRACE {
+            return None;
+        }
+
+        // A record keeps the failure of the previous run for the whole next run, which may take hours.
+        let has_recovered = progress.is_some() && self.advancing_run == record.last_started_at;
+        let failure = record.last_outcome(progress.is_some()).and_then(|outcome| outcome.failure);
+        if let Some(reason) = failure.filter(|_| !has_recovered) {
+            return Some(LiveRestoreTrouble::Failed { reason: truncate_line(&reason, FAILURE_BYTES_MAX) });
+        }
+        let Some(progress) = progress else { return Some(LiveRestoreTrouble::NotRunning) };
+        // The job's own count reaches back before the start of this scheduler.
+        let counted_by_job = Duration::from_millis(progress.unchanged_ms.unwrap_or(0));
+        let stalled_for = now.duration_since(self.last_advanced).max(counted_by_job);
+        if stalled_for < STALL_LIMIT {
+            return None;
+        }
+        Some(LiveRestoreTrouble::Stalled { minutes: stalled_for.as_secs() / 60 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::jobs::RunOutcome;
+
+    use super::*;
+
+    /// The record during the run with this number. All earlier runs have failed.
+    fn record_of_run(number: u64) -> JobRecord {
+        let failed = RunOutcome { failure: Some("no room".to_owned()), ..RunOutcome::default() };
+        JobRecord {
+            last_started_at: Some(DualTimestamp { unix_ms: number, boot_id: String::new(), uptime_ms: 0 }),
+            previous_outcome: if number > 1 { Some(failed) } else { None },
+            ..JobRecord::default()
+        }
+    }
+
+    #[test]
+    fn a_live_restore_has_trouble_unless_it_advances() {
+        let copied =
+            |done_bytes| Some(JobProgress { done_bytes, total_bytes: 100, ..JobProgress::default() });
+        let waiting = || Some(JobProgress::default());
+        let failed = || Some(LiveRestoreTrouble::Failed { reason: "no room".to_owned() });
+        let stalled = |minutes| Some(LiveRestoreTrouble::Stalled { minutes });
+        let ended = JobRecord { outcome: record_of_run(2).previous_outcome, ..record_of_run(1) };
+        let began = Instant::now();
+        let mut tracker = LiveRestoreTracker::new(began);
+        for (second, progress, record, expected, case) in [
+            (0, None, JobRecord::default(), None, "the job is about to start"),
+            (15, None, JobRecord::default(), Some(LiveRestoreTrouble::NotRunning), "it never starts"),
+            (20, copied(0), record_of_run(1), None, "it starts"),
+            (100, copied(10), record_of_run(1), None, "it advances"),
+            (200, waiting(), record_of_run(1), None, "it waits briefly"),
+            (290, copied(10), record_of_run(1), stalled(3), "another step is not progress"),
+            (350, waiting(), record_of_run(1), stalled(4), "it waits for long"),
+            (355, copied(20), record_of_run(1), None, "it goes on"),
+            (360, None, ended, failed(), "it fails"),
+            (365, copied(20), record_of_run(2), failed(), "a new run has copied nothing yet"),
+            (370, copied(30), record_of_run(2), None, "the new run advances"),
+            (375, copied(5), record_of_run(3), failed(), "the next run counts from the beginning"),
+            (380, copied(6), record_of_run(3), None, "that run advances too"),
+        ] {
+            let now = began + Duration::from_secs(second);
+            assert_eq!(tracker.assess(progress.as_ref(), &record, now), expected, "{case}");
+        }
+    }
+}
