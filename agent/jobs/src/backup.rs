@@ -9,6 +9,7 @@ pub mod first_start;
 mod fuse;
 pub(crate) mod guest;
 pub(crate) mod hooks;
+mod inventory;
 mod job;
 mod ledger;
 mod new_guest_repository;
@@ -31,6 +32,7 @@ pub(crate) mod swap;
 #[cfg(test)]
 pub(crate) mod testing;
 mod tool;
+mod vanished;
 mod verify;
 mod wal_archive;
 mod watch;

@@ -12,6 +12,7 @@ mod arguments;
 mod backup;
 mod backup_damage;
 mod backup_host;
+mod backup_loss;
 mod backup_retention;
 #[path = "../../../../fencing/devices/tests/peers/common/mod.rs"]
 mod bmc;

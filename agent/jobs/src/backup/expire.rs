@@ -44,6 +44,18 @@ pub(super) fn run(
     let today = time::unix_seconds(SystemTime::now()) / (24 * 3600);
     let may_wait =
         run.history.borrow().pruned_day.get(&tool.repository().location).is_some_and(|day| day + 2 >= today);
+    if !outdated.is_empty() && !tool.repository().append_only {
+        // No host is to miss these backups. If they stay, the next backup expects them again. A full disk must not prevent the deletion.
+        let noted = BackupLedger::update(backup, None, |ledger| {
+            let stored = ledger.repository_entry_mut(backup, &tool.repository().location);
+            for inventory in stored.inventories.values_mut() {
+                inventory.forget(&outdated);
+            }
+        });
+        if let Err(why) = noted {
+            eprintln!("warning: {why}");
+        }
+    }
     let deleted = match tool.delete(&outdated, run) {
         // Another backup in this repository is being made or read. That is worth an alarm only if it lasts for days.
         Err(JobError::Failed(why))

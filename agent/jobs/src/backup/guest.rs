@@ -8,6 +8,7 @@ mod freeze;
 pub(super) mod guard;
 pub(super) mod image;
 pub(super) mod nbd;
+pub(super) mod overwritten;
 pub(super) mod restore;
 pub(super) mod scratch;
 pub(super) mod stopped;

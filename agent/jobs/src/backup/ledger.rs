@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use palisade_client::backups::{BackupListing, BackupScope, LEDGER_NOTE_PREFIX, ListedBackup};
 use palisade_client::format_versions;
 use palisade_client::jobs::{JobFiles, JobRecord};
-use palisade_client::notes::{Note, NoteHead};
+use palisade_client::notes::{NOTE_BYTES_MAX, Note, NoteHead};
 use palisade_client::status::NoteState;
 use palisade_config::Backup;
 use serde::{Deserialize, Serialize};
 
+use super::inventory::BackupInventory;
 use super::retention_hold::RetentionHolds;
 use super::selection::is_default_candidate;
 use super::shrink_detection::SizeHistory;
@@ -29,6 +30,10 @@ const TIMES_MAX: usize = 53;
 const CLAIMED_MAX: usize = 2000;
 /// The most machines that the cluster remembers having had.
 const MACHINES_MAX: usize = 256;
+/// The most bytes of all inventories in a ledger, which is enough for about 900 backups.
+const INVENTORIES_BYTES_MAX: usize = 32 << 10;
+/// The inventories never fill a ledger beyond this size. A ledger that is too large for a note would fail every backup.
+const FILLED_BYTES_MAX: usize = NOTE_BYTES_MAX / 4 * 3;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -93,6 +98,8 @@ pub(super) struct Stored {
     pub(super) live_image: Option<PathBuf>,
     /// The backups that are this cluster's although they cannot say so, by [`fingerprint`].
     claimed: BTreeSet<String>,
+    /// By the repository's id, which is empty for a tool that has none.
+    pub(super) inventories: BTreeMap<String, BackupInventory>,
 }
 
 impl Stored {
@@ -273,6 +280,50 @@ impl BackupLedger {
         self.listed.insert(place.to_owned(), usable.take(BackupListing::MAX_BACKUPS).map(listed).collect());
     }
 
+    pub(super) fn inventory(
+        &self,
+        backup: &LocalBackup,
+        place: &str,
+        identity: &RepositoryIdentity,
+    ) -> BackupInventory {
+        let stored =
+            self.series.get(&backup.name_in_repository).and_then(|series| series.repositories.get(place));
+        stored.and_then(|stored| stored.inventories.get(inventory_key(identity))).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn inventory_mut(
+        &mut self,
+        backup: &LocalBackup,
+        place: &str,
+        identity: &RepositoryIdentity,
+    ) -> &mut BackupInventory {
+        self.repository_entry_mut(backup, place)
+            .inventories
+            .entry(inventory_key(identity).to_owned())
+            .or_default()
+    }
+
+    /// Notes the backups that a repository is expected to have from now on. All inventories get the same share of the room.
+    pub(super) fn record_inventory(
+        &mut self,
+        backup: &LocalBackup,
+        place: &str,
+        identity: &RepositoryIdentity,
+        listed: &[BackupSnapshot],
+    ) {
+        self.inventory_mut(backup, place, identity).record(listed);
+        let total_bytes = serde_json::to_vec(self).map_or(0, |bytes| bytes.len());
+        let places = self.series.values_mut().flat_map(|series| series.repositories.values_mut());
+        let inventories: Vec<&mut BackupInventory> =
+            places.flat_map(|stored| stored.inventories.values_mut()).collect();
+        let other_bytes = total_bytes.saturating_sub(inventories.iter().map(|one| one.stored_bytes()).sum());
+        let room = FILLED_BYTES_MAX.saturating_sub(other_bytes).min(INVENTORIES_BYTES_MAX);
+        let share = room / inventories.len().max(1);
+        for inventory in inventories {
+            inventory.thin_out(share);
+        }
+    }
+
     /// The newest proof of a backup counts.
     pub(super) fn record_restore_test(
         &mut self,
@@ -390,6 +441,13 @@ impl BackupLedger {
 /// The name of the note.
 pub(super) fn note_name(backup: &Backup) -> String {
     format!("{LEDGER_NOTE_PREFIX}{}", backup.name)
+}
+
+fn inventory_key(identity: &RepositoryIdentity) -> &str {
+    match identity {
+        RepositoryIdentity::Id(id) => id,
+        RepositoryIdentity::WithoutId | RepositoryIdentity::Missing => "",
+    }
 }
 
 fn id_of(tool: &dyn RepositoryTool) -> String {

@@ -15,15 +15,15 @@ use crate::job::JobError;
 use crate::mounts::{MountLayout, resolve_path};
 use crate::run::JobRun;
 
-/// Checks that the repository at its place is one that has this cluster's backups.
+/// Checks that the repository at its place is one that has this cluster's backups, and returns which one it is.
 pub(super) fn check_known(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
     ledger: &BackupLedger,
     run: &JobRun<'_>,
-) -> Result<(), JobError> {
+) -> Result<RepositoryIdentity, JobError> {
     let found = identify(backup, tool, ledger, run)?;
-    Ok(unknown_repository_reason(&found, backup, tool.repository(), ledger).map_or(Ok(()), Err)?)
+    Ok(unknown_repository_reason(&found, backup, tool.repository(), ledger).map_or(Ok(found), Err)?)
 }
 
 /// The repository at its place, which may be an unknown one. One that lies below the mount point of a missing share counts as missing.

@@ -15,7 +15,7 @@ use super::shrink_detection::SizeSample;
 use super::tool::{self, BackupSnapshot, RepositoryIdentity, RepositoryTool};
 use super::{
     LocalBackup, SnapshotOwner, expire, format_size, guest, hooks, new_guest_repository, repository,
-    snapshot_marks, sources,
+    snapshot_marks, sources, vanished,
 };
 use crate::failure::JobFailure;
 use crate::job::{JobError, JobOutput};
@@ -132,7 +132,7 @@ fn or_ended(turn: Result<Turn, JobError>) -> Result<Turn, JobError> {
 
 impl Saving<'_> {
     fn look(&mut self, tool: &dyn RepositoryTool) -> Result<Turn, JobError> {
-        let Self { backup, run, ledger, unknown, .. } = self;
+        let Self { backup, run, ledger, unknown, warnings, .. } = self;
         if backup.settings.is_guest_backup() {
             new_guest_repository::create_repository(backup, tool, ledger, run)?;
         }
@@ -147,6 +147,7 @@ impl Saving<'_> {
             repository::unknown_repository_reason(&identity, backup, tool.repository(), ledger)
                 .map(|why| (place.clone(), why)),
         );
+        warnings.extend(vanished::check(backup, tool, &identity, ledger, &earlier, run));
         // The repository tells also if the last host died before it could tell the others.
         let last = earlier
             .iter()
@@ -245,6 +246,10 @@ impl Saving<'_> {
             }
             if new.origin.as_ref() != Some(&backup.origin) {
                 ledger.claim_snapshots(backup, place, std::slice::from_ref(new), &all);
+            }
+            if !self.unknown.contains_key(place) {
+                let listed = ledger.annotate_snapshots(backup, all.clone());
+                ledger.record_inventory(backup, place, &identity, &listed);
             }
         })
         .map_err(|why| format!("snapshot {} was saved, but {why}", saved.id))?;

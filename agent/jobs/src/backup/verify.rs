@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::ledger::{BackupLedger, RepositoryVerdict};
 use super::tool::VERIFY_PARTS;
-use super::{LocalBackup, repository};
+use super::{LocalBackup, repository, vanished};
 use crate::job::{JobError, JobOutput};
 use crate::run::JobRun;
 use crate::time;
@@ -22,7 +22,7 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
     let ledger = BackupLedger::read(backup);
     let verified = backup.for_each_repository(|tool| {
         let lock = tool.lock_for_reading();
-        repository::read_recording_damage(backup, tool, lock.as_ref(), || {
+        let identity = repository::read_recording_damage(backup, tool, lock.as_ref(), || {
             repository::check_known(backup, tool, &ledger, run)
         })?;
         let mut read = Vec::new();
@@ -38,10 +38,15 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
         if parts == [None] && ledger.damage(backup, tool).is_some() {
             BackupLedger::record_verdict(backup, tool, RepositoryVerdict::Sound)?;
         }
-        Ok(match read.is_empty() {
-            true => "nothing is to be read today".to_owned().into(),
-            false => format!("read {} without an error", read.join(", ")).into(),
-        })
+        // Reading can take hours, in which backups are made and deleted.
+        let ledger = BackupLedger::read(backup);
+        let listed = repository::list_snapshots(backup, tool, &ledger, run)?;
+        let warning = vanished::check(backup, tool, &identity, &ledger, &listed, run);
+        let summary = match read.is_empty() {
+            true => "nothing is to be read today".to_owned(),
+            false => format!("read {} without an error", read.join(", ")),
+        };
+        Ok(JobOutput { warning, ..summary.into() })
     })?;
     run.history.borrow_mut().verified_day = Some(today);
     Ok(verified)

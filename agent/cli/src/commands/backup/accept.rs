@@ -8,9 +8,10 @@ use crate::backups::{BackupContext, operator_reason};
 use crate::command::{CommandError, CommandResult, print};
 use crate::terminal;
 
-/// Accept that a backup has become much smaller, so that retention deletes old backups again.
+/// Accept that a backup has become much smaller, or that backups have vanished from a repository.
 ///
-/// After a backup has lost more than half of its size, or all content of a directory, nothing is deleted until this command has run.
+/// After a backup has lost more than half of its size, or all content of a directory, nothing is deleted until this command has run. The
+/// command also ends the warning about backups that are gone although they were to be kept.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The backup's name in the configuration.
@@ -26,15 +27,29 @@ pub(crate) struct Options {
 pub(crate) fn run(Options { name, reason, yes }: &Options) -> CommandResult {
     let all = BackupContext::load()?.find_for_each_host(name)?;
     let shrunk: Vec<_> = all.iter().filter_map(|backup| Some((backup, backup.pending_shrink()?))).collect();
-    if shrunk.is_empty() {
-        print(&format!("backup {name} has not shrunk, so there is nothing to accept\n"));
+    let mut vanished: Vec<_> = all.iter().map(|backup| (backup, backup.describe_vanished())).collect();
+    vanished.retain(|(_, sentences)| !sentences.is_empty());
+    if shrunk.is_empty() && vanished.is_empty() {
+        print(&format!(
+            "backup {name} has not shrunk, and none of its backups has vanished, so there is nothing to accept\n"
+        ));
+    }
+    for (backup, sentences) in vanished {
+        print(&format!("The loss to accept: {}.\n", sentences.join(". ")));
+        if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
+            return Err(CommandError::failed("nothing was accepted, because you did not answer yes"));
+        }
+        backup.accept_vanished(&operator_reason(reason.as_deref()))?;
+        print(
+            "the loss is accepted. The next backup and the next check of the repository no longer warn of it\n",
+        );
     }
     for (backup, (why, size)) in shrunk {
         print(&format!(
             "No old backups are deleted, because {why}.\nThe size to accept is {size}. `keep` then also deletes larger backups.\n"
         ));
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
-            return Err(CommandError::failed("nothing was accepted, because you did not answer yes"));
+            return Err(CommandError::failed("the size was not accepted, because you did not answer yes"));
         }
         backup.accept_size(&size, &operator_reason(reason.as_deref()))?;
         print("the size is accepted. The next backup deletes the old ones\n");

@@ -10,8 +10,8 @@ use palisade_libvirt::definition::DiskSource;
 use palisade_os::destroy::WORK_NAME_MARKER;
 
 use super::freeze::{FreezeState, thaw};
-use super::guard::SCRATCH_FOLDER;
 use super::nbd::NbdAddress;
+use super::overwritten::ScratchFolder;
 use super::{VIRSH_TIMEOUT, backup_socket_path, query_guest, virsh, virsh_for};
 use crate::job::JobError;
 use crate::leftovers;
@@ -47,14 +47,15 @@ impl<'a> DiskExport<'a> {
     }
 
     /// Begins libvirt's job. A [`GuestBackupGuard`](super::guard::GuestBackupGuard) has to end it.
-    pub(crate) fn begin(&self, run: &JobRun<'_>) -> Result<(), JobError> {
+    pub(crate) fn begin(&self, folder: &ScratchFolder, run: &JobRun<'_>) -> Result<(), JobError> {
         let socket = escape_xml(&backup_socket_path(self.guest_name)?.to_string_lossy());
         let mut job =
             format!("<domainbackup mode='pull'><server transport='unix' socket='{socket}'/><disks>");
         for WritableDisk { target, .. } in &self.disks {
-            let scratch = format!("{SCRATCH_FOLDER}/backup-{}{WORK_NAME_MARKER}{target}", std::process::id());
-            leftovers::remove(Path::new(&scratch))?;
-            let (target, scratch) = (escape_xml(target), escape_xml(&scratch));
+            let scratch =
+                folder.path.join(format!("backup-{}{WORK_NAME_MARKER}{target}", std::process::id()));
+            leftovers::remove(&scratch)?;
+            let (target, scratch) = (escape_xml(target), escape_xml(&scratch.to_string_lossy()));
             let _ = write!(
                 job,
                 "<disk name='{target}' backup='yes' type='file'><scratch file='{scratch}'/></disk>"

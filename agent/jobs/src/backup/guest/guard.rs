@@ -15,21 +15,19 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FallocateFlags, fallocate};
-use nix::sys::statvfs::statvfs;
 use palisade_client::format_size;
 use palisade_client::jobs::JobFailureCause;
 use palisade_libvirt::{SYSTEM_URI, backup_xml, connect_args};
 use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _};
 
 use super::freeze::{FreezeState, thaw};
+use super::overwritten::{ScratchFolder, still_needed};
 use super::{backup_job_xml, backup_socket_path, end_backup, find_domain};
 use crate::failure::JobFailure;
 use crate::job::JobError;
 use crate::leftovers::Leftover;
 use crate::run::JobRun;
 
-/// Where the scratch files are.
-pub(super) const SCRATCH_FOLDER: &str = "/var/tmp";
 /// How often the scratch files are looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The backup ends when a scratch file has less room. A fast guest writes so much while libvirt ends the job. Twice as much is reserved.
@@ -58,6 +56,7 @@ pub(crate) struct GuestBackupGuard<'a> {
     socket: PathBuf,
     /// The size of each disk, by its target.
     sizes: &'a BTreeMap<String, u64>,
+    scratch_folder: &'a ScratchFolder,
     /// When the backup last came back from the repository.
     heard: Mutex<Instant>,
     scratch_files: OnceLock<BTreeMap<String, PathBuf>>,
@@ -73,10 +72,11 @@ impl<'a> GuestBackupGuard<'a> {
     pub(crate) fn run_guarded<T>(
         name: &'a str,
         sizes: &'a BTreeMap<String, u64>,
+        scratch_folder: &'a ScratchFolder,
         run: &JobRun<'_>,
         backup: impl FnOnce(&Self) -> Result<T, JobError>,
     ) -> Result<T, JobError> {
-        has_room(sizes.values().map(|size| still_needed(*size, 0).min(AHEAD)).sum())?;
+        has_room(scratch_folder, sizes.values().map(|size| still_needed(*size, 0).min(AHEAD)).sum())?;
         let socket = backup_socket_path(name)?;
         DatalessFile.remove(&socket).map_err(crate::with_path(&socket))?;
         let noted = Leftover::GuestBackup(name.to_owned());
@@ -89,6 +89,7 @@ impl<'a> GuestBackupGuard<'a> {
             name,
             socket,
             sizes,
+            scratch_folder,
             heard: Instant::now().into(),
             scratch_files,
             is_noted,
@@ -158,7 +159,9 @@ impl<'a> GuestBackupGuard<'a> {
             self.scratch_files.get_or_init(|| backup_xml::scratch_files(&job));
         }
         let files = self.scratch_files.get().into_iter().flatten();
-        has_room(files.filter_map(|(target, file)| reserve(file, *self.sizes.get(target)?)).sum())
+        let needed =
+            files.filter_map(|(target, file)| reserve(self.scratch_folder, file, *self.sizes.get(target)?));
+        has_room(self.scratch_folder, needed.sum())
     }
 
     fn check_silence(&self) -> Result<(), JobFailure> {
@@ -213,13 +216,8 @@ fn last_resort(name: &str, socket: &Path) -> Result<Child, String> {
     shell.spawn().map_err(|error| format!("cannot run /bin/sh: {error}"))
 }
 
-/// At worst, a scratch file gets every block of its disk, and the tables of qcow2.
-fn still_needed(disk_bytes: u64, file_bytes: u64) -> u64 {
-    (disk_bytes + disk_bytes / 1000 + (1 << 20)).saturating_sub(file_bytes)
-}
-
 /// Reserves room behind the end of a scratch file, so that no other program can take it. Returns how much free space the file needs besides.
-fn reserve(file: &Path, disk_bytes: u64) -> Option<u64> {
+fn reserve(folder: &ScratchFolder, file: &Path, disk_bytes: u64) -> Option<u64> {
     let lacks = |wanted: u64| {
         let found = fs::symlink_metadata(file).ok()?;
         let reserved = (found.blocks() * 512).saturating_sub(found.len());
@@ -228,10 +226,13 @@ fn reserve(file: &Path, disk_bytes: u64) -> Option<u64> {
             still_needed(disk_bytes, found.len()).min(wanted).saturating_sub(reserved),
         ))
     };
-    let ((end, wanted), (free, all)) = (lacks(2 * AHEAD)?, space());
-    let bytes = wanted.min(free.saturating_sub(SPARE.min(all / 20)));
-    if bytes > 0 {
-        let opened = OpenOptions::new().write(true).custom_flags(nix::libc::O_NOFOLLOW).open(file).ok()?;
+    let (end, wanted) = lacks(2 * AHEAD)?;
+    let space = folder.space();
+    let spare = folder.protected_bytes + SPARE.min(space.total_bytes / 20);
+    let bytes = wanted.min(space.free_bytes.saturating_sub(spare));
+    if bytes > 0
+        && let Ok(opened) = OpenOptions::new().write(true).custom_flags(nix::libc::O_NOFOLLOW).open(file)
+    {
         let (end, bytes) = (end.try_into().unwrap_or_default(), bytes.try_into().unwrap_or_default());
         // Some file systems cannot reserve. Then only their free space counts.
         let _ = fallocate(&opened, FallocateFlags::FALLOC_FL_KEEP_SIZE, end, bytes);
@@ -239,25 +240,19 @@ fn reserve(file: &Path, disk_bytes: u64) -> Option<u64> {
     Some(lacks(AHEAD)?.1)
 }
 
-/// The free bytes for scratch files, and the size of their file system.
-fn space() -> (u64, u64) {
-    #[allow(clippy::useless_conversion, reason = "the numbers are smaller on 32-bit systems")]
-    statvfs(SCRATCH_FOLDER).map_or((0, 0), |disk| {
-        let bytes = |blocks| u64::from(blocks).saturating_mul(u64::from(disk.fragment_size()));
-        (bytes(disk.blocks_available()), bytes(disk.blocks()))
-    })
-}
-
-fn has_room(needed: u64) -> Result<(), JobFailure> {
-    match space().0 {
-        free if free < needed => Err(JobFailure::new(
-            JobFailureCause::Full,
-            format!(
-                "no room in {SCRATCH_FOLDER} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
-                format_size(free),
-                format_size(needed)
-            ),
-        )),
-        _ => Ok(()),
+fn has_room(folder: &ScratchFolder, scratch_bytes: u64) -> Result<(), JobFailure> {
+    let free = folder.space().free_bytes;
+    let needed = scratch_bytes + folder.protected_bytes;
+    if free >= needed {
+        return Ok(());
     }
+    Err(JobFailure::new(
+        JobFailureCause::Full,
+        format!(
+            "no room in {} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
+            folder.name_for_operator().display(),
+            format_size(free),
+            format_size(needed)
+        ),
+    ))
 }

@@ -33,7 +33,7 @@ use crate::run::JobRun;
 use crate::secrets;
 use crate::time;
 use failure::ResticFailure;
-pub(crate) use forget::{server_pin_hint, server_prune_command};
+pub(crate) use forget::{server_pin_hint, server_prune_command, server_retention};
 pub(super) use guest::ResticGuest;
 pub(crate) use leftover_lock::{LeftoverLock, NOTE_PREFIX as LOCK_NOTE};
 pub(in crate::backup) use read_lock::ReadLock;
@@ -163,6 +163,7 @@ impl Restic<'_> {
     /// As [`Self::check_exit`], for a command that reads a backup. If its words name no reason, restic's own check looks for damage.
     fn check_read_exit(&self, ended: &JobProgramExit, run: &JobRun<'_>) -> Result<(), JobError> {
         match self.check_exit(ended) {
+            Err(why) if classify_failure(ended) == ResticFailure::Killed => Err(why.into()),
             Err(why) if why.cause == JobFailureCause::Other => match self.check(&[], run) {
                 Err(JobError::Failed(found)) if found.cause == JobFailureCause::Corrupt => {
                     Err(self.job_failure(ended, ResticFailure::Damaged).into())
@@ -180,6 +181,14 @@ impl Restic<'_> {
     }
 
     fn job_failure(&self, ended: &JobProgramExit, failure: ResticFailure) -> JobFailure {
+        // Its last words are only about the work that was cut off.
+        if failure == ResticFailure::Killed {
+            return format!(
+                "restic was killed before it had finished ({}). Check with `journalctl -k` whether this host ran out of memory, and try again",
+                ended.status
+            )
+            .into();
+        }
         if failure == ResticFailure::Damaged
             && self.backup.fresh_cache_folder.is_none()
             && cache::remove_damaged_files(ended.started_at)
@@ -361,11 +370,16 @@ impl RepositoryTool for Restic<'_> {
             self.query_json(&["snapshots", "--host", &self.backup.name_in_repository], run)?;
         let listed = listed.unwrap_or_default();
         // An append-only server keeps a snapshot beside its tagged copy.
-        let replaced: std::collections::BTreeSet<String> =
-            listed.iter().filter_map(|one| one.original.clone()).collect();
+        // There, a copy with other content must not hide its original, because any host can add one.
+        let key = |id: &str, one: &Listed| {
+            let content = self.repository.append_only.then(|| (one.tree.clone(), one.time.clone()));
+            (id.to_owned(), content)
+        };
+        let replaced: std::collections::BTreeSet<_> =
+            listed.iter().filter_map(|one| Some(key(one.original.as_deref()?, one))).collect();
         Ok(listed
             .into_iter()
-            .filter(|one| !replaced.contains(&one.id))
+            .filter(|one| !replaced.contains(&key(&one.id, one)))
             .filter_map(|one| self.snapshot(one))
             .collect())
     }
@@ -409,6 +423,9 @@ impl RepositoryTool for Restic<'_> {
 }
 
 fn classify_failure(ended: &JobProgramExit) -> ResticFailure {
+    if failure::was_killed(ended.status, &ended.stderr_lines) {
+        return ResticFailure::Killed;
+    }
     ResticFailure::classify(ended.status.code(), &ended.stderr_lines)
 }
 

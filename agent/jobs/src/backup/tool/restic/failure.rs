@@ -3,11 +3,17 @@
 //!
 //! A line of Go has the form `action PATH: step: reason`. So only its fixed beginning and its last parts are read, never a path or an address.
 
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
+
+use nix::libc::{SIGINT, SIGKILL, SIGPIPE, SIGTERM};
 use palisade_client::jobs::JobFailureCause;
 
 const EXIT_NO_REPOSITORY: i32 = 10;
 const EXIT_LOCKED: i32 = 11;
 const EXIT_WRONG_PASSWORD: i32 = 12;
+/// restic, and a shell that wraps it, report a signal as this exit status plus the signal's number.
+const EXIT_BY_SIGNAL: i32 = 128;
 /// restic asks this whenever it cannot open the repository, and then prints the address.
 const QUESTION: &str = "is there a repository at the following location?";
 
@@ -51,6 +57,8 @@ const REASONS: [(&str, ResticFailure); 21] = [
 /// Of several reasons, the first one in this order counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ResticFailure {
+    /// A signal from outside has ended restic, which says nothing about the repository.
+    Killed,
     Full,
     WrongPassword,
     /// The server does not accept the login.
@@ -87,9 +95,19 @@ impl ResticFailure {
             Self::Locked => JobFailureCause::Locked,
             Self::Damaged => JobFailureCause::Corrupt,
             Self::Unreachable => JobFailureCause::Unreachable,
-            Self::NoSftpSession | Self::Refused | Self::CannotOpen | Self::Other => JobFailureCause::Other,
+            Self::Killed | Self::NoSftpSession | Self::Refused | Self::CannotOpen | Self::Other => {
+                JobFailureCause::Other
+            }
         }
     }
+}
+
+/// Whether a signal has ended restic. SIGPIPE does not count: restic gets it when Palisade stops reading its output.
+pub(super) fn was_killed(status: ExitStatus, errors: &[String]) -> bool {
+    let Some(code) = status.code() else { return status.signal() != Some(SIGPIPE) };
+    // After a signal that restic handles, the work that it cancels may fail with any status.
+    let has_handled_signal = errors.iter().any(|line| line.ends_with(" received, cleaning up"));
+    [SIGINT, SIGKILL, SIGTERM].contains(&(code - EXIT_BY_SIGNAL)) || (code != 0 && has_handled_signal)
 }
 
 /// The lines in lower case and without JSON. Those about a saved file, and the address after restic's question, are left out.
@@ -138,6 +156,23 @@ mod tests {
 
     fn of(status: i32, errors: &str) -> ResticFailure {
         ResticFailure::classify(Some(status), &errors.lines().map(str::to_owned).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn only_a_signal_from_outside_counts_as_a_kill() {
+        let exit = |code: i32| ExitStatus::from_raw(code << 8);
+        for (status, error, expected) in [
+            (ExitStatus::from_raw(SIGKILL), "", true),
+            (ExitStatus::from_raw(SIGTERM), "Fatal: repository contains errors", true),
+            (ExitStatus::from_raw(SIGPIPE), "", false),
+            (exit(130), "", true),
+            (exit(137), "Killed", true),
+            (exit(1), "signal terminated received, cleaning up", true),
+            (exit(1), "Fatal: repository contains errors", false),
+            (exit(0), "", false),
+        ] {
+            assert_eq!(was_killed(status, &[error.to_owned()]), expected, "{status} {error}");
+        }
     }
 
     #[test]

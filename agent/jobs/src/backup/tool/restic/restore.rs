@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::io::{self, BufReader, PipeReader};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::Command;
 
@@ -118,7 +118,7 @@ impl Restic<'_> {
     ) -> Result<T, JobError> {
         let (ended, read) = Self::read_output(command, run, read)?;
         // A reader that gives up ends restic by SIGPIPE.
-        if read.is_ok() || ended.status.code().is_some() {
+        if read.is_ok() || ended.status.signal() != Some(nix::libc::SIGPIPE) {
             self.check_read_exit(&ended, run)?;
         }
         Ok(read?)
@@ -132,7 +132,7 @@ impl Restic<'_> {
         read: impl FnOnce(BufReader<PipeReader>) -> Result<T, String> + Send,
     ) -> Result<T, JobError> {
         let (ended, read) = Self::read_output(command, run, read)?;
-        if read.is_err() && ended.status.code().is_some() {
+        if read.is_err() && ended.status.signal() != Some(nix::libc::SIGPIPE) {
             self.check_read_exit(&ended, run)?;
         }
         Ok(read?)

@@ -22,6 +22,7 @@ use super::pending_backup::PendingBackup;
 use crate::backup::guest;
 use crate::backup::guest::bitmaps::{RunningGuest, checkpoint_name};
 use crate::backup::guest::guard::GuestBackupGuard;
+use crate::backup::guest::overwritten::ScratchFolder;
 use crate::backup::save::SAVING_STEP;
 use crate::backup::tool::{BackupSnapshot, SavedBackup, needs_full};
 use crate::disks::bytes_in;
@@ -195,8 +196,10 @@ impl VirtNbdBackup<'_> {
                 command.args(["--level", "inc"]).args(has_option.then_some(ALL_CHANGES))
             }
         };
+        let scratch = ScratchFolder::choose(self.domain, &guest.disks, &guest.disk_sizes, run)?;
+        command.arg("--scratchdir").arg(&scratch.path);
         let before = bytes_in(folder);
-        GuestBackupGuard::run_guarded(self.domain, &guest.disk_sizes, run, |guard| {
+        GuestBackupGuard::run_guarded(self.domain, &guest.disk_sizes, &scratch, run, |guard| {
             let ended = run.run_polling(&mut command, &mut |_| {}, &mut || {
                 guard.note_repository_answer(run)?;
                 // This waits while the repository takes no writes, which the guard notices. The tool reports an error itself.

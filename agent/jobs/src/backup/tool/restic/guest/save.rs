@@ -16,6 +16,7 @@ use crate::backup::guest::changes::ChangeBitmaps;
 use crate::backup::guest::export::DiskExport;
 use crate::backup::guest::guard::GuestBackupGuard;
 use crate::backup::guest::nbd::{NbdAddress, NbdConnection};
+use crate::backup::guest::overwritten::ScratchFolder;
 use crate::backup::guest::stopped::{self, StoppedGuest};
 use crate::backup::guest::{self, restore};
 use crate::backup::ledger::BackupLedger;
@@ -83,12 +84,13 @@ impl ResticGuest<'_> {
         let run = saving.run;
         guest::check_no_backup_job(self.domain)?;
         let export = DiskExport::read(self.domain, run)?;
+        let scratch = ScratchFolder::choose(self.domain, &export.disks, &export.disk_sizes, run)?;
         let state = palisade_guests::backup::capture_state(self.domain)?;
         let series = baseline::series_name(&self.restic);
         let changes =
             or_full_read(ChangeBitmaps::track(&export, &series, &last.token, &saving.new.token, run))?;
-        GuestBackupGuard::run_guarded(self.domain, &export.disk_sizes, run, |guard| {
-            export.begin(run)?;
+        GuestBackupGuard::run_guarded(self.domain, &export.disk_sizes, &scratch, run, |guard| {
+            export.begin(&scratch, run)?;
             for disk in &export.disks {
                 let bytes = export.disk_sizes.get(&disk.target).copied().unwrap_or_default();
                 if let Some(pieces) = last.disks.remove(&disk.target).filter(|pieces| pieces.bytes == bytes)
