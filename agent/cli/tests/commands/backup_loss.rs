@@ -69,7 +69,7 @@ fn added_snapshots_do_not_shorten_the_life_of_a_backup_on_an_append_only_server(
     wrap_restic(&host);
     for days in [70, 40, 10] {
         host.shell(&format!(
-            r#"echo "set -- \"\$@\" --time '$(date -u -d '{days} days ago' '+%F 12:00:00')'" >/run/before-backup"#
+            r#"echo "shift; set -- backup --time '$(date -u -d '{days} days ago' '+%F 12:00:00')' \"\$@\"" >/run/before-backup"#
         ));
         host.palisade("backup run shop --routine");
     }
@@ -89,6 +89,14 @@ fn added_snapshots_do_not_shorten_the_life_of_a_backup_on_an_append_only_server(
     let said = output(&host, "backup verify shop");
     assert!(!said.contains("warning"), "{said}");
 
+    // An append-only server keeps the original of a snapshot that a host has changed.
+    host.shell(&format!(
+        "mkdir DIR/kept; cp DIR/shop/snapshots/* DIR/kept; restic -r DIR/shop tag --set palisade-cluster=other {}
+         cp -f DIR/kept/* DIR/shop/snapshots",
+        real[2]
+    ));
+    assert_eq!(ids(&host), left);
+
     host.shell(&format!("restic -r DIR/shop forget {}", real[1]));
     assert!(output(&host, "backup verify shop").contains(&real[1]));
 }
@@ -105,7 +113,7 @@ fn a_killed_restic_is_not_reported_as_damage() {
         ("restore", "restore shop --as /run/second --yes"),
     ] {
         host.shell(&format!(
-            "rm -f /run/before-*; echo 'echo Fatal: repository contains errors >&2; kill -KILL $$' >/run/before-{verb}"
+            "rm -f /run/before-*; echo '[ $2 = --help ] || {{ echo Fatal: repository contains errors >&2; kill -KILL $$; }}' >/run/before-{verb}"
         ));
         let said = host.refused(command);
         assert!(said.contains("restic was killed") && !said.contains("damaged"), "{verb}: {said}");

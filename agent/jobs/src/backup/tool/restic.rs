@@ -10,6 +10,7 @@ mod read_lock;
 mod restore;
 mod save;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -368,20 +369,18 @@ impl RepositoryTool for Restic<'_> {
     fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError> {
         let listed: Option<Vec<Listed>> =
             self.query_json(&["snapshots", "--host", &self.backup.name_in_repository], run)?;
-        let listed = listed.unwrap_or_default();
+        let mut listed = listed.unwrap_or_default();
         // An append-only server keeps a snapshot beside its tagged copy.
-        // There, a copy with other content must not hide its original, because any host can add one.
-        let key = |id: &str, one: &Listed| {
-            let content = self.repository.append_only.then(|| (one.tree.clone(), one.time.clone()));
-            (id.to_owned(), content)
-        };
-        let replaced: std::collections::BTreeSet<_> =
-            listed.iter().filter_map(|one| Some(key(one.original.as_deref()?, one))).collect();
-        Ok(listed
-            .into_iter()
-            .filter(|one| !replaced.contains(&key(&one.id, one)))
-            .filter_map(|one| self.snapshot(one))
-            .collect())
+        let replaced = replaced_ids(&listed, self.repository.append_only);
+        listed.retain(|one| !replaced.contains(&one.id));
+        if self.repository.append_only {
+            // The id of a listed snapshot must not also name a copy that a host has changed.
+            let ids: BTreeSet<String> = listed.iter().map(|one| one.id.clone()).collect();
+            for one in &mut listed {
+                one.original.take_if(|original| ids.contains(original));
+            }
+        }
+        Ok(listed.into_iter().filter_map(|one| self.snapshot(one)).collect())
     }
 
     fn data_bytes(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Option<u64> {
@@ -420,6 +419,27 @@ impl RepositoryTool for Restic<'_> {
         );
         self.check(&[&data], run).map(|()| true)
     }
+}
+
+/// The snapshots for which a copy stands. On an append-only server, any host can add a copy, so only one that differs just in its marks counts.
+fn replaced_ids(listed: &[Listed], is_append_only: bool) -> BTreeSet<String> {
+    fn content(one: &Listed) -> (&str, &str, &[PathBuf], BTreeSet<&String>) {
+        let is_mark = |tag: &str| {
+            let marks = SnapshotMarks::default().named_flags();
+            marks.iter().any(|(name, _)| *name == tag) || tag == forget::EXPIRES_TAG || tag.starts_with(TREE)
+        };
+        (&one.tree, &one.time, &one.paths, one.tags.iter().flatten().filter(|tag| !is_mark(tag)).collect())
+    }
+    let by_id: BTreeMap<&String, &Listed> = listed.iter().map(|one| (&one.id, one)).collect();
+    let mut replaced = BTreeSet::new();
+    for copy in listed {
+        if let Some(original) = copy.original.as_ref().and_then(|id| by_id.get(id))
+            && (!is_append_only || content(copy) == content(original))
+        {
+            replaced.insert(original.id.clone());
+        }
+    }
+    replaced
 }
 
 fn classify_failure(ended: &JobProgramExit) -> ResticFailure {
