@@ -97,6 +97,8 @@ fn channels() -> Result<BTreeSet<PathBuf>, String> {
     let listed = file::read_text_or_empty(Path::new("/proc/net/unix"))?;
     let path = |line: &str| Some(PathBuf::from(line.get(line.find(" /")? + 1..)?));
     let mut found: BTreeSet<PathBuf> = listed.lines().filter_map(path).collect();
+    // A path such as /proc/self/fd/5/socket meant something else to the process that has bound it.
+    found.retain(|path| !path.starts_with("/proc"));
     // That list lacks pipes, and the sockets of containers.
     let mut folders = vec![(PathBuf::from("/run"), 0)];
     while let Some((folder, depth)) = folders.pop() {
