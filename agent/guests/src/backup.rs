@@ -3,6 +3,7 @@
 mod destinations;
 pub mod devices;
 pub mod disk_ownership;
+pub mod overlay;
 mod placement;
 pub mod preflight;
 mod present;
@@ -77,6 +78,13 @@ pub fn capture_stopped_state(name: &str) -> Result<(String, (PathBuf, Vec<u8>)),
         ..GuestState::default()
     };
     Ok((saved.definition, (folder, state.encode()?)))
+}
+
+/// The definition from which a guest starts next, if this host has its state.
+#[must_use]
+pub fn saved_definition(name: &str) -> Option<String> {
+    let own = LocalGuestState::for_domain(name);
+    Some(StateReader::default().read(Path::new(&own.state_location()?.folder), &own).ok()??.definition)
 }
 
 /// Makes the new folder `target` from a state in a backup. That folder is to become the state folder of the `placement`, whose disks the

@@ -70,7 +70,7 @@ pub(crate) enum SharedStorage {
 
 impl DiskIdentity {
     /// `None`: nothing is at this path.
-    fn of(path: &Path, storage: &SharedStorage) -> Option<Self> {
+    pub(crate) fn of(path: &Path, storage: &SharedStorage) -> Option<Self> {
         let found = fs::metadata(path).ok()?;
         if !found.file_type().is_block_device() {
             let beside =

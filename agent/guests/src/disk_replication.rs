@@ -8,8 +8,8 @@ mod layout;
 mod unused_blocks;
 
 pub use disks::{
-    DiskCopyProgress, DiskFacts, GuestFacts, attach_or_resize, copy_disks, disk_destinations,
-    read_guest_facts, start_guest, zero_new_blocks,
+    DiskCopyProgress, DiskFacts, GuestFacts, attach_or_resize, copy_disks, copy_disks_as_raw,
+    disk_destinations, read_guest_facts, start_guest, zero_new_blocks,
 };
 pub use host::{
     HostStorageFacts, are_volumes_unused, ensure_volume_group, ensure_volumes, read_storage_facts,

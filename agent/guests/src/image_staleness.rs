@@ -63,13 +63,23 @@ pub(crate) struct DiskImage {
 
 /// The backing file that a qcow2 image names. `None`: it has none, or is not a qcow2 image.
 fn backing_of(path: &Path) -> io::Result<Option<DiskImage>> {
-    let mut header = Vec::new();
-    open_undelegated(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
+    let header = read_header(path)?;
     let Some((name, format)) = backing_in(&header) else { return Ok(None) };
     // Such as `nbd://...` or `json:{...}`.
     let is_file = !name.split('/').next().is_some_and(|first| first.contains(':'));
     let path = path.parent().unwrap_or(path).join(name);
     Ok(is_file.then(|| DiskImage { path, is_qcow2: format == Some(b"qcow2") }))
+}
+
+/// The name of the backing file as a qcow2 image has it, which may also be a URI.
+pub(crate) fn backing_name(path: &Path) -> io::Result<Option<String>> {
+    Ok(backing_in(&read_header(path)?).map(|(name, _)| name.to_owned()))
+}
+
+fn read_header(path: &Path) -> io::Result<Vec<u8>> {
+    let mut header = Vec::new();
+    open_undelegated(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
+    Ok(header)
 }
 
 fn backing_in(header: &[u8]) -> Option<(&str, Option<&[u8]>)> {
@@ -95,8 +105,17 @@ fn backing_in(header: &[u8]) -> Option<(&str, Option<&[u8]>)> {
 impl DiskImage {
     /// Its backing files, the nearest first. The last one may be missing. A raw image belongs to its guest, so it is never read as a header.
     pub(crate) fn backing_chain(&self) -> Vec<PathBuf> {
+        self.backing_images().map(|image| image.path).collect()
+    }
+
+    /// The last file of its backing chain, or the image itself if it has no backing file.
+    pub(crate) fn lowest_layer(self) -> Self {
+        self.backing_images().last().unwrap_or(self)
+    }
+
+    fn backing_images(&self) -> impl Iterator<Item = Self> + use<> {
         let next = |image: &Self| image.is_qcow2.then(|| backing_of(&image.path).ok()?)?;
-        std::iter::successors(next(self), next).take(CHAIN_MAX).map(|image| image.path).collect()
+        std::iter::successors(next(self), next).take(CHAIN_MAX)
     }
 
     /// The images beside it that name it as their backing file, and that may be newer. `foreign` are the disks of other guests.

@@ -21,6 +21,7 @@ use palisade_os::file;
 use palisade_os::sync::lock;
 use reading::StorageLocation;
 
+use crate::backup::overlay;
 use crate::image_staleness::DiskImage;
 use crate::libvirt::{VirshError, virsh};
 
@@ -170,9 +171,11 @@ impl GuestHost {
         // A disk that cannot be read would hang the check of its passphrase. The guest's own host has opened its disks.
         let has_disks = missing.is_empty() && !gets_disks_later && !crate::libvirt::is_active(domain);
         let encrypted = guest.disks.iter().filter(|_| has_disks);
+        let unserved = if has_disks { overlay::start_obstacle(self, guest) } else { None };
         let all = missing
             .into_iter()
             .map(|(_, why)| why)
+            .chain(unserved)
             .chain(encrypted.filter_map(|disk| self.passphrase_obstacle(disk)))
             .chain(guest.requirements.iter().filter_map(lacks))
             .chain(lacks_tpm());

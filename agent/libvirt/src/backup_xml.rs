@@ -195,7 +195,10 @@ fn apart(
             "<disk type='file'{}><driver name='qemu'{}/><source{}/>{}</disk>",
             // A file cannot be passed through as a SCSI device.
             with("device", disk.attribute("device").filter(|device| *device != "lun")),
-            with("type", child_attribute(disk, "driver", "type")),
+            with(
+                "type",
+                restored.map(|disk| disk.format.as_str()).or(child_attribute(disk, "driver", "type"))
+            ),
             with("file", Some(file)),
             copied(children(disk, &OF_DISK))
         );

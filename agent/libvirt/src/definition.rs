@@ -260,6 +260,24 @@ impl GuestDefinition {
         })
     }
 
+    /// The XML in which the guest is paused if a read or a write fails on one of these disks, instead of getting the error.
+    pub fn xml_pausing_at_errors(&self, targets: &[&str]) -> String {
+        edited(&self.xml, |root| {
+            let mut changes = Vec::new();
+            for disk in devices(root, "disk") {
+                let is_named =
+                    child_attribute(disk, "target", "dev").is_some_and(|target| targets.contains(&target));
+                let Some(driver) = child(disk, "driver").filter(|_| is_named) else { continue };
+                let present = ["error_policy", "rerror_policy"].map(|name| driver.attribute_node(name));
+                changes.extend(present.into_iter().flatten().map(|policy| (policy.range(), String::new())));
+                // Without `rerror_policy`, this policy applies to reads too.
+                let after_name = driver.range().start + "<driver".len();
+                changes.push((after_name..after_name, " error_policy='stop'".to_owned()));
+            }
+            changes
+        })
+    }
+
     /// The XML with another name.
     pub fn xml_with_name(&self, name: &str) -> String {
         let element = format!("<name>{}</name>", crate::backup_xml::escape_xml(name));
@@ -520,6 +538,18 @@ mod tests {
         assert_eq!(kept.uuid.as_deref(), Some("3ef2c7a8-6b0b-4a86-9a39-0f1c2b7d5e10"));
         assert!(kept.xml.contains("<backend persistent_state='yes' type='emulator'/>"));
         assert_eq!(kept.xml_with_persistent_tpm(Some("other")), kept.xml);
+    }
+
+    #[test]
+    fn a_disk_gets_exactly_one_policy_that_pauses_the_guest() {
+        for present in ["", " error_policy='report'", " rerror_policy='ignore' error_policy='stop'"] {
+            let guest =
+                GuestDefinition::parse(&FILE.replace("<driver", &format!("<driver{present}"))).unwrap();
+            assert_eq!(guest.xml_pausing_at_errors(&["vdb"]), guest.xml);
+            let pausing = GuestDefinition::parse(&guest.xml_pausing_at_errors(&["vda"])).unwrap();
+            assert!(pausing.xml.contains("<driver error_policy='stop' "), "{}", pausing.xml);
+            assert_eq!((pausing.xml.matches("error_policy").count(), pausing.disks), (1, guest.disks));
+        }
     }
 
     #[test]

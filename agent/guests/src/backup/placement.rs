@@ -209,6 +209,14 @@ impl GuestPlacement {
         }
     }
 
+    /// Lets the guest start from a qcow2 overlay, from which it later moves to the raw file or the device of this disk.
+    pub fn start_from_overlay(&mut self, saved_path: &Path, overlay: &Path) {
+        if let Some(disk) = self.disks.iter_mut().find(|disk| disk.saved_path == saved_path) {
+            disk.source = Some(DiskSource::File(overlay.to_owned()));
+            "qcow2".clone_into(&mut disk.format);
+        }
+    }
+
     /// Checks that no snapshot or block copy has overtaken the plan. Fetching the disks can take hours.
     ///
     /// # Errors

@@ -9,6 +9,7 @@ use palisade_os::file;
 
 use super::destinations::{PresentDisk, SavedDisk};
 use super::devices::is_restore_image;
+use super::overlay::raw_file_of;
 use crate::custody::GuestCustody;
 use crate::image_staleness::DiskImage;
 use crate::libvirt::{self, Domain};
@@ -77,7 +78,7 @@ impl PresentGuest {
         self.disks.iter().filter(is_seen).filter_map(|now| now.path.clone()).collect()
     }
 
-    /// An interrupted restore leaves the guest on images that stand in for its devices. A new restore has to reach the devices.
+    /// An interrupted restore leaves the guest on images that stand in for its devices or raw files. A new restore has to reach those.
     pub(super) fn look_past_restore_images(&mut self, name: &str, saved: &[SavedDisk]) {
         for now in &mut self.disks {
             let Some(image) = &now.path else { continue };
@@ -85,6 +86,10 @@ impl PresentGuest {
             if let Some(device) = devices.find(|device| is_restore_image(name, device, image)) {
                 now.disk.source = DiskSource::Device(device.clone());
                 now.path = Some(device.clone());
+            } else if let Some(raw_file) = raw_file_of(image) {
+                now.disk.source = DiskSource::File(raw_file.clone());
+                "raw".clone_into(&mut now.disk.format);
+                now.path = Some(raw_file);
             }
         }
     }

@@ -10,6 +10,7 @@ use palisade_libvirt::definition::{GuestDefinition, MAX_XML_LEN};
 use ring::digest::{SHA256, digest};
 
 use super::{GuestCustody, SavedGuestState, rules};
+use crate::backup::overlay;
 use crate::block_jobs::{self, UndecidedJob};
 use crate::image_staleness::DiskImage;
 use crate::libvirt::{self, Domain};
@@ -182,6 +183,7 @@ impl GuestCustody {
         let mut guest = self.next_definition(state)?;
         self.name_conflict(&guest).map_or(Ok(()), Err)?;
         self.staleness_reason(&guest, state).map_or(Ok(()), Err)?;
+        overlay::start_obstacle(&self.host, &guest).map_or(Ok(()), Err)?;
         found.as_ref().and_then(|saved| self.disk_mismatch(&guest, saved)).map_or(Ok(()), Err)?;
         state.and_then(|state| self.passthrough_mismatch(&guest, state)).map_or(Ok(()), Err)?;
         if let Some(state) = state.filter(|_| !is_held) {
@@ -206,6 +208,7 @@ impl GuestCustody {
         saved.state.forget_block_jobs();
         saved.state.install_firmware_files(&guest, &saved.folder, &self.local_state)?;
         let empty_drives = self.host.drives_to_empty(self.name(), &guest);
+        let overlays = overlay::disks_on_backup(&self.host, &guest);
         if Instant::now() > deadline {
             return Err("another host may have started the guest meanwhile".to_owned());
         }
@@ -213,14 +216,16 @@ impl GuestCustody {
         let has_more = saved.state.uefi_variables.is_some() || !saved.state.tpm_files.is_empty();
         let may_go_unclaimed = is_at_home || (!self.uses_libvirt_definition() && (is_new || !has_more));
         self.claim(&mut saved).or_else(|why| if may_go_unclaimed { Ok(()) } else { Err(why) })?;
-        if !empty_drives.is_empty() {
+        if !empty_drives.is_empty() || !overlays.is_empty() {
             // libvirt starts a guest that is defined from other XML too, and keeps the definition for its next start.
             if self.uses_libvirt_definition() && !is_defined {
                 libvirt::define(&guest.xml, &self.local_state.scratch_file())?;
             }
-            return Ok(GuestStartMethod::CreateTransient(
-                guest.xml_with_empty_drives(empty_drives.into_iter()),
-            ));
+            let for_this_start =
+                GuestDefinition::parse(&guest.xml_with_empty_drives(empty_drives.into_iter()))?;
+            // If the server of the backup has to restart, the guest waits instead of seeing its disk fail. The agent resumes it.
+            let targets: Vec<&str> = overlays.iter().map(|disk| disk.target).collect();
+            return Ok(GuestStartMethod::CreateTransient(for_this_start.xml_pausing_at_errors(&targets)));
         }
         Ok(match guest.uuid {
             _ if !self.uses_libvirt_definition() => GuestStartMethod::CreateTransient(guest.xml),

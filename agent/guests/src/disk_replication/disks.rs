@@ -174,6 +174,25 @@ pub fn copy_disks(
     places: &[(String, PathBuf)],
     begins: bool,
 ) -> Result<DiskCopyProgress, String> {
+    copy_disks_in_format(name, places, begins, &["--format=qcow2"])
+}
+
+/// Like [`copy_disks`], where a place that is not a device is a raw file that already exists.
+pub fn copy_disks_as_raw(
+    name: &str,
+    places: &[(String, PathBuf)],
+    begins: bool,
+) -> Result<DiskCopyProgress, String> {
+    copy_disks_in_format(name, places, begins, &["--reuse-external", "--format=raw"])
+}
+
+/// `file_options` are the options of `virsh blockcopy` for a place that is not a device.
+fn copy_disks_in_format(
+    name: &str,
+    places: &[(String, PathBuf)],
+    begins: bool,
+    file_options: &[&str],
+) -> Result<DiskCopyProgress, String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
     // A guest with `xml` has no persistent definition.
     if domain.persistent.iter().chain(&domain.running).all(|guest| elsewhere(guest, places).next().is_none())
@@ -210,7 +229,7 @@ pub fn copy_disks(
                     if fs::metadata(place).is_ok_and(|found| found.file_type().is_block_device()) {
                         &["--blockdev", "--reuse-external", "--format=raw"]
                     } else {
-                        &["--format=qcow2"]
+                        file_options
                     };
                 domain.change_disk(
                     &[&["blockcopy", "--transient-job", "--path", target, "--dest", &path], kind].concat(),
