@@ -11,7 +11,7 @@ Requires: systemd
 Requires(post): coreutils, systemd
 Requires(preun): systemd
 Recommends: iputils, iproute, iproute-tc, curl, smartmontools
-Suggests: palisade-witness, fence-agents-all, restic, pgbackrest, libvirt-client, podman, nftables, openssh-clients
+Suggests: palisade-witness, fence-agents-all, restic, fuse3, pgbackrest, libvirt-client, podman, nftables, openssh-clients
 
 %description
 High availability and disaster recovery for small clusters: failover with
@@ -92,6 +92,7 @@ fi
 /usr/lib/systemd/system/palisade.service
 /usr/lib/systemd/system/palisade-again.service
 /usr/lib/systemd/system/palisade-job@.service
+/usr/lib/systemd/system/palisade-live-restore@.service
 /usr/lib/systemd/system/palisade-plan@.service
 /usr/lib/systemd/system/palisade-push@.service
 /usr/lib/systemd/system/palisade-shutdown.service

@@ -105,7 +105,7 @@ agent() {
     put 755 "$out/$1/$agent_profile/palisade-jobs" bin/palisade-jobs
     put 755 "$out/$1/$agent_profile/palisade-web" bin/palisade-web
     for unit in palisade-again.service palisade-jobs.service palisade-job@.service palisade-plan@.service palisade-push@.service \
-        palisade-shutdown.service palisade-web.service; do
+        palisade-live-restore@.service palisade-shutdown.service palisade-web.service; do
         put 644 "systemd/$unit" "lib/systemd/system/$unit"
     done
     put 644 systemd/palisade.sleep lib/systemd/system/sleep.target.d/palisade.conf

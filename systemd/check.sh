@@ -48,7 +48,7 @@ for unit in "palisade.service 46" "palisade-jobs.service 13" "palisade-job@.serv
     silent "$name: exposure at most $((most / 10)).$((most % 10))" "$(exposure "$name" "$most")"
 done
 
-for name in palisade-again.service palisade-plan@.service palisade-push@.service palisade-shutdown.service; do
+for name in palisade-again.service palisade-live-restore@.service palisade-plan@.service palisade-push@.service palisade-shutdown.service; do
     silent "$name: systemd accepts it without warnings" "$(verify "$name")"
 done
 

@@ -2,6 +2,7 @@
 
 mod devices;
 mod live;
+mod live_copy;
 mod replicated;
 mod unmounts;
 mod volumes;
@@ -15,7 +16,9 @@ use clap::builder::ArgPredicate;
 use live::LiveWorkload;
 use palisade_client::jobs::JobFiles;
 use palisade_client::time;
+use palisade_guests::backup::overlay;
 use palisade_jobs::JobRun;
+use palisade_jobs::backup::live_restore::LiveRestore;
 use palisade_jobs::backup::restore::{PlannedRestore, RESTORE_JOB, RestoreRequest};
 use palisade_jobs::backup::{BackupSnapshot, FetchResult, LocalBackup};
 
@@ -31,7 +34,7 @@ use crate::terminal;
 /// it, and the workload is started with the restored data. If it does not start or answer, the previous data comes back. The
 /// previous content of a guest's block device is kept in a file.
 #[derive(Debug, Args)]
-#[command(after_help = examples!("restore shop --as /srv/restored", "restore shop --at '2h ago' --replace"))]
+#[command(after_help = examples!("restore shop --as /srv/restored", "restore shop --at '2h ago' --replace", "restore erp --live"))]
 pub(crate) struct Options {
     /// The backup's name in the configuration, or the name of a guest that was removed.
     name: String,
@@ -44,8 +47,15 @@ pub(crate) struct Options {
     #[arg(long = "as", value_name = "DIR", conflicts_with = "replace")]
     other: Option<PathBuf>,
     /// Put the restored files in the place of the present ones, which are renamed.
-    #[arg(long, default_value_if("to", ArgPredicate::IsPresent, "true"))]
+    #[arg(
+        long,
+        default_value_if("to", ArgPredicate::IsPresent, "true"),
+        default_value_if("live", "true", "true")
+    )]
     replace: bool,
+    /// Like --replace, but start the guest at once from its backup, and copy its disks in the background.
+    #[arg(long, conflicts_with_all = ["other", "only", "no_start"])]
+    live: bool,
     /// Like --replace, but put the guest's disks and state into this directory, such as after its storage was lost.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["other", "only"], value_parser = guest_folder)]
     to: Option<PathBuf>,
@@ -91,6 +101,7 @@ impl Options {
             target_folder: below,
             new_guest_folder: self.to.as_deref(),
             image_folder: Some(&self.images),
+            is_live: self.live,
             skips_damaged_data: self.salvage,
             trusts_backup: self.trust_backup,
             filter: which,
@@ -107,16 +118,32 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             options.name
         )));
     }
+    if options.salvage
+        && !options.replace
+        && options.other.is_none()
+        && let Some(unfinished) = LiveRestore::read(&backup.settings.name)?
+    {
+        return live_copy::skip_damaged_data(unfinished, options.yes);
+    }
     let live = if options.other.is_none() {
         LiveWorkload::for_backup(&backups, &backup, options.reason.as_deref())?
     } else {
         None
     };
+    if options.live && live.is_none() {
+        return Err(CommandError::failed(
+            "--live needs a virtual machine that the agent on this host can start. Use --replace",
+        ));
+    }
     let run = JobRun::begin(RESTORE_JOB)?;
     let run = run.ok_or_else(|| CommandError::failed("another restore is under way on this host"))?;
     run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));
     let ended = restore(options, &backup, live.as_ref(), backups.status.is_some(), &run);
-    match run.clean_up() {
+    let cleaned = run.clean_up();
+    // Other restores may begin while the disks are copied.
+    drop(run);
+    match cleaned {
+        Ok(_) if options.live && ended.is_ok() => live_copy::follow(&backup.settings.name),
         Ok(_) => ended,
         Err(why) => Err(CommandError::failed(
             ended.map_or_else(|failure| format!("{}. {why}", failure.message), |_| why.clone()),
@@ -182,6 +209,7 @@ fn restore(
             Ok(fetched) => {
                 let placed = put_in_place(options, &restore, &fetched, live, run);
                 record(match &placed {
+                    Ok(_) if options.live => "has started the guest from the backup".to_owned(),
                     Ok(_) => {
                         format!("has brought back the data of {}", time::format_utc(fetched.restored_to_time))
                     }
@@ -208,7 +236,13 @@ fn put_in_place(
         Some(live) => live.replace(restore, !options.no_start, run)?,
         None => drop(restore.put_in_place(run, || Ok(())).map_err(CommandError::failed)?),
     }
-    print(&format!("restored the data of {}\n", time::format_utc(fetched.restored_to_time)));
+    restore.end_replaced_live_restores()?;
+    let data_time = time::format_utc(fetched.restored_to_time);
+    if restore.is_live() {
+        print(&format!("the guest runs from the backup of {data_time}\n"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    print(&format!("restored the data of {data_time}\n"));
     for place in restore.paths.iter().filter(|_| options.other.is_some()) {
         print(&format!("the copy of {} is {}\n", place.backup_path.display(), place.target.display()));
     }
@@ -256,6 +290,12 @@ fn agree(
         let kept = place.set_aside_path.as_deref().map(Path::display);
         let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
         print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
+        if overlay::raw_file_of(&place.target).is_some() {
+            let raw_file = place.live_path.display();
+            print(&format!(
+                "    The guest moves from there to {raw_file}, whose present content is kept beside it\n"
+            ));
+        }
     }
     print(plan.describe_restore_test());
     print(if plan.is_restore_tested { "\n" } else { " For the newest one that has, add --proven\n" });

@@ -24,6 +24,8 @@ pub const STANZA_OWNER: Format = Format(1);
 pub const GUEST_REPOSITORY: Format = Format(1);
 /// `guest.json` in the backup of a virtual machine that restic stores.
 pub const GUEST_ARCHIVE: Format = Format(2);
+/// The record of an unfinished live restore.
+pub const LIVE_RESTORE: Format = Format(1);
 /// The saved state of a virtual machine, and a host's note of its place.
 pub const GUEST_STATE: Format = Format(1);
 /// The files beside copied data.

@@ -31,6 +31,10 @@ pub fn uses_systemd_units() -> bool {
 /// The unit of a job's runs, whose log tells more.
 #[must_use]
 pub fn unit_name(job: &str) -> String {
+    // A running virtual machine depends on this job, so its unit does not stop with the others.
+    if let Some(backup) = job.strip_prefix(crate::live_restore::JOB_PREFIX) {
+        return format!("palisade-live-restore@{backup}.service");
+    }
     match job.strip_prefix(NoteHead::PLAN_PREFIX) {
         // The programs of a plan may do all that an operator may.
         Some(plan) => format!("palisade-plan@{plan}.service"),

@@ -9,12 +9,14 @@ use palisade_os::file::{self, ReadError};
 
 /// Has one file for each backup whose live restore is unfinished.
 pub const RECORDS_FOLDER: &str = "/var/lib/palisade/live-restores";
+/// Begins the name of each job, and is followed by the name of the backup.
+pub const JOB_PREFIX: &str = "live-restore-";
 const RECORD_SUFFIX: &str = ".json";
 
 /// The name of the job that serves this backup to its virtual machine, and copies the disks.
 #[must_use]
 pub fn job_name(backup: &str) -> String {
-    format!("live-restore-{backup}")
+    format!("{JOB_PREFIX}{backup}")
 }
 
 /// The file with the record of a live restore from this backup.

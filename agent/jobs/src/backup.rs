@@ -12,6 +12,7 @@ pub(crate) mod hooks;
 mod inventory;
 mod job;
 mod ledger;
+pub mod live_restore;
 mod new_guest_repository;
 mod owner;
 mod readiness;

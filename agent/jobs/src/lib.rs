@@ -47,6 +47,7 @@ type JobsOfKind = fn(&Cluster, &Status) -> Vec<Box<dyn Job>>;
 /// Every kind of job.
 const KINDS: &[JobsOfKind] = &[
     backup::jobs,
+    backup::live_restore::jobs,
     notify::jobs,
     drill::jobs,
     plan::jobs,

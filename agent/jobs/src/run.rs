@@ -52,6 +52,8 @@ pub struct JobRun<'a> {
     begun: Instant,
     looked: Cell<Instant>,
     told: RefCell<JobProgress>,
+    /// The present step reports its bytes by itself, so they are not estimated from the free space.
+    counts_bytes: Cell<bool>,
     _lock: Option<File>,
 }
 
@@ -94,6 +96,7 @@ impl<'a> JobRun<'a> {
             begun: now,
             looked: Cell::new(now),
             told: RefCell::default(),
+            counts_bytes: Cell::new(false),
             _lock: None,
         }
     }
@@ -274,6 +277,7 @@ impl<'a> JobRun<'a> {
     }
 
     fn tell(&self, progress: JobProgress, counts: bool) {
+        self.counts_bytes.set(counts);
         if *self.told.borrow() != progress {
             // The run goes on without it.
             drop(self.files.report_progress(&progress, counts));
@@ -350,10 +354,10 @@ impl<'a> JobRun<'a> {
         }
         if let Some(room) = &*self.space_budget.borrow() {
             let (done_bytes, step) = (room.check_during_restore()?, self.told.borrow().step.clone());
-            self.tell(
-                JobProgress { step, done_bytes, total_bytes: room.needed_bytes, unchanged_ms: None },
-                false,
-            );
+            if !self.counts_bytes.get() {
+                let total_bytes = room.needed_bytes;
+                self.tell(JobProgress { step, done_bytes, total_bytes, unchanged_ms: None }, false);
+            }
         }
         let Some(job) = self.job else { return Ok(()) };
         if self.begun.elapsed() >= job.time_limit() {

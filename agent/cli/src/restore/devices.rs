@@ -67,6 +67,8 @@ impl<'a> DeviceRestore<'a> {
                 CreatedFile::from_path(&place.target).map_err(palisade_os::file::with_path(&place.target))?,
             ))
         };
+        // The job of a live restore moves the guest to its devices.
+        let disks = if restore.is_live() { Vec::new() } else { disks };
         let disks = disks.into_iter().map(made).collect::<Result<_, String>>()?;
         let state = state.first().map(|place| {
             StagedVolumeState::stage(domain, &place.target).map(|state| (place.target.as_path(), state))
@@ -81,9 +83,14 @@ impl<'a> DeviceRestore<'a> {
     /// The guest runs from the images. No device changes.
     pub(super) fn save_device_content(&mut self) -> Result<(), String> {
         for (place, _) in &self.disks {
-            let kept = devices::preserve_device(self.domain, &place.live_path, &place.target, || {
-                place.spare_bytes()
-            })?;
+            let spare_bytes = || place.spare_bytes();
+            let kept = devices::preserve_device(
+                self.domain,
+                &place.live_path,
+                &place.target,
+                spare_bytes,
+                |_, _| {},
+            )?;
             print(&format!(
                 "the previous content of {} is kept as {}\n",
                 place.live_path.display(),

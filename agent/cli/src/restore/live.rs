@@ -11,6 +11,7 @@ use palisade_client::verdict::unmanaged_message;
 use palisade_client::{AGENT_SOCKET, OrderBody};
 use palisade_config::{BackupTask, OrderKind, Workload};
 use palisade_jobs::JobRun;
+use palisade_jobs::backup::live_restore::LiveRestore;
 use palisade_jobs::backup::restore::{PlacementError, PlannedRestore};
 use palisade_jobs::backup::{LocalBackup, first_start};
 use palisade_os::host::is_on_shared_fs;
@@ -118,6 +119,11 @@ impl<'a> LiveWorkload<'a> {
         if self.goes_on(restore, starts) {
             return format!("Workload {name} keeps running, because no file is replaced.\n");
         }
+        if restore.is_live() {
+            return format!(
+                "Workload {name} is started from the backup at once. If it does not answer, the present data comes back. Until its disks are copied, it needs the repository, cannot leave this host, and gets no backup.\n"
+            );
+        }
         let stop = if self.was_running {
             format!("Workload {name} is stopped when the data is ready. ")
         } else {
@@ -174,10 +180,12 @@ impl<'a> LiveWorkload<'a> {
             Err(failure) => Err(failure),
         };
         let mut devices = None;
-        let answered = replaced.as_ref().map_or(Ok(()), |_| {
+        let answered = replaced.as_ref().map_or(Ok(()), |in_place| {
             generation.map_or(Ok(()), NewDataGeneration::await_stored)?;
+            in_place.live_restore().map_or(Ok(()), LiveRestore::wait_until_served)?;
             let devices = devices.insert(DeviceRestore::use_restored_files(restore, self.workload)?);
-            if self.keep_start_here()? || (devices.has_disks() && drbd_resource(self.workload).is_none()) {
+            let is_tied_to_this_host = devices.has_disks() || restore.is_live();
+            if self.keep_start_here()? || (is_tied_to_this_host && drbd_resource(self.workload).is_none()) {
                 self.await_only_here();
             }
             if starts {

@@ -63,7 +63,7 @@ fn problem(restore: &RunningRestore, status: &Status) -> Problem {
         ),
         LiveRestoreTrouble::NotRunning => (
             "Its job has not been started".to_owned(),
-            format!("To see why, run `journalctl -u 'palisade-job*'` on {host}"),
+            format!("To see why, run `journalctl -u 'palisade-job*' -u 'palisade-live-restore*'` on {host}"),
         ),
         LiveRestoreTrouble::Stalled { minutes } => (
             format!("It has copied nothing for {minutes} min, and its step is: {}", restore.progress.step),

@@ -13,6 +13,7 @@ use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, unused_path};
 use palisade_os::program::TimeLimit::Unlimited;
 use palisade_os::program::{command, stdout};
 
+use crate::disk_identity::{DiskIdentity, SharedStorage};
 use crate::libvirt::Domain;
 use crate::state::seal::SealStatus;
 use crate::state::{GuestState, LocalGuestState, StateReader};
@@ -88,6 +89,15 @@ impl StagedVolumeState {
     }
 }
 
+/// The WWID or the UUID of a device. `None`: it has none, or is missing.
+#[must_use]
+pub fn device_id(device: &Path) -> Option<String> {
+    match DiskIdentity::of(device, &SharedStorage::Unknown)? {
+        DiskIdentity::Device { id, .. } => Some(id),
+        DiskIdentity::Shared | DiskIdentity::Content(..) | DiskIdentity::Unknown => None,
+    }
+}
+
 /// SAFE-14: a device whose whole content is in a file.
 pub struct PreservedDevice {
     /// The name of the disk that is to move to the device.
@@ -96,7 +106,8 @@ pub struct PreservedDevice {
     pub content_file: PathBuf,
 }
 
-/// Keeps the content of a device, and gives the running guest's `image` the size of the device.
+/// Keeps the content of a device, and gives the running guest's `image` the size of the device. `report_progress` gets the saved
+/// bytes and the total.
 ///
 /// # Errors
 /// The guest does not run from the image, the device is in use or too small, or the file cannot be written.
@@ -105,6 +116,7 @@ pub fn preserve_device(
     device: &Path,
     image: &Path,
     spare_bytes: impl Fn() -> Result<u64, String>,
+    report_progress: impl Fn(u64, u64),
 ) -> Result<PreservedDevice, String> {
     let domain = Domain::read(name)?;
     let disk = domain
@@ -146,21 +158,26 @@ pub fn preserve_device(
         .open(&file)
         .and_then(|_| CreatedFile::from_path(&file))
         .map_err(with_path(&file))?;
-    copy(device, bytes, &file, spare_bytes).inspect_err(|_| drop(made.remove(&file)))?;
+    let before_step = |done_bytes| {
+        report_progress(done_bytes, bytes);
+        spare_bytes()
+    };
+    copy(device, bytes, &file, before_step).inspect_err(|_| drop(made.remove(&file)))?;
     Ok(PreservedDevice { disk: disk.target.clone(), content_file: file })
 }
 
-/// It never fills the file system, because each guest with an image there would stand still.
+/// It never fills the file system, because each guest with an image there would stand still. `spare_bytes` gets the bytes
+/// that are done.
 fn copy(
     device: &Path,
     bytes: u64,
     file: &Path,
-    spare_bytes: impl Fn() -> Result<u64, String>,
+    spare_bytes: impl Fn(u64) -> Result<u64, String>,
 ) -> Result<(), String> {
     let (from, to) = (format!("if={}", device.display()), format!("of={}", file.display()));
     let mut done_mib = 0;
     while done_mib << 20 < bytes {
-        let step_mib = STEP_MIB.min(spare_bytes()? >> 20);
+        let step_mib = STEP_MIB.min(spare_bytes(done_mib << 20)? >> 20);
         if step_mib == 0 {
             return Err(format!(
                 "{} has no room for the previous content of {}. Name another directory with --images",
@@ -214,10 +231,10 @@ mod tests {
         let content = [vec![1; 1 << 20], vec![0; 2 << 20], vec![2; 1 << 20], vec![0; 1536]].concat();
         fs::write(&device, &content).unwrap();
         for spare_mib in [1, 2, 1000] {
-            copy(&device, content.len() as u64, &file, || Ok(spare_mib << 20)).unwrap();
+            copy(&device, content.len() as u64, &file, |_| Ok(spare_mib << 20)).unwrap();
             assert!(fs::read(&file).unwrap() == content, "{spare_mib}");
         }
-        assert!(copy(&device, 1 << 20, &file, || Ok(1000)).unwrap_err().contains("no room"));
-        assert!(copy(&device, 8 << 20, &file, || Ok(1 << 20)).unwrap_err().contains("lacks a part"));
+        assert!(copy(&device, 1 << 20, &file, |_| Ok(1000)).unwrap_err().contains("no room"));
+        assert!(copy(&device, 8 << 20, &file, |_| Ok(1 << 20)).unwrap_err().contains("lacks a part"));
     }
 }

@@ -1,5 +1,7 @@
 //! Shows one program a tree of files whose bytes this process supplies. The tree is the program's working directory. It is mounted in a
-//! namespace of that program, so it ends with the program, also after a kill.
+//! namespace of that program, so it ends with the program, also after a kill. `sink` is the reverse: a tree that takes the program's writes.
+
+pub(super) mod sink;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{CString, OsStr};
@@ -40,13 +42,21 @@ pub(super) struct VirtualFile<K> {
     pub(super) key: K,
 }
 
-/// Why a file could not be read.
+/// Why a file could not be read or written.
 #[derive(Clone, Default)]
-pub(super) struct ReadErrorSlot(Arc<OnceLock<String>>);
+pub(super) struct IoErrorSlot(Arc<OnceLock<String>>);
 
-impl ReadErrorSlot {
+impl IoErrorSlot {
     pub(super) fn check(&self) -> Result<(), String> {
         self.0.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// restic would otherwise go on without the file. The process is waiting for a reply, so its number is still its own.
+    fn record_and_interrupt(&self, why: String, request: &Request) {
+        self.0.get_or_init(|| why);
+        if let Ok(process @ 1..) = i32::try_from(request.pid()) {
+            let _ = kill(Pid::from_raw(process), Signal::SIGINT);
+        }
     }
 }
 
@@ -66,7 +76,22 @@ pub(super) fn mount_for_command<K: Send + Sync + 'static>(
     command: &mut Command,
     files: impl Iterator<Item = VirtualFile<K>>,
     read: impl FnMut(&K, &mut [u8], u64) -> Result<(), String> + Send + 'static,
-) -> Result<ReadErrorSlot, String> {
+) -> Result<IoErrorSlot, String> {
+    let failure = IoErrorSlot::default();
+    let readable = ReadableTree {
+        tree: Tree::new(files),
+        read: Mutex::new((read, Vec::new())),
+        failure: failure.clone(),
+    };
+    mount_as_working_directory(command, MsFlags::MS_RDONLY, readable)?;
+    Ok(failure)
+}
+
+fn mount_as_working_directory(
+    command: &mut Command,
+    flags: MsFlags,
+    file_system: impl Filesystem,
+) -> Result<(), String> {
     let failed = |error: io::Error| format!("{MOUNT_POINT}: {error}");
     fs::create_dir_all(MOUNT_POINT).map_err(failed)?;
     let device = open_device()?;
@@ -76,7 +101,7 @@ pub(super) fn mount_for_command<K: Send + Sync + 'static>(
     let (mut is_mounted, mut has_mounted) = io::pipe().map_err(failed)?;
     let enter = move || {
         enter_own_namespace()?;
-        let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+        let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("palisade"), MOUNT_POINT, Some("fuse"), flags, Some(options.as_c_str()))?;
         // The kernel ends the requests to a server that was killed only when nobody has the device open.
         nix::unistd::close(number)?;
@@ -85,32 +110,41 @@ pub(super) fn mount_for_command<K: Send + Sync + 'static>(
     };
     // SAFETY: between fork and exec, this makes only system calls. The thread below keeps the device open until then.
     unsafe { command.pre_exec(enter) };
-    let failure = ReadErrorSlot::default();
-    let mut tree = Tree {
-        folders: [(ROOT, BTreeMap::new())].into(),
-        files: HashMap::new(),
-        read: Mutex::new((read, Vec::new())),
-        failure: failure.clone(),
-    };
-    files.for_each(|file| tree.add(file));
     // Nobody waits for this thread, because a child of the program, such as a master of ssh, may keep the mount.
     std::thread::spawn(move || {
         is_mounted.read_exact(&mut [0])?;
-        Session::from_fd(tree, device.into(), SessionACL::Owner, Config::default())?.run()
+        Session::from_fd(file_system, device.into(), SessionACL::Owner, Config::default())?.run()
     });
-    Ok(failure)
+    Ok(())
 }
 
 /// By the numbers of the inodes.
-struct Tree<K, R> {
+struct Tree<K> {
     folders: HashMap<u64, BTreeMap<String, u64>>,
     files: HashMap<u64, VirtualFile<K>>,
-    /// With its buffer.
-    read: Mutex<(R, Vec<u8>)>,
-    failure: ReadErrorSlot,
 }
 
-impl<K, R> Tree<K, R> {
+struct ReadableTree<K, R> {
+    tree: Tree<K>,
+    /// With its buffer.
+    read: Mutex<(R, Vec<u8>)>,
+    failure: IoErrorSlot,
+}
+
+impl<K> Tree<K> {
+    fn new(files: impl Iterator<Item = VirtualFile<K>>) -> Self {
+        let mut tree = Self { folders: [(ROOT, BTreeMap::new())].into(), files: HashMap::new() };
+        files.for_each(|file| tree.add(file));
+        tree
+    }
+
+    fn look_up(&self, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        match self.folders.get(&parent.0).and_then(|entries| entries.get(name.to_str()?)) {
+            Some(inode) => reply.entry(&CACHE_TIME, &self.attributes(*inode), Generation(0)),
+            None => reply.error(Errno::ENOENT),
+        }
+    }
+
     /// A path gets the same inode in each tree, because restic reads a file again whose inode has changed.
     fn add(&mut self, file: VirtualFile<K>) {
         let mut inode = ROOT;
@@ -150,26 +184,23 @@ impl<K, R> Tree<K, R> {
     }
 }
 
-impl<K, R> Filesystem for Tree<K, R>
+impl<K, R> Filesystem for ReadableTree<K, R>
 where
     K: Send + Sync + 'static,
     R: FnMut(&K, &mut [u8], u64) -> Result<(), String> + Send + 'static,
 {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        match self.folders.get(&parent.0).and_then(|entries| entries.get(name.to_str()?)) {
-            Some(inode) => reply.entry(&CACHE_TIME, &self.attributes(*inode), Generation(0)),
-            None => reply.error(Errno::ENOENT),
-        }
+        self.tree.look_up(parent, name, reply);
     }
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        reply.attr(&CACHE_TIME, &self.attributes(inode.0));
+        reply.attr(&CACHE_TIME, &self.tree.attributes(inode.0));
     }
 
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let entries = self.folders.get(&inode.0).into_iter().flatten();
+        let entries = self.tree.folders.get(&inode.0).into_iter().flatten();
         for ((name, inode), next) in entries.zip(1..).skip(offset as usize) {
-            if reply.add(INodeNo(*inode), next, self.attributes(*inode).kind, name) {
+            if reply.add(INodeNo(*inode), next, self.tree.attributes(*inode).kind, name) {
                 break;
             }
         }
@@ -192,7 +223,7 @@ where
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let Some(file) = self.files.get(&inode.0).filter(|_| self.failure.check().is_ok()) else {
+        let Some(file) = self.tree.files.get(&inode.0).filter(|_| self.failure.check().is_ok()) else {
             return reply.error(Errno::EIO);
         };
         let length = file.bytes.saturating_sub(offset).min(size.into()) as usize;
@@ -205,11 +236,7 @@ where
         }
         let buffer = buffer.split_at_mut(length).0;
         let Err(why) = read(&file.key, buffer, offset) else { return reply.data(buffer) };
-        self.failure.0.get_or_init(|| why);
-        // restic would go on, and make a snapshot without the file. The process waits for this reply, so its number is still its own.
-        if let Ok(process @ 1..) = i32::try_from(request.pid()) {
-            let _ = kill(Pid::from_raw(process), Signal::SIGINT);
-        }
+        self.failure.record_and_interrupt(why, request);
         reply.error(Errno::EIO);
     }
 }

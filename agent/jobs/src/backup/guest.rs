@@ -8,6 +8,8 @@ mod freeze;
 pub(super) mod guard;
 pub(super) mod image;
 pub(super) mod nbd;
+pub(super) mod nbd_server;
+pub(super) mod overlay;
 pub(super) mod overwritten;
 pub(super) mod restore;
 pub(super) mod scratch;
@@ -21,6 +23,7 @@ use std::time::Duration;
 use palisade_client::guest_identity::libvirt_name;
 use palisade_client::guests::status_file;
 use palisade_client::jobs::JobFailureCause;
+use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{
     DomainRef, DomainState, PauseReason, STATUS_FOLDER, SYSTEM_URI, backup_xml, connect_args,
 };
@@ -121,6 +124,19 @@ fn query_running_guest(name: &str, words: &[&str]) -> Result<Option<String>, Str
         Ok(false) => Ok(None),
         Ok(true) | Err(_) => Err(why),
     })
+}
+
+/// The guest as it runs on this host. `None`: it does not.
+pub(super) fn running_definition(name: &str) -> Result<Option<GuestDefinition>, String> {
+    if !file::exists(&status_file(name))? {
+        return Ok(None);
+    }
+    let xml = query_running_guest(name, &["dumpxml"])?;
+    // For a guest that has just ended, libvirt gives the definition for its next start.
+    if !file::exists(&status_file(name))? {
+        return Ok(None);
+    }
+    xml.as_deref().map(GuestDefinition::parse).transpose()
 }
 
 /// The description of the guest's backup job, if it has one.

@@ -87,6 +87,10 @@ impl Job for BackupJob {
         let files = JobFiles(&self.name);
         match &self.backup.workload {
             None => JobAssignment::Assigned,
+            // libvirt cannot save a disk while it is being copied.
+            Some(workload) if self.task == BackupTask::Save && self.backup.has_unfinished_live_restore() => {
+                JobAssignment::NotAssigned(format!("the live restore of {workload} has not ended"))
+            }
             // A stopped guest is saved only on request.
             Some(_)
                 if self.task == BackupTask::Save

@@ -1,5 +1,6 @@
 //! Brings data back from a backup. Nothing is overwritten: all data is first restored beside its place, and what it replaces is kept.
 
+mod live;
 pub(super) mod plan;
 pub(super) mod storage;
 
@@ -9,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
+use live::LivePlan;
 use palisade_client::jobs::JobFailureCause;
 pub use palisade_client::restore::RESTORE_JOB;
 use palisade_config::BackupTool;
 use palisade_guests::backup::{GuestPlacement, StateMove};
 
 use super::attributes::FileAttributes;
+use super::live_restore::{LiveRestore, ReplacedRecord};
 pub use super::restore_paths::RestoredPath;
 use super::selection::{self, SelectedSnapshot, SnapshotFilter};
 use super::swap::{FileExchange, RestoreSwap};
@@ -48,6 +51,8 @@ pub struct RestoreRequest<'a> {
     pub new_guest_folder: Option<&'a Path>,
     /// The folder for the images of a guest's devices. `None`: no device is restored.
     pub image_folder: Option<&'a Path>,
+    /// The guest starts from its backup, and its disks are copied afterwards.
+    pub is_live: bool,
     /// Go on past damaged data.
     pub skips_damaged_data: bool,
     /// Use the paths and the definition of a guest that only its repository vouches for.
@@ -72,6 +77,7 @@ pub struct PlannedRestore<'a> {
     guest_state: Option<Vec<u8>>,
     /// Where the parts of a guest replace the live ones.
     guest_placement: Option<GuestPlacement>,
+    live_plan: Option<LivePlan>,
     /// All of the backup is restored.
     is_whole: bool,
     /// The backup keeps its data and its id, also while the operator reads the question.
@@ -81,7 +87,11 @@ pub struct PlannedRestore<'a> {
 
 /// Restored data that is in its place, and can still be taken back.
 #[must_use]
-pub struct InPlace(RestoreSwap, Option<StateMove>);
+pub struct InPlace {
+    swap: RestoreSwap,
+    state_move: Option<StateMove>,
+    live_record: Option<ReplacedRecord>,
+}
 
 /// Why restored data is not in its place.
 #[derive(Debug)]
@@ -160,12 +170,17 @@ impl<'a> PlannedRestore<'a> {
             start_obstacle: None,
             guest_state: guest.state,
             guest_placement: guest.placement,
+            live_plan: None,
             is_whole,
             lock,
             _marks,
         };
         if wanted.target_folder.is_none() {
             restore.check_replacement()?;
+            restore.check_unfinished_live_restores()?;
+        }
+        if wanted.is_live {
+            restore.plan_live(run)?;
         }
         Ok(restore)
     }
@@ -286,6 +301,7 @@ impl<'a> PlannedRestore<'a> {
             host: &self.backup.host,
             guest_placement: self.guest_placement.as_ref(),
             guest_state: self.guest_state.as_deref(),
+            backup_socket: self.live_plan.as_ref().map(|plan| plan.socket.as_path()),
             snapshot: &self.snapshot,
             point_in_time: self.request.point_in_time,
             path: lost.unwrap_or(&place.backup_path),
@@ -340,8 +356,8 @@ impl<'a> PlannedRestore<'a> {
         run: &JobRun<'_>,
         then: impl FnOnce() -> Result<(), String>,
     ) -> Result<InPlace, PlacementError> {
-        let is_live = self.request.target_folder.is_none();
-        let database = self.backup.database().filter(|_| is_live);
+        let replaces = self.request.target_folder.is_none();
+        let database = self.backup.database().filter(|_| replaces);
         let _held = database
             .as_ref()
             .map(|database| database.hold_standby_stopped())
@@ -376,22 +392,24 @@ impl<'a> PlannedRestore<'a> {
                 .collect();
             let swap = RestoreSwap::new(
                 exchanges,
-                self.backup.workload.clone().filter(|_| is_live),
+                self.backup.workload.clone().filter(|_| replaces),
                 database.clone(),
             );
             run.register_leftover(Leftover::Swap(swap.clone())).map(|()| swap)
         };
         let swap = plan().map_err(PlacementError::PreviousDataIntact)?;
         // The swap is noted on the disk.
+        let mut live_record = None;
         let done = swap
             .apply()
             .and_then(|()| then())
+            .and_then(|()| self.begin_live_restore().map(|record| live_record = record))
             .and_then(|()| run.unregister_leftover(&Leftover::Swap(swap.clone())))
             // This comes last, so that the guest never uses a state that the clean-up after a crash would take away.
             .and_then(|()| self.move_guest_state());
         match done {
-            Ok(state_move) => Ok(InPlace(swap, state_move)),
-            Err(why) => Err(match undo(swap, run) {
+            Ok(state_move) => Ok(InPlace { swap, state_move, live_record }),
+            Err(why) => Err(match undo(swap, live_record, run) {
                 Ok(()) => PlacementError::PreviousDataIntact(why),
                 Err(stays) => PlacementError::RollbackFailed(format!(
                     "{why}. The previous data is not back in its place: {stays}"
@@ -446,22 +464,29 @@ impl<'a> PlannedRestore<'a> {
 }
 
 impl InPlace {
+    /// The live restore that has begun with these files.
+    #[must_use]
+    pub fn live_restore(&self) -> Option<&LiveRestore> {
+        self.live_record.as_ref().map(ReplacedRecord::new_restore)
+    }
+
     /// Brings back what was there before. The workload must be stopped. Returns where the files are kept that it has written meanwhile.
     ///
     /// # Errors
     /// Why it stopped. The job `clean-up` tries again.
     pub fn roll_back(mut self, run: &JobRun<'_>) -> Result<Vec<PathBuf>, String> {
-        if let Some(state_move) = self.1.take() {
+        if let Some(state_move) = self.state_move.take() {
             state_move.roll_back()?;
         }
-        let _held = self.0.hold_standby_stopped()?;
-        let used = self.0.exchanges.drain(..).map(|exchange| exchange.for_undo_after_use(SystemTime::now()));
+        let _held = self.swap.hold_standby_stopped()?;
+        let used =
+            self.swap.exchanges.drain(..).map(|exchange| exchange.for_undo_after_use(SystemTime::now()));
         let (exchanges, written): (Vec<_>, Vec<_>) = used.collect::<Result<_, _>>()?;
-        self.0.exchanges = exchanges;
-        run.register_leftover(Leftover::Swap(self.0.clone()))?;
+        self.swap.exchanges = exchanges;
+        run.register_leftover(Leftover::Swap(self.swap.clone()))?;
         let (database, written): (_, Vec<PathBuf>) =
-            (self.0.database.clone(), written.into_iter().flatten().collect());
-        undo(self.0, run)?;
+            (self.swap.database.clone(), written.into_iter().flatten().collect());
+        undo(self.swap, self.live_record, run)?;
         database.iter().try_for_each(|database| database.detach_tablespaces(&written))?;
         Ok(written)
     }
@@ -483,10 +508,11 @@ fn move_to_own_stage(place: &RestoredPath, shared: &Path) -> Result<(), String> 
 }
 
 /// Takes back a swap that is noted as a leftover, before the workload is started again.
-fn undo(swap: RestoreSwap, run: &JobRun<'_>) -> Result<(), String> {
+fn undo(swap: RestoreSwap, live_record: Option<ReplacedRecord>, run: &JobRun<'_>) -> Result<(), String> {
     let stays = swap.undo_unless_running(false)?;
     run.unregister_leftover(&Leftover::Swap(swap))?;
-    stays.map_or(Ok(()), Err)
+    stays.map_or(Ok(()), Err)?;
+    live_record.map_or(Ok(()), ReplacedRecord::roll_back)
 }
 
 /// Makes an empty folder that only root can enter, and that is removed at the end of the run.

@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 use palisade_client::guests::{guests_of, is_drbd_volume};
 use palisade_config::BackupTool;
-use palisade_guests::backup::{GuestPlacement, NEW_FOLDER_HINT, devices, disk_ownership};
+use palisade_guests::backup::{GuestPlacement, NEW_FOLDER_HINT, devices, disk_ownership, overlay};
 use palisade_os::file;
 
 use super::LocalBackup;
@@ -184,7 +184,12 @@ pub(super) fn plan_paths(
                     live.display()
                 ));
             }
-            for_device(backup, &live, wanted)?.map_or_else(|| live_target(backup, &live), Ok)
+            if let Some(image) = for_device(backup, &live, wanted)? {
+                return Ok(image);
+            }
+            let target = live_target(backup, &live)?;
+            let is_raw = guest.and_then(|guest| guest.disk(saved)).is_some_and(|disk| disk.format == "raw");
+            Ok(if wanted.is_live && is_raw { overlay::overlay_beside(&target) } else { target })
         }
     };
     let targets = saved.iter().map(target).collect::<Result<Vec<_>, _>>()?;

@@ -1,5 +1,6 @@
 //! The job `prove-NAME`: restores the newest backup into a scratch folder, starts it, asks it, and measures both. It has only what a new
-//! machine would have, and changes neither the live data nor a backup.
+//! machine would have, and changes neither the live data nor a backup. The disks of a guest are read but not stored, if its backup has a
+//! view: the guest then runs from empty overlays.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,9 +14,11 @@ use palisade_config::{Cluster, RestoreTest};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, WORK_NAME_MARKER};
 use palisade_os::time::duration_ms;
 
+use super::guest::nbd_server::DiskServer;
 use super::ledger::BackupLedger;
+use super::tool::restic::BackupView;
 use super::tool::{FetchRequest, RepositoryTool, path_below};
-use super::{BackupSnapshot, LocalBackup, repository, restore, selection, sources};
+use super::{BackupSnapshot, LocalBackup, guest, repository, restore, selection, sources};
 use crate::disks::SpaceBudget;
 use crate::job::{JobError, JobOutput};
 use crate::run::JobRun;
@@ -108,6 +111,8 @@ fn prove(
 
     let begun = Instant::now();
     run.report_step(restore::RESTORING_STEP);
+    let server = serve_disks(tool, snapshot, &scratch, run)?;
+    let backup_socket = server.as_ref().map(|_| Path::new(guest::scratch::BACKUP_SOCKET));
     let mut reached = now;
     for path in &super::restore_paths::outermost_paths(&snapshot.paths) {
         let fetched = restore::fetch_path(
@@ -124,6 +129,7 @@ fn prove(
                 host: &backup.host,
                 guest_placement: None,
                 guest_state: None,
+                backup_socket,
                 staging_folder: &scratch,
                 destination: &path_below(&scratch, path),
             },
@@ -142,7 +148,7 @@ fn prove(
         Cluster::parse(text.trim_start_matches('\u{feff}'), CONFIG_PATH)
             .map_err(|error| format!("the restored configuration is not valid: {error}"))?;
     }
-    let check = RestoreCheckProgram { settings, scratch: &scratch, reached };
+    let check = RestoreCheckProgram { settings, scratch: &scratch, reached, has_overlays: server.is_some() };
     tool.test_restored(snapshot, &scratch, &check, run)?;
     let recovery_ms = duration_ms(begun.elapsed());
     Ok(PassedRestoreTest {
@@ -153,15 +159,41 @@ fn prove(
     })
 }
 
+/// Reads every block of a guest's backup without storing it, and then serves the disks to the guest of the test. `None`: the backup has to
+/// be copied instead.
+fn serve_disks(
+    tool: &dyn RepositoryTool,
+    snapshot: &BackupSnapshot,
+    scratch: &Path,
+    run: &JobRun<'_>,
+) -> Result<Option<DiskServer>, JobError> {
+    if !BackupView::is_available() {
+        return Ok(None);
+    }
+    tool.read_disks(snapshot, run)?;
+    let Some(view) = tool.open_view(snapshot, run)? else { return Ok(None) };
+    let disks = view.disks();
+    run.report_step(restore::RESTORING_STEP);
+    let socket = guest::scratch::prepare_backup_socket(scratch)?;
+    let read = move |disk, buffer: &mut [u8], offset| view.read(disk, buffer, offset);
+    Ok(Some(DiskServer::start(&socket, disks, read, |_| false)?))
+}
+
 /// The administrator's program that asks a restored copy.
 pub(super) struct RestoreCheckProgram<'a> {
     settings: &'a RestoreTest,
     scratch: &'a Path,
     /// The moment whose data the copy has.
     reached: SystemTime,
+    has_overlays: bool,
 }
 
 impl RestoreCheckProgram<'_> {
+    /// Whether the disks of a guest are overlays on its backup, and not copies.
+    pub(super) fn has_overlays(&self) -> bool {
+        self.has_overlays
+    }
+
     /// How long a restored guest has to show a sign of life. `None`: the program decides.
     pub(super) fn boot_timeout(&self) -> Option<Duration> {
         self.settings.check_command.is_none().then(|| Duration::from_millis(self.settings.boot_timeout.0))

@@ -9,7 +9,6 @@ mod virtnbdbackup;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use palisade_config::{BackupTool, Repository};
@@ -17,7 +16,6 @@ use palisade_guests::backup::{GuestPlacement, SavedGuest};
 use palisade_os::time::unix_ms;
 use serde::Serialize;
 
-use super::fuse::ReadErrorSlot;
 use super::restore_test::RestoreCheckProgram;
 use super::snapshot_marks::SnapshotMarks;
 use super::{BackupOrigin, LocalBackup, SnapshotOwner};
@@ -183,6 +181,8 @@ pub(super) struct FetchRequest<'a> {
     pub(super) guest_placement: Option<&'a GuestPlacement>,
     /// The state of a guest, as the plan of the restore has checked it.
     pub(super) guest_state: Option<&'a [u8]>,
+    /// If this is set, each disk of a guest becomes an empty overlay, which reads the backup from the server at this socket.
+    pub(super) backup_socket: Option<&'a Path>,
     /// All other paths of the backup are restored too.
     pub(super) is_whole_backup: bool,
     /// The tool goes on past damaged data, if it can.
@@ -334,13 +334,18 @@ pub(super) trait RepositoryTool {
     /// Restores one path. It changes nothing in the repository.
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError>;
 
-    /// Gives a command of guestfish the disks in a guest's backup. `None`: they cannot be read without a restore.
-    fn attach_disks(
-        &self,
-        _: &BackupSnapshot,
-        _guestfish: &mut Command,
-        _: &JobRun<'_>,
-    ) -> Result<Option<ReadErrorSlot>, JobError> {
+    /// Opens the disks in a guest's backup. `None`: they cannot be read without a restore.
+    fn open_view(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<restic::BackupView>, JobError> {
+        Ok(None)
+    }
+
+    /// Reads every block of a backup that has a [view](Self::open_view), and stores none.
+    fn read_disks(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<(), JobError> {
+        Ok(())
+    }
+
+    /// The most room that the restored disks of a guest take. `None`: the backup has no [view](Self::open_view).
+    fn stored_disk_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<u64>, JobError> {
         Ok(None)
     }
 
@@ -380,10 +385,8 @@ pub(super) fn tools_for(backup: &LocalBackup) -> Vec<Box<dyn RepositoryTool + '_
             boxed(repositories.map(|repository| restic::Restic { backup, repository }))
         }
         BackupTool::ResticGuest { domain } => {
-            boxed(repositories.map(|repository| restic::ResticGuest {
-                restic: restic::Restic { backup, repository },
-                domain,
-            }))
+            let tool = |repository| restic::ResticGuest::new(restic::Restic { backup, repository }, domain);
+            boxed(repositories.map(tool))
         }
         BackupTool::PgBackRest { .. } => boxed(pgbackrest::PgBackRest::for_each_repository(backup)),
         BackupTool::VirtNbdBackup { domain, full_every } => {

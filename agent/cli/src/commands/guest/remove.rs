@@ -2,11 +2,12 @@
 
 mod replication;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
+use palisade_client::{AGENT_SOCKET, live_restore, running_restores};
 use palisade_config::{OrderKind, Workload};
 use palisade_guests::adoption::DiscoveredGuest;
 use palisade_guests::deletion::DeletedGuest;
@@ -16,7 +17,7 @@ use crate::config_change::{edit_config_with_diff, load_config_to_push, push_with
 use crate::hosts::{HostConnections, from_cluster};
 use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::terminal::require_confirmation;
-use crate::{guests, orders, remote_tasks};
+use crate::{agent_socket, guests, orders, remote_tasks};
 
 const AUDIT_REASON: &str = "palisade guest remove";
 
@@ -39,6 +40,21 @@ pub(crate) struct Options {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
+}
+
+/// A guest that runs from its backup needs the settings of that backup, which go away with its workload.
+fn check_no_live_restore(workload: &str) -> Result<(), CommandError> {
+    // Without an agent, the push fails later.
+    let Ok(status) = agent_socket::status(Path::new(AGENT_SOCKET)) else { return Ok(()) };
+    let restores = running_restores::in_cluster(&status);
+    match restores.iter().find(|restore| restore.is_live && restore.workload.as_deref() == Some(workload)) {
+        Some(restore) => Err(CommandError::failed(format!(
+            "the {} has not ended. Wait for it. If the guest was deleted, delete {} on that host",
+            restore.title(),
+            live_restore::record_path(&restore.backup).display()
+        ))),
+        None => Ok(()),
+    }
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
@@ -67,6 +83,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
                 backup.name
             )));
         }
+        check_no_live_restore(workload)?;
         if !removed.contains(&guest) {
             let (after, differing) = edit_config_with_diff(&new, |edit| edit.remove_workload(workload))
                 .map_err(|why| {

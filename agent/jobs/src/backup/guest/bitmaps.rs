@@ -191,7 +191,7 @@ impl<'a> RunningGuest<'a> {
     }
 }
 
-pub(super) fn run_monitor_command(
+pub(in crate::backup) fn run_monitor_command(
     name: &str,
     command: &str,
     arguments: &Value,

@@ -100,7 +100,7 @@ pub(crate) fn disk_paths(disks: Vec<WritableDisk>) -> Vec<PathBuf> {
     paths.map(|path| path.canonicalize().unwrap_or(path)).collect()
 }
 
-pub(super) fn disk_path(target: &str, source: &DiskSource) -> Result<PathBuf, String> {
+pub(in crate::backup) fn disk_path(target: &str, source: &DiskSource) -> Result<PathBuf, String> {
     let path = match source {
         DiskSource::File(path) | DiskSource::Device(path) => path.to_owned(),
         DiskSource::Volume { pool, volume } => {

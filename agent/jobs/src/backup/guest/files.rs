@@ -7,9 +7,10 @@ use std::time::SystemTime;
 
 use palisade_os::destroy;
 
+use crate::backup::fuse::{self, IoErrorSlot, VirtualFile};
 use crate::backup::restore::{STAGE_PREFIX, create_stage};
 use crate::backup::selection::{self, SelectedSnapshot, SnapshotFilter};
-use crate::backup::tool::restic::ReadLock;
+use crate::backup::tool::restic::{BackupView, ReadLock};
 use crate::backup::tool::{self, BackupSnapshot, RepositoryTool};
 use crate::backup::{LocalBackup, snapshot_marks};
 use crate::disks::SpaceBudget;
@@ -137,11 +138,27 @@ impl<'a> GuestFiles<'a> {
         let mut command = Command::new("guestfish");
         // A machine that libvirt starts would not see the disks.
         command.env("LIBGUESTFS_BACKEND", "direct").env("LC_ALL", "C").args(["--ro", "--keys-from-stdin"]);
-        let failure = self.tool.attach_disks(&self.snapshot, &mut command, self.run)?.ok_or_else(|| {
+        let view = self.tool.open_view(&self.snapshot, self.run)?.ok_or_else(|| {
             "only a virtual machine that restic has saved can be read in this way. Run `palisade restore` with --as DIR".to_owned()
         })?;
+        let failure = attach_disks(view, &mut command)?;
         let answer = self.run.capture_output(ProgramTimeLimit::SameAsRun, command.args(arguments))?;
         failure.check()?;
         Ok(answer)
     }
+}
+
+/// Gives a command of guestfish the disks of a backup.
+fn attach_disks(view: BackupView, guestfish: &mut Command) -> Result<IoErrorSlot, String> {
+    let mut files = Vec::new();
+    for (position, disk) in view.disks().into_iter().enumerate() {
+        let path = format!("disk-{position}");
+        guestfish.args(["--format=raw", "--add", &path]);
+        files.push(VirtualFile { path, bytes: disk.bytes, modified_s: 0, key: (position, disk.target) });
+    }
+    let read = move |(position, target): &(usize, String), buffer: &mut [u8], offset| {
+        view.read(*position, buffer, offset)
+            .map_err(|error| format!("restic cannot read disk {target} at byte {offset}: {error}"))
+    };
+    fuse::mount_for_command(guestfish, files.into_iter(), read)
 }

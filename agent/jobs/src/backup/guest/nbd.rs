@@ -1,4 +1,4 @@
-//! Reaches a disk through QEMU's NBD server, one request at a time (`doc/proto.md` of the NBD project).
+//! Reaches a disk through QEMU's NBD server (`doc/proto.md` of the NBD project).
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -169,6 +169,11 @@ impl NbdConnection {
         data: &[u8],
     ) -> io::Result<()> {
         self.send(kind, offset, length, data)?;
+        self.await_reply()
+    }
+
+    /// Waits for the reply to any request that was sent.
+    pub(super) fn await_reply(&mut self) -> io::Result<()> {
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
         let reply = u128::from_be_bytes(reply);

@@ -76,7 +76,7 @@ pub(crate) fn restore_disk(
     Ok(remove_empty_folder(&closed).map_err(with_path(&closed))?)
 }
 
-fn give_to_guest(image: &Path, wanted: Option<FileOwnership>) -> std::io::Result<()> {
+pub(crate) fn give_to_guest(image: &Path, wanted: Option<FileOwnership>) -> std::io::Result<()> {
     let made = fs::metadata(image)?;
     let (user, group, mode) = wanted.unwrap_or((made.uid(), made.gid(), 0o600));
     fs::set_permissions(image, fs::Permissions::from_mode(mode & 0o777))?;

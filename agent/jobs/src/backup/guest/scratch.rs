@@ -32,6 +32,10 @@ const FOLDERS: [(&str, &str); 6] = [
     ("log", "/var/log/libvirt"),
     ("cgroups", "/sys/fs/cgroup"),
 ];
+/// Has these folders, inside the scratch folder.
+const LIBVIRT_FOLDER: &str = ".palisade-libvirt";
+/// Where the guest finds the server of its backup, inside the sandbox.
+pub(crate) const BACKUP_SOCKET: &str = "/run/libvirt/palisade-backup";
 /// The sandbox confines QEMU, and leaves libvirt no capabilities to do that. Without `max_core`, the libvirt of Debian 13 would raise the
 /// limit for core files, which the unit of a job forbids.
 const QEMU: &str = "user = \"+0\"\ngroup = \"+0\"\nsecurity_driver = \"none\"\ndynamic_ownership = 0\nremember_owner = 0\n\
@@ -58,6 +62,13 @@ pub(crate) fn libvirtd_path() -> Result<PathBuf, String> {
     found.ok_or_else(|| "libvirtd is missing. Install the package libvirt-daemon-system".to_owned())
 }
 
+/// Makes the folder of [`BACKUP_SOCKET`], and returns the path that this socket has outside of the sandbox.
+pub(crate) fn prepare_backup_socket(scratch: &Path) -> Result<PathBuf, String> {
+    let folder = scratch.join(LIBVIRT_FOLDER).join("run");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(with_path(&folder))?;
+    Ok(folder.join(Path::new(BACKUP_SOCKET).file_name().unwrap_or_default()))
+}
+
 /// Starts a guest like the one of this description with the `disks` and the `state` that were restored below `scratch`, and lets the check ask it.
 pub(crate) fn test_guest(
     xml: &str,
@@ -67,7 +78,7 @@ pub(crate) fn test_guest(
     check: &RestoreCheckProgram<'_>,
     run: &JobRun<'_>,
 ) -> Result<(), JobError> {
-    let (name, own) = (format!("palisade-{}", run.files.0), scratch.join(".palisade-libvirt"));
+    let (name, own) = (format!("palisade-{}", run.files.0), scratch.join(LIBVIRT_FOLDER));
     let sandbox = prepare(scratch, &own)?;
     let (file, console) = (own.join("guest.xml"), own.join("console"));
     let variables = state.map(|state| state.join(palisade_guests::backup::UEFI_VARIABLES_FILE));

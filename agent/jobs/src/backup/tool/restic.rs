@@ -36,6 +36,7 @@ use crate::time;
 use failure::ResticFailure;
 pub(crate) use forget::{server_pin_hint, server_prune_command, server_retention};
 pub(super) use guest::ResticGuest;
+pub(crate) use guest::{BackupView, PARALLEL_READS, PIECE_BYTES, PieceId, ViewedDisk, piece_range};
 pub(crate) use leftover_lock::{LeftoverLock, NOTE_PREFIX as LOCK_NOTE};
 pub(in crate::backup) use read_lock::ReadLock;
 

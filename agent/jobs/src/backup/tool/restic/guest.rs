@@ -2,28 +2,36 @@
 
 mod archive;
 mod baseline;
+mod fetch;
 mod mounted;
 mod pieces;
 mod save;
 mod tree;
+mod view;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use archive::{ARCHIVE_FILE, ArchiveHeader, SavedDisk};
 use mounted::MountedSnapshot;
+pub(crate) use mounted::PARALLEL_READS;
 use palisade_client::jobs::JobFailureCause;
 use palisade_config::Repository;
 use palisade_guests::backup::SavedGuest;
 use palisade_libvirt::backup_xml;
+use palisade_os::sync::lock;
+pub(crate) use pieces::{PIECE_BYTES, piece_range};
+pub(crate) use view::{BackupView, PieceId, ViewedDisk};
 
 use super::{ReadLock, Restic};
-use crate::backup::fuse::{self, ReadErrorSlot, VirtualFile};
+use crate::backup::fuse;
 use crate::backup::guest::export::{self, DiskExport};
 use crate::backup::guest::image::ImageWriter;
 use crate::backup::guest::stopped::StoppedGuest;
-use crate::backup::guest::{self, restore, scratch};
+use crate::backup::guest::{self, overlay, restore, scratch};
+use crate::backup::restore::RESTORING_STEP;
 use crate::backup::restore_test::RestoreCheckProgram;
 use crate::backup::retention::OutdatedSnapshots;
 use crate::backup::snapshot_marks::SnapshotMarks;
@@ -44,8 +52,10 @@ const LOOK_BYTES: u64 = 64 << 20;
 const ESCAPES: [(&str, &str); 3] = [("%", "%25"), (",", "%2C"), (" ", "%20")];
 
 pub(in crate::backup::tool) struct ResticGuest<'a> {
-    pub(in crate::backup::tool) restic: Restic<'a>,
-    pub(in crate::backup::tool) domain: &'a str,
+    restic: Restic<'a>,
+    domain: &'a str,
+    /// The header that was read last, with the id of its snapshot. Each reading costs a start of restic.
+    last_header: Mutex<Option<(String, Arc<ArchiveHeader>)>>,
 }
 
 fn path_tag(path: &Path) -> String {
@@ -61,20 +71,41 @@ fn paths_of(snapshot: &BackupSnapshot) -> Vec<PathBuf> {
     tags.map(|tag| plain(tag).into()).collect()
 }
 
-impl ResticGuest<'_> {
+impl<'a> ResticGuest<'a> {
+    pub(in crate::backup::tool) fn new(restic: Restic<'a>, domain: &'a str) -> Self {
+        Self { restic, domain, last_header: Mutex::default() }
+    }
+
     fn dump(&self, snapshot: &BackupSnapshot, path: &str) -> Result<Command, String> {
         self.restic.command(&["dump", "--no-lock", &snapshot.id, path])
     }
 
     /// `None`: the backup is one of files.
-    fn head(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<ArchiveHeader>, JobError> {
-        let read =
-            || self.restic.with_output_prefix(self.dump(snapshot, ARCHIVE_FILE)?, run, ArchiveHeader::read);
-        (!paths_of(snapshot).is_empty()).then(read).transpose().or_else(|stopped| {
+    fn head(
+        &self,
+        snapshot: &BackupSnapshot,
+        run: &JobRun<'_>,
+    ) -> Result<Option<Arc<ArchiveHeader>>, JobError> {
+        if paths_of(snapshot).is_empty() {
+            return Ok(None);
+        }
+        if let Some((id, header)) = &*lock(&self.last_header)
+            && *id == snapshot.id
+        {
+            return Ok(Some(Arc::clone(header)));
+        }
+        let header = Arc::new(self.read_header(snapshot, run)?);
+        *lock(&self.last_header) = Some((snapshot.id.clone(), Arc::clone(&header)));
+        Ok(Some(header))
+    }
+
+    fn read_header(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<ArchiveHeader, JobError> {
+        let dump = self.dump(snapshot, ARCHIVE_FILE)?;
+        self.restic.with_output_prefix(dump, run, ArchiveHeader::read).or_else(|stopped| {
             let (why, archive) = self.past_damage(stopped, snapshot, run)?;
             // The last disk of an older archive could pose as such a copy.
             let has_copy = snapshot.tags.iter().flatten().any(|tag| tag == HAS_LAST_HEAD);
-            Ok(Some(archive.read_header_copy(has_copy).ok_or(why)?))
+            Ok(archive.read_header_copy(has_copy).ok_or(why)?)
         })
     }
 
@@ -103,7 +134,30 @@ impl ResticGuest<'_> {
         &self,
         head: &ArchiveHeader,
         disk: &SavedDisk,
-        image: &mut ImageWriter<'_>,
+        image: &Arc<Mutex<ImageWriter>>,
+        fetch: &FetchRequest<'_>,
+        run: &JobRun<'_>,
+    ) -> Result<Option<JobFailure>, JobError> {
+        if disk.pieces.is_none() || fetch.skips_damaged_data || fuse::open_device().is_err() {
+            return self.write_disk_from_dump(head, disk, &mut lock(image), fetch, run);
+        }
+        let image = Arc::clone(image);
+        let write = move |offset, data: &[u8]| lock(&image).write_sparse(offset, data);
+        match fetch::fetch_pieces(&self.restic, fetch.snapshot, disk, RESTORING_STEP, run, write) {
+            Ok(()) => Ok(None),
+            Err(JobError::Failed(why)) if why.cause == JobFailureCause::Corrupt => {
+                Err(damaged_disk_error(disk, why))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Self::write_disk`], with one blob at a time. This also reads format 1, and can go on past damage.
+    fn write_disk_from_dump(
+        &self,
+        head: &ArchiveHeader,
+        disk: &SavedDisk,
+        image: &mut ImageWriter,
         fetch: &FetchRequest<'_>,
         run: &JobRun<'_>,
     ) -> Result<Option<JobFailure>, JobError> {
@@ -118,6 +172,10 @@ impl ResticGuest<'_> {
             image.write_sparse(offset, data)?;
             if offset % LOOK_BYTES == 0 { run.pause(Duration::ZERO) } else { Ok(()) }
         })?;
+        if !archive.is_running() {
+            let why = "restic has ended in the middle of its work, so it may have been killed for lack of memory. Try again";
+            return Err(why.to_owned().into());
+        }
         if fetch.skips_damaged_data && !missing.is_empty() {
             self.restic.record_damage(&why);
         }
@@ -128,11 +186,14 @@ impl ResticGuest<'_> {
             parts if fetch.skips_damaged_data => Ok(Some(why.map_message(|_| {
                 format!("the restored disk {path} has zeros in place of the damaged bytes {parts}")
             }))),
-            _ => Err(why
-                .map_message(|why| format!("{path}: {why}. With --only, another disk is restored alone"))
-                .into()),
+            _ => Err(damaged_disk_error(disk, why)),
         }
     }
+}
+
+fn damaged_disk_error(disk: &SavedDisk, damage: JobFailure) -> JobError {
+    let path = disk.path.display();
+    damage.map_message(|why| format!("{path}: {why}. With --only, another disk is restored alone")).into()
 }
 
 impl RepositoryTool for ResticGuest<'_> {
@@ -213,22 +274,19 @@ impl RepositoryTool for ResticGuest<'_> {
         snapshot: &BackupSnapshot,
         run: &JobRun<'_>,
     ) -> Result<Option<SavedGuest>, JobError> {
-        let Some(ArchiveHeader { manifest, guest_state, .. }) = self.head(snapshot, run)? else {
-            return Ok(None);
-        };
+        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
         Ok(Some(SavedGuest {
-            disks: manifest.disks()?,
-            domain_xml: manifest.domain_xml,
-            state: Some((manifest.state_folder, guest_state)),
+            disks: head.manifest.disks()?,
+            domain_xml: head.manifest.domain_xml.clone(),
+            state: Some((head.manifest.state_folder.clone(), head.guest_state.clone())),
         }))
     }
 
     fn fetch(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
-        let Some(head @ ArchiveHeader { manifest: contents, guest_state: state, .. }) =
-            &self.head(fetch.snapshot, run)?
-        else {
+        let Some(head) = &self.head(fetch.snapshot, run)? else {
             return self.restic.fetch(fetch, run);
         };
+        let ArchiveHeader { manifest: contents, guest_state: state, .. } = &**head;
         if contents.state_folder == fetch.path {
             return Ok(restore::restore_guest_state(state, fetch).map(|()| fetch.default_result())?);
         }
@@ -239,36 +297,46 @@ impl RepositoryTool for ResticGuest<'_> {
         let disk = restore::disk_at_destination(&disk, fetch)?;
         let mut gap = None;
         restore::restore_disk(&disk, saved.ownership, fetch, run, |file, socket| {
-            let mut image = ImageWriter::create(file, &disk, saved.bytes, &[], socket, run)?;
-            gap = self.write_disk(head, saved, &mut image, fetch, run)?;
-            image.finish(run)
+            if let Some(backup_socket) = fetch.backup_socket {
+                return overlay::create(file, &saved.target, saved.bytes, backup_socket, run);
+            }
+            let image =
+                Arc::new(Mutex::new(ImageWriter::create_uncached(file, &disk, saved.bytes, socket, run)?));
+            gap = self.write_disk(head, saved, &image, fetch, run)?;
+            lock(&image).finish(run)
         })?;
         Ok(FetchResult { gap_reason: gap, ..fetch.default_result() })
     }
 
-    fn attach_disks(
+    fn open_view(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<Option<BackupView>, JobError> {
+        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
+        BackupView::open(&self.restic, snapshot, head, run).map(Some)
+    }
+
+    fn read_disks(&self, snapshot: &BackupSnapshot, run: &JobRun<'_>) -> Result<(), JobError> {
+        let Some(head) = self.head(snapshot, run)? else { return Ok(()) };
+        for disk in &head.manifest.disks {
+            let step = format!("reading disk {}", disk.target);
+            if disk.pieces.is_some() {
+                fetch::fetch_pieces(&self.restic, snapshot, disk, &step, run, |_, _| Ok(()))?;
+            } else {
+                run.report_step(&step);
+                let dump = self.dump(snapshot, &disk.dump_path())?;
+                self.restic.with_output_prefix(dump, run, |archive| {
+                    archive::read_disk(archive, disk, |_, _| Ok(()))
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn stored_disk_bytes(
         &self,
         snapshot: &BackupSnapshot,
-        guestfish: &mut Command,
         run: &JobRun<'_>,
-    ) -> Result<Option<ReadErrorSlot>, JobError> {
-        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
-        let mounted = MountedSnapshot::open(&self.restic, snapshot, run)?;
-        let files = head.manifest.disks.clone().into_iter().enumerate();
-        let files: Vec<_> = files
-            .map(|(number, key)| VirtualFile {
-                path: format!("disk-{number}"),
-                bytes: key.bytes,
-                modified_s: 0,
-                key,
-            })
-            .collect();
-        guestfish.args(files.iter().flat_map(|file| ["--format=raw", "--add", &file.path]));
-        let read = move |disk: &SavedDisk, buffer: &mut [u8], offset| {
-            let read = mounted.read_disk(&head, disk, buffer, offset);
-            read.map_err(|error| format!("restic cannot read disk {} at byte {offset}: {error}", disk.target))
-        };
-        Ok(Some(fuse::mount_for_command(guestfish, files.into_iter(), read)?))
+    ) -> Result<Option<u64>, JobError> {
+        let head = self.head(snapshot, run)?;
+        Ok(head.map(|head| head.manifest.disks.iter().map(SavedDisk::stored_bytes).sum()))
     }
 
     fn test_restored(
@@ -278,13 +346,17 @@ impl RepositoryTool for ResticGuest<'_> {
         check: &RestoreCheckProgram<'_>,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        let Some(ArchiveHeader { manifest: contents, .. }) = self.head(snapshot, run)? else {
+        let Some(head) = self.head(snapshot, run)? else {
             return self.restic.test_restored(snapshot, scratch, check, run);
         };
-        let (disks, state) = (
-            restore::relocate_disks(contents.disks()?, scratch),
-            path_below(scratch, &contents.state_folder),
-        );
+        let contents = &head.manifest;
+        let mut disks = restore::relocate_disks(contents.disks()?, scratch);
+        if check.has_overlays() {
+            for disk in &mut disks {
+                overlay::FORMAT.clone_into(&mut disk.format);
+            }
+        }
+        let state = path_below(scratch, &contents.state_folder);
         scratch::test_guest(&contents.domain_xml, &disks, Some(&state), scratch, check, run)
     }
 
@@ -294,10 +366,8 @@ impl RepositoryTool for ResticGuest<'_> {
         folder: &Path,
         run: &JobRun<'_>,
     ) -> Result<Option<String>, JobError> {
-        let Some(ArchiveHeader { manifest: contents, guest_state: state, .. }) = self.head(snapshot, run)?
-        else {
-            return Ok(None);
-        };
+        let Some(head) = self.head(snapshot, run)? else { return Ok(None) };
+        let ArchiveHeader { manifest: contents, guest_state: state, .. } = &*head;
         let name = format!("{}-restored-{}", self.domain, snapshot.short_id());
         let xml = backup_xml::xml_for_second_guest(
             &contents.domain_xml,
@@ -307,7 +377,7 @@ impl RepositoryTool for ResticGuest<'_> {
         palisade_guests::backup::define_clone(
             &name,
             &xml,
-            &state,
+            state,
             &path_below(folder, &contents.state_folder),
         )
         .map_err(|why| format!("the second guest {name} cannot be defined: {why}"))?;

@@ -48,7 +48,7 @@ pub(super) fn restore_disk(
 }
 
 /// Writes a piece as far as it lies before `end`. An image that `is_new` has zeros already.
-fn write(image: &mut ImageWriter<'_>, piece: &DiskExtent<'_>, end: u64, is_new: bool) -> Result<(), String> {
+fn write(image: &mut ImageWriter, piece: &DiskExtent<'_>, end: u64, is_new: bool) -> Result<(), String> {
     let mut put = |offset: u64, length: u64, data: Option<&[u8]>| match (
         length.min(end.saturating_sub(offset)),
         data,

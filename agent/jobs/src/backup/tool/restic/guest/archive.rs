@@ -71,6 +71,23 @@ impl SavedDisk {
         if self.pieces.is_some() { format!("/{}", self.target) } else { ARCHIVE_FILE.to_owned() }
     }
 
+    /// Whether the backup stores this piece of the disk. Otherwise the piece is all zeros.
+    pub(super) fn has_piece(&self, number: u64) -> bool {
+        let Some(ranges) = &self.pieces else { return true };
+        let candidate = ranges.get(ranges.partition_point(|range| range.end <= number));
+        candidate.is_some_and(|range| range.contains(&number))
+    }
+
+    pub(super) fn stored_piece_numbers(&self) -> impl Iterator<Item = u64> + Send {
+        pieces::overlapping_pieces(0..self.bytes).filter(|number| self.has_piece(*number))
+    }
+
+    /// The most room that the restored disk takes.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        let ranges = self.stored_piece_numbers().map(|number| pieces::piece_range(number, self.bytes));
+        ranges.map(|range| range.end - range.start).sum()
+    }
+
     /// The entries of that dump, each with its bytes of the disk.
     fn entries(&self) -> Vec<(String, Range<u64>)> {
         let Some(ranges) = &self.pieces else { return vec![(format!("{}.raw", self.target), 0..self.bytes)] };

@@ -9,7 +9,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 /// A write costs the next backup at least so many bytes. A smaller size would cost it more files.
-pub(super) const PIECE_BYTES: u64 = 4 << 20;
+pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 /// restic stores a directory anew if one of its files has changed.
 const PIECES_PER_FOLDER: u64 = 256;
 
@@ -36,7 +36,7 @@ pub(super) fn piece_path(target: &str, number: u64) -> String {
 }
 
 /// The bytes that a piece has of a disk of this size.
-pub(super) fn piece_range(number: u64, disk_bytes: u64) -> Range<u64> {
+pub(crate) fn piece_range(number: u64, disk_bytes: u64) -> Range<u64> {
     let begin = number.saturating_mul(PIECE_BYTES).min(disk_bytes);
     begin..begin.saturating_add(PIECE_BYTES).min(disk_bytes)
 }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, Receiver};
 use super::archive::{ARCHIVE_FILE, ArchiveHeader, HEADER_COPY_FILE};
 use super::baseline::BackupBaseline;
 use super::pieces;
-use crate::backup::fuse::{self, ReadErrorSlot, VirtualFile};
+use crate::backup::fuse::{self, IoErrorSlot, VirtualFile};
 use crate::backup::guest::nbd::NbdConnection;
 
 static ZEROS: [u8; 4096] = [0; 4096];
@@ -21,7 +21,7 @@ enum Content {
 pub(super) struct VirtualGuestTree {
     /// Of all files.
     pub(super) bytes: u64,
-    pub(super) read_error: ReadErrorSlot,
+    pub(super) read_error: IoErrorSlot,
     /// Each piece that was read to its end, with its bytes that are not zeros.
     finished: Receiver<(String, u64, u64)>,
 }

@@ -1,0 +1,56 @@
+//! What `palisade restore` does about the copy of a live restore, which a job carries out in the background.
+
+use std::process::ExitCode;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use palisade_client::jobs::JobFiles;
+use palisade_client::live_restore::job_name;
+use palisade_jobs::backup::live_restore::LiveRestore;
+use palisade_os::wait;
+
+use crate::backups::show_progress;
+use crate::command::{CommandError, CommandResult, print};
+use crate::terminal;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// On a terminal, shows the progress of the copy until it ends. A script does not wait.
+pub(super) fn follow(backup: &str) -> CommandResult {
+    if terminal::size().is_none() {
+        print("Its disks are being copied in the background. `palisade status` shows the progress\n");
+        return Ok(ExitCode::SUCCESS);
+    }
+    print("Its disks are being copied. If you press Ctrl-C, the copy goes on in the background\n");
+    let job = job_name(backup);
+    let files = JobFiles(&job);
+    if let Some(restore) = LiveRestore::read(backup)? {
+        let (working, ended) = mpsc::channel::<()>();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let ended = ended;
+                show_progress(&files, &ended);
+            });
+            // The job writes its result after it has removed the record.
+            while restore.is_unfinished() || (files.is_running() && LiveRestore::read(backup) == Ok(None)) {
+                wait::pause(POLL_INTERVAL);
+            }
+            drop(working);
+        });
+    }
+    let result = files.status().ok().and_then(|status| status.result);
+    print(&format!("{}\n", result.as_deref().unwrap_or("the copy has ended")));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// `--salvage` for a live restore that has already begun.
+pub(super) fn skip_damaged_data(mut restore: LiveRestore, is_confirmed: bool) -> CommandResult {
+    print(
+        "The unfinished live restore goes on, with zeros in place of any data that is damaged in its backup\n",
+    );
+    if !is_confirmed && !terminal::ask_for_yes("Type yes to continue: ")? {
+        return Err(CommandError::failed("nothing was changed, because you did not answer yes"));
+    }
+    restore.skip_damaged_data()?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,252 @@
+//! The record of an unfinished live restore, from which its job resumes after any interruption.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use palisade_client::format_versions::LIVE_RESTORE;
+use palisade_client::jobs::JobFiles;
+use palisade_client::live_restore::{RECORDS_FOLDER, job_name, record_path, unfinished_backups};
+use palisade_client::notes::{JOBS_SOCKET, JobsRequest};
+use palisade_guests::backup::overlay;
+use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
+use palisade_os::file::{self, Durability, FileAccess};
+use palisade_os::wait;
+use serde::{Deserialize, Serialize};
+
+use crate::job::JobOutput;
+use crate::{time, with_path};
+
+/// The job has to load the index of the repository within this time.
+const SERVER_START_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// An unfinished live restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveRestore {
+    /// The name of the backup in the configuration.
+    pub(in crate::backup) backup: String,
+    pub(in crate::backup) workload: String,
+    pub(in crate::backup) domain: String,
+    pub(in crate::backup) repository: String,
+    /// The id that stays valid if restic gives the snapshot another tag.
+    pub(in crate::backup) snapshot_id: String,
+    pub(in crate::backup) snapshot_time_ms: u64,
+    /// The socket that the overlays name. It also identifies this restore.
+    pub(in crate::backup) socket: PathBuf,
+    /// The machine gets zeros for damaged data. Otherwise it waits.
+    pub(in crate::backup) skips_damaged_data: bool,
+    /// Describes the first place at which that has happened.
+    pub(in crate::backup) skipped_damage: Option<String>,
+    pub(in crate::backup) disks: Vec<LiveDisk>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::backup) struct LiveDisk {
+    /// Such as `vda`.
+    pub(in crate::backup) target: String,
+    pub(in crate::backup) overlay: PathBuf,
+    pub(in crate::backup) overlay_identity: CreatedFile,
+    /// `None`: the overlay is already in the place of the disk.
+    pub(in crate::backup) final_place: Option<FinalPlace>,
+}
+
+/// The raw file or the device to which a disk moves when its overlay is complete.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::backup) struct FinalPlace {
+    pub(in crate::backup) path: PathBuf,
+    pub(in crate::backup) is_device: bool,
+    /// The WWID or UUID that the device had when the operator agreed, if it has one.
+    pub(in crate::backup) device_id: Option<String>,
+    /// The files that have the previous content.
+    pub(in crate::backup) kept_files: Vec<PathBuf>,
+    /// SAFE-14: the boot in which the content of the device was saved.
+    pub(in crate::backup) preserved_in_boot: Option<String>,
+    /// SAFE-14: the raw file that this restore has created.
+    pub(in crate::backup) created_file: Option<CreatedFile>,
+    /// Why the disk stays in its overlay for good.
+    pub(in crate::backup) given_up_reason: Option<String>,
+}
+
+/// What a new record has replaced, for the case that its restore is taken back.
+#[must_use]
+pub struct ReplacedRecord {
+    new: LiveRestore,
+    previous: Option<LiveRestore>,
+}
+
+impl LiveRestore {
+    /// The unfinished live restore from this backup on this host.
+    ///
+    /// # Errors
+    /// Its record cannot be read.
+    pub fn read(backup: &str) -> Result<Option<Self>, String> {
+        LIVE_RESTORE.read(&record_path(backup)).map_err(|error| error.to_string())
+    }
+
+    /// The unfinished live restores of this workload on this host.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn of_workload(workload: &str) -> Result<Vec<Self>, String> {
+        let mut records = Vec::new();
+        for backup in unfinished_backups()? {
+            records.extend(Self::read(&backup)?.filter(|record| record.workload == workload));
+        }
+        Ok(records)
+    }
+
+    /// The present record of this restore. `None`: it was removed, or belongs to another restore now.
+    pub(super) fn reread(&self) -> Result<Option<Self>, String> {
+        Ok(Self::read(&self.backup)?.filter(|stored| stored.socket == self.socket))
+    }
+
+    /// Stores a new record, and has its job started.
+    pub(in crate::backup) fn begin(self) -> Result<ReplacedRecord, String> {
+        let lock = lock_records()?;
+        let previous = Self::read(&self.backup)?;
+        self.write()?;
+        drop(lock);
+        wake_scheduler();
+        Ok(ReplacedRecord { new: self, previous })
+    }
+
+    /// Changes the stored record, and this copy with it.
+    pub(super) fn update(&mut self, change: impl FnOnce(&mut Self)) -> Result<(), String> {
+        let _lock = lock_records()?;
+        let mut stored = self.reread()?.ok_or("the live restore has ended")?;
+        change(&mut stored);
+        stored.write()?;
+        *self = stored;
+        Ok(())
+    }
+
+    /// Lets the restore go on with zeros in place of damaged data.
+    ///
+    /// # Errors
+    /// The restore has ended, or the disk does not take the record.
+    pub fn skip_damaged_data(&mut self) -> Result<(), String> {
+        self.update(|record| record.skips_damaged_data = true)
+    }
+
+    /// Ends this restore, and with it its job.
+    ///
+    /// # Errors
+    /// The record cannot be removed.
+    pub fn remove(&self) -> Result<(), String> {
+        let _lock = lock_records()?;
+        if self.reread()?.is_none() {
+            return Ok(());
+        }
+        let path = record_path(&self.backup);
+        PrivateFiles
+            .remove(&path)
+            .and_then(|()| file::sync_folder(Path::new(RECORDS_FOLDER)))
+            .map_err(with_path(&path))
+    }
+
+    /// Whether its job is still needed.
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        self.reread() != Ok(None)
+    }
+
+    fn write(&self) -> Result<(), String> {
+        let path = record_path(&self.backup);
+        let bytes = LIVE_RESTORE.encode(self).map_err(with_path(&path))?;
+        file::replace(&path, &bytes, FileAccess::Private, Durability::PowerFailure).map_err(with_path(&path))
+    }
+
+    /// Waits until the machine can read its backup.
+    ///
+    /// # Errors
+    /// The job has not got that far in time.
+    pub fn wait_until_served(&self) -> Result<(), String> {
+        if wait::until_true(SERVER_START_TIMEOUT, POLL_INTERVAL, || overlay::is_served(&self.socket)) {
+            return Ok(());
+        }
+        let job = job_name(&self.backup);
+        let status = JobFiles(&job).status().unwrap_or_default();
+        let reason = status.progress.map(|progress| format!("it is {}", progress.step)).or(status.failure);
+        let reason =
+            reason.unwrap_or_else(|| "it has not started. Check `systemctl status palisade-jobs`".to_owned());
+        Err(format!("the job {job} does not serve the backup: {reason}"))
+    }
+
+    pub(super) fn missing_settings_message(&self) -> String {
+        format!(
+            "{} still needs backup {} in {}, which cluster.toml no longer has. Put it back. If that virtual machine was deleted, delete {}",
+            self.domain,
+            self.backup,
+            self.repository,
+            record_path(&self.backup).display()
+        )
+    }
+
+    /// The warning for an operator who replaces the disks of this restore.
+    pub(in crate::backup) fn describe_replacement(&self) -> String {
+        format!(
+            "Warning: this ends the unfinished live restore of the backup of {}. Its disks are kept, but they lack whatever was not copied yet",
+            time::format_utc_ms(self.snapshot_time_ms)
+        )
+    }
+
+    pub(super) fn describe_result(&self) -> JobOutput {
+        let mut summary = format!("{} no longer needs its backup", self.domain);
+        let mut warnings = Vec::from_iter(self.skipped_damage.clone());
+        for place in self.disks.iter().filter_map(|disk| disk.final_place.as_ref()) {
+            for kept in &place.kept_files {
+                summary += &format!(
+                    ". The previous content of {} is kept as {}",
+                    place.path.display(),
+                    kept.display()
+                );
+            }
+            warnings.extend(place.given_up_reason.clone());
+        }
+        for warning in &warnings {
+            summary += &format!(". Warning: {warning}");
+        }
+        summary.into()
+    }
+}
+
+impl ReplacedRecord {
+    /// The restore that has begun.
+    #[must_use]
+    pub fn new_restore(&self) -> &LiveRestore {
+        &self.new
+    }
+
+    /// Ends the new restore, and resumes the previous one. The machine must be stopped.
+    ///
+    /// # Errors
+    /// The disk does not take the record.
+    pub fn roll_back(self) -> Result<(), String> {
+        match self.previous {
+            Some(previous) => previous.begin().map(drop),
+            None => self.new.remove(),
+        }
+    }
+}
+
+/// The command and the job both change records.
+fn lock_records() -> Result<File, String> {
+    let folder = Path::new(RECORDS_FOLDER);
+    let lock = || {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        file::sync_folder(folder.parent().unwrap_or(folder))?;
+        let opened = File::open(folder)?;
+        opened.lock().map(|()| opened)
+    };
+    lock().map_err(with_path(folder))
+}
+
+/// If this fails, the scheduler finds the record at its next regular turn.
+fn wake_scheduler() {
+    let request = serde_json::to_vec(&JobsRequest::NoteChanged).unwrap_or_default();
+    drop(UnixStream::connect(JOBS_SOCKET).and_then(|mut scheduler| scheduler.write_all(&request)));
+}
