@@ -46,14 +46,14 @@ pub enum LiveRestoreTrouble {
         /// The failure of that run.
         reason: String,
     },
-    /// Its job does not run.
+    /// The job does not run.
     NotRunning,
-    /// Its job runs, but copies nothing.
+    /// The job runs, but copies nothing.
     Stalled {
         /// The time since the last progress.
         minutes: u64,
     },
-    /// Its host is not connected, so the progress is the last one that was reported.
+    /// The restoring host is not connected, so the progress is the last one that was reported.
     HostMissing,
 }
 

@@ -166,7 +166,7 @@ pub fn preserve_device(
     Ok(PreservedDevice { disk: disk.target.clone(), content_file: file })
 }
 
-/// It never fills the file system, because each guest with an image there would stand still. `spare_bytes` gets the bytes
+/// The copy never fills the file system, because each guest with an image there would stand still. `spare_bytes` gets the bytes
 /// that are done.
 fn copy(
     device: &Path,

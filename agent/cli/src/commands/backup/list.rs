@@ -44,7 +44,7 @@ struct Row {
     jobs: Vec<JobStatus>,
     /// The names of those of its jobs that wait for their turn.
     queued: Vec<String>,
-    /// Its restores that are under way, on any host.
+    /// The restores from this backup that are under way, on any host.
     restores: Vec<RunningRestore>,
 }
 

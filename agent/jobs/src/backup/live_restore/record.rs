@@ -82,7 +82,7 @@ impl LiveRestore {
     /// The unfinished live restore from this backup on this host.
     ///
     /// # Errors
-    /// Its record cannot be read.
+    /// The record cannot be read.
     pub fn read(backup: &str) -> Result<Option<Self>, String> {
         LIVE_RESTORE.read(&record_path(backup)).map_err(|error| error.to_string())
     }

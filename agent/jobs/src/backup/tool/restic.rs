@@ -183,7 +183,7 @@ impl Restic<'_> {
     }
 
     fn job_failure(&self, ended: &JobProgramExit, failure: ResticFailure) -> JobFailure {
-        // Its last words are only about the work that was cut off.
+        // restic's last words are only about the work that was cut off.
         if failure == ResticFailure::Killed {
             return format!(
                 "restic was killed before it had finished ({}). Check with `journalctl -k` whether this host ran out of memory, and try again",
