@@ -106,8 +106,7 @@ impl<'a> Site<'a> {
         };
         let of_paths = seconds(&run(&mut self.pair, host, "storage path-timeout")?)?;
         plug(&mut self.pair, false)?;
-        // The wait of `storage_timeout` begins only when the host has reported the loss.
-        self.fails_over(1 - host, "a host loses the storage", of_paths + STORAGE_TIMEOUT)?;
+        self.fails_over(1 - host, "a host loses the storage", of_paths.max(STORAGE_TIMEOUT))?;
         if self.pair.guest(host)?.await_exit(Duration::ZERO) {
             println!("that host was fenced");
             self.pair.bring_back(host)?;
