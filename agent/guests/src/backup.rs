@@ -115,7 +115,11 @@ pub fn restore_state(
     own.record_state_location(&place)?;
     // What is known about the present disks still holds for those that stay at their paths.
     let GuestState {
-        disk_identities: identities, vouched_shared_disks: same_disks, definition: present, ..
+        disk_identities: identities,
+        vouched_shared_disks: same_disks,
+        definition: present,
+        had_autostart,
+        ..
     } = StateReader::default()
         .read(Path::new(&place.folder), &own)
         .ok()
@@ -145,6 +149,7 @@ pub fn restore_state(
         }),
         disk_identities: identities,
         vouched_shared_disks: same_disks,
+        had_autostart,
         ..GuestState::default()
     }
     .write(target, &own)
