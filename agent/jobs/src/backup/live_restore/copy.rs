@@ -231,7 +231,7 @@ impl<'a> DiskCopier<'a> {
             }
             "pending" if !self.is_being_replaced()? => {
                 check_no_internal_snapshot(running, disk)?;
-                self.detach_backup(&attached.target, &node, &id)?;
+                self.detach_backup(&attached.target, &disk.overlay, &node, &id)?;
             }
             // Each guest with an image on a full file system would stand still.
             "running" if !has_room => drop(self.run_command("job-cancel", &json!({ "id": id }))?),
@@ -253,12 +253,16 @@ impl<'a> DiskCopier<'a> {
     }
 
     /// The stream job `id` has copied everything into the overlay, which QEMU knows as `node`.
-    fn detach_backup(&self, target: &str, node: &str, id: &str) -> Result<(), JobError> {
+    fn detach_backup(&self, target: &str, overlay: &Path, node: &str, id: &str) -> Result<(), JobError> {
         let flush = json!({ "command-line": format!("qemu-io {node} flush") });
         if let Some(error) =
             self.run_command("human-monitor-command", &flush)?.as_str().filter(|text| !text.trim().is_empty())
         {
             return Err(format!("QEMU cannot flush disk {target}: {}", error.trim()).into());
+        }
+        // QEMU's monitor does not report a failed flush, so the result is read back from the file.
+        if has_data_in_backing_file(overlay, &self.run)? {
+            return Err(format!("QEMU has not written all of the copy to {}", overlay.display()).into());
         }
         // This fails if the guest has restarted since the job was read, so that the flush has not covered the copy.
         self.run_command("job-cancel", &json!({ "id": id }))?;
@@ -272,6 +276,30 @@ impl<'a> DiskCopier<'a> {
     fn run_command(&self, command: &str, arguments: &Value) -> Result<Value, JobError> {
         bitmaps::run_monitor_command(&self.record.domain, command, arguments, &self.run)
     }
+}
+
+/// Whether the tables in the file of an overlay still leave any data to its backing file.
+fn has_data_in_backing_file(overlay: &Path, run: &JobRun<'_>) -> Result<bool, JobError> {
+    #[derive(Deserialize)]
+    struct Extent {
+        /// 0 for the overlay itself.
+        depth: u32,
+        data: bool,
+    }
+
+    let mut command = Command::new("qemu-img");
+    command.args(["map", "--force-share", "--output=json", "-f", "qcow2", "--"]).arg(overlay);
+    let mut is_incomplete = false;
+    // The map of a large disk has millions of lines, each with one element of a JSON array.
+    let mut check_line = |line: &str| {
+        let element = line.trim_matches(['[', ']', ',']);
+        match serde_json::from_str::<Extent>(element) {
+            Ok(extent) => is_incomplete |= extent.depth > 0 && extent.data,
+            Err(_) => is_incomplete |= !element.is_empty(),
+        }
+    };
+    run.run_program(&mut command, &mut check_line)?.check_success()?;
+    Ok(is_incomplete)
 }
 
 /// An internal snapshot lacks whatever had not been copied when it was taken, and would show zeros there without the backup.
@@ -319,4 +347,35 @@ pub(super) fn read_image_info(overlay: &Path) -> Result<Value, JobError> {
 /// Either path may lead through a link.
 fn is_same_path(one: &Path, other: &Path) -> bool {
     one == other || crate::mounts::are_same_file(one, other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs qemu-utils"]
+    fn an_overlay_is_complete_only_when_its_file_has_every_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        let overlay = folder.path().join("overlay");
+        let is_incomplete_after = |script: &str| {
+            assert!(
+                Command::new("sh")
+                    .args(["-ec", script])
+                    .current_dir(&folder)
+                    .output()
+                    .unwrap()
+                    .status
+                    .success()
+            );
+            has_data_in_backing_file(&overlay, &JobRun::for_queries()).unwrap()
+        };
+        assert!(is_incomplete_after(
+            "head -c 1M /dev/urandom >base; qemu-img create -f qcow2 -b base -F raw overlay"
+        ));
+        assert!(is_incomplete_after("qemu-io -c 'write 0 512k' -c 'write -z 576k 448k' overlay"));
+        assert!(!is_incomplete_after("qemu-io -c 'write 512k 64k' overlay"));
+        // The backup has nothing for the new end of a disk that has grown during the copy.
+        assert!(!is_incomplete_after("qemu-img resize overlay 2M"));
+    }
 }
