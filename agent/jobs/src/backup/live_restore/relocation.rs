@@ -175,3 +175,43 @@ pub(super) fn remove_used_overlays(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn safe_14_a_device_is_overwritten_only_while_it_has_the_id_that_the_operator_agreed_to() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let disk = LiveDisk {
+            target: "vda".to_owned(),
+            overlay: file.path().to_owned(),
+            overlay_identity: CreatedFile::from_path(file.path()).unwrap(),
+            final_place: None,
+        };
+        let mut record = LiveRestore {
+            backup: "erp".to_owned(),
+            workload: "erp".to_owned(),
+            domain: "erp".to_owned(),
+            repository: String::new(),
+            snapshot_id: String::new(),
+            snapshot_time_ms: 0,
+            socket: file.path().to_owned(),
+            skips_damaged_data: false,
+            skipped_damage: None,
+            disks: vec![disk.clone()],
+        };
+        // The file stands for a device without an id, whose content was saved in this boot.
+        let mut place = FinalPlace {
+            path: file.path().to_owned(),
+            is_device: true,
+            preserved_in_boot: Some(host::boot_id().unwrap()),
+            ..FinalPlace::default()
+        };
+        assert_eq!(clear_device(&mut record, &disk, &place, &CopyStatus::default()), Ok(()));
+
+        place.device_id = Some("naa.6001405aaaaaaaaa".to_owned());
+        let error = clear_device(&mut record, &disk, &place, &CopyStatus::default()).unwrap_err();
+        assert!(error.contains("is another disk than when the restore began"), "{error}");
+    }
+}
