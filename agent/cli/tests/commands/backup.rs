@@ -42,6 +42,20 @@ fn a_backup_is_made_on_the_host_that_runs_the_workload() {
 
 #[test]
 #[ignore = "needs root and restic"]
+fn a_damaged_record_of_a_live_restore_holds_back_only_its_own_backup() {
+    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    let records = "/var/lib/palisade/live-restores";
+    host.shell(&format!("mkdir -p {records} && echo damaged >{records}/other.json"));
+    let said = host.palisade("backup run shop --init");
+    assert!(said.contains(" in snapshot "), "{said}");
+
+    host.shell(&format!("mv {records}/other.json {records}/shop.json"));
+    let said = host.refused("backup run shop");
+    assert!(said.contains(&format!("cannot be read: {records}/shop.json")), "{said}");
+}
+
+#[test]
+#[ignore = "needs root and restic"]
 fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
     let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.create_repository("shop");

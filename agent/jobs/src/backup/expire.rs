@@ -172,5 +172,5 @@ fn is_being_read(backup: &LocalBackup) -> bool {
     backup.is_job_running(BackupTask::RestoreTest)
         || backup.is_job_running(BackupTask::VerifyRepository)
         || JobFiles(RESTORE_JOB).is_running()
-        || backup.has_unfinished_live_restore()
+        || backup.check_no_live_restore().is_err()
 }

@@ -85,12 +85,14 @@ impl Job for BackupJob {
 
     fn assignment(&self, status: &Status) -> JobAssignment {
         let files = JobFiles(&self.name);
+        // libvirt cannot save a disk while it is being copied.
+        if self.task == BackupTask::Save
+            && let Err(reason) = self.backup.check_no_live_restore()
+        {
+            return JobAssignment::NotAssigned(reason);
+        }
         match &self.backup.workload {
             None => JobAssignment::Assigned,
-            // libvirt cannot save a disk while it is being copied.
-            Some(workload) if self.task == BackupTask::Save && self.backup.has_unfinished_live_restore() => {
-                JobAssignment::NotAssigned(format!("the live restore of {workload} has not ended"))
-            }
             // A stopped guest is saved only on request.
             Some(_)
                 if self.task == BackupTask::Save

@@ -58,10 +58,31 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 }
 
 impl LocalBackup {
-    /// Whether its workload still reads from a backup on this host. A record that cannot be read counts as such a restore.
-    pub(super) fn has_unfinished_live_restore(&self) -> bool {
-        let Some(workload) = &self.workload else { return false };
-        LiveRestore::of_workload(workload).map_or(true, |records| !records.is_empty())
+    /// The live restores from which the workload of this backup still reads on this host.
+    ///
+    /// Only an unreadable record of this very backup is an error. Another unreadable record is reported by its own job, and must not hold
+    /// back the backups and restores of other workloads.
+    pub(super) fn unfinished_live_restores(&self) -> Result<Vec<LiveRestore>, String> {
+        let Some(workload) = &self.workload else { return Ok(Vec::new()) };
+        let mut records = Vec::new();
+        for backup_name in unfinished_backups()? {
+            match LiveRestore::read(&backup_name) {
+                Ok(record) => records.extend(record.filter(|record| record.workload == *workload)),
+                Err(why) if backup_name == self.settings.name => {
+                    return Err(format!("the record of a live restore of {workload} cannot be read: {why}"));
+                }
+                Err(_) => {}
+            }
+        }
+        Ok(records)
+    }
+
+    /// Fails with the reason if the workload may still read from a backup on this host.
+    pub(super) fn check_no_live_restore(&self) -> Result<(), String> {
+        match self.unfinished_live_restores()?.first() {
+            Some(record) => Err(format!("the live restore of {} has not ended", record.workload)),
+            None => Ok(()),
+        }
     }
 }
 

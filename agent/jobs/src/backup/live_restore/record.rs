@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use palisade_client::format_versions::LIVE_RESTORE;
 use palisade_client::jobs::JobFiles;
-use palisade_client::live_restore::{RECORDS_FOLDER, job_name, record_path, unfinished_backups};
+use palisade_client::live_restore::{RECORDS_FOLDER, job_name, record_path};
 use palisade_client::notes::{JOBS_SOCKET, JobsRequest};
 use palisade_guests::backup::overlay;
 use palisade_os::destroy::{CreatedFile, OwnershipCheck as _, PrivateFiles};
@@ -85,18 +85,6 @@ impl LiveRestore {
     /// The record cannot be read.
     pub fn read(backup: &str) -> Result<Option<Self>, String> {
         LIVE_RESTORE.read(&record_path(backup)).map_err(|error| error.to_string())
-    }
-
-    /// The unfinished live restores of this workload on this host.
-    ///
-    /// # Errors
-    /// A record cannot be read.
-    pub fn of_workload(workload: &str) -> Result<Vec<Self>, String> {
-        let mut records = Vec::new();
-        for backup in unfinished_backups()? {
-            records.extend(Self::read(&backup)?.filter(|record| record.workload == workload));
-        }
-        Ok(records)
     }
 
     /// The present record of this restore. `None`: it was removed, or belongs to another restore now.

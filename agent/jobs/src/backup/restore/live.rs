@@ -114,10 +114,10 @@ impl PlannedRestore<'_> {
 
     /// Only a restore of the whole guest can take the place of an unfinished live restore.
     pub(super) fn check_unfinished_live_restores(&mut self) -> Result<(), String> {
-        if self.guest_placement.is_some() && !self.is_whole && self.backup.has_unfinished_live_restore() {
-            return Err(
-                "the live restore of this guest has not ended. Wait for it, or leave out --only".to_owned()
-            );
+        if self.guest_placement.is_some() && !self.is_whole {
+            self.backup
+                .check_no_live_restore()
+                .map_err(|why| format!("{why}. Wait for it, or leave out --only"))?;
         }
         let replaced = self.replaced_live_restores()?;
         self.remarks.extend(replaced.iter().map(LiveRestore::describe_replacement));
@@ -133,11 +133,11 @@ impl PlannedRestore<'_> {
     }
 
     fn replaced_live_restores(&self) -> Result<Vec<LiveRestore>, String> {
-        let Some(placement) = self.guest_placement.as_ref().filter(|_| self.is_whole) else {
+        if self.guest_placement.is_none() || !self.is_whole {
             return Ok(Vec::new());
-        };
+        }
         let own_socket = self.live_plan.as_ref().map(|plan| &plan.socket);
-        let mut records = LiveRestore::of_workload(&placement.guest.workload)?;
+        let mut records = self.backup.unfinished_live_restores()?;
         records.retain(|record| Some(&record.socket) != own_socket);
         Ok(records)
     }
