@@ -82,7 +82,11 @@ program() {
     flags=$common
     case $triple in
         # Their places packed as bits: 2 KB instead of 40 in the witness. The linker for armv7 cannot.
-        *-musl) flag -Clink-arg=--pack-dyn-relocs=relr ;;
+        *-musl)
+            flag -Clink-arg=--pack-dyn-relocs=relr
+            # Functions with the same instructions exist only once.
+            flag -Clink-arg=--icf=all
+            ;;
         *-gnueabihf) flag -Ctarget-feature=+crt-static ;;
     esac
     if [ "$profile $target" = "board armv7" ]; then
