@@ -32,6 +32,7 @@ mod host_names;
 mod host_watchdog;
 mod hosts;
 mod incidents;
+mod internal_commands;
 mod keepers;
 mod keys;
 mod local_data;
@@ -68,8 +69,8 @@ use clap::{CommandFactory, FromArgMatches};
 #[must_use]
 pub fn main() -> ExitCode {
     palisade_os::disable_core_dumps();
-    let kept = keepers::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
-    kept.map_or_else(run_command, |kept| Ok(kept?)).unwrap_or_else(|failure| {
+    let internal = internal_commands::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
+    internal.map_or_else(run_command, |result| Ok(result?)).unwrap_or_else(|failure| {
         // Nobody may be left to read it, as when the agent that started this program has ended.
         drop(writeln!(std::io::stderr(), "palisade: {}", failure.message));
         ExitCode::from(failure.exit_status)

@@ -78,7 +78,7 @@ pub fn run(verb: KeeperAction, kind: &str, name: &str, socket: &Path) -> Result<
         }
     };
     let again = |verb| -> Result<Command, String> {
-        let mut command = Command::new(own_program()?);
+        let mut command = Command::new(command_line_program()?);
         command.args(["keep-copy", verb, kind, name]).arg(socket).stdin(Stdio::null()).current_dir("/");
         Ok(command)
     };
@@ -114,7 +114,7 @@ pub fn keep_drbd(socket: &Path, in_background: bool) -> Result<(), String> {
     if !in_background {
         return drbd::shared_process::keep_resources(socket);
     }
-    let mut command = Command::new(own_program()?);
+    let mut command = Command::new(command_line_program()?);
     command.arg("keep-drbd").arg(socket).stdin(Stdio::null()).current_dir("/").process_group(0);
     command.spawn().map(drop).map_err(|error| error.to_string())
 }
@@ -287,8 +287,10 @@ pub fn become_user(name: &str) -> Result<(), String> {
     become_it().map_err(|error| format!("cannot become the user {name}: {error}"))
 }
 
-fn own_program() -> Result<PathBuf, String> {
-    std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))
+/// Keepers always start through the command line, because it accepts their arguments in every release, also after a downgrade.
+fn command_line_program() -> Result<PathBuf, String> {
+    let own = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+    Ok(own.with_file_name("palisade"))
 }
 
 #[cfg(test)]
