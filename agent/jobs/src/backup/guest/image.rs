@@ -58,8 +58,10 @@ impl ImageWriter {
         run: &JobRun<'_>,
     ) -> Result<Self, JobError> {
         Self::create_file(path, disk, bytes, &[], run)?;
+        // With direct I/O, QEMU refuses a raw file that ends within a block of the file system.
+        let is_aligned = bytes.is_multiple_of(CLUSTER as u64);
         let allows_direct_io =
-            File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok();
+            is_aligned && File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path).is_ok();
         let cache = if allows_direct_io { "--cache=none" } else { "--cache=writeback" };
         Self::open(path, disk, bytes, cache, socket, run)
     }
