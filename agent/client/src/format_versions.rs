@@ -44,6 +44,8 @@ pub const ACCEPTED_ORDERS: Format = Format(1);
 pub const WATCHDOG_TEST: Format = Format(1);
 /// The findings about a host's parts that operators have accepted.
 pub const ACCEPTED_FINDINGS: Format = Format(1);
+/// The parts of a host, their findings, and the position in the BMC's event log.
+pub const HOST_PARTS: Format = Format(1);
 /// A host's record of the workloads that it has run and reached.
 pub const WORKLOAD_HISTORY: Format = Format(1);
 /// The agent's record of an address that it has added.

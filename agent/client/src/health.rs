@@ -11,7 +11,7 @@ pub mod summary;
 use palisade_config::ProbeLevel;
 use serde::{Deserialize, Serialize};
 
-pub use findings::{AcceptedFindings, FindingTracker, PartAlarm};
+pub use findings::{AcceptedFindings, FindingTracker, PartAlarm, RememberedParts};
 pub use request::{HostCheckRequest, STATE_FOLDER, SpaceLimits, interfaces_file};
 
 use crate::truncate_line;
@@ -20,6 +20,8 @@ use crate::truncate_line;
 pub const ACCEPT_FINDING_PATH: &str = "/v1/health/accept";
 /// The name of the check that reads the BMC.
 pub const BMC_CHECK: &str = "bmc";
+/// The id of each finding from the BMC's event log begins with this.
+pub const LOG_ENTRY_ID_PREFIX: &str = "event-";
 /// The longest name or value (SAFE-12). Devices choose them.
 const NAME_MAX: usize = 120;
 /// The longest finding (SAFE-12).
@@ -151,7 +153,7 @@ pub struct PartReading {
     /// The part, its fault and the consequence, in sentences. Or why it was not checked.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub finding: String,
-    /// Tells one finding from another, without values that drift. An acceptance ends when this changes.
+    /// Tells one finding from another, without values that drift. An acceptance ends when this gets a new word or a higher number.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "condition")]
     pub finding_key: String,
@@ -171,10 +173,37 @@ pub struct PartReading {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "members")]
     pub link_count: Option<usize>,
+    /// How the part and its findings are followed from one reading to the next.
+    #[serde(default, skip_serializing_if = "PartTracking::is_plain")]
+    pub tracking: PartTracking,
     /// For metrics and trends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "measures")]
     pub measurements: Vec<Measure>,
+}
+
+/// How a part and its findings are followed from one reading to the next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PartTracking {
+    /// A built-in drive, whose id is its serial number. Its disappearance is a fault, unless a new drive takes its place.
+    Installed,
+    /// A built-in drive that cannot tell its serial number now, because it sleeps or is offline.
+    Unidentified,
+    /// The finding comes from a counter that a boot resets, so it ends only by acceptance.
+    ErrorCounter,
+    /// The finding is an entry of the BMC's event log, so it ends only by acceptance.
+    LogEntry,
+    /// The part may come and go, and its findings end with healthy readings.
+    #[default]
+    #[serde(other)]
+    Plain,
+}
+
+impl PartTracking {
+    fn is_plain(&self) -> bool {
+        *self == Self::Plain
+    }
 }
 
 /// A number that a check has measured.
@@ -221,6 +250,7 @@ impl PartReading {
             fails_bmc_probe: false,
             breaks_network: false,
             link_count: None,
+            tracking: PartTracking::Plain,
             measurements: Vec::new(),
         }
         .with_id(name)
@@ -292,6 +322,18 @@ pub struct CheckResult {
     /// The parts.
     #[serde(rename = "items")]
     pub parts: Vec<PartReading>,
+    /// Only the check of the BMC has this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bmc_progress: Option<BmcProgress>,
+}
+
+/// How far the BMC's event log has been read.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BmcProgress {
+    /// What the check needs back after a reboot, above all its position in the log. The agent stores this text without reading it.
+    pub memory: String,
+    /// Whether the log may have entries that have not been read.
+    pub is_log_pending: bool,
 }
 
 /// A part as people and other hosts see it.
@@ -324,6 +366,14 @@ impl PartReport {
     #[must_use]
     pub fn may_break_network(&self) -> bool {
         self.reading.breaks_network && !self.is_accepted
+    }
+
+    /// Whether the BMC has logged a fault that can crash the host, and no operator has accepted that.
+    #[must_use]
+    pub fn is_logged_fault(&self) -> bool {
+        self.reading.tracking == PartTracking::LogEntry
+            && self.has_active_finding()
+            && self.reading.state.severity() >= PartHealth::Fault.severity()
     }
 
     /// Whether workloads must not be brought to its host. One reading is enough for that.

@@ -27,6 +27,9 @@ pub struct HostUsage {
     pub probes: Vec<ProbeReport>,
     /// The parts of the host. Versions before 0.5 do not check them.
     pub parts: Vec<crate::health::PartReport>,
+    /// The agent has just started, and the BMC's event log may still reveal why the host has crashed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_event_log: bool,
 }
 
 /// A part of a whole.

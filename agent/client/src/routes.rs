@@ -134,7 +134,7 @@ pub fn host_usage() -> AgentRequest<crate::inventory::HostUsage> {
     AgentRequest::get(crate::inventory::USAGE_PATH.to_owned())
 }
 
-/// Accepts what a host has found at one of its parts, until that changes.
+/// Accepts what a host has found at one of its parts, until that gets worse.
 pub fn accept_finding(request: &crate::health::AcceptFindingRequest) -> AgentRequest<OrderResponse> {
     AgentRequest::post(crate::health::ACCEPT_FINDING_PATH.to_owned(), request)
 }

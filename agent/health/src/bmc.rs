@@ -5,7 +5,9 @@
 
 mod events;
 mod ipmi;
+mod lasting;
 mod redfish;
+mod redfish_log;
 mod sdr;
 mod sensor_interpretation;
 #[cfg(test)]
@@ -57,6 +59,12 @@ struct BmcCache {
     /// The ids of the parts that have had a reading. Some BMCs say nothing at all about a supply that is pulled out.
     #[serde(rename = "present")]
     seen_part_ids: BTreeSet<String>,
+    /// Those of them whose silence matters after a reboot too: the supplies, and the parts with a finding.
+    lasting_part_ids: BTreeSet<String>,
+    redfish_log: redfish_log::RedfishLog,
+    /// Whether this reading has reached the end of the event log.
+    #[serde(skip)]
+    is_log_read: bool,
 }
 
 /// A part, and its role for the others of its group.
@@ -85,11 +93,19 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     // Another version may have written it. Then everything is read anew.
     let before = file::read_if_exists(&path)?.unwrap_or_default();
     let mut memory: BmcCache = serde_json::from_slice(&before).unwrap_or_default();
+    memory.recall(&host.request.bmc_memory);
     let sensed = match (local::device_path(), &host.request.remote_bmc) {
         (Some(device), _) => read_local(&device, &mut memory),
         (None, Some((config, name))) => read_remote(config, name, &mut memory),
-        (None, None) => Err(format!("{NO_DRIVER}, and `remote_bmc` is false").into()),
+        (None, None) => {
+            memory.is_log_read = true;
+            Err(format!("{NO_DRIVER}, and `remote_bmc` is false").into())
+        }
     };
+    if let Ok(sensed) = &sensed {
+        memory.note_lasting_parts(sensed);
+    }
+    *palisade_os::sync::lock(&host.bmc_progress) = Some(memory.progress());
     let items = sensed.map(|sensed| combine_part_readings(sensed, &mut memory.seen_part_ids));
     if let Ok(now) = serde_json::to_vec(&memory)
         && now != before
@@ -155,9 +171,11 @@ fn read_remote(config: &Path, name: &str, memory: &mut BmcCache) -> Result<Vec<B
         }
         RemoteBmc::Redfish(mut bmc) => {
             runtime.block_on(bmc.find_system_path(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
-                redfish::read(&system, &mut |path| {
-                    runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread)
-                })
+                let mut get = |path: &str| runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread);
+                let mut sensed = redfish::read(&system, &mut get)?;
+                sensed.extend(memory.redfish_log.read(&system, &mut get));
+                memory.is_log_read = memory.redfish_log.is_at_end();
+                Ok(sensed)
             })
         }
     };

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use palisade_client::health::PartTracking;
+
 use super::{
     HostCheckContext, HostCheckError, HostCheckResult, MeasureKind, PartGroup, PartHealth, PartReading,
     list_entries, read_attribute,
@@ -60,7 +62,11 @@ fn item(name: &str, (corrected, uncorrected): (u32, u32)) -> PartReading {
         return item;
     }
     let what = format!("{} has had uncorrectable errors. The next one may crash the host", item.name);
-    item.with_finding(PartHealth::HostFailing, &uncorrected.to_string(), &what)
+    PartReading { tracking: PartTracking::ErrorCounter, ..item }.with_finding(
+        PartHealth::HostFailing,
+        &uncorrected.to_string(),
+        &what,
+    )
 }
 
 #[cfg(test)]

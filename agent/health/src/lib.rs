@@ -27,7 +27,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
 use palisade_client::health::{
-    self, CheckResult, HostCheckRequest, MeasureKind, PartGroup, PartHealth, PartReading, SpaceLimits,
+    self, BmcProgress, CheckResult, HostCheckRequest, MeasureKind, PartGroup, PartHealth, PartReading,
+    SpaceLimits,
 };
 use palisade_config::ProbeLevel;
 use palisade_os::file::{self, ReadError};
@@ -122,6 +123,8 @@ struct HostCheckContext {
     runtime_dir: PathBuf,
     /// Threads that a check has left behind. The program stays for them, and so keeps their locks.
     leftover_threads: Mutex<Vec<JoinHandle<()>>>,
+    /// The check of the BMC leaves this for its result, also if it fails.
+    bmc_progress: Mutex<Option<BmcProgress>>,
 }
 
 /// Reads a [`HostCheckRequest`] from the socket that is the standard input. Answers with an empty line, and a line for each [`CheckResult`].
@@ -141,6 +144,7 @@ pub fn run() -> Result<(), String> {
         sysfs: "/sys".into(),
         runtime_dir: health::STATE_FOLDER.into(),
         leftover_threads: Mutex::default(),
+        bmc_progress: Mutex::default(),
     };
     let agent = Mutex::new(agent);
     let send = |mut line: Vec<u8>| {
@@ -198,6 +202,11 @@ impl HostCheckContext {
             next_run_in_ms: every_ms.max(duration_ms(pause)),
             is_complete,
             parts: items,
+            bmc_progress: if check.name == health::BMC_CHECK {
+                sync::lock(&self.bmc_progress).take()
+            } else {
+                None
+            },
         })
     }
 
@@ -303,6 +312,7 @@ fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostCheckContext) {
         sysfs: folder.path().into(),
         runtime_dir: folder.path().into(),
         leftover_threads: Mutex::default(),
+        bmc_progress: Mutex::default(),
     };
     (folder, host)
 }

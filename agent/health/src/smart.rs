@@ -1,6 +1,6 @@
 //! The host's own drives, by `smartctl --json` (smartctl(8)). A drive that sleeps is not woken.
 
-use palisade_client::health::sanitize_device_text;
+use palisade_client::health::{PartTracking, sanitize_device_text};
 use palisade_os::{file, program};
 use serde_json::Value;
 
@@ -39,6 +39,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             items.push(item);
             continue;
         }
+        let is_removable = is_removable(host, name)?;
         // The scan opens no drive, and so calls a SATA drive `scsi`. To let smartctl find that out could wake the drive.
         let is_sata =
             kind == "scsi" && read_attribute(&host.sysfs.join("block").join(name), "device/vendor")? == "ATA";
@@ -58,6 +59,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 PartReading::ok(PartGroup::Drives, name, "").not_checked(&format!("{name}: {why}"))
             }
         };
+        let item = if is_removable { PartReading { tracking: PartTracking::Plain, ..item } } else { item };
         // A drive may be reachable in two ways.
         if items.iter().all(|known| known.id != item.id) {
             items.push(item);
@@ -86,11 +88,25 @@ fn devices(host: &HostCheckContext) -> Result<(usize, Vec<String>), HostCheckErr
     Ok((local, remote))
 }
 
+/// Whether the drive is made to be unplugged, such as a cartridge, or a drive on Thunderbolt or USB.
+fn is_removable(host: &HostCheckContext, name: &str) -> Result<bool, HostCheckError> {
+    let disk = host.sysfs.join("block").join(name);
+    let controller = host.sysfs.join("class/nvme").join(name);
+    // A USB disk may have been plugged in after `devices` has looked.
+    let is_on_usb = std::fs::read_link(&disk).is_ok_and(|path| path.to_string_lossy().contains("/usb"));
+    Ok(is_on_usb
+        || read_attribute(&disk, "removable")? == "1"
+        || read_attribute(&controller, "device/removable")? == "removable")
+}
+
 /// A drive that the kernel has disabled. smartctl cannot open it, and so finds no fault.
 fn given_up(host: &HostCheckContext, name: &str) -> Result<Option<PartReading>, HostCheckError> {
     let is_so = read_attribute(&host.sysfs.join("class/nvme").join(name), "state")? == "dead"
         || read_attribute(&host.sysfs.join("block").join(name), "device/state")? == "offline";
-    let item = PartReading::ok(PartGroup::Drives, name, "offline");
+    let item = PartReading {
+        tracking: PartTracking::Unidentified,
+        ..PartReading::ok(PartGroup::Drives, name, "offline")
+    };
     let what = format!("the drive {} is offline. Its data cannot be used: see `journalctl -k`", item.name);
     Ok(is_so.then(|| item.with_finding(PartHealth::Fault, "offline", &what)))
 }
@@ -135,6 +151,9 @@ fn drive(device: &str, report: &Value) -> PartReading {
     let Some(has_passed) = flag("/smart_status/passed").filter(|has_passed| !(*has_passed && is_volume))
     else {
         let why = Some(word(report, "/smartctl/messages/0/string")).filter(|why| !why.is_empty());
+        if why.is_some_and(|why| why.contains("STANDBY") || why.contains("SLEEP")) {
+            item.tracking = PartTracking::Unidentified;
+        }
         return item.not_checked(&format!(
             "{device}: {}",
             sanitize_device_text(why.unwrap_or("it has no SMART, or is a volume of a RAID controller"))
@@ -142,6 +161,7 @@ fn drive(device: &str, report: &Value) -> PartReading {
     };
     if !serial.is_empty() {
         item = item.with_id(serial);
+        item.tracking = PartTracking::Installed;
     }
     if let Some(degrees) = degrees.and_then(|degrees| u32::try_from(degrees).ok()) {
         item =

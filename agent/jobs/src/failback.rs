@@ -58,10 +58,11 @@ impl Job for Failback {
                 duration_ms(begun.elapsed()),
                 time::local_weekday_and_minute(time::now_ms()),
             );
-            if let Some(name) = due.as_ref().filter(|name| is_home_failing(&cluster, name)) {
+            let home = due.map(|name| (read_home_state(&cluster, &name), name));
+            if let Some((HomeState::Failing, name)) = &home {
                 // It waits its whole time again.
                 watch.record_move(name, true);
-            } else if let Some(name) = due {
+            } else if let Some((HomeState::Fit, name)) = home {
                 run.report_step(&format!("{name} fails back"));
                 let mut command = crate::palisade_command()?;
                 command.args(["workload", "home", &name, "--yes", "--reason", "failback"]);
@@ -78,11 +79,31 @@ impl Job for Failback {
     }
 }
 
-/// Whether the workload's home is about to fail, was so lately, or has lost a network. A home that does not answer counts too.
-fn is_home_failing(cluster: &Cluster, name: &str) -> bool {
+/// What the parts of a workload's home mean for its failback.
+enum HomeState {
+    Fit,
+    /// The BMC's event log has not been read since the agent started. The home itself limits this wait.
+    AwaitsEventLog,
+    /// The home is about to fail, was so lately, has logged a fault, has lost a network, or does not answer.
+    Failing,
+}
+
+fn read_home_state(cluster: &Cluster, name: &str) -> HomeState {
     let Some(home) = cluster.workload_named(name).and_then(|workload| cluster.home_host(workload)) else {
-        return false;
+        return HomeState::Fit;
     };
-    agent::send(&routes::host_usage().for_host(&home.name))
-        .map_or(true, |usage| usage.parts.iter().any(|row| row.blocks_placement() || row.may_break_network()))
+    let Ok(usage) = agent::send(&routes::host_usage().for_host(&home.name)) else {
+        return HomeState::Failing;
+    };
+    if usage
+        .parts
+        .iter()
+        .any(|row| row.blocks_placement() || row.is_logged_fault() || row.may_break_network())
+    {
+        HomeState::Failing
+    } else if usage.awaits_event_log {
+        HomeState::AwaitsEventLog
+    } else {
+        HomeState::Fit
+    }
 }

@@ -40,7 +40,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Accept a known condition of a part, such as a second power cord that is not plugged in. Its alarm ends until the condition changes.
+    /// Accept a known condition of a part, such as a second power cord that is not plugged in. Its alarm ends until the condition gets worse.
     #[command(after_help = examples!("health accept b PS2-Status --reason 'one cord'"))]
     Accept {
         /// The host's name in the configuration.

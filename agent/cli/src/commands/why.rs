@@ -86,7 +86,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             let told;
             (records, told) =
                 peer_journals::extend_from_peers(Path::new(AGENT_SOCKET), records, &names, &about);
-            told?
+            let mut report = told?;
+            peer_journals::add_hardware_fault(Path::new(AGENT_SOCKET), &records, &names, &mut report);
+            report
         }
         IncidentSubject::Named(_) | IncidentSubject::Record(..) => find(&records, &names, &about)?,
     };

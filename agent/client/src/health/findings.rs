@@ -1,5 +1,9 @@
 //! From single readings to findings that last: what is confirmed, what is accepted, and which check is due.
 
+mod acceptance;
+mod installed;
+mod remembered;
+
 use std::collections::BTreeMap;
 
 use palisade_config::{FailurePolicy, HostCheckSettings, ProbeLevel};
@@ -10,7 +14,11 @@ use palisade_core::record::AlarmCode;
 use palisade_proto::{Duration, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{BMC_CHECK, CheckResult, MeasureKind, PartGroup, PartHealth, PartReading, PartReport};
+use super::{
+    BMC_CHECK, CheckResult, MeasureKind, PartGroup, PartHealth, PartReading, PartReport, PartTracking,
+};
+use acceptance::covers;
+pub use remembered::RememberedParts;
 
 /// The most parts of one check, and the most acceptances (SAFE-12). A large board has some two hundred sensors.
 const PARTS_MAX: usize = 400;
@@ -25,12 +33,13 @@ const FILLING_FROM: f64 = 60.0;
 /// A result counts as missing after three intervals and this time.
 const LATE: Duration = Duration::secs(120);
 
-/// The state of all parts of one host. What is serialised outlives a restart of the agent.
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// The state of all parts of one host. [`RememberedParts`] and [`AcceptedFindings`] outlive a reboot.
+#[derive(Debug, Default)]
 pub struct FindingTracker {
     checks: BTreeMap<String, Check>,
-    #[serde(skip)]
     accepted: AcceptedFindings,
+    bmc_memory: String,
+    has_read_event_log: bool,
 }
 
 /// The findings that operators have accepted, by the check and the id of their part.
@@ -52,32 +61,32 @@ pub struct PartAlarm {
     pub blocks_placement: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 struct Check {
     level: ProbeLevel,
     read: Time,
     every: Duration,
     /// `None`: at once.
-    #[serde(skip)]
     due: Option<Time>,
+    /// `false`: the parts are only remembered from an earlier agent.
+    has_run: bool,
     parts: Vec<Part>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 struct Part {
     last: PartReading,
     course: Hysteresis,
     confirmed: Option<PartReading>,
     /// When it stopped showing that the host was about to fail.
     recovered: Option<Time>,
-    /// The most members that it has had in this boot.
+    /// The most members that it has had.
     members: usize,
-    /// The readings in a row that differ from an accepted finding.
-    #[serde(skip)]
+    /// Whether its disappearance is a fault.
+    is_installed: bool,
+    /// The readings in a row that its acceptance does not cover.
     differing: u32,
-    #[serde(skip)]
     trends: BTreeMap<String, Trend>,
-    #[serde(skip)]
     errors: CorrectedMemoryErrors,
 }
 
@@ -111,19 +120,26 @@ impl FindingTracker {
         soon: Duration,
         now: Time,
     ) {
-        let CheckResult { check: name, level, next_run_in_ms: every_ms, is_complete, parts: items } = result;
+        let CheckResult {
+            check: name,
+            level,
+            next_run_in_ms: every_ms,
+            is_complete,
+            parts: mut items,
+            bmc_progress,
+        } = result;
+        if let Some(progress) = bmc_progress {
+            self.bmc_memory = progress.memory;
+            self.has_read_event_log |= !progress.is_log_pending;
+        }
         if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(&name) {
             return;
         }
         let mut before = self.checks.remove(&name).map(|check| check.parts).unwrap_or_default();
         let mut parts: Vec<Part> = Vec::new();
-        for mut item in items.into_iter().take(PARTS_MAX) {
-            // A drive that cannot be read does not tell its serial number.
-            if let Some(known) =
-                before.iter().find(|part| item.state == PartHealth::NotChecked && part.last.name == item.name)
-            {
-                item.id.clone_from(&known.last.id);
-            }
+        items.truncate(PARTS_MAX);
+        installed::match_with_known(&mut items, &mut before);
+        for mut item in items {
             let twins = parts.iter().filter(|part| part.last.id.split('#').next() == Some(&item.id)).count();
             if twins > 0 {
                 item.id = format!("{}#{}", item.id, twins + 1);
@@ -133,7 +149,9 @@ impl FindingTracker {
             part.see(item, self.accepted.findings.entry(key(&name, &part.last.id)), settings, now);
             parts.push(part);
         }
-        before.retain(Part::is_open);
+        // A reading that has failed says nothing about the number of links.
+        let is_kept = |part: &Part| part.is_open() || (!is_complete && part.members > 0);
+        before.retain(is_kept);
         // Some parts are listed only while they have a fault. Their acceptance must end too, also after a reboot.
         for id in self.accepted.findings.keys().filter_map(|known| known.strip_prefix(&key(&name, ""))) {
             if is_complete && !parts.iter().chain(&before).any(|part| part.last.id == id) {
@@ -145,17 +163,28 @@ impl FindingTracker {
         }
         // A finding ends only by a reading.
         for mut part in before.into_iter().take(PARTS_MAX) {
-            let gone = PartReading {
-                id: part.last.id.clone(),
-                ..PartReading::ok(part.last.group, &part.last.name, "gone")
-            };
-            let gone = if is_complete { gone } else { gone.not_checked("it cannot be read now") };
+            let gone = installed::reading_of_absent(&part, is_complete);
             part.see(gone, self.accepted.findings.entry(key(&name, &part.last.id)), settings, now);
-            parts.extend(Some(part).filter(Part::is_open));
+            parts.extend(Some(part).filter(is_kept));
         }
         let every = Duration(every_ms);
         let pause = if is_complete && parts.iter().any(Part::is_changing) { every.min(soon) } else { every };
-        self.checks.insert(name, Check { level, read: now, every, due: Some(now.after(pause)), parts });
+        self.checks.insert(
+            name,
+            Check { level, read: now, every, due: Some(now.after(pause)), has_run: true, parts },
+        );
+    }
+
+    /// What the check of the BMC has asked to get back.
+    #[must_use]
+    pub fn bmc_memory(&self) -> &str {
+        &self.bmc_memory
+    }
+
+    /// Whether the BMC's event log has been read to its end since the agent started, or there is no log to read.
+    #[must_use]
+    pub fn has_read_event_log(&self) -> bool {
+        self.has_read_event_log
     }
 
     /// Accepts the findings at the parts with this id or name, and returns them.
@@ -164,7 +193,7 @@ impl FindingTracker {
     /// No such part has a finding. The text names those that have one.
     pub fn accept(&mut self, id: &str, now: Time) -> Result<Vec<PartReading>, String> {
         let found: Vec<PartReport> =
-            self.part_reports(now).into_iter().filter(|row| row.reading.state.is_finding()).collect();
+            self.all_rows(now).filter(|row| row.reading.state.is_finding()).collect();
         let is_named = |row: &&PartReport| {
             row.reading.id.eq_ignore_ascii_case(id) || row.reading.name.eq_ignore_ascii_case(id)
         };
@@ -194,8 +223,10 @@ impl FindingTracker {
                 .retain(|known, _| found.iter().any(|row| key(&row.check, &row.reading.id) == *known));
         }
         for PartReport { check, reading: item, .. } in &meant {
-            let parts = self.checks.get_mut(check).into_iter().flat_map(|check| &mut check.parts);
-            for part in parts.filter(|part| part.last.id == item.id) {
+            let Some(Check { parts, .. }) = self.checks.get_mut(check) else { continue };
+            // A drive that was taken out on purpose is forgotten.
+            parts.retain(|part| part.last.id != item.id || !part.is_missing());
+            for part in parts.iter_mut().filter(|part| part.last.id == item.id) {
                 (part.recovered, part.differing) = (None, 0);
                 if let Some(finding) = part.finding() {
                     self.accepted
@@ -218,10 +249,20 @@ impl FindingTracker {
         self.accepted = accepted;
     }
 
-    /// Every part.
+    /// Every part. An accepted entry of the event log is over, and is left out.
     #[must_use]
     pub fn part_reports(&self, now: Time) -> Vec<PartReport> {
-        self.checks.iter().flat_map(|(name, check)| self.rows_of(name, check, now)).collect()
+        self.all_rows(now)
+            .filter(|row| !(row.is_accepted && row.reading.tracking == PartTracking::LogEntry))
+            .collect()
+    }
+
+    fn all_rows(&self, now: Time) -> impl Iterator<Item = PartReport> {
+        self.checks.iter().flat_map(move |(name, check)| self.rows_of(name, check, now))
+    }
+
+    fn is_accepted(&self, check: &str, reading: &PartReading) -> bool {
+        self.accepted.findings.get(&key(check, &reading.id)).is_some_and(|accepted| covers(accepted, reading))
     }
 
     fn rows_of(&self, name: &str, check: &Check, now: Time) -> Vec<PartReport> {
@@ -229,8 +270,7 @@ impl FindingTracker {
         let row = |part: &Part| {
             let mut item =
                 PartReading { measurements: Vec::new(), ..part.finding().unwrap_or(&part.last).clone() };
-            let accepted = self.accepted.findings.get(&key(name, &item.id));
-            let is_accepted = accepted.is_some_and(|accepted| is_same(accepted, &item));
+            let is_accepted = self.is_accepted(name, &item);
             let recovered = part.recovered.filter(|at| now < at.after(RETURN_DELAY));
             if let Some(at) = recovered {
                 if part.confirmed.is_none() {
@@ -307,7 +347,7 @@ impl FindingTracker {
     /// The grade for a probe of kind `bmc`. `None`: the BMC has not been read yet.
     #[must_use]
     pub fn bmc_finding(&self, now: Time) -> Option<ProbeFinding> {
-        let rows = self.rows_of(BMC_CHECK, self.checks.get(BMC_CHECK)?, now);
+        let rows = self.rows_of(BMC_CHECK, self.checks.get(BMC_CHECK).filter(|check| check.has_run)?, now);
         Some(grade(&rows, |item| item.fails_bmc_probe))
     }
 }
@@ -322,10 +362,6 @@ fn explains(cause: &PartReport, summary: &PartReport) -> bool {
         && cause.reading.state.severity() >= PartHealth::Fault.severity()
         && !cause.reading.is_alarm_redundant
         && !cause.is_accepted
-}
-
-fn is_same((state, condition): &(PartHealth, String), item: &PartReading) -> bool {
-    *state == item.state && *condition == item.finding_key
 }
 
 fn grade(rows: &[PartReport], fails: fn(&PartReading) -> bool) -> ProbeFinding {
@@ -379,6 +415,11 @@ fn grade_of(state: PartHealth) -> ProbeVerdict {
     }
 }
 
+/// Whether the finding tells of an error that has happened. Further readings can neither confirm nor refute that.
+fn is_past_error(reading: &PartReading) -> bool {
+    matches!(reading.tracking, PartTracking::ErrorCounter | PartTracking::LogEntry)
+}
+
 type AcceptedEntry<'a> = std::collections::btree_map::Entry<'a, String, (PartHealth, String)>;
 
 impl Part {
@@ -392,6 +433,7 @@ impl Part {
             confirmed: None,
             recovered: None,
             members: 0,
+            is_installed: false,
             differing: 0,
             trends: BTreeMap::new(),
             errors: CorrectedMemoryErrors::default(),
@@ -403,7 +445,22 @@ impl Part {
     }
 
     fn is_open(&self) -> bool {
-        self.confirmed.is_some() || self.recovered.is_some() || self.differing > 0
+        self.confirmed.is_some() || self.recovered.is_some() || self.differing > 0 || self.is_installed
+    }
+
+    fn is_missing(&self) -> bool {
+        self.finding().is_some_and(|finding| {
+            finding.group == PartGroup::Drives && finding.finding_key == installed::MISSING
+        })
+    }
+
+    /// The confirmed finding, if only an acceptance can end it and there is none.
+    fn lasting_finding(&self, accepted: &AcceptedEntry<'_>) -> Option<&PartReading> {
+        let finding = self.confirmed.as_ref().filter(|finding| is_past_error(finding))?;
+        match accepted {
+            AcceptedEntry::Occupied(accepted) if covers(accepted.get(), finding) => None,
+            AcceptedEntry::Occupied(_) | AcceptedEntry::Vacant(_) => Some(finding),
+        }
     }
 
     fn is_changing(&self) -> bool {
@@ -417,23 +474,30 @@ impl Part {
         settings: &HostCheckSettings,
         now: Time,
     ) {
+        self.is_installed |= item.tracking == PartTracking::Installed;
         self.last = self.with_trends(item, now);
+        if !is_past_error(&self.last)
+            && let Some(finding) = self.lasting_finding(&accepted)
+        {
+            self.last = finding.clone();
+        }
         self.recovered.take_if(|at| now >= at.after(RETURN_DELAY));
         let grade = grade_of(self.last.state);
         if grade == ProbeVerdict::Unknown {
             return;
         }
-        let was_failing = self.confirmed.as_ref().filter(|item| item.state == PartHealth::HostFailing);
-        let mut was_failing = was_failing.map(|item| (item.state, item.finding_key.clone()));
+        let mut was_failing =
+            self.confirmed.as_ref().filter(|item| item.state == PartHealth::HostFailing).cloned();
         if let AcceptedEntry::Occupied(accepted) = accepted {
-            was_failing.take_if(|failing| failing == accepted.get());
-            self.differing = if is_same(accepted.get(), &self.last) { 0 } else { self.differing + 1 };
+            was_failing.take_if(|failing| covers(accepted.get(), failing));
+            self.differing = if covers(accepted.get(), &self.last) { 0 } else { self.differing + 1 };
             if self.differing >= settings.recovery_threshold {
                 accepted.remove();
                 self.differing = 0;
             }
         }
-        self.course.observe(grade, settings.failure_threshold, settings.recovery_threshold);
+        let readings_to_confirm = if is_past_error(&self.last) { 1 } else { settings.failure_threshold };
+        self.course.observe(grade, readings_to_confirm, settings.recovery_threshold);
         match self.course.verdict() {
             ProbeVerdict::Healthy | ProbeVerdict::Unknown => self.confirmed = None,
             verdict if verdict == grade => self.confirmed = Some(self.last.clone()),
@@ -518,5 +582,7 @@ fn in_words(left: Duration) -> String {
     }
 }
 
+#[cfg(test)]
+mod reboot_tests;
 #[cfg(test)]
 mod tests;

@@ -26,6 +26,8 @@ pub struct HostCheckRequest {
     pub capacity_interval_ms: u64,
     /// The configuration, and the name of this host in it, if the host may use its fence device.
     pub remote_bmc: Option<(PathBuf, String)>,
+    /// The last [`super::BmcProgress::memory`], which may be from an earlier boot.
+    pub bmc_memory: String,
     /// When a file system or a pool is too full.
     #[serde(rename = "limits")]
     pub space_limits: SpaceLimits,

@@ -33,7 +33,7 @@ pub(super) async fn accept_finding(
     let record = record::Job { note_name: "health".to_owned(), text, ..record::Job::default() };
     // The run loop has ended if this fails.
     drop(shared.requests.send(ApiRequest::RecordEvent(Box::new(record.into()))).await);
-    let stored = shared.run_disk_operation(DiskArea::State, TIMEOUT, move || parts.store_accepted()).await;
+    let stored = shared.run_disk_operation(DiskArea::State, TIMEOUT, move || parts.store()).await;
     stored
         .map_err(|ApiError(_, why)| why)
         .and_then(|stored| stored.map_err(|error| error.to_string()))
@@ -45,6 +45,6 @@ pub(super) async fn accept_finding(
         })?;
     Ok(json_response(
         StatusCode::OK,
-        &OrderResponse::Accepted { message: format!("accepted until it changes: {findings}") },
+        &OrderResponse::Accepted { message: format!("accepted until it gets worse: {findings}") },
     ))
 }

@@ -14,6 +14,7 @@ mod job;
 mod libvirt;
 mod mount;
 mod part_findings;
+mod part_records;
 mod postgres;
 mod process;
 mod rounds;
@@ -84,12 +85,15 @@ impl SharedHealth {
         let values = board.last_measurements().map(|(name, value)| (name.to_owned(), value)).collect();
         let probes = board.level_reports(Self::now()).into_iter().flat_map(|level| level.probes).collect();
         drop(board);
+        // Read before the parts, so that the end of the wait never comes without the findings of the log.
+        let awaits_event_log = self.part_findings.awaits_event_log();
         HostUsage {
             cpu_ticks: processor,
             memory,
             probe_values: values,
             probes,
             parts: self.part_findings.lock().part_reports(Self::now()),
+            awaits_event_log,
         }
     }
 
@@ -135,6 +139,8 @@ pub(crate) async fn run(
     let mut follow = Duration::ZERO;
     let (configured, clusters) = tokio::sync::watch::channel(cluster.clone());
     if let Some(config) = config {
+        let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
+        tokio::task::spawn_local(part_records::run(health.part_findings.clone(), host, requests.clone()));
         tokio::task::spawn_local(rounds::run(clusters, me, config, health.clone()));
     }
     let mut alarms = health.part_findings.alarms();

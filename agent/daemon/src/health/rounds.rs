@@ -43,6 +43,7 @@ pub(super) async fn run(
     health: SharedHealth,
 ) {
     let parts = health.part_findings.clone();
+    parts.begin_wait_for_event_log();
     drop(std::fs::create_dir(STATE_FOLDER));
     let loading = tokio::task::spawn_blocking(move || parts.load());
     sleep(FIRST_AFTER).await;
@@ -58,8 +59,10 @@ pub(super) async fn run(
             let now = SharedHealth::now();
             let until = now.after(palisade_proto::Duration(duration_ms(tick / 2)));
             if health.part_findings.lock().is_due(until) && under_way.len() < UNDER_WAY_MAX {
+                let bmc_memory = health.part_findings.lock().bmc_memory().to_owned();
                 let round = HostCheckRequest {
                     skipped_checks: health.part_findings.lock().checks_not_due(until),
+                    bmc_memory,
                     ..round.clone()
                 };
                 let taker =
@@ -105,6 +108,7 @@ impl Taker {
             next_run_in_ms: self.round.interval_ms,
             is_complete: true,
             parts: items,
+            bmc_progress: None,
         });
         let Ok((mut results, child)) = started else { return };
         let mut line = Vec::new();
@@ -114,7 +118,6 @@ impl Taker {
                 self.take(result);
             }
         }
-        self.health.part_findings.store_for_this_boot();
         if let Some(mut child) = child {
             drop(child.wait().await);
         }
@@ -144,16 +147,9 @@ impl Taker {
         }
         let (parts, soon) =
             (self.health.part_findings.clone(), palisade_proto::Duration(self.round.interval_ms / 2));
-        let accepted = parts.lock().accepted().clone();
         parts.lock().record_result(result, &self.settings, soon, self.begun);
         parts.notify_changed();
-        if *parts.lock().accepted() != accepted {
-            tokio::task::spawn_blocking(move || {
-                parts.store_accepted().unwrap_or_else(|error| {
-                    tracing::warn!("the end of an acceptance is not stored: {error}")
-                });
-            });
-        }
+        parts.store_in_background();
     }
 }
 

@@ -1,76 +1,206 @@
-//! The entries of the BMC's event log since this host has booted. Many servers tell a memory error only there, and in no sensor.
+//! The new entries of the BMC's event log, by IPMI. Many servers tell a memory error only there, and in no sensor.
+//!
+//! The position in the log is the last entry that was read, and does not depend on the BMC's clock, which is often not set. The very first
+//! reading starts at the end of the log, because its entries may be years old.
+
+pub(super) mod meaning;
+#[cfg(test)]
+mod tests;
 
 use ipmi_rs_core::connection::{Message, NetFn};
 use serde::{Deserialize, Serialize};
 
 use super::ipmi::{IpmiResponse, IpmiTransport, NOT_PRESENT, invalid_response};
-use super::{BmcPart, HostCheckError, sensor_interpretation};
+use super::{BmcPart, HostCheckError, PartGroup, PartHealth, PartReading, SensorRole};
+use crate::MeasureKind;
+use meaning::EventKind;
 
 /// IPMI 2.0, 31.5.
 const GET_SEL_ENTRY: u8 = 0x43;
 const FIRST: u16 = 0;
 const LAST: u16 = 0xffff;
 /// The most entries that one round reads (SAFE-12). The next round goes on there.
-const ENTRIES_MAX: usize = 64;
+const ENTRIES_MAX: usize = 256;
+/// A renumbered entry is looked for at so many lower ids (SAFE-12).
+const RENUMBERED_MAX: u16 = 64;
 /// "System event record" (32.1).
 const SYSTEM_EVENT: u8 = 0x02;
 /// Records of this type and above have no time (32.3).
 const WITHOUT_TIME: u8 = 0xe0;
+/// Times up to this one count from the start of the BMC, whose clock is not set (37.1).
+const UNSET_CLOCK_MAX: u32 = 0x2000_0000;
+/// The bytes of an entry (32.1).
+const ENTRY_BYTES: u64 = 16;
+/// From this percentage on, a log counts as full.
+const FULL_PERCENT: u64 = 90;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Entry([u8; 16]);
 
+/// The answer to Get SEL Info.
+#[derive(Clone, Copy)]
+pub(super) struct LogInfo {
+    pub(super) entries: u16,
+    pub(super) bytes_free: u16,
+    pub(super) has_overflowed: bool,
+}
+
 /// How far the log has been read.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct EventLogCursor {
-    /// What was in the log at the first reading may be years old, and the BMC's clock may be wrong.
     has_begun: bool,
+    /// The last entry that was read.
     newest: Option<Entry>,
-    /// After `newest` has been deleted, the log is read from its beginning. Only entries after this time are new then.
+    /// The first entry of the log at that time.
+    oldest: Option<Entry>,
+    /// Whether entries were left for the next round.
+    has_unread_entries: bool,
+    /// After `newest` has vanished, the log is read from its beginning. Entries up to this time are not new then.
     known_until: u32,
-    /// The last entry of each kind that matters. A cleared log does not end them, but a reboot does.
+    /// In such a reading, entries below this id are not new either.
+    known_below_id: u16,
+    /// Whether the full log has been seen to overwrite its oldest entry.
+    is_circular: bool,
+    /// The last entry of each kind that matters. Clearing the log does not end its finding.
     events: Vec<Entry>,
 }
 
 impl EventLogCursor {
-    pub(super) fn read_findings(
-        &mut self,
-        ask: IpmiTransport<'_>,
-        entries: u16,
-    ) -> Result<Vec<BmcPart>, HostCheckError> {
-        if entries > 0 && !self.has_begun {
-            self.newest = Some(entry(ask, LAST)?.ok_or_else(invalid_response)?.1);
-        } else if entries > 0 {
-            self.read_on(ask)?;
-        }
-        self.has_begun = true;
-        Ok(self.events.iter().filter_map(|entry| entry.finding()).collect())
+    pub(super) fn has_begun(&self) -> bool {
+        self.has_begun
     }
 
-    fn read_on(&mut self, ask: IpmiTransport<'_>) -> Result<(), HostCheckError> {
-        let mut next = FIRST;
-        if let Some(newest) = self.newest {
-            match entry(ask, newest.id())? {
-                Some((after, entry)) if entry == newest => next = after,
-                Some(_) | None => self.known_until = self.known_until.max(newest.time()),
-            }
+    pub(super) fn is_at_end(&self) -> bool {
+        !self.has_unread_entries
+    }
+
+    /// The log itself, and the findings in it.
+    pub(super) fn read(
+        &mut self,
+        ask: IpmiTransport<'_>,
+        info: LogInfo,
+    ) -> Result<Vec<BmcPart>, HostCheckError> {
+        if info.entries == 0 {
+            self.note_end();
+        } else if self.has_begun {
+            self.read_new_entries(ask, info)?;
+        } else {
+            let newest = read_entry(ask, LAST)?.ok_or_else(invalid_response)?.1;
+            self.oldest = read_oldest(ask)?;
+            self.newest = Some(newest);
+        }
+        self.has_begun = true;
+        let findings = self.events.iter().filter_map(|entry| entry.finding());
+        let parts = [log_part(info.entries.into(), self.drops_events(info))].into_iter().chain(findings);
+        Ok(parts.map(|reading| BmcPart { reading, role: SensorRole::Plain }).collect())
+    }
+
+    fn read_new_entries(&mut self, ask: IpmiTransport<'_>, info: LogInfo) -> Result<(), HostCheckError> {
+        let mut next = match self.newest {
+            Some(newest) => self.find_next_id(ask, newest, info)?,
+            None => FIRST,
+        };
+        if next != LAST {
+            let oldest = read_oldest(ask)?;
+            self.is_circular |= info.is_full() && self.oldest.is_some() && oldest != self.oldest;
+            self.oldest = oldest;
         }
         for _ in 0..ENTRIES_MAX {
             if next == LAST {
                 break;
             }
-            let Some((after, entry)) = entry(ask, next)? else { break };
-            if let Some(new) =
-                entry.finding().filter(|_| entry.time() > self.known_until || self.known_until == 0)
+            self.has_unread_entries = true;
+            // The log has changed meanwhile, so the next round looks for the position again.
+            let Some((after, entry)) = read_entry(ask, next)? else { return Ok(()) };
+            if let Some(new) = entry.finding()
+                && !self.is_known(entry)
             {
-                self.events
-                    .retain(|known| known.finding().is_some_and(|known| known.reading.id != new.reading.id));
+                self.events.retain(|known| known.finding().is_some_and(|known| known.id != new.id));
                 self.events.push(entry);
             }
-            (self.newest, next) = (Some(entry), after);
+            self.newest = Some(entry);
+            next = after;
+        }
+        if next == LAST {
+            self.note_end();
         }
         Ok(())
     }
+
+    /// The id of the entry that follows `newest`, or [`FIRST`] if the log no longer has `newest`.
+    fn find_next_id(
+        &mut self,
+        ask: IpmiTransport<'_>,
+        newest: Entry,
+        info: LogInfo,
+    ) -> Result<u16, HostCheckError> {
+        if let Some((after, entry)) = read_entry(ask, newest.id())?
+            && entry == newest
+        {
+            return Ok(after);
+        }
+        if self.oldest.is_some() && read_oldest(ask)? == self.oldest {
+            // The log was neither cleared nor overwritten, so an operator has deleted the entry.
+            self.known_below_id = newest.id();
+        } else if info.is_full() {
+            // Some circular logs renumber their entries whenever they drop the oldest one.
+            for id in (1..newest.id()).rev().take(RENUMBERED_MAX.into()) {
+                let Some((after, entry)) = read_entry(ask, id)? else { break };
+                if entry.content() == newest.content() {
+                    self.newest = Some(entry);
+                    return Ok(after);
+                }
+            }
+            self.known_until = self.known_until.max(newest.time());
+        }
+        Ok(FIRST)
+    }
+
+    fn is_known(&self, entry: Entry) -> bool {
+        entry.id() < self.known_below_id
+            || (entry.time() > UNSET_CLOCK_MAX && entry.time() <= self.known_until)
+    }
+
+    fn note_end(&mut self) {
+        self.has_unread_entries = false;
+        self.known_until = 0;
+        self.known_below_id = 0;
+    }
+
+    /// IPMI does not say whether a log is circular, and a circular log is full all the time. So only a sign of lost events counts.
+    fn drops_events(&self, info: LogInfo) -> bool {
+        let has_lost_its_start = self
+            .oldest
+            .is_some_and(|oldest| oldest.id() > 1 && oldest.kind() != Some(EventKind::LOG_CLEARED));
+        let has_stopped = self.newest.is_some_and(|newest| newest.kind() == Some(EventKind::LOG_FULL));
+        info.is_full() && !self.is_circular && (has_stopped || (info.has_overflowed && !has_lost_its_start))
+    }
+}
+
+impl LogInfo {
+    fn is_full(self) -> bool {
+        let taken = u64::from(self.entries) * ENTRY_BYTES;
+        is_full(taken, taken + u64::from(self.bytes_free))
+    }
+}
+
+pub(super) fn is_full(used: u64, capacity: u64) -> bool {
+    used.saturating_mul(100) / capacity.max(1) >= FULL_PERCENT
+}
+
+/// The log itself as a part.
+pub(super) fn log_part(entries: u32, drops_events: bool) -> PartReading {
+    let part = PartReading::ok(PartGroup::Board, "event log", &format!("{entries} entries"))
+        .with_measurement("bmc event log entries", entries.into(), MeasureKind::Plain);
+    if !drops_events {
+        return part;
+    }
+    part.with_finding(
+        PartHealth::Warning,
+        "full",
+        "the BMC's event log is full, or nearly so. Later events may be lost: clear it, for example with `ipmitool sel clear`",
+    )
 }
 
 impl Entry {
@@ -79,34 +209,35 @@ impl Entry {
         u16::from_le_bytes([low, high])
     }
 
+    /// Everything but the id.
+    fn content(self) -> [u8; 14] {
+        let [_, _, content @ ..] = self.0;
+        content
+    }
+
     fn time(self) -> u32 {
         let [_, _, kind, first, second, third, fourth, ..] = self.0;
         if kind < WITHOUT_TIME { u32::from_le_bytes([first, second, third, fourth]) } else { 0 }
     }
 
-    /// The highest bit of the reading type marks the end of a state, so such an event has another type.
-    fn finding(self) -> Option<BmcPart> {
-        let [
-            _,
-            _,
-            SYSTEM_EVENT,
-            ..,
-            kind,
-            _,
-            sensor_interpretation::READING_TYPE_SENSOR_SPECIFIC,
-            data,
-            _,
-            _,
-        ] = self.0
-        else {
-            return None;
-        };
-        sensor_interpretation::interpret_event(kind, data & 0x0f, self.id(), self.time())
+    /// `None`: the entry has a format of the vendor.
+    fn kind(self) -> Option<EventKind> {
+        let [_, _, SYSTEM_EVENT, .., sensor_type, _, event_type, data, _, _] = self.0 else { return None };
+        Some(EventKind { sensor_type, event_type, offset: data & 0x0f })
+    }
+
+    fn finding(self) -> Option<PartReading> {
+        let id = self.id();
+        self.kind()?.finding(&format!("{id} {}", self.time()), &format!("see `ipmitool sel get {id}`"))
     }
 }
 
+fn read_oldest(ask: IpmiTransport<'_>) -> Result<Option<Entry>, HostCheckError> {
+    Ok(read_entry(ask, FIRST)?.map(|(_, entry)| entry))
+}
+
 /// The id of the next entry, and this one. `None`: the log does not have it.
-fn entry(ask: IpmiTransport<'_>, id: u16) -> Result<Option<(u16, Entry)>, HostCheckError> {
+fn read_entry(ask: IpmiTransport<'_>, id: u16) -> Result<Option<(u16, Entry)>, HostCheckError> {
     let [low, high] = id.to_le_bytes();
     match ask(&Message::new_request(NetFn::Storage, GET_SEL_ENTRY, vec![0, 0, low, high, 0, 0xff]), 0)? {
         IpmiResponse::Data(data) => {

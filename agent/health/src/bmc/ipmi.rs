@@ -5,18 +5,13 @@ use ipmi_rs_core::connection::{IpmiCommand, Message, NetFn};
 use ipmi_rs_core::storage::sel::GetSelInfo;
 
 use super::{
-    BmcCache, BmcPart, HostCheckError, PartGroup, PartHealth, PartReading, SensorRole, sensor_interpretation,
+    BmcCache, BmcPart, HostCheckError, PartGroup, PartReading, SensorRole, events, sensor_interpretation,
 };
-use crate::MeasureKind;
 
 /// The name of the BMC itself among the parts.
 pub(super) const BMC_PART_NAME: &str = "BMC";
 /// IPMI 2.0, 35.14.
 const GET_SENSOR_READING: u8 = 0x2d;
-/// The bytes of an entry of the event log (IPMI 2.0, 32.1).
-const LOG_ENTRY: u64 = 16;
-/// A log that is so full, in percent, soon loses events.
-const LOG_FULL: u64 = 90;
 
 /// The completion code "requested sensor, data, or record not present".
 pub(super) const NOT_PRESENT: u8 = 0xcb;
@@ -72,25 +67,13 @@ pub(super) fn read(ask: IpmiTransport<'_>, memory: &mut BmcCache) -> Result<Vec<
     }
     if device.sel_device_support {
         let log = command(ask, GetSelInfo)?;
-        all.push(BmcPart {
-            reading: event_log(log.entries, log.bytes_free, log.overflow),
-            role: SensorRole::Plain,
-        });
-        all.extend(memory.event_log.read_findings(ask, log.entries)?);
+        let info = events::LogInfo {
+            entries: log.entries,
+            bytes_free: log.bytes_free,
+            has_overflowed: log.overflow,
+        };
+        all.extend(memory.event_log.read(ask, info)?);
     }
+    memory.is_log_read = !device.sel_device_support || memory.event_log.is_at_end();
     Ok(all)
-}
-
-fn event_log(entries: u16, free: u16, has_overflowed: bool) -> PartReading {
-    let taken = u64::from(entries) * LOG_ENTRY;
-    let item = PartReading::ok(PartGroup::Board, "event log", &format!("{entries} entries"));
-    let item = item.with_measurement("bmc event log entries", entries.into(), MeasureKind::Plain);
-    if !has_overflowed && taken * 100 / (taken + u64::from(free)).max(1) < LOG_FULL {
-        return item;
-    }
-    item.with_finding(
-        PartHealth::Warning,
-        "full",
-        "the BMC's event log is full, or nearly so. Later events may be lost: run `ipmitool sel clear`",
-    )
 }

@@ -211,13 +211,13 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<BmcPart> {
 }
 
 /// Services differ in the case of some names, such as `HealthRollUp`.
-fn field<'a>(resource: &'a Value, name: &str) -> &'a Value {
+pub(super) fn field<'a>(resource: &'a Value, name: &str) -> &'a Value {
     let mut fields = resource.as_object().into_iter().flatten();
     fields.find(|(known, _)| known.eq_ignore_ascii_case(name)).map_or(&Value::Null, |(_, value)| value)
 }
 
 /// Some services write a single object in the place of a list.
-fn entries(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn entries(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().map_or(std::slice::from_ref(list), Vec::as_slice).iter().filter(|entry| entry.is_object())
 }
 

@@ -144,25 +144,6 @@ pub(super) fn part_without_reading(sensor: &SensorRecord) -> BmcPart {
     BmcPart { reading: item(sensor, &label(sensor), ""), role: SensorRole::NoReading }
 }
 
-/// An entry of the event log with a sensor-specific offset. `None`: a sensor tells the same, or it does not matter.
-pub(super) fn interpret_event(kind: u8, offset: u8, record: u16, time: u32) -> Option<BmcPart> {
-    let subject = match kind {
-        MEMORY => "a memory module",
-        PROCESSOR => "a processor",
-        _ => return None,
-    };
-    let (_, state, words) =
-        meanings(kind, READING_TYPE_SENSOR_SPECIFIC).iter().find(|(known, ..)| *known == offset)?;
-    let consequence = if *state == HostFailing { MAY_CRASH_WARNING } else { "It may be failing" };
-    let what = format!(
-        "{subject} {words}, says the BMC's event log. {consequence}. `ipmitool sel get {record}` shows which"
-    );
-    let item = PartReading::ok(group(kind)?, subject, "")
-        .with_id(&format!("event {kind}.{offset}"))
-        .with_finding(*state, &format!("{record} {time}"), &what);
-    Some(BmcPart { reading: item, role: SensorRole::Plain })
-}
-
 fn item(sensor: &SensorRecord, name: &str, value: &str) -> PartReading {
     let group = group(sensor.sensor_type).unwrap_or(if sensor.unit() == "W" {
         PartGroup::Power

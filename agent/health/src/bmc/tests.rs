@@ -256,7 +256,7 @@ fn one_record_can_describe_many_drives() {
 }
 
 #[test]
-fn only_an_event_since_the_boot_counts() {
+fn only_an_event_since_the_first_reading_counts() {
     let mut bmc = FakeBmc::default();
     let failing =
         |bmc: &mut FakeBmc| bmc.read().iter().filter(|item| item.state == PartHealth::HostFailing).count();

@@ -10,6 +10,7 @@ mod facts;
 #[cfg(test)]
 mod golden;
 mod grouping;
+mod hardware_fault;
 mod legacy_records;
 mod locations;
 mod not_done;
@@ -241,7 +242,9 @@ fn build_report(moments: &[TimedRecord], incident: &Incident, names: &ClusterNam
         .filter(|one| account.cause != IncidentCause::NoQuorum || facts.knows_location_of(one.workload))
         .map(|one| (one.workload.to_owned(), one.running_since_ms.map(|_| one.host.to_owned())))
         .collect();
-    IncidentReport { new_host_by_workload: moved, ..account }
+    let mut report = IncidentReport { new_host_by_workload: moved, ..account };
+    report.name_hardware_fault(moments);
+    report
 }
 
 /// The account of an incident that `tell` names.

@@ -33,7 +33,8 @@ pub(super) fn describe(facts: &IncidentFacts<'_>) -> Vec<String> {
         }
     }
     for alarm in facts.records_of_kind::<Alarm>() {
-        if alarm.code != Some(AlarmCode::FenceFailed) && facts.is_still_active(&alarm) {
+        let is_about_part = alarm.subject.host_part.is_some();
+        if alarm.code != Some(AlarmCode::FenceFailed) && !is_about_part && facts.is_still_active(&alarm) {
             add(words::alarm(&alarm));
         }
     }

@@ -334,7 +334,8 @@ impl RedfishDriver {
         &mut self,
         path: &str,
     ) -> Result<Option<serde_json::Value>, DeviceError> {
-        if !resource::is_safe_local_path(path) {
+        // The link to the next page of a collection has a query.
+        if !resource::is_safe_local_path(&path.replacen('?', "&", 1)) {
             return Ok(None);
         }
         let reply = self.get_authenticated(path).await?;

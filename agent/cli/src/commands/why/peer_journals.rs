@@ -81,6 +81,25 @@ pub(super) fn extend_from_peers(
     (better.unwrap_or(records), own)
 }
 
+/// Only the journal of a crashed host tells of its hardware, so that host is asked if it is back.
+pub(super) fn add_hardware_fault(
+    socket: &Path,
+    records: &JournalRecords,
+    names: &ClusterNames,
+    report: &mut IncidentReport,
+) {
+    let has_its_journal = records.records.iter().any(|record| record.line.host == report.host);
+    if !report.is_about_crash() || has_its_journal || !hosts(socket).contains(&report.host) {
+        return;
+    }
+    match read(socket, Some(&report.host), &report.host, names) {
+        Ok(story) => report.name_hardware_fault(&merge_journals(vec![story.entries])),
+        Err(failure) => {
+            eprintln!("{}", wording::peer_query_failed_message(&report.host, &report.host, &failure.message));
+        }
+    }
+}
+
 /// The hosts that can be asked. The coordinator decides most, so it is the first.
 fn hosts(socket: &Path) -> Vec<String> {
     // Without an agent, this host asks nobody, and tells what its own journal says.

@@ -20,6 +20,7 @@ impl Bench {
             next_run_in_ms: EVERY.0,
             is_complete,
             parts: items,
+            bmc_progress: None,
         };
         self.findings.record_result(result, &settings, Duration::secs(15), self.now);
     }
@@ -84,7 +85,8 @@ fn a_finding_begins_ends_and_is_accepted_by_readings_in_a_row() {
 fn a_restart_keeps_the_findings_and_a_reboot_keeps_the_acceptances() {
     let mut bench = Bench::default();
     bench.play("!!!ooo");
-    bench.findings = serde_json::from_slice(&serde_json::to_vec(&bench.findings).unwrap()).unwrap();
+    let remembered = std::mem::take(&mut bench.findings).remembered("machine");
+    bench.findings.restore(remembered, bench.now);
     assert_eq!(bench.play("o"), "r");
     assert!(bench.findings.part_reports(bench.now)[0].blocks_placement());
     bench.now = bench.now.after(RETURN_DELAY);

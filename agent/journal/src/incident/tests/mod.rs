@@ -3,6 +3,7 @@
 mod clocks;
 mod ends;
 mod fences;
+mod hardware;
 mod incidents;
 mod untyped;
 mod workloads;

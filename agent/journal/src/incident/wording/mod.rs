@@ -21,6 +21,14 @@ pub(super) fn prior_problem(record: &str) -> String {
     format!("before that, {record}")
 }
 
+pub(super) fn fault_before_crash(host: &str, fault: &str) -> String {
+    format!("before that, {host} had reported: {fault}")
+}
+
+pub(super) fn fault_found_after_boot(host: &str, fault: &str) -> String {
+    format!("after its boot, {host} reported: {fault}")
+}
+
 /// The order of an operator behind the drain or the maintenance of a host.
 pub(super) fn exclusion_order(order: &ExclusionOrder<'_>) -> String {
     match order {

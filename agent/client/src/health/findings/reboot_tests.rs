@@ -1,0 +1,185 @@
+//! What a host remembers over a reboot, and the parts that must not vanish.
+
+use super::*;
+use crate::format_versions::HOST_PARTS;
+
+#[derive(Default)]
+struct Host {
+    tracker: FindingTracker,
+    now: Time,
+}
+
+impl Host {
+    /// Reads these parts so often, and returns the parts that have an alarm then.
+    fn read(&mut self, times: usize, parts: &[PartReading], is_complete: bool) -> String {
+        let mut settings = HostCheckSettings::default();
+        settings.failure_threshold = 3;
+        settings.recovery_threshold = 3;
+        for _ in 0..times {
+            self.now = self.now.after(Duration::secs(30));
+            let result = CheckResult {
+                check: BMC_CHECK.to_owned(),
+                level: ProbeLevel::Readiness,
+                next_run_in_ms: 30_000,
+                is_complete,
+                parts: parts.to_vec(),
+                bmc_progress: None,
+            };
+            self.tracker.record_result(result, &settings, Duration::secs(15), self.now);
+        }
+        self.alarms()
+    }
+
+    fn alarms(&self) -> String {
+        self.tracker
+            .alarms("a", true, self.now)
+            .into_iter()
+            .map(|alarm| alarm.part)
+            .collect::<Vec<_>>()
+            .join(" ")
+    }
+
+    fn reboot(&mut self) {
+        let old = std::mem::take(self).tracker;
+        let file = HOST_PARTS.encode(&old.remembered("machine")).unwrap();
+        self.tracker.restore_accepted(old.accepted);
+        self.tracker.restore(HOST_PARTS.decode(&file).unwrap(), self.now);
+    }
+
+    fn accept(&mut self, id: &str) {
+        self.tracker.accept(id, self.now).unwrap();
+    }
+}
+
+/// Drives such as `sda=A`. The serial number `z` stands for a sleeping drive, `v` for a volume of a RAID, and `u` for a removable drive.
+fn drives(list: &str) -> Vec<PartReading> {
+    let drive = |entry: &str| {
+        let (name, serial) = entry.split_once('=').unwrap();
+        let part = PartReading::ok(PartGroup::Drives, name, "");
+        match serial {
+            "z" => PartReading { tracking: PartTracking::Unidentified, ..part.not_checked("asleep") },
+            "v" => part.not_checked("no SMART"),
+            "u" => part.with_id(serial),
+            _ => PartReading { tracking: PartTracking::Installed, ..part.with_id(serial) },
+        }
+    };
+    list.split_whitespace().map(drive).collect()
+}
+
+#[test]
+fn a_drive_that_vanishes_is_a_fault_unless_it_is_replaced_or_removable() {
+    for (before, after, alarms) in [
+        ("sda=A sdb=B", "sda=A", "B"),
+        ("sda=A sdb=B", "sda=B", "A"),
+        ("sda=A", "", "A"),
+        ("sda=v sdb=A sdc=B", "sda=v sdb=A", "B"),
+        ("sda=A sdb=B sdc=C", "sda=A sdc=D", "B"),
+        ("sda=A sdb=B", "sda=B sdb=A", ""),
+        ("sda=A sdb=B", "sda=A sdb=z", ""),
+        ("sda=A sdb=B", "sda=z sdb=A", ""),
+        ("sda=A sdb=B", "sda=A sdc=C", ""),
+        ("sda=A sdb=u", "sda=A", ""),
+        ("sda=A sdb=z", "sda=A sdb=B", ""),
+    ] {
+        for reboots in [false, true] {
+            let mut host = Host::default();
+            host.read(1, &drives(before), true);
+            if reboots {
+                host.reboot();
+            }
+            assert_eq!(host.read(3, &[], false), "");
+            assert_eq!(host.read(3, &drives(after), true), alarms, "{before} -> {after}");
+        }
+    }
+}
+
+#[test]
+fn the_alarm_of_a_missing_drive_ends_by_its_return_a_new_drive_or_an_acceptance() {
+    for (later, is_accepted) in [("sda=A sdb=B", false), ("sda=A sdc=C", false), ("sda=A", true)] {
+        let mut host = Host::default();
+        host.read(1, &drives("sda=A sdb=B"), true);
+        host.read(3, &drives("sda=A"), true);
+        host.reboot();
+        assert_eq!(host.read(5, &drives("sda=A"), true), "B");
+        if is_accepted {
+            host.accept("B");
+            host.reboot();
+        }
+        assert_eq!(host.read(3, &drives(later), true), "", "{later}");
+    }
+}
+
+#[test]
+fn a_past_error_counts_at_once_and_ends_only_by_acceptance() {
+    for tracking in [PartTracking::LogEntry, PartTracking::ErrorCounter] {
+        let sound = PartReading::ok(PartGroup::Memory, "DIMM", "");
+        let error = |key| {
+            [PartReading { tracking, ..sound.clone() }.with_finding(PartHealth::HostFailing, key, "bad")]
+        };
+        let mut host = Host::default();
+        assert_eq!(host.read(1, &error("2"), true), "DIMM");
+        host.reboot();
+        assert_eq!(host.read(5, &[], true), "DIMM");
+        host.now = host.now.after(RETURN_DELAY);
+        assert_eq!(host.read(5, std::slice::from_ref(&sound), true), "DIMM");
+        host.accept("DIMM");
+        host.reboot();
+        assert_eq!(host.read(5, &error("2"), true), "");
+        assert_eq!(host.read(1, &error("1"), true), "DIMM");
+        host.accept("DIMM");
+        assert_eq!(host.read(5, std::slice::from_ref(&sound), true), "");
+    }
+}
+
+#[test]
+fn a_remembered_finding_stands_until_the_part_reads_healthy_and_fails_no_probe() {
+    let sound = PartReading::ok(PartGroup::Cooling, "FAN1", "");
+    let failed =
+        PartReading { fails_bmc_probe: true, ..sound.clone() }.with_finding(PartHealth::Fault, "", "bad");
+    let mut host = Host::default();
+    host.read(3, &[failed], true);
+    host.reboot();
+    assert_eq!((host.alarms().as_str(), host.tracker.bmc_finding(host.now)), ("FAN1", None));
+    assert_eq!(host.read(5, &[], false), "FAN1");
+    assert_eq!(host.tracker.bmc_finding(host.now).unwrap().verdict, ProbeVerdict::Degraded);
+    assert_eq!(host.read(3, &[sound], true), "");
+}
+
+#[test]
+fn a_link_that_is_lost_during_a_reboot_is_missed() {
+    let bond =
+        |links| [PartReading { link_count: Some(links), ..PartReading::ok(PartGroup::Network, "bond0", "") }];
+    let mut host = Host::default();
+    host.read(1, &bond(2), true);
+    host.reboot();
+    assert_eq!(host.read(3, &bond(1), true), "bond0");
+    host.accept("bond0");
+    host.reboot();
+    assert_eq!(host.read(3, &bond(1), true), "");
+    assert_eq!(host.tracker.part_reports(host.now)[0].reading.state, PartHealth::Ok);
+}
+
+#[test]
+fn drifting_values_do_not_change_what_is_stored() {
+    let parts = |value: &str| {
+        let drive = PartReading {
+            tracking: PartTracking::Installed,
+            ..PartReading::ok(PartGroup::Drives, "sda", value)
+        };
+        [
+            drive,
+            PartReading::ok(PartGroup::Cooling, "CPU", value).with_finding(
+                PartHealth::Warning,
+                "warm",
+                value,
+            ),
+        ]
+    };
+    let mut host = Host::default();
+    host.read(3, &parts("70 °C"), true);
+    let stored = host.tracker.remembered("machine");
+    host.read(3, &parts("71 °C"), true);
+    assert!(stored.has_same_parts(&host.tracker.remembered("machine")));
+    host.reboot();
+    assert!(stored.has_same_parts(&host.tracker.remembered("machine")));
+}

@@ -1,0 +1,169 @@
+//! Against a fake event log.
+
+use super::super::BmcCache;
+use super::*;
+
+/// The type of the sensor, the type of the event, and the offset.
+type Event = (u8, u8, u8);
+const UNCORRECTABLE: Event = (0x0c, 0x6f, 1);
+const CORRECTED: Event = (0x0c, 0x6f, 0);
+const HARMLESS: Event = (0x12, 0x6f, 1);
+const CAPACITY: usize = 400;
+const SET_CLOCK: u32 = 1_800_000_000;
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum WhenFull {
+    #[default]
+    Drops,
+    Overwrites,
+    Renumbers,
+}
+
+#[derive(Default)]
+struct FakeLog {
+    when_full: WhenFull,
+    entries: Vec<[u8; 16]>,
+    has_overflowed: bool,
+    time: u32,
+    cache: BmcCache,
+}
+
+impl FakeLog {
+    fn add(&mut self, (sensor_type, event_type, offset): Event, times: usize) {
+        for _ in 0..times {
+            if self.entries.len() == CAPACITY {
+                self.has_overflowed = true;
+                if self.when_full == WhenFull::Drops {
+                    return;
+                }
+                self.entries.remove(0);
+            }
+            if self.when_full == WhenFull::Renumbers {
+                for (id, entry) in (1_u16..).zip(&mut self.entries) {
+                    entry[..2].copy_from_slice(&id.to_le_bytes());
+                }
+            }
+            self.time += 1;
+            let id = self.entries.last().map_or(0, |last| Entry(*last).id()) + 1;
+            let event = [0x01, 0, 4, sensor_type, 2, event_type, 0xa0 | offset, 0, 0];
+            let entry = [&id.to_le_bytes()[..], &[SYSTEM_EVENT], &self.time.to_le_bytes(), &event].concat();
+            self.entries.push(entry.try_into().unwrap());
+        }
+    }
+
+    fn read(&mut self) -> String {
+        let entries = &self.entries;
+        let mut ask = |question: &Message, _| {
+            let at = match u16::from_le_bytes([question.data()[2], question.data()[3]]) {
+                FIRST => Some(0),
+                LAST => Some(entries.len() - 1),
+                id => entries.iter().position(|entry| Entry(*entry).id() == id),
+            };
+            let Some(at) = at else { return Ok(IpmiResponse::Refused(NOT_PRESENT)) };
+            let next = entries.get(at + 1).map_or(LAST, |next| Entry(*next).id());
+            Ok(IpmiResponse::Data([&next.to_le_bytes()[..], &entries[at]].concat()))
+        };
+        let info = LogInfo {
+            entries: entries.len().try_into().unwrap(),
+            bytes_free: (16 * (CAPACITY - entries.len())).try_into().unwrap(),
+            has_overflowed: self.has_overflowed,
+        };
+        let parts = self.cache.event_log.read(&mut ask, info).unwrap();
+        self.cache.is_log_read = self.cache.event_log.is_at_end();
+        crate::format_states(&parts.into_iter().map(|part| part.reading).collect::<Vec<_>>())
+    }
+
+    fn reboot(&mut self) {
+        let stored = std::mem::take(&mut self.cache).progress().memory;
+        self.cache.recall(&stored);
+    }
+}
+
+#[test]
+fn early_warnings_are_findings() {
+    for (event, expected) in [
+        (CORRECTED, ", event-12.0 warning"),
+        ((0x0c, 0x07, 2), ", event-12.7.2 fault"),
+        ((0x10, 0x6f, 0), ", event-16.0 warning"),
+        ((0x07, 0x6f, 12), ", event-7.12 warning"),
+        ((0x07, 0x07, 6), ", event-7.7.6 failing"),
+        ((0x13, 0x6f, 10), ", event-19.10 fault"),
+        ((0x13, 0x71, 3), ", event-19.113 warning"),
+        // The end of a state, a return to OK, a module's presence, the NMI button, and a supply, which has a sensor.
+        ((0x0c, 0xef, 1), ""),
+        ((0x0c, 0x07, 0), ""),
+        ((0x0c, 0x6f, 6), ""),
+        ((0x13, 0x6f, 0), ""),
+        ((0x08, 0x6f, 3), ""),
+    ] {
+        let mut log = FakeLog::default();
+        log.read();
+        log.add(event, 3);
+        assert_eq!(log.read(), format!("event-log ok{expected}"), "{event:x?}");
+    }
+}
+
+#[test]
+fn the_entry_of_a_crash_is_read_after_the_boot_behind_a_flood() {
+    let mut log = FakeLog::default();
+    log.add(CORRECTED, 1);
+    assert!(!log.cache.progress().is_log_pending);
+    assert_eq!(log.read(), "event-log ok");
+    log.add(HARMLESS, ENTRIES_MAX);
+    log.add(UNCORRECTABLE, 1);
+    log.reboot();
+    assert_eq!(log.read(), "event-log ok");
+    assert!(log.cache.progress().is_log_pending);
+    assert_eq!(log.read(), "event-log ok, event-12.1 failing");
+    assert!(!log.cache.progress().is_log_pending);
+}
+
+#[test]
+fn a_cleared_log_is_read_from_its_beginning_whatever_the_clock_says() {
+    for (before, after) in [(500, 3), (SET_CLOCK, 3), (SET_CLOCK, SET_CLOCK - 3600)] {
+        let mut log = FakeLog { time: before, ..FakeLog::default() };
+        log.add(CORRECTED, 2);
+        log.read();
+        log.entries.clear();
+        log.time = after;
+        log.add(UNCORRECTABLE, 1);
+        log.add(HARMLESS, 2);
+        log.reboot();
+        assert_eq!(log.read(), "event-log ok, event-12.1 failing", "{before} {after}");
+    }
+}
+
+#[test]
+fn a_circular_log_is_no_fault_and_its_old_entries_stay_old() {
+    for (when_full, time, new_entries) in
+        [(WhenFull::Overwrites, 0, 3), (WhenFull::Renumbers, 0, 3), (WhenFull::Renumbers, SET_CLOCK, 100)]
+    {
+        let mut log = FakeLog { when_full, time, ..FakeLog::default() };
+        log.add(UNCORRECTABLE, CAPACITY);
+        assert_eq!(log.read(), "event-log ok");
+        log.add(HARMLESS, new_entries);
+        log.add(CORRECTED, 1);
+        log.read();
+        assert_eq!(log.read(), "event-log ok, event-12.0 warning");
+    }
+}
+
+#[test]
+fn an_overflow_is_a_finding_unless_the_log_has_wrapped() {
+    for (when_full, expected) in
+        [(WhenFull::Drops, "event-log warning"), (WhenFull::Overwrites, "event-log ok")]
+    {
+        let mut log = FakeLog { when_full, ..FakeLog::default() };
+        log.add(HARMLESS, CAPACITY + 1);
+        assert_eq!(log.read(), expected);
+    }
+}
+
+#[test]
+fn a_supply_is_remembered_over_a_reboot_and_a_sound_fan_is_not() {
+    let mut log = FakeLog::default();
+    let part = |name, role| BmcPart { reading: PartReading::ok(PartGroup::Power, name, ""), role };
+    log.cache.note_lasting_parts(&[part("PS2", SensorRole::PowerSupply), part("FAN1", SensorRole::Plain)]);
+    log.reboot();
+    assert_eq!(Vec::from_iter(log.cache.seen_part_ids), ["PS2"]);
+}

@@ -1,0 +1,316 @@
+//! The new entries of the BMC's event log, by Redfish (DSP0268, "LogService" and "LogEntry").
+//!
+//! Services list their entries from the oldest or from the newest, in pages, and some list only links. So each reading walks back from the
+//! newest entry until it meets a known one. The very first reading starts at the end of the log.
+
+mod meaning;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Ordering;
+
+use palisade_client::health::sanitize_device_text;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::events::{is_full, log_part};
+use super::redfish::{Get, entries, field};
+use super::{BmcPart, HostCheckError, PartGroup, PartReading, SensorRole};
+
+/// The names of the log with the hardware's events, the most specific first: those of HPE, Lenovo, Dell and others, Supermicro, and OpenBMC.
+const LOG_NAMES: [&str; 8] =
+    ["iml", "platformlog", "standardlog", "sel", "log1", "eventlog", "systemlog", "log"];
+/// The most pages, and the most entries that are only links, of one reading (SAFE-12).
+const PAGES_MAX: usize = 32;
+const LINKS_MAX: usize = 32;
+/// The position consists of so many entries, because an operator may delete the newest ones.
+const MARKS_MAX: usize = 4;
+/// The rounds without a reading of the log, after a failure and after a search that has found no log.
+const PAUSE_AFTER_FAILURE: u32 = 5;
+const PAUSE_WITHOUT_LOG: u32 = 120;
+/// An earlier `Created` comes from a clock that is not set.
+const FIRST_VALID_YEAR: &str = "2010";
+
+/// What one boot knows about the log.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct RedfishLog {
+    /// `None` before the very first reading.
+    pub(super) position: Option<LogPosition>,
+    service: Option<LogService>,
+    paused_rounds: u32,
+    /// Why the last attempt has failed.
+    failure: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct LogService {
+    entries_path: String,
+    /// The number of entries at which the log stops. `None`: it is circular, or does not say.
+    capacity: Option<u64>,
+}
+
+/// How far the log has been read. This outlives a reboot.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct LogPosition {
+    entries_path: String,
+    /// The page that had the newest entry.
+    page_path: String,
+    /// The last entries that were read, the newest first.
+    marks: Vec<EntryMark>,
+    /// The last finding of each kind. Clearing the log does not end it.
+    findings: Vec<PartReading>,
+}
+
+/// Identifies an entry, also after a cleared log has used its id again.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct EntryMark {
+    id: String,
+    created: String,
+    message: String,
+}
+
+/// The pages that one reading has fetched.
+struct Listing {
+    newest_first: Vec<Value>,
+    /// The page that has the newest entry.
+    page_path: String,
+    total: u64,
+}
+
+impl RedfishLog {
+    pub(super) fn is_at_end(&self) -> bool {
+        self.failure.is_none()
+    }
+
+    /// The log itself, and the findings in it. A log that cannot be read does not hide the sensors.
+    pub(super) fn read(&mut self, system_path: &str, get: Get<'_>) -> Vec<BmcPart> {
+        let mut parts = Vec::new();
+        if self.paused_rounds > 0 {
+            self.paused_rounds -= 1;
+        } else {
+            self.failure = None;
+            match self.read_log(system_path, get) {
+                Ok(Some(log)) => parts.push(log),
+                Ok(None) => self.paused_rounds = PAUSE_WITHOUT_LOG,
+                Err(error) => {
+                    self.failure = Some(format!("the BMC's event log: {}", error.reason));
+                    self.service = None;
+                    self.paused_rounds = PAUSE_AFTER_FAILURE;
+                }
+            }
+        }
+        if let Some(failure) = &self.failure {
+            parts.push(PartReading::ok(PartGroup::Board, "event log", "").not_checked(failure));
+        }
+        parts.extend(self.position.iter().flat_map(|position| position.findings.clone()));
+        parts.into_iter().map(|reading| BmcPart { reading, role: SensorRole::Plain }).collect()
+    }
+
+    /// `None`: the BMC has no log.
+    fn read_log(&mut self, system_path: &str, get: Get<'_>) -> Result<Option<PartReading>, HostCheckError> {
+        if self.service.is_none() {
+            self.service = find_service(system_path, get)?;
+        }
+        let Some(LogService { entries_path, capacity }) = self.service.clone() else {
+            if self.position.is_some() {
+                return Err("the BMC no longer lists it".to_owned().into());
+            }
+            return Ok(None);
+        };
+        let mut position = self.position.clone().unwrap_or_default();
+        let is_first_reading = position.entries_path != entries_path;
+        if is_first_reading {
+            position = LogPosition { entries_path, findings: position.findings, ..LogPosition::default() };
+        }
+        let listing = position.list(get, is_first_reading)?;
+        let total = listing.total;
+        position.advance(listing, get, is_first_reading)?;
+        self.position = Some(position);
+        let drops_events = capacity.is_some_and(|capacity| is_full(total, capacity));
+        Ok(Some(log_part(u32::try_from(total).unwrap_or(u32::MAX), drops_events)))
+    }
+}
+
+impl LogPosition {
+    /// Fetches the pages from the known position to the newest entry.
+    fn list(&self, get: Get<'_>, is_first_reading: bool) -> Result<Listing, HostCheckError> {
+        let has_position = |page: &Value| {
+            self.marks.first().is_some_and(|mark| members(page).any(|entry| id_of(entry) == mark.id))
+        };
+        // A long log that begins with its oldest entry is read from its last page, as long as the position is there.
+        let mut path = self.page_path.clone();
+        let mut last_page = None;
+        if !path.is_empty() && path != self.entries_path {
+            last_page = get(&path).ok().flatten().filter(has_position);
+        }
+        let is_from_last_page = last_page.is_some();
+        let mut page = match last_page {
+            Some(page) => page,
+            None => {
+                path.clone_from(&self.entries_path);
+                require(get, &path)?
+            }
+        };
+        let is_newest_first = !is_from_last_page && is_descending(&page);
+        let total = field(&page, "Members@odata.count").as_u64();
+        let mut listed: Vec<Value> = Vec::new();
+        for pages in 1.. {
+            listed.extend(members(&page).cloned());
+            let has_enough =
+                is_newest_first && (is_first_reading || has_position(&page) || pages == PAGES_MAX);
+            // Some services link to a further page from each page, even from an empty one.
+            let is_last =
+                members(&page).next().is_none() || total.is_some_and(|total| listed.len() as u64 >= total);
+            let next = field(&page, "Members@odata.nextLink").as_str().filter(|next| *next != path);
+            let Some(next) = next.filter(|_| !has_enough && !is_last).map(str::to_owned) else { break };
+            if pages == PAGES_MAX {
+                return Err("it is too long to be read. Clear it on the BMC's web page".to_owned().into());
+            }
+            page = require(get, &next)?;
+            if members(&page).next().is_some() {
+                path = next;
+            }
+        }
+        if is_newest_first {
+            path.clone_from(&self.entries_path);
+        } else {
+            listed.reverse();
+        }
+        Ok(Listing { total: total.unwrap_or(listed.len() as u64), newest_first: listed, page_path: path })
+    }
+
+    /// Takes the findings of the entries that are newer than the position, and moves the position to the end.
+    fn advance(
+        &mut self,
+        listing: Listing,
+        get: Get<'_>,
+        is_first_reading: bool,
+    ) -> Result<(), HostCheckError> {
+        let most = if is_first_reading { MARKS_MAX } else { usize::MAX };
+        let mut new_entries = Vec::new();
+        let mut links_left = LINKS_MAX;
+        let mut has_met_mark = false;
+        for mut entry in listing.newest_first.into_iter().take(most) {
+            if let Some(path) =
+                link(&entry).filter(|_| field(&entry, "Id").is_null() && field(&entry, "Message").is_null())
+            {
+                if links_left == 0 {
+                    break;
+                }
+                links_left -= 1;
+                entry = require(get, path)?;
+            }
+            has_met_mark = self.marks.contains(&EntryMark::of(&entry));
+            if has_met_mark {
+                break;
+            }
+            new_entries.push(entry);
+        }
+        let marks: Vec<EntryMark> = new_entries.iter().take(MARKS_MAX).map(EntryMark::of).collect();
+        if !has_met_mark && let Some(at) = new_entries.iter().position(|entry| self.is_renumbered_mark(entry))
+        {
+            new_entries.truncate(at);
+        }
+        if !is_first_reading {
+            for finding in new_entries.iter().rev().filter_map(meaning::finding) {
+                self.findings.retain(|known| known.id != finding.id);
+                self.findings.push(finding);
+            }
+        }
+        self.marks.splice(0..0, marks);
+        self.marks.truncate(MARKS_MAX);
+        self.page_path = listing.page_path;
+        Ok(())
+    }
+
+    /// Some circular logs renumber their entries whenever they drop the oldest one.
+    fn is_renumbered_mark(&self, entry: &Value) -> bool {
+        let EntryMark { created, message, .. } = EntryMark::of(entry);
+        created.as_str() >= FIRST_VALID_YEAR
+            && self.marks.iter().any(|mark| mark.created == created && mark.message == message)
+    }
+}
+
+impl EntryMark {
+    fn of(entry: &Value) -> Self {
+        Self {
+            id: id_of(entry),
+            created: sanitize_device_text(text(entry, "Created")),
+            message: sanitize_device_text(text(entry, "Message")),
+        }
+    }
+}
+
+/// Looks among the logs of the system, and then among those of its BMC.
+fn find_service(system_path: &str, get: Get<'_>) -> Result<Option<LogService>, HostCheckError> {
+    let system = get(system_path)?.unwrap_or_default();
+    let manager = entries(field(field(&system, "Links"), "ManagedBy")).next().unwrap_or(&Value::Null);
+    let manager = follow(get, manager)?;
+    let mut logs = Vec::new();
+    for owner in [&system, &manager] {
+        logs.extend(members(&follow(get, field(owner, "LogServices"))?).cloned());
+    }
+    for name in LOG_NAMES {
+        // One log of the system, and one of the BMC.
+        for log in logs.iter().filter(|log| id_of(log).eq_ignore_ascii_case(name)).take(2) {
+            let log = follow(get, log)?;
+            let Some(entries_path) = link(field(&log, "Entries")) else { continue };
+            if field(&log, "ServiceEnabled") == false {
+                continue;
+            }
+            let stops_when_full = text(&log, "OverWritePolicy").eq_ignore_ascii_case("NeverOverWrites");
+            let capacity =
+                field(&log, "MaxNumberOfRecords").as_u64().filter(|most| stops_when_full && *most > 0);
+            return Ok(Some(LogService { entries_path: entries_path.to_owned(), capacity }));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a page begins with its newest entry. The ids decide if they are numbers, because a clock can go back.
+fn is_descending(page: &Value) -> bool {
+    let mut balance = 0;
+    for (entry, next) in members(page).zip(members(page).skip(1)) {
+        let order = match (id_of(entry).parse::<u64>(), id_of(next).parse::<u64>()) {
+            (Ok(id), Ok(next_id)) => id.cmp(&next_id),
+            _ => text(entry, "Created").cmp(text(next, "Created")),
+        };
+        balance += match order {
+            Ordering::Greater => 1,
+            Ordering::Equal => 0,
+            Ordering::Less => -1,
+        };
+    }
+    balance > 0
+}
+
+fn members(collection: &Value) -> impl Iterator<Item = &Value> {
+    entries(field(collection, "Members"))
+}
+
+fn text<'a>(resource: &'a Value, name: &str) -> &'a str {
+    field(resource, name).as_str().unwrap_or_default()
+}
+
+fn link(resource: &Value) -> Option<&str> {
+    field(resource, "@odata.id").as_str()
+}
+
+/// The id of a resource, which is also the last step of a link to it.
+fn id_of(resource: &Value) -> String {
+    let last_step = || link(resource)?.trim_end_matches('/').rsplit('/').next();
+    sanitize_device_text(field(resource, "Id").as_str().or_else(last_step).unwrap_or_default())
+}
+
+fn follow(get: Get<'_>, resource: &Value) -> Result<Value, HostCheckError> {
+    match link(resource) {
+        Some(path) => Ok(get(path)?.unwrap_or_default()),
+        None => Ok(Value::Null),
+    }
+}
+
+fn require(get: Get<'_>, path: &str) -> Result<Value, HostCheckError> {
+    get(path)?.ok_or_else(|| format!("{} does not exist", sanitize_device_text(path)).into())
+}

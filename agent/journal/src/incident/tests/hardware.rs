@@ -1,0 +1,56 @@
+//! The hardware fault that preceded a crash.
+
+use palisade_core::record::AlarmCode::{self, HostFailing, HostPartFaulty};
+
+use super::*;
+
+fn subject(part: &str) -> AlarmSubject {
+    AlarmSubject { host: Some("b".to_owned()), host_part: Some(part.to_owned()), ..AlarmSubject::default() }
+}
+
+fn raised(code: AlarmCode, part: &str) -> Event {
+    record::Alarm { message: format!("{part} is bad. Repair it"), code: Some(code), subject: subject(part) }
+        .into()
+}
+
+fn cleared(code: AlarmCode, part: &str) -> Event {
+    record::AlarmCleared { message: String::new(), code: Some(code), subject: subject(part) }.into()
+}
+
+/// What the headline says about the hardware of `b`, which writes these records before its crash, and so long after its boot.
+fn named_fault(before: Vec<Event>, delay_ms: u64, after: Vec<Event>) -> String {
+    let mut own = JournalBuilder::for_host("b").with_view(0, &["a", "b", "c"]);
+    for event in before {
+        own = own.with_event(1_000, event);
+    }
+    let incarnation = NamedIncarnation { host: "b".to_owned(), life: "b222222222222222".to_owned() };
+    own = own
+        .in_incarnation("b222222222222222")
+        .with_event(200_000, record::Started { incarnation, resumed: false });
+    for event in after {
+        own = own.with_event(delay_ms, event);
+    }
+    let fencing = with_b_silent().with_proof(11, "b", "power_off", OFF);
+    let mut report = merged_report(vec![fencing], "b");
+    let length = report.headline.len();
+    report.name_hardware_fault(&merge_journals(vec![own.entries]));
+    report.headline.split_off(length)
+}
+
+#[test]
+fn the_headline_of_a_crash_names_the_most_serious_fault() {
+    let supply = || raised(HostPartFaulty, "PS2");
+    let logged = || raised(HostFailing, "event-12.1");
+    let warned = || raised(HostPartFaulty, "event-12.0");
+    for (before, delay_ms, after, expected) in [
+        (vec![supply()], 0, vec![], "; before that, b had reported: PS2 is bad"),
+        (vec![supply()], 5_000, vec![logged()], "; after its boot, b reported: event-12.1 is bad"),
+        (vec![logged()], 5_000, vec![logged(), warned()], "; before that, b had reported: event-12.1 is bad"),
+        (vec![supply(), cleared(HostPartFaulty, "PS2")], 0, vec![], ""),
+        (vec![raised(HostPartFaulty, "/srv")], 0, vec![], ""),
+        (vec![], 5_000, vec![supply()], ""),
+        (vec![], 3_600_000, vec![logged()], ""),
+    ] {
+        assert_eq!(named_fault(before, delay_ms, after), expected);
+    }
+}
