@@ -62,6 +62,8 @@ struct BmcCache {
     /// Those of them whose silence matters after a reboot too: the supplies, and the parts with a finding.
     lasting_part_ids: BTreeSet<String>,
     redfish_log: redfish_log::RedfishLog,
+    /// How many of the quick retries after the boot are used up.
+    quick_retries: u8,
     /// Whether this reading has reached the end of the event log.
     #[serde(skip)]
     is_log_read: bool,
@@ -102,6 +104,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             Err(format!("{NO_DRIVER}, and `remote_bmc` is false").into())
         }
     };
+    let sensed = memory.retry_soon_after_boot(sensed);
     if let Ok(sensed) = &sensed {
         memory.note_lasting_parts(sensed);
     }

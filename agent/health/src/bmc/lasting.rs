@@ -1,13 +1,18 @@
 //! The part of the BMC's cache that outlives a reboot. The agent stores it, and sends it back with each request.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use palisade_client::health::BmcProgress;
 use serde::{Deserialize, Serialize};
 
 use super::events::EventLogCursor;
 use super::redfish_log::LogPosition;
-use super::{BmcCache, BmcPart, SensorRole};
+use super::{AFTER_FAILURE, BmcCache, BmcPart, HostCheckError, SensorRole};
+
+/// A BMC is often busy after a boot, while failback waits for its log. So the first failures are followed by this short pause.
+const QUICK_RETRY_DELAY: Duration = Duration::from_secs(30);
+const QUICK_RETRIES_MAX: u8 = 8;
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -44,19 +49,40 @@ impl BmcCache {
         }
     }
 
+    /// Shortens the pause after a failed reading, until the log has been read in this boot. A refused login keeps its long pause.
+    pub(super) fn retry_soon_after_boot(
+        &mut self,
+        mut result: Result<Vec<BmcPart>, HostCheckError>,
+    ) -> Result<Vec<BmcPart>, HostCheckError> {
+        if !self.is_log_pending() {
+            self.quick_retries = QUICK_RETRIES_MAX;
+        }
+        if let Err(error) = &mut result
+            && error.retry_delay == AFTER_FAILURE
+            && self.quick_retries < QUICK_RETRIES_MAX
+        {
+            self.quick_retries += 1;
+            error.retry_delay = QUICK_RETRY_DELAY;
+        }
+        result
+    }
+
+    /// The very first reading starts at the end of the log, so there is nothing to wait for before it.
+    fn is_log_pending(&self) -> bool {
+        (self.event_log.has_begun() || self.redfish_log.position.is_some()) && !self.is_log_read
+    }
+
     pub(super) fn progress(&self) -> BmcProgress {
         let lasting = LastingMemory {
             ipmi_log: self.event_log.clone(),
             redfish_log: self.redfish_log.position.clone(),
             part_ids: self.lasting_part_ids.clone(),
         };
-        let knows_log = lasting.ipmi_log.has_begun() || lasting.redfish_log.is_some();
         let memory = if lasting == LastingMemory::default() {
             String::new()
         } else {
             serde_json::to_string(&lasting).unwrap_or_default()
         };
-        // The very first reading starts at the end of the log, so there is nothing to wait for.
-        BmcProgress { memory, is_log_pending: knows_log && !self.is_log_read }
+        BmcProgress { memory, is_log_pending: self.is_log_pending() }
     }
 }
