@@ -66,7 +66,7 @@ pub(super) fn reading_of_absent(part: &Part, is_complete: bool) -> PartReading {
         return gone;
     }
     let finding = format!(
-        "the drive {name} (serial number {id}) has disappeared. If it was part of a RAID, that has lost redundancy"
+        "the drive {name} has disappeared (serial number {id}). If it was part of a RAID, that has lost redundancy"
     );
     gone.with_finding(PartHealth::Fault, MISSING, &finding)
 }
