@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant, SystemTime};
 
+use palisade_client::health::summary;
 use palisade_client::status::{
     CheckState, FencePathStatus, HostState, HostStatus, Status, WorkloadStatus, join_with_or,
 };
@@ -43,8 +44,9 @@ pub(crate) fn show_and_return_verdict(socket: &Path, json: bool) -> Result<Clust
         print(&render(&status, &verdict, SystemTime::now()));
         print(&running_restores::describe_all(&running_restores::read_all(Some(&status), &status.host)));
         let members: Vec<Status> = members.collect();
-        let notes =
-            versions::mismatch_notes(versions::VERSION, &members.iter().chain([&status]).collect::<Vec<_>>());
+        let statuses: Vec<&Status> = members.iter().chain([&status]).collect();
+        let mut notes = summary::unchecked_notes(statuses.iter().copied());
+        notes.extend(versions::mismatch_notes(versions::VERSION, &statuses));
         notes.iter().for_each(|note| print(&format!("Note: {note}\n")));
     }
     Ok(verdict)

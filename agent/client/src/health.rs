@@ -12,7 +12,7 @@ use palisade_config::ProbeLevel;
 use serde::{Deserialize, Serialize};
 
 pub use findings::{AcceptedFindings, FindingTracker, PartAlarm};
-pub use request::{HostCheckRequest, STATE_FOLDER, SpaceLimits, interfaces_file};
+pub use request::{HostCheckRequest, STATE_FOLDER, SpaceLimits, disks_file, interfaces_file};
 
 use crate::truncate_line;
 
@@ -151,6 +151,12 @@ pub struct PartReading {
     /// The part, its fault and the consequence, in sentences. Or why it was not checked.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub finding: String,
+    /// The finding is a lost redundancy: the host works as before, but has fewer spares.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_redundancy: bool,
+    /// A finding here is no reason to prefer another host, because no workload uses the part, or only its sensor is broken.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ignored_by_placement: bool,
     /// Tells one finding from another, without values that drift. An acceptance ends when this changes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "condition")]
@@ -216,6 +222,8 @@ impl PartReading {
             value: sanitize_device_text(value),
             state: PartHealth::Ok,
             finding: String::new(),
+            has_lost_redundancy: false,
+            is_ignored_by_placement: false,
             finding_key: String::new(),
             is_alarm_redundant: false,
             fails_bmc_probe: false,
@@ -253,6 +261,12 @@ impl PartReading {
         let finding = truncate_line(&joined(&self.finding, finding, ". "), FINDING_MAX);
         let state = if self.state.severity() > state.severity() { self.state } else { state };
         Self { state, finding_key: condition, finding, ..self }
+    }
+
+    /// Says whether the part's finding is a lost redundancy.
+    #[must_use]
+    pub fn with_lost_redundancy(self, has_lost_redundancy: bool) -> Self {
+        Self { has_lost_redundancy, ..self }
     }
 
     /// Notes why it could not be read.
@@ -318,6 +332,12 @@ impl PartReport {
     #[must_use]
     pub fn has_active_finding(&self) -> bool {
         self.reading.state.is_finding() && self.is_confirmed && !self.is_accepted
+    }
+
+    /// Whether the part has an active finding for which the cluster prefers other hosts.
+    #[must_use]
+    pub fn affects_placement(&self) -> bool {
+        self.has_active_finding() && (!self.reading.is_ignored_by_placement || self.blocks_placement())
     }
 
     /// Whether a workload may have no network on its host, where it would start or arrive without any error.

@@ -64,6 +64,20 @@ impl Utilization {
     }
 }
 
+/// The statistics of ZFS's cache, the ARC. The file exists while the module is loaded.
+pub const ZFS_ARC_STATS_PATH: &str = "/proc/spl/kstat/zfs/arcstats";
+
+/// The bytes that ZFS gives back when memory is needed, from the text of [`ZFS_ARC_STATS_PATH`]. The kernel does not count them as
+/// available.
+#[must_use]
+pub fn reclaimable_zfs_cache(arc_stats: &str) -> u64 {
+    let value = |name: &str| {
+        let line = arc_stats.lines().find(|line| line.split_whitespace().next() == Some(name))?;
+        line.split_whitespace().last()?.parse::<u64>().ok()
+    };
+    value("size").zip(value("c_min")).map_or(0, |(size, minimum)| size.saturating_sub(minimum))
+}
+
 /// What the configuration says, as far as every reader of the status may know it (SAFE-6).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

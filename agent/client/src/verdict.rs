@@ -148,17 +148,18 @@ impl Problem {
             || matches!(&self.topic, ProblemTopic::Alarm(_, about) if about.host.as_ref() == self.reported_by.first())
     }
 
-    /// The lowest value comes first: an outage, a cause of other problems, a problem that spoils a failover, and then the rest.
+    /// The lowest value comes first: an outage, a cause of other problems, a failing host, a problem that spoils a failover, and then the rest.
     fn rank(&self) -> impl Ord + use<> {
         let is_uncovered = |problem: &Self| matches!(problem.topic, ProblemTopic::CoverageGap(..));
         let urgency = [
             self.code == Some(AlarmCode::SplitBrain),
             self.code == Some(AlarmCode::NetworkLost),
             matches!(self.topic, ProblemTopic::HostMissing(_)),
+            self.code == Some(AlarmCode::HostFailing),
             is_uncovered(self) || self.consequences.iter().any(is_uncovered),
         ];
         let is_down = self.condition == ClusterCondition::Down && self.code.is_none();
-        (self.planned, std::cmp::Reverse((self.condition, if is_down { [false; 4] } else { urgency })))
+        (self.planned, std::cmp::Reverse((self.condition, if is_down { [false; 5] } else { urgency })))
     }
 
     fn outage(what: impl Into<String>) -> Self {

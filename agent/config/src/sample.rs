@@ -212,6 +212,13 @@ pub type MetricName = String;
 /// The metric of [`CapacitySample::corrected_memory_errors`].
 pub const MEMORY_ERRORS_METRIC: &str = "corrected memory errors";
 
+/// Whether a thermometer in a running server can really measure this many °C. One that is broken or disconnected reports an end of its
+/// range, such as -128, 127 or 255.
+#[must_use]
+pub fn is_plausible_temperature(celsius: f64) -> bool {
+    celsius > -55.0 && celsius < 150.0 && !(127.0..=128.0).contains(&celsius)
+}
+
 /// How full a host is. What could not be read is absent.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CapacitySample {

@@ -6,6 +6,7 @@ mod coverage;
 mod drills;
 mod forecast;
 mod guests;
+mod host_parts;
 mod manual_fence;
 mod notes;
 mod replication;
@@ -34,6 +35,7 @@ pub use forecast::{
     join_with_and, join_with_or,
 };
 pub use guests::{GuestStatus, MigrationStatus};
+pub use host_parts::{HostPartsStatus, UncheckedParts};
 pub use manual_fence::{ManualFenceState, ManualFenceStatus};
 pub use notes::NoteHead;
 pub use replication::{
@@ -148,6 +150,9 @@ pub struct Status {
     /// Whether the loss of any one member is covered. Absent before 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coverage: Option<FailoverCoverage>,
+    /// The parts of this host that have lost redundancy or are not being checked. Absent before 0.6.0.
+    #[serde(default, skip_serializing_if = "HostPartsStatus::is_empty")]
+    pub host_parts: HostPartsStatus,
 }
 
 /// The longest disturbances that stop no workload.

@@ -7,6 +7,7 @@
 //! the newest of each topic says anything, so of those one each waits, in memory, and an older one goes before any event does.
 
 mod messages;
+mod parts;
 mod spool;
 mod spool_index;
 mod spool_thread;
@@ -82,6 +83,8 @@ pub(crate) async fn run(
         health,
         members,
         told_health: Vec::new(),
+        parts_topic: format!("palisade/{}/host/{host}/parts", cluster.name),
+        published_parts: None,
         order_topic: format!("palisade/{}/host/{host}/order", cluster.name),
         command_topic: format!("palisade/{}/command", cluster.name),
         orders,
@@ -110,6 +113,9 @@ struct Telling {
     members: MemberStatuses,
     /// The levels as the broker retains them.
     told_health: Vec<HealthLevelReport>,
+    parts_topic: String,
+    /// The last message about the parts in this connection.
+    published_parts: Option<parts::PublishedParts>,
     /// The retained state, which is published again after the last will has replaced it.
     state: Option<Vec<u8>>,
     keeper: SpoolSessionHandle,
@@ -128,6 +134,7 @@ impl Telling {
         let (topic, retain) = match topic {
             Topic::State => (self.state_topic.clone(), true),
             Topic::Health(level) => (format!("{}/{}", self.health_topic, level.name()), true),
+            Topic::Parts => (self.parts_topic.clone(), true),
             Topic::Event => (self.event_topic.clone(), false),
             Topic::Order => (self.order_topic.clone(), false),
         };
@@ -158,6 +165,20 @@ impl Telling {
         }
     }
 
+    fn publish_parts_if_due(&mut self, client: &AsyncClient) {
+        let due = parts::encode_if_due(
+            &self.health.part_findings.lock(),
+            self.published_parts,
+            SharedHealth::now(),
+            SystemTime::now(),
+        );
+        if let Some((payload, published)) = due
+            && self.publish(Topic::Parts, payload, None, client)
+        {
+            self.published_parts = Some(published);
+        }
+    }
+
     fn begin(&mut self) {
         self.begun = self.keeper.begin_session(self.out.clone());
     }
@@ -167,6 +188,7 @@ impl Telling {
 enum Topic {
     State,
     Health(ProbeLevel),
+    Parts,
     Event,
     Order,
 }
@@ -188,6 +210,8 @@ impl SessionHandler for Telling {
         }
         self.told_health.clear();
         self.tell_health(client);
+        self.published_parts = None;
+        self.publish_parts_if_due(client);
         self.begin();
     }
 
@@ -199,10 +223,11 @@ impl SessionHandler for Telling {
     fn publish(&mut self, tell: TelemetryMessage, client: &AsyncClient) {
         match tell {
             TelemetryMessage::State(status) => {
-                let state = state(*status, &self.members);
+                let state = state(*status, &self.members, &self.health);
                 self.state = Some(state.clone());
                 self.publish(Topic::State, state, None, client);
                 self.tell_health(client);
+                self.publish_parts_if_due(client);
             }
             TelemetryMessage::OrderAnswer(answer) => {
                 self.publish(Topic::Order, answer, None, client);
@@ -220,7 +245,7 @@ impl SessionHandler for Telling {
 
     fn queue_offline(&mut self, tell: TelemetryMessage) {
         match tell {
-            TelemetryMessage::State(status) => self.state = Some(state(*status, &self.members)),
+            TelemetryMessage::State(status) => self.state = Some(state(*status, &self.members, &self.health)),
             TelemetryMessage::SpooledEvent(..) | TelemetryMessage::OrderAnswer(_) => {}
         }
     }
@@ -266,7 +291,8 @@ impl SessionHandler for Telling {
 }
 
 /// This host's state as it is told, with what this thread finds out of it.
-fn state(mut status: Status, members: &MemberStatuses) -> Vec<u8> {
+fn state(mut status: Status, members: &MemberStatuses, health: &SharedHealth) -> Vec<u8> {
+    health.add_parts_status(&mut status);
     address::add_address_status(&mut status, Path::new(RUN_DIR));
     messages::encode_state(&members.with_verdict(status), SystemTime::now())
 }

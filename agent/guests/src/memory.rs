@@ -4,6 +4,7 @@
 
 use std::fs;
 
+use palisade_client::inventory::{ZFS_ARC_STATS_PATH, reclaimable_zfs_cache};
 use palisade_libvirt::{STATUS_FOLDER, trial_start};
 use palisade_os::file;
 
@@ -33,15 +34,12 @@ pub(crate) fn total_bytes_for_guests(is_ours: impl Fn(&str) -> bool) -> Option<u
     });
     let processes: Vec<Process> = processes.collect();
     let read = |file| fs::read_to_string(file).unwrap_or_default();
-    left(&read("/proc/meminfo"), &read("/proc/spl/kstat/zfs/arcstats"), &processes)
+    left(&read("/proc/meminfo"), &read(ZFS_ARC_STATS_PATH), &processes)
 }
 
 fn left(meminfo: &str, arcstats: &str, processes: &[Process]) -> Option<u64> {
     let (total, available) = (number(meminfo, "MemTotal:")? << 10, number(meminfo, "MemAvailable:")? << 10);
-    // ZFS gives its cache back, but the kernel does not count that cache as available.
-    let cache = number(arcstats, "size")
-        .zip(number(arcstats, "c_min"))
-        .map_or(0, |(size, least)| size.saturating_sub(least));
+    let cache = reclaimable_zfs_cache(arcstats);
     let (ours, others): (Vec<_>, Vec<_>) = processes.iter().partition(|process| process.is_ours);
     let used: u64 = ours.iter().map(|process| process.resident.min(process.configured)).sum();
     let promised: u64 =

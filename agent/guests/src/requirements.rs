@@ -128,6 +128,7 @@ impl GuestHost {
         gets_disks_later: bool,
     ) -> Option<StartObstacle> {
         note_interfaces(domain, guest);
+        self.note_disks(domain, guest);
         let gets_devices_later = gets_disks_later || has_hook();
         let missing = if gets_disks_later {
             Vec::new()
@@ -181,6 +182,24 @@ impl GuestHost {
             .chain(lacks_tpm());
         all.reduce(|all, why| format!("{all}. Also, {why}"))
             .map(|why| StartObstacle { reason: why, is_writable_disk: is_storage })
+    }
+
+    /// Tells the host's checks where the guest's disks are. Without this note, they assume that the guest uses every disk.
+    fn note_disks(&self, domain: &str, guest: &GuestDefinition) {
+        let mut lines = String::new();
+        for disk in &guest.disks {
+            let Ok(path) = self.path_of(&disk.source) else { return };
+            lines.extend(path.map(|path| format!("{}\n", path.display())));
+        }
+        let note = palisade_client::health::disks_file(domain);
+        if file::read_if_exists(&note).is_ok_and(|known| known.as_deref() != Some(lines.as_bytes())) {
+            drop(file::replace(
+                &note,
+                lines.as_bytes(),
+                file::FileAccess::Private,
+                file::Durability::ProcessCrash,
+            ));
+        }
     }
 
     /// The disk itself, and then its backing files. `running` is the guest as it runs on this host.

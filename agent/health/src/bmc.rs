@@ -250,6 +250,7 @@ fn combine_part_readings(mut sensed: Vec<BmcPart>, present: &mut BTreeSet<String
             one.reading.finding += ". The host has no spare supply";
         }
     }
+    mark_causes_of_lost_redundancy(&mut sensed);
     let explains = |one: &&BmcPart| {
         one.role == SensorRole::RebuildingDrive
             || (one.role != SensorRole::Summary
@@ -274,4 +275,16 @@ fn combine_part_readings(mut sensed: Vec<BmcPart>, present: &mut BTreeSet<String
         | SensorRole::RebuildingDrive => item,
     };
     sensed.into_iter().map(item).collect()
+}
+
+/// The alarm of a failed part stands for that of its group's redundancy, so it has to tell of the loss.
+fn mark_causes_of_lost_redundancy(sensed: &mut [BmcPart]) {
+    let degraded_groups: BTreeSet<PartGroup> =
+        sensed.iter().filter(|one| one.reading.has_lost_redundancy).map(|one| one.reading.group).collect();
+    for one in sensed.iter_mut().filter(|one| one.reading.state == PartHealth::Fault) {
+        // The host runs, so a supply that has failed was not its only one.
+        let is_supply = matches!(one.role, SensorRole::PowerSupply | SensorRole::EmptySupplyBay);
+        let is_cause = one.role != SensorRole::Summary && degraded_groups.contains(&one.reading.group);
+        one.reading.has_lost_redundancy |= is_supply || is_cause;
+    }
 }

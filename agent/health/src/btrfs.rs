@@ -1,11 +1,13 @@
 //! The devices of each mounted Btrfs (btrfs(5), "SYSFS INTERFACE").
 
+use super::disk_use::{Disk, DiskUse};
 use super::{
     HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, list_entries, read_attribute,
 };
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let mut items = Vec::new();
+    let disk_use = DiskUse::new(host);
     for (uuid, folder) in host.list_sysfs("fs/btrfs", "")? {
         let devices = list_entries(&folder.join("devinfo"), "")?;
         if devices.is_empty() {
@@ -25,8 +27,8 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         let value = format!("{} of {} devices", devices.len() - missing, devices.len());
         let item = PartReading::ok(PartGroup::Storage, &name, &value).with_id(&format!("btrfs {short}"));
         let name = item.name.clone();
-        items.push(match () {
-            () if missing > usize::from(is_replacing) => item.with_finding(
+        let item = match () {
+            () if missing > usize::from(is_replacing) => item.with_lost_redundancy(true).with_finding(
                 PartHealth::Fault,
                 &missing.to_string(),
                 &format!("{name} lacks {missing} of its {} devices. The next one that fails can lose its data", devices.len()),
@@ -37,7 +39,8 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 &format!("{name} has counted {errors} errors of its devices. One may be failing: see `btrfs device stats`"),
             ),
             () => item,
-        });
+        };
+        items.push(disk_use.mark(item, Disk::Btrfs(&folder)));
     }
     Ok(items)
 }

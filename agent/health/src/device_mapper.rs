@@ -1,9 +1,12 @@
 //! Paths to shared storage, and the RAIDs and thin pools of LVM, by `dmsetup status` (Documentation/admin-guide/device-mapper). The paths of
 //! NVMe, which needs no device mapper, are in sysfs.
 
+use std::collections::BTreeMap;
+
 use palisade_client::join_with_and;
 use palisade_os::{file, program};
 
+use super::disk_use::{Disk, DiskUse};
 use super::{
     HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, SpaceLimits, TOOL_TIMEOUT,
     list_entries, read_attribute, tool_command, with_fill_level,
@@ -11,7 +14,8 @@ use super::{
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let mut items = nvme_paths(host)?;
-    if host.list_sysfs("block", "dm-")?.is_empty() {
+    let mapped_devices = host.list_sysfs("block", "dm-")?;
+    if mapped_devices.is_empty() {
         return Ok(items);
     }
     // Without --noflush, a thin pool would write its metadata for each reading.
@@ -23,7 +27,22 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             .and_then(|path| Some(path.file_name()?.to_str()?.to_owned()))
             .unwrap_or_else(|| number.to_owned())
     };
-    items.extend(status.lines().filter_map(|line| target(line, host.request.space_limits, &device)));
+    let disk_use = DiskUse::new(host);
+    let mut folders_by_name = BTreeMap::new();
+    for line in status.lines() {
+        let Some(item) = target(line, host.request.space_limits, &device) else { continue };
+        // Most hosts have only plain volumes, whose names need not be read.
+        if folders_by_name.is_empty() {
+            for (_, folder) in &mapped_devices {
+                // A device that is just being removed has no name, and counts as used.
+                folders_by_name.insert(read_attribute(folder, "dm/name").unwrap_or_default(), folder);
+            }
+        }
+        items.push(match line.split_once(": ").and_then(|(name, _)| folders_by_name.get(name)) {
+            Some(folder) => disk_use.mark(item, Disk::BlockDevice(folder)),
+            None => item,
+        });
+    }
     Ok(items)
 }
 
@@ -49,11 +68,15 @@ fn target(line: &str, limits: SpaceLimits, device: &dyn Fn(&str) -> String) -> O
                 &format!("{level}, {} of {} disks", disks.len() - failed, disks.len()),
             );
             let what = format!(
-                "the RAID {} lacks {failed} of its {} disks. It has lost redundancy",
+                "the RAID {} lacks {failed} of its {} disks. The array is degraded",
                 item.name,
                 disks.len()
             );
-            Some(if failed > 0 { item.with_finding(PartHealth::Fault, disks, &what) } else { item })
+            Some(if failed > 0 {
+                item.with_lost_redundancy(failed < disks.len()).with_finding(PartHealth::Fault, disks, &what)
+            } else {
+                item
+            })
         }
         ["thin-pool", status @ ..] => Some(thin_pool(name.trim_end_matches("-tpool"), status, limits)),
         _ => None,
@@ -67,18 +90,15 @@ fn with_paths(name: &str, paths: &[(String, bool)]) -> PartReading {
     let item = PartReading { link_count: Some(paths.len()), ..item };
     let lost =
         if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
-    let (state, what) = match working {
-        0 => (PartHealth::Fault, format!("has no working path{lost}. This host cannot reach that storage")),
-        // The kernel removes a path that stays away.
-        1 => (
-            if failed.is_empty() { PartHealth::Warning } else { PartHealth::Fault },
-            format!("has only one path{lost}. It has no spare path"),
-        ),
+    let what = match working {
+        0 => format!("has no working path{lost}. This host cannot reach that storage"),
+        // A device may have been set up with one path. If the kernel has removed another one, the agent notices that by `link_count`.
         _ if failed.is_empty() => return item,
-        _ => (PartHealth::Fault, format!("has {working} of its {} paths{lost}", paths.len())),
+        1 => format!("has only one path{lost}. It has no spare path"),
+        _ => format!("has {working} of its {} paths{lost}", paths.len()),
     };
     let what = format!("the {} {what}", item.name);
-    item.with_finding(state, &working.to_string(), &what)
+    item.with_lost_redundancy(working > 0).with_finding(PartHealth::Fault, &working.to_string(), &what)
 }
 
 /// `TRANSACTION USED/TOTAL USED/TOTAL ROOT MODE ...`, with the metadata first. A pool that has failed says only that.
@@ -146,7 +166,7 @@ mod tests {
         for (status, expected) in [
             ("multipath 2 0 0 0 2 1 A 0 1 2 8:16 A 0 0 1 E 0 1 2 8:32 A 0 0 1", "x ok"),
             ("multipath 2 0 0 0 2 1 A 0 1 2 8:16 A 0 0 1 E 0 1 2 8:32 F 1 0 1", "x fault"),
-            ("multipath 2 0 0 0 1 1 A 0 1 0 8:16 A 0", "x warning"),
+            ("multipath 2 0 0 0 1 1 A 0 1 0 8:16 A 0", "x ok"),
             ("multipath 2 0 0 0 0 0", "x fault"),
             ("raid raid1 2 Aa 100/2048 recover 0 0 -", "x ok"),
             ("raid raid1 2 A- 2048/2048 idle 0 0 -", "x fault"),

@@ -11,12 +11,14 @@ use palisade_client::format_size;
 use palisade_os::host::{self, Mount};
 use palisade_os::sync;
 
+use super::disk_use::{Disk, DiskUse};
 use super::{
     HostCheckContext, HostCheckResult, LockOutcome, PartGroup, PartHealth, PartReading, SpaceLimits,
     with_fill_level,
 };
 
-const LOCAL: [&str; 9] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "jfs"];
+pub(super) const LOCAL: [&str; 9] =
+    ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "jfs"];
 /// Each of these may hang by itself.
 const SHARED: [&str; 11] = [
     "nfs",
@@ -72,6 +74,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     // It may have been unmounted meanwhile.
     let still = host::mounts()?;
     let mut items = Vec::new();
+    let disk_use = DiskUse::new(host);
     for (at, mount) in
         mounts.iter().enumerate().filter(|(_, mount)| still.iter().any(|still| still.id == mount.id))
     {
@@ -83,7 +86,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             .iter()
             .filter_map(|path| containing_mount(&all, path))
             .any(|probed| probed.device == mount.device);
-        items.push(match answers.get(&at) {
+        let item = match answers.get(&at) {
             Some(Ok(usage)) => with_usage(item, &mount.fs_type, usage, host.request.space_limits, is_probed),
             // A share that is not for root, or a mount of a user.
             Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -100,7 +103,8 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 &format!("the file system {name} does not answer. Whatever uses it hangs"),
             ),
             None => item.not_checked(&format!("{name}: it, or another local file system, does not answer")),
-        });
+        };
+        items.push(disk_use.mark(item, Disk::FileSystem(mount)));
     }
     Ok(items)
 }

@@ -8,6 +8,7 @@ mod bmc;
 mod btrfs;
 mod device_mapper;
 mod disk_space;
+mod disk_use;
 mod ecc;
 mod md_raid;
 mod network_links;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use palisade_client::join_with_and;
 
+use super::disk_use::{Disk, DiskUse};
 use super::{
     HostCheckContext, HostCheckError, HostCheckResult, PartGroup, PartHealth, PartReading, list_entries,
     read_attribute,
@@ -11,8 +12,10 @@ use super::{
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let mut items = Vec::new();
+    let disk_use = DiskUse::new(host);
     for (name, device) in host.list_sysfs("block", "md")? {
-        items.extend(array(&name, &device.join("md"))?);
+        let item = array(&name, &device.join("md"))?;
+        items.extend(item.map(|item| disk_use.mark(item, Disk::BlockDevice(&device))));
     }
     Ok(items)
 }
@@ -75,15 +78,16 @@ fn array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckError> {
         "raid6" => 2,
         _ => 1,
     };
+    let has_lost_data = degraded > bears && level != "raid10";
     let consequence = match () {
-        () if degraded > bears && level != "raid10" => "Its data is lost",
+        () if has_lost_data => "Its data is lost",
         () if degraded < bears => "It bears the loss of one more disk",
         () => "The next disk that fails can lose its data",
     };
     let named =
         if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
     Ok(Some(match () {
-        () if missing > 0 => item.with_finding(
+        () if missing > 0 => item.with_lost_redundancy(!has_lost_data).with_finding(
             PartHealth::Fault,
             &missing.to_string(),
             &format!("the RAID {name} lacks {missing} of its {disks} disks{named}. {consequence}"),

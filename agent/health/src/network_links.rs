@@ -99,7 +99,7 @@ impl Net {
             _ => "The bond has fewer links",
         };
         let dead = if dead.is_empty() { "any port".to_owned() } else { join_with_and(&dead) };
-        Ok(Some(item.with_finding(
+        Ok(Some(item.with_lost_redundancy(working > 0).with_finding(
             PartHealth::Fault,
             &dead,
             &format!("the bond {name} has no link on {dead}. {consequence}"),

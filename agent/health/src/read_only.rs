@@ -3,10 +3,12 @@
 use palisade_os::{file, host};
 
 use super::disk_space::{containing_mount, data_mounts};
+use super::disk_use::{Disk, DiskUse};
 use super::{HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, read_attribute};
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let (mounts, mut items) = (host::mounts()?, Vec::new());
+    let disk_use = DiskUse::new(host);
     for mount in data_mounts(&mounts, &host.request.writable_folders) {
         let point = mount.mount_point.display().to_string();
         let item = PartReading::ok(PartGroup::Storage, &point, "").with_id(&format!("read-only:{point}"));
@@ -23,7 +25,9 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 "the file system {} {how} read-only. It takes no writes: see `journalctl -k`",
                 item.name
             );
-            items.push(item.with_finding(PartHealth::Fault, "", &what));
+            items.push(
+                disk_use.mark(item.with_finding(PartHealth::Fault, "", &what), Disk::FileSystem(mount)),
+            );
         } else if mount.fs_type.starts_with("ext") {
             // In some kernels, among them those of Debian 12 and 13, this count is the only sign that ext4 takes no writes.
             let device =
@@ -37,7 +41,8 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                     "the file system {} has had errors, and may take no writes. Check it with `e2fsck`",
                     item.name
                 );
-                items.push(item.with_finding(PartHealth::Fault, &errors, &what));
+                let item = item.with_finding(PartHealth::Fault, &errors, &what);
+                items.push(disk_use.mark(item, Disk::FileSystem(mount)));
             }
         }
     }

@@ -1,9 +1,12 @@
 //! The host's own drives, by `smartctl --json` (smartctl(8)). A drive that sleeps is not woken.
 
+mod warnings;
+
 use palisade_client::health::sanitize_device_text;
 use palisade_os::{file, program};
 use serde_json::Value;
 
+use super::disk_use::{Disk, DiskUse};
 use super::{
     HostCheckContext, HostCheckError, HostCheckResult, MeasureKind, PartGroup, PartHealth, PartReading,
     TOOL_TIMEOUT, list_entries, read_attribute, tool_command,
@@ -19,8 +22,6 @@ const NVME_WARNINGS: [&str; 5] = [
     "has turned read-only",
     "has lost its backup power",
 ];
-/// The attributes of ATA that smartd also watches by default: sectors that are pending, and those that are uncorrectable.
-const BAD_SECTORS: [&str; 2] = ["Current_Pending_Sector", "Offline_Uncorrectable"];
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let (local, remote) = devices(host)?;
@@ -29,31 +30,38 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     }
     let scan = smartctl(&["--scan"])?;
     let mut items: Vec<PartReading> = Vec::new();
+    let disk_use = DiskUse::new(host);
     for device in scan.get("devices").and_then(Value::as_array).into_iter().flatten().take(DRIVES_MAX) {
         let [path, kind] = ["/name", "/type"].map(|field| word(device, field));
         let name = path.trim_start_matches("/dev/");
         if remote.iter().any(|remote| remote == name) {
             continue;
         }
+        let controller = host.sysfs.join("class/nvme").join(name);
+        let block_device = host.sysfs.join("block").join(name);
+        // The path of a drive behind a RAID controller does not tell which volumes the drive belongs to.
+        let mark = |item| match kind {
+            "nvme" => disk_use.mark(item, Disk::NvmeController(&controller)),
+            _ if kind.contains(',') => item,
+            _ => disk_use.mark(item, Disk::BlockDevice(&block_device)),
+        };
         if let Some(item) = given_up(host, name)? {
-            items.push(item);
+            items.push(mark(item));
             continue;
         }
         // The scan opens no drive, and so calls a SATA drive `scsi`. To let smartctl find that out could wake the drive.
-        let is_sata =
-            kind == "scsi" && read_attribute(&host.sysfs.join("block").join(name), "device/vendor")? == "ATA";
+        let is_sata = kind == "scsi" && read_attribute(&block_device, "device/vendor")? == "ATA";
         let kind = if is_sata { "sat" } else { kind };
-        let name = if kind.contains(',') { kind } else { name };
-        let item = match smartctl(&[
-            "--nocheck=standby",
-            "--info",
-            "--health",
-            "--attributes",
-            "--device",
-            kind,
-            path,
-        ]) {
-            Ok(report) => drive(name, &report),
+        let is_behind_controller = kind.contains(',');
+        let name = if is_behind_controller { kind } else { name };
+        let mut arguments = vec!["--nocheck=standby", "--info", "--health", "--attributes"];
+        if kind == "scsi" || is_behind_controller {
+            // A SCSI drive counts its unreadable blocks only in this log.
+            arguments.push("--log=error");
+        }
+        arguments.extend(["--device", kind, path]);
+        let item = match smartctl(&arguments) {
+            Ok(report) => mark(drive(name, &report)),
             Err(HostCheckError { reason: why, .. }) => {
                 PartReading::ok(PartGroup::Drives, name, "").not_checked(&format!("{name}: {why}"))
             }
@@ -116,8 +124,8 @@ fn drive(device: &str, report: &Value) -> PartReading {
         .map(|field| word(report, field))
         .find(|model| !model.is_empty());
     let (model, serial) = (model.unwrap_or("unknown model"), word(report, "/serial_number"));
-    let degrees = number("/temperature/current").filter(|degrees| *degrees > 0);
-    let worn = number("/nvme_smart_health_information_log/percentage_used");
+    let degrees = warnings::temperature(report);
+    let worn = warnings::wear_percent(report);
     let value = [
         Some(model.to_owned()),
         degrees.map(|degrees| format!("{degrees} °C")),
@@ -143,9 +151,15 @@ fn drive(device: &str, report: &Value) -> PartReading {
     if !serial.is_empty() {
         item = item.with_id(serial);
     }
-    if let Some(degrees) = degrees.and_then(|degrees| u32::try_from(degrees).ok()) {
-        item =
-            item.with_measurement(&format!("temperature drive {device}"), degrees.into(), MeasureKind::Plain);
+    let measurements = [
+        (format!("temperature drive {device}"), degrees.map(u64::from)),
+        (format!("wear drive {device}"), worn),
+        (format!("reallocated drive {device} sectors"), warnings::reallocated_sectors(report)),
+    ];
+    for (metric, value) in measurements {
+        if let Some(value) = value {
+            item = item.with_measurement(&metric, value as f64, MeasureKind::Plain);
+        }
     }
     let subject = sanitize_device_text(&format!("the drive {device} ({model}, serial number {serial})"));
     if !has_passed {
@@ -155,8 +169,11 @@ fn drive(device: &str, report: &Value) -> PartReading {
             .filter(|(bit, _)| bits >> bit & 1 == 1)
             .map(|(_, words)| words)
             .collect();
-        let what =
-            if warnings.is_empty() { "expects to fail soon".to_owned() } else { warnings.join(" and ") };
+        let what = if warnings.is_empty() {
+            "is about to fail, by its own health test".to_owned()
+        } else {
+            warnings.join(" and ")
+        };
         let advice = if bits == 0b10 { "Check its cooling" } else { "Replace it" };
         return item.with_finding(
             PartHealth::Fault,
@@ -164,19 +181,7 @@ fn drive(device: &str, report: &Value) -> PartReading {
             &format!("{subject} {what}. {advice}"),
         );
     }
-    let attributes =
-        report.pointer("/ata_smart_attributes/table").and_then(Value::as_array).into_iter().flatten();
-    let sectors = attributes
-        .filter(|one| BAD_SECTORS.contains(&word(one, "/name")))
-        .filter_map(|one| one.pointer("/raw/value")?.as_u64());
-    match sectors.chain(number("/nvme_smart_health_information_log/media_errors")).max() {
-        Some(errors @ 1..) => item.with_finding(
-            PartHealth::Warning,
-            &errors.to_string(),
-            &format!("{subject} could not read {errors} of its blocks. It may be failing"),
-        ),
-        Some(0) | None => item,
-    }
+    warnings::add_to(item, &subject, report)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use palisade_client::health::sanitize_device_text;
 use palisade_client::{format_size, join_with_and};
 use palisade_os::{file, program};
 
+use super::disk_use::{Disk, DiskUse};
 use super::{
     HostCheckContext, HostCheckResult, PartGroup, PartHealth, PartReading, SpaceLimits, TOOL_TIMEOUT,
     tool_command, with_fill_level,
@@ -21,18 +22,20 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         )?)
     };
     let mut items = Vec::new();
+    let disk_use = DiskUse::new(host);
     for line in zpool(&["list", "-H", "-p", "-o", "name,health,allocated,size"])?.lines() {
         let [name, health, allocated, total] = line.split('\t').collect::<Vec<_>>()[..] else { continue };
         // A suspended pool may never tell more.
         let status =
             if ["ONLINE", "DEGRADED"].contains(&health) { zpool(&["status", name])? } else { String::new() };
-        items.push(pool(
+        let item = pool(
             name,
             health,
             &status,
             allocated.parse().ok().zip(total.parse().ok()),
             host.request.space_limits,
-        ));
+        );
+        items.push(disk_use.mark(item, Disk::ZfsPool(name)));
     }
     Ok(items)
 }
@@ -44,6 +47,8 @@ struct Device<'a> {
     state: &'a str,
     has_errors: bool,
     is_resilvering: bool,
+    /// The device is a read cache (L2ARC). The pool loses neither data nor redundancy without it.
+    is_cache: bool,
 }
 
 fn pool(
@@ -55,6 +60,7 @@ fn pool(
 ) -> PartReading {
     let devices = devices(status);
     let (mut lost, mut replaced, mut erring) = (Vec::new(), Vec::new(), Vec::new());
+    let mut lost_caches = Vec::new();
     let is_resilvering = status.contains("resilver in progress") || status.contains(") in progress");
     for (at, device) in devices.iter().enumerate() {
         let is_leaf = devices.get(at + 1).is_none_or(|next| next.depth <= device.depth);
@@ -65,6 +71,8 @@ fn pool(
             .map_or("", |parent| parent.name);
         match device.state {
             _ if !is_leaf => {}
+            "ONLINE" if device.is_cache => {}
+            _ if device.is_cache => lost_caches.push(device.name),
             "ONLINE" | "AVAIL" | "INUSE" => {
                 erring.extend((device.has_errors && !device.is_resilvering).then_some(device.name))
             }
@@ -73,9 +81,12 @@ fn pool(
             _ => lost.push(device.name),
         }
     }
-    let value = space
+    let mut value = space
         .map(|(used, total)| format!(", {} of {} used", format_size(used), format_size(total)))
         .unwrap_or_default();
+    if !lost_caches.is_empty() {
+        value += &format!(", without the cache {}", join_with_and(&lost_caches));
+    }
     let mut item = PartReading::ok(
         PartGroup::Storage,
         &format!("ZFS pool {name}"),
@@ -93,8 +104,7 @@ fn pool(
             );
         }
     };
-    let consequence =
-        if health == "ONLINE" { "It has one spare or cache less" } else { "It has lost redundancy" };
+    let consequence = if health == "ONLINE" { "It has one spare less" } else { "The pool is degraded" };
     add(PartHealth::Fault, &lost, "lacks the device", consequence);
     add(PartHealth::Warning, &replaced, "has put a spare in the place of", "Replace that device");
     add(
@@ -111,7 +121,10 @@ fn pool(
             &format!("{subject} is {}. See `zpool status`", sanitize_device_text(&health.to_lowercase())),
         );
     }
-    if status.lines().any(|line| line.starts_with("errors:") && !line.contains("No known data errors")) {
+    let has_lost_data =
+        status.lines().any(|line| line.starts_with("errors:") && !line.contains("No known data errors"));
+    item.has_lost_redundancy = health == "DEGRADED" && !lost.is_empty() && !has_lost_data;
+    if has_lost_data {
         item = item.with_finding(
             PartHealth::Fault,
             "data",
@@ -134,10 +147,18 @@ fn pool(
 /// The lines between `NAME STATE READ WRITE CKSUM` and the next empty one. Headings such as `spares` have no state.
 fn devices(status: &str) -> Vec<Device<'_>> {
     let lines = status.lines().skip_while(|line| !line.trim_start().starts_with("NAME ")).skip(1);
-    lines.take_while(|line| !line.trim().is_empty()).filter_map(device).collect()
+    let mut devices = Vec::new();
+    let mut heading = "";
+    for line in lines.take_while(|line| !line.trim().is_empty()) {
+        match device(line, heading == "cache") {
+            Some(device) => devices.push(device),
+            None => heading = line.trim(),
+        }
+    }
+    devices
 }
 
-fn device(line: &str) -> Option<Device<'_>> {
+fn device(line: &str, is_cache: bool) -> Option<Device<'_>> {
     let mut words = line.split_whitespace();
     let (name, state) = (words.next()?, words.next()?);
     let has_errors =
@@ -148,6 +169,7 @@ fn device(line: &str) -> Option<Device<'_>> {
         state,
         has_errors,
         is_resilvering: line.contains("(resilvering)"),
+        is_cache,
     })
 }
 
@@ -188,6 +210,22 @@ mod tests {
                 "3 data errors, use '-v' for a list",
                 PartHealth::Fault,
                 "data",
+            ),
+            (
+                "ONLINE",
+                "none requested",
+                "    sdb ONLINE 0 0 0\n\tcache\n\t  sdc UNAVAIL 0 0 0\n\t  sdd ONLINE 0 0 7",
+                clean,
+                PartHealth::Ok,
+                "",
+            ),
+            (
+                "ONLINE",
+                "none requested",
+                "    sdb ONLINE 0 0 0\n\tcache\n\t  sdc FAULTED 0 9 0\n\tspares\n\t  sdd UNAVAIL",
+                clean,
+                PartHealth::Fault,
+                "sdd",
             ),
             ("SUSPENDED", "none requested", "    sdb ONLINE 0 0 0", clean, PartHealth::Fault, "SUSPENDED"),
         ] {

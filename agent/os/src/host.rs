@@ -42,6 +42,8 @@ pub struct Mount {
     pub mount_point: PathBuf,
     /// Such as `ext4` or `autofs`.
     pub fs_type: String,
+    /// What was mounted, such as `/dev/sda1` or a dataset of ZFS.
+    pub source: PathBuf,
     /// Whether this mount was made read-only.
     pub is_read_only: bool,
     /// Whether the file system takes no writes at any of its mounts. The kernel also does this after an error.
@@ -129,13 +131,15 @@ pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
         let is_read_only = has_read_only(fields.next()?);
         let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
         let kind = String::from_utf8_lossy(fields.next()?).into_owned();
-        let refuses_writes = fields.nth(1).is_some_and(has_read_only);
+        let source = fields.next().map(unescaped).unwrap_or_default();
+        let refuses_writes = fields.next().is_some_and(has_read_only);
         Some(Mount {
             id,
             device,
             root,
             mount_point: point,
             fs_type: kind,
+            source,
             is_read_only,
             is_fs_read_only: refuses_writes,
         })
@@ -178,6 +182,7 @@ mod tests {
                 root: "/part".into(),
                 mount_point: "/mnt/a b\\c".into(),
                 fs_type: "ext4".to_owned(),
+                source: "/dev/root".into(),
                 is_read_only: false,
                 is_fs_read_only: true
             }]

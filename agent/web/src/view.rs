@@ -299,6 +299,12 @@ impl<'a> ClusterView<'a> {
         all
     }
 
+    /// The notes about the parts that the hosts do not check.
+    pub(crate) fn unchecked_parts_notes(&self) -> Vec<String> {
+        let fresh = self.cluster.reports.values().filter(|report| report.is_fresh(self.now));
+        palisade_client::health::summary::unchecked_notes(fresh.map(|report| report.status()))
+    }
+
     /// The hosts that refuse a workload only for its earlier failures. An operator's move tries them again.
     pub(crate) fn hosts_to_retry(&self, workload: &WorkloadStatus) -> Vec<String> {
         let is_offered = |host: &String| {

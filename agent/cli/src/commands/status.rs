@@ -24,7 +24,7 @@ const DOWN: u8 = 2;
 
 /// Show the state of the cluster, as this host's agent sees it.
 ///
-/// The first line is the verdict: `All is well`, `Planned work`, `PartAlarm` and its cause, or `DOWN` and what is down. `All is well` means that
+/// The first line is the verdict: `All is well`, `Planned work`, `Alarm` and its cause, or `DOWN` and what is down. `All is well` means that
 /// every workload answers, and that the loss of any one host is covered. Look up an alarm by the code in brackets at its end, in
 /// /usr/share/doc/palisade/manual/reference/alarms.md. Exit status 0: the agent has answered.
 #[derive(Debug, Args)]

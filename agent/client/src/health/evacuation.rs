@@ -127,6 +127,7 @@ fn destinations(
                 && signs.contains(&PartGroup::Cooling)
                 && row.last_reading_state.is_finding()
                 && !row.is_accepted
+                && !row.reading.is_ignored_by_placement
         };
         // A link that this host lacks too makes nothing worse.
         let is_lost_here = |row: &PartReport| {
@@ -158,7 +159,7 @@ fn destinations(
             () => {
                 able.push((
                     status.site_of(name) != status.site_of(&status.host),
-                    rows.iter().any(PartReport::has_active_finding),
+                    rows.iter().any(PartReport::affects_placement),
                     name.clone(),
                 ));
                 continue;

@@ -50,6 +50,8 @@ pub struct PartAlarm {
     pub message: String,
     /// Whether the host is about to fail, or was lately.
     pub blocks_placement: bool,
+    /// Whether the cluster prefers other hosts because of this alarm.
+    pub affects_placement: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -274,7 +276,13 @@ impl FindingTracker {
         for (name, check) in &self.checks {
             let mut rows: Vec<PartReport> = self.rows_of(name, check, now);
             rows.retain(|row| row.has_active_finding() && !row.reading.is_alarm_redundant);
-            rows.sort_by_key(|row| std::cmp::Reverse((row.blocks_placement(), row.reading.state.severity())));
+            rows.sort_by_key(|row| {
+                std::cmp::Reverse((
+                    row.blocks_placement(),
+                    row.affects_placement(),
+                    row.reading.state.severity(),
+                ))
+            });
             let more = rows.len().saturating_sub(ALARMS_MAX);
             all.extend(rows.iter().take(ALARMS_MAX).map(|row| alarm(row, host, drains)));
             if let Some(last) = all.last_mut().filter(|_| more > 0) {
@@ -302,6 +310,20 @@ impl FindingTracker {
             (check.level, report)
         };
         self.checks.iter().filter(|(_, check)| !check.parts.is_empty()).map(report).collect()
+    }
+
+    /// The first number in the last reading of each part that has one, by the part's check and id.
+    #[must_use]
+    pub fn main_measurements(&self) -> BTreeMap<(&str, &str), &super::Measure> {
+        let mut all = BTreeMap::new();
+        for (name, check) in &self.checks {
+            for part in &check.parts {
+                if let Some(measurement) = part.last.measurements.first() {
+                    all.insert((name.as_str(), part.last.id.as_str()), measurement);
+                }
+            }
+        }
+        all
     }
 
     /// The grade for a probe of kind `bmc`. `None`: the BMC has not been read yet.
@@ -349,15 +371,22 @@ fn alarm(row: &PartReport, host: &str, drains: bool) -> PartAlarm {
         PartHealth::HostFailing if drains => (
             AlarmCode::HostFailing,
             format!(
-                "Its workloads move to healthier hosts. `palisade health {host}` shows any that have to stay"
+                "Host {host} is about to fail. Its workloads move to healthier hosts. `palisade health {host}` shows any that have to stay"
             ),
         ),
-        PartHealth::HostFailing => {
-            (AlarmCode::HostFailing, format!("To move its workloads away, run `palisade host drain {host}`"))
-        }
+        PartHealth::HostFailing => (
+            AlarmCode::HostFailing,
+            format!(
+                "Host {host} is about to fail. To move its workloads away, run `palisade host drain {host}`"
+            ),
+        ),
         PartHealth::Warning | PartHealth::Fault if row.has_recovered => {
             (AlarmCode::HostPartFaulty, format!("After the repair, run {accept}"))
         }
+        PartHealth::Warning | PartHealth::Fault if row.reading.has_lost_redundancy => (
+            AlarmCode::HostPartFaulty,
+            format!("Host {host} has lost redundancy, but keeps running. If this is intended, run {accept}"),
+        ),
         PartHealth::Ok | PartHealth::NotChecked | PartHealth::Warning | PartHealth::Fault => {
             (AlarmCode::HostPartFaulty, format!("If this is intended, run {accept}"))
         }
@@ -367,6 +396,7 @@ fn alarm(row: &PartReport, host: &str, drains: bool) -> PartAlarm {
         part: id.clone(),
         message: format!("{finding}. {advice}"),
         blocks_placement: row.has_recovered || code == AlarmCode::HostFailing,
+        affects_placement: row.affects_placement(),
     }
 }
 
@@ -466,6 +496,7 @@ impl Part {
                     "{} has only {members} of the {} links or paths that it had",
                     item.name, self.members
                 );
+                item.has_lost_redundancy |= members > 0 && !item.state.is_finding();
                 item = item.with_finding(PartHealth::Fault, &format!("only {members}"), &what);
                 item.breaks_network |= members == 0 && item.group == PartGroup::Network;
             }

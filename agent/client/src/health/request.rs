@@ -35,6 +35,8 @@ pub struct HostCheckRequest {
     /// The folders that have to take writes.
     #[serde(rename = "data")]
     pub writable_folders: Vec<PathBuf>,
+    /// Further paths that the configuration names for the workloads of this host, or for their backups.
+    pub workload_paths: Vec<PathBuf>,
     /// The guests that this host may run.
     pub guests: Vec<String>,
     /// The interfaces that virtual IPs name.
@@ -89,7 +91,13 @@ impl HostCheckRequest {
         };
         round.writable_folders.push("/var/lib/palisade".into());
         let workloads = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me));
+        for backup in &cluster.backups {
+            if workloads.clone().any(|workload| backup.workload == Some(workload.id)) {
+                round.workload_paths.extend_from_slice(backup.tool.paths());
+            }
+        }
         for part in workloads.flat_map(|workload| &workload.parts) {
+            round.workload_paths.extend(named_paths(&part.kind));
             if let PartKind::Libvirt(guest) = &part.kind {
                 round.guests.push(guest.domain.clone());
             } else if let PartKind::Postgres(database) = &part.kind {
@@ -102,6 +110,30 @@ impl HostCheckRequest {
         }
         round
     }
+}
+
+/// The absolute paths in the settings of a workload's part.
+fn named_paths(part: &PartKind) -> Vec<PathBuf> {
+    let paths: Vec<PathBuf> = match part {
+        PartKind::Libvirt(guest) => guest.xml.iter().chain(&guest.state_path).cloned().collect(),
+        PartKind::Compose(compose) => compose.file.parent().map(PathBuf::from).into_iter().collect(),
+        PartKind::Ocf(resource) => resource.options.values().map(PathBuf::from).collect(),
+        PartKind::Command(command) => command.start.iter().map(PathBuf::from).collect(),
+        PartKind::CustomReplica(replica) => vec![PathBuf::from(&replica.folder)],
+        PartKind::Systemd(_)
+        | PartKind::Podman(_)
+        | PartKind::Docker(_)
+        | PartKind::Address(_)
+        | PartKind::Postgres(_)
+        | PartKind::Drbd(_) => Vec::new(),
+    };
+    paths.into_iter().filter(|path| path.is_absolute()).collect()
+}
+
+/// The file in which `palisade keep-guests` notes the paths of a guest's disks, one on each line.
+#[must_use]
+pub fn disks_file(domain: &str) -> PathBuf {
+    Path::new(STATE_FOLDER).join(format!("{}.disks", domain.replace('/', "_")))
 }
 
 /// The file in which `palisade keep-guests` notes the bridges and interfaces of a guest, one on each line.

@@ -38,6 +38,7 @@ pub(super) fn find_problems(status: &Status, whole: &Status, outages: &[Outage<'
         };
         let mut problem = Problem::with_topic(topic, alarm.message);
         problem.duration_ms = alarm.active_for_ms;
+        problem.headline = part_headline(&alarm, status);
         if alarm.code == AlarmCode::SplitBrain {
             problem.condition = ClusterCondition::Down;
         }
@@ -79,6 +80,18 @@ pub(super) fn find_problems(status: &Status, whole: &Status, outages: &[Outage<'
     }
     problems.extend(wanted(status));
     problems
+}
+
+/// What an alarm about a part means for its host. The alarm's own sentence begins with the part.
+fn part_headline(alarm: &ActiveAlarm<'_>, status: &Status) -> Option<String> {
+    let part = alarm.subject.host_part.as_ref()?;
+    if alarm.code == AlarmCode::HostFailing {
+        Some(format!("{} is about to fail ({part})", status.host))
+    } else if status.host_parts.lost_redundancy.contains(part) {
+        Some(format!("{} has lost redundancy ({part})", status.host))
+    } else {
+        None
+    }
 }
 
 /// Whether the alarm is about the loss of hosts that still have time to return.

@@ -413,3 +413,19 @@ fn a_failing_look_is_never_called_healthy() {
         assert_eq!(told, format!("probe gate: {expected}. A failure of this probe drains the host"));
     }
 }
+
+#[test]
+fn the_title_tells_a_lost_redundancy_from_a_host_that_is_about_to_fail() {
+    let about = |part: &str| AlarmSubject {
+        host: Some("a".to_owned()),
+        host_part: Some(part.to_owned()),
+        ..AlarmSubject::default()
+    };
+    let mut status = well();
+    alarm(&mut status, AlarmCode::HostPartFaulty, about("PS2"), "PS2 has failed. Replace it");
+    assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: PS2 has failed");
+    status.host_parts.lost_redundancy.push("PS2".to_owned());
+    assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: a has lost redundancy (PS2)");
+    alarm(&mut status, AlarmCode::HostFailing, about("DIMM1"), "DIMM1 has had an uncorrectable error");
+    assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: a is about to fail (DIMM1), and 1 more");
+}

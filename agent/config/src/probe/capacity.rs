@@ -7,6 +7,7 @@ use super::{
     ProbeTargets, Setting, digest,
 };
 use crate::config_reader::{SpannedNumber, SpannedText};
+use crate::sample::is_plausible_temperature;
 
 /// From where on a host has too little left. In 1/1000.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +100,9 @@ impl ProbeDefinition for Capacity {
             }
         }
         for (sensor, (now, critical)) in &seen.temperature_millicelsius {
-            if critical.is_some_and(|critical| *now >= critical) {
+            // Some drivers report a limit of 0 °C or less if the chip has none.
+            let is_critical = critical.is_some_and(|critical| critical > 0 && *now >= critical);
+            if is_critical && is_plausible_temperature(*now as f64 / 1000.0) {
                 failed.push(format!(
                     "{sensor} is at {} °C, which is critical according to the manufacturer",
                     now / 1000

@@ -140,5 +140,12 @@ fn what_is_short_is_told_together() {
     };
     let why = "cpu is at 95 °C, which is critical according to the manufacturer".to_owned();
     assert_eq!(grade("capacity", &ProbeSample::Capacity(hot)), (ProbeVerdict::Failed, why));
+    for (now, critical) in [(127_000, 90_000), (255_000, 90_000), (40_000, 0)] {
+        let broken = CapacitySample {
+            temperature_millicelsius: [("cpu".to_owned(), (now, Some(critical)))].into(),
+            ..CapacitySample::default()
+        };
+        assert_eq!(grade("capacity", &ProbeSample::Capacity(broken)).0, ProbeVerdict::Healthy, "{now}");
+    }
     assert_eq!(grade("capacity", &ProbeSample::Capacity(CapacitySample::default())).0, ProbeVerdict::Healthy);
 }

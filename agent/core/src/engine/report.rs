@@ -311,6 +311,7 @@ impl Engine {
             budget_exemption: self.budget_exemption_status(now),
             power_down: self.power_down_status(now),
             coverage: None,
+            host_parts: crate::status::HostPartsStatus::default(),
         }
     }
 

@@ -22,6 +22,7 @@ pub(super) struct GlobalMetrics<'a> {
     schema: u32,
     cluster: &'a str,
     host: &'a str,
+    verdict: &'a ClusterVerdict,
     admitted: bool,
     quorate: bool,
     /// Hosts counted, and hosts in the view.
@@ -48,11 +49,15 @@ struct Telemetry {
 }
 
 impl<'a> GlobalMetrics<'a> {
-    pub(super) fn from_status(status: &'a Status, counters: &Counters) -> Self {
+    pub(super) fn from_status(
+        StatusWithVerdict { verdict, status }: &'a StatusWithVerdict,
+        counters: &Counters,
+    ) -> Self {
         Self {
             schema: SCHEMA_VERSION,
             cluster: &status.cluster,
             host: &status.host,
+            verdict,
             admitted: status.admitted,
             quorate: status.quorate,
             counted: status.electorate.len(),

@@ -31,7 +31,8 @@ pub(crate) mod tests;
 /// The body of `/metrics/global`, for the example in the repository.
 #[cfg(test)]
 pub(crate) fn global_example(status: &Status) -> Vec<u8> {
-    serde_json::to_vec(&metrics::GlobalMetrics::from_status(status, &crate::counters::Counters::default()))
+    let status = MemberStatuses::default().with_verdict(status.clone());
+    serde_json::to_vec(&metrics::GlobalMetrics::from_status(&status, &crate::counters::Counters::default()))
         .unwrap()
 }
 

@@ -343,7 +343,9 @@ async fn answer(
         "/metrics/capacity" => {
             Ok(json_response(StatusCode::OK, &metrics::CapacityMetrics::from_health(&shared.health)))
         }
-        "/metrics/global" => read_status(shared).await.map(|status| {
+        "/metrics/global" => read_status(shared).await.map(|mut status| {
+            shared.health.add_parts_status(&mut status);
+            let status = shared.member_statuses.with_verdict(status);
             json_response(StatusCode::OK, &metrics::GlobalMetrics::from_status(&status, &shared.counters))
         }),
         _ => read_full_status(shared)
@@ -395,6 +397,7 @@ pub(super) async fn read_status(shared: &ApiState) -> Result<Status, ApiError> {
 pub(super) async fn read_full_status(shared: &ApiState) -> Result<Status, ApiError> {
     let mut status = read_status(shared).await?;
     address::add_address_status(&mut status, Path::new(RUN_DIR));
+    shared.health.add_parts_status(&mut status);
     if let Some(here) = shared.peers.config() {
         shared.workload_history.observe(&mut status, &here.cluster);
     }

@@ -337,6 +337,7 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
         let global: serde_json::Value = serde_json::from_str(text.strip_suffix(" 200").unwrap()).unwrap();
         assert_eq!((&global["schema"], &global["quorum_margin"]), (&1.into(), &0.into()), "{text}");
         assert_eq!(global["readiness"]["parts"][0]["part"], "quorum");
+        assert_eq!(global["verdict"]["condition"], "alarm");
         let order = ["--data", r#"{"host":"b","reason":"x"}"#];
         for path in ["/v1/fence", "/v1/confirm", "/v1/unfence", "/v1/workload/stop", "/v1/workload/start"] {
             assert!(curl(&order, path).await.ends_with(" 404"), "{path}");

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
-use palisade_client::inventory::Utilization;
+use palisade_client::inventory::{Utilization, ZFS_ARC_STATS_PATH, reclaimable_zfs_cache};
 use palisade_core::health::CapacitySample;
 use palisade_os::file;
 use sysinfo::{Components, MemoryRefreshKind, System};
@@ -45,8 +45,16 @@ fn look(disks: &[PathBuf]) -> CapacitySample {
 pub(super) fn memory_usage() -> Option<Utilization> {
     let mut system = System::new().ok()?;
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
-    let total = system.total_memory();
-    Some(Utilization { used: total.saturating_sub(system.available_memory()), total })
+    // A host without ZFS does not have the file.
+    let arc_stats = fs::read_to_string(ZFS_ARC_STATS_PATH).unwrap_or_default();
+    Some(used_memory(system.total_memory(), system.available_memory(), &arc_stats))
+}
+
+fn used_memory(total: u64, available: u64, arc_stats: &str) -> Utilization {
+    Utilization {
+        used: total.saturating_sub(available).saturating_sub(reclaimable_zfs_cache(arc_stats)),
+        total,
+    }
 }
 
 /// `some avg60` of a pressure stall file (Documentation/accounting/psi.rst).
@@ -121,5 +129,16 @@ mod tests {
             fs::write(dir.path().join(controller).join("ce_count"), count).unwrap();
         }
         assert_eq!(corrected(dir.path()), Some(7));
+    }
+
+    #[test]
+    fn the_cache_of_zfs_counts_as_free_down_to_its_minimum() {
+        for (arc_stats, used) in [
+            ("", 980),
+            ("name type data\nc_min 4 30\nc_max 4 900\nsize 4 830\nl2_size 4 5000\n", 180),
+            ("c_min 4 30\nsize 4 10\n", 980),
+        ] {
+            assert_eq!(used_memory(1000, 20, arc_stats).used, used, "{arc_stats}");
+        }
     }
 }

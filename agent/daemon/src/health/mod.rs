@@ -28,12 +28,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use palisade_client::health::summary;
 use palisade_client::inventory::{HostUsage, Utilization};
 use palisade_config::job::JobStatus;
 use palisade_config::{Cluster, Probe, ProbeId, ProbeKind};
 use palisade_core::EngineInput;
 use palisade_core::action::StorageHealth;
 use palisade_core::health::{HealthLevelReport, HostProbes, ProbeSample, ProbeVerdict};
+use palisade_core::status::Status;
 use palisade_os::sync::lock;
 use palisade_proto::message::HealthClass;
 use palisade_proto::{HostId, Time};
@@ -91,6 +93,11 @@ impl SharedHealth {
             probes,
             parts: self.part_findings.lock().part_reports(Self::now()),
         }
+    }
+
+    /// Adds which parts have lost redundancy, and which are not being checked.
+    pub(crate) fn add_parts_status(&self, status: &mut Status) {
+        status.host_parts = summary::parts_status(&self.part_findings.lock().part_reports(Self::now()));
     }
 
     /// The four levels, in which each check of the host's parts stands beside the probes.
@@ -181,7 +188,8 @@ pub(crate) async fn run(
                 Some(sample) = sampled.recv() => sample,
                 Ok(()) = alarms.changed() => {
                     // Placement prefers other hosts. The probes report what is not healthy by themselves.
-                    let class = if alarms.borrow().is_empty() { HealthClass::Healthy } else { HealthClass::Degraded };
+                    let is_degraded = alarms.borrow().iter().any(|alarm| alarm.affects_placement);
+                    let class = if is_degraded { HealthClass::Degraded } else { HealthClass::Healthy };
                     let repels = alarms.borrow().iter().any(|alarm| alarm.blocks_placement);
                     if std::mem::replace(&mut told, (class, repels)) != (class, repels) {
                         for news in [EngineInput::Health(class, 0), EngineInput::AboutToFail(repels)] {

@@ -1,13 +1,24 @@
-//! One reading of a BMC by Redfish. The service judges each part in its `Status` (DSP0268, "Status"), and its limits are not used: some
-//! makers publish wrong ones.
+//! One reading of a BMC by Redfish. The service judges each part in its `Status` (DSP0268, "Status"), and its limits never raise an alarm:
+//! some makers publish wrong ones.
 
+use palisade_config::sample::is_plausible_temperature;
 use serde_json::Value;
 
-use super::sensor_interpretation::{CrossedLimit, MAY_CRASH_WARNING, with_crossed_limit, with_value};
+use super::sensor_interpretation::{
+    CrossedLimit, MAY_CRASH_WARNING, with_broken_sensor, with_crossed_limit, with_value,
+};
 use super::{BmcPart, HostCheckError, PartGroup, PartHealth, PartReading, SensorRole};
 
 /// The most resources of one reading (SAFE-12). A service needs about a second for each.
 const RESOURCES_MAX: usize = 48;
+
+/// Up to this temperature in °C, an alarm is not about heat.
+const COLD_MAX: f64 = 25.0;
+/// A service may still rate a temperature as critical when it has fallen this many °C below the limit.
+const HYSTERESIS_MAX: f64 = 10.0;
+
+/// No server has a higher voltage, even at its input.
+const VOLTS_MAX: f64 = 600.0;
 
 /// Reads a resource. `None`: the service does not have it.
 pub(super) type Get<'a> = &'a mut dyn FnMut(&str) -> Result<Option<Value>, HostCheckError>;
@@ -172,6 +183,15 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<BmcPart> {
         | Kind::Storage
         | Kind::System => (None, ""),
     };
+    let is_offline = word("State") == "unavailableoffline";
+    let is_in_alarm = health.is_some_and(|health| health > 0);
+    if is_in_alarm && is_sensor_broken(kind, part, value, is_offline, health == Some(2)) {
+        let value = if is_offline { None } else { value };
+        return Some(BmcPart { reading: with_broken_sensor(item, value, unit), role });
+    }
+    if is_offline && matches!(kind, Kind::Temperature | Kind::Voltage) {
+        return Some(BmcPart { reading: item, role: SensorRole::NoReading });
+    }
     let item = if value.is_some() {
         with_value(item, value, unit, number(&["UpperThresholdCritical"]))
     } else {
@@ -186,14 +206,16 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<BmcPart> {
     let (state, words) = match kind {
         Kind::Temperature | Kind::Fan | Kind::Voltage => {
             // A temperature is also critical if the room is too cold.
-            let is_hot = kind == Kind::Temperature && value.is_none_or(|degrees| degrees > 25.0);
+            let is_hot = kind == Kind::Temperature && value.is_some_and(|degrees| degrees > COLD_MAX);
             let item = with_crossed_limit(
                 item,
                 kind == Kind::Fan,
                 if is_hot { CrossedLimit::UpperTemperature } else { CrossedLimit::Unspecified },
                 is_critical,
             );
-            return Some(BmcPart { reading: PartReading { fails_bmc_probe: is_critical, ..item }, role });
+            // The probe may drain the host, which a sensor without a reading must not cause.
+            let fails_bmc_probe = is_critical && value.is_some();
+            return Some(BmcPart { reading: PartReading { fails_bmc_probe, ..item }, role });
         }
         Kind::Memory if is_critical => (PartHealth::HostFailing, format!("is critical. {MAY_CRASH_WARNING}")),
         Kind::Supply if is_critical => (state, "has failed, or has no input power".to_owned()),
@@ -207,7 +229,32 @@ fn sensed(kind: Kind, name: &str, part: &Value) -> Option<BmcPart> {
         ),
     };
     let what = format!("{} {words}", item.name);
+    let item = item.with_lost_redundancy(matches!(kind, Kind::Redundancy(_)));
     Some(BmcPart { reading: item.with_finding(state, "", &what), role })
+}
+
+/// Whether the alarm of a sensor is about the sensor itself. OpenBMC rates a sensor as critical if it cannot read it.
+fn is_sensor_broken(
+    kind: Kind,
+    part: &Value,
+    value: Option<f64>,
+    is_offline: bool,
+    is_critical: bool,
+) -> bool {
+    if kind == Kind::Voltage {
+        return is_offline || value.is_some_and(|volts| volts.abs() > VOLTS_MAX);
+    }
+    if kind != Kind::Temperature {
+        return false;
+    }
+    let Some(degrees) = value else { return true };
+    if is_offline || !is_plausible_temperature(degrees) || degrees == 0.0 {
+        return true;
+    }
+    let limit = field(part, "UpperThresholdCritical")
+        .as_f64()
+        .or_else(|| field(field(field(part, "Thresholds"), "UpperCritical"), "Reading").as_f64());
+    is_critical && degrees > COLD_MAX && limit.is_some_and(|limit| degrees + HYSTERESIS_MAX < limit)
 }
 
 /// Services differ in the case of some names, such as `HealthRollUp`.

@@ -4,6 +4,7 @@
 //! use "asserted" for good and for bad.
 
 use palisade_client::health::PartHealth::{Fault, HostFailing, Warning};
+use palisade_config::sample::is_plausible_temperature;
 
 use super::sdr::SensorRecord;
 use super::{BmcPart, PartGroup, PartHealth, PartReading, SensorRole};
@@ -32,7 +33,10 @@ const BATTERY: u8 = 0x29;
 
 /// The offsets of a drive.
 const IN_CRITICAL_ARRAY: u8 = 5;
+const IN_FAILED_ARRAY: u8 = 6;
 const REBUILDING: u8 = 7;
+/// The offset of a redundancy that has too few working parts to do its job.
+const TOO_FEW_PARTS: u8 = 5;
 
 pub(super) const MAY_CRASH_WARNING: &str = "The host may crash at any moment";
 pub(super) const TOO_HOT: &str = "The host may switch itself off";
@@ -76,7 +80,7 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
             (1, Fault, "has failed"),
             (2, Warning, "expects to fail"),
             (IN_CRITICAL_ARRAY, Fault, "is in a degraded array"),
-            (6, Fault, "is in a failed array"),
+            (IN_FAILED_ARRAY, Fault, "is in a failed array"),
             (8, Fault, "could not be rebuilt"),
         ],
         (READING_TYPE_SENSOR_SPECIFIC, BATTERY) => &[(0, Warning, "is low"), (1, Fault, "has failed")],
@@ -95,7 +99,7 @@ fn meanings(kind: u8, reading_type: u8) -> Meanings {
         (REDUNDANCY, _) => &[
             (1, Fault, "has lost its redundancy"),
             (2, Warning, "has less redundancy"),
-            (5, Fault, "has too few working parts"),
+            (TOO_FEW_PARTS, Fault, "has too few working parts"),
             (6, Warning, "has less redundancy"),
             (7, Warning, "has less redundancy"),
         ],
@@ -184,9 +188,15 @@ fn of_thresholds(sensor: &SensorRecord, raw: u8, crossed: u16) -> BmcPart {
     } else {
         sensor.name.clone()
     };
-    let item = with_value(item(sensor, &name, ""), value, unit, sensor.upper_critical());
     // From the lowest bit on: non-critical, critical and non-recoverable below, and the same above.
     let (below, above) = (crossed & 0b111, crossed >> 3 & 0b111);
+    if is_threshold_sensor_broken(sensor, raw, below > 0, above > 0) {
+        return BmcPart {
+            reading: with_broken_sensor(item(sensor, &name, ""), value, unit),
+            role: SensorRole::Plain,
+        };
+    }
+    let item = with_value(item(sensor, &name, ""), value, unit, sensor.upper_critical());
     let item = PartReading { fails_bmc_probe: (below | above) > 1, ..item };
     let item = match () {
         () if below > 0 => {
@@ -206,6 +216,38 @@ fn of_thresholds(sensor: &SensorRecord, raw: u8, crossed: u16) -> BmcPart {
         () => item,
     };
     BmcPart { reading: item, role: SensorRole::Plain }
+}
+
+/// Whether a limit is crossed by a reading that a working sensor cannot have.
+fn is_threshold_sensor_broken(sensor: &SensorRecord, raw: u8, is_below: bool, is_above: bool) -> bool {
+    if is_below && is_above {
+        return true;
+    }
+    let value = sensor.convert_raw(raw);
+    // A chip that does not answer reads as all ones. As a signed number, that is a valid margin just below a limit.
+    let is_full_scale = raw == u8::MAX && value.is_none_or(|value| value > 0.0);
+    if is_above && is_full_scale && sensor.sensor_type != FAN {
+        return true;
+    }
+    match value {
+        Some(degrees) if sensor.unit() == "°C" && (is_below || is_above) => {
+            !is_plausible_temperature(degrees) || (is_below && degrees == 0.0)
+        }
+        Some(_) | None => false,
+    }
+}
+
+/// Reports a sensor whose alarm cannot be true. Nothing is known about the part behind it, so no workload moves for it.
+pub(super) fn with_broken_sensor(item: PartReading, value: Option<f64>, unit: &str) -> PartReading {
+    let (value, symptom) = match value {
+        Some(value) => {
+            let value = format!("{value:.0} {unit}").trim_end().to_owned();
+            (value.clone(), format!("is in alarm at an implausible {value}"))
+        }
+        None => ("no reading".to_owned(), "has no valid reading".to_owned()),
+    };
+    let what = format!("the sensor {} {symptom}. The sensor is probably broken", item.name);
+    PartReading { value, is_ignored_by_placement: true, ..item }.with_finding(Warning, "broken sensor", &what)
 }
 
 /// Adds a number, under its name in the metrics.
@@ -260,6 +302,15 @@ pub(super) fn with_crossed_limit(
 }
 
 fn of_states(sensor: &SensorRecord, states: u16) -> Option<BmcPart> {
+    // No part is in its first eight states at once. A chip that does not answer reads as all ones.
+    if states & 0xff == 0xff {
+        let reading = with_broken_sensor(item(sensor, &label(sensor), ""), None, "");
+        let is_supply = (sensor.sensor_type, sensor.reading_type) == (SUPPLY, READING_TYPE_SENSOR_SPECIFIC);
+        return Some(BmcPart {
+            reading,
+            role: if is_supply { SensorRole::PowerSupply } else { SensorRole::Plain },
+        });
+    }
     let states = states & 0x7fff & if sensor.state_mask == 0 { u16::MAX } else { sensor.state_mask };
     let is = |offset: u8| states >> offset & 1 == 1;
     let asserted: Vec<_> =
@@ -306,6 +357,13 @@ fn of_states(sensor: &SensorRecord, states: u16) -> Option<BmcPart> {
             _ => String::new(),
         };
         let what = format!("{} {words}{consequence}", item.name);
+        item.has_lost_redundancy = match (sensor.reading_type, sensor.sensor_type) {
+            (REDUNDANCY, _) => !is(TOO_FEW_PARTS),
+            (READING_TYPE_SENSOR_SPECIFIC, DRIVE) => {
+                is(IN_CRITICAL_ARRAY) && state == Fault && !is(IN_FAILED_ARRAY)
+            }
+            _ => false,
+        };
         item = item.with_finding(state, &words, &what);
     }
     Some(BmcPart { reading: item, role })

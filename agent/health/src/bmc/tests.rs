@@ -310,6 +310,76 @@ fn part(name: &str, state: &str, health: &str) -> Value {
     json!({ "Name": name, "Status": { "State": state, "Health": health } })
 }
 
+fn thermometer(reading: Value, state: &str, health: &str) -> Value {
+    let mut thermometer = part("CPU1 Temp", state, health);
+    thermometer["ReadingCelsius"] = reading;
+    thermometer["UpperThresholdCritical"] = 95.into();
+    thermometer
+}
+
+/// The state of a sensor, and whether a probe of kind `bmc` or the placement reacts to it.
+fn effect(item: &PartReading) -> (PartHealth, bool) {
+    (item.state, item.fails_bmc_probe || !item.is_ignored_by_placement)
+}
+
+#[test]
+fn a_broken_sensor_moves_no_workload_by_redfish() {
+    let (broken, hot) = ((PartHealth::Warning, false), (PartHealth::HostFailing, true));
+    for (reading, state, expected) in [
+        (Value::Null, "UnavailableOffline", broken),
+        (Value::Null, "Enabled", broken),
+        (json!(97), "UnavailableOffline", broken),
+        (json!(255), "Enabled", broken),
+        (json!(127), "Enabled", broken),
+        (json!(-128), "Enabled", broken),
+        (json!(0), "Enabled", broken),
+        (json!(41), "Enabled", broken),
+        (json!(93), "Enabled", hot),
+        (json!(104), "Enabled", hot),
+        (json!(2), "Enabled", (PartHealth::Fault, true)),
+    ] {
+        let thermal = json!({ "Temperatures": [thermometer(reading, state, "Critical")] });
+        assert_eq!(effect(&by_redfish(&json!({}), &Value::Null, &thermal)[0]), expected, "{thermal}");
+    }
+    let power = json!({ "Voltages": [part("12V", "UnavailableOffline", "Critical")] });
+    assert_eq!(effect(&by_redfish(&json!({}), &power, &Value::Null)[0]), broken);
+    let thermal = json!({ "Fans": [part("Fan 1", "UnavailableOffline", "Critical")] });
+    let fan = &by_redfish(&json!({}), &Value::Null, &thermal)[0];
+    assert_eq!((fan.state, fan.fails_bmc_probe), (PartHealth::Fault, false));
+}
+
+#[test]
+fn a_broken_sensor_moves_no_workload_by_ipmi() {
+    let broken = (PartHealth::Warning, false);
+    // The thermometer reads half of the raw value, minus 10 °C.
+    for (sensor, raw, expected) in [
+        (("CPU Temp", 1, 1, 0xd8), 0xff, broken),
+        (("CPU Temp", 1, 1, 0xff), 100, broken),
+        (("CPU Temp", 1, 1, 0xc3), 20, broken),
+        (("DIMM A1", 0x0c, 0x6f, 0x7fff), 0, broken),
+        (("CPU Temp", 1, 1, 0xd8), 220, (PartHealth::HostFailing, true)),
+    ] {
+        let mut bmc = FakeBmc::with(&[sensor]);
+        bmc.sensors[0].1[0] = raw;
+        assert_eq!(effect(&bmc.read()[1]), expected, "{sensor:?} {raw}");
+    }
+}
+
+#[test]
+fn the_part_that_costs_a_redundancy_says_so() {
+    let cases: [(&[Sensor], bool); 6] = [
+        (&[("PS2", 8, 0x6f, 3), ("PS1", 8, 0x6f, 1)], true),
+        (&[("PS2", 8, 0x6f, 5), ("PS1", 8, 0x6f, 1)], false),
+        (&[("Fan 2", 4, 7, 4), ("Fans", 4, 0x0b, 2)], true),
+        (&[("Fan 2", 4, 7, 4), ("Fans", 4, 0x0b, 0x20)], false),
+        (&[("Drive 1", 0x0d, 0x6f, 3), ("Drive 0", 0x0d, 0x6f, 0x21)], true),
+        (&[("Drive 1", 0x0d, 0x6f, 0x43)], false),
+    ];
+    for (sensors, expected) in cases {
+        assert_eq!(FakeBmc::with(sensors).read()[1].has_lost_redundancy, expected, "{sensors:?}");
+    }
+}
+
 #[test]
 fn the_oddities_of_sound_redfish_services_raise_no_alarm() {
     let system = json!({ "Status": { "Health": "OK" }, "MemorySummary": { "Status": { "HealthRollUp": "OK" } }, "ProcessorSummary": { "Status": { "Health": null } } });
@@ -360,12 +430,12 @@ fn redfish_names_each_fault_once() {
         alarms(&by_redfish(
             &system,
             &power,
-            &json!({ "Temperatures": [part("CPU1 Temp", "Enabled", "Critical")] })
+            &json!({ "Temperatures": [thermometer(json!(98), "Enabled", "Critical")] })
         )),
         [
             "failing: the memory is critical. The host may crash at any moment",
             "fault: power supply PS2 Status has failed, or has no input power. The host has no spare supply",
-            "failing: CPU1 Temp is critically hot. The host may switch itself off",
+            "failing: CPU1 Temp is critically hot (98 °C). The host may switch itself off",
         ]
     );
     let hidden = by_redfish(&json!({ "Status": { "Health": "Warning" } }), &Value::Null, &Value::Null);

@@ -110,6 +110,7 @@ fn content(visit: &PageRequest, view: &ClusterView<'_>, trouble: Option<&str>, o
             (incident::section(visit, view, ViewScope::All, LISTED))
             @if let Some(note) = status.as_ref().and_then(no_watchdog_note) { p.quiet #watchdog { (prose_with_commands(&note)) } }
             @for note in status.iter().flat_map(|status| status.untested_notes()) { p.quiet { (prose_with_commands(&note)) } }
+            @for note in view.unchecked_parts_notes() { p.quiet { (prose_with_commands(&note)) } }
         }
     }
 }

@@ -104,7 +104,7 @@ fn telegraf_reads_fields_that_exist() {
     let text = read("telegraf.conf");
     for line in text.lines().map(str::trim) {
         if let Some(topics) = line.strip_prefix("topics = ") {
-            at = if topics.contains("event") { "event" } else { "state" };
+            at = topics.rsplit('/').next().unwrap().trim_end_matches(['"', ']']);
         }
         let path = line.strip_prefix("path = ").or(line.strip_prefix("timestamp_path = "));
         let Some(path) = path.map(|path| path.trim_matches('"')) else { continue };
@@ -114,5 +114,13 @@ fn telegraf_reads_fields_that_exist() {
         let pointer = format!("/{}", path.replace('.', "/"));
         assert!(example.pointer(&pointer).is_some(), "{at}: {path}");
     }
-    assert_eq!(at, "state");
+    assert_eq!(at, "parts");
+    let example: serde_json::Value =
+        serde_json::from_str(&read("../daemon/doc/examples/parts.json")).unwrap();
+    let (_, of_parts) = text.split_once("path = \"parts\"").unwrap();
+    let keys: Vec<&str> = of_parts.split('"').skip(1).step_by(2).collect();
+    assert!(keys.contains(&"state") && keys.contains(&"value"));
+    for key in keys {
+        assert!(example["parts"][0].get(key).is_some(), "parts: {key}");
+    }
 }

@@ -97,6 +97,9 @@ fn the_examples_are_what_is_written() {
     let levels = health.lock_probes().level_reports(palisade_proto::Time(60 * 60_000));
     let l2 = levels.iter().find(|level| level.level == ProbeLevel::Readiness).unwrap();
     is_example("health.json", &messages::encode_level(l2, at));
+    let tracker = crate::telemetry::parts::tests::example_tracker(41.0, true);
+    let parts = crate::telemetry::parts::encode_if_due(&tracker, None, palisade_proto::Time(0), at);
+    is_example("parts.json", &parts.unwrap().0);
     is_example("capacity.json", &crate::api::capacity_example(&health));
     is_example("global.json", &crate::api::global_example(&status()));
 }
@@ -105,7 +108,7 @@ fn the_examples_are_what_is_written() {
 fn every_field_of_a_message_is_documented() {
     let text = std::fs::read_to_string(doc("../manual/reference/metrics.md")).unwrap();
     let own = serde_json::to_value(crate::testing::agent::sample_status()).unwrap();
-    for name in ["event.json", "gap.json", "gone.json", "order.json", "state.json"] {
+    for name in ["event.json", "gap.json", "gone.json", "order.json", "parts.json", "state.json"] {
         let example = std::fs::read(doc("doc/examples").join(name)).unwrap();
         let example: serde_json::Value = serde_json::from_slice(&example).unwrap();
         // The status is documented where it is defined.
