@@ -8,7 +8,8 @@ Keeps the power in memory, so it acts at once; STATE/power shows it. Knobs, read
 nothing), STATE/refuse (a completion code in hex), STATE/strict (refuse an order for what already is with D5h). Read at each
 request: STATE/slow (seconds until it answers a command that is not about the session; those and new logins it answers meanwhile, as OpenBMC
 does), STATE/slow_login (seconds for each step of a login, in which it does nothing else), STATE/guid (another one from now on; "none":
-FFh, as OpenBMC without a UUID). Each order adds a line to STATE/calls. Prints "ready" once it listens.
+FFh, as OpenBMC without a UUID), STATE/mac (its MAC address, which only an operator may read), STATE/reject_suite_17 (the status in hex with
+which it answers Open Session for that suite). Each order adds a line to STATE/calls. Prints "ready" once it listens.
 """
 
 import hashlib
@@ -48,6 +49,9 @@ class Session(serversession.ServerSession):
         names = [name for name in config["suites"] if SUITES[name][0] == asked]
         if config["force_suite"]:
             names = [config["force_suite"]]
+        rejection = self.bmc.state / "reject_suite_17"
+        if names == [17] and rejection.exists():
+            return bytearray([request[0], int(rejection.read_text(), 16), 0, 0]) + self.clientsessionid
         if not names:
             return bytearray([request[0], 0x11, 0, 0]) + self.clientsessionid
         algorithms, self.digest, self.icv_len = SUITES[names[0]]
@@ -146,6 +150,14 @@ class Bmc(bmc.Bmc):
             return types.SimpleNamespace(bytes_le=bytes.fromhex(guid))
         # IPMI sends the GUID as it stands in wire order; pyghmi asks for a property of that name.
         return types.SimpleNamespace(bytes_le=self.guid)
+
+    def handle_raw_request(self, request, session):
+        is_for_mac = (request["netfn"], request["command"], list(request["data"][:2])) == (0x0C, 0x02, [0x0E, 5])
+        if not is_for_mac or not (self.state / "mac").exists():
+            return super().handle_raw_request(request, session)
+        if getattr(session, "clientpriv", 0) < 3:
+            return session.send_ipmi_response(code=0xD4)
+        return session.send_ipmi_response(data=[0x11, *bytes.fromhex((self.state / "mac").read_text())])
 
     def control_chassis(self, request, session):
         if getattr(session, "clientpriv", 0) < 3:

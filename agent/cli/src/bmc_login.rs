@@ -1,5 +1,6 @@
 //! Logging in to the BMC of each host, over the network as the agents will. Reads, and switches nothing.
 
+pub(crate) mod ipmi;
 pub(crate) mod redfish;
 
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palisade_agent::health::bmc::{self, BmcLanConfig};
-use palisade_config::{Cluster, SecretRef};
+use palisade_config::{Cluster, IpmiIdentity, SecretRef};
 use palisade_devices::{DeviceAccess, DriverContext, Secret};
 use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity, DeviceResponse};
 use palisade_os::secret;
@@ -178,7 +179,58 @@ pub(crate) fn log_in(
             None
         }));
     }
+    faults.extend(replace_shared_guids(&draft.hosts, known, &mut found));
     if faults.is_empty() { Ok(found) } else { Err(combine_errors(&faults)) }
+}
+
+/// Binds BMCs that have turned out to share their GUID by their MAC addresses instead. Returns a line for each BMC at which that fails.
+fn replace_shared_guids(
+    hosts: &[DraftHost],
+    known: &[(&str, &HostFacts)],
+    logins: &mut [BmcCredentials],
+) -> Vec<String> {
+    let mut guids: Vec<_> = known.iter().map(|(_, facts)| facts.bmc.as_ref()?.guid.clone()).collect();
+    for (guid, login) in guids.iter_mut().zip(logins.iter()) {
+        if let Some((BmcAccess::Ipmi(IpmiLogin { identity: IpmiIdentity::Guid(found), .. }), _)) = login {
+            *guid = Some(found.0.clone());
+        }
+    }
+    let mut faults = Vec::new();
+    for ((host, (_, facts)), login) in hosts.iter().zip(known).zip(logins) {
+        let Some((BmcAccess::Ipmi(login), password)) = login else { continue };
+        let IpmiIdentity::Guid(guid) = &login.identity else { continue };
+        let owners =
+            guids.iter().flatten().filter(|other| guid.is_same_uuid(&DeviceIdentity((*other).clone())));
+        if owners.count() < 2 {
+            continue;
+        }
+        if let Some(mac) = facts.bmc.as_ref().and_then(|bmc| bmc.mac.clone()) {
+            login.identity = IpmiIdentity::Mac(DeviceIdentity(mac));
+            continue;
+        }
+        let by_mac = IpmiLogin { identity: ipmi::placeholder_mac(), ..login.clone() };
+        match (Attempt { host, told: false, own: false }).identified(by_mac, password) {
+            Ok(by_mac) => {
+                print(&unconfirmed_identity_note(&host.name, &by_mac));
+                *login = by_mac;
+            }
+            Err((_, why)) => faults.push(format!(
+                "{}: another BMC has the same GUID, and the MAC address cannot replace it: {why}",
+                host.name
+            )),
+        }
+    }
+    faults
+}
+
+fn unconfirmed_identity_note(host: &str, login: &IpmiLogin) -> String {
+    let kind = ipmi::identity_name(&login.identity);
+    format!(
+        "note: {host}: the BMC at {} reports the {kind} {}. Compare this {kind} with the one on the web page of {host}'s BMC, \
+         because {host} itself could not confirm it\n",
+        login.address,
+        login.identity.digits()
+    )
 }
 
 impl BmcTarget<'_> {
@@ -218,15 +270,17 @@ fn by_ipmi(
         print(&format!("note: {name}: no BMC was found through /dev/ipmi0. If {name} has a BMC, {again}\n"));
         return Ok(None);
     };
-    let guid = told.and_then(|bmc| bmc.guid.clone());
+    let others = target.all_hosts.iter().filter(|(other, _)| *other != name.as_str());
+    let others: Vec<_> = others.filter_map(|(_, facts)| facts.bmc.as_ref()).collect();
+    let reported = told.and_then(|bmc| ipmi::reported_identity(bmc, &others));
     let login = IpmiLogin {
         address,
         user: given.map_or(bmc::USER, |given| given.user.as_str()).to_owned(),
-        guid: guid.clone().unwrap_or_else(|| draft::PLACEHOLDER_GUID.to_owned()),
+        identity: reported.clone().unwrap_or_else(ipmi::placeholder_guid),
         cipher_suite: best_cipher_suite(told.map_or(&[], |bmc| &bmc.cipher_suites)),
     };
     let attempt =
-        Attempt { host: target.draft, told: guid.is_some(), own: target.host.ssh_destination.is_none() };
+        Attempt { host: target.draft, told: reported.is_some(), own: target.host.ssh_destination.is_none() };
     let make: PasswordProvider<'_> = &|| {
         let made = remote_tasks::create_bmc_account()
             .run_with(|words, input| target.hosts.run(target.host, words, input));
@@ -237,7 +291,7 @@ fn by_ipmi(
         })
     };
     let make = if given.is_some() { known } else { Some(make) };
-    if target.is_at_other_site && guid.is_some() {
+    if target.is_at_other_site && reported.is_some() {
         // The host has told all about its BMC, and a host of its site proves the login before the start.
         let ((), password) = log_in_with_any_password(name, &login.user, address, None, make, &|_| Ok(()))?;
         return Ok(Some((BmcAccess::Ipmi(login), password)));
@@ -257,16 +311,12 @@ fn by_ipmi(
     let (login, password) =
         log_in_with_any_password(name, &login.user, address, Some(draft::password_file(name)), make, &log_in)
             .map_err(|why| format!("BMC {address}: {why}"))?;
-    match draft::host_with_guid(&login.guid, target.all_hosts) {
+    match draft::host_with_guid(&login.identity.digits().0, target.all_hosts) {
         Some(other) if other != *name => {
             return Err(format!("{address} is the BMC of {other}. Correct the address in --bmc"));
         }
         // An account that the host has made through /dev/ipmi0 works only at the host's own BMC.
-        None if guid.is_none() && given.is_some() => print(&format!(
-            "note: {name}: the BMC at {address} reports the GUID {}. Compare this GUID with the one on the web page of {name}'s BMC, \
-             because {name} itself could not confirm it\n",
-            login.guid
-        )),
+        None if reported.is_none() && given.is_some() => print(&unconfirmed_identity_note(name, &login)),
         Some(_) | None => {}
     }
     Ok(Some((BmcAccess::Ipmi(login), password)))
@@ -336,28 +386,25 @@ fn log_in_with_any_password<T>(
 
 struct Attempt<'a> {
     host: &'a DraftHost,
-    /// Whether the host has told the GUID.
+    /// Whether the host has reported the identity of its BMC.
     told: bool,
     /// Whether it is this host's own BMC.
     own: bool,
 }
 
 impl Attempt<'_> {
-    /// The login with what the BMC alone knows: its GUID and its cipher suite.
-    fn identified(&self, mut login: IpmiLogin, password: &[u8]) -> Result<IpmiLogin, BmcLoginError> {
-        // Once for each of the two, and once more to see that it works.
-        for _ in 0..2 {
-            let Err((failure, why)) = self.proven(&login, password) else { return Ok(login) };
-            let is_silent =
-                matches!(failure, DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. });
+    /// The login with what the BMC alone knows: its identity and its cipher suite.
+    fn identified(&self, login: IpmiLogin, password: &[u8]) -> Result<IpmiLogin, BmcLoginError> {
+        match ipmi::find_working_login(&login, self.told, &|login| self.proven(login, password)) {
             // Many boards share a port with their BMC, and do not reach it. The host has told the rest.
-            if is_silent && self.own && self.told {
+            Err((DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. }, _))
+                if self.own && self.told =>
+            {
                 print(&own_bmc_note(&self.host.name));
-                return Ok(login);
+                Ok(login)
             }
-            login = draft::corrected_login(&login, self.told, &failure).ok_or((failure, why))?;
+            result => result,
         }
-        self.proven(&login, password).map(|()| login)
     }
 
     fn proven(&self, login: &IpmiLogin, password: &[u8]) -> Result<(), BmcLoginError> {
@@ -421,27 +468,27 @@ fn verify_login(host: DraftHost, password: &[u8]) -> Result<(), BmcLoginError> {
     }
 }
 
-/// Logs in with our own account to the BMC that a host has told of itself, and returns what that BMC alone knows: its GUID and its cipher
-/// suite.
+/// Logs in with our own account to the BMC that a host has told of itself, and returns what that BMC alone knows: its identity and its
+/// cipher suite.
 pub(crate) fn try_login(
     name: &str,
     machine: &str,
     lan: &BmcLanConfig,
-    guid: Option<DeviceIdentity>,
+    identity: Option<IpmiIdentity>,
     password: &[u8],
-) -> Result<(DeviceIdentity, u8), BmcLoginError> {
-    let told = guid.is_some();
+) -> Result<(IpmiIdentity, u8), BmcLoginError> {
+    let told = identity.is_some();
     let login = IpmiLogin {
         address: SocketAddr::new(lan.address.into(), BMC_PORT),
         user: bmc::USER.to_owned(),
-        guid: guid.map_or_else(|| draft::PLACEHOLDER_GUID.to_owned(), |guid| guid.0),
+        identity: identity.unwrap_or_else(ipmi::placeholder_guid),
         cipher_suite: best_cipher_suite(&lan.cipher_suites),
     };
     let links = vec![(lan.address, DEFAULT_AGENT_PORT).into()];
     let host =
         DraftHost { name: name.to_owned(), site: None, machine_uuid: machine.to_owned(), links, bmc: None };
     let login = Attempt { host: &host, told, own: false }.identified(login, password)?;
-    Ok((DeviceIdentity(login.guid), login.cipher_suite))
+    Ok((login.identity, login.cipher_suite))
 }
 
 /// The best cipher suite of those that a BMC names; it need not name any.
@@ -487,7 +534,7 @@ mod tests {
         let login = IpmiLogin {
             address,
             user: "admin".to_owned(),
-            guid: draft::PLACEHOLDER_GUID.to_owned(),
+            identity: ipmi::placeholder_guid(),
             cipher_suite: 17,
         };
         let host = DraftHost {

@@ -3,16 +3,14 @@
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use palisade_config::quote_toml;
-use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
+use palisade_config::{IpmiIdentity, quote_toml};
+use palisade_ladder::DeviceIdentity;
 
-use crate::bmc_login::BmcCredentials;
+use crate::bmc_login::{BmcCredentials, ipmi};
 use crate::file_bundle::{self, GeneratedFile};
 use crate::generated_config::{is_replaceable, timing_table, with_digest_header};
 use crate::host_facts::HostFacts;
 
-/// An example, which the BMC corrects.
-pub(crate) const PLACEHOLDER_GUID: &str = "0000000000000000000000000000000a";
 /// The most links of one host.
 const LINKS_MAX: usize = 4;
 
@@ -71,7 +69,7 @@ pub(crate) struct RedfishLogin {
 pub(crate) struct IpmiLogin {
     pub(crate) address: SocketAddr,
     pub(crate) user: String,
-    pub(crate) guid: String,
+    pub(crate) identity: IpmiIdentity,
     pub(crate) cipher_suite: u8,
 }
 
@@ -199,16 +197,17 @@ impl DraftHost {
         };
         match &self.bmc {
             Some(BmcAccess::Ipmi(bmc)) => format!(
-                "# The BMC of host {0}, with which the other hosts switch {0} off. The GUID makes sure that this is the right BMC.\n\
-                 {1}guid = \"{2}\"\n{3}",
+                "# The BMC of host {0}, with which the other hosts switch {0} off. The {4} makes sure that this is the right BMC.\n\
+                 {1}{2}\n{3}",
                 plain(&self.name),
                 device("ipmi", bmc.address, &bmc.user),
-                bmc.guid,
+                bmc.identity.to_toml(),
                 if bmc.cipher_suite == 3 {
                     "# This BMC does not support the default cipher suite 17.\ncipher_suite = 3\n"
                 } else {
                     ""
                 },
+                ipmi::identity_name(&bmc.identity),
             ),
             Some(BmcAccess::Redfish(bmc)) => format!(
                 "# The BMC of host {0}, with which the other hosts switch {0} off. It must report the UUID in `machine`.\n\
@@ -298,30 +297,6 @@ pub(crate) fn addresses_in_shared_networks(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4
         .collect()
 }
 
-/// The login to try next, after a BMC has refused `login` for a reason that shows how to correct it. `told`: the host itself has reported
-/// the GUID of its BMC, so a different GUID belongs to another machine.
-pub(crate) fn corrected_login(login: &IpmiLogin, told: bool, failure: &DeviceFailure) -> Option<IpmiLogin> {
-    match failure {
-        DeviceFailure::WrongIdentity { found, .. } if !told => {
-            Some(IpmiLogin { guid: found.0.clone(), ..login.clone() })
-        }
-        DeviceFailure::NoCommonCipher { .. } if login.cipher_suite != 3 => {
-            Some(IpmiLogin { cipher_suite: 3, ..login.clone() })
-        }
-        DeviceFailure::WrongIdentity { .. }
-        | DeviceFailure::NoCommonCipher { .. }
-        | DeviceFailure::NotSent { .. }
-        | DeviceFailure::NotReserved { .. }
-        | DeviceFailure::NoAnswer { .. }
-        | DeviceFailure::Unreachable { .. }
-        | DeviceFailure::LoginRefused { .. }
-        | DeviceFailure::PrivilegeTooLow { .. }
-        | DeviceFailure::Refused { .. }
-        | DeviceFailure::MalformedResponse { .. }
-        | DeviceFailure::Cancelled => None,
-    }
-}
-
 /// Whose BMC has this GUID: many boards give the BMC the UUID of the machine.
 pub(crate) fn host_with_guid<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) -> Option<&'a str> {
     let guid = DeviceIdentity(guid.to_owned());
@@ -356,7 +331,7 @@ mod tests {
         IpmiLogin {
             address,
             user: "palisade".to_owned(),
-            guid: format!("a123456789abcdefa123456789abcd{last:02x}"),
+            identity: IpmiIdentity::Guid(DeviceIdentity(format!("a123456789abcdefa123456789abcd{last:02x}"))),
             cipher_suite: suite,
         }
     }
@@ -476,19 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bmc_corrects_what_it_alone_can_know() {
-        let login = login(1, 17);
-        let identity = |last: u8| DeviceIdentity(format!("a123456789abcdefa123456789abcd{last:02x}"));
-        let other = DeviceFailure::WrongIdentity { expected: identity(1), found: identity(9) };
-        let cipher = DeviceFailure::NoCommonCipher { detail: String::new() };
-        assert_eq!(corrected_login(&login, false, &other).unwrap().guid, identity(9).0);
-        assert_eq!(corrected_login(&login, true, &other), None);
-        let suite = corrected_login(&login, true, &cipher).unwrap();
-        assert_eq!((suite.cipher_suite, corrected_login(&suite, true, &cipher)), (3, None));
-        assert_eq!(
-            corrected_login(&login, false, &DeviceFailure::LoginRefused { step: String::new() }),
-            None
-        );
+    fn a_guid_names_the_host_that_has_it_as_its_uuid() {
         let (a, b) = (
             seen("4c4c4544-0051-3510-8000-b4c04f4d3101", &[]),
             seen("4c4c4544-0051-3510-8000-b4c04f4d3102", &[]),

@@ -102,7 +102,7 @@ pub(crate) fn failure_hint(advice: DeviceHints, failure: &DeviceFailure) -> Stri
             format!(". {}, and that this host has a route to the device", advice.no_answer)
         }
         DeviceFailure::WrongIdentity { .. } => format!(". To fix this, {}", advice.wrong_identity),
-        DeviceFailure::NoCommonCipher { .. } => ". Try `cipher_suite = 3`".to_owned(),
+        DeviceFailure::NoCommonCipher { .. } => ". Try `cipher_suite = 3`, or remove that line if the device has it. If neither works, enable cipher suite 17 or 3 in the BMC".to_owned(),
         DeviceFailure::PrivilegeTooLow { .. } => format!(". To fix this, {}", advice.no_permission),
         DeviceFailure::LoginRefused { .. }
         | DeviceFailure::Refused { .. }

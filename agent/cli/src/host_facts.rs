@@ -54,6 +54,8 @@ pub(crate) struct HostFacts {
 pub(crate) struct BmcFacts {
     pub(crate) address: Ipv4Addr,
     pub(crate) guid: Option<String>,
+    #[serde(default)]
+    pub(crate) mac: Option<String>,
     #[serde(rename = "suites")]
     pub(crate) cipher_suites: Vec<u8>,
 }

@@ -26,7 +26,7 @@ use std::ops::Deref;
 pub use agent::FenceAgent;
 pub use haproxy::{HaProxy, HaProxySocket};
 pub use hypervisor::{Hypervisor, HypervisorTransport};
-pub use ipmi::{CipherSuite, Ipmi, Privilege};
+pub use ipmi::{CipherSuite, Ipmi, IpmiIdentity, Privilege};
 use kind::{DeviceConflict, DeviceDefinition, DevicePair};
 pub use kind::{DeviceHints, DeviceProperties};
 pub use lun::{Lun, LunTarget};
@@ -63,6 +63,8 @@ pub struct Device {
     pub level: u8,
     /// How long the answer to one command may take.
     pub answer_timeout: Duration,
+    /// How long a reading may take while the device keeps its connection open. Zero for kinds that cannot tell a slow device from a dead one.
+    pub slow_reading_timeout: Duration,
     /// How long the device may take to power its host off. Zero for a device that isolates.
     pub power_timeout: Duration,
     /// How long the device must report `off` before the host counts as off. Zero unless the device cuts the mains.
@@ -108,7 +110,21 @@ impl Device {
             verifies_own_commands: self.kind.verifies_own_commands(),
             read_off_before_fence: false,
             min_off_time,
+            slow_reading_timeout: self.slow_reading_timeout,
         }
+    }
+
+    /// The value of [`Self::slow_reading_timeout`] for this device among all `devices`.
+    pub(crate) fn slow_reading_timeout_among(&self, devices: &[Self]) -> Duration {
+        let Some(longest) = self.kind.slowest_reading() else { return Duration(0) };
+        let waits_for_this = |other: &Self| {
+            other.target_host == self.target_host && other.level > self.level && !other.races_with_power
+        };
+        if devices.iter().any(waits_for_this) {
+            // SAFE-10: with the order that has failed before it, the reading holds up the next level for no more than deadline x retries.
+            return self.answer_timeout.times(u64::from(self.max_tries.saturating_sub(1).max(1)));
+        }
+        longest.max(self.answer_timeout)
     }
 
     /// The value of `power_timeout` unless it is written.

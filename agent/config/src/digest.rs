@@ -158,6 +158,7 @@ impl CanonicalHasher {
             target_host: fences,
             level,
             answer_timeout: deadline,
+            slow_reading_timeout: _,
             power_timeout,
             min_off_time,
             max_tries: retries,

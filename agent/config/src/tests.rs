@@ -153,7 +153,7 @@ fn a_sound_file_gives_what_it_says() {
     assert_eq!(db.parts[0].stop_timeout, Some(Duration::secs(60)));
     let device = cluster.devices_of(HostId::new(1).unwrap()).next().unwrap();
     let DeviceKind::Ipmi(ipmi) = &device.kind else { panic!("a BMC") };
-    assert_eq!(ipmi.guid.0, "a123456789abcdefa123456789abcde2");
+    assert_eq!(ipmi.identity.digits().0, "a123456789abcdefa123456789abcde2");
     assert_eq!(ipmi.cipher_suite, CipherSuite::Suite3);
     assert_eq!(ipmi.password, SecretRef::SystemdCredential("bmc-b".to_owned()));
     assert_eq!((device.answer_timeout, device.max_tries, device.level), (Duration::secs(4), 3, 1));

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use palisade_config::{Cluster, Device, SecretRef};
+use palisade_config::{Cluster, Device, IpmiIdentity, SecretRef};
 use palisade_core::action::DeviceOrderId;
+use palisade_devices::ipmi::{mac_address_request, parse_mac_address};
 use palisade_devices::scsi::FenceSender;
 use palisade_devices::{DeviceAccess, DeviceHandle, DriverContext, PathCheckSchedule, Secret, Warrant};
 use palisade_ladder::attempt::may_have_acted;
@@ -31,6 +32,8 @@ pub(crate) const MAX_QUEUED_REPLIES: usize = 128;
 const WARM_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the others do: often enough that a changed password is found before the incident (FIELD, what hurts, 3).
 const COLD_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// A start and a reload wait for this host's own BMC.
+const LOCAL_BMC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A task of the run loop for the fence devices.
 #[derive(Debug)]
@@ -137,10 +140,27 @@ pub fn with_driver_context<T>(
     )
 }
 
-/// The identity of this host's own BMC, if a device of another host could be it.
-fn own_bmc(cluster: &Cluster, me: HostId) -> Option<DeviceIdentity> {
-    let could_be = |device: &Device| device.kind.bmc_guid().is_some() && device.target_host != me;
-    cluster.devices.iter().any(could_be).then(bmc::read_guid).flatten()
+/// The MAC address of this host's own BMC, if the BMC answers at once.
+#[must_use]
+pub fn read_local_bmc_mac() -> Option<DeviceIdentity> {
+    let channel = bmc::read_lan_config()?.channel;
+    let deadline = std::time::Instant::now() + LOCAL_BMC_TIMEOUT;
+    let mut device = bmc::LocalBmc::open(&bmc::device_path()?, deadline).ok()?;
+    parse_mac_address(&device.query_lun(&mac_address_request(channel), 0).ok()?)
+}
+
+/// The GUID and the MAC address of this host's own BMC, each only if a device of another host is bound by such an identity.
+fn own_bmc(cluster: &Cluster, me: HostId) -> Vec<DeviceIdentity> {
+    let of_others = cluster.devices.iter().filter(|device| device.target_host != me);
+    let identities: Vec<_> = of_others.filter_map(|device| device.kind.bmc_identity()).collect();
+    let mut own = Vec::new();
+    if identities.iter().any(|identity| matches!(identity, IpmiIdentity::Guid(_))) {
+        own.extend(bmc::read_guid());
+    }
+    if identities.iter().any(|identity| matches!(identity, IpmiIdentity::Mac(_))) {
+        own.extend(read_local_bmc_mac());
+    }
+    own
 }
 
 /// Which devices of other hosts are this host's own BMC.
@@ -151,7 +171,7 @@ pub fn devices_using_local_bmc(cluster: &Cluster, me: HostId) -> Vec<String> {
         // Contradictions within the configuration are hazards, and reported as such.
         .filter(|(id, _)| cluster.device_hazard(*id).is_none())
         .filter_map(|(id, device)| {
-            let failure = device_refusal_reason(cluster, (id, device), me, own.as_ref())?;
+            let failure = device_refusal_reason(cluster, (id, device), me, &own)?;
             Some(format!("device `{}`: {failure}", device.name))
         })
         .collect()
@@ -162,19 +182,20 @@ fn device_refusal_reason(
     cluster: &Cluster,
     (id, device): (DeviceId, &Device),
     me: HostId,
-    own: Option<&DeviceIdentity>,
+    own: &[DeviceIdentity],
 ) -> Option<DeviceError> {
     if let Some(hazard) = cluster.device_hazard(id) {
         return Some(DeviceError::Refused { code: hazard.error().message().to_owned() });
     }
-    let guid = device.kind.bmc_guid()?;
-    let is_ours = device.target_host != me && own.is_some_and(|own| own.is_same_uuid(guid));
+    let identity = device.kind.bmc_identity()?;
+    let is_ours = device.target_host != me && own.iter().any(|own| own.is_same_uuid(identity.digits()));
     let name = |host| cluster.host(host).map_or("", |host| &host.name);
     is_ours.then(|| DeviceError::Refused {
         code: format!(
-            "the configured BMC belongs to {}, but should fence {}. Correct `fences`, or `address` and `guid`, of this device",
+            "the configured BMC belongs to {}, but should fence {}. Correct `fences`, or `address` and `{}`, of this device. If both BMCs have the same GUID, identify them by `mac`",
             name(me),
-            name(device.target_host)
+            name(device.target_host),
+            identity.setting_name()
         ),
     })
 }
@@ -187,7 +208,7 @@ pub(crate) fn load_devices(cluster: &Cluster, me: HostId) -> Result<Vec<LoadedDe
     let one = |(id, device): (DeviceId, &Device)| {
         let access = device_access(device, cluster, Some(me))
             .map_err(|error| format!("device `{}`: {error}", device.name))?;
-        let refused = device_refusal_reason(cluster, (id, device), me, own_bmc.as_ref());
+        let refused = device_refusal_reason(cluster, (id, device), me, &own_bmc);
         let (own, is_far) = (device.target_host == me, !cluster.can_reach_device(me, device));
         Ok(LoadedDevice { device: device.clone(), access, fences_this_host: own, is_far, refused })
     };
@@ -280,13 +301,17 @@ impl FenceDeviceRunner {
             };
             let same = old.iter().position(is_same);
             let handle = same.map(|at| old.swap_remove(at).handle.clone());
-            let handle = handle.unwrap_or_else(|| {
-                let reprove =
-                    (!known.is_far).then(|| self.path_check_schedule(&known.device, known.fences_this_host));
-                match known.refused {
-                    Some(failure) => palisade_devices::spawn(Refused(failure), reprove),
-                    None => known.access.spawn(self.sender, reprove),
-                }
+            let reprove =
+                (!known.is_far).then(|| self.path_check_schedule(&known.device, known.fences_this_host));
+            // An operator who has repaired a device can reload the agent, and need not wait for its next test.
+            if let Some(handle) = &handle
+                && matches!(handle.health().borrow().last_result, Some(Err(_)))
+            {
+                handle.set_schedule(reprove);
+            }
+            let handle = handle.unwrap_or_else(|| match known.refused {
+                Some(failure) => palisade_devices::spawn(Refused(failure), reprove),
+                None => known.access.spawn(self.sender, reprove),
             });
             let watch = tokio::spawn(pass_on(id, handle.clone(), self.replies.clone())).abort_handle();
             self.devices.push(Held {

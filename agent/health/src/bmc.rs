@@ -154,11 +154,14 @@ fn read_remote(config: &Path, name: &str, memory: &mut BmcCache) -> Result<Vec<B
             sensed
         }
         RemoteBmc::Redfish(mut bmc) => {
-            runtime.block_on(bmc.find_system_path(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
-                redfish::read(&system, &mut |path| {
-                    runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread)
-                })
-            })
+            let sensed =
+                runtime.block_on(bmc.find_system_path(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
+                    redfish::read(&system, &mut |path| {
+                        runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread)
+                    })
+                });
+            runtime.block_on(bmc.close(REDFISH_TIMEOUT));
+            sensed
         }
     };
     let sensed = sensed.and_then(|sensed| {

@@ -18,7 +18,7 @@ use crate::scsi::FenceSender;
 use crate::{DeviceHandle, FenceDriver, PathCheckSchedule, Secret, spawn};
 
 /// How long the driver may take to close its session after a single proof.
-const LEAVE: Duration = Duration::from_secs(1);
+const LEAVE: Duration = Duration::from_secs(3);
 
 /// What a driver needs besides the settings of its device.
 pub struct DriverContext<'a> {

@@ -25,6 +25,8 @@ const REFUSED_REST: Duration = Duration::from_secs(30);
 const INTERRUPTED_REST: Duration = Duration::from_secs(1);
 /// For taking leave when the agent ends.
 const CLOSE_WAIT: Duration = Duration::from_millis(500);
+/// For the logout after a proof. An order interrupts it, and a slow BMC would otherwise keep one more session after each proof.
+const LOGOUT_WAIT: Duration = Duration::from_secs(5);
 
 /// How often the fence path is proven, and how long one proof may take.
 #[derive(Clone, Copy, Debug)]
@@ -215,7 +217,7 @@ impl<D: FenceDriver> Actor<D> {
         tokio::select! {
             biased;
             order = self.inbox.recv() => Proof::EndedFor(order),
-            () = self.device.close(Instant::now() + CLOSE_WAIT) => Proof::Ended,
+            () = self.device.close(Instant::now() + LOGOUT_WAIT) => Proof::Ended,
         }
     }
 

@@ -1,11 +1,14 @@
-//! Power sockets that are switched over HTTP: Shelly from the second generation on, and Tasmota. Each command asks for the MAC address
+//! Power sockets that are switched over HTTP: Shelly and Tasmota. Each command asks for the MAC address
 //! first (SAFE-4).
 //!
-//! Shelly: <https://shelly-api-docs.shelly.cloud/gen2/>, `Switch.Set` and `Switch.GetStatus`, Digest with SHA-256 (RFC 7616). Tasmota:
+//! Shelly: <https://shelly-api-docs.shelly.cloud/gen2/>, `Switch.Set` and `Switch.GetStatus`, Digest with SHA-256 (RFC 7616). Its first
+//! generation: <https://shelly-api-docs.shelly.cloud/gen1/>, `/shelly` and `/relay`, with basic authentication. Tasmota:
 //! <https://tasmota.github.io/docs/Commands/>, `Power` and `Status 5`.
 
 use std::fmt::Write as _;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use hyper::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Method, StatusCode};
 use palisade_config::PlugModel;
@@ -15,14 +18,15 @@ use palisade_ladder::{
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::Value;
+use zeroize::Zeroizing;
 
 use crate::access::{DeviceSettings, DriverContext};
-use crate::redfish::http::{AuthHeader, HttpConnection, HttpReply};
+use crate::redfish::http::{AuthHeader, HttpConnection, HttpOptions, HttpReply};
 use crate::scsi::FenceSender;
 use crate::text::sanitize;
 use crate::{FenceDriver, Secret, Warrant};
 
-/// The one user that both models have.
+/// The one user that all models have.
 const USER: &str = "admin";
 
 /// The settings of one outlet, with the plug's password.
@@ -42,7 +46,12 @@ impl DeviceSettings for palisade_config::Plug {
     }
 
     fn open_driver(config: PlugConfig, _: Option<FenceSender>) -> Plug {
-        Plug { http: HttpConnection::new(config.settings.address, None), config }
+        // With `SetOption128 0`, Tasmota protects itself from foreign web pages: it answers only requests that name it as their referrer.
+        let options = HttpOptions {
+            sends_referer: config.settings.model == PlugModel::Tasmota,
+            ..HttpOptions::default()
+        };
+        Plug { http: HttpConnection::new(config.settings.address, None, options), config }
     }
 }
 
@@ -85,13 +94,14 @@ impl Plug {
     async fn is_ours(&mut self) -> Result<(), DeviceError> {
         let (path, place) = match self.config.settings.model {
             PlugModel::Shelly => ("/rpc/Shelly.GetDeviceInfo".to_owned(), "/mac"),
+            PlugModel::ShellyGen1 => ("/shelly".to_owned(), "/mac"),
             PlugModel::Tasmota => (self.config.tasmota("Status%205"), "/StatusNET/Mac"),
         };
         let said = self.ask(&path, None).await?;
         let found = said
             .pointer(place)
             .and_then(Value::as_str)
-            .ok_or_else(|| garbage("the plug reports no MAC address"))?;
+            .ok_or_else(|| garbage("the plug reports no MAC address. Check `address` and `model`"))?;
         // SAFE-4
         self.config
             .settings
@@ -103,15 +113,20 @@ impl Plug {
         let outlet = self.config.settings.outlet;
         let path = match self.config.settings.model {
             PlugModel::Shelly => format!("/rpc/Switch.GetStatus?id={}", outlet - 1),
+            PlugModel::ShellyGen1 => format!("/relay/{}", outlet - 1),
             PlugModel::Tasmota => self.config.tasmota(&format!("Power{outlet}")),
         };
         let said = self.ask(&path, None).await?;
         // A Tasmota with one outlet leaves out its number.
         let power = said.get(format!("POWER{outlet}")).or_else(|| said.get("POWER").filter(|_| outlet == 1));
-        match (said.get("output").and_then(Value::as_bool), power.and_then(Value::as_str)) {
+        let is_on = said.get("output").or_else(|| said.get("ison")).and_then(Value::as_bool);
+        match (is_on, power.and_then(Value::as_str)) {
             (Some(true), _) | (_, Some("ON")) => Ok(DeviceReading::On),
             (Some(false), _) | (_, Some("OFF")) => Ok(DeviceReading::Off),
-            _ => {
+            (None, Some(other)) => Err(garbage(&format!(
+                "run `StateText1 OFF` and `StateText2 ON` in the plug's console, because it reports its state as `{other}`"
+            ))),
+            (None, None) => {
                 Err(garbage("the plug does not report the state of the configured outlet. Correct `outlet`"))
             }
         }
@@ -125,13 +140,21 @@ impl Plug {
         {
             reply = self.send(path, order, Some(&authority)).await?;
         }
+        let login_refused = || DeviceError::LoginRefused { step: "the plug".to_owned() };
         match reply.status {
-            StatusCode::OK => {
-                serde_json::from_slice(&reply.body).map_err(|error| garbage(&error.to_string()))
+            StatusCode::OK => {}
+            StatusCode::UNAUTHORIZED => return Err(login_refused()),
+            status => {
+                return Err(DeviceError::Refused { code: format!("{status}. {}", self.config.remedy()) });
             }
-            StatusCode::UNAUTHORIZED => Err(DeviceError::LoginRefused { step: "the plug".to_owned() }),
-            status => Err(DeviceError::Refused { code: status.to_string() }),
         }
+        let answer: Value = serde_json::from_slice(&reply.body)
+            .map_err(|_| garbage("the answer is not JSON. Check `address` and `model`"))?;
+        // Some versions of Tasmota reject a login with the status 200.
+        if answer.get("WARNING").and_then(Value::as_str).is_some_and(|warning| warning.contains("password")) {
+            return Err(login_refused());
+        }
+        Ok(answer)
     }
 
     async fn send(
@@ -141,7 +164,17 @@ impl Plug {
         authority: Option<&AuthHeader>,
     ) -> Result<HttpReply, DeviceError> {
         match order {
-            None => self.http.get(path, authority).await,
+            None => match self.http.get(path, authority).await {
+                Err(_)
+                    if self.config.settings.model == PlugModel::Tasmota
+                        && self.http.was_closed_without_answer() =>
+                {
+                    let code =
+                        format!("the plug closed the connection without an answer. {}", self.config.remedy());
+                    Err(DeviceError::Refused { code })
+                }
+                reply => reply,
+            },
             Some(warrant) => {
                 self.http.send_if(|| warrant.permit_send(), Method::GET, path, authority, None).await
             }
@@ -150,9 +183,25 @@ impl Plug {
 }
 
 impl PlugConfig {
+    /// What to change if the plug rejects a request.
+    fn remedy(&self) -> &'static str {
+        match self.settings.model {
+            PlugModel::Shelly => {
+                "If the plug is a Shelly of the first generation, write `model = \"shelly_gen1\"`. Otherwise, check `model` and `outlet`"
+            }
+            PlugModel::ShellyGen1 => "Check `model` and `outlet`, and that the Shelly is in relay mode",
+            PlugModel::Tasmota => {
+                "Check `model`, and enable the plug's HTTP API: run `SetOption128 1` in its console"
+            }
+        }
+    }
+
     fn order(&self, on: bool) -> String {
         match self.settings.model {
             PlugModel::Shelly => format!("/rpc/Switch.Set?id={}&on={on}", self.settings.outlet - 1),
+            PlugModel::ShellyGen1 => {
+                format!("/relay/{}?turn={}", self.settings.outlet - 1, if on { "on" } else { "off" })
+            }
             PlugModel::Tasmota => {
                 self.tasmota(&format!("Power{}%20{}", self.settings.outlet, if on { "On" } else { "Off" }))
             }
@@ -171,8 +220,20 @@ impl PlugConfig {
         path + "cmnd=" + command
     }
 
+    /// User and password in the clear (RFC 7617), which is the only login of the first generation of Shelly.
+    fn basic_login(&self) -> Option<AuthHeader> {
+        let pair = Zeroizing::new([USER.as_bytes(), b":", self.password.as_ref()?.expose()].concat());
+        let encoded = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(&*pair)));
+        let mut value = HeaderValue::from_str(&encoded).ok()?;
+        value.set_sensitive(true);
+        Some((AUTHORIZATION, value))
+    }
+
     /// To a challenge (RFC 7616, section 3.4).
     fn answer_to(&self, reply: &HttpReply, path: &str) -> Option<AuthHeader> {
+        if self.settings.model == PlugModel::ShellyGen1 {
+            return self.basic_login();
+        }
         let challenge = reply.headers.get(WWW_AUTHENTICATE)?.to_str().ok()?.strip_prefix("Digest ")?;
         let part = |name: &str| {
             let mut parts = challenge.split(',').filter_map(|part| part.trim().split_once('='));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ipmi_rs_core::connection::Message;
-use palisade_config::{Device as Configured, DeviceKind, RedfishAuth};
+use palisade_config::{Device as Configured, DeviceKind};
 use palisade_ladder::DeviceError;
 use tokio::time::{Instant, timeout};
 
@@ -22,7 +22,8 @@ pub enum RemoteBmc {
 /// A session of its own with a BMC that has shown the configured GUID.
 pub struct IpmiSensors(ipmi::IpmiDriver);
 
-/// A Redfish service, without a session: the login goes with each request.
+/// A Redfish service, with one session of its own for all requests. If that session is the service's last free one, a fence still logs in,
+/// with user and password in each request.
 pub struct RedfishSensors(redfish::RedfishDriver);
 
 /// Reads the secrets of a device. `None`: it is not a BMC.
@@ -35,13 +36,10 @@ pub fn open(device: &Configured, around: &DriverContext<'_>) -> Option<Result<Re
         );
     }
     let DeviceKind::Redfish(settings) = &device.kind else { return None };
-    let mut settings = settings.clone();
-    settings.auth = RedfishAuth::Basic;
-    Some(
-        settings
-            .driver_config(around)
-            .map(|config| RemoteBmc::Redfish(Box::new(RedfishSensors(redfish::RedfishDriver::new(config))))),
-    )
+    let open = |config: redfish::RedfishConfig| {
+        RemoteBmc::Redfish(Box::new(RedfishSensors(redfish::RedfishDriver::new(config.for_sensors()))))
+    };
+    Some(settings.driver_config(around).map(open))
 }
 
 impl IpmiSensors {
@@ -83,5 +81,10 @@ impl RedfishSensors {
         within: Duration,
     ) -> Result<Option<serde_json::Value>, DeviceError> {
         timeout(within, self.0.read_resource(path)).await.map_err(|_| no_answer(within))?
+    }
+
+    /// Gives the session back.
+    pub async fn close(&mut self, within: Duration) {
+        self.0.close(Instant::now() + within).await;
     }
 }

@@ -234,6 +234,21 @@ impl DeviceAttempt {
         self.device.power_timeout > Duration(0)
     }
 
+    fn reading_timeout(&self) -> Duration {
+        self.device.answer_timeout.max(self.device.slow_reading_timeout)
+    }
+
+    /// A failed reading uses up one try for each `answer_timeout` that it has lasted, so that a device which hangs does not get the time of a
+    /// slow reading for each of its tries. This counts all but the one try that [`Self::fail`] counts.
+    fn count_slow_failure(&mut self, waited: Duration) {
+        if self.device.slow_reading_timeout <= self.device.answer_timeout {
+            return;
+        }
+        let timeout = self.device.answer_timeout.0.max(1);
+        let tries = u32::try_from(waited.0.saturating_add(timeout / 2) / timeout).unwrap_or(u32::MAX);
+        self.tries = self.tries.saturating_add(tries.saturating_sub(1));
+    }
+
     /// How long the device may take from an order to the new state.
     fn switch_takes(&self) -> Duration {
         let is_slow = self.device.power_timeout > self.device.answer_timeout
@@ -325,7 +340,7 @@ impl DeviceAttempt {
                         SwitchGoal::Off(FenceStartMode::OnlyIfOff | FenceStartMode::OnlyAfterReading)
                     ) =>
             {
-                (DeviceCommand::Read, self.device.answer_timeout)
+                (DeviceCommand::Read, self.reading_timeout())
             }
             AttemptStep::ReadBeforeSwitch => {
                 (DeviceCommand::Read, Duration(FIRST_READING_TIMEOUT.0.min(self.device.answer_timeout.0)))
@@ -335,7 +350,7 @@ impl DeviceAttempt {
                 (self.goal.switch(), self.switch_takes())
             }
             AttemptStep::Switch => (self.goal.switch(), self.device.answer_timeout),
-            AttemptStep::ReadBack { .. } => (DeviceCommand::Read, self.device.answer_timeout),
+            AttemptStep::ReadBack { .. } => (DeviceCommand::Read, self.reading_timeout()),
         };
         match step {
             // A look and each switch are attempts of their own, so that a late look never passes for a reading back (SAFE-4).
@@ -404,8 +419,9 @@ impl DeviceAttempt {
             self.state = AttemptState::WrongDevice(failure.clone());
             return Some(AttemptEvent::WrongIdentity(failure.clone()));
         }
+        let (OrderDispatch::Sent { at: asked, .. } | OrderDispatch::Due(asked)) = flight;
         match step {
-            AttemptStep::ReadBeforeSwitch => self.take_look(answer, now),
+            AttemptStep::ReadBeforeSwitch => self.take_look(answer, asked, now),
             AttemptStep::Switch => {
                 if answer.as_ref().is_err_and(may_have_acted) {
                     self.note_unanswered(step, flight, now);
@@ -416,14 +432,16 @@ impl DeviceAttempt {
                 self.is_there = false;
                 None
             }
-            AttemptStep::ReadBack { back } => {
-                let (OrderDispatch::Sent { at: asked, .. } | OrderDispatch::Due(asked)) = flight;
-                self.take_reading(back, answer, asked, now)
-            }
+            AttemptStep::ReadBack { back } => self.take_reading(back, answer, asked, now),
         }
     }
 
-    fn take_look(&mut self, answer: Result<DeviceResponse, DeviceError>, now: Time) -> Option<AttemptEvent> {
+    fn take_look(
+        &mut self,
+        answer: Result<DeviceResponse, DeviceError>,
+        asked: Time,
+        now: Time,
+    ) -> Option<AttemptEvent> {
         self.is_there = answer.is_ok();
         let waits = matches!(
             self.goal,
@@ -434,6 +452,7 @@ impl DeviceAttempt {
                 if (self.owes_answer && waits)
                     || self.goal == SwitchGoal::Off(FenceStartMode::OnlyAfterReading) =>
             {
+                self.count_slow_failure(now.since(asked));
                 self.fail(AttemptFailure::Failed(failure), now);
                 return None;
             }
@@ -550,7 +569,12 @@ impl DeviceAttempt {
         // The look was wrong, or the host has been powered on since: the order has something to cut.
         self.switched |= reads == Some(DeviceReading::On) && !back.already;
         let next = now.after(back.pause);
-        if next <= back.until {
+        // A slow reading may be as old as its question, so it does not show that the device has missed its time.
+        let is_outdated = reads.is_some()
+            && asked < back.until
+            && self.device.slow_reading_timeout > Duration(0)
+            && now.since(asked) > self.device.answer_timeout;
+        if next <= back.until || is_outdated {
             let is_awaited = self.is_power() && self.goal != SwitchGoal::On && reads.is_some();
             let longest = if is_awaited { OFF_PAUSE_MAX } else { READ_PAUSE_MAX };
             back.pause = Duration(back.pause.0.saturating_mul(2).min(longest.0));

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ProofKind;
 
+/// A fence waits for a slow device four times: for a reading before the order, a last `on`, and two readings of `off`.
+const SLOW_READINGS_PER_RUN: u64 = 4;
+
 /// A fence device, by its place in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DeviceId(pub u16);
@@ -61,7 +64,7 @@ pub struct FencePlan {
 }
 
 impl FencePlan {
-    /// How long one run may take. The time that devices need to switch and to stay off does not count towards `order_deadline`.
+    /// How long one run may take. The time that devices need to switch, to stay off and to give slow readings does not count towards `order_deadline`.
     pub(crate) fn max_run_duration(&self) -> Duration {
         let beyond = |device: &PlannedDevice| {
             device
@@ -69,6 +72,7 @@ impl FencePlan {
                 .0
                 .saturating_sub(device.answer_timeout.0)
                 .saturating_add(device.min_off_time.0)
+                .saturating_add(device.slow_reading_timeout.times(SLOW_READINGS_PER_RUN).0)
         };
         let of_level = |level: &FenceLevel| level.devices.iter().map(beyond).max().unwrap_or(0);
         Duration(self.levels.iter().map(of_level).fold(self.order_deadline.0, u64::saturating_add))
@@ -108,6 +112,10 @@ pub struct PlannedDevice {
     /// reports `off` while its host still runs. Zero for a BMC, which reports the state of the host itself.
     #[serde(default)]
     pub min_off_time: Duration,
+    /// How long a reading may take while the device keeps its connection open. The driver itself gives up a device that it cannot connect to
+    /// within `answer_timeout`. Zero: a reading has `answer_timeout`, like any other command.
+    #[serde(default)]
+    pub slow_reading_timeout: Duration,
 }
 
 /// What a fence does first.

@@ -11,8 +11,8 @@ use clap::Args;
 use palisade_agent::health::bmc::{self, BmcLanConfig};
 use palisade_agent::identity;
 use palisade_client::order::is_valid_name;
-use palisade_config::quote_toml;
-use palisade_ladder::{DeviceError as DeviceFailure, DeviceIdentity};
+use palisade_config::{IpmiIdentity, quote_toml};
+use palisade_ladder::DeviceError as DeviceFailure;
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::staged_files::replace_secret;
@@ -44,22 +44,26 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     };
     let machine = identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?;
     let links = links(&options.peers)?;
-    let (mut guid, mut lan) = (bmc::read_guid(), bmc::read_lan_config());
+    let mut lan = bmc::read_lan_config();
+    let mut bmc_identity = match bmc::read_guid() {
+        Some(guid) => Some(IpmiIdentity::Guid(guid)),
+        None => palisade_agent::fences::read_local_bmc_mac().map(IpmiIdentity::Mac),
+    };
     let tested = match options.make_login {
-        true => make_login(&name, &machine, &mut guid, lan.as_mut())?,
+        true => make_login(&name, &machine, &mut bmc_identity, lan.as_mut())?,
         false => String::new(),
     };
-    print(&tables(options.id, &name, &machine, &links, guid.as_ref(), lan.as_ref()));
+    print(&tables(options.id, &name, &machine, &links, bmc_identity.as_ref(), lan.as_ref()));
     print(&tested);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Makes the account that [`tables`] name, lays its password where they say, and logs in over the network. What came of that, as a comment.
-/// Corrects what the BMC says otherwise over the network than to its host: its GUID and its cipher suites.
+/// Corrects what the BMC says otherwise over the network than to its host: its identity and its cipher suites.
 fn make_login(
     name: &str,
     machine: &str,
-    guid: &mut Option<DeviceIdentity>,
+    bmc_identity: &mut Option<IpmiIdentity>,
     lan: Option<&mut BmcLanConfig>,
 ) -> Result<String, CommandError> {
     if !is_valid_name(name) {
@@ -71,8 +75,9 @@ fn make_login(
     let file = PathBuf::from(draft::password_file(name));
     replace_secret(&file, password.as_bytes())?;
     let Some(lan) = lan else { return Ok(String::new()) };
-    let login = bmc_login::try_login(name, machine, lan, guid.clone(), password.as_bytes());
-    let login = login.map(|(identity, suite)| (*guid, lan.cipher_suites) = (Some(identity), vec![suite]));
+    let login = bmc_login::try_login(name, machine, lan, bmc_identity.clone(), password.as_bytes());
+    let login =
+        login.map(|(identity, suite)| (*bmc_identity, lan.cipher_suites) = (Some(identity), vec![suite]));
     tested(&file, login)
 }
 
@@ -116,7 +121,7 @@ fn tables(
     name: &str,
     machine: &str,
     links: &[IpAddr],
-    guid: Option<&DeviceIdentity>,
+    bmc_identity: Option<&IpmiIdentity>,
     lan: Option<&BmcLanConfig>,
 ) -> String {
     // Several peers are reached by one address, in any order.
@@ -148,8 +153,8 @@ fn tables(
         lan.address,
         quote_toml(&draft::password_file(name))
     );
-    match guid {
-        Some(DeviceIdentity(guid)) => drop(writeln!(text, "guid = \"{guid}\"")),
+    match bmc_identity {
+        Some(identity) => drop(writeln!(text, "{}", identity.to_toml())),
         None => text.push_str(
             "guid = \"0000000000000000000000000000000a\"   # an example: `palisade check fences` names the right one\n",
         ),
@@ -165,6 +170,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use palisade_config::Cluster;
+    use palisade_ladder::DeviceIdentity;
 
     use super::*;
 
@@ -179,7 +185,8 @@ mod tests {
             cipher_suites: suites.to_vec(),
         };
         for (guid, lan, suite, devices) in [
-            (Some(DeviceIdentity(guid.to_owned())), Some(lan(&[3, 17])), 17, 1),
+            (Some(IpmiIdentity::Guid(DeviceIdentity(guid.to_owned()))), Some(lan(&[3, 17])), 17, 1),
+            (Some(IpmiIdentity::Mac(DeviceIdentity("3cecef123456".to_owned()))), Some(lan(&[17])), 17, 1),
             (None, Some(lan(&[3])), 3, 1),
             (None, None, 0, 0),
         ] {

@@ -242,6 +242,7 @@ fn look(units: &[String]) -> Result<HostFacts, CommandError> {
     let lan = bmc::read_lan_config().map(|lan| BmcFacts {
         address: lan.address,
         guid: bmc::read_guid().map(|guid| guid.0),
+        mac: palisade_agent::fences::read_local_bmc_mac().map(|mac| mac.0),
         cipher_suites: lan.cipher_suites,
     });
     let mut facts = HostFacts {

@@ -37,9 +37,42 @@ pub struct Ipmi {
     pub cipher_suite: CipherSuite,
     /// The privilege to log in with.
     pub privilege: Privilege,
-    /// The BMC's GUID, which identifies the BMC: 32 lower-case hexadecimal digits in the order of the protocol. It is never a default
-    /// value, and no two hosts have the same GUID.
-    pub guid: DeviceIdentity,
+    /// What the BMC must report before it is read or switched.
+    pub identity: IpmiIdentity,
+}
+
+/// What binds a BMC to its host (SAFE-4). In a checked configuration it is never a default value, and no two hosts have the same one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IpmiIdentity {
+    /// The system GUID: 32 lower-case hexadecimal digits in the order of the protocol.
+    Guid(DeviceIdentity),
+    /// The MAC address of the BMC's network port, for a BMC whose GUID is blank or not unique: 12 lower-case hexadecimal digits.
+    Mac(DeviceIdentity),
+}
+
+impl IpmiIdentity {
+    /// The digits of the GUID or of the MAC address.
+    #[must_use]
+    pub fn digits(&self) -> &DeviceIdentity {
+        match self {
+            Self::Guid(digits) | Self::Mac(digits) => digits,
+        }
+    }
+
+    /// The name of the setting that holds this identity.
+    #[must_use]
+    pub fn setting_name(&self) -> &'static str {
+        match self {
+            Self::Guid(_) => "guid",
+            Self::Mac(_) => "mac",
+        }
+    }
+
+    /// The line of `cluster.toml` with this identity.
+    #[must_use]
+    pub fn to_toml(&self) -> String {
+        format!("{} = \"{}\"", self.setting_name(), self.digits())
+    }
 }
 
 impl Ipmi {
@@ -114,8 +147,8 @@ impl DeviceProperties for Ipmi {
 
     fn hints(&self) -> DeviceHints {
         DeviceHints {
-            no_answer: "Check that the address is correct and that IPMI over LAN is enabled in the BMC",
-            wrong_identity: "correct the address, or the GUID if the mainboard was replaced",
+            no_answer: "Check that the address is correct, that IPMI over LAN is enabled in the BMC, that the BMC supports IPMI 2.0 with the device's `cipher_suite`",
+            wrong_identity: "correct the address, or `guid` or `mac` if the mainboard was replaced",
             no_permission: "give the account operator privilege in the BMC",
             success_message: "login and privilege are correct. Identity:",
         }
@@ -130,11 +163,14 @@ impl DeviceProperties for Ipmi {
     }
 
     fn uuid(&self) -> Option<&DeviceIdentity> {
-        Some(&self.guid)
+        match &self.identity {
+            IpmiIdentity::Guid(guid) => Some(guid),
+            IpmiIdentity::Mac(_) => None,
+        }
     }
 
-    fn bmc_guid(&self) -> Option<&DeviceIdentity> {
-        Some(&self.guid)
+    fn bmc_identity(&self) -> Option<&IpmiIdentity> {
+        Some(&self.identity)
     }
 
     fn address(&self) -> Option<SocketAddr> {
@@ -152,6 +188,7 @@ pub(crate) struct Raw {
     cipher_suite: Option<SpannedNumber>,
     privilege: Option<SpannedText>,
     guid: Option<SpannedText>,
+    mac: Option<SpannedText>,
 }
 
 impl DeviceDefinition for Ipmi {
@@ -164,7 +201,7 @@ impl DeviceDefinition for Ipmi {
         Setting::required("password", "secret", "{ file = \"/etc/palisade/bmc-b.pass\" }")
             .with_description("the user's password: at most 20 bytes"),
         Setting::new("kg", "secret", "none", "{ file = \"/etc/palisade/bmc-b.kg\" }")
-            .with_description("the BMC key Kg, if the BMC has one set"),
+            .with_description("the BMC key Kg, if the BMC has one set: as text, or as 0x and 40 hexadecimal digits"),
         Setting::new("cipher_suite", "17 or 3", "17", "3").with_description(
             "the IPMI cipher suite. Write 3 (SHA-1) if the BMC does not support 17 (SHA-256)",
         ),
@@ -173,7 +210,10 @@ impl DeviceDefinition for Ipmi {
                 "the privilege to log in with. Some BMCs let only an administrator switch power",
             ),
         Setting::required("guid", "32 hexadecimal digits", "\"a123456789abcdefa123456789abcde1\"")
-            .with_description("the BMC's GUID from `ipmitool mc guid`, which identifies the BMC"),
+            .with_description("the BMC's GUID from `ipmitool mc guid`, which identifies the BMC. Leave it out if you write `mac`"),
+        Setting::new("mac", "MAC address", "none", "\"3c:ec:ef:12:34:56\"").with_description(
+            "the BMC's MAC address from `ipmitool lan print`, which identifies a BMC whose GUID is blank or not unique",
+        ),
     ];
     const DEADLINE: Duration = Duration::secs(4);
 
@@ -203,22 +243,31 @@ impl DeviceDefinition for Ipmi {
             kg: raw.kg.as_ref().map(|kg| at.read_secret(kg)).transpose()?,
             cipher_suite,
             privilege: privilege.transpose()?.unwrap_or_default(),
-            guid: at.guid(at.require("guid", &raw.guid)?)?,
+            identity: at.ipmi_identity(raw)?,
         })
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {
         canonical.write_text(Self::NAME);
         canonical.write_text(&self.address.to_string());
-        canonical.write_text(&self.guid.0);
+        // The length tells a GUID from a MAC address.
+        canonical.write_text(&self.identity.digits().0);
         canonical.write_number(u64::from(self.cipher_suite.number()));
         canonical.write_number(u64::from(self.privilege.number()));
     }
 
     fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
-        if self.guid.is_same_uuid(&earlier.guid) {
-            let help = "write the GUID of the fenced host's BMC. If the BMC of another host has the same GUID, change the GUID of one of these BMCs";
-            return pair.shared_target_conflict("GUID", "guid", help);
+        if self.identity.digits().is_same_uuid(earlier.identity.digits()) {
+            return match self.identity {
+                IpmiIdentity::Guid(_) => {
+                    let help = "write the GUID of the fenced host's BMC. If both BMCs have the same GUID, replace `guid` in both devices with `mac`, the MAC address that `ipmitool lan print` shows";
+                    pair.shared_target_conflict("GUID", "guid", help)
+                }
+                IpmiIdentity::Mac(_) => {
+                    let help = "write the MAC address of the fenced host's BMC";
+                    pair.shared_target_conflict("MAC address", "mac", help)
+                }
+            };
         }
         // Two BMCs behind one forwarding address differ in their ports.
         let same = self.address == earlier.address;
@@ -229,7 +278,39 @@ impl DeviceDefinition for Ipmi {
     }
 }
 
+impl CheckContext<'_> {
+    fn ipmi_identity(&self, raw: &Raw) -> Result<IpmiIdentity, ConfigError> {
+        let Some(mac) = &raw.mac else {
+            return Ok(IpmiIdentity::Guid(self.guid(self.require("guid", &raw.guid)?)?));
+        };
+        if raw.guid.is_some() {
+            return Err(self.error(
+                mac.span(),
+                "`mac` and `guid` cannot be used together",
+                "remove one of them",
+            ));
+        }
+        let help = "write the MAC address that `ipmitool lan print` shows on the BMC's host";
+        let digits = self.read_mac(mac, help)?;
+        // SAFE-4: a BMC reports such an address if it has none.
+        if digits.is_blank() {
+            return Err(self.error(mac.span(), "this MAC address does not identify a BMC", help));
+        }
+        Ok(IpmiIdentity::Mac(digits))
+    }
+}
+
 impl ConfigReader<'_> {
+    /// A MAC address as 12 lower-case hexadecimal digits.
+    pub(super) fn read_mac(&self, text: &SpannedText, help: &str) -> Result<DeviceIdentity, ConfigError> {
+        let digits = text.get_ref().replace([':', '-'], "").to_ascii_lowercase();
+        if digits.len() != 12 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            let what = format!("`{}` is not a valid MAC address", printable(text.get_ref()));
+            return Err(self.error(text.span(), what, help));
+        }
+        Ok(DeviceIdentity(digits))
+    }
+
     fn guid(&self, text: &SpannedText) -> Result<DeviceIdentity, ConfigError> {
         let written = text.get_ref();
         // As `ipmitool mc guid` prints it, and as `ipmitool raw 6 0x37` does.
@@ -242,7 +323,7 @@ impl ConfigReader<'_> {
         // SAFE-4: an identity that says nothing cannot be bound to a host.
         if is_blank_uuid(&bytes) {
             let what = "many BMCs ship with this GUID, so the GUID does not identify the BMC";
-            let help = "write 0000000000000000000000000000000a for now, and run `palisade check fences`, which shows the BMC's GUID. Then write that GUID into `guid`. If the BMC still has the rejected GUID, set a new GUID in the BMC";
+            let help = "replace `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host";
             return Err(self.error(text.span(), what, help));
         }
         Ok(DeviceIdentity(digits.to_ascii_lowercase()))

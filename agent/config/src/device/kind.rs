@@ -8,6 +8,7 @@ use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use toml::de::ValueDeserializer;
 
+use super::ipmi::IpmiIdentity;
 use super::raw::CheckContext;
 use super::ssh::SshSettings;
 use crate::canonical::CanonicalHasher;
@@ -41,8 +42,8 @@ pub trait DeviceProperties {
         None
     }
 
-    /// The GUID that the BMC's own host can read through `/dev/ipmi0`.
-    fn bmc_guid(&self) -> Option<&DeviceIdentity> {
+    /// The identity that the BMC's own host can read through `/dev/ipmi0`.
+    fn bmc_identity(&self) -> Option<&IpmiIdentity> {
         None
     }
 
@@ -69,6 +70,11 @@ pub trait DeviceProperties {
     /// Whether a reading comes soon enough to go before an off. An ssh client or another program would be killed while it reads.
     fn has_fast_read(&self) -> bool {
         self.ssh().is_none()
+    }
+
+    /// The longest reading that a fence waits for, if the driver can tell a slow device from a dead one by its connection.
+    fn slowest_reading(&self) -> Option<Duration> {
+        None
     }
 
     /// How long the device may take to power off, unless written. Its `deadline` counts if that is longer.

@@ -10,7 +10,7 @@ use toml::Spanned;
 use super::kind::{DeviceConflict, DeviceDefinition, DeviceHints, DevicePair, DeviceProperties};
 use super::raw::CheckContext;
 use crate::canonical::CanonicalHasher;
-use crate::config_reader::{SpannedNumber, SpannedText, printable};
+use crate::config_reader::{SpannedNumber, SpannedText};
 use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
@@ -36,6 +36,8 @@ pub struct Plug {
 pub enum PlugModel {
     /// Shelly devices from their second generation on.
     Shelly,
+    /// Shelly devices of the first generation.
+    ShellyGen1,
     /// Devices with the firmware Tasmota.
     Tasmota,
 }
@@ -80,8 +82,8 @@ pub(crate) struct Raw {
 impl DeviceDefinition for Plug {
     const NAME: &'static str = "plug";
     const SETTINGS: &'static [Setting] = &[
-        Setting::required("model", "shelly or tasmota", "\"shelly\"")
-            .with_description("the type of the plug: Shelly (from the second generation on) or Tasmota"),
+        Setting::required("model", "shelly, shelly_gen1 or tasmota", "\"shelly\"")
+            .with_description("the type of the plug: a Shelly from the second generation on, a Shelly of the first generation, or Tasmota"),
         Setting::required("address", "address with port", "\"10.0.0.21:80\"")
             .with_description("where the plug listens"),
         Setting::required("mac", "MAC address", "\"a8:03:2a:b6:36:ec\"")
@@ -95,22 +97,18 @@ impl DeviceDefinition for Plug {
     type Raw = Raw;
 
     fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let models = [("shelly", PlugModel::Shelly), ("tasmota", PlugModel::Tasmota)];
-        let mac = at.require("mac", &raw.mac)?;
-        let digits = mac.get_ref().replace([':', '-'], "").to_ascii_lowercase();
-        if digits.len() != 12 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            let what = format!("`{}` is not a valid MAC address", printable(mac.get_ref()));
-            return Err(at.error(
-                mac.span(),
-                what,
-                "write the MAC address on the plug's label or in its web page",
-            ));
-        }
+        let models = [
+            ("shelly", PlugModel::Shelly),
+            ("shelly_gen1", PlugModel::ShellyGen1),
+            ("tasmota", PlugModel::Tasmota),
+        ];
+        let help = "write the MAC address on the plug's label or in its web page";
+        let mac = at.read_mac(at.require("mac", &raw.mac)?, help)?;
         let outlet = raw.outlet.as_ref().map(|outlet| at.read_number(outlet, 1..=8, "outlet")).transpose()?;
         Ok(Self {
             model: at.read_choice(at.require("model", &raw.model)?, "plug model", &models)?,
             address: at.read_address(at.require("address", &raw.address)?, "plug address")?,
-            mac: DeviceIdentity(digits),
+            mac,
             outlet: outlet.unwrap_or(1),
             password: raw.password.as_ref().map(|password| at.read_secret(password)).transpose()?,
         })
@@ -132,7 +130,7 @@ impl DeviceDefinition for Plug {
     }
 
     fn warning(&self) -> Option<String> {
-        (self.model == PlugModel::Tasmota && self.password.is_some()).then(|| {
+        (self.model != PlugModel::Shelly && self.password.is_some()).then(|| {
             "the plug's password is sent unencrypted, so anyone who can read the traffic can switch the host off. Connect the plug to a separate network".to_owned()
         })
     }

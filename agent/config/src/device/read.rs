@@ -73,6 +73,11 @@ impl ConfigReader<'_> {
             }
             devices.push(device);
         }
+        let timeouts: Vec<Duration> =
+            devices.iter().map(|device| device.slow_reading_timeout_among(&devices)).collect();
+        for (device, timeout) in devices.iter_mut().zip(timeouts) {
+            device.slow_reading_timeout = timeout;
+        }
         Ok(devices)
     }
 
@@ -108,6 +113,8 @@ impl ConfigReader<'_> {
             target_host: host.id,
             level,
             answer_timeout: deadline,
+            // Depends on the host's other devices, and is set when all of them are read.
+            slow_reading_timeout: Duration(0),
             power_timeout,
             min_off_time,
             max_tries: retries,

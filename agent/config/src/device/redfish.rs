@@ -51,6 +51,11 @@ pub struct Redfish {
     pub serial: Option<DeviceIdentity>,
 }
 
+impl Redfish {
+    /// The longest reading that Palisade waits for. sushy and libredfish allow the same time.
+    pub const SLOWEST_READING: Duration = Duration::secs(60);
+}
+
 /// Which certificates of a service are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -75,6 +80,10 @@ pub enum RedfishAuth {
 impl DeviceProperties for Redfish {
     fn power_timeout(&self) -> Duration {
         BMC_POWER_TIMEOUT
+    }
+
+    fn slowest_reading(&self) -> Option<Duration> {
+        Some(Self::SLOWEST_READING)
     }
 
     fn effect(&self) -> FenceEffect {

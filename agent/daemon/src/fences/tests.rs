@@ -192,7 +192,7 @@ fn a_device_that_is_this_hosts_own_bmc_is_refused_for_another() {
     let cluster = cluster(&dir, &bmc);
     let refused = |me: u8, own: &str| {
         let device = (DeviceId(0), &cluster.devices[0]);
-        device_refusal_reason(&cluster, device, host(me), Some(&DeviceIdentity(own.to_owned())))
+        device_refusal_reason(&cluster, device, host(me), &[DeviceIdentity(own.to_owned())])
             .map(|failure| failure.to_string())
     };
     // Also as its firmware tells it after an update.

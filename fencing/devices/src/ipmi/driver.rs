@@ -1,7 +1,7 @@
 //! The device: commands over one warm session with the BMC that the configuration names.
 //!
 //! The session is opened when first needed, stays open, and is opened anew within the same command when the BMC has lost it.
-//! It is used only after its BMC has been asked for its GUID **in this session** and has given the configured one (SAFE-4);
+//! It is used only after its BMC has been asked for its GUID or MAC address **in this session** and has given the configured one (SAFE-4);
 //! otherwise nothing is read and nothing ordered.
 //!
 //! An order whose fate is not certain (no acknowledgement, or more copies than one) stays on the books. The opposite
@@ -12,11 +12,13 @@
 use std::time::Duration;
 
 use ipmi_rs_core::connection::{IpmiCommand, Message};
+use palisade_config::IpmiIdentity;
 use palisade_ladder::{
     DeviceCommand, DeviceError, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
 use tokio::time::{self, Instant};
 
+use super::identity::{CURRENT_CHANNEL, mac_address_request, parse_mac_address};
 use super::login::{self, LoginLatency, LoginPriority, privilege_too_low};
 use super::message::{
     BmcAnswer, ChassisControl, CompletionCode, GetChassisStatus, GetSystemGuid, SetSessionPrivilege,
@@ -37,15 +39,22 @@ const PRIVILEGE_NOT_FOR_USER: u8 = 0x80;
 const PRIVILEGE_OVER_LIMIT: u8 = 0x81;
 const NODE_BUSY: u8 = 0xc0;
 const INVALID_COMMAND: u8 = 0xc1;
+const TIMEOUT: u8 = 0xc3;
+const OUT_OF_SPACE: u8 = 0xc4;
 const DUPLICATE_REQUEST: u8 = 0xcf;
+const INITIALIZING: u8 = 0xd2;
 const INSUFFICIENT_PRIVILEGE: u8 = 0xd4;
 const NOT_IN_PRESENT_STATE: u8 = 0xd5;
 const UNSPECIFIED: u8 = 0xff;
+/// With these codes, a BMC rejects a command only for the moment.
+const BUSY_CODES: [u8; 3] = [NODE_BUSY, OUT_OF_SPACE, INITIALIZING];
+const USE_MAC: &str = "If this lasts, replace the device's `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host";
+const RESTART_BMC: &str = "If this lasts, restart the BMC with `ipmitool mc reset cold` on its host";
 
 /// The driver for a BMC by IPMI.
 pub struct IpmiDriver {
     config: IpmiConfig,
-    /// Present only once its BMC has shown the configured GUID and granted the privilege.
+    /// Present only once its BMC has shown the configured identity and granted the privilege.
     session: Option<IpmiSession>,
     /// One that is not that far yet. A slow BMC may need more than one command's time for all the steps.
     logged_in: Option<IpmiSession>,
@@ -137,13 +146,17 @@ impl IpmiDriver {
 
     /// Logs in if need be; in a session that was there already, asks for identity and privilege again.
     async fn prove(&mut self) -> Result<VerifiedFencePath, DeviceError> {
-        if self.session.is_some() {
-            self.check_identity().await?;
-            self.raise_privilege().await?;
+        if let Some(session) = &mut self.session {
+            let outcome = check_admission(session, &self.config.settings, &mut self.trouble).await;
+            self.still_admitted(outcome)?;
         }
         let power = self.read_power().await?;
         // The BMC granted the configured level, and no level that can be configured is below operator.
-        Ok(VerifiedFencePath { identity: self.config.settings.guid.clone(), may_fence: true, reading: power })
+        Ok(VerifiedFencePath {
+            identity: self.config.settings.identity.digits().clone(),
+            may_fence: true,
+            reading: power,
+        })
     }
 
     async fn read_power(&mut self) -> Result<DeviceReading, DeviceError> {
@@ -180,7 +193,7 @@ impl IpmiDriver {
             };
             let unsettled = self.unsettled.get_or_insert(Unsettled { control, copies, session_lost: false });
             match session.send_order(control, warrant, &mut unsettled.copies, &mut self.trouble).await {
-                Ok(answer) if answer.completion == NODE_BUSY && busy < BUSY_MAX => {
+                Ok(answer) if BUSY_CODES.contains(&answer.completion) && busy < BUSY_MAX => {
                     busy += 1;
                     // This copy was refused: it cannot have an effect any more.
                     unsettled.copies.in_flight = unsettled.copies.in_flight.saturating_sub(1);
@@ -226,6 +239,10 @@ impl IpmiDriver {
                     }
                 }
             }
+            // The BMC has given up waiting for the chassis, which may still switch.
+            TIMEOUT => Err(DeviceError::MalformedResponse {
+                detail: format!("Chassis Control: {}. {RESTART_BMC}", CompletionCode(completion)),
+            }),
             other => Err(self.refused("Chassis Control", other)),
         }
     }
@@ -301,31 +318,15 @@ impl IpmiDriver {
                 }
             };
             session.uses_longer_timeout = self.silent;
-            let identity = identity(session, &self.config.settings, &mut self.trouble).await;
-            let privilege = match identity {
-                Ok(()) => privilege(session, &self.config.settings, &mut self.trouble).await,
-                Err(not) => Err(not),
-            };
+            let outcome = check_admission(session, &self.config.settings, &mut self.trouble).await;
             let session = self.logged_in.take();
-            match privilege {
+            match outcome {
                 Ok(()) => (self.session, self.steps) = (session, self.steps + 1),
                 Err(NotAdmitted::Lost(lost)) => self.lose_session(&lost),
                 Err(NotAdmitted::Failed(failure)) => return Err(failure),
             }
         }
         Ok(())
-    }
-
-    async fn check_identity(&mut self) -> Result<(), DeviceError> {
-        let Some(session) = &mut self.session else { return Ok(()) };
-        let outcome = identity(session, &self.config.settings, &mut self.trouble).await;
-        self.still_admitted(outcome)
-    }
-
-    async fn raise_privilege(&mut self) -> Result<(), DeviceError> {
-        let Some(session) = &mut self.session else { return Ok(()) };
-        let outcome = privilege(session, &self.config.settings, &mut self.trouble).await;
-        self.still_admitted(outcome)
     }
 
     fn still_admitted(&mut self, outcome: Result<(), NotAdmitted>) -> Result<(), DeviceError> {
@@ -365,7 +366,7 @@ impl IpmiDriver {
         let code = format!("{command}: {}", CompletionCode(completion));
         match completion {
             INSUFFICIENT_PRIVILEGE => privilege_too_low(&self.config.settings, &code),
-            _ => DeviceError::Refused { code },
+            _ => DeviceError::Refused { code: format!("{code}. {RESTART_BMC}") },
         }
     }
 }
@@ -379,7 +380,9 @@ pub(super) fn parse_power_status(completion: u8, data: &[u8]) -> Option<Result<D
             }))
         }
         // The BMC is there and cannot say: busy, or its reading is not to be had now.
-        NODE_BUSY | 0xce | 0xd0..=0xd2 | NOT_IN_PRESENT_STATE => Some(Ok(DeviceReading::Unknown)),
+        NODE_BUSY | TIMEOUT | OUT_OF_SPACE | 0xce | 0xd0..=INITIALIZING | NOT_IN_PRESENT_STATE => {
+            Some(Ok(DeviceReading::Unknown))
+        }
         _ => None,
     }
 }
@@ -395,10 +398,47 @@ impl From<SessionLostError> for NotAdmitted {
     }
 }
 
-/// SAFE-4: the BMC of this session is the one bound to the host.
-async fn identity(
+/// SAFE-4: the BMC of this session is the one bound to the host, and grants the configured privilege.
+async fn check_admission(
     session: &mut IpmiSession,
     settings: &Settings,
+    trouble: &mut IpmiTimeoutDiagnosis,
+) -> Result<(), NotAdmitted> {
+    match &settings.identity {
+        IpmiIdentity::Guid(guid) => {
+            check_guid(session, guid, trouble).await?;
+            privilege(session, settings, trouble).await
+        }
+        // Only an operator may read the MAC address.
+        IpmiIdentity::Mac(mac) => {
+            privilege(session, settings, trouble).await?;
+            check_mac(session, mac, trouble).await
+        }
+    }
+}
+
+async fn check_mac(
+    session: &mut IpmiSession,
+    expected: &DeviceIdentity,
+    trouble: &mut IpmiTimeoutDiagnosis,
+) -> Result<(), NotAdmitted> {
+    let answer = session.query(mac_address_request(CURRENT_CHANNEL), trouble).await?;
+    match (answer.completion, parse_mac_address(&answer.data)) {
+        (OK, Some(found)) => expected.check_matches(found).map_err(NotAdmitted::Failed),
+        (completion, _) => {
+            let code = format!(
+                "the BMC does not report its MAC address (completion code {}). Give the account administrator privilege and write \
+                 `privilege = \"administrator\"`, or identify the BMC by `guid`",
+                CompletionCode(completion)
+            );
+            Err(NotAdmitted::Failed(DeviceError::Refused { code }))
+        }
+    }
+}
+
+async fn check_guid(
+    session: &mut IpmiSession,
+    expected: &DeviceIdentity,
     trouble: &mut IpmiTimeoutDiagnosis,
 ) -> Result<(), NotAdmitted> {
     let answer = session.query(GetSystemGuid.into(), trouble).await?;
@@ -412,18 +452,19 @@ async fn identity(
         // long as it knows no UUID.
         INVALID_COMMAND | INSUFFICIENT_PRIVILEGE | UNSPECIFIED => session.login_guid,
         other => {
-            let code = format!("Get System GUID: {}", CompletionCode(other));
+            let code = format!("Get System GUID: {}. {USE_MAC}", CompletionCode(other));
             return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
         }
     };
     let found = DeviceIdentity(hex::encode(guid));
     if found.is_blank() {
         // It could be any host's BMC, so nothing is ordered. A BMC that has just started tells none for a while.
-        let code = "the BMC has no GUID, or has just started and does not report its GUID yet".to_owned();
+        let code =
+            format!("the BMC has no GUID, or has just started and does not report its GUID yet. {USE_MAC}");
         return Err(NotAdmitted::Failed(DeviceError::Refused { code }));
     }
-    if !found.is_same_uuid(&settings.guid) {
-        let expected = settings.guid.clone();
+    if !found.is_same_uuid(expected) {
+        let expected = expected.clone();
         return Err(NotAdmitted::Failed(DeviceError::WrongIdentity { expected, found }));
     }
     Ok(())

@@ -43,6 +43,9 @@ const SETBACKS_MAX: u32 = 3;
 /// Between such exchanges; doubles.
 const SETBACK_PAUSE_FIRST: Duration = Duration::from_millis(100);
 
+/// A BMC keeps no more of a password that was set in the format of IPMI 1.5 (section 22.30).
+const SHORT_PASSWORD_MAX: usize = 16;
+
 /// How often a check repeats a step of RAKP.
 const REPEATS_MAX: u32 = 3;
 
@@ -173,7 +176,7 @@ pub(super) async fn login(
                 trouble.note_unreachable(&error);
                 Verdict::Perhaps(DeviceError::Unreachable { error: error.to_string() })
             }
-            Err(Setback::Denied(at, denied)) => judge(&config.settings, at, denied),
+            Err(Setback::Denied(at, denied)) => judge(config, at, denied),
             Err(Setback::NoRandomness) => Verdict::Final(DeviceError::Unreachable {
                 error: "the kernel provides no random bytes".into(),
             }),
@@ -222,7 +225,8 @@ enum Verdict {
     Perhaps(DeviceError),
 }
 
-fn judge(settings: &Settings, at: LoginStep, denied: LoginDenial) -> Verdict {
+fn judge(config: &IpmiConfig, at: LoginStep, denied: LoginDenial) -> Verdict {
+    let settings = &config.settings;
     let step = at.name();
     match denied {
         LoginDenial::AlgorithmMismatch(chosen) => Verdict::Final(DeviceError::NoCommonCipher {
@@ -233,6 +237,9 @@ fn judge(settings: &Settings, at: LoginStep, denied: LoginDenial) -> Verdict {
         }),
         LoginDenial::AuthCodeMismatch => Verdict::WrongProof(DeviceError::LoginRefused {
             step: match at {
+                LoginStep::RakpMessage2 if config.password.len() > SHORT_PASSWORD_MAX => format!(
+                    "{step}: the password is wrong, or the BMC has stored only its first {SHORT_PASSWORD_MAX} bytes"
+                ),
                 LoginStep::OpenSession | LoginStep::RakpMessage2 => format!("{step}: the password is wrong"),
                 LoginStep::Message4 => format!("{step}: the Kg key is wrong"),
             },
@@ -240,9 +247,17 @@ fn judge(settings: &Settings, at: LoginStep, denied: LoginDenial) -> Verdict {
         LoginDenial::ErrorStatus(status) => {
             let said = format!("{step}: {status:#04x} {}", status_name(status));
             match (status, at) {
-                (0x04 | 0x05 | 0x10 | 0x11, _) => Verdict::Final(DeviceError::NoCommonCipher {
+                (0x04..=0x07 | 0x10 | 0x11, _) => Verdict::Final(DeviceError::NoCommonCipher {
                     detail: format!(
                         "the BMC rejected cipher suite {}: {said}",
+                        settings.cipher_suite.number()
+                    ),
+                }),
+                // No user has been named yet. A BMC says this of a cipher suite that is disabled for the privilege.
+                (0x09 | 0x0a, LoginStep::OpenSession) => Verdict::Final(DeviceError::NoCommonCipher {
+                    detail: format!(
+                        "the BMC does not allow {} privilege with cipher suite {}: {said}. `ipmitool lan print` shows the limit of each suite",
+                        settings.privilege.name(),
                         settings.cipher_suite.number()
                     ),
                 }),
@@ -254,7 +269,12 @@ fn judge(settings: &Settings, at: LoginStep, denied: LoginDenial) -> Verdict {
                 }),
                 // The BMC forgot the half-open session: it restarts, or another console pushed us out.
                 (0x02 | 0x08 | 0x0b, _) => Verdict::Perhaps(DeviceError::Refused { code: said }),
-                (_, LoginStep::OpenSession) => Verdict::Final(DeviceError::Refused { code: said }),
+                (_, LoginStep::OpenSession) => Verdict::Final(DeviceError::Refused {
+                    code: format!(
+                        "{said}. Check that cipher suite {} is enabled in the BMC, or change `cipher_suite`",
+                        settings.cipher_suite.number()
+                    ),
+                }),
                 // A damaged message 3 gets 0x0f as well, so it is counted like a wrong proof.
                 (0x0f, LoginStep::RakpMessage2 | LoginStep::Message4) => {
                     Verdict::WrongProof(DeviceError::LoginRefused { step: said })

@@ -1,6 +1,6 @@
 //! IPMI over LAN (RMCP+, IPMI 2.0 section 13): powers a host off through its BMC over a warm, authenticated session.
 //!
-//! Decides nothing: it carries one command to the BMC whose GUID is the configured one, and hands back the BMC's own words.
+//! Decides nothing: it carries one command to the BMC that has the configured identity, and hands back the BMC's own words.
 //! It never sends a cycle or a reset, never says that a host is off unless the BMC read so after being asked, and
 //! never sends any power order to a BMC with another identity.
 //!
@@ -11,6 +11,7 @@ mod crypto;
 mod driver;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
+mod identity;
 mod login;
 mod message;
 mod ping;
@@ -23,6 +24,7 @@ mod timeout_diagnosis;
 use palisade_config::Ipmi as Settings;
 
 pub use driver::IpmiDriver;
+pub use identity::{mac_address_request, parse_mac_address};
 pub use survey::IpmiAnswers;
 
 use crate::access::{DeviceSettings, DriverContext};
@@ -51,10 +53,24 @@ impl IpmiConfig {
             let len = password.len();
             return Err(format!("the password has {len} bytes, but IPMI 2.0 allows at most {max}"));
         }
+        let kg = kg.map(decode_hexadecimal_key);
         if let Some(len) = kg.as_ref().map(Secret::len).filter(|len| !(1..=max).contains(len)) {
-            return Err(format!("the Kg key has {len} bytes, but must have 1 to {max}"));
+            return Err(format!(
+                "the Kg key has {len} bytes, but must have 1 to {max}. Write a hexadecimal key as 0x and 40 digits"
+            ));
         }
         Ok(Self { settings, password, kg })
+    }
+}
+
+/// BMCs show their Kg key in hexadecimal. A text that is short enough to be a key itself stays as it is.
+fn decode_hexadecimal_key(key: Secret) -> Secret {
+    if key.len() <= Settings::SECRET_MAX {
+        return key;
+    }
+    match key.expose().strip_prefix(b"0x").map(hex::decode) {
+        Some(Ok(bytes)) => Secret::new(bytes),
+        Some(Err(_)) | None => key,
     }
 }
 
@@ -93,8 +109,11 @@ mod tests {
         assert!(config(&"p".repeat(20), Some(&"k".repeat(20))).is_ok());
         assert_eq!(fails("", None), "the password is empty");
         assert_eq!(fails(&"p".repeat(21), None), "the password has 21 bytes, but IPMI 2.0 allows at most 20");
-        assert_eq!(fails("p", Some("")), "the Kg key has 0 bytes, but must have 1 to 20");
-        assert_eq!(fails("p", Some(&"k".repeat(21))), "the Kg key has 21 bytes, but must have 1 to 20");
+        assert!(fails("p", Some("")).starts_with("the Kg key has 0 bytes, but must have 1 to 20"));
+        assert!(
+            fails("p", Some(&"k".repeat(21))).starts_with("the Kg key has 21 bytes, but must have 1 to 20")
+        );
+        assert_eq!(config("p", Some("0x6b")).unwrap().kg.unwrap().expose(), b"0x6b");
     }
 
     #[test]

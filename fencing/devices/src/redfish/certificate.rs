@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use palisade_ladder::DeviceError;
 use rustls::pki_types::CertificateDer;
 
-use super::http::tls_failure;
+use super::tls_failure::tls_failure;
 use crate::{tcp, unverified_tls};
 
 /// Characters in a line of PEM (RFC 7468 section 2).

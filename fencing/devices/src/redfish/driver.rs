@@ -19,13 +19,23 @@ use super::resource::{self, ComputerSystem, ResourceCollection, ServiceRoot, lin
 use super::session::{Authentication, RedfishAuthenticator};
 use crate::recent_reading::RecentReading;
 use crate::text::sanitize;
+use crate::warrant::no_answer;
 use crate::{FenceDriver, Warrant};
 
 pub(super) const SERVICE_ROOT: &str = "/redfish/v1/";
 /// From an order that came too soon after the one before to the next.
 const AGAIN_PAUSE: Duration = Duration::from_secs(1);
+/// How long an order is repeated while the service says that it is not ready. The next fence level may be waiting.
+const NOT_READY_WAIT: Duration = Duration::from_secs(6);
+/// How often, and after which pause, a reading is repeated that the service has answered with an error of its own.
+const SERVER_ERROR_RETRIES: u32 = 2;
+const SERVER_ERROR_PAUSE: Duration = Duration::from_millis(500);
+/// A check of the path may take the time of this many slow readings: the login, the search for the system, and the system itself.
+const SLOW_READINGS_PER_CHECK: u32 = 3;
 /// A chassis of blades has a few dozen systems at the most.
 const SYSTEMS_MAX: usize = 64;
+const RESTART_BMC: &str = "If this lasts, restart the BMC";
+const UPDATE_BMC: &str = "Update the BMC's firmware, or fence the host with `kind = \"ipmi\"`";
 
 /// The driver for one system of a Redfish service.
 pub struct RedfishDriver {
@@ -35,16 +45,22 @@ pub struct RedfishDriver {
     /// Where the system with the configured UUID was found.
     pub(super) known_system_path: Option<String>,
     recent: RecentReading<ComputerSystem>,
-    answers: u64,
 }
 
 impl FenceDriver for RedfishDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
+        self.login.begin_command();
         warrant.run_until_deadline(self.carry_out(command, &warrant)).await
     }
 
-    fn completed_steps(&self) -> u64 {
-        self.answers
+    /// A service that has once answered `within` this time may be as slow as a fence allows.
+    async fn check_path(&mut self, within: Duration) -> Result<DeviceResponse, DeviceError> {
+        if self.known_system_path.is_none() {
+            let root = time::timeout(within, self.connection.get(SERVICE_ROOT, None)).await;
+            root.map_err(|_| no_answer(within))??;
+        }
+        let deadline = Instant::now() + within + self.config.http.reading_timeout * SLOW_READINGS_PER_CHECK;
+        self.run(DeviceCommand::VerifyPath, deadline.into()).await
     }
 
     async fn close(&mut self, deadline: Instant) {
@@ -57,16 +73,9 @@ impl RedfishDriver {
     #[must_use]
     pub fn new(config: RedfishConfig) -> Self {
         let config = Arc::new(config);
-        let connection = HttpConnection::new(config.settings.address, config.tls.clone());
+        let connection = HttpConnection::new(config.settings.address, config.tls.clone(), config.http);
         let login = RedfishAuthenticator::new(Arc::clone(&config));
-        Self {
-            config,
-            connection,
-            login,
-            known_system_path: None,
-            recent: RecentReading::empty(),
-            answers: 0,
-        }
+        Self { config, connection, login, known_system_path: None, recent: RecentReading::empty() }
     }
 
     async fn carry_out(
@@ -115,62 +124,85 @@ impl RedfishDriver {
         let allows = |system: &ComputerSystem| {
             system.reset_action.as_ref().is_some_and(|reset| reset.allows(reset_type))
         };
-        let system = match self.just_read().await?.filter(allows) {
+        let mut system = match self.just_read().await?.filter(allows) {
             Some(system) => system,
             None => self.read_system().await?,
         };
-        let Some(reset) = system.reset_action else {
+        let repeats_until = warrant.deadline.min(Instant::now() + NOT_READY_WAIT);
+        loop {
+            if system.power == wanted && system.reset_action.is_some() && !allows(&system) {
+                return Ok(DeviceResponse::AlreadyInState);
+            }
+            let reply = self.send_reset(&system, reset_type, warrant).await?;
+            if reply.status.is_success() {
+                return Ok(DeviceResponse::Acknowledged);
+            }
+            let is_denied = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&reply.status);
+            if is_denied && self.login.retire_session() {
+                // SAFE-4: the system shows its identity again in the new session.
+                system = self.read_system().await?;
+                continue;
+            }
+            if self.is_already_in_state(reply.status, system.power, wanted).await {
+                return Ok(DeviceResponse::AlreadyInState);
+            }
+            // The service has rejected this copy. Some accept no order for a while after the previous one.
+            let later = Instant::now() + AGAIN_PAUSE;
+            if later < repeats_until && resource::is_transient_error(&reply.body) {
+                time::sleep_until(later).await;
+                continue;
+            }
+            if reply.status.is_server_error() || reply.status == StatusCode::REQUEST_TIMEOUT {
+                // The service, or something before it, gave up: the order may still take effect.
+                let detail = format!("{}. {RESTART_BMC}", self.words(reset_type, &reply));
+                return Err(DeviceError::MalformedResponse { detail });
+            }
+            return Err(self.refused(reset_type, &reply));
+        }
+    }
+
+    async fn send_reset(
+        &mut self,
+        system: &ComputerSystem,
+        reset_type: &str,
+        warrant: &Warrant,
+    ) -> Result<HttpReply, DeviceError> {
+        let Some(reset) = &system.reset_action else {
             return Err(DeviceError::Refused {
-                code: "the Redfish service cannot switch the system on or off, because the system has no action ComputerSystem.Reset".to_owned(),
+                code: format!(
+                    "the Redfish service cannot switch the system on or off, because the system has no action ComputerSystem.Reset. {UPDATE_BMC}"
+                ),
             });
         };
         if !reset.allows(reset_type) {
-            if system.power == wanted {
-                return Ok(DeviceResponse::AlreadyInState);
-            }
-            let allowed = sanitize(&reset.allowed_types.unwrap_or_default().join(", "));
+            let allowed = sanitize(&reset.allowed_types.as_deref().unwrap_or_default().join(", "));
             return Err(DeviceError::Refused {
-                code: format!("this system does not support ResetType {reset_type}, only {allowed}"),
+                code: format!(
+                    "this system does not support ResetType {reset_type}, only {allowed}. {UPDATE_BMC}"
+                ),
             });
         }
         let shown = self.login.authenticate(&mut self.connection).await?;
         let body = Bytes::from(format!("{{\"ResetType\":\"{reset_type}\"}}"));
         // SAFE-2: asked once the connection stands, however long that took.
         let may = || warrant.permit_send();
-        let reply = loop {
-            let authority = Some(shown.header());
-            let sent =
-                self.connection.send_if(may, Method::POST, &reset.target, authority, Some(body.clone()));
-            let reply = sent.await?;
-            // It has refused this copy. Some take no order for a while after the one before.
-            let later = Instant::now() + AGAIN_PAUSE;
-            if later >= warrant.deadline
-                || !resource::is_transient_error(&reply.body)
-                || reply.status.is_success()
-            {
-                break reply;
-            }
-            time::sleep_until(later).await;
-        };
-        if reply.status.is_success() {
-            return Ok(DeviceResponse::Acknowledged);
-        }
-        // Services refuse an order for what is so already with codes of their own; whether that was the reason, only a reading says.
-        let already = match reply.status {
-            StatusCode::BAD_REQUEST | StatusCode::CONFLICT if system.power == wanted => true,
+        self.connection.send_if(may, Method::POST, &reset.target, Some(shown.header()), Some(body)).await
+    }
+
+    /// Services reject an order that would change nothing with codes of their own. Only a reading shows whether that was the reason.
+    async fn is_already_in_state(
+        &mut self,
+        status: StatusCode,
+        before: DeviceReading,
+        wanted: DeviceReading,
+    ) -> bool {
+        match status {
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT if before == wanted => true,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => {
                 self.read_system().await.is_ok_and(|system| system.power == wanted)
             }
             _ => false,
-        };
-        if already {
-            return Ok(DeviceResponse::AlreadyInState);
         }
-        if reply.status.is_server_error() || reply.status == StatusCode::REQUEST_TIMEOUT {
-            // The service, or something before it, gave up: the order may still take effect.
-            return Err(DeviceError::MalformedResponse { detail: self.words(reset_type, &reply) });
-        }
-        Err(self.refused(reset_type, &reply))
     }
 
     /// The system, by the reading of the previous command. The ladder does not wait for a slow one, so it may still be under way.
@@ -183,18 +215,51 @@ impl RedfishDriver {
         let is_system =
             reply.status.is_success() && asked.trim_end_matches('/') == path.trim_end_matches('/');
         match ComputerSystem::parse(&reply.body) {
-            Ok(system) if is_system => self.identified(system, path).await.map(Some),
+            // Without an action, this may be an error page. A reading of its own finds that out.
+            Ok(system) if is_system && system.reset_action.is_some() => {
+                self.login.note_answer();
+                self.identified(system, path).await.map(Some)
+            }
             Ok(_) | Err(_) => Ok(None),
         }
     }
 
-    /// The system, as it is now; it is the one with the configured UUID.
+    /// The system with the configured identity, as it is now. After a doubtful answer, it is read again in a new session.
     async fn read_system(&mut self) -> Result<ComputerSystem, DeviceError> {
-        let path = match &self.known_system_path {
-            Some(path) => path.clone(),
-            None => self.find_system().await?,
-        };
-        let system = self.system_at(&path).await?;
+        match self.read_system_once().await {
+            Err(failure) if self.is_doubtful(&failure) && self.login.retire_session() => {
+                self.read_system_once().await
+            }
+            result => result,
+        }
+    }
+
+    /// Whether a session that the service has forgotten could explain this failure.
+    fn is_doubtful(&self, failure: &DeviceError) -> bool {
+        match failure {
+            DeviceError::Refused { .. }
+            | DeviceError::MalformedResponse { .. }
+            | DeviceError::PrivilegeTooLow { .. } => true,
+            DeviceError::Unreachable { .. } => self.connection.was_closed_without_answer(),
+            DeviceError::NoAnswer { .. }
+            | DeviceError::LoginRefused { .. }
+            | DeviceError::WrongIdentity { .. }
+            | DeviceError::NoCommonCipher { .. }
+            | DeviceError::Cancelled
+            | DeviceError::NotReserved { .. }
+            | DeviceError::NotSent { .. } => false,
+        }
+    }
+
+    async fn read_system_once(&mut self) -> Result<ComputerSystem, DeviceError> {
+        let (path, system) =
+            match self.known_system_path.clone().or_else(|| self.config.settings.system.clone()) {
+                Some(path) => {
+                    let system = self.system_at(&path).await?;
+                    (path, system)
+                }
+                None => self.find_system().await?,
+            };
         self.identified(system, path).await
     }
 
@@ -215,10 +280,8 @@ impl RedfishDriver {
         Ok(system)
     }
 
-    async fn find_system(&mut self) -> Result<String, DeviceError> {
-        if let Some(path) = &self.config.settings.system {
-            return Ok(path.clone());
-        }
+    /// Searches the service for the system with the configured identity. Returns its path and its reading.
+    async fn find_system(&mut self) -> Result<(String, ComputerSystem), DeviceError> {
         // Free to read for everybody (DSP0266 section 13.3.1); some services ask for a login all the same.
         let reply = self.get_authenticated(SERVICE_ROOT).await?;
         let ServiceRoot { systems, .. } = self.body("the service root", &reply)?;
@@ -230,7 +293,7 @@ impl RedfishDriver {
             let path = link_path("Systems", Some(member))?;
             match self.system_at(&path).await {
                 Ok(system) => match self.not_this_one(&system, is_only_one).await? {
-                    None => ours.push(path),
+                    None => ours.push((path, system)),
                     stranger => trouble = stranger,
                 },
                 // An empty slot of a chassis, or a broken blade: it hides no other one.
@@ -241,16 +304,16 @@ impl RedfishDriver {
             }
         }
         match (ours.pop(), ours.pop()) {
-            (Some(path), None) => Ok(path),
+            (Some(found), None) => Ok(found),
             // SAFE-4: whose power would be cut?
-            (Some(one), Some(other)) => Err(DeviceError::Refused {
+            (Some((one, _)), Some((other, _))) => Err(DeviceError::Refused {
                 code: format!(
                     "the systems {other} and {one} both have the configured identity. Write the path of the right system in `system`"
                 ),
             }),
             // None of them; the last one stands for all.
             (None, _) => Err(trouble.unwrap_or_else(|| DeviceError::Refused {
-                code: "the Redfish service does not list any system".to_owned(),
+                code: "the Redfish service does not list any system. If the BMC has not just started, restart it".to_owned(),
             })),
         }
     }
@@ -347,11 +410,11 @@ impl RedfishDriver {
     /// One resource; logs in first, and anew if the session is no more.
     pub(super) async fn get_authenticated(&mut self, path: &str) -> Result<HttpReply, DeviceError> {
         let mut shown = self.login.authenticate(&mut self.connection).await?;
-        let mut reply = self.connection.get(path, Some(shown.header())).await?;
+        let mut reply = self.get_with_retries(path, &shown).await?;
         if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Authentication::Session(_)) {
             self.login.forget_session();
             shown = self.login.authenticate(&mut self.connection).await?;
-            reply = self.connection.get(path, Some(shown.header())).await?;
+            reply = self.get_with_retries(path, &shown).await?;
         }
         if reply.status == StatusCode::UNAUTHORIZED && matches!(shown, Authentication::Basic(_)) {
             self.login.note_basic_refused();
@@ -360,8 +423,25 @@ impl RedfishDriver {
             // The password was right.
             return Err(DeviceError::PrivilegeTooLow { detail: self.words(path, &reply) });
         }
-        self.answers += 1;
         Ok(reply)
+    }
+
+    async fn get_with_retries(
+        &mut self,
+        path: &str,
+        shown: &Authentication,
+    ) -> Result<HttpReply, DeviceError> {
+        let mut retries = 0;
+        loop {
+            self.login.note_request();
+            let reply = self.connection.get(path, Some(shown.header())).await?;
+            self.login.note_answer();
+            if !reply.status.is_server_error() || retries == SERVER_ERROR_RETRIES {
+                return Ok(reply);
+            }
+            retries += 1;
+            time::sleep(SERVER_ERROR_PAUSE).await;
+        }
     }
 
     fn body<T: serde::de::DeserializeOwned>(&self, what: &str, reply: &HttpReply) -> Result<T, DeviceError> {
@@ -375,11 +455,19 @@ impl RedfishDriver {
     /// What a status that is no success means.
     fn refused(&self, what: &str, reply: &HttpReply) -> DeviceError {
         let words = self.words(what, reply);
-        match reply.status {
-            StatusCode::UNAUTHORIZED => DeviceError::LoginRefused { step: words },
-            StatusCode::FORBIDDEN => DeviceError::PrivilegeTooLow { detail: words },
-            _ => DeviceError::Refused { code: words },
+        if let Some(obstacle) = resource::known_obstacle(&reply.body) {
+            return DeviceError::Refused { code: format!("{what}: {obstacle}") };
         }
+        let remedy = match reply.status {
+            StatusCode::UNAUTHORIZED => return DeviceError::LoginRefused { step: words },
+            StatusCode::FORBIDDEN => return DeviceError::PrivilegeTooLow { detail: words },
+            StatusCode::NOT_FOUND => {
+                "Check that Redfish is enabled in the BMC, and that `address` and `system` are correct"
+            }
+            status if status.is_server_error() || resource::is_transient_error(&reply.body) => RESTART_BMC,
+            _ => "Check that no setting of the BMC, such as a lockdown mode, forbids this request",
+        };
+        DeviceError::Refused { code: format!("{words}. {remedy}") }
     }
 
     fn words(&self, what: &str, reply: &HttpReply) -> String {

@@ -1,7 +1,7 @@
 //! One HTTP/1.1 connection to a Redfish service: one request at a time, no order sent twice.
 
-use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,47 +9,97 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{
     ACCEPT, ACCEPT_ENCODING, CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION,
-    USER_AGENT,
+    REFERER, USER_AGENT,
 };
 use hyper::{Method, Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use palisade_ladder::DeviceError;
-use palisade_proto::broker::CertificateValidityError;
-use rustls::{AlertDescription, CertificateError, PeerIncompatible};
 use tokio::task::JoinSet;
 use tokio::time::{self, Instant};
 use tokio_rustls::TlsConnector;
 
 use super::resource::is_safe_local_path;
 use super::tls::TlsConfig;
+use super::tls_failure::tls_failure;
 use crate::tcp;
 use crate::text::sanitize;
+use crate::warrant::no_answer;
 
 /// The most bytes of one answer. A ComputerSystem has a few thousand.
 const BODY_MAX: usize = 256 * 1024;
-/// How long a connection that was idle may take to answer before another one is made: whatever lies between may have forgotten
-/// it without a word.
-const IDLE_WAIT: Duration = Duration::from_secs(2);
+/// How long a reading may take before it is also asked on a second connection. A firewall may have dropped the first one without a word.
+const SECOND_CONNECTION_DELAY: Duration = Duration::from_secs(2);
+/// The status of an error is its essential part, so its body is not waited for any longer.
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The limit of a connection attempt and of a reading, unless the driver sets its own.
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);
 
 /// What came back.
 pub(crate) struct HttpReply {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
+    /// The time from the request to the end of the answer.
+    duration: Duration,
 }
 
 /// A header that shows who asks.
 pub(crate) type AuthHeader = (HeaderName, HeaderValue);
 type Sender = SendRequest<Full<Bytes>>;
-/// A reply, and the connection if it can take another request.
-type Exchanged = (Result<HttpReply, DeviceError>, Option<Sender>);
+
+/// The result of one request.
+struct Exchange {
+    reply: Result<HttpReply, DeviceError>,
+    /// The connection, if it can take another request.
+    sender: Option<Sender>,
+    /// Whether the device accepted the connection, and then closed it without an answer.
+    was_closed: bool,
+}
+
+impl Exchange {
+    fn failed(failure: DeviceError) -> Self {
+        Self { reply: Err(failure), sender: None, was_closed: false }
+    }
+}
+
+/// How a connection treats its device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HttpOptions {
+    /// The limit for TCP and TLS. A device that misses it is dead, and not only slow.
+    pub(crate) connect_timeout: Duration,
+    pub(crate) reading_timeout: Duration,
+    /// Whether a reading that is overdue is also asked on a second connection.
+    pub(crate) repeats_overdue_readings: bool,
+    /// Whether each request names the device itself as its `Referer`.
+    pub(crate) sends_referer: bool,
+}
+
+impl Default for HttpOptions {
+    fn default() -> Self {
+        Self {
+            connect_timeout: DEFAULT_TIMEOUT,
+            reading_timeout: DEFAULT_TIMEOUT,
+            repeats_overdue_readings: true,
+            sends_referer: false,
+        }
+    }
+}
 
 pub(crate) struct HttpConnection {
     service: Service,
     /// Taken for the time of a request, so that an order whose future is dropped takes its connection with it.
     idle: Option<Sender>,
-    /// A reading under way, since when, and of which path. It outlives a command that is cut off, so that the next one finds its connection.
-    reading: Option<(JoinSet<Exchanged>, Instant, String)>,
+    reading: Option<PendingReading>,
+    /// The last path that was slow to read, and how long that took.
+    slow_path: Option<(String, Duration)>,
+    was_closed: bool,
+}
+
+/// A reading under way. It outlives a command that is cut off, so that the next command finds its connection.
+struct PendingReading {
+    task: JoinSet<Exchange>,
+    started_at: Instant,
+    path: String,
 }
 
 /// Where a service is, and how it shows that it is the right one.
@@ -57,40 +107,32 @@ pub(crate) struct HttpConnection {
 struct Service {
     address: SocketAddr,
     tls: Option<TlsConfig>,
+    options: HttpOptions,
 }
 
 impl HttpConnection {
-    pub(crate) fn new(address: SocketAddr, tls: Option<TlsConfig>) -> Self {
-        Self { service: Service { address, tls }, idle: None, reading: None }
+    pub(crate) fn new(address: SocketAddr, tls: Option<TlsConfig>, options: HttpOptions) -> Self {
+        let service = Service { address, tls, options };
+        Self { service, idle: None, reading: None, slow_path: None, was_closed: false }
     }
 
     /// To the same service, with nothing said on it yet.
     pub(crate) fn new_to_same_service(&self) -> Self {
-        Self { service: self.service.clone(), idle: None, reading: None }
+        Self::new(self.service.address, self.service.tls.clone(), self.service.options)
     }
 
-    /// A reading, sent anew once if an idle connection turns out to be closed or forgotten.
+    /// Whether the last reading failed because the device closed the connection without an answer.
+    pub(crate) fn was_closed_without_answer(&self) -> bool {
+        self.was_closed
+    }
+
+    /// A reading. SAFE-4: it is always asked anew, and never answered by the reading of an earlier command.
     pub(crate) async fn get(
         &mut self,
         path: &str,
         authority: Option<&AuthHeader>,
     ) -> Result<HttpReply, DeviceError> {
-        self.finish_pending_get().await;
-        if self.idle.is_some() {
-            let answer = time::timeout(IDLE_WAIT, self.read_followed(path, authority)).await;
-            if let Ok(Ok(reply)) = answer {
-                return Ok(reply);
-            }
-            (self.idle, self.reading) = (None, None);
-        }
-        self.read_followed(path, authority).await
-    }
-
-    async fn read_followed(
-        &mut self,
-        path: &str,
-        authority: Option<&AuthHeader>,
-    ) -> Result<HttpReply, DeviceError> {
+        self.discard_pending_get().await;
         let reply = self.read_once(path, authority).await?;
         match self.moved(path, &reply)? {
             Some(path) => self.read_once(&path, authority).await,
@@ -104,31 +146,63 @@ impl HttpConnection {
         authority: Option<&AuthHeader>,
     ) -> Result<HttpReply, DeviceError> {
         let request = self.service.request(Method::GET, path, authority, None)?;
-        let (service, idle) = (self.service.clone(), self.idle.take());
+        let service = self.service.clone();
+        let idle = self.idle.take();
+        let overdue_after = self.overdue_after(path);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            match service.connect(idle).await {
-                Ok(sender) => exchange(sender, request).await,
-                Err(failure) => (Err(failure), None),
-            }
+            let limit = service.options.reading_timeout;
+            let exchange = time::timeout(limit, service.read(idle, request, overdue_after)).await;
+            exchange.unwrap_or_else(|_| Exchange::failed(no_answer(limit)))
         });
-        let (task, ..) = self.reading.insert((task, Instant::now(), path.to_owned()));
-        let ended = task.join_next().await;
-        self.reading = None;
-        let (reply, sender) = ended.and_then(Result::ok).unwrap_or((Err(DeviceError::Cancelled), None));
-        self.idle = sender;
-        reply
+        self.reading = Some(PendingReading { task, started_at: Instant::now(), path: path.to_owned() });
+        self.join_reading().await
     }
 
-    /// Waits for what an earlier command has left behind, for as long as it deserves.
-    /// Returns its path and its reply, unless it was asked longer ago than that.
+    /// A second copy of a reading makes a slow device slower, so a path that is known to be slow gets more time.
+    fn overdue_after(&self, path: &str) -> Duration {
+        if !self.service.options.repeats_overdue_readings {
+            return self.service.options.reading_timeout;
+        }
+        match &self.slow_path {
+            Some((slow, duration)) if slow == path => *duration * 2,
+            Some(_) | None => SECOND_CONNECTION_DELAY,
+        }
+    }
+
+    async fn join_reading(&mut self) -> Result<HttpReply, DeviceError> {
+        let Some(reading) = &mut self.reading else { return Err(DeviceError::Cancelled) };
+        let ended = reading.task.join_next().await.and_then(Result::ok);
+        let path = std::mem::take(&mut reading.path);
+        self.reading = None;
+        let exchange = ended.unwrap_or_else(|| Exchange::failed(DeviceError::Cancelled));
+        self.idle = exchange.sender;
+        self.was_closed = exchange.was_closed;
+        let reply = exchange.reply?;
+        if reply.duration * 2 > SECOND_CONNECTION_DELAY {
+            self.slow_path = Some((path, reply.duration));
+        } else {
+            self.slow_path.take_if(|(slow, _)| *slow == path);
+        }
+        Ok(reply)
+    }
+
+    /// Waits briefly for the reading of an earlier command, because its connection saves a handshake.
+    async fn discard_pending_get(&mut self) {
+        let Some(reading) = &self.reading else { return };
+        let until = reading.started_at + SECOND_CONNECTION_DELAY;
+        drop(time::timeout_at(until, self.join_reading()).await);
+        self.reading = None;
+    }
+
+    /// Waits for the reading that the previous command has just begun, however slow it is. Returns its path and its reply.
     pub(crate) async fn finish_pending_get(&mut self) -> Option<(String, HttpReply)> {
-        let (task, since, _) = self.reading.as_mut()?;
-        let ended = time::timeout_at(*since + IDLE_WAIT, task.join_next()).await;
-        let (_, since, path) = self.reading.take()?;
-        let Ok(Some(Ok((reply, sender)))) = ended else { return None };
-        self.idle = sender;
-        (since.elapsed() <= IDLE_WAIT).then_some((path, reply.ok()?))
+        let reading = self.reading.as_ref()?;
+        if reading.started_at.elapsed() > SECOND_CONNECTION_DELAY {
+            return None;
+        }
+        let path = reading.path.clone();
+        Some((path, self.join_reading().await.ok()?))
     }
 
     /// One request that changes something, sent once at the most, unless `may` says otherwise once the connection stands, right
@@ -141,7 +215,7 @@ impl HttpConnection {
         authority: Option<&AuthHeader>,
         body: Option<Bytes>,
     ) -> Result<HttpReply, DeviceError> {
-        self.finish_pending_get().await;
+        self.discard_pending_get().await;
         let reply = self.send_once(&may, method.clone(), path, authority, body.clone()).await?;
         match self.moved(path, &reply)? {
             // Whoever sends elsewhere has not carried it out.
@@ -164,7 +238,7 @@ impl HttpConnection {
             self.idle = Some(sender);
             return Err(DeviceError::Cancelled);
         }
-        let (reply, sender) = exchange(sender, request).await;
+        let Exchange { reply, sender, .. } = exchange(sender, request).await;
         self.idle = sender;
         reply
     }
@@ -223,6 +297,9 @@ impl Service {
         if let Some((name, value)) = authority {
             request = request.header(name, value);
         }
+        if self.options.sends_referer {
+            request = request.header(REFERER, format!("http://{}/", self.host()));
+        }
         if body.is_some() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
@@ -245,12 +322,58 @@ impl Service {
         }
     }
 
+    /// One reading. If the first connection fails or stays silent, a second one is tried, and the first answer counts.
+    async fn read(
+        &self,
+        idle: Option<Sender>,
+        request: Request<Full<Bytes>>,
+        overdue_after: Duration,
+    ) -> Exchange {
+        let was_idle = idle.as_ref().is_some_and(|idle| !idle.is_closed());
+        let give_up_at = Instant::now() + self.options.connect_timeout;
+        let sender = match self.connect(idle).await {
+            Ok(sender) => sender,
+            Err(failure) => return Exchange::failed(failure),
+        };
+        let mut first = pin!(exchange(sender, request.clone()));
+        let mut second = pin!(async {
+            match self.connect(None).await {
+                Ok(sender) => exchange(sender, request).await,
+                Err(failure) => Exchange::failed(failure),
+            }
+        });
+        match time::timeout(overdue_after, &mut first).await {
+            Ok(ended) if ended.reply.is_err() && was_idle => return second.await,
+            Ok(ended) => return ended,
+            Err(_) => {}
+        }
+        let second_ended = tokio::select! {
+            biased;
+            ended = &mut first => return if ended.reply.is_ok() { ended } else { second.await },
+            ended = &mut second => ended,
+        };
+        if second_ended.reply.is_ok() {
+            return second_ended;
+        }
+        if was_idle {
+            // Nothing shows that the device is still there.
+            return time::timeout_at(give_up_at, first).await.unwrap_or(second_ended);
+        }
+        // The device has just accepted the first connection. Some devices serve only one at a time.
+        first.await
+    }
+
     async fn connect(&self, idle: Option<Sender>) -> Result<Sender, DeviceError> {
         if let Some(mut idle) = idle
             && idle.ready().await.is_ok()
         {
             return Ok(idle);
         }
+        let limit = self.options.connect_timeout;
+        time::timeout(limit, self.connect_anew()).await.unwrap_or_else(|_| Err(no_answer(limit)))
+    }
+
+    async fn connect_anew(&self) -> Result<Sender, DeviceError> {
         let unreachable = |error: std::io::Error| DeviceError::Unreachable { error: error.to_string() };
         let stream = tcp::connect(self.address).await.map_err(unreachable)?;
         match &self.tls {
@@ -264,22 +387,37 @@ impl Service {
     }
 }
 
-async fn exchange(mut sender: Sender, request: Request<Full<Bytes>>) -> Exchanged {
+async fn exchange(mut sender: Sender, request: Request<Full<Bytes>>) -> Exchange {
+    let started = Instant::now();
     let response = match sender.send_request(request).await {
         Ok(response) => response,
-        Err(error) => return (Err(broken(&error)), None),
+        Err(error) => return Exchange { was_closed: !error.is_parse(), ..Exchange::failed(broken(&error)) },
     };
     let (head, body) = response.into_parts();
-    let body = match Limited::new(body, BODY_MAX).collect().await {
-        Ok(body) => body.to_bytes(),
-        Err(error) => {
-            let detail = format!("the device's HTTP answer cannot be read: {}", sanitize(&error.to_string()));
-            return (Err(DeviceError::MalformedResponse { detail }), None);
+    let body = Limited::new(body, BODY_MAX).collect();
+    let body = if head.status.is_success() {
+        match body.await {
+            Ok(body) => Some(body.to_bytes()),
+            Err(error) => {
+                let detail =
+                    format!("the device's HTTP answer cannot be read: {}", sanitize(&error.to_string()));
+                return Exchange::failed(DeviceError::MalformedResponse { detail });
+            }
         }
+    } else {
+        // The status counts even without a body: iDRAC 8 closes the connection in the middle of a 401.
+        time::timeout(ERROR_BODY_TIMEOUT, body).await.ok().and_then(Result::ok).map(|body| body.to_bytes())
     };
-    let closes = head.headers.get(CONNECTION).is_some_and(|value| value.as_bytes() == b"close");
-    let lasts = head.version == Version::HTTP_11 && !closes;
-    (Ok(HttpReply { status: head.status, headers: head.headers, body }), lasts.then_some(sender))
+    let closes =
+        head.headers.get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"));
+    let lasts = body.is_some() && head.version == Version::HTTP_11 && !closes;
+    let reply = HttpReply {
+        status: head.status,
+        headers: head.headers,
+        body: body.unwrap_or_default(),
+        duration: started.elapsed(),
+    };
+    Exchange { reply: Ok(reply), sender: lasts.then_some(sender), was_closed: false }
 }
 
 async fn handshake<S>(stream: S) -> Result<Sender, DeviceError>
@@ -294,60 +432,6 @@ where
     Ok(sender)
 }
 
-/// Nothing was said to whoever is there.
-pub(super) fn tls_failure(error: std::io::Error) -> DeviceError {
-    if error.kind() == ErrorKind::InvalidData {
-        let words = sanitize(&error.to_string());
-        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(rustls::Error::InvalidMessage(_)) => DeviceError::MalformedResponse {
-                detail: format!("the Redfish service does not use TLS on this port: {words}"),
-            },
-            Some(
-                rustls::Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13)
-                | rustls::Error::AlertReceived(AlertDescription::ProtocolVersion),
-            ) => too_old(&words, "supports only TLS 1.1 or older", "Update the firmware of the device"),
-            Some(
-                rustls::Error::PeerIncompatible(_)
-                | rustls::Error::AlertReceived(
-                    AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
-                ),
-            ) => too_old(
-                &words,
-                "has no cipher suite with ECDHE and with AES-GCM or ChaCha20. Old BMCs have only RSA key exchange, DHE or CBC",
-                "Enable such a suite in the BMC, update its firmware",
-            ),
-            Some(rustls::Error::InvalidCertificate(CertificateError::Other(why)))
-                if why.to_string().contains("UnsupportedCertVersion") =>
-            {
-                too_old(&words, "has a certificate of X.509 version 1", NEW_CERTIFICATE)
-            }
-            Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => too_old(
-                &words,
-                "has an RSA key of less than 2048 bits, or a certificate that `ca` has not signed",
-                NEW_CERTIFICATE,
-            ),
-            Some(_) | None => {
-                let words = CertificateValidityError::parse(&words).map_or(words, |dated| dated.to_string());
-                DeviceError::Refused { code: format!("TLS: {words}") }
-            }
-        }
-    } else if error.kind() == ErrorKind::UnexpectedEof {
-        DeviceError::MalformedResponse {
-            detail: "the Redfish service closed the connection during the TLS handshake".to_owned(),
-        }
-    } else {
-        DeviceError::Unreachable { error: error.to_string() }
-    }
-}
-
-const NEW_CERTIFICATE: &str = "Give the BMC a new certificate of version 3 with an RSA key of 2048 bits";
-
-fn too_old(words: &str, cause: &str, remedy: &str) -> DeviceError {
-    let code =
-        format!("TLS: {words}. The service {cause}. {remedy}, or fence the host with `kind = \"ipmi\"`");
-    DeviceError::Refused { code }
-}
-
 fn broken(error: &hyper::Error) -> DeviceError {
     let words = sanitize(&error.to_string());
     match error.is_parse() {
@@ -356,39 +440,6 @@ fn broken(error: &hyper::Error) -> DeviceError {
         }
         false => {
             DeviceError::Unreachable { error: format!("the connection to the device was lost: {words}") }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
-    use rustls::pki_types::UnixTime;
-
-    use super::*;
-
-    #[test]
-    fn a_certificate_that_this_hosts_clock_does_not_accept_names_the_clock() {
-        let at = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-        let (year_2000, year_2026, year_2040) = (at(946_685_400), at(1_767_225_600), at(2_208_988_800));
-        let early = NotValidYetContext { time: year_2000, not_before: year_2026 };
-        let late = ExpiredContext { time: year_2040, not_after: year_2026 };
-        for (why, said) in [
-            (
-                early,
-                "TLS: this host's clock says 2000-01-01 00:10 UTC, but the certificate of the other side is valid only from 2026-01-01 00:00 UTC. ",
-            ),
-            (
-                late,
-                "TLS: this host's clock says 2040-01-01 00:00 UTC, but the certificate of the other side has expired on 2026-01-01 00:00 UTC. ",
-            ),
-        ] {
-            let error = rustls::Error::InvalidCertificate(why);
-            let failure = tls_failure(std::io::Error::new(ErrorKind::InvalidData, error));
-            assert!(
-                matches!(&failure, DeviceError::Refused { code } if code.starts_with(said)),
-                "{failure:?}"
-            );
         }
     }
 }

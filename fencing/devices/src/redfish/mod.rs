@@ -16,11 +16,13 @@ mod resource;
 mod session;
 mod survey;
 mod tls;
+mod tls_failure;
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
-use palisade_config::{Redfish as Settings, SecretRef};
+use palisade_config::{DeviceKind, Redfish as Settings, SecretRef};
 
 pub use certificate::ServerCertificate;
 pub use driver::RedfishDriver;
@@ -29,6 +31,7 @@ pub use survey::RedfishAnswers;
 use crate::Secret;
 use crate::access::{DeviceSettings, DriverContext};
 use crate::scsi::FenceSender;
+use http::HttpOptions;
 use tls::TlsConfig;
 
 /// The settings of one Redfish service, with the password and the certificates.
@@ -37,6 +40,7 @@ pub struct RedfishConfig {
     settings: Settings,
     tls: Option<TlsConfig>,
     password: Secret,
+    http: HttpOptions,
 }
 
 impl RedfishConfig {
@@ -59,7 +63,12 @@ impl RedfishConfig {
         if password.is_empty() || core::str::from_utf8(password.expose()).is_err() {
             return Err("the password is empty or not UTF-8".to_owned());
         }
-        Ok(Self { settings, tls, password })
+        Ok(Self { settings, tls, password, http: HttpOptions::default() })
+    }
+
+    /// For a reader of sensors, which never has two requests under way and so leaves the service to a fence.
+    pub(crate) fn for_sensors(self) -> Self {
+        Self { http: HttpOptions { repeats_overdue_readings: false, ..HttpOptions::default() }, ..self }
     }
 }
 
@@ -68,7 +77,14 @@ impl DeviceSettings for Settings {
     type Driver = RedfishDriver;
 
     fn driver_config(&self, around: &DriverContext<'_>) -> Result<RedfishConfig, String> {
-        RedfishConfig::new(self.clone(), around.read_file, around.load_secret)
+        let mut config = RedfishConfig::new(self.clone(), around.read_file, around.load_secret)?;
+        for device in around.cluster.devices_of(around.fenced_host) {
+            if matches!(&device.kind, DeviceKind::Redfish(settings) if settings == self) {
+                config.http.connect_timeout = Duration::from_millis(device.answer_timeout.0);
+                config.http.reading_timeout = Duration::from_millis(device.slow_reading_timeout.0);
+            }
+        }
+        Ok(config)
     }
 
     fn open_driver(config: RedfishConfig, _: Option<FenceSender>) -> RedfishDriver {
@@ -78,8 +94,6 @@ impl DeviceSettings for Settings {
 
 #[cfg(test)]
 mod tests {
-    use palisade_config::DeviceKind;
-
     use super::*;
     use crate::configured::configured;
 

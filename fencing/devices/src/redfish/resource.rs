@@ -7,6 +7,9 @@ use crate::text::sanitize;
 
 /// The longest path that is followed.
 const PATH_LEN_MAX: usize = 512;
+/// The messages with which iDRAC, iLO and iDRAC 10 reject an order while they are busy with the previous one.
+const NOT_READY_MESSAGES: [&str; 3] =
+    ["SYS518", "InvalidOperationForSystemState", "ActionParameterValueConflict"];
 
 /// A path on the same service: absolute, and nothing that HTTP could read otherwise.
 pub(super) fn is_safe_local_path(text: &str) -> bool {
@@ -170,7 +173,29 @@ pub(super) fn is_transient_error(body: &[u8]) -> bool {
         [".ServiceTemporarilyUnavailable", ".ResourceInUse"].iter().any(|later| id.ends_with(later))
     });
     let words = error_message(body).unwrap_or_default().to_ascii_lowercase();
-    by_id || ["try again", "retry"].iter().any(|later| words.contains(later))
+    by_id
+        || ["try again", "retry"].iter().any(|later| words.contains(later))
+        || NOT_READY_MESSAGES.iter().any(|id| mentions(body, id))
+}
+
+/// What to change on the BMC, if an answer names a cause that is neither the password nor the account's role.
+pub(super) fn known_obstacle(body: &[u8]) -> Option<&'static str> {
+    if mentions(body, "PasswordChangeRequired") {
+        return Some(
+            "the BMC requires a new password for this account. Change it on the BMC's web page, and write it into the device's password file",
+        );
+    }
+    if mentions(body, "OemLicenseNotPassed") {
+        return Some(
+            "the BMC needs a licence for Redfish. Activate one in the BMC, or fence the host with `kind = \"ipmi\"`",
+        );
+    }
+    None
+}
+
+/// Searches the whole body, because makers put the id of a message in different places.
+fn mentions(body: &[u8], message_id: &str) -> bool {
+    String::from_utf8_lossy(body).contains(message_id)
 }
 
 /// Where a link leads, if it leads to this service.

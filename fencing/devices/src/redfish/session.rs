@@ -2,6 +2,9 @@
 //!
 //! A login runs to its own end in a task: a command whose deadline passes meanwhile leaves no session at the service that nobody
 //! knows of, and the next command finds it.
+//!
+//! Services answer a session that they have forgotten in many ways besides a proper 401. So a session that has led to any doubtful answer is
+//! retired: the next login deletes it, in case it still exists, and makes a new one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +29,13 @@ use crate::warrant::no_answer;
 /// DSP0266 section 13.3.4.
 const TOKEN: HeaderName = HeaderName::from_static("x-auth-token");
 /// What the slowest services take for a login; after that it is begun anew.
-const LOGIN_WAIT: Duration = Duration::from_secs(10);
+const LOGIN_WAIT: Duration = Duration::from_secs(30);
+/// A fence may be waiting for the login that follows the deletion of a retired session.
+const DELETE_WAIT: Duration = Duration::from_secs(1);
+/// The shortest time between two retirements, so that a fault with another cause does not lead to a login for each command.
+const RETIREMENT_PAUSE: Duration = Duration::from_secs(20);
+/// A session that has had no answer for longer than the slowest reading is doubtful too.
+const SILENCE_MAX: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);
 /// How long a service that had no session to give is not asked for one again.
 const WITHOUT_SESSION: Duration = Duration::from_secs(60);
 
@@ -39,6 +48,9 @@ pub(super) struct RedfishAuthenticator {
     basic_until: Option<Instant>,
     /// They were refused so, too.
     basic_refused: bool,
+    /// A session that is no longer used, and that the service may still know.
+    retired: Option<Session>,
+    retired_at: Option<Instant>,
 }
 
 struct Session {
@@ -47,6 +59,19 @@ struct Session {
     location: Option<String>,
     /// The service has shown the configured UUID within this session.
     is_bound: bool,
+    /// A session that the present command has made cannot be stale.
+    is_from_earlier_command: bool,
+    /// When the oldest request without an answer was sent.
+    unanswered_since: Option<Instant>,
+}
+
+impl Session {
+    /// Best effort: a service forgets an idle session by itself.
+    async fn delete(self, connection: &mut HttpConnection) {
+        if let Some(location) = &self.location {
+            drop(connection.send_if(|| true, Method::DELETE, location, Some(&self.authority), None).await);
+        }
+    }
 }
 
 /// The connection comes back; no session: the service has none to give.
@@ -72,7 +97,47 @@ impl Authentication {
 
 impl RedfishAuthenticator {
     pub(super) fn new(config: Arc<RedfishConfig>) -> Self {
-        Self { config, session: None, login: None, basic_until: None, basic_refused: false }
+        Self {
+            config,
+            session: None,
+            login: None,
+            basic_until: None,
+            basic_refused: false,
+            retired: None,
+            retired_at: None,
+        }
+    }
+
+    /// Marks the beginning of a command, and retires a session that the service has long been silent about.
+    pub(super) fn begin_command(&mut self) {
+        let Some(session) = &mut self.session else { return };
+        session.is_from_earlier_command = true;
+        if session.unanswered_since.is_some_and(|since| since.elapsed() >= SILENCE_MAX) {
+            self.retire_session();
+        }
+    }
+
+    pub(super) fn note_request(&mut self) {
+        if let Some(session) = &mut self.session {
+            session.unanswered_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(super) fn note_answer(&mut self) {
+        if let Some(session) = &mut self.session {
+            session.unanswered_since = None;
+        }
+    }
+
+    /// Stops using the session after a doubtful answer. Returns whether it did, so that a new login is worth a try.
+    pub(super) fn retire_session(&mut self) -> bool {
+        let may_be_stale = self.session.as_ref().is_some_and(|session| session.is_from_earlier_command);
+        if !may_be_stale || self.retired_at.is_some_and(|at| at.elapsed() < RETIREMENT_PAUSE) {
+            return false;
+        }
+        self.retired = self.session.take();
+        self.retired_at = Some(Instant::now());
+        true
     }
 
     /// Logs in if need be, on this connection.
@@ -113,7 +178,11 @@ impl RedfishAuthenticator {
             let fresh = connection.new_to_same_service();
             let mut connection = std::mem::replace(connection, fresh);
             let config = Arc::clone(&self.config);
+            let retired = self.retired.take();
             self.login = Some(tokio::spawn(async move {
+                if let Some(retired) = retired {
+                    drop(time::timeout(DELETE_WAIT, retired.delete(&mut connection)).await);
+                }
                 let made = time::timeout(LOGIN_WAIT, log_in(&config, &mut connection, &sessions)).await;
                 (connection, made.unwrap_or_else(|_| Err(no_answer(LOGIN_WAIT))))
             }));
@@ -154,9 +223,8 @@ impl RedfishAuthenticator {
         if self.login.is_some() && self.finish_login(connection).await.is_err() {
             return;
         }
-        // Best effort: a service forgets an idle session by itself.
-        if let Some(Session { authority, location: Some(location), .. }) = self.session.take() {
-            drop(connection.send_if(|| true, Method::DELETE, &location, Some(&authority), None).await);
+        if let Some(session) = self.session.take().or_else(|| self.retired.take()) {
+            session.delete(connection).await;
         }
     }
 }
@@ -202,7 +270,8 @@ async fn sessions(connection: &mut HttpConnection) -> Result<Option<String>, Dev
         return Ok(Some(USUAL_SESSIONS.to_owned()));
     }
     if !root.status.is_success() {
-        return Err(DeviceError::LoginRefused { step: format!("the service root: {}", root.status) });
+        // The request with user and password that follows is repeated if the fault is transient, and explains it otherwise.
+        return Ok(None);
     }
     let root: ServiceRoot = resource::parse_json("the service root", &root.body)
         .map_err(|detail| DeviceError::MalformedResponse { detail: sanitize(&detail) })?;
@@ -226,6 +295,11 @@ async fn log_in(
     if has_none_left(&reply) {
         return Ok(None);
     }
+    if !reply.status.is_success()
+        && let Some(obstacle) = resource::known_obstacle(&reply.body)
+    {
+        return Err(DeviceError::Refused { code: obstacle.to_owned() });
+    }
     // SAFE-6: a service may repeat in its words what it was given, so none of them are passed on.
     let said = format!("Sessions: {}", reply.status);
     match reply.status {
@@ -233,20 +307,19 @@ async fn log_in(
         StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             return Err(DeviceError::LoginRefused { step: said });
         }
-        // No sessions here.
-        StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED => {
-            return Ok(None);
-        }
-        _ => return Err(DeviceError::Refused { code: said }),
+        // The service has no sessions, or cannot make one now.
+        _ => return Ok(None),
     }
-    let Some(token) = reply.headers.get(TOKEN) else {
-        return Err(DeviceError::MalformedResponse {
-            detail: "the Redfish service created a session, but did not send an X-Auth-Token".to_owned(),
-        });
-    };
+    let Some(token) = reply.headers.get(TOKEN) else { return Ok(None) };
     let mut token = token.clone();
     token.set_sensitive(true);
-    Ok(Some(Session { authority: (TOKEN, token), location: location(&reply), is_bound: false }))
+    Ok(Some(Session {
+        authority: (TOKEN, token),
+        location: location(&reply),
+        is_bound: false,
+        is_from_earlier_command: false,
+        unanswered_since: None,
+    }))
 }
 
 /// Services allow a handful of sessions; DSP8011 has a message for when they are used up.

@@ -27,6 +27,7 @@ mod nft;
 mod order;
 mod outcome;
 mod plug;
+mod quirks;
 mod redfish;
 mod redfish_peers;
 mod route;

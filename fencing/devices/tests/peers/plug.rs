@@ -17,6 +17,13 @@ type Says = (u16, String, String);
 
 /// Answers each request by `says`, which is given its path and its `Authorization`.
 fn plug(mut says: impl FnMut(&str, Option<&str>) -> Says + Send + 'static) -> SocketAddr {
+    plug_with_headers(move |path, head| {
+        Some(says(path, head.iter().find_map(|line| line.strip_prefix("authorization: "))))
+    })
+}
+
+/// `says` is given the path and all header lines. If it returns `None`, the plug closes the connection without an answer.
+fn plug_with_headers(mut says: impl FnMut(&str, &[String]) -> Option<Says> + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -25,8 +32,7 @@ fn plug(mut says: impl FnMut(&str, Option<&str>) -> Says + Send + 'static) -> So
             let lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let Some(path) = head.first().and_then(|line| line.split(' ').nth(1)) else { continue };
-            let login = head.iter().find_map(|line| line.strip_prefix("authorization: "));
-            let (status, headers, body) = says(path, login);
+            let Some((status, headers, body)) = says(path, &head) else { continue };
             let length = body.len();
             let answer = format!(
                 "HTTP/1.1 {status} x\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
@@ -122,4 +128,60 @@ async fn a_shelly_is_logged_in_to_and_another_hosts_is_refused() {
     assert_eq!(prove(&access).await, Ok(DeviceReading::Off));
     *mac.lock().unwrap() = "A8032AB636ED";
     assert!(matches!(prove(&access).await, Err(DeviceError::WrongIdentity { .. })));
+}
+
+#[tokio::test]
+async fn a_tasmota_without_its_http_api_works_or_names_the_setting() {
+    let address = plug_with_headers(|_, head| {
+        let body = r#"{"StatusNET":{"Mac":"A8:03:2A:B6:36:EC"},"POWER":"ON"}"#.to_owned();
+        head.iter().any(|line| line.starts_with("referer: http://127.0.0.1")).then_some((
+            200,
+            String::new(),
+            body,
+        ))
+    });
+    assert_eq!(prove(&access(address, "model = \"tasmota\"")).await, Ok(DeviceReading::On));
+    let failure = prove(&access(plug_with_headers(|_, _| None), "model = \"tasmota\"")).await.unwrap_err();
+    assert!(failure.to_string().contains("SetOption128 1"), "{failure}");
+}
+
+#[tokio::test]
+async fn a_tasmota_says_what_to_change() {
+    for (body, remedy) in [
+        (r#"{"WARNING":"Need user=<username>&password=<password>"}"#, "check user and password"),
+        (r#"{"StatusNET":{"Mac":"A8:03:2A:B6:36:EC"},"POWER":"AN"}"#, "StateText2 ON"),
+        ("<html>", "`model`"),
+    ] {
+        let address = plug(move |_, _| (200, String::new(), body.to_owned()));
+        let failure = prove(&access(address, "model = \"tasmota\"")).await.unwrap_err();
+        assert!(failure.to_string().contains(remedy), "{failure}");
+    }
+}
+
+#[tokio::test]
+async fn a_shelly_of_the_first_generation_is_named_and_switched() {
+    let mut is_on = true;
+    let address = plug(move |path, login| match path {
+        "/shelly" => {
+            (200, String::new(), r#"{"type":"SHPLG-S","mac":"A8032AB636EC","auth":true}"#.to_owned())
+        }
+        // admin:s3 cret
+        "/relay/0" | "/relay/0?turn=off" if login == Some("Basic YWRtaW46czMgY3JldA==") => {
+            is_on &= path == "/relay/0";
+            (200, String::new(), format!(r#"{{"ison":{is_on}}}"#))
+        }
+        "/relay/0" | "/relay/0?turn=off" => (401, String::new(), String::new()),
+        _ => (404, String::new(), "Not Found".to_owned()),
+    });
+    let failure = prove(&access(address, "model = \"shelly\"")).await.unwrap_err();
+    assert!(failure.to_string().contains("first generation, write `model = \"shelly_gen1\"`"), "{failure}");
+    let access = access(address, "model = \"shelly_gen1\"\npassword = { file = \"/p\" }");
+    assert_eq!(prove(&access).await, Ok(DeviceReading::On));
+    let me = FenceSender {
+        incarnation: Incarnation::new(HostId::new(1).unwrap(), [1; 8]),
+        is_first_since_boot: true,
+    };
+    let until = Instant::now() + Duration::from_secs(4);
+    assert_eq!(access.spawn(me, None).run(DeviceCommand::Off, until).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(prove(&access).await, Ok(DeviceReading::Off));
 }

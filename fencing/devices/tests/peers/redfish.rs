@@ -119,7 +119,7 @@ async fn one_session_and_one_connection_serve_many_commands_and_are_given_back()
 }
 
 #[tokio::test]
-async fn a_reader_of_sensors_takes_no_session_and_reads_only_its_own_system() {
+async fn a_reader_of_sensors_takes_one_session_and_reads_only_its_own_system() {
     let fake = Fake::start().await;
     let reader = |uuid: &str| {
         let settings = format!(
@@ -145,8 +145,16 @@ async fn a_reader_of_sensors_takes_no_session_and_reads_only_its_own_system() {
     let system = own.find_system_path(DEADLINE).await.unwrap();
     assert_eq!(own.get(&system, DEADLINE).await.unwrap().unwrap()["PowerState"], "On");
     assert_eq!(own.get("/redfish/v1/Chassis/none", DEADLINE).await, Ok(None));
+    assert_eq!(fake.counts(), (1, 1, 0));
+    // The reader has the last free session, and is in the middle of a request.
+    fake.goes(Wrong::NoSessionLeft(503));
+    fake.state().slow_reading = Some(Arc::new(Notify::new()));
+    assert!(own.get(&system, Duration::from_millis(300)).await.is_err());
+    fake.state().slow_reading = None;
+    assert_eq!(run(&mut with_session(&fake), DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    own.close(DEADLINE).await;
+    assert!(fake.state().tokens.is_empty(), "the session is deleted");
     assert!(matches!(reader(OTHER).find_system_path(DEADLINE).await, Err(DeviceError::WrongIdentity { .. })));
-    assert_eq!(fake.state().logins, 0);
 }
 
 /// SAFE-4: a reading, the order, and two readings after it. Each further request delays the recovery.

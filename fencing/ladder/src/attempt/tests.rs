@@ -16,6 +16,7 @@ fn device() -> PlannedDevice {
         verifies_own_commands: false,
         read_off_before_fence: false,
         min_off_time: Duration(0),
+        slow_reading_timeout: Duration(0),
     }
 }
 

@@ -22,6 +22,7 @@ fn plan(levels: &[&[u16]]) -> FencePlan {
         verifies_own_commands: false,
         read_off_before_fence: false,
         min_off_time: Duration(0),
+        slow_reading_timeout: Duration(0),
     };
     let level = |ids: &&[u16]| FenceLevel { devices: ids.iter().map(device).collect() };
     FencePlan {
@@ -443,5 +444,66 @@ proptest! {
             now = wake;
         }
         prop_assert!(orders > 20 && orders < 2000, "{orders}");
+    }
+}
+
+/// Runs a fence through a device with Redfish's defaults, which needs `reading` for each reading and also reads once before an order, unless
+/// the previous command was a reading that it answered. The host is off 3 s after the order. Returns the first outcome and its time.
+fn fence_slow_device(reading: Duration, slow_reading_timeout: Duration) -> (FenceOutcome, Time) {
+    let mut plan = FencePlan { start_mode: FenceStartMode::ReadFirst, ..plan(&[&[1]]) };
+    let device = &mut plan.levels[0].devices[0];
+    *device = PlannedDevice {
+        answer_timeout: Duration::secs(6),
+        max_tries: 3,
+        needs_second_reading: true,
+        power_timeout: Duration::secs(30),
+        slow_reading_timeout,
+        ..*device
+    };
+    let mut now = Time(0);
+    let mut fence = Fence::new(victim(), plan, now);
+    let mut off_at: Option<Time> = None;
+    let mut has_just_read = false;
+    loop {
+        if let Some(outcome) = fence.poll_outcome() {
+            return (outcome, now);
+        }
+        let Some(order) = fence.poll_order(now) else {
+            now = fence.next_wakeup().unwrap();
+            continue;
+        };
+        let is_off = off_at.is_some_and(|at| at <= now);
+        let is_order = order.command == DeviceCommand::Off;
+        let answered_at = if is_order && has_just_read { now } else { now.after(reading) };
+        now = answered_at.min(order.deadline);
+        has_just_read = !is_order && answered_at < order.deadline;
+        if answered_at >= order.deadline {
+            fence.handle_time(now);
+        } else if is_order {
+            off_at = Some(now.after(Duration::secs(3)));
+            answer(&mut fence, order, Ok(DeviceResponse::Acknowledged), now);
+        } else {
+            let power = if is_off { DeviceReading::Off } else { DeviceReading::On };
+            answer(&mut fence, order, Ok(DeviceResponse::Reading(power)), now);
+        }
+    }
+}
+
+#[test]
+fn a_device_fences_with_any_reading_within_its_slow_reading_timeout() {
+    for (limit, longest) in [(60, 59), (12, 11)] {
+        for seconds in 1..=longest {
+            let (outcome, _) = fence_slow_device(Duration::secs(seconds), Duration::secs(limit));
+            assert!(matches!(outcome, FenceOutcome::Proven(_)), "{seconds} s: {outcome:?}");
+        }
+    }
+}
+
+#[test]
+fn a_device_that_hangs_gets_the_time_of_a_slow_reading_only_once() {
+    for (limit, fails_at) in [(0, 18_700), (12, 18_600), (60, 66_600)] {
+        let (outcome, at) = fence_slow_device(Duration::secs(3600), Duration::secs(limit));
+        assert!(matches!(outcome, FenceOutcome::LevelFailed { .. }), "{outcome:?}");
+        assert_eq!(at, Time(fails_at), "{limit} s");
     }
 }

@@ -4,15 +4,19 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_client::{AGENT_SOCKET, routes};
 use palisade_config::{Cluster, Device};
+use palisade_core::status::FencePathStatus;
 
 use crate::command::{CommandError, CommandResult, format_table, print};
-use crate::config_files::{ConfigFileArgument, load_config_without_fallback};
+use crate::config_files::{CONFIG_PATH, ConfigFileArgument, load_config_without_fallback};
 use crate::fence_path_checks::{
     DeviceCheckResult, check_devices, hosts_without_off_proof, power_state_name, reachable_devices,
 };
 
 /// Log in to every fence device and read its permissions, identity and power state. Switches nothing.
+///
+/// A device also counts as not working if the agent on this host reports that its own connection to the device has failed.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -37,8 +41,19 @@ fn check(config: &Path) -> CommandResult {
         ));
     }
     let devices: Vec<Device> = reachable_devices(&cluster, &cluster.devices).cloned().collect();
-    let verdicts = check_devices(&cluster, &devices)?;
+    let mut verdicts = check_devices(&cluster, &devices)?;
+    let agent_paths = read_agent_paths(config);
+    let agent_failures =
+        add_agent_failures(&devices, agent_paths.as_deref().unwrap_or_default(), &mut verdicts);
     print(&report(&cluster, &devices, &verdicts));
+    if agent_failures > 0 {
+        print(
+            "note: a fence uses the agent's own connections. If you have changed cluster.toml or a password, run `palisade push`. If you have \
+             repaired the device, run `palisade reload`, which makes the agent test it again\n",
+        );
+    } else if agent_paths.is_some() && verdicts.iter().all(Result::is_ok) {
+        print("the agent on this host reports no failure of its own connections\n");
+    }
     let is_all = devices.len() == cluster.devices.len();
     if !is_all {
         print(
@@ -61,6 +76,34 @@ fn check(config: &Path) -> CommandResult {
     }
     print(&format!("every {}fence device works from this host\n", if is_all { "" } else { "checked " }));
     Ok(ExitCode::SUCCESS)
+}
+
+/// The agent's last test of each device. `None`: no agent answers, or `config` is not the agent's file.
+fn read_agent_paths(config: &Path) -> Option<Vec<FencePathStatus>> {
+    if config != Path::new(CONFIG_PATH) {
+        return None;
+    }
+    Some(routes::status().send(Path::new(AGENT_SOCKET)).ok()?.fence_paths)
+}
+
+/// A device that works with a new login still cannot fence if it fails for the agent. Returns the number of such devices.
+fn add_agent_failures(
+    devices: &[Device],
+    paths: &[FencePathStatus],
+    verdicts: &mut [DeviceCheckResult],
+) -> usize {
+    let mut failures = 0;
+    for (device, verdict) in devices.iter().zip(verdicts) {
+        let path = paths.iter().find(|path| path.device == device.name);
+        if let Some(FencePathStatus { error: Some(error), tested_ago_ms, .. }) = path
+            && verdict.is_ok()
+        {
+            let age = tested_ago_ms.map(|ms| format!(" {} s ago", ms / 1000)).unwrap_or_default();
+            *verdict = Err(format!("a new login works, but the agent's own connection failed{age}: {error}"));
+            failures += 1;
+        }
+    }
+    failures
 }
 
 fn report(cluster: &Cluster, devices: &[Device], verdicts: &[DeviceCheckResult]) -> String {

@@ -231,11 +231,20 @@ impl Exchanged<'_> {
         let settings = match (&draft.bmc, &bmc.kind) {
             (None, _) => Vec::new(),
             (Some(BmcAccess::Ipmi(login)), DeviceKind::Ipmi(ipmi)) => {
+                let setting = login.identity.setting_name();
+                if setting != ipmi.identity.setting_name() {
+                    return Err(CommandError::failed(format!(
+                        "the new BMC is identified by `{setting}`. In device `{}` of cluster.toml, replace the line of `{}` with `{}`, then run the same command again",
+                        bmc.name,
+                        ipmi.identity.setting_name(),
+                        login.identity.to_toml()
+                    )));
+                }
                 let suite = Some(login.cipher_suite).filter(|suite| *suite != ipmi.cipher_suite.number());
                 [
                     ("address", quote_toml(&login.address.to_string())),
                     ("user", quote_toml(&login.user)),
-                    ("guid", quote_toml(&login.guid)),
+                    (setting, quote_toml(&login.identity.digits().0)),
                 ]
                 .into_iter()
                 .chain(suite.map(|suite| ("cipher_suite", suite.to_string())))

@@ -94,3 +94,16 @@ fn a_redfish_service_that_is_set_wrongly_is_refused() {
         assert!(error.contains("is not a valid Redfish user name"), "{user}: {error}");
     }
 }
+
+#[test]
+fn safe_10_a_slow_reading_does_not_hold_up_a_later_level_beyond_deadline_times_retries() {
+    let plug = "[[device]]\nname = \"plug-b\"\nkind = \"plug\"\nfences = \"b\"\nmodel = \"shelly_gen1\"\n\
+                address = \"10.77.1.9:80\"\nmac = \"a8:03:2a:b6:36:ec\"\nlevel = 2";
+    for (more, seconds) in [(String::new(), 60), (plug.to_owned(), 12), (format!("level = 3\n{plug}"), 60)] {
+        let cluster = with_redfish(&format!("ca = \"/x\"\n{more}")).unwrap_or_else(|error| panic!("{error}"));
+        for device in &cluster.devices {
+            let expected = if device.name == "bmc-b" { seconds } else { 0 };
+            assert_eq!(device.slow_reading_timeout, Duration::secs(expected), "{}: {more}", device.name);
+        }
+    }
+}

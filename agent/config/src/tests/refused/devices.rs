@@ -1,6 +1,8 @@
 //! Devices, and where their secrets lie.
 
 use super::{assert_refused, refused};
+use crate::Cluster;
+use crate::tests::SOUND;
 
 #[test]
 fn a_device_is_bound_to_its_host() {
@@ -52,7 +54,7 @@ cluster.toml:48:1: `guid` is not a valid setting of a device of kind "redfish"
 cluster.toml:59:8: many BMCs ship with this GUID, so the GUID does not identify the BMC
 59 | guid = "00000000000000000000000000000000"
    |        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-  fix: write 0000000000000000000000000000000a for now, and run `palisade check fences`, which shows the BMC's GUID. Then write that GUID into `guid`. If the BMC still has the rejected GUID, set a new GUID in the BMC
+  fix: replace `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host
 "#,
     );
     assert_refused(
@@ -62,7 +64,7 @@ cluster.toml:59:8: many BMCs ship with this GUID, so the GUID does not identify 
 cluster.toml:59:8: many BMCs ship with this GUID, so the GUID does not identify the BMC
 59 | guid = "ffffffffffffffffffffffffffffffff"
    |        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-  fix: write 0000000000000000000000000000000a for now, and run `palisade check fences`, which shows the BMC's GUID. Then write that GUID into `guid`. If the BMC still has the rejected GUID, set a new GUID in the BMC
+  fix: replace `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host
 "#,
     );
     assert_refused(
@@ -72,7 +74,7 @@ cluster.toml:59:8: many BMCs ship with this GUID, so the GUID does not identify 
 cluster.toml:59:8: device `bmc-b` has the same GUID as `bmc-a`, which fences host `a`
 59 | guid = "a123456789abcdefa123456789abcde1"
    |        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-  fix: write the GUID of the fenced host's BMC. If the BMC of another host has the same GUID, change the GUID of one of these BMCs
+  fix: write the GUID of the fenced host's BMC. If both BMCs have the same GUID, replace `guid` in both devices with `mac`, the MAC address that `ipmitool lan print` shows
 "#,
     );
     assert_refused(
@@ -82,7 +84,7 @@ cluster.toml:59:8: device `bmc-b` has the same GUID as `bmc-a`, which fences hos
 cluster.toml:59:8: device `bmc-b` has the same GUID as `bmc-a`, which fences host `a`
 59 | guid = "E1CDAB89-6745-23A1-EFCD-AB89674523A1"
    |        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
-  fix: write the GUID of the fenced host's BMC. If the BMC of another host has the same GUID, change the GUID of one of these BMCs
+  fix: write the GUID of the fenced host's BMC. If both BMCs have the same GUID, replace `guid` in both devices with `mac`, the MAC address that `ipmitool lan print` shows
 "#,
     );
     assert_refused(
@@ -229,4 +231,25 @@ cluster.toml:4:65: key id 1 is already used in line 4
   fix: write another id for the new key
 "#,
     );
+}
+
+#[test]
+fn safe_4_a_mac_address_binds_one_bmc_to_one_host() {
+    let parse = |a: &str, b: &str| {
+        let text = SOUND.replacen("guid = \"a123456789abcdefa123456789abcde1\"", a, 1);
+        let text = text.replacen("guid = \"A123456789ABCDEFA123456789ABCDE2\"", b, 1);
+        Cluster::parse(&text, "cluster.toml").map(drop).map_err(|error| error.to_string())
+    };
+    let first = "mac = \"3C:EC:EF:12:34:56\"";
+    assert_eq!(parse(first, "mac = \"3cecef123457\""), Ok(()));
+    for (second, error) in [
+        ("mac = \"3c-ec-ef-12-34-56\"", "has the same MAC address as `bmc-a`"),
+        ("mac = \"00:00:00:00:00:00\"", "does not identify a BMC"),
+        ("mac = \"3c:ec:ef\"", "is not a valid MAC address"),
+        ("mac = \"3cecef123457\"\nguid = \"a123456789abcdefa123456789abcde2\"", "cannot be used together"),
+        ("", "`guid`"),
+    ] {
+        let said = parse(first, second).unwrap_err();
+        assert!(said.contains(error), "{said}");
+    }
 }

@@ -73,6 +73,7 @@ pub async fn fence(device: &mut impl FenceDriver, has_read_off: bool) {
         verifies_own_commands: false,
         read_off_before_fence: has_read_off,
         min_off_time: palisade_proto::Duration(0),
+        slow_reading_timeout: palisade_proto::Duration(0),
     };
     let plan = FencePlan {
         effect: FenceEffect::Power,

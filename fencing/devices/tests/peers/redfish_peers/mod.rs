@@ -153,7 +153,7 @@ impl OldTls {
         let version_1 = "openssl req -config /dev/null -x509v1 -in request -key key -out pem || ";
         let sign = if certificate.is_empty() { version_1 } else { "" };
         let script = format!(
-            "echo basicConstraints=CA:FALSE >version-3
+            "echo basicConstraints=CA:FALSE >version-3; echo basicConstraints=CA:TRUE >own-ca
 \
              openssl req -newkey rsa:{bits} -nodes -subj /CN=bmc -keyout key -out request\n\
              {sign}openssl x509 -req -in request -signkey key -out pem {certificate}
@@ -258,6 +258,18 @@ pub(crate) enum Wrong {
     RefusesSessions(u16),
     /// The first order is refused, since the last one was just now.
     TryAgain,
+    /// A token that it has forgotten gets these bytes, and then the end of the connection.
+    AnswersStaleToken(&'static str),
+    /// The first order is rejected with this status and this id of a message.
+    NotReady(u16, &'static str),
+    /// A login works, and every other request is forbidden with this id of a message.
+    Forbids(&'static str),
+    /// The next readings of the system, so many, fail with 500.
+    FailsReadings(u8),
+    /// Each reading of the system takes this long.
+    ReadsSlowly(Duration),
+    /// A request is rejected without `OData-Version`, with `If-Match`, or with a body of no declared type.
+    ChecksHeaders,
 }
 
 pub(crate) struct State {
@@ -332,6 +344,7 @@ struct Request {
     token: Option<String>,
     basic: bool,
     plain: bool,
+    has_standard_headers: bool,
     body: String,
 }
 
@@ -355,6 +368,17 @@ async fn serve(mut stream: TcpStream, state: Arc<Mutex<State>>) {
         };
         if let Some(slow) = slow {
             slow.notified().await;
+        }
+        if let Wrong::ReadsSlowly(duration) = wrong
+            && request.path == SYSTEM
+        {
+            tokio::time::sleep(duration).await;
+        }
+        if let Wrong::AnswersStaleToken(bytes) = wrong
+            && request.token.as_ref().is_some_and(|token| !state.lock().unwrap().tokens.contains(token))
+        {
+            drop(stream.write_all(bytes.as_bytes()).await);
+            return;
         }
         let (status, headers, body) = answer(&mut state.lock().unwrap(), &request);
         let is_order = request.path.trim_end_matches('/') == RESET;
@@ -407,6 +431,9 @@ async fn read(stream: &mut TcpStream) -> Option<Request> {
         path: words.next()?.to_owned(),
         host: header("host").unwrap_or_default(),
         token: header("x-auth-token"),
+        has_standard_headers: header("odata-version").is_some()
+            && header("if-match").is_none()
+            && (length == 0 || header("content-type").is_some()),
         // admin:secret
         plain: header("accept-encoding").is_some_and(|value| value == "identity"),
         basic: header("authorization").is_some_and(|value| value == "Basic YWRtaW46c2VjcmV0"),
@@ -419,6 +446,25 @@ fn answer(state: &mut State, request: &Request) -> (u16, String, String) {
     let error = |message: &str| {
         format!("{{\"error\": {{\"code\": \"Base.1.0.GeneralError\", \"message\": \"{message}\"}}}}")
     };
+    let error_with_id =
+        |id: &str| format!("{{\"error\": {{\"@Message.ExtendedInfo\": [{{\"MessageId\": \"{id}\"}}]}}}}");
+    match state.wrong {
+        Wrong::ChecksHeaders if !request.has_standard_headers => {
+            return (412, none(), error("wrong headers"));
+        }
+        Wrong::Forbids(id) if request.path.starts_with("/redfish/v1/Systems") => {
+            return (403, none(), error_with_id(id));
+        }
+        Wrong::NotReady(status, id) if request.path == RESET => {
+            state.wrong = Wrong::Nothing;
+            return (status, none(), error_with_id(id));
+        }
+        Wrong::FailsReadings(left @ 1..) if request.path == SYSTEM => {
+            state.wrong = Wrong::FailsReadings(left - 1);
+            return (500, none(), error("data sources are unavailable"));
+        }
+        _ => {}
+    }
     if state.wrong == Wrong::Slashes && !request.path.ends_with('/') {
         let headers = format!("Location: {}/\r\n", request.path);
         return (if request.method == "GET" { 301 } else { 308 }, headers, String::new());

@@ -1,0 +1,240 @@
+//! The drivers at FAKE BMCs with quirks that other projects have met on real ones. `fencing/devices/QUIRKS.md` names the sources.
+
+use std::time::Duration;
+
+use palisade_config::{CipherSuite, DeviceKind, Privilege};
+use palisade_devices::ipmi::{IpmiConfig, IpmiDriver};
+use palisade_devices::redfish::RedfishDriver;
+use palisade_devices::{FenceDriver, Secret};
+use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
+use tokio::time::Instant;
+
+use crate::common::{self, Bmc, GUID, Kind, PASSWORD, Setup, USER};
+use crate::configured::configured;
+use crate::outcome::{self, within};
+use crate::redfish_peers::{self, Fake, OldTls, UUID, Wrong};
+
+const DEADLINE: Duration = Duration::from_secs(6);
+const ACKNOWLEDGED: Result<DeviceResponse, DeviceError> = Ok(DeviceResponse::Acknowledged);
+
+async fn run(device: &mut impl FenceDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+    within(device, command, DEADLINE).await
+}
+
+/// A fake service, and a driver that has a session with it.
+async fn logged_in() -> (Fake, RedfishDriver) {
+    let fake = Fake::start().await;
+    let mut device = redfish_peers::device(fake.address, None, "session", "secret", UUID);
+    device.check_path(DEADLINE).await.unwrap();
+    (fake, device)
+}
+
+#[tokio::test]
+async fn a_forgotten_session_is_replaced_whatever_the_answer_is() {
+    for answer in [
+        "HTTP/1.1 401 Unauthorized\r\nTransfer-Encoding: chunked\r\n\r\n",
+        "HTTP/1.1 401 Unauthorized\r\nContent-Length: 99\r\n\r\n{",
+        "HTTP/1.1 401 Unauth",
+        "HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n",
+        "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n",
+        "HTTP/1.1 500 Error\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
+        "HTTP/1.1 302 Found\r\nLocation: /login.html\r\nContent-Length: 0\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>",
+        "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
+        "",
+    ] {
+        let (fake, mut device) = logged_in().await;
+        fake.goes(Wrong::AnswersStaleToken(answer));
+        fake.state().tokens.clear();
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED, "{answer:?}");
+        assert_eq!(fake.state().logins, 2, "{answer:?}");
+        assert_eq!(fake.state().orders, ["ForceOff"]);
+    }
+}
+
+#[tokio::test]
+async fn a_session_that_ends_between_the_reading_and_the_order_is_replaced() {
+    let (fake, mut device) = logged_in().await;
+    run(&mut device, DeviceCommand::Read).await.unwrap();
+    fake.state().tokens.clear();
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
+}
+
+#[tokio::test]
+async fn a_lasting_fault_neither_leaks_sessions_nor_causes_a_login_for_each_command() {
+    let (fake, mut device) = logged_in().await;
+    fake.goes(Wrong::Forbids("Base.1.8.InsufficientPrivilege"));
+    for _ in 0..5 {
+        assert!(matches!(
+            run(&mut device, DeviceCommand::Read).await,
+            Err(DeviceError::PrivilegeTooLow { .. })
+        ));
+    }
+    assert_eq!(fake.state().tokens, ["token-2"]);
+    assert_eq!(fake.state().logins, 2);
+}
+
+#[tokio::test]
+async fn a_service_with_slow_readings_fences_and_gets_no_further_copies_of_them() {
+    let (fake, mut device) = logged_in().await;
+    fake.goes(Wrong::ReadsSlowly(Duration::from_millis(2500)));
+    // The reading takes longer than the time that the check is given.
+    device.check_path(Duration::from_secs(1)).await.unwrap();
+    fake.state().requests = 0;
+    outcome::fence(&mut device, false).await;
+    assert_eq!(fake.state().requests, 4);
+}
+
+#[tokio::test]
+async fn an_order_waits_for_the_slow_reading_before_it() {
+    let (fake, mut device) = logged_in().await;
+    fake.goes(Wrong::ReadsSlowly(Duration::from_millis(2500)));
+    assert!(within(&mut device, DeviceCommand::Read, Duration::from_millis(300)).await.is_err());
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
+}
+
+#[tokio::test]
+async fn a_service_that_never_answers_does_not_get_the_time_of_a_slow_one() {
+    let fake = Fake::start().await;
+    fake.goes(Wrong::Silent);
+    let mut device = redfish_peers::device(fake.address, None, "session", "secret", UUID);
+    let failure = device.check_path(Duration::from_millis(300)).await;
+    assert_eq!(failure, Err(DeviceError::NoAnswer { waited_ms: 300 }));
+}
+
+#[tokio::test]
+async fn a_reading_is_repeated_after_a_server_error() {
+    let (fake, mut device) = logged_in().await;
+    fake.goes(Wrong::FailsReadings(2));
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
+    assert_eq!(fake.state().logins, 1);
+}
+
+#[tokio::test]
+async fn an_order_is_repeated_while_the_bmc_is_not_ready() {
+    for (status, id) in [
+        (500, "IDRAC.2.8.SYS518"),
+        (400, "iLO.2.15.InvalidOperationForSystemState"),
+        (409, "Base.1.18.ActionParameterValueConflict"),
+    ] {
+        let (fake, mut device) = logged_in().await;
+        for command in [DeviceCommand::Off, DeviceCommand::On] {
+            fake.goes(Wrong::NotReady(status, id));
+            assert_eq!(run(&mut device, command).await, ACKNOWLEDGED, "{id}");
+        }
+        fake.goes(Wrong::NotReady(status, id));
+        assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState), "{id}");
+    }
+}
+
+#[tokio::test]
+async fn a_first_password_or_a_missing_licence_is_named() {
+    for (id, remedy) in [
+        ("Base.1.8.PasswordChangeRequired", "requires a new password"),
+        ("SMC.1.0.OemLicenseNotPassed", "needs a licence"),
+    ] {
+        let (fake, mut device) = logged_in().await;
+        fake.goes(Wrong::Forbids(id));
+        let failure = device.check_path(DEADLINE).await.unwrap_err().to_string();
+        assert!(failure.contains(remedy), "{failure}");
+    }
+}
+
+#[tokio::test]
+async fn strict_headers_and_closed_connections_do_not_stop_a_fence() {
+    for wrong in [Wrong::ChecksHeaders, Wrong::Closes] {
+        let (fake, mut device) = logged_in().await;
+        fake.goes(wrong);
+        outcome::fence(&mut device, false).await;
+        device.close(Instant::now() + DEADLINE).await;
+        assert!(fake.state().tokens.is_empty(), "{wrong:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs openssl"]
+async fn a_renewed_certificate_is_named_with_the_way_out() {
+    let before = OldTls::start(2048, "-extfile version-3", "-tls1_2");
+    for certificate in ["-extfile version-3", "-extfile own-ca", "-extfile version-3 -subj /CN=other"] {
+        let renewed = OldTls::start(2048, certificate, "-tls1_2");
+        let mut device =
+            redfish_peers::device(renewed.address, Some(before.pinned()), "session", "secret", UUID);
+        let failure = device.check_path(DEADLINE).await.unwrap_err().to_string();
+        assert!(
+            failure.contains("If the certificate was renewed") && !failure.contains("OtherError"),
+            "{failure}"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs pyghmi"]
+async fn each_rejection_of_a_cipher_suite_names_the_suite() {
+    let bmc = Bmc::pyghmi();
+    for status in ["04", "06", "07", "09", "11", "12"] {
+        bmc.knob("reject_suite_17", status);
+        let failure = run(&mut bmc.device(CipherSuite::Suite17), DeviceCommand::Read).await.unwrap_err();
+        assert!(failure.to_string().contains("cipher suite 17"), "{failure}");
+    }
+    assert_eq!(run(&mut bmc.device(CipherSuite::Suite3), DeviceCommand::Off).await, ACKNOWLEDGED);
+}
+
+#[tokio::test]
+#[ignore = "needs pyghmi"]
+async fn a_busy_bmc_gets_the_order_again_unless_it_may_have_acted() {
+    let bmc = Bmc::pyghmi();
+    let mut device = bmc.device(CipherSuite::Suite17);
+    for (code, may_have_acted) in [("c4", false), ("d2", false), ("c3", true)] {
+        bmc.knob("refuse", code);
+        let before = bmc.calls("set power 0");
+        let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
+        assert!(failure.to_string().contains("restart the BMC"), "{failure}");
+        assert_eq!(palisade_ladder::attempt::may_have_acted(&failure), may_have_acted, "{code}");
+        assert!(may_have_acted || bmc.calls("set power 0") >= before + 4, "{code}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs pyghmi"]
+async fn a_kg_key_may_be_hexadecimal() {
+    let bmc = Bmc::start(Kind::Pyghmi, &Setup { kg: Some("sixteen-byte-key"), ..Setup::default() });
+    let kg = format!("0x{}00000000", hex::encode("sixteen-byte-key"));
+    let config = common::config(
+        bmc.address,
+        CipherSuite::Suite17,
+        (USER, PASSWORD),
+        Some(&kg),
+        Privilege::Operator,
+        GUID,
+    );
+    assert_eq!(run(&mut IpmiDriver::new(config), DeviceCommand::Off).await, ACKNOWLEDGED);
+}
+
+#[tokio::test]
+#[ignore = "needs pyghmi"]
+async fn safe_4_a_bmc_without_a_guid_is_bound_by_its_mac_address() {
+    let bmc =
+        Bmc::start(Kind::Pyghmi, &Setup { guid: "00000000000000000000000000000000", ..Setup::default() });
+    let failure = run(&mut bmc.device(CipherSuite::Suite17), DeviceCommand::Off).await.unwrap_err();
+    assert!(failure.to_string().contains("`guid` with `mac`"), "{failure}");
+    let settings = format!(
+        "address = \"{}\"\nuser = \"{USER}\"\npassword = {{ file = \"/p\" }}\nmac = \"3C:EC:EF:12:34:56\"",
+        bmc.address
+    );
+    let DeviceKind::Ipmi(settings) = configured("ipmi", &settings) else { unreachable!() };
+    let mut device = IpmiDriver::new(IpmiConfig::new(settings, Secret::new(PASSWORD.into()), None).unwrap());
+    assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::Refused { .. })));
+    bmc.knob("mac", "000000000000");
+    assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::Refused { .. })));
+    bmc.knob("mac", "3cecef123457");
+    for command in [DeviceCommand::Off, DeviceCommand::Read, DeviceCommand::On] {
+        assert!(matches!(run(&mut device, command).await, Err(DeviceError::WrongIdentity { .. })));
+    }
+    assert_eq!(bmc.calls("set power 0") + bmc.calls("set power 1"), 0);
+    bmc.knob("mac", "3cecef123456");
+    assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
+    assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
+    // Each check asks again, also within a session.
+    bmc.knob("mac", "3cecef123457");
+    assert!(matches!(device.check_path(DEADLINE).await, Err(DeviceError::WrongIdentity { .. })));
+}
