@@ -173,13 +173,17 @@ fn read_remote(config: &Path, name: &str, memory: &mut BmcCache) -> Result<Vec<B
             sensed
         }
         RemoteBmc::Redfish(mut bmc) => {
-            runtime.block_on(bmc.find_system_path(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
-                let mut get = |path: &str| runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread);
-                let mut sensed = redfish::read(&system, &mut get)?;
-                sensed.extend(memory.redfish_log.read(&system, &mut get));
-                memory.is_log_read = memory.redfish_log.is_at_end();
-                Ok(sensed)
-            })
+            let sensed =
+                runtime.block_on(bmc.find_system_path(REDFISH_TIMEOUT)).map_err(unread).and_then(|system| {
+                    let mut get =
+                        |path: &str| runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(unread);
+                    let mut sensed = redfish::read(&system, &mut get)?;
+                    sensed.extend(memory.redfish_log.read(&system, &mut get));
+                    memory.is_log_read = memory.redfish_log.is_at_end();
+                    Ok(sensed)
+                });
+            runtime.block_on(bmc.close(REDFISH_TIMEOUT));
+            sensed
         }
     };
     let sensed = sensed.and_then(|sensed| {

@@ -117,6 +117,7 @@ mod tests {
                     part: "FAN1".to_owned(),
                     message: message.to_owned(),
                     blocks_placement: false,
+                    affects_placement: true,
                 });
                 parts.push(PartReport {
                     check: "bmc".to_owned(),
