@@ -115,6 +115,7 @@ pub(super) mod tests {
             next_run_in_ms: 30_000,
             is_complete: true,
             parts: vec![thermometer, supply],
+            bmc_progress: None,
         };
         let mut tracker = FindingTracker::default();
         for _ in 0..3 {
