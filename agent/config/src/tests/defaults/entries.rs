@@ -130,6 +130,7 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
         "device" => device(),
         "device.ipmi" => vec![
             none("kg").holds("", |c| matches!(device_kind(c), DeviceKind::Ipmi(bmc) if bmc.kg.is_none())),
+            none("mac").holds("", |c| device_kind(c).uuid().is_some()),
         ],
         "device.redfish" => redfish(),
         "device.hypervisor" => hypervisor(),
