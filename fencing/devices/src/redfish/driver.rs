@@ -37,6 +37,16 @@ const SYSTEMS_MAX: usize = 64;
 const RESTART_BMC: &str = "If this lasts, restart the BMC";
 const UPDATE_BMC: &str = "Update the BMC's firmware, or fence the host with `kind = \"ipmi\"`";
 
+/// Whether the answer to an order may come from a service that has forgotten the session. Some send their login page with the status 200.
+fn suggests_stale_session(reply: &HttpReply) -> bool {
+    if !reply.status.is_success() {
+        return [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&reply.status)
+            || reply.status.is_redirection();
+    }
+    reply.body.trim_ascii_start().starts_with(b"<")
+        || resource::error_id(&reply.body).is_some_and(|id| id.ends_with(".NoValidSession"))
+}
+
 /// The driver for one system of a Redfish service.
 pub struct RedfishDriver {
     config: Arc<RedfishConfig>,
@@ -134,14 +144,13 @@ impl RedfishDriver {
                 return Ok(DeviceResponse::AlreadyInState);
             }
             let reply = self.send_reset(&system, reset_type, warrant).await?;
-            if reply.status.is_success() {
-                return Ok(DeviceResponse::Acknowledged);
-            }
-            let is_denied = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&reply.status);
-            if is_denied && self.login.retire_session() {
+            if suggests_stale_session(&reply) && self.login.retire_session() {
                 // SAFE-4: the system shows its identity again in the new session.
                 system = self.read_system().await?;
                 continue;
+            }
+            if reply.status.is_success() {
+                return Ok(DeviceResponse::Acknowledged);
             }
             if self.is_already_in_state(reply.status, system.power, wanted).await {
                 return Ok(DeviceResponse::AlreadyInState);

@@ -54,10 +54,19 @@ async fn a_forgotten_session_is_replaced_whatever_the_answer_is() {
 
 #[tokio::test]
 async fn a_session_that_ends_between_the_reading_and_the_order_is_replaced() {
-    let (fake, mut device) = logged_in().await;
-    run(&mut device, DeviceCommand::Read).await.unwrap();
-    fake.state().tokens.clear();
-    assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
+    for answer in [
+        "HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n",
+        "HTTP/1.1 302 Found\r\nLocation: /login.html\r\nContent-Length: 0\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>",
+        "HTTP/1.1 200 OK\r\nContent-Length: 44\r\n\r\n{\"error\":{\"code\":\"Base.1.0.NoValidSession\"}}",
+    ] {
+        let (fake, mut device) = logged_in().await;
+        run(&mut device, DeviceCommand::Read).await.unwrap();
+        fake.goes(Wrong::AnswersStaleToken(answer));
+        fake.state().tokens.clear();
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED, "{answer:?}");
+        assert_eq!(fake.state().orders, ["ForceOff"], "{answer:?}");
+    }
 }
 
 #[tokio::test]
