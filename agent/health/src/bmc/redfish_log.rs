@@ -69,6 +69,8 @@ struct EntryMark {
     id: String,
     created: String,
     message: String,
+    #[serde(default)]
+    repeats: u64,
 }
 
 /// The pages that one reading has fetched.
@@ -227,9 +229,12 @@ impl LogPosition {
 
     /// Some circular logs renumber their entries whenever they drop the oldest one.
     fn is_renumbered_mark(&self, entry: &Value) -> bool {
-        let EntryMark { created, message, .. } = EntryMark::of(entry);
+        let EntryMark { created, message, repeats, .. } = EntryMark::of(entry);
         created.as_str() >= FIRST_VALID_YEAR
-            && self.marks.iter().any(|mark| mark.created == created && mark.message == message)
+            && self
+                .marks
+                .iter()
+                .any(|mark| mark.created == created && mark.message == message && mark.repeats == repeats)
     }
 }
 
@@ -239,6 +244,7 @@ impl EntryMark {
             id: id_of(entry),
             created: sanitize_device_text(text(entry, "Created")),
             message: sanitize_device_text(text(entry, "Message")),
+            repeats: repeat_count(entry),
         }
     }
 }
@@ -292,6 +298,17 @@ fn members(collection: &Value) -> impl Iterator<Item = &Value> {
 
 fn text<'a>(resource: &'a Value, name: &str) -> &'a str {
     field(resource, name).as_str().unwrap_or_default()
+}
+
+fn hpe_field<'a>(entry: &'a Value, name: &str) -> &'a Value {
+    let oem = field(entry, "Oem");
+    let vendor = if field(oem, "Hpe").is_null() { "Hp" } else { "Hpe" };
+    field(field(oem, vendor), name)
+}
+
+/// HPE counts a repeated event in its existing entry.
+fn repeat_count(entry: &Value) -> u64 {
+    hpe_field(entry, "Count").as_u64().unwrap_or(0).saturating_sub(1)
 }
 
 fn link(resource: &Value) -> Option<&str> {

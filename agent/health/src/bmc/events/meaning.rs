@@ -16,7 +16,7 @@ const CHIPSET: u8 = 0x19;
 /// The types of events. The end of a state has the highest bit set, and so matches none of them.
 const PREDICTIVE: u8 = 0x04;
 pub(in crate::bmc) const SEVERITY: u8 = 0x07;
-const REDUNDANCY: u8 = 0x0b;
+pub(in crate::bmc) const REDUNDANCY: u8 = 0x0b;
 pub(in crate::bmc) const SPECIFIC: u8 = 0x6f;
 /// Intel's boards log fatal and corrected errors of PCI Express with these.
 const VENDOR_BUS_ERROR: u8 = 0x70;
@@ -52,11 +52,9 @@ impl EventKind {
             _ => format!("{LOG_ENTRY_ID_PREFIX}{sensor_type}.{event_type}.{offset}"),
         };
         let consequence = if state == HostFailing {
-            format!(
-                "The host may crash at any moment. After the repair, run `palisade health accept HOST {id}`"
-            )
+            "The host may crash at any moment"
         } else {
-            "It may be failing, and this alarm stays until you accept it".to_owned()
+            "It may be failing, and this alarm stays until you accept it"
         };
         let finding = format!("{subject} {words}, says the BMC's event log ({details}). {consequence}");
         let part =

@@ -4,14 +4,15 @@
 use palisade_client::health::{PartReading, sanitize_device_text};
 use serde_json::Value;
 
-use super::super::events::meaning::{BUS, EventKind, MEMORY, PROCESSOR, SEVERITY, SPECIFIC};
-use super::{field, id_of, text};
+use super::super::events::meaning::{BUS, EventKind, MEMORY, PROCESSOR, REDUNDANCY, SEVERITY, SPECIFIC};
+use super::{field, hpe_field, id_of, repeat_count, text};
 
 /// Words of the end of a state.
-const ENDED: &[&str] =
-    &["deassert", "deasserted", "deassertion", "de asserted", "recovered", "operating correctly"];
+const ENDED: &[&str] = &["deassert", "deasserted", "deassertion", "de asserted", "operating correctly"];
+/// Words of a repair. In a critical entry, they only describe how the host has survived the error.
+const REPAIRED: &[&str] = &["recovered", "repaired"];
 /// Parts with a memory or a processor of their own, whose errors do not crash the host.
-const OTHER_PARTS: &[&str] = &["battery", "drive", "disk", "raid", "flash", "gpu"];
+const OTHER_PARTS: &[&str] = &["battery", "drive", "disk", "raid", "smart array", "perc", "flash", "gpu"];
 const UNCORRECTABLE: &[&str] =
     &["uncorrectable", "uncorrected", "un correctable", "non correctable", "multi bit", "unrecoverable"];
 const CORRECTED: &[&str] = &["correctable", "corrected", "single bit"];
@@ -36,13 +37,16 @@ impl Words {
 /// `None`: the entry does not matter.
 pub(super) fn finding(entry: &Value) -> Option<PartReading> {
     let words = Words::of(entry);
-    let is_repaired =
-        ["Hpe", "Hp"].iter().any(|vendor| field(field(field(entry, "Oem"), vendor), "Repaired") == true);
+    let is_critical = text(entry, "Severity").eq_ignore_ascii_case("critical");
+    let is_repaired = hpe_field(entry, "Repaired") == true || (words.has_any(REPAIRED) && !is_critical);
     if words.has_any(ENDED) || is_repaired || field(entry, "Resolved") == true {
         return None;
     }
     let id = id_of(entry);
-    let key = sanitize_device_text(&format!("{id} {}", text(entry, "Created")));
+    let mut key = sanitize_device_text(&format!("{id} {}", text(entry, "Created")));
+    if repeat_count(entry) > 0 {
+        key = format!("{key} repeated {}", repeat_count(entry));
+    }
     // `palisade why` quotes the first sentence of a finding.
     let message = sanitize_device_text(text(entry, "Message")).trim_end_matches('.').replace(". ", "; ");
     let details = format!("entry {id}: {message}");
@@ -82,6 +86,8 @@ fn kind_by_words(entry: &Value, words: &Words) -> Option<EventKind> {
             MEMORY
         } else if words.has_any(&["cpu", "processor", "machine check", "ierr", "caterr"]) {
             PROCESSOR
+        } else if words.has_any(&["io error", "i o error"]) {
+            BUS
         } else {
             return None;
         };
@@ -94,6 +100,12 @@ fn kind_by_words(entry: &Value, words: &Words) -> Option<EventKind> {
         MEMORY if is_uncorrectable => specific(MEMORY, 1),
         MEMORY if is_corrected => specific(MEMORY, 0),
         MEMORY if words.has_any(&["mapped out", "device disabled"]) => specific(MEMORY, 4),
+        MEMORY if words.has_any(&["redundancy is lost", "redundancy lost"]) => {
+            Some(EventKind { sensor_type, event_type: REDUNDANCY, offset: 1 })
+        }
+        PROCESSOR if words.has_any(&["self test", "bist"]) && words.has_any(&["failed", "failure"]) => {
+            specific(PROCESSOR, 2)
+        }
         PROCESSOR if is_corrected => specific(PROCESSOR, 12),
         PROCESSOR if words.has_any(&["ierr", "caterr", "internal error"]) => specific(PROCESSOR, 0),
         PROCESSOR if words.has_any(&["thermal trip"]) => specific(PROCESSOR, 1),
@@ -102,7 +114,9 @@ fn kind_by_words(entry: &Value, words: &Words) -> Option<EventKind> {
         }
         // Temperatures and voltages have sensors, which also tell when the fault is over.
         _ if words.has_any(&["temperature", "temp", "voltage"]) => None,
-        _ if !words.has_any(&["error", "errors", "ecc", "failure", "predictive", "degraded"]) => None,
+        _ if !words.has_any(&["error", "errors", "ecc", "failed", "failure", "predictive", "degraded"]) => {
+            None
+        }
         _ if severity == "critical" => Some(EventKind { sensor_type, event_type: SEVERITY, offset: 2 }),
         _ if severity == "warning" => Some(EventKind { sensor_type, event_type: SEVERITY, offset: 1 }),
         _ => None,

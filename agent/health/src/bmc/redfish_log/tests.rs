@@ -130,6 +130,21 @@ fn a_log_that_cannot_be_read_is_not_checked_and_loses_no_entry() {
 }
 
 #[test]
+fn an_error_that_is_counted_in_the_newest_entry_is_a_new_finding() {
+    let mut service = FakeService::default();
+    service.add(UNCORRECTABLE, 1);
+    service.entries[0]["Oem"] = json!({ "Hpe": { "Count": 1 } });
+    assert_eq!(service.read(), "event-log ok");
+    let mut keys = Vec::new();
+    for count in [2, 3] {
+        service.entries[0]["Oem"]["Hpe"]["Count"] = count.into();
+        assert_eq!(service.read(), "event-log ok, event-12.1 failing");
+        keys.push(service.log.position.as_ref().unwrap().findings[0].finding_key.clone());
+    }
+    assert_ne!(keys[0], keys[1]);
+}
+
+#[test]
 fn a_full_log_is_a_finding_only_if_it_does_not_wrap() {
     for (policy, expected) in [("NeverOverWrites", "event-log warning"), ("WrapsWhenFull", "event-log ok")] {
         let mut service = FakeService { policy, ..FakeService::default() };
@@ -149,6 +164,14 @@ fn the_words_of_an_entry_decide() {
         ("Critical", "CPU1 has an internal error (IERR).", "event-7.0 failing"),
         ("Critical", "A bus fatal error was detected on a component at slot 3.", "event-19.10 fault"),
         ("Critical", "Uncorrectable PCI Express Error Detected. Slot 1", "event-19.8 fault"),
+        ("Critical", "A fatal IO error detected on a component at slot 3.", "event-19.10 fault"),
+        ("Critical", "Unrecoverable I/O Error has occurred.", "event-19.8 fault"),
+        ("Critical", "Memory mirror redundancy is lost.", "event-12.11.1 fault"),
+        ("Critical", "CPU 1 has failed the built-in self-test.", "event-7.2 fault"),
+        ("Critical", "Uncorrectable error of DIMM 3; recovered by a restart", "event-12.1 failing"),
+        ("Warning", "An uncorrectable memory error was repaired.", ""),
+        ("Critical", "Smart Array: uncorrectable ECC memory error in the cache", ""),
+        ("Critical", "I/O error on drive 2", ""),
         ("Critical", "Uncorrectable ECC - Deasserted", ""),
         ("OK", "The system has recovered from an uncorrectable memory error.", ""),
         ("OK", "Memory test found no uncorrectable error.", ""),
