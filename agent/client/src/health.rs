@@ -196,6 +196,8 @@ pub enum PartTracking {
     Installed,
     /// A built-in drive that cannot tell its serial number now, because it sleeps or is offline.
     Unidentified,
+    /// An array, a pool or a mapped device. It may come and go while it is healthy, but a fault does not end with its disappearance.
+    Array,
     /// The finding comes from a counter that a boot resets, so it ends only by acceptance.
     ErrorCounter,
     /// The finding is an entry of the BMC's event log, so it ends only by acceptance.

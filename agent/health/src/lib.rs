@@ -76,13 +76,25 @@ const CHECKS: &[Check] = &[
     check("ecc", ProbeLevel::Readiness, &[PartGroup::Memory], 1, ecc::read),
     check("smart", ProbeLevel::Readiness, &[PartGroup::Drives], 20, smart::read),
     check("links", ProbeLevel::Readiness, &[PartGroup::Network], 1, network_links::read),
-    check("md", ProbeLevel::Readiness, &[PartGroup::Storage], 1, md_raid::read),
-    check("zfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, zfs::read),
-    check("btrfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, btrfs::read),
-    check("device-mapper", ProbeLevel::Readiness, &[PartGroup::Storage], 1, device_mapper::read),
+    check("md", ProbeLevel::Readiness, &[PartGroup::Storage], 1, |host| {
+        md_raid::read(host).map(track_as_arrays)
+    }),
+    check("zfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, |host| {
+        zfs::read(host).map(track_as_arrays)
+    }),
+    check("btrfs", ProbeLevel::Readiness, &[PartGroup::Storage], 1, |host| {
+        btrfs::read(host).map(track_as_arrays)
+    }),
+    check("device-mapper", ProbeLevel::Readiness, &[PartGroup::Storage], 1, |host| {
+        device_mapper::read(host).map(track_as_arrays)
+    }),
     check("read-only", ProbeLevel::Readiness, &[PartGroup::Storage], 1, read_only::read),
     check("space", ProbeLevel::Capacity, &[PartGroup::Storage], 1, disk_space::read),
 ];
+
+fn track_as_arrays(parts: Vec<PartReading>) -> Vec<PartReading> {
+    parts.into_iter().map(|part| PartReading { tracking: health::PartTracking::Array, ..part }).collect()
+}
 
 /// The parts that a check has found. A host that has none of the kind has an empty list.
 type HostCheckResult = Result<Vec<PartReading>, HostCheckError>;

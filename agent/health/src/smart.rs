@@ -102,8 +102,10 @@ fn is_removable(host: &HostCheckContext, name: &str) -> Result<bool, HostCheckEr
     let controller = host.sysfs.join("class/nvme").join(name);
     // A USB disk may have been plugged in after `devices` has looked.
     let is_on_usb = std::fs::read_link(&disk).is_ok_and(|path| path.to_string_lossy().contains("/usb"));
+    // The kernel also calls each drive in a hot-swap bay of a SATA controller removable.
+    let is_sata = read_attribute(&disk, "device/vendor")? == "ATA";
     Ok(is_on_usb
-        || read_attribute(&disk, "removable")? == "1"
+        || (read_attribute(&disk, "removable")? == "1" && !is_sata)
         || read_attribute(&controller, "device/removable")? == "removable")
 }
 
@@ -224,6 +226,20 @@ mod tests {
             .filter_map(|name| given_up(&host, name).unwrap())
             .collect();
         assert_eq!(format_states(&items), "nvme0 fault, sda fault");
+    }
+
+    #[test]
+    fn a_sata_drive_in_a_hot_swap_bay_is_not_removable() {
+        let (_folder, host) = fake_host(&[
+            ("block/sda/removable", "1"),
+            ("block/sda/device/vendor", "ATA"),
+            ("block/sdb/removable", "1"),
+            ("block/sdb/device/vendor", "TANDBERG"),
+            ("block/sdc/removable", "0"),
+            ("class/nvme/nvme0/device/removable", "removable"),
+        ]);
+        let removable = ["sda", "sdb", "sdc", "nvme0"].map(|name| is_removable(&host, name).unwrap());
+        assert_eq!(removable, [false, true, false, true]);
     }
 
     #[test]

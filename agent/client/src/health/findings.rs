@@ -165,7 +165,8 @@ impl FindingTracker {
         }
         // A finding ends only by a reading.
         for mut part in before.into_iter().take(PARTS_MAX) {
-            let gone = installed::reading_of_absent(&part, is_complete);
+            let is_accepted = part.confirmed.as_ref().is_some_and(|finding| self.is_accepted(&name, finding));
+            let gone = installed::reading_of_absent(&part, is_complete, is_accepted);
             part.see(gone, self.accepted.findings.entry(key(&name, &part.last.id)), settings, now);
             parts.extend(Some(part).filter(is_kept));
         }
@@ -226,7 +227,7 @@ impl FindingTracker {
         }
         for PartReport { check, reading: item, .. } in &meant {
             let Some(Check { parts, .. }) = self.checks.get_mut(check) else { continue };
-            // A drive that was taken out on purpose is forgotten.
+            // A part that was taken out on purpose is forgotten.
             parts.retain(|part| part.last.id != item.id || !part.is_missing());
             for part in parts.iter_mut().filter(|part| part.last.id == item.id) {
                 (part.recovered, part.differing) = (None, 0);
@@ -403,7 +404,7 @@ fn grade(rows: &[PartReport], fails: fn(&PartReading) -> bool) -> ProbeFinding {
 fn alarm(row: &PartReport, host: &str, drains: bool) -> PartAlarm {
     let PartReading { id, finding, state, .. } = &row.reading;
     let accept = format!("`palisade health accept {host} {id}`");
-    let (code, advice) = match state {
+    let (code, mut advice) = match state {
         PartHealth::HostFailing if drains => (
             AlarmCode::HostFailing,
             format!(
@@ -427,6 +428,9 @@ fn alarm(row: &PartReport, host: &str, drains: bool) -> PartAlarm {
             (AlarmCode::HostPartFaulty, format!("If this is intended, run {accept}"))
         }
     };
+    if code == AlarmCode::HostFailing && is_past_error(&row.reading) {
+        advice += &format!(". After the repair, run {accept}");
+    }
     PartAlarm {
         code,
         part: id.clone(),
@@ -480,7 +484,9 @@ impl Part {
 
     fn is_missing(&self) -> bool {
         self.finding().is_some_and(|finding| {
-            finding.group == PartGroup::Drives && finding.finding_key == installed::MISSING
+            let can_go_missing =
+                finding.group == PartGroup::Drives || finding.tracking == PartTracking::Array;
+            can_go_missing && finding.finding_key == installed::MISSING
         })
     }
 

@@ -26,8 +26,13 @@ pub(super) fn match_with_known(readings: &mut [PartReading], known: &mut [Part])
 
     let mut renamed = Vec::new();
     for reading in unidentified {
-        let part = take(&mut absent, &|part| part.last.id == reading.id)
-            .or_else(|| take(&mut absent, &|part| part.last.name == reading.name));
+        // Only a drive that sleeps or is offline stands for an installed one. Any other unreadable device with that name is either the
+        // dead drive, or a volume that has got its name.
+        let may_be_installed = reading.tracking == PartTracking::Unidentified;
+        let is_namesake =
+            |part: &Part| part.last.name == reading.name && (may_be_installed || !part.is_installed);
+        let part =
+            take(&mut absent, &|part| part.last.id == reading.id).or_else(|| take(&mut absent, &is_namesake));
         match part {
             Some(part) => reading.id.clone_from(&part.last.id),
             None if reading.tracking == PartTracking::Unidentified => renamed.push(reading),
@@ -56,17 +61,30 @@ fn take<'a>(parts: &mut Vec<&'a mut Part>, is_wanted: &dyn Fn(&Part) -> bool) ->
 }
 
 /// The reading of a known part that a result does not list.
-pub(super) fn reading_of_absent(part: &Part, is_complete: bool) -> PartReading {
+pub(super) fn reading_of_absent(part: &Part, is_complete: bool, is_accepted: bool) -> PartReading {
     let PartReading { id, group, name, .. } = &part.last;
     let gone = PartReading { id: id.clone(), ..PartReading::ok(*group, name, "gone") };
     if !is_complete {
         return gone.not_checked("it cannot be read now");
     }
+    if let Some(fault) = &part.confirmed
+        && fault.tracking == PartTracking::Array
+        && fault.state == PartHealth::Fault
+        && !is_accepted
+    {
+        let finding = format!("{name} had a fault, and has now disappeared. Its data may be unavailable");
+        let gone = PartReading {
+            tracking: fault.tracking,
+            is_ignored_by_placement: fault.is_ignored_by_placement,
+            ..gone
+        };
+        return gone.with_finding(PartHealth::Fault, MISSING, &finding);
+    }
     if !part.is_installed {
         return gone;
     }
     let finding = format!(
-        "the drive {name} has disappeared (serial number {id}). If it was part of a RAID, that has lost redundancy"
+        "the drive {name} (serial number {id}) has disappeared or no longer answers. If it was part of a RAID, that has lost redundancy"
     );
     gone.with_finding(PartHealth::Fault, MISSING, &finding)
 }

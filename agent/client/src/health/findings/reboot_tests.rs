@@ -51,7 +51,8 @@ impl Host {
     }
 }
 
-/// Drives such as `sda=A`. The serial number `z` stands for a sleeping drive, `v` for a volume of a RAID, and `u` for a removable drive.
+/// Drives such as `sda=A`. The serial number `z` stands for a sleeping drive, `v` for a volume of a RAID or a dead drive, and `u` for a
+/// removable drive.
 fn drives(list: &str) -> Vec<PartReading> {
     let drive = |entry: &str| {
         let (name, serial) = entry.split_once('=').unwrap();
@@ -74,6 +75,8 @@ fn a_drive_that_vanishes_is_a_fault_unless_it_is_replaced_or_removable() {
         ("sda=A", "", "A"),
         ("sda=v sdb=A sdc=B", "sda=v sdb=A", "B"),
         ("sda=A sdb=B sdc=C", "sda=A sdc=D", "B"),
+        ("sda=A sdb=B", "sda=A sdb=v", "B"),
+        ("sda=A sdb=B sdc=v", "sda=A sdb=v", "B"),
         ("sda=A sdb=B", "sda=B sdb=A", ""),
         ("sda=A sdb=B", "sda=A sdb=z", ""),
         ("sda=A sdb=B", "sda=z sdb=A", ""),
@@ -107,6 +110,31 @@ fn the_alarm_of_a_missing_drive_ends_by_its_return_a_new_drive_or_an_acceptance(
         }
         assert_eq!(host.read(3, &drives(later), true), "", "{later}");
     }
+}
+
+#[test]
+fn the_fault_of_an_array_does_not_end_with_its_disappearance() {
+    let sound =
+        PartReading { tracking: PartTracking::Array, ..PartReading::ok(PartGroup::Storage, "md0", "") };
+    let degraded = [sound.clone().with_finding(PartHealth::Fault, "1", "bad")];
+    let sound = [sound];
+    let mut host = Host::default();
+    host.read(3, &sound, true);
+    assert_eq!(host.read(5, &[], true), "");
+
+    host.read(3, &degraded, true);
+    host.reboot();
+    assert_eq!(host.read(9, &[], true), "md0");
+    assert_eq!(host.read(3, &sound, true), "");
+
+    host.read(3, &degraded, true);
+    host.read(3, &[], true);
+    host.accept("md0");
+    assert_eq!(host.read(5, &[], true), "");
+
+    host.read(3, &degraded, true);
+    host.accept("md0");
+    assert_eq!(host.read(9, &[], true), "", "an array with an accepted fault may be removed");
 }
 
 #[test]
