@@ -73,15 +73,15 @@ fn array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckError> {
         Some(start) => item.with_id(&format!("md {start}")),
         None => item,
     };
-    let bears = match level.as_str() {
+    let tolerated_losses = match level.as_str() {
         "raid1" => disks.saturating_sub(1),
         "raid6" => 2,
         _ => 1,
     };
-    let has_lost_data = degraded > bears && level != "raid10";
+    let has_lost_data = degraded > tolerated_losses && level != "raid10";
     let consequence = match () {
         () if has_lost_data => "Its data is lost",
-        () if degraded < bears => "It bears the loss of one more disk",
+        () if degraded < tolerated_losses => "The RAID can survive the loss of one more disk",
         () => "The next disk that fails can lose its data",
     };
     let named =

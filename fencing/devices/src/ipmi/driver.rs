@@ -1,7 +1,7 @@
 //! The device: commands over one warm session with the BMC that the configuration names.
 //!
 //! The session is opened when first needed, stays open, and is opened anew within the same command when the BMC has lost it.
-//! It is used only after its BMC has been asked for its GUID or MAC address **in this session** and has given the configured one (SAFE-4);
+//! A session is used only after its BMC has been asked for its GUID or MAC address **in this session** and has given the configured one (SAFE-4);
 //! otherwise nothing is read and nothing ordered.
 //!
 //! An order whose fate is not certain (no acknowledgement, or more copies than one) stays on the books. The opposite
