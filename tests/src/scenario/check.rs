@@ -162,11 +162,14 @@ pub fn check(lab: &Lab, mark: &LabMark, condition: &Condition) -> Result<()> {
             let held = proofs(&mark.records_since(lab)?, host);
             demand(held.is_empty(), || format!("proofs about {host}: {held:?}"))
         }
-        Condition::JournalContains(host, kind, words) => {
-            let lines = mark.since(lab, host)?;
+        Condition::JournalContains(hosts, kind, words) => {
+            let mut lines = Vec::new();
+            for host in hosts {
+                lines.extend(mark.since(lab, host)?);
+            }
             let found =
                 lines.iter().any(|line| line.kind == *kind && unquoted(line).contains(words.as_str()));
-            demand(found, || format!("{host} wrote {:?}", kinds(&lines)))
+            demand(found, || format!("{} wrote {:?}", hosts.join(" and "), kinds(&lines)))
         }
         Condition::RaisesAlarm(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm", alarm),
         Condition::ClearsAlarm(host, alarm) => records_alarm(&mark.since(lab, host)?, "alarm_cleared", alarm),

@@ -210,8 +210,13 @@ fn condition(words: &[&str]) -> Result<Condition> {
         [host, "not", "dead"] => Condition::NotProvenDead(name(host)),
         ["secrets", "hidden"] => Condition::SecretsHidden,
         ["secrets", "shown", "by", program, "alone"] => Condition::SecretsLeakedOnlyBy(name(program)),
-        [host, "says", kind] => Condition::JournalContains(name(host), name(kind), String::new()),
-        [host, "says", kind, "with", said] => Condition::JournalContains(name(host), name(kind), name(said)),
+        ["one", "of", hosts @ .., "says", kind, "with", text] => {
+            Condition::JournalContains(names(hosts), name(kind), name(text))
+        }
+        [host, "says", kind] => Condition::JournalContains(vec![name(host)], name(kind), String::new()),
+        [host, "says", kind, "with", text] => {
+            Condition::JournalContains(vec![name(host)], name(kind), name(text))
+        }
         [host, "finds", probe, verdict @ ("healthy" | "degraded" | "failed" | "unknown")] => {
             Condition::ProbeIs(name(host), name(probe), name(verdict))
         }
@@ -381,7 +386,7 @@ mod tests {
         assert_eq!(one("on a run \"touch /run/x\""), StepKind::Do(run));
         let finds = Condition::ProbeIs("a".into(), "gateway".into(), "failed".into());
         assert_eq!(one("expect a finds gateway failed"), StepKind::Expect(finds));
-        let said = Condition::JournalContains("b".into(), "alarm".into(), String::new());
+        let said = Condition::JournalContains(vec!["b".into()], "alarm".into(), String::new());
         assert_eq!(
             one("always b says alarm for 2min"),
             StepKind::ExpectThroughout(said, Duration::from_secs(120))

@@ -226,8 +226,8 @@ pub enum Condition {
     ProvenDead(String, String),
     /// Nobody holds any proof about this host.
     NotProvenDead(String),
-    /// The host wrote such a record, containing these words.
-    JournalContains(String, String, String),
+    /// At least one of these hosts wrote a record of this kind that contains this text.
+    JournalContains(Vec<String>, String, String),
     /// The host's journal records the beginning of this alarm.
     RaisesAlarm(String, ExpectedAlarm),
     /// The host's journal records the end of this alarm.
