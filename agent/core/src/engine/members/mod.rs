@@ -1,6 +1,7 @@
 //! The other hosts and this life among them: what each said last, whether this life is a member, and how it leaves.
 
 mod admission;
+mod last_heartbeats;
 mod leave;
 mod packets;
 mod rivals;

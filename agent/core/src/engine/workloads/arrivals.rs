@@ -22,7 +22,7 @@ const MOVED_WITHIN: Duration = Duration::secs(5);
 const SENT_WITHIN: Duration = Duration::secs(5);
 
 impl Engine {
-    pub(super) fn may_arrive_by_migration(&self, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn may_arrive_by_migration(&self, id: WorkloadId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
             let is_guest =
                 matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Libvirt(_)));
@@ -37,7 +37,7 @@ impl Engine {
 
     /// The host that says it runs a guest, by its last word, also if it is silent now. The word of an isolated host is about a guest that
     /// has been replaced.
-    pub(super) fn host_running_guest(&self, id: WorkloadId) -> Option<Incarnation> {
+    pub(in crate::engine) fn host_running_guest(&self, id: WorkloadId) -> Option<Incarnation> {
         let mut others = self.electorate.living_voters().filter(|who| *who != self.me);
         others.find(|who| {
             self.heartbeat_of(*who).is_some_and(|said| said.is_running(id))
@@ -104,7 +104,7 @@ impl Engine {
     }
 
     /// This host is busy with a guest until it has seen whether the guest is here.
-    pub(super) fn check_for_guest(&mut self, id: WorkloadId) {
+    pub(in crate::engine) fn check_for_guest(&mut self, id: WorkloadId) {
         self.withdraw_claim(id, "a live migration may have brought the workload here");
         match self.workloads.local_phases.get(&id) {
             // A look that is under way may have begun too early.

@@ -118,7 +118,7 @@ impl Engine {
     }
 
     /// How long this host would still rest if all other hosts were lost now.
-    pub(super) fn remaining_backoff(&self, id: WorkloadId) -> Option<Duration> {
+    pub(in crate::engine) fn remaining_backoff(&self, id: WorkloadId) -> Option<Duration> {
         let (count, last) = self.workloads.failures.get(&id).filter(|_| self.has_failed_too_often(id))?;
         let end = last.after(retry_rest(*count));
         (self.now < end).then(|| end.since(self.now))

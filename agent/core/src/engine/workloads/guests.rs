@@ -84,6 +84,21 @@ impl Engine {
         self.workloads.guests.by_workload.entry(id).or_default()
     }
 
+    /// Returns the host to which a live migration is moving the guest from this host.
+    pub(in crate::engine) fn migration_destination(&self, id: WorkloadId) -> Option<HostId> {
+        let migration = self.guest(id)?.migration.as_ref()?;
+        Some(migration.destination)
+    }
+
+    /// Returns whether a live migration is bringing the guest to this host.
+    pub(in crate::engine) fn is_guest_arriving(&self, id: WorkloadId) -> bool {
+        self.guest(id).is_some_and(|guest| guest.is_arriving)
+    }
+
+    pub(in crate::engine) fn clear_guest_arriving(&mut self, id: WorkloadId) {
+        self.guest_mut(id).is_arriving = false;
+    }
+
     pub(super) fn apply_guest_report(&mut self, id: WorkloadId, report: GuestReport) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         let Some(workload) = cluster.workload(id) else { return };

@@ -210,7 +210,7 @@ impl Engine {
     }
 
     /// SAFE-5: the parts from this position on stop and start again when the intent is on the disk.
-    pub(super) fn record_restart_intent(
+    pub(in crate::engine) fn record_restart_intent(
         &mut self,
         id: WorkloadId,
         from: u8,
@@ -227,7 +227,7 @@ impl Engine {
     }
 
     /// SAFE-1: what clears a start here, as for a part that has ended. Past failures of the service do not count: it runs here.
-    pub(super) fn restart_clearance(&self, workload: &Workload) -> Option<String> {
+    pub(in crate::engine) fn restart_clearance(&self, workload: &Workload) -> Option<String> {
         if mutant::is_active(Mutant::HungStartsAlone) {
             return Some(String::new());
         }

@@ -38,15 +38,18 @@ impl LocalReplica {
 
 impl Engine {
     /// Whether the workload must not be on this host, because the data here are missing or too old.
-    pub(in crate::engine::workloads) fn lacks_data_to_read(&self, workload: &Workload) -> bool {
+    pub(in crate::engine) fn lacks_data_to_read(&self, workload: &Workload) -> bool {
         let is_primary = |source: &WorkloadId| {
-            self.workloads.local_phases.get(source).is_some_and(|here| *here != WorkloadPhase::NotCheckedYet)
+            self.workloads
+                .local_phases()
+                .get(source)
+                .is_some_and(|here| *here != WorkloadPhase::NotCheckedYet)
         };
         let Some(source) = workload.reads_from_database.filter(|source| !is_primary(source)) else {
             return false;
         };
         let since = self.workloads.replicas.get(&source).and_then(|copy| copy.readable_since(self.now));
-        match self.workloads.local_phases.contains_key(&workload.id) {
+        match self.workloads.local_phases().contains_key(&workload.id) {
             // An agent that has restarted has no report yet.
             true => since.is_none() && self.now >= self.started_at.after(LAG_MAX),
             false => since.is_none_or(|since| self.now < since.after(SETTLED)),
@@ -54,11 +57,7 @@ impl Engine {
     }
 
     /// Whether the workload would read from the primary on this host, which is the last choice.
-    pub(in crate::engine::workloads) fn would_read_from_primary(
-        &self,
-        workload: &Workload,
-        on: Incarnation,
-    ) -> bool {
+    pub(in crate::engine) fn would_read_from_primary(&self, workload: &Workload, on: Incarnation) -> bool {
         workload.reads_from_database.is_some_and(|source| self.is_busy_with_workload(on, source))
     }
 
@@ -66,7 +65,7 @@ impl Engine {
     pub(in crate::engine) fn run_reader_workloads(&mut self) {
         let is_up = |id: &WorkloadId| {
             matches!(
-                self.workloads.local_phases.get(id),
+                self.workloads.local_phases().get(id),
                 Some(WorkloadPhase::Running | WorkloadPhase::Starting)
             )
         };

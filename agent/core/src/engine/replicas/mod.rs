@@ -20,6 +20,7 @@ mod records;
 mod standby_timeout;
 mod standbys;
 mod status;
+mod table;
 mod takeover;
 mod tasks;
 
@@ -34,15 +35,15 @@ use palisade_proto::{Duration, Heartbeat, HostId, Incarnation, Seq, Time, Worklo
 use serde::{Deserialize, Serialize};
 use standby_timeout::{SilentStandby, StandbyPromiseState};
 
-use super::WorkloadPhase;
+pub(super) use table::{DisputedWorkloads, ReplicaTable};
+
+use super::workloads::WorkloadPhase;
 use crate::action::{EngineAction, ReplicaOrder, ReplicaReport};
 use crate::engine::Engine;
-use crate::persisted::PersistedState;
-use palisade_config::Cluster;
 
 /// This host's copy of one workload's data.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct LocalReplica {
+struct LocalReplica {
     /// The newest sync set that this life knows. It is saved in `/run`, so that a restart of the agent does not forget it.
     known_sync_set: SyncSet,
     /// The sync set beside the copy on the disk: the last one under which this host was the primary.
@@ -117,31 +118,7 @@ pub(crate) struct LocalReplica {
     rebuilt_under: Option<SyncSet>,
 }
 
-/// The copies as the previous process of this life knew them. A host goes on answering for a copy that the configuration no longer names.
-pub(super) fn restore_replicas(
-    cluster: &Cluster,
-    saved: &PersistedState,
-    me: HostId,
-) -> BTreeMap<WorkloadId, LocalReplica> {
-    let copied = cluster.workloads.iter().filter(|one| one.is_replicated() && one.hosts.contains(&me));
-    let mut copies: BTreeMap<WorkloadId, LocalReplica> =
-        copied.map(|one| (one.id, LocalReplica::default())).collect();
-    for (id, known) in saved.sync_sets.iter().filter(|_| !mutant::is_active(Mutant::CopyRestartForgets)) {
-        copies.insert(*id, LocalReplica { known_sync_set: known.clone(), ..LocalReplica::default() });
-    }
-    for (id, saved) in
-        saved.standby_promises.iter().filter(|_| !mutant::is_active(Mutant::StandbyRestartRenews))
-    {
-        copies.entry(*id).or_default().standby_promise = Some(StandbyPromiseState::new(saved.clone()));
-    }
-    copies
-}
-
 impl LocalReplica {
-    pub(super) fn known_sync_set(&self) -> &SyncSet {
-        &self.known_sync_set
-    }
-
     /// The configuration names other data, as in a major upgrade of PostgreSQL. Its driver has reported nothing yet, and has got no order.
     /// The sync sets still hold (SAFE-13).
     pub(super) fn reset_for_other_data(&mut self) {
@@ -291,7 +268,7 @@ impl Engine {
             .workloads
             .disputed_workloads
             .iter()
-            .filter(|id| !self.workloads.local_phases.contains_key(id))
+            .filter(|id| !self.workloads.local_phases().contains_key(id))
             .collect::<Vec<_>>()
         {
             match self.workloads.replicas.get(&id) {
@@ -301,7 +278,7 @@ impl Engine {
                     self.write_sync_set(id, sync_set.clone());
                     self.store_sync_set(id, sync_set);
                 }
-                Some(_) | None => drop(self.workloads.disputed_workloads.remove(id)),
+                Some(_) | None => self.workloads.disputed_workloads.remove(id),
             }
         }
     }
@@ -341,7 +318,7 @@ impl Engine {
         }
         for notice in &self.notices_with_newer_sync_set(heartbeat) {
             let runs = matches!(
-                self.workloads.local_phases.get(&notice.workload),
+                self.workloads.local_phases().get(&notice.workload),
                 Some(here) if !matches!(here, WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..))
             );
             let Some(copy) = self.workloads.replicas.get_mut(&notice.workload).filter(|_| !runs) else {

@@ -115,7 +115,7 @@ impl Engine {
 
     /// The driver has found replaced data while this host prepares a start. The takeover begins again, in a new generation.
     pub(super) fn begin_generation_for_start(&mut self, id: WorkloadId) {
-        let Some(WorkloadPhase::Claimed(claim)) = self.workloads.local_phases.get(&id).copied() else {
+        let Some(WorkloadPhase::Claimed(claim)) = self.workloads.local_phases().get(&id).copied() else {
             return;
         };
         let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
@@ -187,7 +187,7 @@ impl Engine {
             && !copy.stored_sync_set.descends_from(&copy.known_sync_set)
             && copy.state == ReplicaState::Usable
             && !copy.is_declared_origin
-            && !self.workloads.local_phases.contains_key(&id);
+            && !self.workloads.local_phases().contains_key(&id);
         if is_due && self.has_current_replica_notices(id) && self.is_sync_set_in_force(id) {
             self.store_known_sync_set(id);
         }
@@ -264,7 +264,7 @@ impl Engine {
     }
 
     /// Whether it is too early for an alarm that the workload runs nowhere, because keepers are still starting.
-    pub(in crate::engine::workloads) fn awaits_replica_keepers(&self, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn awaits_replica_keepers(&self, id: WorkloadId) -> bool {
         let Some(copy) = self.workloads.replicas.get(&id) else { return false };
         let is_recent = copy.keeper_unreported_since.is_none_or(|since| self.now < since.after(KEEPER_START));
         let awaits_members = copy.is_declared_origin || !self.unread_hosts(id).is_empty();

@@ -17,7 +17,7 @@ impl Engine {
         by: &str,
     ) -> Result<String, RequestRefusedError> {
         self.check_journal_writable()?;
-        if self.workloads.desired_state.stopped.contains(id) && !self.is_quorate(self.now) {
+        if self.workloads.desired_state().stopped.contains(id) && !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
         }
         let refused = |why: String| Err(RequestRefusedError::ReplicaStateForbids { reason: why });
@@ -44,7 +44,7 @@ impl Engine {
                 other = self.host_name(who.host)
             ));
         }
-        if self.workloads.local_phases.contains_key(&id) {
+        if self.workloads.local_phases().contains_key(&id) {
             return refused(format!("{name} already runs on {here}, or is about to"));
         }
         let lacks_writes = self.lacks_writes(id);
@@ -97,7 +97,7 @@ impl Engine {
         let Some(copy) = self.workloads.replicas.get(&id) else {
             return refused(format!("{here} has no replica of the data of {name}"));
         };
-        if self.workloads.local_phases.contains_key(&id) {
+        if self.workloads.local_phases().contains_key(&id) {
             return refused(format!(
                 "{here} runs {name}, and the other replicas follow this one. To rebuild it, first run `palisade workload move {name}`"
             ));

@@ -65,7 +65,7 @@ impl Engine {
                 max_lag: copy.lag_at(self.now),
                 is_in_force: copy.known_sync_set == copy.stored_sync_set
                     && copy.known_sync_set.written_by == Some(self.me)
-                    && self.workloads.local_phases.get(id) == Some(&WorkloadPhase::Running),
+                    && self.workloads.local_phases().get(id) == Some(&WorkloadPhase::Running),
                 migration: if tells_migrations {
                     self.replica_migration_state(*id)
                 } else {
@@ -149,7 +149,7 @@ impl Engine {
     }
 
     /// SAFE-13: whether each member's last notice about this workload holds for its last heartbeat. Nothing is decided by an older one.
-    pub(in crate::engine::workloads) fn has_current_replica_notices(&self, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn has_current_replica_notices(&self, id: WorkloadId) -> bool {
         let is_current = |said: &Heartbeat| {
             let heard = self.workloads.notice_rotation.heard.get(&(said.from.host, id));
             age_in(said, id).is_none() || heard.is_some_and(|heard| heard.holds_at == said.seq)

@@ -16,7 +16,7 @@ impl Engine {
         };
         let stored = copy.stored_sync_set.clone();
         // A generation of a stopped workload has its own record.
-        if !self.workloads.local_phases.contains_key(&id) {
+        if !self.workloads.local_phases().contains_key(&id) {
             return;
         }
         if stored.term != before.term || stored.written_by != before.written_by {

@@ -43,7 +43,7 @@ impl Engine {
 
     /// Whether the workload can come to run here before its takeover: by a live migration, or because an operator has started it.
     fn may_run_without_claim(&self, id: WorkloadId) -> bool {
-        self.may_arrive_by_migration(id) || self.workloads.adoptions.contains(id)
+        self.may_arrive_by_migration(id) || self.workloads.is_being_adopted(id)
     }
 
     /// Rule 1: a primary invites the other copy for as long as both are complete, and after the guest has left.
@@ -55,8 +55,8 @@ impl Engine {
                 && !copy.lagging_standbys.contains(&to)
                 && !copy.has_failed_disk()
         };
-        match self.guest(id).and_then(|guest| guest.migration.as_ref()) {
-            Some(migration) if self.has_sent_guest(id) || are_complete(migration.destination) => {
+        match self.migration_destination(id) {
+            Some(destination) if self.has_sent_guest(id) || are_complete(destination) => {
                 ReplicaMigration::InvitesTarget
             }
             None if copy.open_state == StandbyOpenState::Open => ReplicaMigration::OpenOnTarget,
@@ -65,7 +65,7 @@ impl Engine {
     }
 
     /// Whether the host of this heartbeat can open the guest's disks, or why it will not. A guest without copies needs nothing.
-    pub(in crate::engine::workloads) fn has_opened_replica(
+    pub(in crate::engine) fn has_opened_replica(
         &self,
         there: &Heartbeat,
         id: WorkloadId,
@@ -113,11 +113,8 @@ impl Engine {
             self.workloads.replicas.iter().filter(takes_part).map(|(id, _)| *id).collect();
         for id in ids {
             self.take_over_guest(id);
-            let (opening, migrates, now) = (
-                self.open_or_close(id),
-                self.guest(id).is_some_and(|guest| guest.migration.is_some()),
-                self.now,
-            );
+            let (opening, migrates, now) =
+                (self.open_or_close(id), self.migration_destination(id).is_some(), self.now);
             if let Some(copy) = self.workloads.replicas.get_mut(&id) {
                 self.has_unsent_changes |= std::mem::replace(&mut copy.open_state, opening) != opening;
                 copy.migration_invited_at = copy.migration_invited_at.or(Some(now)).filter(|_| migrates);
@@ -128,7 +125,7 @@ impl Engine {
     /// Rules 2 and 3. Returns the next state.
     fn open_or_close(&mut self, id: WorkloadId) -> StandbyOpenState {
         let Some(copy) = self.workloads.replicas.get(&id) else { return StandbyOpenState::Closed };
-        let (opening, here) = (copy.open_state, self.workloads.local_phases.get(&id).copied());
+        let (opening, here) = (copy.open_state, self.workloads.local_phases().get(&id).copied());
         let is_invited = self.is_invited(id, copy)
             || (opening != StandbyOpenState::Closed && mutant::is_active(Mutant::CopyStaysOpen));
         match (here, opening) {
@@ -150,12 +147,12 @@ impl Engine {
                 None | Some(WorkloadPhase::NotCheckedYet),
                 StandbyOpenState::Ordered | StandbyOpenState::Open,
             ) if !is_invited => {
-                self.guest_mut(id).is_arriving = false;
+                self.clear_guest_arriving(id);
                 self.check_for_guest(id);
                 StandbyOpenState::Ending
             }
             (None | Some(WorkloadPhase::NotCheckedYet), StandbyOpenState::Ending)
-                if here.is_none() || self.guest(id).is_some_and(|guest| guest.is_arriving) =>
+                if here.is_none() || self.is_guest_arriving(id) =>
             {
                 self.end_arrival(id);
                 StandbyOpenState::Closed

@@ -56,7 +56,7 @@ impl Engine {
             heard.and_then(|said| self.last_replica_notice(said, id)).filter(|notice| !notice.is_disk_unread);
         let state = own.or(notice.map(|notice| notice.state));
         let runs = match is_me {
-            true => self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running),
+            true => self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running),
             false => heard.is_some_and(|said| said.is_running(id)),
         };
         // A sync set goes on naming a copy for a while whose disk has failed.
@@ -133,15 +133,12 @@ impl Engine {
             })
         };
         let others_refuse = self.quorum.view().iter().filter(|who| **who != self.me).all(is_refused);
-        let is_wanted = !self.workloads.desired_state.stopped.contains(id) && !self.is_any_host_busy(id);
+        let is_wanted = !self.workloads.desired_state().stopped.contains(id) && !self.is_any_host_busy(id);
         if is_wanted && others_refuse { self.describe_missing_writes(workload) } else { None }
     }
 
     /// Why this host must not start the workload with its own copy, with the way out.
-    pub(in crate::engine::workloads) fn describe_missing_writes(
-        &self,
-        workload: &Workload,
-    ) -> Option<String> {
+    pub(in crate::engine) fn describe_missing_writes(&self, workload: &Workload) -> Option<String> {
         let (name, here) = (&workload.name, self.host_name(self.me.host));
         let names = |hosts: &[HostId]| {
             hosts.iter().map(|host| self.host_name(*host)).collect::<Vec<_>>().join(" and ")

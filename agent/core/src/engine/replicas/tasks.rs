@@ -28,7 +28,7 @@ impl Engine {
         if !workload.hosts.contains(&on) {
             return refused(format!("{host} has no replica of the data of {name}"));
         }
-        let here = self.workloads.local_phases.get(&id).copied();
+        let here = self.workloads.local_phases().get(&id).copied();
         if here.is_some_and(|here| here != WorkloadPhase::Running) {
             return refused(format!(
                 "workload {name} is just starting or stopping. Repeat the command afterwards"
@@ -67,7 +67,7 @@ impl Engine {
     /// SAFE-13: the standby leaves the sync set like any other that the primary goes on without.
     fn release(&mut self, workload: &Workload, standby: HostId) -> Result<String, RequestRefusedError> {
         let (id, name, until) = (workload.id, &workload.name, self.now.after(RELEASE));
-        let is_primary = self.workloads.local_phases.contains_key(&id) && standby != self.me.host;
+        let is_primary = self.workloads.local_phases().contains_key(&id) && standby != self.me.host;
         let host = self.host_name(standby).to_owned();
         let copy = self.workloads.replicas.get_mut(&id).filter(|_| is_primary);
         let copy = copy.ok_or_else(|| RequestRefusedError::ReplicaStateForbids {

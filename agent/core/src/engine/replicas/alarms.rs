@@ -67,7 +67,7 @@ impl Engine {
     }
 
     pub(super) fn is_local_primary(&self, id: WorkloadId) -> bool {
-        self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running)
+        self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running)
     }
 
     /// Why no second copy has every acknowledged write.

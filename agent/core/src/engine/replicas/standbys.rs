@@ -22,7 +22,7 @@ impl Engine {
         self.run_standby_promises();
         self.note_lost_replicas();
         self.run_replicated_guests();
-        let here = &self.workloads.local_phases;
+        let here = self.workloads.local_phases();
         // A start or a stop also writes, and would otherwise wait for a lost copy.
         let may_write = |id: &&WorkloadId| match here.get(*id) {
             Some(
@@ -47,7 +47,7 @@ impl Engine {
         }
         if self.is_admitted() {
             let standby_of = |id: &&WorkloadId| {
-                !self.workloads.local_phases.contains_key(*id)
+                !self.workloads.local_phases().contains_key(*id)
                     && !self.workloads.disputed_workloads.contains(**id)
             };
             let standby_of: Vec<WorkloadId> =
@@ -280,10 +280,10 @@ impl Engine {
 
     /// The copy of this life has caught up.
     pub(super) fn count_replica_in_sync(&mut self, id: WorkloadId, who: Incarnation) {
+        let runs = self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running);
         let Some(copy) = self.workloads.replicas.get_mut(&id) else { return };
         // If another change is on its way, the question is asked again afterwards.
         copy.catching_up_standby = Some((who, None));
-        let runs = self.workloads.local_phases.get(&id) == Some(&WorkloadPhase::Running);
         if !runs
             || copy.known_sync_set.complete_replicas.len() == MAX_REPLICAS
             || copy.known_sync_set != copy.stored_sync_set

@@ -36,7 +36,7 @@ struct Basis {
 
 impl Engine {
     /// Whether this host's copy may lack acknowledged writes, so that the host must not become the primary now (SAFE-13).
-    pub(in crate::engine::workloads) fn lacks_writes(&self, id: WorkloadId) -> bool {
+    pub(in crate::engine) fn lacks_writes(&self, id: WorkloadId) -> bool {
         self.missing_writes_reason(id).is_some()
     }
 
@@ -148,18 +148,14 @@ impl Engine {
 
     /// SAFE-13: a host that has rebooted may have been restored from a snapshot, and DRBD has no position that would show it. So a copy whose
     /// host has been running since it counted goes first.
-    pub(in crate::engine::workloads) fn may_have_been_rolled_back(
-        &self,
-        workload: &Workload,
-        on: Incarnation,
-    ) -> bool {
+    pub(in crate::engine) fn may_have_been_rolled_back(&self, workload: &Workload, on: Incarnation) -> bool {
         workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)))
             && !self.reports_replica_in_sync(on, workload.id)
             && self.quorum.view().iter().any(|who| self.reports_replica_in_sync(*who, workload.id))
     }
 
     /// The host that has written the newest sync set which this host or another member knows. `None` also if no data is copied.
-    pub(in crate::engine::workloads) fn last_primary(&self, id: WorkloadId) -> Option<HostId> {
+    pub(in crate::engine) fn last_primary(&self, id: WorkloadId) -> Option<HostId> {
         let own = self.workloads.replicas.get(&id).map(|copy| &copy.known_sync_set);
         let others = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let newest =
@@ -226,7 +222,7 @@ impl Engine {
 
     /// The claim is cleared, so every member has answered since it was made. True once the workload may start here: the new sync set is in
     /// force and on the disk, and the data program waits for every copy that the sync set names.
-    pub(in crate::engine::workloads) fn try_take_over_data(&mut self, id: WorkloadId, claim: Seq) -> bool {
+    pub(in crate::engine) fn try_take_over_data(&mut self, id: WorkloadId, claim: Seq) -> bool {
         // This host still answers for a copy that the workload had in an earlier configuration.
         if !self.cluster.workload(id).is_some_and(Workload::is_replicated) {
             return true;
