@@ -1,23 +1,25 @@
-//! An unmanaged workload that an operator starts by hand after a reboot is left alone, and runs once when it is handed back.
+//! Tests workloads that an operator starts by hand while they are unmanaged.
+//!
+//! An *unmanaged* workload is neither restarted nor moved by the agents. If an operator starts it after a
+//! reboot, the agent on that host *adopts* it instead of killing it. The workload must run exactly once when
+//! it is managed again.
 
 use palisade_core::action::{OrderRequest, ReplicaReport, WorkloadRunState};
 use palisade_core::record::AlarmCode;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 use palisade_proto::{Duration, WorkloadId};
 
-use crate::cluster::{World, config};
+use crate::common::{HOST_A, HOST_B, HOST_C};
+use crate::world::{World, world_config};
 
-const W0: WorkloadId = WorkloadId(0);
-const A: u8 = 0;
-const B: u8 = 1;
-const C: u8 = 2;
+const WORKLOAD: WorkloadId = WorkloadId(0);
 
-fn set_unmanaged(world: &mut World, length: Option<Duration>) {
-    world.order(
-        B,
+fn set_unmanaged(world: &mut World, duration: Option<Duration>) {
+    world.submit(
+        HOST_B,
         OrderRequest::SetUnmanaged {
-            workload: W0,
-            duration: length,
+            workload: WORKLOAD,
+            duration,
             reason: "test".to_owned(),
             ordered_by: "root".to_owned(),
         },
@@ -25,7 +27,7 @@ fn set_unmanaged(world: &mut World, length: Option<Duration>) {
 }
 
 fn unmanage(world: &mut World) {
-    // b has to hear first that the workload runs.
+    // Host b has to learn first that the workload runs.
     world.run(500);
     set_unmanaged(world, Some(Duration::secs(3_600)));
     world.run(500);
@@ -36,60 +38,61 @@ fn manage(world: &mut World) {
 }
 
 fn is_member(world: &World, host: u8) -> bool {
-    world.ask(host, |engine, _| engine.admitted())
+    world.query(host, |engine, _| engine.admitted())
 }
 
-/// The workload was unmanaged on a, which has rebooted. The new life has heard of that, and is not a member yet.
+/// Returns a cluster in which host a has rebooted while its workload was unmanaged. Host a knows of that
+/// order, but is not a member yet.
 fn joining_after_reboot() -> World {
     let mut world = World::settled(3, 1);
     unmanage(&mut world);
-    world.crash(A);
-    world.boot(A);
-    world.until(5_000, "a hears a member", |world| {
-        world.ask(A, |engine, _| engine.unmanaged_workloads().contains(W0))
+    world.crash(HOST_A);
+    world.boot(HOST_A);
+    world.run_until(5_000, "a hears a member", |world| {
+        world.query(HOST_A, |engine, _| engine.unmanaged_workloads().contains(WORKLOAD))
     });
     world.run(500);
-    assert!(!is_member(&world, A));
+    assert!(!is_member(&world, HOST_A));
     world
 }
 
 fn member_after_reboot() -> World {
     let mut world = joining_after_reboot();
-    world.until(60_000, "all quorate", World::all_quorate);
+    world.run_until(60_000, "all quorate", World::all_quorate);
     world
 }
 
-fn start_and_look(world: &mut World, host: u8) {
-    world.start_by_hand(host, W0);
-    world.sees(host, W0, WorkloadRunState::Running);
+fn start_and_poll(world: &mut World, host: u8) {
+    world.start_by_hand(host, WORKLOAD);
+    world.report_state(host, WORKLOAD, WorkloadRunState::Running);
 }
 
-/// For two seconds, the workload runs on this host and on no other.
+/// Asserts that the workload runs on this host, and on no other, for the next two seconds.
 fn assert_stays_on(world: &mut World, host: u8) {
     for _ in 0..2_000 {
-        assert!(world.each_runs_once() && world.runs_on(0) == Some(host), "{}", world.story());
+        assert!(world.each_runs_once() && world.runs_on(0) == Some(host), "{}", world.event_log());
         world.run(1);
     }
 }
 
 #[test]
 pub(crate) fn a_workload_that_is_started_by_hand_after_a_reboot_is_left_alone() {
-    for seen in
+    for state in
         [WorkloadRunState::Running, WorkloadRunState::PartlyRunning("the address is missing".to_owned())]
     {
         let mut world = member_after_reboot();
         world.run(20_000);
-        for host in [A, B, C] {
+        for host in [HOST_A, HOST_B, HOST_C] {
             assert!(world.status(host).active_alarms().all(|alarm| alarm.code != AlarmCode::RunsNowhere));
         }
-        world.start_by_hand(C, W0);
-        world.sees(C, W0, seen);
-        assert_stays_on(&mut world, C);
-        world.restart_agent(C);
-        world.until(20_000, "all quorate", World::all_quorate);
+        world.start_by_hand(HOST_C, WORKLOAD);
+        world.report_state(HOST_C, WORKLOAD, state);
+        assert_stays_on(&mut world, HOST_C);
+        world.restart_agent(HOST_C);
+        world.run_until(20_000, "all quorate", World::all_quorate);
         manage(&mut world);
-        assert_stays_on(&mut world, C);
-        assert_eq!(world.starts(), 1, "{}", world.story());
+        assert_stays_on(&mut world, HOST_C);
+        assert_eq!(world.start_count(), 1, "{}", world.event_log());
     }
 }
 
@@ -97,87 +100,90 @@ pub(crate) fn a_workload_that_is_started_by_hand_after_a_reboot_is_left_alone() 
 pub(crate) fn safe_1_a_workload_that_another_host_holds_is_not_adopted() {
     let mut world = World::settled(3, 1);
     unmanage(&mut world);
-    start_and_look(&mut world, C);
-    assert_stays_on(&mut world, A);
+    start_and_poll(&mut world, HOST_C);
+    assert_stays_on(&mut world, HOST_A);
 }
 
 #[test]
-pub(crate) fn safe_1_a_workload_that_is_handed_back_before_the_next_look_runs_once() {
-    for host in [A, B, C] {
+pub(crate) fn safe_1_a_workload_that_is_managed_again_before_the_next_poll_runs_once() {
+    for host in [HOST_A, HOST_B, HOST_C] {
         let mut world = member_after_reboot();
-        world.start_by_hand(host, W0);
+        world.start_by_hand(host, WORKLOAD);
         manage(&mut world);
         assert_stays_on(&mut world, host);
-        assert_eq!(world.starts(), 1, "{}", world.story());
+        assert_eq!(world.start_count(), 1, "{}", world.event_log());
     }
 }
 
 #[test]
-fn a_workload_that_no_operator_has_started_starts_when_it_is_handed_back() {
+fn a_workload_that_no_operator_has_started_starts_when_it_is_managed_again() {
     let mut world = member_after_reboot();
     manage(&mut world);
-    world.until(2_000, "the workload runs", World::each_runs_once);
+    world.run_until(2_000, "the workload runs", World::each_runs_once);
 }
 
 #[test]
-fn safe_1_of_two_hosts_that_adopt_at_once_one_kills_the_workload() {
+fn safe_1_if_two_hosts_adopt_a_workload_at_once_one_of_them_kills_it() {
     let mut world = member_after_reboot();
-    start_and_look(&mut world, B);
-    start_and_look(&mut world, C);
-    world.until(1_000, "c kills it", World::each_runs_once);
-    assert_stays_on(&mut world, B);
+    start_and_poll(&mut world, HOST_B);
+    start_and_poll(&mut world, HOST_C);
+    world.run_until(1_000, "c kills it", World::each_runs_once);
+    assert_stays_on(&mut world, HOST_B);
 }
 
 #[test]
 fn a_joining_host_keeps_the_workload_through_an_agent_restart_and_its_admission() {
     let mut world = joining_after_reboot();
-    start_and_look(&mut world, A);
-    world.restart_agent(A);
-    world.until(60_000, "all quorate", World::all_quorate);
+    start_and_poll(&mut world, HOST_A);
+    world.restart_agent(HOST_A);
+    world.run_until(60_000, "all quorate", World::all_quorate);
     manage(&mut world);
-    assert_stays_on(&mut world, A);
-    assert_eq!(world.starts(), 1, "{}", world.story());
+    assert_stays_on(&mut world, HOST_A);
+    assert_eq!(world.start_count(), 1, "{}", world.event_log());
 }
 
-/// The workload was started by hand on a, which is still joining, and b and c have a quorum without it.
-fn started_on_joining_host(is_seen: bool) -> World {
+/// Returns a cluster in which the workload was started by hand on host a, which is still joining. Hosts b and
+/// c have a quorum without it.
+fn started_on_joining_host(is_polled: bool) -> World {
     let mut world = joining_after_reboot();
-    world.until(5_000, "b has a quorum", |world| world.ask(B, |engine, now| engine.is_quorate(now)));
-    world.start_by_hand(A, W0);
-    if is_seen {
-        world.sees(A, W0, WorkloadRunState::Running);
+    world.run_until(5_000, "b has a quorum", |world| {
+        world.query(HOST_B, |engine, now| engine.is_quorate(now))
+    });
+    world.start_by_hand(HOST_A, WORKLOAD);
+    if is_polled {
+        world.report_state(HOST_A, WORKLOAD, WorkloadRunState::Running);
     }
     world.run(100);
-    assert!(!is_member(&world, A));
+    assert!(!is_member(&world, HOST_A));
     world
 }
 
 #[test]
 pub(crate) fn safe_1_a_joining_host_kills_a_workload_that_the_members_may_start() {
-    for is_seen in [true, false] {
-        let mut world = started_on_joining_host(is_seen);
+    for is_polled in [true, false] {
+        let mut world = started_on_joining_host(is_polled);
         manage(&mut world);
-        world.until(1_000, "a member starts it", |world| world.starts() == 2);
+        world.run_until(1_000, "a member starts it", |world| world.start_count() == 2);
         world.run(100);
-        assert_stays_on(&mut world, B);
+        assert_stays_on(&mut world, HOST_B);
     }
 
     let mut world = started_on_joining_host(true);
-    world.panic(B);
-    world.panic(C);
-    world.until(10_000, "a kills it", |world| world.runs_on(0).is_none());
+    world.panic(HOST_B);
+    world.panic(HOST_C);
+    world.run_until(10_000, "a kills it", |world| world.runs_on(0).is_none());
 }
 
 #[test]
 pub(crate) fn safe_1_a_start_waits_for_a_joining_host_that_may_run_the_workload() {
-    for is_seen in [true, false] {
-        let mut world = started_on_joining_host(is_seen);
-        // The members cannot tell this from a host that is cut off, and still has to kill the workload.
-        world.panic(A);
+    for is_polled in [true, false] {
+        let mut world = started_on_joining_host(is_polled);
+        // To the members, this crash is the same as a host that is cut off and has yet to kill the workload.
+        world.panic(HOST_A);
         manage(&mut world);
         world.run(5_000);
-        assert_eq!(world.starts(), 1, "{}", world.story());
-        world.until(30_000, "the workload runs", World::each_runs_once);
+        assert_eq!(world.start_count(), 1, "{}", world.event_log());
+        world.run_until(30_000, "the workload runs", World::each_runs_once);
     }
 }
 
@@ -185,22 +191,22 @@ pub(crate) fn safe_1_a_start_waits_for_a_joining_host_that_may_run_the_workload(
 fn safe_13_an_adopted_workload_takes_over_its_replica() {
     let workload = "[[workload]]\nid = 0\nname = \"w0\"\nhosts = [\"a\", \"b\"]\n\
         parts = [ { drbd = \"r0\" }, { systemd = \"w0.service\" } ]\n";
-    let mut world = World::new(&(config(3, 0) + workload), 3);
-    world.copy_from(A, B);
+    let mut world = World::new(&(world_config(3, 0) + workload), 3);
+    world.start_replication(HOST_A, HOST_B);
     let sync_set = |world: &World| -> Option<SyncSet> {
-        world.ask(A, |engine, _| engine.sync_set_in_force(W0).cloned())
+        world.query(HOST_A, |engine, _| engine.sync_set_in_force(WORKLOAD).cloned())
     };
     let before = sync_set(&world).unwrap();
     unmanage(&mut world);
-    world.crash(A);
-    world.boot(A);
-    world.report_all_copies(
-        A,
+    world.crash(HOST_A);
+    world.boot(HOST_A);
+    world.report_for_all_replicas(
+        HOST_A,
         &ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: before.clone() },
     );
-    world.until(60_000, "all quorate", World::all_quorate);
+    world.run_until(60_000, "all quorate", World::all_quorate);
     world.run(2_000);
-    start_and_look(&mut world, A);
-    assert_stays_on(&mut world, A);
-    assert!(sync_set(&world).is_some_and(|after| after.term > before.term), "{}", world.story());
+    start_and_poll(&mut world, HOST_A);
+    assert_stays_on(&mut world, HOST_A);
+    assert!(sync_set(&world).is_some_and(|after| after.term > before.term), "{}", world.event_log());
 }

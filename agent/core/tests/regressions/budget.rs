@@ -1,154 +1,177 @@
-//! The fence budget and the quarantine of flapping hosts (SAFE-8).
+//! Tests the two limits on automatic fencing (SAFE-8).
+//!
+//! The *fence budget* allows only a few fences within a time window, so that one fault cannot power off the
+//! whole cluster. A host that is fenced too often is put in *quarantine*, and stays off until an operator
+//! lets it return.
+//!
+//! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
+//! membership of a host, which lasts until the host reboots or leaves.
 
-use palisade_core::action::{EngineAction, OrderRequest, RequestRefusedError, WorkloadReport};
+use std::sync::Arc;
+
+use palisade_core::action::{DeviceOrder, EngineAction, OrderRequest, RequestRefusedError, WorkloadReport};
 use palisade_core::persisted::StateFileContent;
-use palisade_core::record::{AlarmCode, Event};
+use palisade_core::record::{AlarmCleared, AlarmCode, Event};
+use palisade_ladder::attempt::MAX_FALSE_OFF_DURATION;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
-use palisade_proto::Time;
 use palisade_proto::message::{IncarnationSet, MemberPresence};
+use palisade_proto::{HostId, Incarnation, Time};
 
-use crate::common::{Bench, life};
+use crate::common::{Bench, HOST_B, HOST_C, HOST_D, HOST_E, incarnation, peers, successful_fence_responses};
 
-/// SAFE-8: "counted on every host from gossiped deaths": a host that comes back from a fence, and coordinates by its low id, does
-/// not find an empty budget.
+/// Heartbeats say which hosts were fenced (SAFE-8). Otherwise a host that returns from a fence and becomes
+/// the coordinator would start with an unused budget.
 #[test]
-fn a_newcomer_counts_the_fences_it_learns_of() {
-    let (b, c, fenced) = (life(1, 1), life(2, 1), life(2, 9));
-    for (by_a_fence, offs) in [(false, vec![2]), (true, vec![])] {
+fn a_joining_host_counts_the_fences_that_its_peers_report() {
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let fenced = incarnation(HOST_C, 9);
+    for (was_fenced, expected_offs) in [(false, vec![2]), (true, vec![])] {
         let mut bench = Bench::new(3, "", &[]);
-        bench.wait(400);
+        bench.advance(400);
         for from in [b, c] {
-            let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-            word.dead = [fenced].into_iter().collect();
-            if by_a_fence {
-                word.fenced = [fenced].into_iter().collect();
+            let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[b, c]);
+            heartbeat.dead = [fenced].into_iter().collect();
+            if was_fenced {
+                heartbeat.fenced = [fenced].into_iter().collect();
             }
-            bench.hear(word);
+            bench.receive(heartbeat);
         }
         assert!(bench.engine.admitted());
-        bench.live(2_500, &[b, c]);
-        bench.live(1_300, &[b]);
-        let look = *bench.orders.last().expect("c is looked at in any case");
-        bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
-        bench.live(200, &[b]);
-        assert_eq!(bench.offs(), offs);
-        assert_eq!(bench.has_alarm("fence budget"), by_a_fence);
+        bench.run_with_peers(2_500, &[b, c]);
+        bench.run_with_peers(1_300, &[b]);
+        let read_order = *bench.device_orders.last().expect("c is looked at in any case");
+        bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
+        bench.run_with_peers(200, &[b]);
+        assert_eq!(bench.hosts_ordered_off(), expected_offs);
+        assert_eq!(bench.has_alarm("fence budget"), was_fenced);
     }
 }
 
-/// SAFE-8: "counted on every host from gossiped deaths". Who came back is dead by its own word. When a member says later that a fence had cut its power, that counts (found by the
-/// simulation, seed 12558).
+/// Host c has rebooted, which already proves that its first incarnation is dead. When a member reports later
+/// that a fence caused this, the fence still counts (SAFE-8). The simulation found this with seed 12558.
 #[test]
-fn a_fence_that_is_heard_of_after_its_victim_counts() {
-    let (b, c, again) = (life(1, 1), life(2, 1), life(2, 2));
+fn a_fence_counts_although_it_is_reported_after_its_target_has_returned() {
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let rebooted = incarnation(HOST_C, 2);
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_300, &[b]);
-    let mut reborn = bench.word(again, 5, &[]);
-    reborn.presence = MemberPresence::Joining;
-    bench.hear(reborn);
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_300, &[b]);
+    let mut joining = bench.heartbeat_from(rebooted, 5, &[]);
+    joining.presence = MemberPresence::Joining;
+    bench.receive(joining);
     assert!(bench.is_dead(c));
-    let says_fenced = |bench: &Bench| bench.sent.last().unwrap().fenced.contains(c);
-    bench.live(500, &[b]);
-    assert!(!says_fenced(&bench));
-    let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-    word.dead = [c].into_iter().collect();
-    word.fenced = word.dead.clone();
-    bench.hear(word);
-    bench.live(500, &[b]);
-    assert!(says_fenced(&bench));
+    let announces_fence = |bench: &Bench| bench.last_heartbeat().fenced.contains(c);
+    bench.run_with_peers(500, &[b]);
+    assert!(!announces_fence(&bench));
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+    heartbeat.dead = [c].into_iter().collect();
+    heartbeat.fenced = heartbeat.dead.clone();
+    bench.receive(heartbeat);
+    bench.run_with_peers(500, &[b]);
+    assert!(announces_fence(&bench));
 }
 
-/// "... in 10 minutes": what a newcomer is told of earlier fences ends with their window, too.
+/// A joining host must not be charged for fences whose budget window is over.
 #[test]
-fn old_fences_are_in_nobodys_budget() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_fence_is_no_longer_announced_after_the_budget_window() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-    word.dead = [c].into_iter().collect();
-    word.fenced = word.dead.clone();
-    bench.hear(word);
-    bench.live(500, &[b]);
-    let said = |bench: &Bench| {
-        let last = bench.sent.last().unwrap();
+    bench.run_with_peers(2_500, &[b, c]);
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+    heartbeat.dead = [c].into_iter().collect();
+    heartbeat.fenced = heartbeat.dead.clone();
+    bench.receive(heartbeat);
+    bench.run_with_peers(500, &[b]);
+    let announces_dead_and_fenced = |bench: &Bench| {
+        let last = bench.last_heartbeat();
         (last.dead.contains(c), last.fenced.contains(c))
     };
-    assert_eq!(said(&bench), (true, true));
+    assert_eq!(announces_dead_and_fenced(&bench), (true, true));
     bench.now += 600_000;
-    bench.live(500, &[b]);
-    assert_eq!(said(&bench), (true, false));
+    bench.run_with_peers(500, &[b]);
+    assert_eq!(announces_dead_and_fenced(&bench), (true, false));
 }
 
-/// "... in 10 minutes", and not in 10 minutes from when a newcomer heard of it: a rolling update would stretch it from host to host.
+/// The budget window begins at the fence, and not when a host learns of it. Otherwise a rolling update would
+/// extend the window with each host.
 #[test]
-fn the_age_of_a_fence_goes_from_host_to_host() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn the_age_of_a_fence_is_passed_from_host_to_host() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    let say = |bench: &mut Bench, ago: &[u32], speaks: u8| {
-        bench.wait(50);
-        let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-        word.dead = [c].into_iter().collect();
-        (word.fenced, word.fenced_secs_ago) = (word.dead.clone(), ago.iter().copied().collect());
-        word.max_wire_version = speaks;
-        bench.hear(word);
+    bench.run_with_peers(2_500, &[b, c]);
+    let receive_fence_ages = |bench: &mut Bench, ages_secs: &[u32], wire_version: u8| {
+        bench.advance(50);
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+        heartbeat.dead = [c].into_iter().collect();
+        heartbeat.fenced = heartbeat.dead.clone();
+        heartbeat.fenced_secs_ago = ages_secs.iter().copied().collect();
+        heartbeat.max_wire_version = wire_version;
+        bench.receive(heartbeat);
     };
-    let told = |bench: &mut Bench, speaks: u8| {
-        let from = bench.sent.len();
+    let announced_ages = |bench: &mut Bench, wire_version: u8| {
+        let first_new = bench.sent_heartbeats.len();
         for _ in 0..40 {
-            say(bench, &[], speaks);
+            receive_fence_ages(bench, &[], wire_version);
         }
-        let said = bench.sent[from..].iter().filter(|said| !said.fenced_secs_ago.is_empty());
-        said.map(|said| said.fenced_secs_ago[0]).collect::<Vec<u32>>()
+        let with_ages = bench.sent_heartbeats[first_new..]
+            .iter()
+            .filter(|heartbeat| !heartbeat.fenced_secs_ago.is_empty());
+        with_ages.map(|heartbeat| heartbeat.fenced_secs_ago[0]).collect::<Vec<u32>>()
     };
-    say(&mut bench, &[], 6);
-    let young = told(&mut bench, 6);
-    assert!(!young.is_empty() && young.iter().all(|ago| *ago <= 3), "{young:?}");
-    assert!(young.len() < 5, "now and then: {young:?}");
-    say(&mut bench, &[590], 6);
-    assert!(told(&mut bench, 6).iter().all(|ago| (590..=593).contains(ago)));
-    // A later word that makes it younger is that of somebody who heard of it later.
-    say(&mut bench, &[3], 6);
-    assert!(told(&mut bench, 6).iter().all(|ago| (590..=597).contains(ago)));
-    assert_eq!(told(&mut bench, 5), [0_u32; 0], "b could not read it");
-    bench.live(6_000, &[b]);
+    receive_fence_ages(&mut bench, &[], 6);
+    let ages = announced_ages(&mut bench, 6);
+    assert!(!ages.is_empty() && ages.iter().all(|age| *age <= 3), "{ages:?}");
+    assert!(ages.len() < 5, "now and then: {ages:?}");
+    receive_fence_ages(&mut bench, &[590], 6);
+    assert!(announced_ages(&mut bench, 6).iter().all(|age| (590..=593).contains(age)));
+
+    // A lower age is ignored, because its sender has only learned of the fence later.
+    receive_fence_ages(&mut bench, &[3], 6);
+    assert!(announced_ages(&mut bench, 6).iter().all(|age| (590..=597).contains(age)));
+    assert_eq!(announced_ages(&mut bench, 5), [0_u32; 0], "b could not read it");
+    bench.run_with_peers(6_000, &[b]);
     assert!(
         bench.last_heartbeat().dead.contains(c) && !bench.last_heartbeat().fenced.contains(c),
         "it is over"
     );
 }
 
-/// Two victims, of whom the budget allows one: that is one alarm, which stands.
+/// Two hosts are lost, and the budget allows one fence. The alarm must not be cleared and raised repeatedly.
 #[test]
-fn the_alarm_about_a_spent_budget_stands_still() {
-    let members = [life(1, 1), life(2, 1), life(3, 1), life(4, 1)];
+fn the_alarm_about_a_spent_budget_is_raised_once() {
+    let members =
+        [incarnation(HOST_B, 1), incarnation(HOST_C, 1), incarnation(HOST_D, 1), incarnation(HOST_E, 1)];
     let mut bench = Bench::new(5, "[fencing]\nbudget = 1\n", &members);
-    bench.live(2_500, &members);
-    bench.live(7_000, &members[..2]);
-    assert!(bench.looks(3) > 0 && bench.looks(4) > 0);
+    bench.run_with_peers(2_500, &members);
+    bench.run_with_peers(7_000, &members[..2]);
+    assert!(bench.power_read_count(HOST_D) > 0 && bench.power_read_count(HOST_E) > 0);
     let about_budget = |code: Option<AlarmCode>| code == Some(AlarmCode::FenceBudgetSpent);
-    let began = |event: &Event| matches!(event, Event::Alarm(alarm) if about_budget(alarm.code));
-    let ended = |event: &Event| matches!(event, Event::AlarmCleared(alarm) if about_budget(alarm.code));
-    assert_eq!((bench.recorded(began), bench.recorded(ended)), (1, 0));
+    let is_raised = |event: &Event| matches!(event, Event::Alarm(alarm) if about_budget(alarm.code));
+    let is_cleared = |event: &Event| matches!(event, Event::AlarmCleared(alarm) if about_budget(alarm.code));
+    assert_eq!((bench.count_events(is_raised), bench.count_events(is_cleared)), (1, 0));
 }
 
-/// SAFE-8 is for what nobody decided: an operator's order goes on where the budget lets the coordinator only look.
+/// The budget limits only automatic fences (SAFE-8).
 #[test]
-fn an_operator_fences_whom_the_budget_spares() {
-    let members = [life(1, 1), life(2, 1), life(3, 1), life(4, 1)];
+fn an_operator_can_fence_a_host_although_the_budget_is_spent() {
+    let members =
+        [incarnation(HOST_B, 1), incarnation(HOST_C, 1), incarnation(HOST_D, 1), incarnation(HOST_E, 1)];
     let mut bench = Bench::new(5, "[fencing]\nbudget = 1\n", &members);
+
     // The workload would not wait if it ran on this host.
     bench.report(WorkloadReport::PartNotInstalled(Some("the program is missing".to_owned())));
-    bench.live(2_500, &members);
-    bench.live(1_500, &members[..2]);
-    let looks: Vec<_> = bench.orders.iter().rev().take(2).copied().collect();
-    let cut = |bench: &mut Bench, order: &palisade_core::action::DeviceOrder| {
-        bench.answer(order, DeviceResponse::Reading(DeviceReading::On));
-        bench.offs().contains(&order.host.number())
+    bench.run_with_peers(2_500, &members);
+    bench.run_with_peers(1_500, &members[..2]);
+    let read_orders: Vec<_> = bench.device_orders.iter().rev().take(2).copied().collect();
+    let is_ordered_off_after_reading = |bench: &mut Bench, order: &DeviceOrder| {
+        bench.answer_order(order, DeviceResponse::Reading(DeviceReading::On));
+        bench.hosts_ordered_off().contains(&order.host.number())
     };
-    let spared: Vec<_> = looks.iter().filter(|order| !cut(&mut bench, order)).collect();
-    let [spared] = spared[..] else { panic!("{:?}", bench.offs()) };
+    let spared: Vec<_> =
+        read_orders.iter().filter(|order| !is_ordered_off_after_reading(&mut bench, order)).collect();
+    let [spared] = spared[..] else { panic!("{:?}", bench.hosts_ordered_off()) };
     let name = ["a", "b", "c", "d", "e"][usize::from(spared.host.number())];
     let remedy = format!(
         "{name} is lost, and workload w0 waits until it is off. To power it off, run `palisade fence {name}`"
@@ -160,53 +183,60 @@ fn an_operator_fences_whom_the_budget_spares() {
         ordered_by: "root".to_owned(),
     };
     bench.engine.handle_request(request(), Time(bench.now)).unwrap();
-    bench.drain();
-    let look = *bench.orders.last().unwrap();
-    assert!(cut(&mut bench, &look));
-    let again = bench.engine.handle_request(request(), Time(bench.now));
-    assert!(matches!(again, Err(RequestRefusedError::FenceUnderWay)), "{again:?}");
+    bench.process_actions();
+    let read_order = *bench.device_orders.last().unwrap();
+    assert!(is_ordered_off_after_reading(&mut bench, &read_order));
+    let repeated = bench.engine.handle_request(request(), Time(bench.now));
+    assert!(matches!(repeated, Err(RequestRefusedError::FenceUnderWay)), "{repeated:?}");
 }
 
-/// An off that was acknowledged has cut, whoever proves the death in the end.
+/// An acknowledged power-off counts in the budget, whatever proves the death in the end.
 #[test]
-fn a_fence_that_cut_is_counted_although_another_proof_came_first() {
-    let (b, c, reborn) = (life(1, 1), life(2, 1), life(2, 2));
+fn an_acknowledged_power_off_counts_although_another_proof_came_first() {
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let rebooted = incarnation(HOST_C, 2);
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_300, &[b]);
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_300, &[b]);
     for response in [DeviceResponse::Reading(DeviceReading::On), DeviceResponse::Acknowledged] {
-        let order = *bench.orders.last().unwrap();
-        bench.answer(&order, response);
+        let order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&order, response);
     }
-    assert_eq!(bench.offs(), [2]);
-    let mut word = bench.word(reborn, 5, &[]);
-    word.presence = MemberPresence::Joining;
-    bench.hear(word);
-    bench.live(300, &[b]);
+    assert_eq!(bench.hosts_ordered_off(), [HOST_C]);
+    let mut heartbeat = bench.heartbeat_from(rebooted, 5, &[]);
+    heartbeat.presence = MemberPresence::Joining;
+    bench.receive(heartbeat);
+    bench.run_with_peers(300, &[b]);
     assert!(bench.is_dead(c));
-    let counted: Vec<_> = bench.saved.fence_times.iter().map(|(who, _)| *who).collect();
+    let counted: Vec<_> = bench.saved.fence_times.iter().map(|(member, _)| *member).collect();
     assert_eq!(counted, [c]);
 }
 
-/// The agent crashes right after it has sent the off. The next agent finds the host off, as if somebody else had switched it off.
+/// The agent crashes right after it has sent the power-off. To the next agent process, the host might as well
+/// have been switched off by a person.
 #[test]
 pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
-    let (b, c) = (life(1, 1), life(2, 1));
-    for (reads, counts) in [(DeviceReading::On, vec![c]), (DeviceReading::Off, vec![])] {
+    let [b, c] = peers();
+    for (reading, expected) in [(DeviceReading::On, vec![c]), (DeviceReading::Off, vec![])] {
         let mut bench = Bench::new(3, "", &[b, c]);
-        bench.live(2_500, &[b, c]);
-        bench.live(1_300, &[b]);
-        if reads == DeviceReading::Off {
-            let look = *bench.orders.last().unwrap();
-            bench.answer(&look, DeviceResponse::Reading(reads));
-            bench.live(palisade_ladder::attempt::MAX_FALSE_OFF_DURATION.0, &[b]);
+        bench.run_with_peers(2_500, &[b, c]);
+        bench.run_with_peers(1_300, &[b]);
+        if reading == DeviceReading::Off {
+            let read_order = *bench.device_orders.last().unwrap();
+            bench.answer_order(&read_order, DeviceResponse::Reading(reading));
+            bench.run_with_peers(MAX_FALSE_OFF_DURATION.0, &[b]);
         }
-        let look = *bench.orders.last().unwrap();
-        bench.answer(&look, DeviceResponse::Reading(reads));
-        assert_eq!(bench.offs(), [2]);
+        let read_order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&read_order, DeviceResponse::Reading(reading));
+        assert_eq!(bench.hosts_ordered_off(), [HOST_C]);
 
-        let is_off = |action: &EngineAction| matches!(action, EngineAction::SendDeviceOrder(order) if order.command == DeviceCommand::Off);
-        let before = bench.done.iter().map(|(_, action)| action).take_while(|action| !is_off(action));
+        let is_power_off = |action: &EngineAction| {
+            matches!(action, EngineAction::SendDeviceOrder(order)
+                if order.command == DeviceCommand::Off)
+        };
+        let before =
+            bench.actions.iter().map(|(_, action)| action).take_while(|action| !is_power_off(action));
         let saved = before.filter_map(|action| match action {
             EngineAction::SaveState(saved) => Some(saved.clone()),
             _ => None,
@@ -216,189 +246,186 @@ pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
             StateFileContent::Found(saved.last().unwrap()),
             bench.now + 100,
         );
-        bench.live(500, &[b]);
-        let counted: Vec<_> = bench.saved.fence_times.iter().map(|(who, _)| *who).collect();
-        assert_eq!(counted, counts, "the host read {reads:?} before the off");
+        bench.run_with_peers(500, &[b]);
+        let counted: Vec<_> = bench.saved.fence_times.iter().map(|(member, _)| *member).collect();
+        assert_eq!(counted, expected, "the host read {reading:?} before the off");
     }
 }
 
-/// STYLE 10: fences older than the window are not kept, on hosts that fence nobody either.
+/// The list of past fences must stay bounded, also on a host that never fences.
 #[test]
 fn fences_are_forgotten_when_their_window_is_over() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "[fencing]\nquarantine_window = \"10min\"\n", &[b, c]);
-    bench.live(2_000, &[b, c]);
-    for n in 1..=3 {
-        let dead = life(2, n);
-        let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-        word.electorate = [bench.me(), b, dead].into_iter().collect();
-        bench.hear(word);
-        bench.wait(1);
-        let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-        word.dead = [dead].into_iter().collect::<IncarnationSet>();
-        word.fenced = word.dead.clone();
-        bench.hear(word);
+    bench.run_with_peers(2_000, &[b, c]);
+    for number in 1..=3 {
+        let dead = incarnation(HOST_C, number);
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+        heartbeat.electorate = [bench.me(), b, dead].into_iter().collect();
+        bench.receive(heartbeat);
+        bench.advance(1);
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+        heartbeat.dead = [dead].into_iter().collect::<IncarnationSet>();
+        heartbeat.fenced = heartbeat.dead.clone();
+        bench.receive(heartbeat);
         assert!(bench.is_dead(dead));
-        bench.wait(20);
-        let kept: Vec<_> = bench.saved.fence_times.iter().map(|(who, _)| *who).collect();
+        bench.advance(20);
+        let kept: Vec<_> = bench.saved.fence_times.iter().map(|(member, _)| *member).collect();
         assert_eq!(kept, [dead]);
         bench.now += 601_000;
-        bench.wait(10);
+        bench.advance(10);
     }
 }
 
-/// SAFE-8: the budget is the host's. A coordinator that leaves and is started again in the same boot has spent what it has spent
-/// (found by the simulation, seeds 52674, 73709 and 126928: it fenced as if it never had).
+/// The budget belongs to the host, so a coordinator that leaves and joins again within one boot must remember
+/// its fences (SAFE-8). The simulation found this with seeds 52674, 73709 and 126928.
 #[test]
 fn a_leave_does_not_forget_the_fences_of_this_boot() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
+    bench.run_with_peers(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
-    bench.live(1_300, &[b]);
-    for response in crate::common::fenced(DeviceReading::On) {
-        let order = *bench.orders.last().unwrap();
-        bench.answer(&order, response);
+    bench.run_with_peers(1_300, &[b]);
+    for response in successful_fence_responses(DeviceReading::On) {
+        let order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&order, response);
     }
-    assert!(bench.is_dead(c) && bench.offs() == [2]);
+    assert!(bench.is_dead(c) && bench.hosts_ordered_off() == [HOST_C]);
     bench.engine.handle_leave("test", Time(bench.now));
-    bench.drain();
+    bench.process_actions();
     bench.report(WorkloadReport::Stopped);
-    bench.wait(1_000);
+    bench.advance(1_000);
     assert!(bench.saved.has_left);
     let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
-    let again = Bench::start(bench.cluster.clone(), saved, bench.now + 100);
-    assert_ne!(again.me(), bench.me(), "a new life");
-    let counted: Vec<_> = again.saved.fence_times.iter().map(|(who, _)| *who).collect();
+    let restarted = Bench::start(bench.cluster.clone(), saved, bench.now + 100);
+    assert_ne!(restarted.me(), bench.me(), "a new life");
+    let counted: Vec<_> = restarted.saved.fence_times.iter().map(|(member, _)| *member).collect();
     assert_eq!(counted, [c]);
 }
 
-/// One of three members is fenced as often as told, each time comes back as a new life and is taken in, as long as it may be.
-fn fenced_again_and_again(bench: &mut Bench, b: palisade_proto::Incarnation, times: u8) {
-    for n in 1..=times {
-        bench.now += 601_000; // the budget is free again
-        bench.live(2_500, &[b, life(2, n)]);
-        bench.live(1_300, &[b]);
-        for response in crate::common::fenced(DeviceReading::On) {
-            let order = *bench.orders.last().unwrap();
+/// Fences host c `times` times. After each fence, c returns as a new incarnation and tries to join.
+fn fence_c_repeatedly(bench: &mut Bench, b: Incarnation, times: u8) {
+    for number in 1..=times {
+        // The budget window of the previous fence ends.
+        bench.now += 601_000;
+        bench.run_with_peers(2_500, &[b, incarnation(HOST_C, number)]);
+        bench.run_with_peers(1_300, &[b]);
+        for response in successful_fence_responses(DeviceReading::On) {
+            let order = *bench.device_orders.last().unwrap();
             assert_eq!(order.host.number(), 2);
-            bench.answer(&order, response);
+            bench.answer_order(&order, response);
         }
-        assert!(bench.is_dead(life(2, n)));
-        bench.live(1_500, &[b]);
-        join(bench, b, life(2, n + 1), 12_000);
+        assert!(bench.is_dead(incarnation(HOST_C, number)));
+        bench.run_with_peers(1_500, &[b]);
+        run_with_joining_host(bench, b, incarnation(HOST_C, number + 1), 12_000);
     }
 }
 
-/// An un-admitted host that everybody hears.
-pub(super) fn join(
-    bench: &mut Bench,
-    b: palisade_proto::Incarnation,
-    who: palisade_proto::Incarnation,
-    ms: u64,
-) {
+/// Advances the clock while `joining` asks to be admitted, and is heard by both a and b.
+pub(super) fn run_with_joining_host(bench: &mut Bench, b: Incarnation, joining: Incarnation, ms: u64) {
     for _ in 0..ms / 50 {
-        bench.live(50, &[b]);
-        let mut word = bench.word(who, bench.now * 1000 + 1, &[]);
-        word.presence = MemberPresence::Joining;
-        word.recently_heard = [bench.me(), b].into_iter().collect();
-        bench.hear(word);
-        let mut word = bench.word(b, bench.now * 1000 + 2, &[b]);
-        word.recently_heard = [bench.me(), who].into_iter().collect();
-        bench.hear(word);
+        bench.run_with_peers(50, &[b]);
+        let mut heartbeat = bench.heartbeat_from(joining, bench.peer_seq() + 1, &[]);
+        heartbeat.presence = MemberPresence::Joining;
+        heartbeat.recently_heard = [bench.me(), b].into_iter().collect();
+        bench.receive(heartbeat);
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 2, &[b]);
+        heartbeat.recently_heard = [bench.me(), joining].into_iter().collect();
+        bench.receive(heartbeat);
     }
 }
 
-/// SAFE-8: "quarantine of flapping hosts".
+/// Hosts that fail repeatedly are quarantined (SAFE-8).
 #[test]
-fn a_host_that_is_fenced_again_and_again_is_kept_out_until_an_operator_says_so() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_repeatedly_fenced_host_is_quarantined_until_an_operator_unfences_it() {
+    let [b, c] = peers();
     for (after, quarantined) in [(0, false), (2, true), (3, false)] {
         let mut bench = Bench::new(3, &format!("[fencing]\nquarantine_after = {after}\n"), &[b, c]);
-        fenced_again_and_again(&mut bench, b, 2);
-        let again = life(2, 3);
-        let ons =
-            |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
-        assert_eq!(bench.engine.voters().contains(&again), !quarantined, "after {after}");
+        fence_c_repeatedly(&mut bench, b, 2);
+        let returned = incarnation(HOST_C, 3);
+        let power_on_count = |bench: &Bench| {
+            bench.device_orders.iter().filter(|order| order.command == DeviceCommand::On).count()
+        };
+        assert_eq!(bench.engine.voters().contains(&returned), !quarantined, "after {after}");
         assert_eq!(bench.has_alarm("c is quarantined"), quarantined);
         // The power of a quarantined host stays off.
-        assert_eq!(ons(&bench), if quarantined { 1 } else { 2 });
+        assert_eq!(power_on_count(&bench), if quarantined { 1 } else { 2 });
         if !quarantined {
             continue;
         }
-        bench.live(2_000, &[b]);
-        let host = palisade_proto::HostId::new(2).unwrap();
+        bench.run_with_peers(2_000, &[b]);
+        let host = HostId::new(2).unwrap();
         let request =
             OrderRequest::Unfence { host, reason: "new memory".to_owned(), ordered_by: "root".to_owned() };
         assert!(bench.engine.handle_request(request, Time(bench.now)).is_ok());
-        bench.drain();
-        assert_eq!(ons(&bench), 2);
-        join(&mut bench, b, again, 12_000);
-        assert!(bench.engine.voters().contains(&again));
+        bench.process_actions();
+        assert_eq!(power_on_count(&bench), 2);
+        run_with_joining_host(&mut bench, b, returned, 12_000);
+        assert!(bench.engine.voters().contains(&returned));
         assert_eq!(
-            bench.recorded(
-                |event| matches!(event, Event::AlarmCleared(palisade_core::record::AlarmCleared { message: what, .. }) if what.contains("quarantined"))
+            bench.count_events(
+                |event| matches!(event, Event::AlarmCleared(AlarmCleared { message, .. }) if message.contains("quarantined"))
             ),
             1
         );
     }
 }
 
-/// "until an operator says so": time alone ends no quarantine, and a new process of the agent remembers it.
+/// The quarantine is saved, and time alone does not end it.
 #[test]
 fn a_quarantine_does_not_end_by_itself() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "[fencing]\nquarantine_after = 2\n", &[b, c]);
-    fenced_again_and_again(&mut bench, b, 2);
+    fence_c_repeatedly(&mut bench, b, 2);
     assert!(bench.has_alarm("c is quarantined") && bench.saved.quarantined == [c.host]);
     bench.now += 7_200_000;
-    bench.live(3_000, &[b]);
-    join(&mut bench, b, life(2, 3), 15_000);
-    assert!(!bench.engine.voters().contains(&life(2, 3)) && bench.has_alarm("c is quarantined"));
+    bench.run_with_peers(3_000, &[b]);
+    run_with_joining_host(&mut bench, b, incarnation(HOST_C, 3), 15_000);
+    assert!(!bench.engine.voters().contains(&incarnation(HOST_C, 3)) && bench.has_alarm("c is quarantined"));
 }
 
-/// A leave and the next life of the same boot forget no quarantine.
 #[test]
-fn a_quarantine_outlasts_a_leave_of_who_holds_it() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_quarantine_survives_a_leave_of_the_host_that_imposed_it() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "[fencing]\nquarantine_after = 2\n", &[b, c]);
-    fenced_again_and_again(&mut bench, b, 2);
+    fence_c_repeatedly(&mut bench, b, 2);
     assert!(bench.saved.quarantined == [c.host]);
     let mut saved = bench.saved.clone();
     saved.has_left = true;
-    let cluster = std::sync::Arc::clone(&bench.cluster);
-    let mut again = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), bench.now + 601_000);
-    again.wait(400);
+    let cluster = Arc::clone(&bench.cluster);
+    let mut restarted = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), bench.now + 601_000);
+    restarted.advance(400);
     for _ in 0..2 {
-        let mut word = again.word(b, again.now * 1000, &[b]);
-        word.dead = [life(2, 1), life(2, 2)].into_iter().collect();
-        again.hear(word);
-        again.wait(50);
+        let mut heartbeat = restarted.heartbeat_from(b, restarted.peer_seq(), &[b]);
+        heartbeat.dead = [incarnation(HOST_C, 1), incarnation(HOST_C, 2)].into_iter().collect();
+        restarted.receive(heartbeat);
+        restarted.advance(50);
     }
-    assert!(again.engine.admitted());
-    join(&mut again, b, life(2, 3), 25_000);
-    assert!(!again.engine.voters().contains(&life(2, 3)));
+    assert!(restarted.engine.admitted());
+    run_with_joining_host(&mut restarted, b, incarnation(HOST_C, 3), 25_000);
+    assert!(!restarted.engine.voters().contains(&incarnation(HOST_C, 3)));
 }
 
-/// A cut in vain of a host that lives on keeps it out of nothing, a month later neither.
+/// The power-off has no effect, and c stays a member. That fence must not keep c out when it leaves and
+/// rejoins a month later.
 #[test]
-fn nobody_is_quarantined_while_it_stands() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_host_that_survives_its_fence_is_not_quarantined() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "[fencing]\nquarantine_after = 1\n", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_300, &[b]);
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_300, &[b]);
     for response in [DeviceResponse::Reading(DeviceReading::On), DeviceResponse::Acknowledged] {
-        let order = *bench.orders.last().unwrap();
-        bench.answer(&order, response);
+        let order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&order, response);
     }
-    bench.live(2_500, &[b, c]);
+    bench.run_with_peers(2_500, &[b, c]);
     assert!(bench.engine.view().contains(&c) && !bench.is_dead(c) && bench.saved.quarantined.is_empty());
     bench.now += 30 * 86_400_000;
-    bench.live(2_500, &[b, c]);
-    let mut word = bench.word(c, bench.now * 1000 + 1, &[b]);
-    word.presence = MemberPresence::Left;
-    bench.hear(word);
-    bench.live(1_500, &[b]);
-    join(&mut bench, b, life(2, 2), 15_000);
-    assert!(bench.engine.voters().contains(&life(2, 2)));
+    bench.run_with_peers(2_500, &[b, c]);
+    let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq() + 1, &[b]);
+    heartbeat.presence = MemberPresence::Left;
+    bench.receive(heartbeat);
+    bench.run_with_peers(1_500, &[b]);
+    run_with_joining_host(&mut bench, b, incarnation(HOST_C, 2), 15_000);
+    assert!(bench.engine.voters().contains(&incarnation(HOST_C, 2)));
 }

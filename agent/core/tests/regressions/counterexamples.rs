@@ -1,5 +1,11 @@
-//! The counterexamples listed at the end of PROTOCOL, each as one engine and the packets that once broke it. (1, 3 and 17 stand
-//! beside the electorate and the support, 13 beside the witness; 18 belongs to storage fencing.)
+//! Replays the first counterexamples in `witness/proto/PROTOCOL.md`: message sequences that would break the
+//! protocol if one of its rules were missing. A prefix such as `ce02` gives the number of the counterexample.
+//! Numbers 1, 3 and 17 are unit tests of the engine, 13 is a test of the witness, and 18 is in
+//! `reservations.rs`.
+//!
+//! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
+//! membership of a host, which lasts until the host reboots or leaves. In a *cold start*, hosts form a new
+//! cluster. Each of them takes a *lock*, which is a promise to follow one deciding host.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,166 +16,181 @@
 )]
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 
-use crate::common;
-
 use std::sync::Arc;
 
-use common::{BEGIN, Bench, WITNESS, answer_readings, cluster, life, unadmitted};
 use palisade_core::action::{WorkloadAction, WorkloadReport};
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_ladder::{DeviceReading, DeviceResponse};
-use palisade_proto::message::{HeartbeatEcho, MemberPresence, Placement, VoteGrant};
+use palisade_proto::message::{HeartbeatEcho, MemberPresence, Placement};
 use palisade_proto::{ColdStartId, Duration, Time, WitnessRequestKind, WorkloadId};
 
+use crate::common::{
+    Bench, HOST_B, HOST_C, HOST_D, START_MS, WITNESS, answer_all_orders, incarnation,
+    joining_heartbeat_from_b, peers, test_cluster,
+};
+
 #[test]
-fn ce02_a_reordered_old_ask_does_not_replace_a_newer_lease() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn ce02_a_reordered_old_vote_request_does_not_replace_a_newer_lease() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_000, &[b, c]);
-    let seq = bench.now * 1000 + 10;
-    let newer = bench.word(b, seq, &[c]);
-    bench.hear(newer);
-    let full = bench.lease_of(b).expect("granted");
-    let older = bench.word(b, seq - 5, &[]);
-    bench.hear(older);
-    assert_eq!(bench.lease_of(b), Some(full));
+    bench.run_with_peers(2_000, &[b, c]);
+    let seq = bench.peer_seq() + 10;
+    let newer = bench.heartbeat_from(b, seq, &[c]);
+    bench.receive(newer);
+    let leased = bench.leased_view(b).expect("granted");
+    let older = bench.heartbeat_from(b, seq - 5, &[]);
+    bench.receive(older);
+    assert_eq!(bench.leased_view(b), Some(leased));
 }
 
 #[test]
-fn ce04_a_delayed_packet_of_a_dead_boot_proves_nothing() {
-    let (old, new, c) = (life(1, 1), life(1, 2), life(2, 1));
+fn ce04_a_delayed_heartbeat_from_before_a_reboot_proves_nothing() {
+    let old = incarnation(HOST_B, 1);
+    let new = incarnation(HOST_B, 2);
+    let c = incarnation(HOST_C, 1);
     let mut bench = Bench::new(3, "", &[new, c]);
-    let mut delayed = bench.word(old, bench.now * 1000, &[c]);
-    bench.live(2_000, &[new, c]);
-    // It echoes what it had heard before the new boot spoke.
-    delayed.echoes = [HeartbeatEcho { sender: bench.me(), seq: bench.sent[0].seq }].into_iter().collect();
-    bench.hear(delayed);
+    let mut delayed = bench.heartbeat_from(old, bench.peer_seq(), &[c]);
+    bench.run_with_peers(2_000, &[new, c]);
+
+    // The delayed heartbeat echoes a message from before the new incarnation was heard.
+    delayed.echoes =
+        [HeartbeatEcho { sender: bench.me(), seq: bench.sent_heartbeats[0].seq }].into_iter().collect();
+    bench.receive(delayed);
     assert!(!bench.is_dead(new));
-    // And the packet of a new boot that echoes a fresh one does prove the old one dead.
-    let newest = life(1, 3);
-    bench.wait(250);
-    let fresh = bench.word(newest, 5, &[]);
-    bench.hear(fresh);
+
+    // A new incarnation that echoes a recent heartbeat does prove that its predecessor is dead.
+    let newest = incarnation(HOST_B, 3);
+    bench.advance(250);
+    let fresh = bench.heartbeat_from(newest, 5, &[]);
+    bench.receive(fresh);
     assert!(bench.is_dead(new) && !bench.is_dead(newest));
 }
 
 #[test]
-fn ce05_a_slow_answer_is_about_the_life_that_was_fenced() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn ce05_a_late_bmc_answer_applies_only_to_the_fenced_incarnation() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_500, &[b]);
-    // Look first, then off: the victim is c, in the life that was counted then.
-    let look = *bench.orders.last().expect("a look");
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_500, &[b]);
+
+    // The fence reads the power first, and then orders it off. Its target is the first incarnation of c.
+    let read_order = *bench.device_orders.last().expect("a look");
     bench.engine.handle_device_answer(
-        look.id,
+        read_order.id,
         Ok(DeviceResponse::Reading(DeviceReading::On)),
         Time(bench.now),
     );
-    bench.drain();
-    assert_eq!(bench.offs(), [2]);
-    let off = *bench.orders.last().unwrap();
-    // Meanwhile the host has come back, and is heard.
-    let reborn = life(2, 2);
-    let mut word = bench.word(reborn, 5, &[]);
-    word.presence = MemberPresence::Joining;
-    bench.hear(word);
-    assert!(bench.is_dead(c) && !bench.is_dead(reborn));
-    bench.engine.handle_device_answer(off.id, Ok(DeviceResponse::Acknowledged), Time(bench.now));
-    bench.drain();
-    for order in bench.orders.clone() {
+    bench.process_actions();
+    assert_eq!(bench.hosts_ordered_off(), [HOST_C]);
+    let power_off = *bench.device_orders.last().unwrap();
+
+    // Before the BMC answers, c reboots and sends a heartbeat.
+    let rebooted = incarnation(HOST_C, 2);
+    let mut heartbeat = bench.heartbeat_from(rebooted, 5, &[]);
+    heartbeat.presence = MemberPresence::Joining;
+    bench.receive(heartbeat);
+    assert!(bench.is_dead(c) && !bench.is_dead(rebooted));
+    bench.engine.handle_device_answer(power_off.id, Ok(DeviceResponse::Acknowledged), Time(bench.now));
+    bench.process_actions();
+    for order in bench.device_orders.clone() {
         bench.engine.handle_device_answer(
             order.id,
             Ok(DeviceResponse::Reading(DeviceReading::Off)),
             Time(bench.now),
         );
-        bench.drain();
+        bench.process_actions();
     }
-    assert!(!bench.is_dead(reborn));
+    assert!(!bench.is_dead(rebooted));
 }
 
 #[test]
-fn ce06_a_watchdog_bound_counts_from_silence_arming_and_an_unbroken_quorum() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn ce06_a_watchdog_proof_needs_an_armed_watchdog_and_an_unbroken_quorum() {
+    let [b, c] = peers();
     let bound = Duration::secs(32);
-    let prepare = |armed: bool| {
+    let with_last_heartbeat_of_c = |armed: bool| {
         let mut bench = Bench::new(3, "", &[b, c]);
-        bench.live(2_500, &[b, c]);
-        let mut last = bench.word(c, bench.now * 1000 + 1, &[b]);
-        last.watchdog_bound = if armed { bound } else { Duration::ms(0) };
-        bench.hear(last);
+        bench.run_with_peers(2_500, &[b, c]);
+        let mut last_heartbeat = bench.heartbeat_from(c, bench.peer_seq() + 1, &[b]);
+        last_heartbeat.watchdog_bound = if armed { bound } else { Duration::ms(0) };
+        bench.receive(last_heartbeat);
         bench
     };
-    let mut bench = prepare(true);
-    bench.live(32_000, &[b]);
+    let mut bench = with_last_heartbeat_of_c(true);
+    bench.run_with_peers(32_000, &[b]);
     assert!(!bench.is_dead(c), "before the bound");
-    bench.live(2_000, &[b]);
+    bench.run_with_peers(2_000, &[b]);
     assert!(bench.is_dead(c), "past the bound");
-    let mut bench = prepare(false);
-    bench.live(40_000, &[b]);
+    let mut bench = with_last_heartbeat_of_c(false);
+    bench.run_with_peers(40_000, &[b]);
     assert!(!bench.is_dead(c), "never armed");
-    // The prover's own gap in quorum starts the count again: here it was frozen for 5 s.
-    let mut bench = prepare(true);
-    bench.live(20_000, &[b]);
+
+    // Host a freezes for 5 s and so loses its quorum, which restarts the wait.
+    let mut bench = with_last_heartbeat_of_c(true);
+    bench.run_with_peers(20_000, &[b]);
     bench.now += 5_000;
-    bench.live(15_000, &[b]);
+    bench.run_with_peers(15_000, &[b]);
     assert!(!bench.is_dead(c), "a gap");
-    bench.live(20_000, &[b]);
+    bench.run_with_peers(20_000, &[b]);
     assert!(bench.is_dead(c), "past the bound after the gap");
 }
 
 #[test]
 fn ce07_an_agent_restart_forgets_neither_electorate_nor_deaths() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    let mut parting = bench.word(c, bench.now * 1000 + 1, &[]);
-    parting.presence = MemberPresence::Left;
-    bench.hear(parting);
-    bench.wait(20);
+    bench.run_with_peers(2_500, &[b, c]);
+    let mut leave_heartbeat = bench.heartbeat_from(c, bench.peer_seq() + 1, &[]);
+    leave_heartbeat.presence = MemberPresence::Left;
+    bench.receive(leave_heartbeat);
+    bench.advance(20);
     assert!(bench.is_dead(c) && bench.engine.voters().contains(&c));
-    let again = Bench::start(
+    let restarted = Bench::start(
         Arc::clone(&bench.cluster),
         StateFileContent::Found(Box::new(bench.saved.clone())),
         bench.now + 100,
     );
-    assert_eq!(again.engine.me(), bench.me());
-    assert!(again.is_dead(c) && again.engine.voters() == bench.engine.voters() && again.engine.admitted());
+    assert_eq!(restarted.engine.me(), bench.me());
+    assert!(
+        restarted.is_dead(c)
+            && restarted.engine.voters() == bench.engine.voters()
+            && restarted.engine.admitted()
+    );
 }
 
 #[test]
-fn ce08_a_newcomer_is_admitted_once_every_member_counts_it() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn ce08_a_joining_host_is_admitted_once_every_member_counts_it() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[]);
-    bench.wait(400);
-    let fresh = |bench: &Bench, from, counts: bool| {
-        let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-        word.electorate = [b, c].into_iter().chain(counts.then(|| bench.me())).collect();
-        word
+    bench.advance(400);
+    let member_heartbeat = |bench: &Bench, from, counts_this_host: bool| {
+        let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[b, c]);
+        let voters = if counts_this_host { vec![b, c, bench.me()] } else { vec![b, c] };
+        heartbeat.electorate = voters.into_iter().collect();
+        heartbeat
     };
-    let word = fresh(&bench, b, true);
-    bench.hear(word);
-    bench.wait(50);
-    let word = fresh(&bench, c, false);
-    bench.hear(word);
+    let heartbeat = member_heartbeat(&bench, b, true);
+    bench.receive(heartbeat);
+    bench.advance(50);
+    let heartbeat = member_heartbeat(&bench, c, false);
+    bench.receive(heartbeat);
     assert!(!bench.engine.admitted(), "c does not count it yet");
-    bench.wait(50);
-    let word = fresh(&bench, c, true);
-    bench.hear(word);
+    bench.advance(50);
+    let heartbeat = member_heartbeat(&bench, c, true);
+    bench.receive(heartbeat);
     assert!(bench.engine.admitted());
 }
 
 #[test]
-fn ce09_no_cold_start_beside_a_host_that_may_live() {
+fn ce09_no_cold_start_while_a_silent_host_may_be_running() {
     let mut bench = Bench::new(3, "", &[]);
     for (power, admitted) in
         [(DeviceReading::On, false), (DeviceReading::Unknown, false), (DeviceReading::Off, true)]
     {
         for _ in 0..100 {
-            bench.wait(100);
-            let word = unadmitted(&bench, bench.engine.cold_start_lock());
-            bench.hear(word);
-            answer_readings(&mut bench, power);
+            bench.advance(100);
+            let heartbeat = joining_heartbeat_from_b(&bench, bench.engine.cold_start_lock());
+            bench.receive(heartbeat);
+            answer_all_orders(&mut bench, power);
         }
         assert_eq!(bench.engine.admitted(), admitted, "c reads {power:?}");
     }
@@ -177,186 +198,209 @@ fn ce09_no_cold_start_beside_a_host_that_may_live() {
 }
 
 #[test]
-fn ce10_a_commit_waits_until_every_locked_host_has_confirmed() {
+fn ce10_a_cold_start_completes_only_after_every_locked_host_has_confirmed() {
     let mut bench = Bench::new(2, WITNESS, &[]);
-    bench.wait(700);
+    bench.advance(700);
     let lock = bench.engine.cold_start_lock();
     assert!(lock.is_some());
-    // It locks, but has not heard what was said since.
-    let mut word = unadmitted(&bench, lock);
-    word.echoes = [HeartbeatEcho { sender: bench.me(), seq: bench.last_seq() }].into_iter().collect();
-    bench.hear(word.clone());
-    bench.wait(600);
-    word.seq += 1;
-    bench.hear(word);
+
+    // Host b takes the lock, but then stops receiving the heartbeats of a.
+    let mut heartbeat = joining_heartbeat_from_b(&bench, lock);
+    heartbeat.echoes = [HeartbeatEcho { sender: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+    bench.receive(heartbeat.clone());
+    bench.advance(600);
+    heartbeat.seq += 1;
+    bench.receive(heartbeat);
     assert!(!bench.engine.admitted(), "a stale echo confirms nothing");
-    bench.wait(50);
-    let word = unadmitted(&bench, lock);
-    bench.hear(word);
+    bench.advance(50);
+    let heartbeat = joining_heartbeat_from_b(&bench, lock);
+    bench.receive(heartbeat);
     assert!(bench.engine.admitted());
 }
 
 #[test]
-fn ce11_a_locked_host_follows_its_lock_alone() {
-    // b and c are the members of a dead lineage that counted this host; d (host 3) decides a cold start.
-    let (b, c) = (life(1, 1), life(2, 1));
+fn ce11_a_locked_host_joins_only_the_cold_start_of_its_lock() {
+    // Host a has promised to follow a cold start that b decides.
+    let [b, c] = peers();
     let lock = ColdStartId { decider: b, epoch: 50 };
     let mut saved = PersistedState::new(0);
     saved.cold_start_lock = Some(lock);
-    let mut bench = Bench::start(cluster(4, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
-    bench.wait(400);
-    // Another lineage's members count it: they are not what it is locked on.
-    for from in [c, life(3, 1)] {
-        let mut word = bench.word(from, bench.now * 1000, &[c, life(3, 1)]);
-        word.electorate = [c, life(3, 1), bench.me()].into_iter().collect();
-        bench.hear(word);
+    let mut bench = Bench::start(test_cluster(4, ""), StateFileContent::Found(Box::new(saved)), START_MS);
+    bench.advance(400);
+
+    // Hosts c and d belong to another cluster and count a as a voter, but the lock keeps a from joining them.
+    for from in [c, incarnation(HOST_D, 1)] {
+        let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[c, incarnation(HOST_D, 1)]);
+        heartbeat.electorate = [c, incarnation(HOST_D, 1), bench.me()].into_iter().collect();
+        bench.receive(heartbeat);
     }
     assert!(!bench.engine.admitted() && bench.engine.cold_start_lock() == Some(lock));
-    // A packet from before the epoch releases nothing.
-    let mut stale = unadmitted(&bench, None);
+
+    // A heartbeat that b sent before its cold start began does not release the lock.
+    let mut stale = joining_heartbeat_from_b(&bench, None);
     stale.seq = 49;
-    bench.hear(stale);
+    bench.receive(stale);
     assert_eq!(bench.engine.cold_start_lock(), Some(lock), "a stale packet");
-    // Mere silence releases nothing; a reading of on neither.
+
+    // Neither does the silence of b, as long as its BMC reports `on`.
     for _ in 0..50 {
-        bench.wait(100);
-        answer_readings(&mut bench, DeviceReading::On);
+        bench.advance(100);
+        answer_all_orders(&mut bench, DeviceReading::On);
     }
     assert_eq!(bench.engine.cold_start_lock(), Some(lock), "silence");
     for _ in 0..30 {
-        bench.wait(100);
-        answer_readings(&mut bench, DeviceReading::Off);
+        bench.advance(100);
+        answer_all_orders(&mut bench, DeviceReading::Off);
     }
     assert_ne!(bench.engine.cold_start_lock(), Some(lock), "silent and off");
 }
 
 #[test]
-fn ce12_a_start_waits_for_everyones_word_on_the_claim() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn ce12_a_start_waits_until_every_member_has_acknowledged_the_claim() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.wait(250);
-    // Quorate by b, and coordinator; c's words echo nothing new, so it may have claimed or run w meanwhile.
+    bench.advance(250);
+
+    // The vote of b makes a the coordinator. Host c echoes only an old heartbeat, so it may have claimed or
+    // started the workload in the meantime.
     let stale = bench.last_seq();
     for _ in 0..60 {
-        bench.wait(50);
+        bench.advance(50);
         for from in [b, c] {
-            let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[b, c]);
+            heartbeat.grants = [bench.peer_vote()].into_iter().collect();
             if from == c {
-                word.echoes = [HeartbeatEcho { sender: bench.me(), seq: stale }].into_iter().collect();
-                word.grants = Default::default();
+                heartbeat.echoes = [HeartbeatEcho { sender: bench.me(), seq: stale }].into_iter().collect();
+                heartbeat.grants = Default::default();
             }
-            bench.hear(word);
+            bench.receive(heartbeat);
         }
     }
-    assert!(bench.sent.last().unwrap().busy_workloads.contains(WorkloadId(0)), "claimed");
-    assert_eq!(bench.acts, [], "c has not spoken since the claim");
-    // c says that it is busy with it: the claim is withdrawn.
-    bench.wait(50);
-    let mut word = bench.word(c, bench.now * 1000, &[b, c]);
-    word.busy_workloads.insert(WorkloadId(0));
-    bench.hear(word);
-    assert_eq!(bench.acts, []);
-    // And once it is free everywhere, it starts.
-    bench.live(1_000, &[b, c]);
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Start)]);
+    assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)), "claimed");
+    assert_eq!(bench.workload_actions, [], "c has not spoken since the claim");
+
+    // Host c reports that it is busy with the workload, so a withdraws its claim.
+    bench.advance(50);
+    let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq(), &[b, c]);
+    heartbeat.busy_workloads.insert(WorkloadId(0));
+    bench.receive(heartbeat);
+    assert_eq!(bench.workload_actions, []);
+
+    // The workload starts once no other host is busy with it.
+    bench.run_with_peers(1_000, &[b, c]);
+    assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Start)]);
 }
 
 #[test]
 fn only_the_coordinators_placements_count() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_000, &[b, c]);
-    let mut word = bench.word(b, bench.now * 1000 + 1, &[b, c]);
-    word.placements = [Placement { workload: WorkloadId(0), target: b }].into_iter().collect();
-    bench.hear(word);
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Start)], "a coordinates, not b");
+    bench.run_with_peers(2_000, &[b, c]);
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b, c]);
+    heartbeat.placements = [Placement { workload: WorkloadId(0), target: b }].into_iter().collect();
+    bench.receive(heartbeat);
+    assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Start)], "a coordinates, not b");
 }
 
 #[test]
 fn ce14_a_silent_member_makes_the_other_ask_the_witness() {
-    let b = life(1, 1);
+    let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
-    bench.live(2_000, &[b]);
-    bench.asks.clear();
-    bench.live(1_000, &[b]);
-    assert!(bench.asks.iter().all(|ask| ask.kind == WitnessRequestKind::Beacon), "both can vote");
+    bench.run_with_peers(2_000, &[b]);
+    bench.witness_requests.clear();
+    bench.run_with_peers(1_000, &[b]);
+    assert!(
+        bench.witness_requests.iter().all(|request| request.kind == WitnessRequestKind::Beacon),
+        "both can vote"
+    );
     for _ in 0..10 {
-        bench.wait(50);
-        let mut word = bench.word(b, bench.now * 1000, &[]);
-        word.in_silent_period = true;
-        bench.hear(word);
+        bench.advance(50);
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[]);
+        heartbeat.in_silent_period = true;
+        bench.receive(heartbeat);
     }
     assert!(
-        bench.asks.iter().any(|ask| matches!(ask.kind, WitnessRequestKind::QuorumVote { .. })),
+        bench
+            .witness_requests
+            .iter()
+            .any(|request| matches!(request.kind, WitnessRequestKind::QuorumVote { .. })),
         "b cannot vote"
     );
 }
 
 #[test]
-fn ce15_left_ends_one_life_and_that_life_grants_nothing() {
-    let (old, new, c) = (life(1, 1), life(1, 2), life(2, 1));
+fn ce15_a_leave_ends_only_that_incarnation_and_its_votes() {
+    let old = incarnation(HOST_B, 1);
+    let new = incarnation(HOST_B, 2);
+    let c = incarnation(HOST_C, 1);
     let mut bench = Bench::new(3, "", &[new, c]);
-    let mut delayed = bench.word(old, bench.now * 1000, &[]);
+    let mut delayed = bench.heartbeat_from(old, bench.peer_seq(), &[]);
     delayed.presence = MemberPresence::Left;
-    bench.live(2_000, &[new, c]);
+    bench.run_with_peers(2_000, &[new, c]);
     bench.engine.handle_workload_report(WorkloadId(0), WorkloadReport::Started, Time(bench.now));
-    bench.hear(delayed);
+    bench.receive(delayed);
     assert!(!bench.is_dead(new), "another life's word");
-    // Our own leave: said only after it is written, and nothing is granted from then on.
+
+    // Host a announces its own leave only after it has saved it, and grants no votes from then on.
     bench.engine.handle_leave("test", Time(bench.now));
-    bench.drain();
-    assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Stop)));
-    bench.wait(300);
+    bench.process_actions();
+    assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Stop)));
+    bench.advance(300);
     assert!(
-        !bench.saved.has_left && bench.sent.last().unwrap().presence == MemberPresence::Admitted,
+        !bench.saved.has_left && bench.last_heartbeat().presence == MemberPresence::Admitted,
         "its workload still runs"
     );
     bench.engine.handle_workload_report(WorkloadId(0), WorkloadReport::Stopped, Time(bench.now));
-    bench.drain();
+    bench.process_actions();
     assert!(bench.saved.has_left);
-    let parting = bench.sent.last().unwrap();
-    assert!(parting.presence == MemberPresence::Left && parting.grants.is_empty() && parting.view.is_empty());
+    let leave_heartbeat = bench.last_heartbeat();
+    assert!(
+        leave_heartbeat.presence == MemberPresence::Left
+            && leave_heartbeat.grants.is_empty()
+            && leave_heartbeat.view.is_empty()
+    );
     assert_eq!(bench.engine.granted_leases().count(), 0);
 }
 
 #[test]
-fn ce16_away_drops_the_lease_and_holds_the_fence_until_back_or_overdue() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn ce16_an_announced_restart_drops_the_lease_and_delays_the_fence_until_return_or_timeout() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    assert!(bench.lease_of(c).is_some());
-    let mut away = bench.word(c, bench.now * 1000 + 1, &[]);
-    away.presence = MemberPresence::AgentRestarting;
-    bench.hear(away);
-    assert!(bench.lease_of(c).is_none() && !bench.engine.view().contains(&c));
-    bench.live(4_500, &[b]);
-    assert!(bench.orders.is_empty(), "held");
-    // Back, then silent again: an ordinary silence from now on, not the rest of the hold.
-    bench.live(1_000, &[b, c]);
+    bench.run_with_peers(2_500, &[b, c]);
+    assert!(bench.leased_view(c).is_some());
+    let mut restarting = bench.heartbeat_from(c, bench.peer_seq() + 1, &[]);
+    restarting.presence = MemberPresence::AgentRestarting;
+    bench.receive(restarting);
+    assert!(bench.leased_view(c).is_none() && !bench.engine.view().contains(&c));
+    bench.run_with_peers(4_500, &[b]);
+    assert!(bench.device_orders.is_empty(), "held");
+
+    // Host c returns and falls silent again. The rest of `restart_hold` no longer protects it.
+    bench.run_with_peers(1_000, &[b, c]);
     assert!(bench.engine.view().contains(&c));
-    bench.live(900, &[b]);
-    assert!(bench.orders.is_empty());
-    bench.live(400, &[b]);
-    assert!(!bench.orders.is_empty(), "an ordinary silence");
-    // And one that does not come back in time is fenced.
+    bench.run_with_peers(900, &[b]);
+    assert!(bench.device_orders.is_empty());
+    bench.run_with_peers(400, &[b]);
+    assert!(!bench.device_orders.is_empty(), "an ordinary silence");
+
+    // A host whose agent does not return in time is fenced.
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    let mut away = bench.word(c, bench.now * 1000 + 1, &[]);
-    away.presence = MemberPresence::AgentRestarting;
-    bench.hear(away);
-    bench.live(5_500, &[b]);
-    assert!(!bench.orders.is_empty(), "overdue");
+    bench.run_with_peers(2_500, &[b, c]);
+    let mut restarting = bench.heartbeat_from(c, bench.peer_seq() + 1, &[]);
+    restarting.presence = MemberPresence::AgentRestarting;
+    bench.receive(restarting);
+    bench.run_with_peers(5_500, &[b]);
+    assert!(!bench.device_orders.is_empty(), "overdue");
 }
 
 #[test]
-fn another_machine_under_a_hosts_name_is_an_alarm_and_never_a_proof() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn another_machine_with_the_id_of_a_host_raises_an_alarm_and_proves_nothing() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_000, &[b, c]);
-    let mut clone = bench.word(life(1, 2), 5, &[]);
+    bench.run_with_peers(2_000, &[b, c]);
+    let mut clone = bench.heartbeat_from(incarnation(HOST_B, 2), 5, &[]);
     clone.machine_id = [9; 16];
-    bench.hear(clone);
+    bench.receive(clone);
     assert!(!bench.is_dead(b));
     assert!(
         bench.engine.status(Time(bench.now)).alarms.iter().any(|alarm| alarm.contains("another machine"))

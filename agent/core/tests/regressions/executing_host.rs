@@ -1,49 +1,55 @@
-//! Orders that another host has to carry out.
+//! Tests to which host an operator's order is forwarded.
+//!
+//! Some orders need a quorum, or have to be carried out by the coordinator (the member that fences). The
+//! engine under test runs on host c. `None` means that c handles the order itself.
 
 use palisade_core::action::OrderRequest;
 use palisade_core::persisted::{PersistedState, StateFileContent};
-use palisade_proto::{ColdStartId, Duration, HostId, Time, WorkloadId};
+use palisade_proto::{Duration, HostId, Time, WorkloadId};
 
-use crate::common::{BEGIN, Bench, cluster, life};
+use crate::common::{Bench, HOST_A, HOST_B, HOST_C, START_MS, admitted_state, incarnation, test_cluster};
 
 #[test]
 fn an_order_goes_to_the_host_that_can_carry_it_out() {
     let id = |host| HostId::new(host).unwrap();
-    let (reason, by) = ("a new disk".to_owned(), "root".to_owned());
-    let given = || (reason.clone(), by.clone());
+    let reason_and_operator = || ("a new disk".to_owned(), "root".to_owned());
     let stop = || {
-        let (reason, by) = given();
-        OrderRequest::SetDesiredState { workload: WorkloadId(0), should_run: false, reason, ordered_by: by }
+        let (reason, ordered_by) = reason_and_operator();
+        OrderRequest::SetDesiredState { workload: WorkloadId(0), should_run: false, reason, ordered_by }
     };
     let unfence = |host| {
-        let (reason, by) = given();
-        OrderRequest::Unfence { host: id(host), reason, ordered_by: by }
+        let (reason, ordered_by) = reason_and_operator();
+        OrderRequest::Unfence { host: id(host), reason, ordered_by }
     };
     let fence = |host| {
-        let (reason, by) = given();
-        OrderRequest::Fence { host: id(host), reason, ordered_by: by }
+        let (reason, ordered_by) = reason_and_operator();
+        OrderRequest::Fence { host: id(host), reason, ordered_by }
     };
-    let maintain = |length| {
-        let (reason, by) = given();
-        OrderRequest::SetMaintenance { host: id(2), duration: length, reason, ordered_by: by }
+    let maintain = |duration| {
+        let (reason, ordered_by) = reason_and_operator();
+        OrderRequest::SetMaintenance { host: id(2), duration, reason, ordered_by }
     };
 
-    // c is a member, and a coordinates.
-    let members = [life(0, 1), life(1, 1)];
-    let mut saved = PersistedState::new(0);
-    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+    // Host c is a member, and a is the coordinator.
+    let members = [incarnation(HOST_A, 1), incarnation(HOST_B, 1)];
+    let mut saved = admitted_state();
     let start = |saved: &PersistedState| {
-        Bench::start_on(2, cluster(3, ""), StateFileContent::Found(Box::new(saved.clone())), BEGIN)
+        Bench::start_on_host(
+            HOST_C,
+            test_cluster(3, ""),
+            StateFileContent::Found(Box::new(saved.clone())),
+            START_MS,
+        )
     };
     saved.electorate = members.into_iter().chain([start(&saved).me()]).collect();
     let mut bench = start(&saved);
-    bench.live(2_500, &members);
+    bench.run_with_peers(2_500, &members);
     let executing_host =
         |bench: &Bench, request| bench.engine.executing_host(&request, Time(bench.now)).map(HostId::number);
     for (request, host) in [
         (unfence(1), Some(0)),
         (stop(), None),
-        // Here the operator sees what becomes of it, and there not.
+        // These orders stay on c, where the operator can follow their progress.
         (fence(2), None),
         (fence(0), None),
         (maintain(Some(Duration::secs(60))), None),
@@ -51,13 +57,13 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
         assert_eq!(executing_host(&bench, request.clone()), host, "with a quorum: {request:?}");
     }
 
-    // Nobody votes for c any more, as after a reboot. The others still have a quorum.
+    // No host votes for c any more, as after a reboot. The others still have a quorum.
     for _ in 0..60 {
-        bench.wait(50);
+        bench.advance(50);
         for member in members {
-            let mut word = bench.word(member, bench.now * 1000, &members);
-            word.quorate = true;
-            bench.hear(word);
+            let mut heartbeat = bench.heartbeat_from(member, bench.peer_seq(), &members);
+            heartbeat.quorate = true;
+            bench.receive(heartbeat);
         }
     }
     for (request, host) in [
@@ -69,7 +75,8 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
     ] {
         assert_eq!(executing_host(&bench, request.clone()), host, "without a quorum: {request:?}");
     }
-    // They are not reachable either: this host says itself that it has no quorum.
-    bench.wait(3_000);
+
+    // The others become unreachable, so c keeps the order, and can refuse it for lack of a quorum.
+    bench.advance(3_000);
     assert_eq!(executing_host(&bench, stop()), None);
 }

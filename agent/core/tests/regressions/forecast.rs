@@ -1,40 +1,50 @@
-//! The forecast: every member gives the same answer, from what each host reports of itself. The simulation compares it with the outcome.
+//! Tests the forecast, which predicts what would happen if some hosts went away.
+//!
+//! A forecast is computed from the status that each host reports of itself, so every member must give the
+//! same answer. An *objection* is a reason why the departure would not be safe. The simulation also compares
+//! forecasts with the real outcome.
 
 use palisade_core::action::OrderRequest;
 use palisade_core::status::{
-    CoverageGapCause, DepartureKind, FailoverCoverage, Forecast, StartRefusal, Status,
+    CheckStatus, CoverageGapCause, DepartureKind, FailoverCoverage, Forecast, StartRefusal, Status,
 };
 use palisade_proto::{Duration, HostId};
 
-use crate::cluster::{World, config};
-use crate::common::WITNESS;
+use crate::common::{HOST_A, HOST_B, HOST_C, WITNESS};
 use crate::sites::two_sites;
+use crate::world::{World, world_config};
 
-/// Changes the status of each host, or withholds it.
-type Spoil = fn(&mut Vec<Status>);
+/// Edits or removes the status reports of the hosts, to simulate a fault.
+type ReportEdit = fn(&mut Vec<Status>);
 
 fn host(id: u8) -> HostId {
     HostId::new(id).unwrap()
 }
 
-fn settled(text: &str, hosts: u8) -> World {
+fn settled_world(text: &str, hosts: u8) -> World {
     let mut world = World::new(text, hosts);
     world.run(4_000);
     world
 }
 
-/// The answer that all hosts give, if their fence devices and the witness answer them, unless `spoil` changes that.
-fn predict(world: &World, lost: &[u8], departure: DepartureKind, spoil: Spoil) -> Forecast {
-    let hosts = 0..u8::try_from(world.status(0).view.len()).unwrap();
+/// Returns the forecast for the loss of these hosts, and asserts that all hosts agree on it. The fence
+/// devices and the witness count as reachable, unless `edit` changes that.
+fn agreed_forecast(world: &World, lost: &[u8], departure: DepartureKind, edit: ReportEdit) -> Forecast {
+    let hosts = 0..u8::try_from(world.status(HOST_A).view.len()).unwrap();
     let mut reports: Vec<Status> = hosts.clone().map(|host| world.status(host)).collect();
     for report in &mut reports {
-        (report.witness.answered_ago_ms, report.witness.unanswered_for_ms) = (Some(100), None);
-        report.fence_paths.iter_mut().for_each(|path| path.verified_ago_ms = Some(100));
+        report.witness.answered_ago_ms = Some(100);
+        report.witness.unanswered_for_ms = None;
+        for path in &mut report.fence_paths {
+            path.verified_ago_ms = Some(100);
+        }
     }
-    spoil(&mut reports);
+    edit(&mut reports);
     let lost: Vec<HostId> = lost.iter().copied().map(host).collect();
     let mut answers: Vec<Forecast> = hosts
-        .map(|on| world.ask(on, |engine, now| engine.forecast(&lost, departure, &reports, now)))
+        .map(|asked_host| {
+            world.query(asked_host, |engine, now| engine.forecast(&lost, departure, &reports, now))
+        })
         .collect();
     answers.dedup();
     assert_eq!(answers.len(), 1, "{answers:#?}");
@@ -44,31 +54,36 @@ fn predict(world: &World, lost: &[u8], departure: DepartureKind, spoil: Spoil) -
     answer
 }
 
+/// Asserts that an objection contains `expected`, or that there is none if `expected` is empty.
 #[track_caller]
-fn assert_says(prediction: &Forecast, expected: &str) {
-    let objections = prediction.objections().join("\n");
+fn assert_objection(forecast: &Forecast, expected: &str) {
+    let objections = forecast.objections().join("\n");
     assert!(
         objections.contains(expected) && objections.is_empty() == expected.is_empty(),
         "{expected}: {objections}"
     );
 }
 
-/// Four hosts. Workload w0 runs on a, and b may run it too.
-fn pair() -> String {
-    config(4, 1).replace("[\"a\", \"b\", \"c\", \"d\"]", "[\"a\", \"b\"]")
+/// Returns a configuration of four hosts. Workload w0 runs on a, and b may run it too.
+fn four_hosts() -> String {
+    world_config(4, 1).replace("[\"a\", \"b\", \"c\", \"d\"]", "[\"a\", \"b\"]")
 }
 
 #[test]
-fn a_drained_host_takes_what_no_other_host_can_run() {
-    let mut world = settled(&pair(), 4);
-    let (reason, by) = (|| "a new fan".to_owned(), || "root".to_owned());
-    world.order(1, OrderRequest::SetDrain { host: host(1), drain: true, reason: reason(), ordered_by: by() });
+fn a_drained_host_takes_a_workload_that_no_other_host_can_run() {
+    let mut world = settled_world(&four_hosts(), 4);
+    let reason = || "a new fan".to_owned();
+    let ordered_by = || "root".to_owned();
+    world.submit(
+        HOST_B,
+        OrderRequest::SetDrain { host: host(1), drain: true, reason: reason(), ordered_by: ordered_by() },
+    );
     world.run(500);
-    let prediction = predict(&world, &[0], DepartureKind::Leave, |_| {});
-    assert_says(&prediction, "");
-    assert_eq!(prediction.workloads[0].starts_on.as_deref(), Some("b"));
-    assert_says(
-        &predict(&world, &[0], DepartureKind::Drain, |_| {}),
+    let forecast = agreed_forecast(&world, &[0], DepartureKind::Leave, |_| {});
+    assert_objection(&forecast, "");
+    assert_eq!(forecast.workloads[0].starts_on.as_deref(), Some("b"));
+    assert_objection(
+        &agreed_forecast(&world, &[0], DepartureKind::Drain, |_| {}),
         "w0 stays on a, because no other host can run it: b is drained",
     );
 
@@ -76,27 +91,31 @@ fn a_drained_host_takes_what_no_other_host_can_run() {
         host: host(0),
         duration: Some(Duration::secs(60)),
         reason: reason(),
-        ordered_by: by(),
+        ordered_by: ordered_by(),
     };
     let reports: Vec<Status> = (0..4).map(|host| world.status(host)).collect();
-    assert_eq!(world.ask(2, |engine, now| engine.protection_losses(&maintain, Some(&reports), now)), [""; 0]);
+    assert_eq!(
+        world.query(HOST_C, |engine, now| engine.protection_losses(&maintain, Some(&reports), now)),
+        [""; 0]
+    );
+
     // An agent of version 0.3 does not report whether its drain is its only reason to refuse the workload.
     let mut older = reports;
     older[1].workloads[0].refusals = None;
-    assert_says(
-        &world.ask(2, |engine, now| engine.forecast(&[host(0)], DepartureKind::Leave, &older, now)),
+    assert_objection(
+        &world.query(HOST_C, |engine, now| engine.forecast(&[host(0)], DepartureKind::Leave, &older, now)),
         "b cannot run it now",
     );
-    world.order(2, maintain);
+    world.submit(HOST_C, maintain);
     world.run(12_000);
-    assert_eq!(world.status(2).workloads[0].running_host(), Some("b"));
+    assert_eq!(world.status(HOST_C).workloads[0].running_host(), Some("b"));
 }
 
 #[test]
-fn the_witness_must_answer_each_host_that_stays() {
-    let world = settled(&two_sites(), 4);
-    let cases: [(Spoil, &str); 5] = [
-        // The hosts that go do not need it.
+fn the_witness_must_answer_each_remaining_host() {
+    let world = settled_world(&two_sites(), 4);
+    let cases: [(ReportEdit, &str); 5] = [
+        // The departing hosts do not need the witness.
         (|reports| reports[0].witness.answered_ago_ms = None, ""),
         (|reports| reports[3].witness.unanswered_for_ms = Some(5_000), "the witness does not answer d"),
         (|reports| reports[2].witness.answered_ago_ms = Some(60_000), "the witness does not answer c"),
@@ -106,50 +125,49 @@ fn the_witness_must_answer_each_host_that_stays() {
         ),
         (|reports| reports.truncate(3), "no status of d shows that it answers"),
     ];
-    for (spoil, expected) in cases {
-        let prediction = predict(&world, &[0, 1], DepartureKind::PowerOutage, spoil);
-        let objection = prediction.quorum_objection().unwrap_or_default();
+    for (edit, expected) in cases {
+        let forecast = agreed_forecast(&world, &[0, 1], DepartureKind::PowerOutage, edit);
+        let objection = forecast.quorum_objection().unwrap_or_default();
         assert!(
             objection.contains(expected) && objection.is_empty() == expected.is_empty(),
             "{expected}: {objection}"
         );
-        assert_says(&prediction, "no watchdog is known to reset a and b");
+        assert_objection(&forecast, "no watchdog is known to reset a and b");
     }
 }
 
-/// The survivor of a pair needs the witness from the loss of the other host's power until the proof.
+/// From the moment that the other host loses its power until it is proven off, the survivor of a pair depends
+/// on the witness.
 #[test]
 fn a_fence_warns_if_the_quorum_is_lost_until_its_proof() {
-    let world = settled(&(config(2, 1) + crate::common::WITNESS), 2);
-    let fence = palisade_core::action::OrderRequest::Fence {
-        host: host(1),
-        reason: "x".to_owned(),
-        ordered_by: "root".to_owned(),
-    };
+    let world = settled_world(&(world_config(2, 1) + WITNESS), 2);
+    let fence = OrderRequest::Fence { host: host(1), reason: "x".to_owned(), ordered_by: "root".to_owned() };
     for (answered_ms, warns) in [(100, false), (60_000, true)] {
-        let mut reports = [world.status(0), world.status(1)];
+        let mut reports = [world.status(HOST_A), world.status(HOST_B)];
         for report in &mut reports {
-            (report.witness.answered_ago_ms, report.witness.unanswered_for_ms) = (Some(answered_ms), None);
+            report.witness.answered_ago_ms = Some(answered_ms);
+            report.witness.unanswered_for_ms = None;
         }
-        let losses =
-            world.ask(0, |engine, now| engine.protection_losses(&fence, Some(&reports), now)).join("\n");
+        let losses = world
+            .query(HOST_A, |engine, now| engine.protection_losses(&fence, Some(&reports), now))
+            .join("\n");
         assert_eq!(losses.contains("loses its quorum until b is confirmed off"), warns, "{losses}");
     }
 }
 
 #[test]
-fn the_hosts_that_stay_must_have_their_quorum_back_within_grace() {
+fn the_remaining_hosts_must_regain_their_quorum_within_grace() {
     for (grace, expected) in [("3s", ""), ("1s", "may kill their workloads before they have a quorum again")]
     {
-        let world = settled(&format!("{}[timing]\ngrace = \"{grace}\"\n", config(2, 1)), 2);
-        assert_says(&predict(&world, &[1], DepartureKind::Leave, |_| {}), expected);
+        let world = settled_world(&format!("{}[timing]\ngrace = \"{grace}\"\n", world_config(2, 1)), 2);
+        assert_objection(&agreed_forecast(&world, &[1], DepartureKind::Leave, |_| {}), expected);
     }
 }
 
 #[test]
 fn the_host_that_would_fence_must_reach_a_device() {
-    let world = settled(&pair(), 4);
-    let cases: [(Spoil, &str); 6] = [
+    let world = settled_world(&four_hosts(), 4);
+    let cases: [(ReportEdit, &str); 6] = [
         (|_| {}, ""),
         (|reports| reports[2].fence_paths[0].error = Some("no answer".to_owned()), ""),
         (
@@ -163,29 +181,30 @@ fn the_host_that_would_fence_must_reach_a_device() {
         (|reports| reports[1].journal.is_writable = false, "b cannot write its audit log"),
         (|reports| reports.retain(|report| report.host != "b"), "b has not reported whether it reaches"),
     ];
-    for (spoil, expected) in cases {
-        assert_says(&predict(&world, &[0], DepartureKind::Crash, spoil), expected);
-        let planned = predict(&world, &[0], DepartureKind::Leave, spoil);
+    for (edit, expected) in cases {
+        assert_objection(&agreed_forecast(&world, &[0], DepartureKind::Crash, edit), expected);
+        let planned = agreed_forecast(&world, &[0], DepartureKind::Leave, edit);
         assert!(planned.is_safe() && planned.notes().concat().contains(expected), "{planned:?}");
     }
-    assert_says(
-        &predict(&world, &[2, 3], DepartureKind::Crash, |_| {}),
+    assert_objection(
+        &agreed_forecast(&world, &[2, 3], DepartureKind::Crash, |_| {}),
         "2 of the 3 hosts that a quorum needs",
     );
+
     // Only b knows why it refuses the workload.
     let mut reports: Vec<Status> = (0..4).map(|host| world.status(host)).collect();
     reports[1].workloads[0].refusals = Some(vec![StartRefusal::ProbeNotHealthy]);
-    let prediction =
-        world.ask(2, |engine, now| engine.forecast(&[host(0)], DepartureKind::Leave, &reports, now));
-    assert_says(&prediction, "b has a health probe that does not pass");
+    let forecast =
+        world.query(HOST_C, |engine, now| engine.forecast(&[host(0)], DepartureKind::Leave, &reports, now));
+    assert_objection(&forecast, "b has a health probe that does not pass");
 }
 
 #[test]
 fn placement_counts_memory_and_the_order_of_starts() {
-    let text = config(3, 0).replace("links = ", "memory = \"4GiB\"\nlinks = ");
-    let workload = |id: u8, hosts: &str, more: &str| {
+    let text = world_config(3, 0).replace("links = ", "memory = \"4GiB\"\nlinks = ");
+    let workload = |id: u8, hosts: &str, settings: &str| {
         format!(
-            "[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [{hosts}]\n{more}\ncommand = {{ start = [\"/s\", \"{id}\"], stop = [\"/s\"], status = [\"/s\"] }}\n"
+            "[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [{hosts}]\n{settings}\ncommand = {{ start = [\"/s\", \"{id}\"], stop = [\"/s\"], status = [\"/s\"] }}\n"
         )
     };
     let text = text
@@ -194,13 +213,16 @@ fn placement_counts_memory_and_the_order_of_starts() {
         + &workload(1, "\"a\", \"c\"", "start_after = [\"w0\"]")
         + &workload(2, "\"b\", \"c\"", "memory = \"3GiB\"")
         + &workload(3, "\"c\", \"a\"", "memory = \"3GiB\"");
-    let world = settled(&text, 3);
-    let each = [0, 1, 2].map(|lost| predict(&world, &[lost], DepartureKind::Crash, |_| {}));
-    assert_says(&each[0], "w0 stops, and stays stopped until a is back, because no other host may run it");
-    assert_says(&each[0], "w1 stops, and does not start elsewhere, because it starts after w0");
-    assert_says(&each[1], "w2 starts elsewhere, but c has too little memory left");
-    assert_says(&each[2], "");
-    let coverage = FailoverCoverage::from_forecasts(&each, &[0, 1, 2].map(|host| world.status(host)));
+    let world = settled_world(&text, 3);
+    let forecasts = [0, 1, 2].map(|lost| agreed_forecast(&world, &[lost], DepartureKind::Crash, |_| {}));
+    assert_objection(
+        &forecasts[0],
+        "w0 stops, and stays stopped until a is back, because no other host may run it",
+    );
+    assert_objection(&forecasts[0], "w1 stops, and does not start elsewhere, because it starts after w0");
+    assert_objection(&forecasts[1], "w2 starts elsewhere, but c has too little memory left");
+    assert_objection(&forecasts[2], "");
+    let coverage = FailoverCoverage::from_forecasts(&forecasts, &[0, 1, 2].map(|host| world.status(host)));
     let gaps: Vec<String> = coverage.gaps.iter().map(ToString::to_string).collect();
     assert_eq!(
         gaps,
@@ -208,63 +230,71 @@ fn placement_counts_memory_and_the_order_of_starts() {
     );
     assert_eq!(coverage.manual_failover_workloads, ["w0", "w1"], "the configuration wants it so");
     assert_eq!(["a", "b"].map(|host| coverage.covers(host)), [true, false]);
-    let unasked = FailoverCoverage::from_forecasts(&each, &[world.status(0), world.status(1)]);
-    assert_eq!((unasked.gaps[0].cause, unasked.covers("a")), (CoverageGapCause::MemberUnreported, false));
+    let without_report_of_c =
+        FailoverCoverage::from_forecasts(&forecasts, &[world.status(HOST_A), world.status(HOST_B)]);
+    assert_eq!(
+        (without_report_of_c.gaps[0].cause, without_report_of_c.covers("a")),
+        (CoverageGapCause::MemberUnreported, false)
+    );
 }
 
 #[test]
-fn a_doubt_is_no_yes_unless_the_workload_has_started_with_the_same_doubt() {
-    let world = settled(&pair(), 4);
-    let doubts: Spoil = |all| all[1].workloads[0].start_warning = Some("no interface".to_owned());
-    let prediction = predict(&world, &[0], DepartureKind::Crash, doubts);
-    assert_says(&prediction, "w0 may not start elsewhere, because on b, no interface");
-    assert_eq!(prediction.workloads[0].starts_on.as_deref(), Some("b"), "a doubt forbids no start");
-    let provides: Spoil = |all| {
-        all[1].workloads[0].start_warning = Some("no interface".to_owned());
-        all[0].workloads[0].warning_before_start = Some("no interface".to_owned());
+fn a_start_warning_is_an_objection_unless_the_workload_has_started_despite_the_same_warning() {
+    let world = settled_world(&four_hosts(), 4);
+    let warns_on_b: ReportEdit =
+        |reports| reports[1].workloads[0].start_warning = Some("no interface".to_owned());
+    let forecast = agreed_forecast(&world, &[0], DepartureKind::Crash, warns_on_b);
+    assert_objection(&forecast, "w0 may not start elsewhere, because on b, no interface");
+    assert_eq!(forecast.workloads[0].starts_on.as_deref(), Some("b"), "a doubt forbids no start");
+    let warns_on_both: ReportEdit = |reports| {
+        reports[1].workloads[0].start_warning = Some("no interface".to_owned());
+        reports[0].workloads[0].warning_before_start = Some("no interface".to_owned());
     };
-    assert_says(&predict(&world, &[0], DepartureKind::Crash, provides), "");
+    assert_objection(&agreed_forecast(&world, &[0], DepartureKind::Crash, warns_on_both), "");
 }
 
 #[test]
 fn no_reboot_is_safe_while_a_workload_does_not_answer() {
-    let hangs: Spoil = |all| {
-        all[0].workloads[0].check =
-            Some(palisade_core::status::CheckStatus { state: "hangs".into(), last_failure: None });
+    let hangs: ReportEdit = |reports| {
+        reports[0].workloads[0].check = Some(CheckStatus { state: "hangs".into(), last_failure: None });
     };
-    assert_says(
-        &predict(&settled(&pair(), 4), &[2], DepartureKind::Leave, hangs),
+    assert_objection(
+        &agreed_forecast(&settled_world(&four_hosts(), 4), &[2], DepartureKind::Leave, hangs),
         "w0 is down or does not answer",
     );
 }
 
 #[test]
 fn a_reboot_needs_a_margin_only_while_a_host_is_missing() {
-    let mut world = settled(&config(3, 1), 3);
-    let whole = predict(&world, &[1], DepartureKind::Leave, |_| {});
+    let mut world = settled_world(&world_config(3, 1), 3);
+    let with_all_hosts = agreed_forecast(&world, &[1], DepartureKind::Leave, |_| {});
     assert!(
-        whole.is_safe() && whole.notes()[0].starts_with("until b is back, no other host may fail"),
-        "{whole:?}"
+        with_all_hosts.is_safe()
+            && with_all_hosts.notes()[0].starts_with("until b is back, no other host may fail"),
+        "{with_all_hosts:?}"
     );
-    let (reason, by) = ("a new fan".to_owned(), "root".to_owned());
-    world.order(
-        0,
+    let reason = "a new fan".to_owned();
+    let ordered_by = "root".to_owned();
+    world.submit(
+        HOST_A,
         OrderRequest::SetMaintenance {
             host: host(2),
             duration: Some(Duration::secs(60)),
             reason,
-            ordered_by: by,
+            ordered_by,
         },
     );
     world.run(2_000);
-    let last =
+    let objection =
         "a is the only host left. If it fails too, every workload stops. First end the maintenance of c";
-    assert_says(&predict(&world, &[1], DepartureKind::Leave, |_| {}), last);
-    // The host in maintenance has no quorum. It knows only that it can go itself.
-    let asked_on_c =
-        |lost| world.ask(2, |engine, now| engine.forecast(&[host(lost)], DepartureKind::Leave, &[], now));
-    assert_says(&asked_on_c(2), "");
-    assert_says(&asked_on_c(1), "c has no quorum");
+    assert_objection(&agreed_forecast(&world, &[1], DepartureKind::Leave, |_| {}), objection);
+
+    // The host in maintenance has no quorum, so it can only say that its own departure is safe.
+    let asked_on_c = |lost| {
+        world.query(HOST_C, |engine, now| engine.forecast(&[host(lost)], DepartureKind::Leave, &[], now))
+    };
+    assert_objection(&asked_on_c(2), "");
+    assert_objection(&asked_on_c(1), "c has no quorum");
 }
 
 #[test]
@@ -277,11 +307,11 @@ fn storage_fencing_covers_an_address_only_if_the_owner_accepts_it() {
              [[workload]]\nid = 0\nname = \"w0\"\nhosts = [\"a\", \"b\"]\nstorage = [\"lun\"]\n{proofs}\n\
              parts = [ {{ systemd = \"db.service\" }}, {{ address = \"10.0.0.50/24\" }} ]\n"
         );
-        let mut world = settled(&(config(3, 0) + &tables), 3);
+        let mut world = settled_world(&(world_config(3, 0) + &tables), 3);
         world.report_healthy_storage();
         world.run(2_000);
-        let prediction = predict(&world, &[0], DepartureKind::Crash, |_| {});
-        assert_eq!(prediction.workloads.len(), 1);
-        assert_eq!(prediction.fences[0].isolation_suffices, suffices, "{proofs}");
+        let forecast = agreed_forecast(&world, &[0], DepartureKind::Crash, |_| {});
+        assert_eq!(forecast.workloads.len(), 1);
+        assert_eq!(forecast.fences[0].isolation_suffices, suffices, "{proofs}");
     }
 }

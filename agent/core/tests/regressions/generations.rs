@@ -1,179 +1,191 @@
-//! Older data never undoes a setup, a restore or an accepted loss (PROTOCOL, "Generations").
+//! Tests that older data never undoes a setup, a restore or an accepted loss.
+//!
+//! Each of these replaces the data of a workload, and so begins a new *generation*. A replica of an older
+//! generation must not take over. The *sync set* names the generation, and lists the replicas that have every
+//! acknowledged write. The *keeper* is the process that manages a replica.
+//!
+//! [`Shop`] runs the engine of host a, which shares the database `shop` with b.
 
 use palisade_core::action::{OrderRequest, ReplicaReport, RequestRefusedError};
 use palisade_core::record::{AlarmCode, ReplicaChange};
 use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 
-use crate::common::life;
-use crate::shop::{SHOP, Shop, b, notice, origin, sync_set};
+use crate::common::{HOST_A, HOST_B, incarnation};
+use crate::shop::{SHOP, Shop, WORKLOAD, host_b, initial_sync_set, notice, sync_set};
 
-const FIRST: u64 = 1 << 32;
+const FIRST_GENERATION: u64 = 1 << 32;
 
 impl Shop {
     fn is_primary(&self) -> bool {
-        self.copies().replicas[0].is_primary()
+        self.replication().replicas[0].is_primary()
     }
 
     fn begin_generation(&mut self) -> Result<String, RequestRefusedError> {
-        self.order(|reason, by| OrderRequest::NewGeneration {
+        self.submit(|reason, ordered_by| OrderRequest::NewGeneration {
             workload: SHOP,
             host: None,
             reason,
-            ordered_by: by,
+            ordered_by,
         })
     }
 
-    fn reported(&self) -> SyncSet {
-        self.0.sent.last().unwrap().replica_notices[0].sync_set.clone()
+    fn announced_sync_set(&self) -> SyncSet {
+        self.bench.last_heartbeat().replica_notices[0].sync_set.clone()
     }
 }
 
 #[test]
-fn safe_13_a_restore_is_stored_when_the_standby_knows_that_it_is_superseded() {
-    let mut shop = Shop::with_standby(crate::shop::WORKLOAD, None);
+fn safe_13_a_restore_is_stored_once_the_standby_knows_that_it_is_superseded() {
+    let mut shop = Shop::with_standby(WORKLOAD, None);
     let refused = shop.begin_generation().unwrap_err().to_string();
     assert!(refused.starts_with("shop is not stopped"), "{refused}");
-    shop.order(|reason, by| OrderRequest::SetDesiredState {
+    shop.submit(|reason, ordered_by| OrderRequest::SetDesiredState {
         workload: SHOP,
         should_run: false,
         reason,
-        ordered_by: by,
+        ordered_by,
     })
     .unwrap();
-    shop.follow(1_000);
-    let before = shop.reported();
+    shop.run_with_standby(1_000);
+    let before = shop.announced_sync_set();
     shop.begin_generation().unwrap();
-    shop.live(1_000, Some(&notice(before.clone(), ReplicaState::Usable, false)));
-    let copies = shop.copies();
+    shop.run_with_peers(1_000, Some(&notice(before.clone(), ReplicaState::Usable, false)));
+    let replication = shop.replication();
     assert_eq!(
-        (copies.unaware_of_generation, copies.replicas[0].data_generation),
+        (replication.unaware_of_generation, replication.replicas[0].data_generation),
         (vec!["b".to_owned()], None)
     );
-    assert_eq!(shop.reported().complete_replicas.as_slice(), [shop.0.me()]);
+    assert_eq!(shop.announced_sync_set().complete_replicas.as_slice(), [shop.bench.me()]);
 
-    shop.follow(1_000);
-    let copies = shop.copies();
+    shop.run_with_standby(1_000);
+    let replication = shop.replication();
     assert!(
-        copies.data_generation.is_some()
-            && copies.unaware_of_generation.is_empty()
-            && !copies.replicas[1].is_in_sync
+        replication.data_generation.is_some()
+            && replication.unaware_of_generation.is_empty()
+            && !replication.replicas[1].is_in_sync
     );
-    assert_eq!(copies.replicas[0].data_generation, copies.data_generation);
-    assert_eq!(shop.changes().last(), Some(&(ReplicaChange::NewGeneration, "a".to_owned())));
+    assert_eq!(replication.replicas[0].data_generation, replication.data_generation);
+    assert_eq!(shop.replica_changes().last(), Some(&(ReplicaChange::NewGeneration, "a".to_owned())));
 
     // A rollback brings the previous file back together with the previous data.
     shop.report(ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: before });
-    shop.follow(200);
-    assert_eq!(shop.copies().replicas[0].data_generation, copies.data_generation);
+    shop.run_with_standby(200);
+    assert_eq!(shop.replication().replicas[0].data_generation, replication.data_generation);
 }
 
 #[test]
 fn safe_13_no_generation_begins_while_a_member_is_silent() {
-    let mut shop = Shop::with_standby(crate::shop::WORKLOAD, None);
-    shop.order(|reason, by| OrderRequest::SetDesiredState {
+    let mut shop = Shop::with_standby(WORKLOAD, None);
+    shop.submit(|reason, ordered_by| OrderRequest::SetDesiredState {
         workload: SHOP,
         should_run: false,
         reason,
-        ordered_by: by,
+        ordered_by,
     })
     .unwrap();
-    shop.follow(1_000);
-    shop.live(2_000, None);
+    shop.run_with_standby(1_000);
+    shop.run_with_peers(2_000, None);
     let refused = shop.begin_generation().unwrap_err().to_string();
     assert!(refused.starts_with("b does not answer"), "{refused}");
-    shop.0.confirm(1).unwrap();
-    shop.live(15_000, None);
+    shop.bench.confirm_off(HOST_B).unwrap();
+    shop.run_with_peers(15_000, None);
     shop.begin_generation().unwrap();
 }
 
 #[test]
-pub(crate) fn safe_13_a_life_of_an_older_generation_does_not_take_over() {
+pub(crate) fn safe_13_a_replica_of_an_older_generation_does_not_take_over() {
     let mut shop = Shop::new(SyncSet::default());
-    let a = shop.0.me();
-    shop.live(2_500, Some(&notice(sync_set(&[], 0, b(), &[a, b()]), ReplicaState::Usable, true)));
-    // An earlier life of b has written the newer generation, so a does not learn it as long as b is busy.
-    let newer = sync_set(&[FIRST], 0, life(1, 0), &[life(1, 0)]);
+    let a = shop.bench.me();
+    shop.run_with_peers(
+        2_500,
+        Some(&notice(sync_set(&[], 0, host_b(), &[a, host_b()]), ReplicaState::Usable, true)),
+    );
+
+    // Host b wrote the newer generation before its last reboot, so a does not adopt it while b is busy with
+    // the workload.
+    let newer = sync_set(&[FIRST_GENERATION], 0, incarnation(HOST_B, 0), &[incarnation(HOST_B, 0)]);
     let mut stopping = notice(newer, ReplicaState::Usable, true);
-    shop.live(500, Some(&stopping));
+    shop.run_with_peers(500, Some(&stopping));
     assert!(
-        shop.0.sent.last().unwrap().refused_workloads.contains(SHOP),
+        shop.bench.last_heartbeat().refused_workloads.contains(SHOP),
         "a would start as soon as b has stopped"
     );
     stopping.is_in_force = false;
-    shop.live(5_000, Some(&stopping));
+    shop.run_with_peers(5_000, Some(&stopping));
     assert!(!shop.is_primary());
-    // It remembers that when b is gone.
-    shop.live(2_000, None);
-    shop.0.confirm(1).unwrap();
-    shop.live(15_000, None);
+
+    // Host a still remembers the newer generation when b is gone.
+    shop.run_with_peers(2_000, None);
+    shop.bench.confirm_off(HOST_B).unwrap();
+    shop.run_with_peers(15_000, None);
     assert!(!shop.is_primary());
 }
 
 #[test]
 fn safe_13_a_host_that_has_booted_waits_for_the_first_report_of_each_keeper() {
-    let mut shop = Shop::new(origin());
+    let mut shop = Shop::new(initial_sync_set());
     let unread =
         ReplicaNotice { is_disk_unread: true, ..notice(SyncSet::default(), ReplicaState::Absent, false) };
-    shop.live(20_000, Some(&unread));
+    shop.run_with_peers(20_000, Some(&unread));
     assert!(!shop.is_primary());
     assert_eq!(shop.alarm(AlarmCode::RunsNowhere), None, "a keeper may take its time");
-    shop.live(15_000, Some(&unread));
+    shop.run_with_peers(15_000, Some(&unread));
     let alarm = shop.alarm(AlarmCode::RunsNowhere).unwrap();
     assert!(alarm.contains("waits until b has read its replica"), "{alarm}");
-    shop.follow(3_000);
+    shop.run_with_standby(3_000);
     assert!(shop.is_primary());
 }
 
 #[test]
-fn safe_13_an_origin_supersedes_what_agents_remember_but_no_usable_copy() {
-    let remembered = sync_set(&[FIRST], 7, b(), &[b()]);
+fn safe_13_a_setup_supersedes_a_remembered_sync_set_but_not_a_usable_replica() {
+    let remembered = sync_set(&[FIRST_GENERATION], 7, host_b(), &[host_b()]);
     for (state, supersedes) in
         [(ReplicaState::Absent, true), (ReplicaState::Partial, true), (ReplicaState::Usable, false)]
     {
-        let mut shop = Shop::new(SyncSet::for_origin(life(0, 0).host));
-        shop.live(3_000, Some(&notice(remembered.clone(), state, false)));
-        assert_eq!(shop.reported().is_newer(&remembered), supersedes, "{state:?}");
+        let mut shop = Shop::new(SyncSet::for_origin(incarnation(HOST_A, 0).host));
+        shop.run_with_peers(3_000, Some(&notice(remembered.clone(), state, false)));
+        assert_eq!(shop.announced_sync_set().is_newer(&remembered), supersedes, "{state:?}");
         assert!(!shop.is_primary(), "b has not confirmed anything");
     }
 }
 
 #[test]
 fn safe_13_a_recovery_by_an_administrator_starts_in_a_new_generation() {
-    let mut shop = Shop::with_standby(crate::shop::WORKLOAD, None);
-    shop.order(|reason, by| OrderRequest::SetDesiredState {
+    let mut shop = Shop::with_standby(WORKLOAD, None);
+    shop.submit(|reason, ordered_by| OrderRequest::SetDesiredState {
         workload: SHOP,
         should_run: false,
         reason,
-        ordered_by: by,
+        ordered_by,
     })
     .unwrap();
-    shop.follow(1_000);
-    shop.1.awaits_recovery = true;
-    shop.order(|reason, by| OrderRequest::SetDesiredState {
+    shop.run_with_standby(1_000);
+    shop.script.awaits_recovery = true;
+    shop.submit(|reason, ordered_by| OrderRequest::SetDesiredState {
         workload: SHOP,
         should_run: true,
         reason,
-        ordered_by: by,
+        ordered_by,
     })
     .unwrap();
-    shop.follow(3_000);
+    shop.run_with_standby(3_000);
     assert!(shop.is_primary());
-    let sync_set = shop.reported();
+    let sync_set = shop.announced_sync_set();
     assert_eq!(
         (sync_set.generations.len(), sync_set.complete_replicas.as_slice()),
-        (1, [shop.0.me()].as_slice())
+        (1, [shop.bench.me()].as_slice())
     );
 }
 
 #[test]
 fn an_operator_can_return_to_superseded_data_when_the_new_data_does_not_start() {
-    let mut shop = Shop::new(sync_set(&[], 0, b(), &[b()]));
-    let recovered = sync_set(&[FIRST], 0, b(), &[b()]);
-    shop.live(2_500, Some(&notice(recovered.clone(), ReplicaState::Usable, true)));
+    let mut shop = Shop::new(sync_set(&[], 0, host_b(), &[host_b()]));
+    let recovered = sync_set(&[FIRST_GENERATION], 0, host_b(), &[host_b()]);
+    shop.run_with_peers(2_500, Some(&notice(recovered.clone(), ReplicaState::Usable, true)));
     let refused = shop.accept_loss().unwrap_err().to_string();
     assert!(refused.starts_with("shop is not stopped"), "{refused}");
-    shop.live(2_500, Some(&notice(recovered.clone(), ReplicaState::Usable, false)));
+    shop.run_with_peers(2_500, Some(&notice(recovered.clone(), ReplicaState::Usable, false)));
     shop.accept_loss().unwrap();
-    shop.follow(3_000);
-    assert!(shop.is_primary() && shop.reported().is_newer(&recovered));
+    shop.run_with_standby(3_000);
+    assert!(shop.is_primary() && shop.announced_sync_set().is_newer(&recovered));
 }

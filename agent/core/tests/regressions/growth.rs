@@ -1,192 +1,228 @@
-//! Who is counted, and what a newcomer or a member makes of what it hears.
+//! Tests how hosts join a cluster: whom the members count as a voter, and which heartbeats a joining host
+//! trusts.
+//!
+//! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
+//! membership of a host, which lasts until the host reboots or leaves. A *lineage* identifies a cluster by
+//! the cold start that formed it. During a cold start, a host takes a *lock*, which is a promise to follow
+//! one deciding host.
 
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::Event;
 use palisade_ladder::DeviceReading;
 use palisade_proto::message::{HeartbeatEcho, IncarnationSet, MemberPresence};
-use palisade_proto::{ColdStartId, Incarnation};
+use palisade_proto::{ColdStartId, Incarnation, Time};
 
-use crate::common::{BEGIN, Bench, answer_readings, cluster, life, unadmitted_host};
+use crate::common::{
+    Bench, HOST_B, HOST_C, HOST_D, START_MS, answer_all_orders, incarnation, joining_heartbeat, peers,
+    test_cluster,
+};
 
-/// PROTOCOL, "Cold start" 3: "While locked on (d, epoch), h joins (Growing 2, 3) no found other than (d, epoch)." Also what it
-/// had begun to join before it took the lock.
+/// A host with a lock may join only the cluster of that cold start, even if it had begun to join another one
+/// before it took the lock.
 #[test]
 fn a_locked_host_is_not_admitted_into_a_lineage_it_was_joining() {
-    let (b, c, d) = (life(1, 1), life(2, 1), life(3, 1));
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let d = incarnation(HOST_D, 1);
     let dead_lineage = ColdStartId { decider: c, epoch: 7 };
     let me = Bench::new(4, "", &[]).me();
     let mut saved = PersistedState::new(0);
     saved.cold_start_id = Some(dead_lineage);
     saved.electorate = vec![me, c, d];
-    let delayed_words = |lock: Option<ColdStartId>| {
+    let after_delayed_heartbeats = |lock: Option<ColdStartId>| {
         let mut saved = saved.clone();
         saved.cold_start_lock = lock;
-        let mut bench = Bench::start(cluster(4, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
-        bench.wait(400);
+        let mut bench = Bench::start(test_cluster(4, ""), StateFileContent::Found(Box::new(saved)), START_MS);
+        bench.advance(400);
         for from in [c, d] {
-            let mut word = bench.word(from, bench.now * 1000, &[c, d]);
-            (word.lineage, word.electorate) = (Some(dead_lineage), [c, d, me].into_iter().collect());
-            bench.hear(word);
+            let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[c, d]);
+            heartbeat.lineage = Some(dead_lineage);
+            heartbeat.electorate = [c, d, me].into_iter().collect();
+            bench.receive(heartbeat);
         }
-        bench.wait(50);
+        bench.advance(50);
         bench
     };
-    assert!(delayed_words(None).engine.admitted());
+    assert!(after_delayed_heartbeats(None).engine.admitted());
     let lock = Some(ColdStartId { decider: b, epoch: 50 });
-    let bench = delayed_words(lock);
+    let bench = after_delayed_heartbeats(lock);
     assert!(!bench.engine.admitted() && bench.engine.cold_start_lock() == lock);
 }
 
-/// I0: a host that another lineage counts does not follow the delayed word of a dead one, only that of a host that has heard it
-/// since. Found by exploration: c is counted by a's cold start and has heard that from a alone; a loses its power and comes back,
-/// which ends c's lock; then a word of b's dead life arrives, from before the cold start, and c was admitted beside b's new life.
+/// A host that one cluster already counts may switch to another only if the other's member has heard it
+/// recently. A delayed heartbeat of a cluster that no longer exists must not be enough.
+///
+/// The state exploration found this: the cold start of a counts c, and c knows that only from a. Host a then
+/// reboots, which ends the lock of c. A heartbeat that b sent before the cold start arrives late, and admits
+/// c to the old cluster, while b is a member of the new one.
 #[test]
 fn a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let me = Bench::new(3, "", &[]).me();
-    let (dead, newer) = (ColdStartId { decider: b, epoch: 7 }, ColdStartId { decider: c, epoch: 9 });
+    let dead = ColdStartId { decider: b, epoch: 7 };
+    let newer = ColdStartId { decider: c, epoch: 9 };
     let mut saved = PersistedState::new(0);
     saved.cold_start_id = Some(newer);
-    saved.electorate = vec![me, life(1, 2), c];
-    let mut bench = Bench::start(cluster(3, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
-    bench.wait(400);
-    let begun = bench.sent.first().unwrap().seq;
-    let word = |bench: &Bench, echoed: Option<u64>| {
-        let mut word = bench.word(b, bench.now * 1000, &[b]);
-        (word.lineage, word.electorate) = (Some(dead), [b, me].into_iter().collect());
-        word.echoes = echoed.map(|seq| HeartbeatEcho { sender: me, seq }).into_iter().collect();
-        word
+    saved.electorate = vec![me, incarnation(HOST_B, 2), c];
+    let mut bench = Bench::start(test_cluster(3, ""), StateFileContent::Found(Box::new(saved)), START_MS);
+    bench.advance(400);
+    let first_seq = bench.sent_heartbeats.first().unwrap().seq;
+    let old_cluster_heartbeat = |bench: &Bench, echoed: Option<u64>| {
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+        heartbeat.lineage = Some(dead);
+        heartbeat.electorate = [b, me].into_iter().collect();
+        heartbeat.echoes = echoed.map(|seq| HeartbeatEcho { sender: me, seq }).into_iter().collect();
+        heartbeat
     };
-    // The life that is dead now was the last that was heard of its host.
-    let mut earlier = word(&bench, Some(begun));
-    (earlier.presence, earlier.electorate) = (MemberPresence::Joining, IncarnationSet::new());
-    bench.hear(earlier);
-    for echoed in [None, Some(begun - 1)] {
-        bench.wait(50);
-        bench.hear(word(&bench, echoed));
-        bench.wait(50);
+
+    // The last heartbeat that this host has received from b is from the old incarnation.
+    let mut earlier = old_cluster_heartbeat(&bench, Some(first_seq));
+    earlier.presence = MemberPresence::Joining;
+    earlier.electorate = IncarnationSet::new();
+    bench.receive(earlier);
+    for echoed in [None, Some(first_seq - 1)] {
+        bench.advance(50);
+        bench.receive(old_cluster_heartbeat(&bench, echoed));
+        bench.advance(50);
         assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(newer), false));
     }
-    let answer = word(&bench, Some(bench.last_seq()));
-    bench.hear(answer);
-    bench.wait(50);
+    let answer = old_cluster_heartbeat(&bench, Some(bench.last_seq()));
+    bench.receive(answer);
+    bench.advance(50);
     assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(dead), true));
 }
 
-/// Counterexample 26 of PROTOCOL: d dies just before this host is admitted. b knows, and c still counts d's vote. If this host did not
-/// count d, it could have a quorum with b (2 of 3) while c has one with d and the witness (2 of 4).
+/// Host d dies just before this host is admitted. Host b knows that, but c still counts the vote of d. If
+/// this host did not count d, it could have a quorum with b (2 of 3) while c has one with d and the witness
+/// (2 of 4).
 #[test]
-fn ce26_a_newcomer_counts_the_dead_whose_votes_may_still_count() {
-    let (b, c, d) = (life(1, 1), life(2, 1), life(3, 1));
+fn ce26_a_joining_host_counts_dead_hosts_whose_votes_may_still_be_valid() {
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let d = incarnation(HOST_D, 1);
     let mut bench = Bench::new(4, "", &[]);
-    bench.wait(400);
-    let hear = |bench: &mut Bench, mut member: Vec<Incarnation>| {
-        member.push(bench.me());
-        let mut said = bench.word(b, bench.now * 1000, &[c]);
-        (said.electorate, said.dead) = (member.iter().copied().collect(), [d].into_iter().collect());
-        bench.hear(said);
-        let mut said = bench.word(c, bench.now * 1000, &[b, d]);
-        said.electorate = [b, c, d, bench.me()].into_iter().collect();
-        bench.hear(said);
+    bench.advance(400);
+    let receive_from_peers = |bench: &mut Bench, mut voters_of_b: Vec<Incarnation>| {
+        voters_of_b.push(bench.me());
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[c]);
+        heartbeat.electorate = voters_of_b.iter().copied().collect();
+        heartbeat.dead = [d].into_iter().collect();
+        bench.receive(heartbeat);
+        let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq(), &[b, d]);
+        heartbeat.electorate = [b, c, d, bench.me()].into_iter().collect();
+        bench.receive(heartbeat);
     };
-    hear(&mut bench, vec![b, c, d]);
-    let learned = bench.now;
-    while bench.now < learned + 1000 {
+    receive_from_peers(&mut bench, vec![b, c, d]);
+    let learned_at = bench.now;
+    while bench.now < learned_at + 1000 {
         assert!(bench.is_dead(d) && bench.engine.voters().contains(&d) && !bench.engine.admitted());
-        bench.wait(50);
-        hear(&mut bench, vec![b, c, d]);
+        bench.advance(50);
+        receive_from_peers(&mut bench, vec![b, c, d]);
     }
-    // b forgets it a little earlier than this host, c much later: neither brings it back.
-    bench.wait(50);
-    hear(&mut bench, vec![b, c]);
+
+    // Host b drops d a little earlier than this host, and c much later. Neither makes this host count d
+    // again.
+    bench.advance(50);
+    receive_from_peers(&mut bench, vec![b, c]);
     assert!(bench.engine.admitted() && !bench.engine.voters().contains(&d));
 }
 
-/// PROTOCOL, "Growing": "not admitted within `join_timeout`" counts from when a member was counted, not from when the process
-/// of the one who counts began: hosts may boot minutes apart.
+/// Hosts may boot minutes apart. So `join_timeout` begins when a host is counted as a voter, and not when the
+/// counting agent started.
 #[test]
-fn a_member_has_its_join_timeout_from_when_it_was_counted() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn the_join_timeout_begins_when_a_host_is_counted() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[]);
     for _ in 0..300 {
-        bench.wait(50);
-        let word = unadmitted_host(&bench, b, bench.engine.cold_start_lock());
-        bench.hear(word);
-        answer_readings(&mut bench, DeviceReading::On);
+        bench.advance(50);
+        let heartbeat = joining_heartbeat(&bench, b, bench.engine.cold_start_lock());
+        bench.receive(heartbeat);
+        answer_all_orders(&mut bench, DeviceReading::On);
     }
     while !bench.engine.admitted() {
-        bench.wait(50);
+        bench.advance(50);
         for from in [b, c] {
-            let word = unadmitted_host(&bench, from, bench.engine.cold_start_lock());
-            bench.hear(word);
+            let heartbeat = joining_heartbeat(&bench, from, bench.engine.cold_start_lock());
+            bench.receive(heartbeat);
         }
     }
-    // b follows at once, and with it there is a quorum; of c only words from before come in for a while.
+
+    // Host b follows at once, which gives a quorum. For a while, only outdated heartbeats arrive from c.
     let lock = bench.engine.cold_start_id();
     for _ in 0..100 {
-        bench.live(50, &[b]);
-        let mut word = unadmitted_host(&bench, c, lock);
-        word.seq += 1;
-        bench.hear(word);
+        bench.run_with_peers(50, &[b]);
+        let mut heartbeat = joining_heartbeat(&bench, c, lock);
+        heartbeat.seq += 1;
+        bench.receive(heartbeat);
     }
-    assert!(bench.engine.is_coordinator(palisade_proto::Time(bench.now)));
-    assert_eq!(bench.recorded(|event| matches!(event, Event::FenceDecided { .. })), 0);
+    assert!(bench.engine.is_coordinator(Time(bench.now)));
+    assert_eq!(bench.count_events(|event| matches!(event, Event::FenceDecided { .. })), 0);
     for _ in 0..120 {
-        bench.live(50, &[b]);
-        let mut word = unadmitted_host(&bench, c, lock);
-        word.seq += 1;
-        bench.hear(word);
+        bench.run_with_peers(50, &[b]);
+        let mut heartbeat = joining_heartbeat(&bench, c, lock);
+        heartbeat.seq += 1;
+        bench.receive(heartbeat);
     }
-    assert_eq!(bench.recorded(|event| matches!(event, Event::FenceDecided { .. })), 1, "11 s are too long");
+    assert_eq!(
+        bench.count_events(|event| matches!(event, Event::FenceDecided { .. })),
+        1,
+        "11 s are too long"
+    );
 }
 
-/// "If accepted and h is admitted, every other incarnation of j in E is proven dead": also one that comes into E, by gossip,
-/// after its successor was first heard.
+/// A host has only one living incarnation, so a fresh heartbeat proves all others dead. That includes one
+/// that a peer reports as a voter only after its successor was first heard.
 #[test]
-fn each_fresh_word_proves_the_other_lives_of_its_host_dead() {
-    let (b, old, new) = (life(1, 1), life(2, 1), life(2, 2));
+fn each_fresh_heartbeat_proves_the_other_incarnations_of_its_host_dead() {
+    let b = incarnation(HOST_B, 1);
+    let old = incarnation(HOST_C, 1);
+    let new = incarnation(HOST_C, 2);
     let mut bench = Bench::new(3, "", &[b]);
-    bench.live(2_000, &[b]);
-    let joins = |bench: &Bench| unadmitted_host(bench, new, None);
-    let word = joins(&bench);
-    bench.hear(word);
-    bench.wait(250);
-    let heard = bench.last_seq();
-    let mut word = bench.word(b, bench.now * 1000, &[b]);
-    word.electorate = [bench.me(), b, old].into_iter().collect();
-    bench.hear(word);
+    bench.run_with_peers(2_000, &[b]);
+    let from_new_incarnation = |bench: &Bench| joining_heartbeat(bench, new, None);
+    let heartbeat = from_new_incarnation(&bench);
+    bench.receive(heartbeat);
+    bench.advance(250);
+    let earlier_seq = bench.last_seq();
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+    heartbeat.electorate = [bench.me(), b, old].into_iter().collect();
+    bench.receive(heartbeat);
     assert!(bench.engine.voters().contains(&old) && !bench.is_dead(old));
-    bench.wait(250);
-    // A packet that may be from before the old one was counted proves nothing.
-    let mut word = joins(&bench);
-    word.echoes = [HeartbeatEcho { sender: bench.me(), seq: heard }].into_iter().collect();
-    bench.hear(word);
+    bench.advance(250);
+
+    // A heartbeat proves nothing if it may have been sent before the old incarnation was counted.
+    let mut heartbeat = from_new_incarnation(&bench);
+    heartbeat.echoes = [HeartbeatEcho { sender: bench.me(), seq: earlier_seq }].into_iter().collect();
+    bench.receive(heartbeat);
     assert!(!bench.is_dead(old));
-    bench.wait(250);
-    let word = joins(&bench);
-    bench.hear(word);
+    bench.advance(250);
+    let heartbeat = from_new_incarnation(&bench);
+    bench.receive(heartbeat);
     assert!(bench.is_dead(old) && !bench.is_dead(new));
 }
 
-/// A host that is locked on somebody's cold start may join nothing else: to count it is to fence it when its time is up.
+/// A host that is locked on another cold start cannot join. If it were counted, it would be fenced at the end
+/// of its `join_timeout`.
 #[test]
 fn a_host_that_is_bound_by_a_lock_is_not_counted() {
-    let (b, c, d) = (life(1, 1), life(2, 1), life(3, 1));
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let d = incarnation(HOST_D, 1);
     let lock = Some(ColdStartId { decider: c, epoch: 5 });
     let mut bench = Bench::new(4, "", &[b]);
     let run = |bench: &mut Bench, ms: u64, joining: &[Incarnation]| {
         for _ in 0..ms / 50 {
-            bench.live(50, &[b]);
+            bench.run_with_peers(50, &[b]);
             let heard: IncarnationSet = joining.iter().copied().chain([bench.me(), b]).collect();
-            // b hears d alone: c itself is linked with nobody but us.
-            let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-            word.recently_heard = [bench.me(), d].into_iter().collect();
-            bench.hear(word);
+            // Host b hears only d. Host c is connected to no member but a.
+            let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+            heartbeat.recently_heard = [bench.me(), d].into_iter().collect();
+            bench.receive(heartbeat);
             for from in joining {
-                let mut word = unadmitted_host(bench, *from, lock);
-                word.recently_heard = heard.clone();
-                assert_eq!(word.presence, MemberPresence::Joining);
-                bench.hear(word);
+                let mut heartbeat = joining_heartbeat(bench, *from, lock);
+                heartbeat.recently_heard = heard.clone();
+                assert_eq!(heartbeat.presence, MemberPresence::Joining);
+                bench.receive(heartbeat);
             }
         }
     };

@@ -1,4 +1,10 @@
-//! What a host's own verdicts lead to: who takes its workloads, when it fences itself, and when it does nothing (SAFE-8).
+//! Tests how a host reacts when its own health probes fail, and has the fixtures for `self_fencing.rs`.
+//!
+//! Depending on the probe's `on_failure`, the host only reports the failure, hands its workloads to other
+//! hosts, or reboots. A probe gets its *verdict* after several samples in a row. The host does nothing if
+//! half of the hosts fail the same probe, because the cause is then probably shared (SAFE-8).
+//!
+//! The engine under test runs on host a, and the test plays the other hosts.
 
 use std::sync::Arc;
 
@@ -7,136 +13,144 @@ use palisade_core::action::{EngineAction, OrderRequest, WorkloadAction, Workload
 use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, Event};
-use palisade_proto::message::HealthClass;
-use palisade_proto::{ColdStartId, Heartbeat, Time, WorkloadId};
+use palisade_proto::message::{HealthClass, MemberPresence};
+use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
 
-use crate::common::{BEGIN, Bench, life, parsed, text};
+use crate::common::{
+    Bench, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
+};
 
-/// What a row of three needs no more of: the hold is what it takes to hear or to lose a peer.
-const HOLD_MS: u64 = 1_020;
+/// How long a host waits after a failed verdict before it acts. This is the time in which it either hears
+/// from a peer or loses that peer.
+pub(crate) const HOLD_MS: u64 = 1_020;
 
-/// Hosts a, b, c; workload 0 runs on a and may run on b. Three probes, of which one is of the storage that nobody needs.
-fn cluster(extra: &str) -> Arc<Cluster> {
-    parsed(&text_of_cluster(extra))
+/// Returns a cluster of hosts a, b and c with four probes: `gate` drains the host, `core` reboots it, `rack`
+/// only reports, and `disk` checks a storage that no workload needs. Hosts a and b may run workload 0.
+pub(crate) fn cluster_with_probes(extra_config: &str) -> Arc<Cluster> {
+    parse_cluster(&config_with_probes(extra_config))
 }
 
-fn text_of_cluster(extra: &str) -> String {
-    let probe = |name: &str, more: &str| format!("[[probe]]\nname = \"{name}\"\nevery = \"500ms\"\n{more}\n");
+pub(crate) fn config_with_probes(extra_config: &str) -> String {
+    let probe =
+        |name: &str, settings: &str| format!("[[probe]]\nname = \"{name}\"\nevery = \"500ms\"\n{settings}\n");
     let tcp = "kind = \"tcp\"\naddress = \"10.0.9.1:1\"";
     let probes = probe("gate", &format!("{tcp}\non_failure = \"drain\""))
         + &probe("core", &format!("{tcp}\non_failure = \"fence\""))
         + &probe("rack", &format!("{tcp}\non_failure = \"report\""))
         + "[[storage]]\nname = \"other\"\npath = \"/x\"\n"
         + &probe("disk", "kind = \"storage\"\nstorage = \"other\"\non_failure = \"drain\"");
-    text(3, &format!("{extra}{probes}"), &[0])
+    config_text(3, &format!("{extra_config}{probes}"), &[0])
 }
 
-/// a is a member that runs workload 0, stands with b and c, and finds nothing wrong with itself.
-fn runs(extra: &str) -> Bench {
-    runs_from(cluster(extra), |_| ())
+/// Returns host a as a healthy member beside b and c, with workload 0 running.
+pub(crate) fn healthy_member(extra_config: &str) -> Bench {
+    healthy_member_of(cluster_with_probes(extra_config), |_| ())
 }
 
-fn runs_from(cluster: Arc<Cluster>, change: impl Fn(&mut PersistedState)) -> Bench {
-    let (b, c) = (life(1, 1), life(2, 1));
-    let mut saved = PersistedState::new(0);
-    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
+/// Works like [`healthy_member`] for any cluster. `change` edits the saved state first.
+pub(crate) fn healthy_member_of(cluster: Arc<Cluster>, change: impl Fn(&mut PersistedState)) -> Bench {
+    let [b, c] = peers();
+    let mut saved = admitted_state();
+    let me =
+        Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), START_MS).me();
     saved.electorate = vec![me, b, c];
     saved.claims = vec![WorkloadId(0)];
     change(&mut saved);
-    let mut bench = Bench::start_unseen(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
-    bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Running));
-    bench.unhealthy(&[]);
-    bench.live_with(2_500, &[]);
-    assert!(bench.engine.is_quorate(Time(bench.now)) && bench.acts.is_empty());
+    let mut bench = Bench::start_unpolled(cluster, StateFileContent::Found(Box::new(saved)), START_MS);
+    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
+    bench.report_probes(&[]);
+    bench.run_with_failures_on_b(2_500, &[]);
+    assert!(bench.engine.is_quorate(Time(bench.now)) && bench.workload_actions.is_empty());
     bench
 }
 
 impl Bench {
-    fn unhealthy(&mut self, unhealthy_probes: &[(&str, ProbeVerdict, ProbeVerdict)]) {
-        let unhealthy = |(name, verdict, last): &(&str, ProbeVerdict, ProbeVerdict)| UnhealthyProbe {
+    /// Reports all unhealthy probes, each with its name, its verdict and the result of its last sample.
+    pub(crate) fn report_probes(&mut self, unhealthy_probes: &[(&str, ProbeVerdict, ProbeVerdict)]) {
+        let unhealthy = |(name, verdict, last_sample): &(&str, ProbeVerdict, ProbeVerdict)| UnhealthyProbe {
             probe: ProbeId::from_name(name),
             verdict: *verdict,
-            last_sample_verdict: *last,
+            last_sample_verdict: *last_sample,
             has_sample: true,
             reason: "no answer".to_owned(),
         };
         self.engine.handle_unhealthy_probes(unhealthy_probes.iter().map(unhealthy).collect(), Time(self.now));
-        self.drain();
+        self.process_actions();
     }
 
-    fn fails(&mut self, name: &str) {
-        self.unhealthy(&[(name, ProbeVerdict::Failed, ProbeVerdict::Failed)]);
+    pub(crate) fn fail_probe(&mut self, name: &str) {
+        self.report_probes(&[(name, ProbeVerdict::Failed, ProbeVerdict::Failed)]);
     }
 
-    /// b and c live; each of b's words is changed so.
-    fn live_changed(&mut self, ms: u64, change: impl Fn(&mut Heartbeat)) {
-        let (b, c) = (life(1, 1), life(2, 1));
+    /// Advances the clock while b and c send heartbeats. `change` edits those of b.
+    pub(crate) fn run_editing_b(&mut self, ms: u64, change: impl Fn(&mut Heartbeat)) {
+        let [b, c] = peers();
         for _ in 0..ms / 50 {
-            self.wait(50);
+            self.advance(50);
             for member in [b, c] {
-                let mut word = self.word(member, self.now * 1000, &[b, c]);
-                word.max_wire_version = 3;
-                word.grants =
-                    [palisade_proto::message::VoteGrant { grantee: self.me(), seq: self.last_seq() }]
-                        .into_iter()
-                        .collect();
+                let mut heartbeat = self.heartbeat_from(member, self.peer_seq(), &[b, c]);
+                heartbeat.max_wire_version = 3;
+                heartbeat.grants = [self.peer_vote()].into_iter().collect();
                 if member == b {
-                    change(&mut word);
+                    change(&mut heartbeat);
                 }
-                self.hear(word);
+                self.receive(heartbeat);
             }
         }
     }
 
-    /// These probes have failed on b.
-    fn live_with(&mut self, ms: u64, failed_probes: &[&str]) {
+    /// Advances the clock while b reports that these probes have failed.
+    pub(crate) fn run_with_failures_on_b(&mut self, ms: u64, failed_probes: &[&str]) {
         let failed_probes: Vec<u32> = failed_probes.iter().map(|name| ProbeId::from_name(name).0).collect();
-        self.live_changed(ms, |word| word.failed_probes = failed_probes.iter().copied().collect());
+        self.run_editing_b(ms, |heartbeat| heartbeat.failed_probes = failed_probes.iter().copied().collect());
     }
 
-    fn reboots(&self) -> bool {
-        self.done.iter().any(|(_, action)| matches!(action, EngineAction::Reboot { .. }))
+    pub(crate) fn has_rebooted(&self) -> bool {
+        self.actions.iter().any(|(_, action)| matches!(action, EngineAction::Reboot { .. }))
     }
 }
 
 #[test]
-fn a_host_that_cannot_serve_gives_its_workloads_away() {
-    let mut bench = runs("");
-    bench.unhealthy(&[("gate", ProbeVerdict::Healthy, ProbeVerdict::Failed)]);
-    bench.live_with(500, &[]);
+fn a_host_with_a_failed_probe_hands_over_its_workloads() {
+    let mut bench = healthy_member("");
+    bench.report_probes(&[("gate", ProbeVerdict::Healthy, ProbeVerdict::Failed)]);
+    bench.run_with_failures_on_b(500, &[]);
     assert_eq!(
         bench.last_heartbeat().failed_probes.as_slice(),
         [ProbeId::from_name("gate").0],
         "a first failure is told"
     );
     assert_eq!(
-        (bench.last_heartbeat().health, bench.acts.len()),
+        (bench.last_heartbeat().health, bench.workload_actions.len()),
         (HealthClass::Healthy, 0),
         "and is no verdict"
     );
-    bench.fails("gate");
-    bench.live_with(HOLD_MS - 50, &[]);
+    bench.fail_probe("gate");
+    bench.run_with_failures_on_b(HOLD_MS - 50, &[]);
     assert_eq!(
-        (bench.last_heartbeat().health, bench.acts.len()),
+        (bench.last_heartbeat().health, bench.workload_actions.len()),
         (HealthClass::Degraded, 0),
         "others may fail as well"
     );
-    bench.live_with(100, &[]);
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
+    bench.run_with_failures_on_b(100, &[]);
+    assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Stop)]);
     assert!(
         bench.last_heartbeat().health == HealthClass::Failed
             && bench.last_heartbeat().refused_workloads.contains(WorkloadId(0))
     );
     bench.report(WorkloadReport::Stopped);
-    bench.live_with(500, &[]);
+    bench.run_with_failures_on_b(500, &[]);
     assert!(
         !bench.last_heartbeat().placements.is_empty()
-            && bench.last_heartbeat().placements.iter().all(|place| place.target == life(1, 1))
+            && bench
+                .last_heartbeat()
+                .placements
+                .iter()
+                .all(|placement| placement.target == incarnation(HOST_B, 1))
     );
-    assert!(!bench.reboots() && bench.has_alarm("probe gate has failed on a: no answer"));
-    bench.unhealthy(&[]);
-    bench.live_with(100, &[]);
+    assert!(!bench.has_rebooted() && bench.has_alarm("probe gate has failed on a: no answer"));
+    bench.report_probes(&[]);
+    bench.run_with_failures_on_b(100, &[]);
     assert_eq!(bench.last_heartbeat().health, HealthClass::Healthy);
     assert!(
         !bench.has_alarm("gate")
@@ -145,83 +159,68 @@ fn a_host_that_cannot_serve_gives_its_workloads_away() {
     );
 }
 
-#[test]
-fn a_host_fences_itself_once_the_others_have_had_their_say() {
-    let mut bench = runs("");
-    bench.fails("core");
-    bench.live_with(HOLD_MS - 50, &[]);
-    assert!(!bench.reboots());
-    bench.live_with(100, &[]);
-    assert!(bench.reboots());
-    assert_eq!(bench.recorded(|event| matches!(event, Event::Reboots { .. })), 1);
-    // The kernel did not do it: what runs is killed, nothing more is said, and the process ends.
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Kill)]);
-    let said = bench.sent.len();
-    bench.live_with(1_000, &[]);
-    assert_eq!(bench.sent.len(), said);
-}
-
-/// SAFE-8: "never a host because half or more of the hosts fail the same probe".
+/// A probe that fails on half of the hosts or more points to a shared cause, which a move would not cure
+/// (SAFE-8).
 #[test]
 fn safe_8_a_cause_that_half_of_the_hosts_share_moves_nothing() {
     for probe in ["gate", "core"] {
-        let mut bench = runs("");
-        bench.fails(probe);
-        bench.live_with(5_000, &[probe]);
-        assert!(bench.acts.is_empty() && !bench.reboots(), "{probe}");
+        let mut bench = healthy_member("");
+        bench.fail_probe(probe);
+        bench.run_with_failures_on_b(5_000, &[probe]);
+        assert!(bench.workload_actions.is_empty() && !bench.has_rebooted(), "{probe}");
         assert!(bench.has_alarm("fails on 2 of 3 hosts"));
         assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);
-        bench.live_with(200, &[]);
-        assert!(!bench.acts.is_empty(), "{probe}: b is well again, a is not");
+        bench.run_with_failures_on_b(200, &[]);
+        assert!(!bench.workload_actions.is_empty(), "{probe}: b is well again, a is not");
         assert!(!bench.has_alarm("check what they share"));
     }
 }
 
-/// SAFE-8: hosts that look at one thing by different addresses have different probes for it, and one cause. Hosts that look less often
-/// are waited for.
+/// Hosts that check one device by different addresses have different probes with a common `cause`. These
+/// count as one probe, and a host waits for the peers that check less often (SAFE-8).
 #[test]
-fn safe_8_probes_of_one_cause_fail_as_one() {
-    let probe = |name: &str, on: &str, more: &str| {
+fn safe_8_probes_with_the_same_cause_count_as_one() {
+    let probe = |name: &str, host: &str, settings: &str| {
         format!(
-            "[[probe]]\nname = \"{name}\"\nkind = \"tcp\"\naddress = \"10.0.9.{}:1\"\non = [\"{on}\"]\nevery = \"500ms\"\n{more}\n",
-            on.as_bytes()[0]
+            "[[probe]]\nname = \"{name}\"\nkind = \"tcp\"\naddress = \"10.0.9.{}:1\"\non = [\"{host}\"]\nevery = \"500ms\"\n{settings}\n",
+            host.as_bytes()[0]
         )
     };
-    for (cause, every_of_c) in
+    for (cause, interval_on_c) in
         [("cause = \"array\"\n", "500ms"), ("cause = \"array\"\n", "2s"), ("", "500ms")]
     {
-        let fences = format!("{cause}on_failure = \"fence\"");
-        let probes = probe("array-a", "a", &fences)
+        let fence_settings = format!("{cause}on_failure = \"fence\"");
+        let probes = probe("array-a", "a", &fence_settings)
             + &probe("array-b", "b", &format!("{cause}on_failure = \"drain\""))
-            + &probe("array-c", "c", &fences).replace("500ms", every_of_c);
-        let mut bench = runs_from(parsed(&text(3, &probes, &[0])), |_| ());
-        bench.fails("array-a");
+            + &probe("array-c", "c", &fence_settings).replace("500ms", interval_on_c);
+        let mut bench = healthy_member_of(parse_cluster(&config_text(3, &probes, &[0])), |_| ());
+        bench.fail_probe("array-a");
         if !cause.is_empty() {
-            bench.live_with(300, &[]);
+            bench.run_with_failures_on_b(300, &[]);
             assert_eq!(bench.last_heartbeat().failed_probes.as_slice(), [ProbeId::from_name("array").0]);
-            let waits = if every_of_c == "2s" { 3 * 2_000 - 3 * 500 } else { 0 };
-            bench.live_with(HOLD_MS + waits - 350, &["array"]);
-            assert!(bench.acts.is_empty() && !bench.reboots());
-            bench.live_with(5_000, &["array"]);
+            let extra_wait_ms = if interval_on_c == "2s" { 3 * 2_000 - 3 * 500 } else { 0 };
+            bench.run_with_failures_on_b(HOLD_MS + extra_wait_ms - 350, &["array"]);
+            assert!(bench.workload_actions.is_empty() && !bench.has_rebooted());
+            bench.run_with_failures_on_b(5_000, &["array"]);
             assert!(bench.has_alarm("probe array-a (cause: array) fails on 2 of 3 hosts"));
         } else {
-            bench.live_with(500, &["array-b"]);
+            bench.run_with_failures_on_b(500, &["array-b"]);
         }
-        assert!(bench.acts.is_empty() && !bench.reboots(), "{cause}");
-        bench.live_with(1_000, if cause.is_empty() { &["array-b"] } else { &[] });
-        assert!(bench.reboots(), "its own cause: {cause}");
+        assert!(bench.workload_actions.is_empty() && !bench.has_rebooted(), "{cause}");
+        bench.run_with_failures_on_b(1_000, if cause.is_empty() { &["array-b"] } else { &[] });
+        assert!(bench.has_rebooted(), "its own cause: {cause}");
     }
 }
 
-/// What fails no more is nobody's cause, though its verdict stands until it is taken back.
+/// The verdict stays `Failed` for a few more samples, but the last sample has passed.
 #[test]
-fn a_failure_that_is_seen_no_more_moves_nothing() {
-    let mut bench = runs("");
-    bench.fails("core");
-    bench.live_with(900, &[]);
-    bench.unhealthy(&[("core", ProbeVerdict::Failed, ProbeVerdict::Healthy)]);
-    bench.live_with(5_000, &[]);
-    assert!(bench.acts.is_empty() && !bench.reboots());
+fn a_probe_that_is_recovering_moves_nothing() {
+    let mut bench = healthy_member("");
+    bench.fail_probe("core");
+    bench.run_with_failures_on_b(900, &[]);
+    bench.report_probes(&[("core", ProbeVerdict::Failed, ProbeVerdict::Healthy)]);
+    bench.run_with_failures_on_b(5_000, &[]);
+    assert!(bench.workload_actions.is_empty() && !bench.has_rebooted());
     assert_eq!(
         bench.last_heartbeat().failed_probes.as_slice(),
         [ProbeId::from_name("core").0],
@@ -229,116 +228,47 @@ fn a_failure_that_is_seen_no_more_moves_nothing() {
     );
 }
 
-/// A process that has not looked yet vouches for nothing: a peer that fails must not take it for well.
+/// Otherwise a failing peer would take this host for healthy, and conclude that the fault is its own.
 #[test]
-fn who_has_not_looked_yet_ails() {
-    let (b, c) = (life(1, 1), life(2, 1));
-    let mut bench = Bench::start(cluster(""), StateFileContent::Absent, BEGIN);
-    bench.wait(400);
-    bench.live_with(400, &[]);
+fn a_host_announces_its_probes_as_failed_until_it_has_results() {
+    let [b, c] = peers();
+    let mut bench = Bench::start(cluster_with_probes(""), StateFileContent::Absent, START_MS);
+    bench.advance(400);
+    bench.run_with_failures_on_b(400, &[]);
     assert_eq!(bench.last_heartbeat().failed_probes.len(), 3, "what leads to nothing is not told");
-    bench.unhealthy(&[]);
-    bench.live_with(400, &[]);
+    bench.report_probes(&[]);
+    bench.run_with_failures_on_b(400, &[]);
     assert!(bench.last_heartbeat().failed_probes.is_empty());
-    // Nobody is told what he could not read.
-    bench.fails("gate");
-    bench.live(400, &[b, c]);
+
+    // Failed probes are not announced while a member is too old to read them.
+    bench.fail_probe("gate");
+    bench.run_with_peers(400, &[b, c]);
     assert!(bench.last_heartbeat().failed_probes.is_empty());
 }
 
-/// SAFE-8: a peer that may not look at it, that had no room to name it, or that could not be told, vouches for nothing.
+/// The workload could not start on b while the other workload of its `anti_affinity` group runs there.
 #[test]
-fn safe_8_who_cannot_say_is_not_taken_for_well() {
-    for untold in ["another configuration", "no room", "an older agent"] {
-        let mut bench = runs("");
-        bench.fails("core");
-        bench.live_changed(5_000, |word| match untold {
-            "another configuration" => word.config_digest = [0; 8],
-            "no room" => word.failed_probes = (1..=8).collect(),
-            _ => word.max_wire_version = 2,
-        });
-        assert!(bench.acts.is_empty() && !bench.reboots(), "{untold}");
-        bench.live_with(300, &[]);
-        assert!(bench.reboots(), "{untold}");
-    }
-}
-
-/// SAFE-8: while nothing is known a host looks sooner than the others, and so waits until each of them has looked as often.
-#[test]
-fn safe_8_a_verdict_that_came_quickly_waits_for_the_others() {
-    let mut bench = runs("");
-    bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Failed)]);
-    bench.live_with(100, &[]);
-    bench.fails("core");
-    bench.live_with(3 * 500 + HOLD_MS - 50, &[]);
-    assert!(!bench.reboots());
-    bench.live_with(100, &[]);
-    assert!(bench.reboots());
-}
-
-/// SAFE-5: "self-fencing never depends on it": neither on a journal that fails, nor on one that never answers.
-#[test]
-fn safe_5_a_host_fences_itself_although_its_journal_is_lost() {
-    let mut bench = runs("");
-    bench.disk_hangs = true;
-    bench.engine.handle_journal_state(Some("no answer".to_owned()), Time(bench.now));
-    bench.drain();
-    bench.fails("core");
-    bench.live_with(HOLD_MS + 50, &[]);
-    assert!(bench.reboots());
-}
-
-/// SAFE-8: a host that fences itself is one more fence. The budget of three hosts is one.
-#[test]
-fn safe_8_a_host_fences_itself_within_the_budget_alone() {
-    let window = "[fencing]\nbudget_window = \"60s\"\n";
-    let mut bench = runs_from(cluster(window), |saved| saved.fence_times = vec![(life(1, 9), Time(BEGIN))]);
-    bench.fails("core");
-    bench.live_with(3_000, &[]);
-    assert!(
-        !bench.reboots()
-            && bench.has_alarm("a should reboot, but ")
-            && bench.has_alarm("Check a: core has failed")
-    );
-    assert!(bench.has_alarm("the fence budget is spent"));
-    bench.live_with(60_000, &[]);
-    assert!(bench.reboots(), "it is free again");
-}
-
-/// A reboot would end, for nothing, what nobody else can run: what can move is given away, and the rest stays.
-#[test]
-fn a_host_does_not_fence_itself_over_what_nobody_else_can_run() {
-    let only_here = "[[workload]]\nid = 1\nname = \"w1\"\nhosts = [\"a\"]\n[workload.command]\n\
-                     start = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
-    let cluster = parsed(&format!("{}{only_here}", text_of_cluster("")));
-    let mut bench = runs_from(cluster, |saved| saved.claims.push(WorkloadId(1)));
-    bench.fails("core");
-    bench.live_with(3_000, &[]);
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
-    assert!(!bench.reboots() && bench.has_alarm("workload w1 should leave a (core has failed"));
-}
-
-/// Anti-affinity: where its neighbour runs it could not start.
-#[test]
-fn nothing_is_given_to_where_its_neighbour_runs() {
-    let text = text_of_cluster("").replace("name = \"w0\"\n", "name = \"w0\"\nanti_affinity = \"db\"\n");
+fn a_workload_is_not_handed_over_against_its_anti_affinity() {
+    let text = config_with_probes("").replace("name = \"w0\"\n", "name = \"w0\"\nanti_affinity = \"db\"\n");
     let neighbour = "[[workload]]\nid = 1\nname = \"w1\"\nhosts = [\"b\"]\nanti_affinity = \"db\"\n[workload.command]\n\
                      start = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
-    let mut bench = runs_from(parsed(&format!("{text}{neighbour}")), |_| ());
-    let busy = |word: &mut Heartbeat| {
-        word.busy_workloads.insert(WorkloadId(1));
+    let mut bench = healthy_member_of(parse_cluster(&format!("{text}{neighbour}")), |_| ());
+    let runs_neighbour = |heartbeat: &mut Heartbeat| {
+        heartbeat.busy_workloads.insert(WorkloadId(1));
     };
-    bench.fails("gate");
-    bench.live_changed(3_000, busy);
-    assert!(bench.acts.is_empty() && bench.has_alarm("workload w0 should leave a"));
-    bench.live_with(200, &[]);
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
+    bench.fail_probe("gate");
+    bench.run_editing_b(3_000, runs_neighbour);
+    assert!(bench.workload_actions.is_empty() && bench.has_alarm("workload w0 should leave a"));
+    bench.run_with_failures_on_b(200, &[]);
+    assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Stop)]);
 }
 
-/// Its peers keep the only word of it when its disk has failed and it has fenced itself: `why` tells the cause by it.
+/// If the host's disk has failed, the records of its peers are the only source from which `palisade why` can
+/// explain the cause.
 #[test]
-fn who_leaves_ill_is_recorded_with_what_ailed_it() {
-    // One that has just begun has not looked yet, and names whatever it may find.
+fn the_failed_probes_of_a_leaving_host_are_recorded() {
+    // A host that has just started names all probes without a result, so the probes of a healthy host are
+    // ignored.
     for (health, evidence) in [
         (
             HealthClass::Degraded,
@@ -346,54 +276,34 @@ fn who_leaves_ill_is_recorded_with_what_ailed_it() {
         ),
         (HealthClass::Healthy, "the host itself reported that it left the cluster"),
     ] {
-        let mut bench = runs("");
-        let c = life(2, 1);
-        let mut word = bench.word(c, bench.now * 1000 + 1, &[life(1, 1), c]);
-        word.presence = palisade_proto::message::MemberPresence::Left;
-        word.health = health;
-        word.failed_probes.push(ProbeId::from_name("core").0).unwrap();
-        bench.hear(word);
-        let told = |event: &Event| matches!(event, Event::Dead(record::Dead { evidence: told, .. }) if told == evidence);
-        assert_eq!(bench.recorded(told), 1, "{evidence}");
+        let mut bench = healthy_member("");
+        let c = incarnation(HOST_C, 1);
+        let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq() + 1, &[incarnation(HOST_B, 1), c]);
+        heartbeat.presence = MemberPresence::Left;
+        heartbeat.health = health;
+        heartbeat.failed_probes.push(ProbeId::from_name("core").0).unwrap();
+        bench.receive(heartbeat);
+        let is_expected = |event: &Event| {
+            matches!(event, Event::Dead(record::Dead { evidence: actual, .. })
+                if actual == evidence)
+        };
+        assert_eq!(bench.count_events(is_expected), 1, "{evidence}");
     }
 }
 
-/// Without this host the other one is half of the electorate: it could run nothing.
+/// Until the probe has a verdict, the host takes no workload that it might have to hand over again.
 #[test]
-fn a_host_whom_the_others_need_for_their_quorum_does_not_fence_itself() {
-    let mut bench = runs("");
-    let c = life(2, 1);
-    bench.live_changed(1_500, |_| ());
-    // c leaves by its own word: a and b are two, without a witness.
-    let mut word = bench.word(c, bench.now * 1000 + 1, &[life(1, 1), c]);
-    word.max_wire_version = 3;
-    word.presence = palisade_proto::message::MemberPresence::Left;
-    bench.hear(word);
-    bench.fails("core");
-    for _ in 0..60 {
-        bench.wait(50);
-        let b = life(1, 1);
-        let mut word = bench.word(b, bench.now * 1000, &[b]);
-        (word.max_wire_version, word.dead) = (3, [c].into_iter().collect());
-        word.grants = [palisade_proto::message::VoteGrant { grantee: bench.me(), seq: bench.last_seq() }]
-            .into_iter()
-            .collect();
-        bench.hear(word);
-    }
-    assert!(bench.engine.is_quorate(Time(bench.now)) && !bench.reboots());
-    assert!(bench.has_alarm("a should reboot, but the other hosts would lose their quorum"));
-}
+fn a_host_refuses_workloads_while_a_failing_probe_has_no_verdict() {
+    let mut bench = healthy_member("");
+    bench.report_probes(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Failed)]);
+    bench.run_with_failures_on_b(300, &[]);
+    assert!(
+        bench.last_heartbeat().refused_workloads.contains(WorkloadId(0)) && bench.workload_actions.is_empty()
+    );
 
-/// Until it is known whether a host can serve it takes nothing that it would have to give away.
-#[test]
-fn what_may_have_to_be_given_away_is_not_taken() {
-    let mut bench = runs("");
-    bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Failed)]);
-    bench.live_with(300, &[]);
-    assert!(bench.last_heartbeat().refused_workloads.contains(WorkloadId(0)) && bench.acts.is_empty());
-    // A missing tool is no reason.
-    bench.unhealthy(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Unknown)]);
-    bench.live_with(300, &[]);
+    // A probe without any result, for example because its tool is missing, is no reason to refuse a workload.
+    bench.report_probes(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Unknown)]);
+    bench.run_with_failures_on_b(300, &[]);
     assert!(
         bench.last_heartbeat().refused_workloads.is_empty(),
         "{:?}",
@@ -407,199 +317,186 @@ fn what_may_have_to_be_given_away_is_not_taken() {
 }
 
 #[test]
-fn what_nobody_else_can_run_stays() {
-    for name in ["failed", "refuses"] {
+fn a_workload_that_no_other_host_can_run_stays() {
+    for case in ["failed", "refuses"] {
         for probe in ["gate", "core"] {
-            let mut bench = runs("");
-            bench.fails(probe);
-            bench.live_changed(3_000, |word| match name {
-                "failed" => word.health = HealthClass::Failed,
+            let mut bench = healthy_member("");
+            bench.fail_probe(probe);
+            bench.run_editing_b(3_000, |heartbeat| match case {
+                "failed" => heartbeat.health = HealthClass::Failed,
                 _ => {
-                    word.refused_workloads.insert(WorkloadId(0));
+                    heartbeat.refused_workloads.insert(WorkloadId(0));
                 }
             });
-            assert!(bench.acts.is_empty() && !bench.reboots(), "{name} {probe}");
-            assert!(bench.has_alarm("workload w0 should leave a"), "{name} {probe}");
-            bench.live_with(200, &[]);
-            assert!(!bench.acts.is_empty() && !bench.has_alarm("should leave a"), "{name} {probe}");
+            assert!(bench.workload_actions.is_empty() && !bench.has_rebooted(), "{case} {probe}");
+            assert!(bench.has_alarm("workload w0 should leave a"), "{case} {probe}");
+            bench.run_with_failures_on_b(200, &[]);
+            assert!(
+                !bench.workload_actions.is_empty() && !bench.has_alarm("should leave a"),
+                "{case} {probe}"
+            );
         }
     }
 }
 
-/// Staying is running there: what ends by itself on such a host is started again, as on any other, until somebody else can take it.
+/// A workload that has to stay on a failed or drained host is restarted there like any other, until another
+/// host can take it.
 #[test]
-fn what_stays_and_ends_by_itself_is_started_again() {
-    let fails = |word: &mut Heartbeat| word.health = HealthClass::Failed;
+fn a_workload_that_has_to_stay_is_restarted_when_it_ends() {
+    let b_has_failed = |heartbeat: &mut Heartbeat| heartbeat.health = HealthClass::Failed;
     for drained in [false, true] {
-        let mut bench = runs("");
-        bench.live_changed(100, fails);
+        let mut bench = healthy_member("");
+        bench.run_editing_b(100, b_has_failed);
         if drained {
-            let host = palisade_proto::HostId::new(0).unwrap();
-            let (reason, by) = ("fans".to_owned(), "root".to_owned());
+            let host = HostId::new(0).unwrap();
+            let reason = "fans".to_owned();
+            let ordered_by = "root".to_owned();
             bench
                 .engine
                 .handle_request(
-                    OrderRequest::SetDrain { host, drain: true, reason, ordered_by: by },
+                    OrderRequest::SetDrain { host, drain: true, reason, ordered_by },
                     Time(bench.now),
                 )
                 .unwrap();
-            bench.drain();
+            bench.process_actions();
         } else {
-            bench.fails("gate");
+            bench.fail_probe("gate");
         }
-        bench.live_changed(3_000, fails);
-        assert!(bench.acts.is_empty() && bench.has_alarm("workload w0 should leave a"));
-        for n in 1..=2 {
-            bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped));
-            bench.live_changed(500, fails);
-            assert_eq!(bench.acts, vec![(WorkloadId(0), WorkloadAction::Start); n], "drained: {drained}");
+        bench.run_editing_b(3_000, b_has_failed);
+        assert!(bench.workload_actions.is_empty() && bench.has_alarm("workload w0 should leave a"));
+        for start_count in 1..=2 {
+            bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+            bench.run_editing_b(500, b_has_failed);
+            assert_eq!(
+                bench.workload_actions,
+                vec![(WorkloadId(0), WorkloadAction::Start); start_count],
+                "drained: {drained}"
+            );
             bench.report(WorkloadReport::Started);
-            let placed = |event: &Event| matches!(event, Event::Placed(record::Placed { reason: because, .. }) if because.contains("ran there before"));
-            assert_eq!(bench.recorded(placed), n, "said once each time");
+            let is_placed_here_again = |event: &Event| {
+                matches!(event, Event::Placed(record::Placed { reason, .. })
+                    if reason.contains("ran there before"))
+            };
+            assert_eq!(bench.count_events(is_placed_here_again), start_count, "said once each time");
         }
         assert!(bench.has_alarm("workload w0 should leave a"));
-        // b can take it now; what has ended meanwhile is not begun here again.
-        bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped));
-        bench.live_with(500, &[]);
-        assert_eq!(bench.acts.len(), 2);
+        // Host b can take the workload now, so it is not restarted here when it ends again.
+        bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
+        bench.run_with_failures_on_b(500, &[]);
+        assert_eq!(bench.workload_actions.len(), 2);
         assert!(
-            bench.last_heartbeat().placements.iter().all(|place| place.target == life(1, 1))
+            bench
+                .last_heartbeat()
+                .placements
+                .iter()
+                .all(|placement| placement.target == incarnation(HOST_B, 1))
                 && !bench.last_heartbeat().placements.is_empty()
         );
         assert!(!bench.has_alarm("should leave a"));
     }
 }
 
-/// The coordinator knows by the host's own word what stays there: such a host refuses everything else.
+/// A failed host refuses all workloads except those that have to stay on it. The coordinator relies on that.
 #[test]
-fn what_stays_on_another_host_is_placed_there() {
-    let only_there = "[[workload]]\nid = 1\nname = \"w1\"\nhosts = [\"b\"]\n[workload.command]\n\
+fn the_coordinator_places_a_workload_on_a_failed_host_that_does_not_refuse_it() {
+    let only_on_b = "[[workload]]\nid = 1\nname = \"w1\"\nhosts = [\"b\"]\n[workload.command]\n\
                       start = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
-    let mut bench = runs_from(parsed(&format!("{}{only_there}", text_of_cluster(""))), |_| ());
-    bench.live_changed(12_000, |word| {
-        word.health = HealthClass::Failed;
-        word.refused_workloads.insert(WorkloadId(1));
+    let mut bench =
+        healthy_member_of(parse_cluster(&format!("{}{only_on_b}", config_with_probes(""))), |_| ());
+    bench.run_editing_b(12_000, |heartbeat| {
+        heartbeat.health = HealthClass::Failed;
+        heartbeat.refused_workloads.insert(WorkloadId(1));
     });
     assert!(bench.last_heartbeat().placements.is_empty() && bench.has_alarm("workload w1 runs nowhere"));
-    bench.live_changed(200, |word| word.health = HealthClass::Failed);
-    let place = bench.last_heartbeat().placements.first().copied().expect("it is placed");
-    assert_eq!((place.workload, place.target), (WorkloadId(1), life(1, 1)));
-    bench.live_changed(200, |word| {
-        word.health = HealthClass::Failed;
-        word.busy_workloads.insert(WorkloadId(1));
+    bench.run_editing_b(200, |heartbeat| heartbeat.health = HealthClass::Failed);
+    let placement = bench.last_heartbeat().placements.first().copied().expect("it is placed");
+    assert_eq!((placement.workload, placement.target), (WorkloadId(1), incarnation(HOST_B, 1)));
+    bench.run_editing_b(200, |heartbeat| {
+        heartbeat.health = HealthClass::Failed;
+        heartbeat.busy_workloads.insert(WorkloadId(1));
     });
     assert!(!bench.has_alarm("workload w1 runs nowhere"));
 }
 
-/// SAFE-2: without a quorum nobody could take anything, and SAFE-3 rules. b and c are heard, and vote for somebody else.
+/// Without a quorum, no other host could take the workload (SAFE-2), and `on_quorum_loss` decides what
+/// happens to it (SAFE-3). Hosts b and c are heard, but do not vote for a.
 #[test]
-fn safe_2_without_a_quorum_nothing_is_given_away() {
+fn safe_2_a_host_without_a_quorum_hands_over_nothing() {
     for probe in ["gate", "core"] {
-        let mut bench = runs("on_quorum_loss = \"keep\"\n");
-        let (b, c) = (life(1, 1), life(2, 1));
+        let mut bench = healthy_member("on_quorum_loss = \"keep\"\n");
+        let [b, c] = peers();
         for round in 0..140 {
-            bench.wait(50);
+            bench.advance(50);
             for member in [b, c] {
-                let mut word = bench.word(member, bench.now * 1000, &[b, c]);
-                word.max_wire_version = 3;
-                bench.hear(word);
+                let mut heartbeat = bench.heartbeat_from(member, bench.peer_seq(), &[b, c]);
+                heartbeat.max_wire_version = 3;
+                bench.receive(heartbeat);
             }
             if round == 40 {
                 assert!(!bench.engine.is_quorate(Time(bench.now)) && bench.engine.view().len() == 3);
-                bench.fails(probe);
+                bench.fail_probe(probe);
             }
         }
-        assert!(bench.acts.is_empty() && !bench.reboots(), "{probe}");
+        assert!(bench.workload_actions.is_empty() && !bench.has_rebooted(), "{probe}");
     }
 }
 
-/// "drain; if it cannot, fence itself": a process that not even a kill ends may write again.
 #[test]
-fn a_host_that_cannot_stop_what_it_gives_away_fences_itself() {
-    let mut bench = runs("");
-    bench.fails("gate");
-    bench.live_with(HOLD_MS + 50, &[]);
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Stop)]);
-    bench.report(WorkloadReport::StopFailed("no end".to_owned()));
-    assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
-    bench.live_with(200, &[]);
-    assert!(!bench.reboots(), "the kill goes on");
-    bench.report(WorkloadReport::StopFailed("in the kernel".to_owned()));
-    bench.live_with(200, &[]);
-    assert!(bench.reboots());
-}
-
-/// A failed start may leave a process that no kill ends. Its driver says so as long as it tries.
-#[test]
-fn a_host_that_cannot_end_a_failed_start_fences_itself() {
-    let mut bench = runs("");
-    bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
-        "part 2 has stopped".to_owned(),
-    )));
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Start)]);
-    bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown("in the kernel".to_owned())));
-    bench.fails("gate");
-    bench.live_with(HOLD_MS + 50, &[]);
-    assert!(bench.reboots());
-}
-
-#[test]
-fn a_storage_concerns_those_that_need_it_alone() {
-    let mut bench = runs("");
-    bench.fails("disk");
-    bench.live_with(5_000, &[]);
-    assert!(bench.acts.is_empty());
+fn a_failed_storage_does_not_move_workloads_that_do_not_use_it() {
+    let mut bench = healthy_member("");
+    bench.fail_probe("disk");
+    bench.run_with_failures_on_b(5_000, &[]);
+    assert!(bench.workload_actions.is_empty());
     assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);
 }
 
 #[test]
-fn a_report_is_a_report() {
-    let mut bench = runs("");
-    bench.fails("rack");
-    bench.live_with(2_500, &[]);
-    // All of them are told each time that one changes.
-    bench.fails("rack");
-    bench.live_with(2_500, &[]);
-    assert!(bench.acts.is_empty() && !bench.reboots() && bench.has_alarm("probe rack has failed on a"));
-    assert_eq!(bench.recorded(|event| matches!(event, Event::Probe { .. })), 1);
-    // The reason may become another one while the verdict stands.
-    let (verdict, why) = (ProbeVerdict::Failed, "no route".to_owned());
+fn a_probe_that_only_reports_raises_an_alarm_and_moves_nothing() {
+    let mut bench = healthy_member("");
+    bench.fail_probe("rack");
+    bench.run_with_failures_on_b(2_500, &[]);
+
+    // The daemon reports all unhealthy probes whenever one changes. The repetition must not be recorded.
+    bench.fail_probe("rack");
+    bench.run_with_failures_on_b(2_500, &[]);
+    assert!(
+        bench.workload_actions.is_empty()
+            && !bench.has_rebooted()
+            && bench.has_alarm("probe rack has failed on a")
+    );
+    assert_eq!(bench.count_events(|event| matches!(event, Event::Probe { .. })), 1);
+
+    // The alarm follows a new reason, although the verdict is the same.
+    let verdict = ProbeVerdict::Failed;
+    let reason = "no route".to_owned();
     let unhealthy = UnhealthyProbe {
         probe: ProbeId::from_name("rack"),
         verdict,
         last_sample_verdict: verdict,
         has_sample: true,
-        reason: why,
+        reason,
     };
     bench.engine.handle_unhealthy_probes(vec![unhealthy], Time(bench.now));
     assert!(bench.has_alarm("probe rack has failed on a: no route") && !bench.has_alarm("no answer"));
 }
 
-/// The other hosts prefer healthy hosts, and a backup says nothing about the host that makes it.
+/// Placement prefers healthy hosts, and a failed backup says nothing about the host that has made it.
 #[test]
-fn a_failed_backup_is_an_alarm_and_leaves_the_host_healthy() {
-    let mut bench = runs(
+fn a_failed_backup_raises_an_alarm_and_leaves_the_host_healthy() {
+    let mut bench = healthy_member(
         "[[backup]]\nname = \"x\"\ncluster = true\nrestic = { repository = \"/r\", password = { file = \"/p\" } }\n",
     );
-    bench.fails("backup-x");
-    bench.live_with(2_500, &[]);
-    assert!(bench.has_alarm("probe backup-x has failed on a") && bench.acts.is_empty());
+    bench.fail_probe("backup-x");
+    bench.run_with_failures_on_b(2_500, &[]);
+    assert!(bench.has_alarm("probe backup-x has failed on a") && bench.workload_actions.is_empty());
     assert_eq!(bench.last_heartbeat().health, HealthClass::Healthy);
 }
 
+/// The agent misses its wake-up by a wide margin. That lowers the health of its host, and has no other
+/// effect.
 #[test]
-fn in_shadow_mode_no_host_fences_itself() {
-    let mut bench = runs("[fencing]\nmode = \"shadow\"\n");
-    bench.fails("core");
-    bench.live_with(3_000, &[]);
-    assert!(bench.acts.is_empty() && !bench.reboots());
-    assert!(bench.has_alarm("Check a: core has failed: no answer"));
-}
-
-/// A host that was starved itself blames itself: in its rank, and in nothing else.
-#[test]
-fn a_host_that_was_not_served_ranks_itself_lower_for_a_while() {
-    let mut bench = runs("");
+fn a_host_whose_agent_was_stalled_is_degraded_for_a_while() {
+    let mut bench = healthy_member("");
     let before = bench.engine.quorum_until();
     bench.now += 800;
     bench.tick();
@@ -608,24 +505,23 @@ fn a_host_that_was_not_served_ranks_itself_lower_for_a_while() {
         None,
         "no lease is longer for it"
     );
-    bench.live_with(1_000, &[]);
+    bench.run_with_failures_on_b(1_000, &[]);
     assert_eq!(bench.last_heartbeat().health, HealthClass::Degraded);
-    bench.live_with(10_000, &[]);
+    bench.run_with_failures_on_b(10_000, &[]);
     assert_eq!(bench.last_heartbeat().health, HealthClass::Healthy);
 }
 
-/// A reload forgets what is not looked at any more, and judges the rest by the new words.
 #[test]
-fn a_reload_forgets_probes_that_are_gone() {
-    let mut bench = runs("");
-    bench.unhealthy(&[
+fn a_reload_forgets_removed_probes() {
+    let mut bench = healthy_member("");
+    bench.report_probes(&[
         ("rack", ProbeVerdict::Failed, ProbeVerdict::Failed),
         ("gate", ProbeVerdict::Degraded, ProbeVerdict::Degraded),
     ]);
-    let without = parsed(&text(3, "[[storage]]\nname = \"other\"\npath = \"/x\"\n", &[0]));
+    let without = parse_cluster(&config_text(3, "[[storage]]\nname = \"other\"\npath = \"/x\"\n", &[0]));
     bench.engine.handle_reload(without, Time(bench.now)).unwrap();
-    bench.drain();
-    bench.live_with(200, &[]);
+    bench.process_actions();
+    bench.run_with_failures_on_b(200, &[]);
     assert_eq!(bench.engine.status(Time(bench.now)).unhealthy_probes, []);
     assert!(!bench.has_alarm("rack"));
 }

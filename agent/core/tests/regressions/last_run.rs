@@ -1,4 +1,8 @@
-//! A workload starts again where it last ran, although a lost host cannot be fenced.
+//! Tests when a workload may start although a lost host cannot be fenced.
+//!
+//! A start normally waits until every lost host is proven off. The exception is a workload that ran on a
+//! reachable host all the time since the loss: the lost host cannot have started it, so it may start again
+//! where it last ran. The engine under test runs on host a, and the test plays the other hosts.
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};
@@ -7,62 +11,62 @@ use palisade_ladder::DeviceReading;
 use palisade_proto::message::Placement;
 use palisade_proto::{Heartbeat, Incarnation, Time, WorkloadId};
 
-use crate::common::{Bench, life};
-use crate::orders_under_way::live;
+use crate::common::{Bench, HOST_B, HOST_C, incarnation};
+use crate::pending_power_offs::run_with_bmcs;
 
-const W0: WorkloadId = WorkloadId(0);
-/// Long enough for a lost host to leave the view, and for its fence to fail.
+const WORKLOAD: WorkloadId = WorkloadId(0);
+/// A time in which a lost host drops out of the cluster's view, and its fence fails.
 const LOSS_MS: u64 = 30_000;
 
 fn host_b() -> Incarnation {
-    life(1, 1)
+    incarnation(HOST_B, 1)
 }
 
 fn host_c() -> Incarnation {
-    life(2, 1)
+    incarnation(HOST_C, 1)
 }
 
-/// No BMC reports a power state, so no fence succeeds.
-fn pass(bench: &mut Bench, ms: u64, members: &[Incarnation]) {
-    live(bench, ms, members, DeviceReading::Unknown, |_| ());
+/// Advances the clock. No BMC reports a power state, so no fence succeeds.
+fn run_without_fencing(bench: &mut Bench, ms: u64, members: &[Incarnation]) {
+    run_with_bmcs(bench, ms, members, DeviceReading::Unknown, |_| ());
 }
 
 fn report(bench: &mut Bench, id: WorkloadId, report: WorkloadReport) {
     bench.engine.handle_workload_report(id, report, Time(bench.now));
-    bench.drain();
+    bench.process_actions();
 }
 
-fn desire(bench: &mut Bench, workload: WorkloadId, run: bool) {
+fn set_desired_state(bench: &mut Bench, workload: WorkloadId, should_run: bool) {
     let request = OrderRequest::SetDesiredState {
         workload,
-        should_run: run,
+        should_run,
         reason: "test".to_owned(),
         ordered_by: "root".to_owned(),
     };
     bench.engine.handle_request(request, Time(bench.now)).unwrap();
-    bench.drain();
+    bench.process_actions();
 }
 
-/// Host a of three runs the workload.
+/// Returns host a of three with a running workload.
 fn running_on_a() -> Bench {
     let mut bench = Bench::new(3, "", &[host_b(), host_c()]);
-    pass(&mut bench, 3_000, &[host_b(), host_c()]);
+    run_without_fencing(&mut bench, 3_000, &[host_b(), host_c()]);
     bench.report(WorkloadReport::Started);
-    bench.acts.clear();
+    bench.workload_actions.clear();
     bench
 }
 
 fn stop(bench: &mut Bench) {
-    desire(bench, W0, false);
+    set_desired_state(bench, WORKLOAD, false);
     bench.report(WorkloadReport::Stopped);
 }
 
 fn has_started(bench: &Bench, id: WorkloadId) -> bool {
-    bench.acts.contains(&(id, WorkloadAction::Start))
+    bench.workload_actions.contains(&(id, WorkloadAction::Start))
 }
 
-/// The hosts that the status says the workload waits for. The alarm must agree with them.
-fn waits_for(bench: &Bench) -> Vec<String> {
+/// Returns the hosts whose fence the workload waits for, and asserts that the alarm agrees with the status.
+fn awaited_hosts(bench: &Bench) -> Vec<String> {
     let status = bench.engine.status(Time(bench.now));
     let hosts = status.workloads[0].awaits_fencing_of.clone();
     let has_alarm = status.active_alarms().any(|alarm| alarm.code == AlarmCode::RunsNowhere);
@@ -73,52 +77,52 @@ fn waits_for(bench: &Bench) -> Vec<String> {
 #[test]
 fn a_stopped_workload_starts_again_on_its_host_while_an_idle_host_is_lost() {
     let mut bench = running_on_a();
-    pass(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
     stop(&mut bench);
-    pass(&mut bench, 2_000, &[host_c()]);
-    desire(&mut bench, W0, true);
-    assert!(!has_started(&bench, W0), "c is in the view, and has not answered yet");
-    pass(&mut bench, 1_000, &[host_c()]);
-    assert!(has_started(&bench, W0) && !bench.is_dead(host_b()));
-    assert!(waits_for(&bench).is_empty());
+    run_without_fencing(&mut bench, 2_000, &[host_c()]);
+    set_desired_state(&mut bench, WORKLOAD, true);
+    assert!(!has_started(&bench, WORKLOAD), "c is in the view, and has not answered yet");
+    run_without_fencing(&mut bench, 1_000, &[host_c()]);
+    assert!(has_started(&bench, WORKLOAD) && !bench.is_dead(host_b()));
+    assert!(awaited_hosts(&bench).is_empty());
 }
 
 #[test]
 pub(crate) fn safe_1_a_workload_that_stopped_before_the_loss_waits_for_the_lost_host() {
     let mut bench = running_on_a();
     stop(&mut bench);
-    pass(&mut bench, LOSS_MS, &[host_c()]);
-    desire(&mut bench, W0, true);
-    pass(&mut bench, 2_000, &[host_c()]);
-    assert!(!has_started(&bench, W0));
-    assert_eq!(waits_for(&bench), ["b"]);
+    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    set_desired_state(&mut bench, WORKLOAD, true);
+    run_without_fencing(&mut bench, 2_000, &[host_c()]);
+    assert!(!has_started(&bench, WORKLOAD));
+    assert_eq!(awaited_hosts(&bench), ["b"]);
 }
 
 #[test]
 pub(crate) fn safe_1_a_workload_waits_for_a_lost_host_that_has_claimed_it() {
     let mut bench = running_on_a();
-    let mut claim = bench.word(host_b(), bench.now * 1000 + 1, &[host_b(), host_c()]);
-    claim.busy_workloads.insert(W0);
-    claim.placements.push(Placement { workload: W0, target: host_b() }).unwrap();
-    bench.hear(claim);
-    pass(&mut bench, LOSS_MS, &[host_c()]);
+    let mut claim = bench.heartbeat_from(host_b(), bench.peer_seq() + 1, &[host_b(), host_c()]);
+    claim.busy_workloads.insert(WORKLOAD);
+    claim.placements.push(Placement { workload: WORKLOAD, target: host_b() }).unwrap();
+    bench.receive(claim);
+    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
     stop(&mut bench);
-    desire(&mut bench, W0, true);
-    pass(&mut bench, 2_000, &[host_c()]);
-    assert!(!has_started(&bench, W0));
+    set_desired_state(&mut bench, WORKLOAD, true);
+    run_without_fencing(&mut bench, 2_000, &[host_c()]);
+    assert!(!has_started(&bench, WORKLOAD));
 }
 
 #[test]
-pub(crate) fn safe_1_a_stray_that_was_killed_waits_for_the_lost_host() {
+pub(crate) fn safe_1_a_workload_that_was_killed_as_a_stray_waits_for_the_lost_host() {
     let mut bench = running_on_a();
     stop(&mut bench);
-    pass(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
-    assert!(bench.acts.contains(&(W0, WorkloadAction::Kill)));
+    assert!(bench.workload_actions.contains(&(WORKLOAD, WorkloadAction::Kill)));
     bench.report(WorkloadReport::Stopped);
-    desire(&mut bench, W0, true);
-    pass(&mut bench, 2_000, &[host_c()]);
-    assert!(!has_started(&bench, W0));
+    set_desired_state(&mut bench, WORKLOAD, true);
+    run_without_fencing(&mut bench, 2_000, &[host_c()]);
+    assert!(!has_started(&bench, WORKLOAD));
 }
 
 #[test]
@@ -127,45 +131,48 @@ pub(crate) fn safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host() {
     let guest = "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\n\
         libvirt = { domain = \"vm\", xml = \"/srv/vm.xml\", migrate = true }\n";
     let mut bench = Bench::new(3, guest, &[host_b(), host_c()]);
-    pass(&mut bench, 3_000, &[host_b(), host_c()]);
+    run_without_fencing(&mut bench, 3_000, &[host_b(), host_c()]);
     assert!(has_started(&bench, VM));
     report(&mut bench, VM, WorkloadReport::Started);
-    pass(&mut bench, LOSS_MS, &[host_c()]);
-    bench.acts.clear();
+    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    bench.workload_actions.clear();
 
     // The agent on b is gone, but its libvirt still takes the guest.
     report(&mut bench, VM, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
     report(&mut bench, VM, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
-    pass(&mut bench, 20_000, &[host_c()]);
-    desire(&mut bench, VM, true);
-    pass(&mut bench, 2_000, &[host_c()]);
+    run_without_fencing(&mut bench, 20_000, &[host_c()]);
+    set_desired_state(&mut bench, VM, true);
+    run_without_fencing(&mut bench, 2_000, &[host_c()]);
     assert!(!has_started(&bench, VM));
 }
 
 #[test]
 pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_is_lost() {
-    let runs_on_b = |said: &mut Heartbeat| {
-        if said.from == host_b() {
-            said.busy_workloads.insert(W0);
+    let runs_on_b = |heartbeat: &mut Heartbeat| {
+        if heartbeat.from == host_b() {
+            heartbeat.busy_workloads.insert(WORKLOAD);
         }
     };
     let mut bench = Bench::new(3, "", &[host_b(), host_c()]);
-    live(&mut bench, 3_000, &[host_b(), host_c()], DeviceReading::Unknown, runs_on_b);
-    live(&mut bench, LOSS_MS, &[host_b()], DeviceReading::Unknown, runs_on_b);
-    desire(&mut bench, W0, false);
-    pass(&mut bench, 1_000, &[host_b()]);
-    desire(&mut bench, W0, true);
-    pass(&mut bench, 1_000, &[host_b()]);
-    assert_eq!(bench.last_heartbeat().placements.as_slice(), [Placement { workload: W0, target: host_b() }]);
-    assert!(waits_for(&bench).is_empty() && !has_started(&bench, W0));
+    run_with_bmcs(&mut bench, 3_000, &[host_b(), host_c()], DeviceReading::Unknown, runs_on_b);
+    run_with_bmcs(&mut bench, LOSS_MS, &[host_b()], DeviceReading::Unknown, runs_on_b);
+    set_desired_state(&mut bench, WORKLOAD, false);
+    run_without_fencing(&mut bench, 1_000, &[host_b()]);
+    set_desired_state(&mut bench, WORKLOAD, true);
+    run_without_fencing(&mut bench, 1_000, &[host_b()]);
+    assert_eq!(
+        bench.last_heartbeat().placements.as_slice(),
+        [Placement { workload: WORKLOAD, target: host_b() }]
+    );
+    assert!(awaited_hosts(&bench).is_empty() && !has_started(&bench, WORKLOAD));
 }
 
 #[test]
 fn a_move_is_refused_while_a_lost_host_would_keep_the_workload_down() {
     let mut bench = running_on_a();
-    pass(&mut bench, LOSS_MS, &[host_b()]);
+    run_without_fencing(&mut bench, LOSS_MS, &[host_b()]);
     let request = OrderRequest::Move {
-        workload: W0,
+        workload: WORKLOAD,
         target_host: Some(host_b().host),
         ordered_by: "root".to_owned(),
         reason: "test".to_owned(),
@@ -177,14 +184,14 @@ fn a_move_is_refused_while_a_lost_host_would_keep_the_workload_down() {
 #[test]
 fn a_workload_that_another_host_has_claimed_waits_for_the_lost_host() {
     let mut bench = running_on_a();
-    pass(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
     stop(&mut bench);
     let claims = |heartbeat: &mut Heartbeat| {
-        heartbeat.busy_workloads.insert(W0);
-        heartbeat.placements.push(Placement { workload: W0, target: heartbeat.from }).unwrap();
+        heartbeat.busy_workloads.insert(WORKLOAD);
+        heartbeat.placements.push(Placement { workload: WORKLOAD, target: heartbeat.from }).unwrap();
     };
-    live(&mut bench, 500, &[host_c()], DeviceReading::Unknown, claims);
-    desire(&mut bench, W0, true);
-    live(&mut bench, 2_000, &[host_c()], DeviceReading::Unknown, claims);
-    assert_eq!(waits_for(&bench), ["b"]);
+    run_with_bmcs(&mut bench, 500, &[host_c()], DeviceReading::Unknown, claims);
+    set_desired_state(&mut bench, WORKLOAD, true);
+    run_with_bmcs(&mut bench, 2_000, &[host_c()], DeviceReading::Unknown, claims);
+    assert_eq!(awaited_hosts(&bench), ["b"]);
 }

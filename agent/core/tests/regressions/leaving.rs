@@ -1,83 +1,93 @@
-//! The last words of a life and of a process.
+//! Tests how a host leaves the cluster, and how its agent announces a restart.
+//!
+//! The announcement `Left` proves to the other hosts that no workload runs here. `AgentRestarting` asks them
+//! to delay a fence. After either one, the agent must neither vote nor fence.
+//!
+//! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
+//! membership of a host, which lasts until the host reboots or leaves.
 
 use palisade_core::action::{EngineAction, ExitKind, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
 use palisade_ladder::{DeviceReading, DeviceResponse};
-use palisade_proto::WorkloadId;
-use palisade_proto::message::{IncarnationSet, MemberPresence, VoteGrant};
+use palisade_proto::message::{IncarnationSet, MemberPresence};
+use palisade_proto::{Heartbeat, Time, WorkloadId};
 
-use crate::common::{BEGIN, Bench, cluster, life, unadmitted_host};
+use crate::common::{Bench, HOST_B, HOST_C, START_MS, incarnation, joining_heartbeat, peers, test_cluster};
 
-/// Words of both members that ask for an answer, every few milliseconds, as a live cluster has them.
-fn hear_busily(bench: &mut Bench, ms: u64) {
-    let members = [life(1, 1), life(2, 1)];
+/// Advances the clock while both peers ask for an immediate answer every 5 ms.
+fn run_with_frequent_requests(bench: &mut Bench, ms: u64) {
+    let members = peers();
     for _ in 0..ms / 5 {
-        bench.wait(5);
+        bench.advance(5);
         for member in members {
-            let mut word = bench.word(member, bench.now * 1000, &members);
-            word.awaited_claim_echoes = [bench.me()].into_iter().collect();
-            bench.hear(word);
+            let mut heartbeat = bench.heartbeat_from(member, bench.peer_seq(), &members);
+            heartbeat.awaited_claim_echoes = [bench.me()].into_iter().collect();
+            bench.receive(heartbeat);
         }
     }
 }
 
-fn nothing_follows_the_exit(bench: &Bench) -> bool {
-    matches!(bench.done.last(), Some((_, EngineAction::Exit(_))))
+fn is_exit_last_action(bench: &Bench) -> bool {
+    matches!(bench.actions.last(), Some((_, EngineAction::Exit(_))))
 }
 
-/// SAFE-9: `left` vouches that nothing runs. A life that has not looked ends without a word.
+/// `Left` guarantees that no workload runs, which a host cannot know before it has polled them (SAFE-9).
 #[test]
-fn a_life_that_has_not_looked_at_its_workloads_leaves_without_a_word() {
-    let mut bench = Bench::start_unseen(cluster(3, ""), StateFileContent::Absent, BEGIN);
-    bench.wait(500);
-    bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
-    bench.drain();
-    bench.wait(500);
-    assert!(bench.sent.is_empty() && bench.saved.has_left);
+fn a_host_that_has_not_polled_its_workloads_leaves_silently() {
+    let mut bench = Bench::start_unpolled(test_cluster(3, ""), StateFileContent::Absent, START_MS);
+    bench.advance(500);
+    bench.engine.handle_leave("test", Time(bench.now));
+    bench.process_actions();
+    bench.advance(500);
+    assert!(bench.sent_heartbeats.is_empty() && bench.saved.has_left);
     assert_eq!(bench.exits(), [ExitKind::LeftCluster]);
-    // One that has looked, and has been heard, says it.
+
+    // A host that has polled its workloads and sent heartbeats announces its leave.
     let mut bench = Bench::new(3, "", &[]);
-    bench.wait(500);
-    bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
-    bench.drain();
-    assert_eq!(bench.sent.last().unwrap().presence, MemberPresence::Left);
+    bench.advance(500);
+    bench.engine.handle_leave("test", Time(bench.now));
+    bench.process_actions();
+    assert_eq!(bench.last_heartbeat().presence, MemberPresence::Left);
 }
 
-/// PROTOCOL, "Leaving and restarting": "says `AgentRestarting` one to three times with V empty, sends and grants nothing more, and exits".
+/// The announcement has an empty view and no votes, and the agent exits afterwards.
 #[test]
-fn a_restart_says_away_at_most_three_times_and_nothing_else() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_restart_is_announced_at_most_three_times_and_nothing_else_is_sent() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    let before = bench.sent.len();
-    bench.engine.handle_restart(palisade_proto::Time(bench.now));
-    bench.drain();
-    hear_busily(&mut bench, 500);
-    let words = &bench.sent[before..];
-    assert!((1..=3).contains(&words.len()), "{} words", words.len());
-    assert!(words.iter().all(|word| {
-        word.presence == MemberPresence::AgentRestarting && word.view.is_empty() && word.grants.is_empty()
+    bench.run_with_peers(2_500, &[b, c]);
+    let before = bench.sent_heartbeats.len();
+    bench.engine.handle_restart(Time(bench.now));
+    bench.process_actions();
+    run_with_frequent_requests(&mut bench, 500);
+    let heartbeats = &bench.sent_heartbeats[before..];
+    assert!((1..=3).contains(&heartbeats.len()), "{} words", heartbeats.len());
+    assert!(heartbeats.iter().all(|heartbeat| {
+        heartbeat.presence == MemberPresence::AgentRestarting
+            && heartbeat.view.is_empty()
+            && heartbeat.grants.is_empty()
     }));
     assert_eq!(bench.exits(), [ExitKind::AgentRestart]);
-    assert!(nothing_follows_the_exit(&bench));
+    assert!(is_exit_last_action(&bench));
 }
 
-/// A process whose disk hangs cannot end: it is fenced for its `AgentRestarting` if it says so before.
+/// A process cannot exit while its disk hangs. If it announced its restart before that, it would not return
+/// in time, and its host would be fenced.
 #[test]
-fn a_restart_waits_for_the_disk_as_a_member() {
-    let (b, c) = (life(1, 1), life(2, 1));
-    for answers in [true, false] {
+fn an_agent_stays_a_member_while_its_restart_waits_for_the_disk() {
+    let [b, c] = peers();
+    for disk_recovers in [true, false] {
         let mut bench = Bench::new(3, "", &[b, c]);
-        bench.live(2_500, &[b, c]);
+        bench.run_with_peers(2_500, &[b, c]);
         bench.disk_hangs = true;
-        bench.engine.handle_restart(palisade_proto::Time(bench.now));
-        bench.live(8_000, &[b, c]);
-        assert!(bench.engine.is_quorate(palisade_proto::Time(bench.now)) && bench.exits().is_empty());
+        bench.engine.handle_restart(Time(bench.now));
+        bench.run_with_peers(8_000, &[b, c]);
+        assert!(bench.engine.is_quorate(Time(bench.now)) && bench.exits().is_empty());
         assert_eq!(bench.last_heartbeat().presence, MemberPresence::Admitted);
-        if answers {
+        if disk_recovers {
             bench.release_disk();
         }
-        bench.live(if answers { 100 } else { 2_500 }, &[b, c]);
+        bench.run_with_peers(if disk_recovers { 100 } else { 2_500 }, &[b, c]);
         assert_eq!(
             (bench.last_heartbeat().presence, bench.exits()),
             (MemberPresence::AgentRestarting, vec![ExitKind::AgentRestart])
@@ -86,83 +96,91 @@ fn a_restart_waits_for_the_disk_as_a_member() {
 }
 
 #[test]
-fn nothing_is_sent_after_the_last_left() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn nothing_is_sent_after_the_last_announcement_of_a_leave() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.wait(300);
-    let before = bench.sent.len();
-    bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
-    bench.drain();
-    hear_busily(&mut bench, 1_000);
-    let words = &bench.sent[before..];
-    assert!((2..=5).contains(&words.len()), "at once and a few times more: {}", words.len());
-    assert!(words.iter().all(|word| word.presence == MemberPresence::Left && word.grants.is_empty()));
+    bench.advance(300);
+    let before = bench.sent_heartbeats.len();
+    bench.engine.handle_leave("test", Time(bench.now));
+    bench.process_actions();
+    run_with_frequent_requests(&mut bench, 1_000);
+    let heartbeats = &bench.sent_heartbeats[before..];
+    assert!((2..=5).contains(&heartbeats.len()), "at once and a few times more: {}", heartbeats.len());
+    assert!(
+        heartbeats
+            .iter()
+            .all(|heartbeat| heartbeat.presence == MemberPresence::Left && heartbeat.grants.is_empty())
+    );
     assert_eq!(bench.exits(), [ExitKind::LeftCluster]);
-    assert!(nothing_follows_the_exit(&bench));
+    assert!(is_exit_last_action(&bench));
 }
 
-fn names_us_dead(bench: &Bench) -> palisade_proto::Heartbeat {
-    let mut word = bench.word(life(1, 1), bench.now * 1000 + 1, &[life(2, 1)]);
-    word.dead = [bench.me()].into_iter().collect();
-    word
+fn heartbeat_declaring_a_dead(bench: &Bench) -> Heartbeat {
+    let mut heartbeat =
+        bench.heartbeat_from(incarnation(HOST_B, 1), bench.peer_seq() + 1, &[incarnation(HOST_C, 1)]);
+    heartbeat.dead = [bench.me()].into_iter().collect();
+    heartbeat
 }
 
-/// Whoever is proven dead acts and votes no more, from that moment on and not only once its workloads are killed.
+/// This applies at once, and not only after the host has killed its workloads.
 #[test]
-fn a_life_that_is_over_neither_speaks_nor_grants_nor_fences() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_host_that_is_declared_dead_stops_sending_voting_and_fencing() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
+    bench.run_with_peers(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
-    bench.live(500, &[b, c]);
-    let word = names_us_dead(&bench);
-    bench.hear(word);
-    assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
-    let now = palisade_proto::Time(bench.now);
+    bench.run_with_peers(500, &[b, c]);
+    let heartbeat = heartbeat_declaring_a_dead(&bench);
+    bench.receive(heartbeat);
+    assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
+    let now = Time(bench.now);
     assert!(!bench.engine.is_quorate(now) && !bench.engine.is_coordinator(now));
-    let (sent, orders) = (bench.sent.len(), bench.orders.len());
-    // c falls silent while the kill takes its time; b asks for another view.
+    let sent_count = bench.sent_heartbeats.len();
+    let order_count = bench.device_orders.len();
+
+    // While the kill is running, c falls silent, and b asks for a vote for a new view.
     for _ in 0..60 {
-        bench.wait(50);
-        let mut word = bench.word(b, bench.now * 1000, &[b]);
-        word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
-        bench.hear(word);
+        bench.advance(50);
+        let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+        heartbeat.grants = [bench.peer_vote()].into_iter().collect();
+        bench.receive(heartbeat);
     }
-    assert_eq!((bench.sent.len(), bench.orders.len()), (sent, orders));
-    assert!(bench.lease_of(b).is_none(), "the last lease has run out, and none followed");
+    assert_eq!((bench.sent_heartbeats.len(), bench.device_orders.len()), (sent_count, order_count));
+    assert!(bench.leased_view(b).is_none(), "the last lease has run out, and none followed");
     bench.report(WorkloadReport::Stopped);
-    bench.wait(1_000);
+    bench.advance(1_000);
     assert!(bench.saved.has_left && bench.exits() == [ExitKind::NewIncarnation]);
 }
 
-/// A life that was proven dead before it was admitted could wait for ever: nobody takes in the dead.
+/// A dead incarnation is never admitted, so the host would otherwise wait for ever.
 #[test]
-fn an_unadmitted_life_that_is_named_dead_ends() {
+fn a_joining_host_that_is_declared_dead_starts_a_new_incarnation() {
     let mut bench = Bench::new(3, "", &[]);
-    bench.wait(400);
-    let mut word = names_us_dead(&bench);
-    word.electorate = [life(1, 1), life(2, 1)].into_iter().collect::<IncarnationSet>();
-    bench.hear(word);
-    bench.wait(1_000);
+    bench.advance(400);
+    let mut heartbeat = heartbeat_declaring_a_dead(&bench);
+    heartbeat.electorate = peers().into_iter().collect::<IncarnationSet>();
+    bench.receive(heartbeat);
+    bench.advance(1_000);
     assert!(bench.saved.has_left && bench.exits() == [ExitKind::NewIncarnation]);
 }
 
-/// A look may have begun before the start that is now being ended: only the driver's own word ends a stop.
+/// The poll may have begun before the workload started. So only the driver's report of the stop completes it.
 #[test]
-fn a_look_does_not_end_a_stop() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_poll_does_not_complete_a_stop() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    assert_eq!(bench.acts, [(WorkloadId(0), WorkloadAction::Start)]);
+    bench.run_with_peers(2_500, &[b, c]);
+    assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Start)]);
     bench.report(WorkloadReport::Started);
-    bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
-    bench.drain();
+    bench.engine.handle_leave("test", Time(bench.now));
+    bench.process_actions();
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
-    bench.live(500, &[b, c]);
-    assert!(!bench.saved.has_left && bench.sent.last().unwrap().busy_workloads.contains(WorkloadId(0)));
-    // A stop that failed becomes a kill, and a kill that failed is over once a look finds nothing.
+    bench.run_with_peers(500, &[b, c]);
+    assert!(!bench.saved.has_left && bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)));
+
+    // A failed stop becomes a kill. Only after the kill has failed too does a poll that finds nothing count.
     bench.report(WorkloadReport::StopFailed("it hangs".to_owned()));
-    assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
+    assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     assert!(!bench.saved.has_left);
     bench.report(WorkloadReport::StopFailed("it hangs".to_owned()));
@@ -170,83 +188,96 @@ fn a_look_does_not_end_a_stop() {
     assert!(bench.saved.has_left);
 }
 
-/// I4: a host that restarts its agent before it is a member says so by hearing nobody. It is not counted then, and whoever has
-/// just counted it waits for it. Found by exploration: it was counted while its agent was away, and lost its power.
+/// A joining host announces the restart of its agent with a heartbeat in which it hears no host. The members
+/// then do not count it, or wait for it if they already do. The state exploration found that it was otherwise
+/// fenced during the restart.
 #[test]
-fn a_restart_before_the_admission_costs_no_power() {
-    let (b, c) = (life(1, 1), life(2, 1));
-    let joins = |bench: &mut Bench, ms: u64| {
+fn a_restart_before_the_admission_causes_no_fence() {
+    let [b, c] = peers();
+    let run_with_joining_c = |bench: &mut Bench, ms: u64| {
         for _ in 0..ms / 50 {
-            bench.live(50, &[b]);
-            let mut word = bench.word(b, bench.now * 1000 + 1, &[b]);
-            word.recently_heard = [bench.me(), c].into_iter().collect();
-            bench.hear(word);
-            let mut word = unadmitted_host(bench, c, None);
-            word.recently_heard = [bench.me(), b].into_iter().collect();
-            bench.hear(word);
+            bench.run_with_peers(50, &[b]);
+            let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
+            heartbeat.recently_heard = [bench.me(), c].into_iter().collect();
+            bench.receive(heartbeat);
+            let mut heartbeat = joining_heartbeat(bench, c, None);
+            heartbeat.recently_heard = [bench.me(), b].into_iter().collect();
+            bench.receive(heartbeat);
         }
     };
-    let restarts = |bench: &mut Bench| {
-        let mut word = unadmitted_host(bench, c, None);
-        (word.seq, word.recently_heard) = (word.seq + 2, IncarnationSet::new());
-        bench.hear(word);
+    let announce_restart = |bench: &mut Bench| {
+        let mut heartbeat = joining_heartbeat(bench, c, None);
+        heartbeat.seq += 2;
+        heartbeat.recently_heard = IncarnationSet::new();
+        bench.receive(heartbeat);
     };
-    // Before it is counted.
+
+    // The agent restarts before c is counted.
     let mut bench = Bench::new(3, "", &[b]);
-    joins(&mut bench, 9_000);
-    restarts(&mut bench);
-    bench.live(2_500, &[b]);
-    assert_eq!((bench.engine.voters().len(), bench.looks(2)), (2, 0));
-    // After that, and in time again.
+    run_with_joining_c(&mut bench, 9_000);
+    announce_restart(&mut bench);
+    bench.run_with_peers(2_500, &[b]);
+    assert_eq!((bench.engine.voters().len(), bench.power_read_count(HOST_C)), (2, 0));
+
+    // The agent restarts after c is counted, and c is given time to return.
     let mut bench = Bench::new(3, "", &[b]);
-    joins(&mut bench, 12_000);
+    run_with_joining_c(&mut bench, 12_000);
     assert!(bench.engine.voters().contains(&c));
-    restarts(&mut bench);
-    bench.live(3_000, &[b]);
-    assert_eq!(bench.looks(2), 0);
-    // After that, and never again.
-    bench.live(4_000, &[b]);
-    assert!(bench.looks(2) > 0);
+    announce_restart(&mut bench);
+    bench.run_with_peers(3_000, &[b]);
+    assert_eq!(bench.power_read_count(HOST_C), 0);
+
+    // Host c does not return in time, so its fence begins.
+    bench.run_with_peers(4_000, &[b]);
+    assert!(bench.power_read_count(HOST_C) > 0);
 }
 
-/// I4: whoever returns from an announced restart comes back into a view when its new process is heard, not when peers say that
-/// they have heard its last one: the view would flicker, and every flicker costs the quorum (found by the simulation).
+/// A restarting host must return to the view only when its new process is heard. If reports about the old
+/// process brought it back, the view would flicker, and each change interrupts the quorum.
 #[test]
-fn whoever_is_away_is_not_said_to_be_heard() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_restarting_host_is_not_announced_as_heard() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    let says_heard = |bench: &Bench| bench.sent.last().unwrap().recently_heard.contains(c);
-    assert!(says_heard(&bench));
-    let mut word = bench.word(c, bench.now * 1000 + 1, &[]);
-    (word.presence, word.view, word.recently_heard) =
-        (MemberPresence::AgentRestarting, IncarnationSet::new(), IncarnationSet::new());
-    bench.hear(word);
-    bench.live(150, &[b]);
-    assert!(bench.cluster.timing.suspect_after.0 > 150 && !says_heard(&bench));
-    bench.live(150, &[b, c]);
-    assert!(says_heard(&bench));
+    bench.run_with_peers(2_500, &[b, c]);
+    let announces_c_as_heard = |bench: &Bench| bench.last_heartbeat().recently_heard.contains(c);
+    assert!(announces_c_as_heard(&bench));
+    let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq() + 1, &[]);
+    heartbeat.presence = MemberPresence::AgentRestarting;
+    heartbeat.view = IncarnationSet::new();
+    heartbeat.recently_heard = IncarnationSet::new();
+    bench.receive(heartbeat);
+    bench.run_with_peers(150, &[b]);
+    assert!(bench.cluster.timing.suspect_after.0 > 150 && !announces_c_as_heard(&bench));
+    bench.run_with_peers(150, &[b, c]);
+    assert!(announces_c_as_heard(&bench));
 }
 
-/// SAFE-2: whoever leaves orders nothing in its last turn: it would not be there to read what came of it (found by the simulation,
-/// seed 186425).
+/// A leaving host would not be there to read the result of its order (SAFE-2). The simulation found this with
+/// seed 186425.
 #[test]
-fn an_off_that_waited_for_the_disk_does_not_go_out_with_the_last_word() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_leaving_host_does_not_send_a_power_off_that_waited_for_the_disk() {
+    let [b, c] = peers();
     for leaves in [false, true] {
         let mut bench = Bench::new(3, "", &[b, c]);
         bench.disk_hangs = true;
-        bench.live(2_500, &[b, c]);
-        bench.live(1_300, &[b]);
-        let look = *bench.orders.last().unwrap();
-        bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
-        assert_eq!(bench.waiting.len(), 2, "a claimed workload's start and the off wait for the disk");
+        bench.run_with_peers(2_500, &[b, c]);
+        bench.run_with_peers(1_300, &[b]);
+        let read_order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
+        assert_eq!(
+            bench.pending_records.len(),
+            2,
+            "a claimed workload's start and the off wait for the disk"
+        );
         if leaves {
-            bench.engine.handle_leave("test", palisade_proto::Time(bench.now));
+            bench.engine.handle_leave("test", Time(bench.now));
         }
-        bench.waiting.reverse();
+        bench.pending_records.reverse();
         bench.release_disk();
-        assert_eq!((bench.offs().is_empty(), bench.acts.is_empty()), (leaves, leaves));
+        assert_eq!(
+            (bench.hosts_ordered_off().is_empty(), bench.workload_actions.is_empty()),
+            (leaves, leaves)
+        );
         assert_eq!(bench.saved.has_left, leaves);
     }
 }

@@ -1,4 +1,10 @@
-//! Rules of PROTOCOL and ARCHITECTURE that the engine has once held only half, each as one engine and the inputs that showed it.
+//! Regression tests for the engine, which makes all decisions of an agent.
+//!
+//! Most tests drive one engine on host a with scripted inputs (see `common`). The others connect several
+//! engines through a simulated network (see `world`). Neither kind uses a real clock, disk or socket.
+//!
+//! The prefix of a test's name refers to the rule that the test protects: `safe_4_` to a safety rule in
+//! `agent/ARCHITECTURE.md`, and `ce57_` to a counterexample in `witness/proto/PROTOCOL.md`.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,47 +18,53 @@
 mod admin_orders;
 mod adoption;
 mod alarms;
-mod answering;
 mod autostart;
 mod budget;
 mod cluster;
-mod cold;
+mod cold_start;
 mod common;
-mod copies;
-mod copies_told;
 mod counterexamples;
 mod disturbances;
 mod drills;
 mod executing_host;
 mod fences;
+mod firewall_blocks;
 mod forecast;
 mod generations;
 mod growth;
 mod health;
+mod health_checks;
 mod isolation;
 mod last_run;
 mod leaving;
 mod lost_storage;
+mod maintenance;
 mod manual_fence;
 mod migration;
 mod moves;
 #[cfg(debug_assertions)]
 mod mutants;
 mod neighbours;
-mod orders_under_way;
-mod outside;
+mod outside_cluster;
 mod owed_power_on;
 mod packets;
 mod parts;
 mod peer_checks;
+mod pending_power_offs;
 mod power;
 mod power_down;
 mod quorum;
 mod readings;
+mod readmission;
 mod reload;
 mod replay;
+mod replica_status;
+mod replica_takeover;
+mod replicas;
+mod reservations;
 mod restarts;
 mod retries;
+mod self_fencing;
 mod shop;
 mod sites;
 mod split_brain;
@@ -60,7 +72,7 @@ mod spread;
 mod standby_timeout;
 mod timing;
 mod voters;
-mod walls;
 mod without_quorum;
 mod witness;
 mod workloads;
+mod world;

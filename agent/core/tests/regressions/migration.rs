@@ -1,89 +1,106 @@
-//! Live migration: a guest runs on where it arrived, and nobody starts it a second time meanwhile.
+//! Tests the live migration of a guest (a virtual machine).
+//!
+//! The guest must keep running where it arrives, and no host may start it a second time in the meantime. An
+//! agent *adopts* a guest by taking it under its management without a restart. A host is *busy* with a guest
+//! while the guest may be running there. The engine under test runs on host a, and the test plays the other
+//! hosts.
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};
-use palisade_proto::message::{Placement, VoteGrant};
+use palisade_proto::message::Placement;
 use palisade_proto::{Heartbeat, HostId, Time, WorkloadId};
 
-use crate::common::{Bench, life};
+use crate::common::{Bench, HOST_B, incarnation, peers};
 
 const VM: WorkloadId = WorkloadId(1);
 const GUEST: &str = "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\n\
     libvirt = { domain = \"vm\", xml = \"/srv/vm.xml\", migrate = true }\n";
 
-/// Host a of three. The others speak the newest version, and b runs the guest as long as it says so.
-fn live(bench: &mut Bench, ms: u64, b_runs: bool) {
-    live_beside(bench, ms, |word| {
+/// Advances the clock while b reports that it runs the guest if `b_runs` is set.
+fn run_with_guest_state(bench: &mut Bench, ms: u64, b_runs: bool) {
+    run_editing_b(bench, ms, |heartbeat| {
         if b_runs {
-            word.busy_workloads.insert(VM);
+            heartbeat.busy_workloads.insert(VM);
         }
     });
 }
 
-/// Runs for a while in which b says so much more.
-fn live_beside(bench: &mut Bench, ms: u64, b_says: impl Fn(&mut Heartbeat)) {
-    let (b, c) = (life(1, 1), life(2, 1));
+/// Advances the clock while b and c send heartbeats. `change` edits those of b.
+fn run_editing_b(bench: &mut Bench, ms: u64, change: impl Fn(&mut Heartbeat)) {
+    let [b, c] = peers();
     for _ in 0..ms / 50 {
-        bench.wait(50);
+        bench.advance(50);
         for from in [b, c] {
-            let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-            word.max_wire_version = 6;
-            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[b, c]);
+            heartbeat.max_wire_version = 6;
+            heartbeat.grants = [bench.peer_vote()].into_iter().collect();
             if from == b {
-                b_says(&mut word);
+                change(&mut heartbeat);
             }
-            bench.hear(word);
+            bench.receive(heartbeat);
         }
     }
 }
 
-fn sees(bench: &mut Bench, seen: WorkloadRunState) {
-    bench.engine.handle_workload_report(VM, WorkloadReport::StateObserved(seen), Time(bench.now));
-    bench.drain();
+fn run_with_guest_on_b(bench: &mut Bench, ms: u64) {
+    run_with_guest_state(bench, ms, true);
 }
 
-fn asked(bench: &mut Bench) -> Vec<WorkloadAction> {
-    std::mem::take(&mut bench.acts).into_iter().filter(|(id, _)| *id == VM).map(|(_, act)| act).collect()
+fn run_with_idle_peers(bench: &mut Bench, ms: u64) {
+    run_with_guest_state(bench, ms, false);
 }
 
-fn bench() -> Bench {
-    let mut bench = Bench::new(3, GUEST, &[life(1, 1), life(2, 1)]);
-    live(&mut bench, 2_500, true);
-    sees(&mut bench, WorkloadRunState::Stopped);
-    assert_eq!(asked(&mut bench), []);
+fn report_state(bench: &mut Bench, state: WorkloadRunState) {
+    bench.engine.handle_workload_report(VM, WorkloadReport::StateObserved(state), Time(bench.now));
+    bench.process_actions();
+}
+
+fn take_guest_actions(bench: &mut Bench) -> Vec<WorkloadAction> {
+    std::mem::take(&mut bench.workload_actions)
+        .into_iter()
+        .filter(|(id, _)| *id == VM)
+        .map(|(_, action)| action)
+        .collect()
+}
+
+fn with_guest_on_b() -> Bench {
+    let mut bench = Bench::new(3, GUEST, &peers());
+    run_with_guest_on_b(&mut bench, 2_500);
+    report_state(&mut bench, WorkloadRunState::Stopped);
+    assert_eq!(take_guest_actions(&mut bench), []);
     bench
 }
 
 #[test]
 fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
-    for seen in [WorkloadRunState::Paused, WorkloadRunState::Running] {
+    for state in [WorkloadRunState::Paused, WorkloadRunState::Running] {
         let guest = GUEST.replace("xml = \"/srv/vm.xml\", migrate = true", "on_shutdown = \"stay_off\"");
-        let mut bench = Bench::new(3, &guest, &[life(1, 1), life(2, 1)]);
-        live(&mut bench, 2_500, false);
-        assert_eq!(asked(&mut bench), [WorkloadAction::Start]);
+        let mut bench = Bench::new(3, &guest, &peers());
+        run_with_idle_peers(&mut bench, 2_500);
+        assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::Start]);
         let shut_down = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::ShutDown));
         for report in [WorkloadReport::Started, shut_down, WorkloadReport::Stopped] {
             bench.engine.handle_workload_report(VM, report, Time(bench.now));
-            bench.drain();
+            bench.process_actions();
         }
-        live(&mut bench, 500, false);
-        assert_eq!(asked(&mut bench), [WorkloadAction::Stop]);
-        sees(&mut bench, seen);
-        live(&mut bench, 500, false);
-        assert_eq!(asked(&mut bench), []);
+        run_with_idle_peers(&mut bench, 500);
+        assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::Stop]);
+        report_state(&mut bench, state);
+        run_with_idle_peers(&mut bench, 500);
+        assert_eq!(take_guest_actions(&mut bench), []);
         assert!(bench.last_heartbeat().is_running(VM));
     }
 }
 
 #[test]
-fn a_stopped_guest_goes_on_after_a_start_by_hand_that_began_like_an_arrival() {
+fn a_stopped_guest_is_adopted_after_a_start_by_hand_that_began_like_a_migration() {
     let guest = GUEST.replace("xml = \"/srv/vm.xml\", ", "");
-    let mut bench = Bench::new(3, &guest, &[life(1, 1), life(2, 1)]);
+    let mut bench = Bench::new(3, &guest, &peers());
     let report = |bench: &mut Bench, report| {
         bench.engine.handle_workload_report(VM, report, Time(bench.now));
-        live(bench, 500, false);
+        run_with_idle_peers(bench, 500);
     };
-    live(&mut bench, 2_500, false);
+    run_with_idle_peers(&mut bench, 2_500);
     report(&mut bench, WorkloadReport::Started);
     let stop = OrderRequest::SetDesiredState {
         workload: VM,
@@ -93,73 +110,78 @@ fn a_stopped_guest_goes_on_after_a_start_by_hand_that_began_like_an_arrival() {
     };
     bench.engine.handle_request(stop, Time(bench.now)).unwrap();
     report(&mut bench, WorkloadReport::Stopped);
-    assert_eq!(asked(&mut bench), [WorkloadAction::Start, WorkloadAction::Stop]);
-    for (condition, seen) in [
+    assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::Start, WorkloadAction::Stop]);
+    for (condition, state) in [
         (GuestCondition::Arrived, WorkloadRunState::Paused),
         (GuestCondition::Ordinary, WorkloadRunState::Running),
     ] {
         report(&mut bench, WorkloadReport::Guest(GuestReport::Condition(condition)));
-        report(&mut bench, WorkloadReport::StateObserved(seen));
+        report(&mut bench, WorkloadReport::StateObserved(state));
     }
-    assert_eq!(asked(&mut bench), []);
+    assert_eq!(take_guest_actions(&mut bench), []);
     assert!(bench.last_heartbeat().is_running(VM));
 }
 
 #[test]
-fn safe_1_a_guest_that_is_gone_elsewhere_is_looked_for_here_and_adopted() {
+fn safe_1_a_guest_that_vanishes_from_its_host_is_polled_here_and_adopted() {
     for arrives in [true, false] {
-        let mut bench = bench();
+        let mut bench = with_guest_on_b();
         if arrives {
-            // Its memory is copied.
-            sees(&mut bench, WorkloadRunState::Paused);
-            live(&mut bench, 30_000, true);
-            sees(&mut bench, WorkloadRunState::Paused);
+            // The guest is paused here while its memory is transferred.
+            report_state(&mut bench, WorkloadRunState::Paused);
+            run_with_guest_on_b(&mut bench, 30_000);
+            report_state(&mut bench, WorkloadRunState::Paused);
         }
-        assert_eq!(asked(&mut bench), []);
-        live(&mut bench, 500, false);
-        assert_eq!(asked(&mut bench), [WorkloadAction::PollState]);
+        assert_eq!(take_guest_actions(&mut bench), []);
+        run_with_idle_peers(&mut bench, 500);
+        assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::PollState]);
         assert!(
             bench.last_heartbeat().busy_workloads.contains(VM) && !bench.last_heartbeat().is_running(VM),
             "nobody starts it before that"
         );
-        sees(&mut bench, if arrives { WorkloadRunState::Running } else { WorkloadRunState::Stopped });
-        live(&mut bench, 500, false);
-        assert_eq!(asked(&mut bench), if arrives { vec![] } else { vec![WorkloadAction::Start] });
+        report_state(&mut bench, if arrives { WorkloadRunState::Running } else { WorkloadRunState::Stopped });
+        run_with_idle_peers(&mut bench, 500);
+        assert_eq!(
+            take_guest_actions(&mut bench),
+            if arrives { vec![] } else { vec![WorkloadAction::Start] }
+        );
         assert_eq!(bench.last_heartbeat().is_running(VM), arrives);
         assert!(!bench.has_alarm("vm"));
     }
 }
 
-/// It has arrived, and where it was from has not looked since; or somebody has started a second one.
+/// Either the guest has migrated here and b has not noticed yet, or a person has started a second instance.
 #[test]
-fn safe_1_a_guest_that_two_hosts_run_is_ended_where_it_came_later() {
-    for gone in [true, false] {
-        let mut bench = bench();
-        sees(&mut bench, WorkloadRunState::Running);
-        live(&mut bench, 3_000, true);
-        assert_eq!(asked(&mut bench), []);
-        live(&mut bench, 5_000, !gone);
-        assert_eq!(asked(&mut bench), if gone { vec![] } else { vec![WorkloadAction::Kill] });
+fn safe_1_a_guest_that_runs_on_two_hosts_is_killed_where_it_appeared_later() {
+    for is_gone_from_b in [true, false] {
+        let mut bench = with_guest_on_b();
+        report_state(&mut bench, WorkloadRunState::Running);
+        run_with_guest_on_b(&mut bench, 3_000);
+        assert_eq!(take_guest_actions(&mut bench), []);
+        run_with_guest_state(&mut bench, 5_000, !is_gone_from_b);
+        assert_eq!(
+            take_guest_actions(&mut bench),
+            if is_gone_from_b { vec![] } else { vec![WorkloadAction::Kill] }
+        );
         assert_eq!(
             bench.has_alarm(
                 "workload vm is killed on a, because the agent did not start it there and b already runs it"
             ),
-            !gone
+            !is_gone_from_b
         );
     }
 }
 
-/// What has moved has not failed, however often.
 #[test]
-fn a_guest_that_moves_to_and_fro_is_no_failure() {
-    let mut bench = bench();
+fn repeated_migrations_do_not_count_as_failures() {
+    let mut bench = with_guest_on_b();
     for _ in 0..4 {
-        live(&mut bench, 300, false);
-        sees(&mut bench, WorkloadRunState::Running);
-        live(&mut bench, 300, false);
+        run_with_idle_peers(&mut bench, 300);
+        report_state(&mut bench, WorkloadRunState::Running);
+        run_with_idle_peers(&mut bench, 300);
         assert!(bench.last_heartbeat().is_running(VM));
-        sees(&mut bench, WorkloadRunState::Stopped);
-        live(&mut bench, 300, true);
+        report_state(&mut bench, WorkloadRunState::Stopped);
+        run_with_guest_on_b(&mut bench, 300);
         assert!(
             !bench.last_heartbeat().busy_workloads.contains(VM)
                 && !bench.last_heartbeat().refused_workloads.contains(VM)
@@ -169,19 +191,19 @@ fn a_guest_that_moves_to_and_fro_is_no_failure() {
 }
 
 #[test]
-pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_may_run_it() {
+pub(crate) fn safe_1_a_guest_whose_migration_failed_is_killed_if_the_other_host_may_run_it() {
     let no_route = || WorkloadReport::MigrationFailed("no route".to_owned());
-    let lost = || WorkloadReport::MayHaveMigrated("the connection was lost".to_owned());
-    for (report, b_runs, ends) in [
+    let connection_lost = || WorkloadReport::MayHaveMigrated("the connection was lost".to_owned());
+    for (report, b_runs, expected_action) in [
         (no_route(), false, None),
         (no_route(), true, Some(WorkloadAction::Kill)),
-        (lost(), false, Some(WorkloadAction::Kill)),
+        (connection_lost(), false, Some(WorkloadAction::Kill)),
     ] {
-        let mut bench = bench();
-        live(&mut bench, 300, false);
-        sees(&mut bench, WorkloadRunState::Running);
-        live(&mut bench, 300, false);
-        asked(&mut bench);
+        let mut bench = with_guest_on_b();
+        run_with_idle_peers(&mut bench, 300);
+        report_state(&mut bench, WorkloadRunState::Running);
+        run_with_idle_peers(&mut bench, 300);
+        take_guest_actions(&mut bench);
         let host = HostId::new(0).unwrap();
         let drain = OrderRequest::SetDrain {
             host,
@@ -190,47 +212,48 @@ pub(crate) fn safe_1_a_guest_that_was_not_migrated_is_killed_if_the_other_host_m
             ordered_by: "root".to_owned(),
         };
         bench.engine.handle_request(drain, Time(bench.now)).unwrap();
-        bench.drain();
-        live(&mut bench, 300, false);
-        let to = HostId::new(1).unwrap();
-        assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { destination: to }]);
-        live(&mut bench, 300, b_runs);
+        bench.process_actions();
+        run_with_idle_peers(&mut bench, 300);
+        let destination = HostId::new(1).unwrap();
+        assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::Migrate { destination }]);
+        run_with_guest_state(&mut bench, 300, b_runs);
         bench.engine.handle_workload_report(VM, report, Time(bench.now));
-        bench.drain();
-        assert_eq!(asked(&mut bench), Vec::from_iter(ends));
-        assert_eq!(bench.has_alarm("guest vm stays on a"), ends.is_none());
+        bench.process_actions();
+        assert_eq!(take_guest_actions(&mut bench), Vec::from_iter(expected_action));
+        assert_eq!(bench.has_alarm("guest vm stays on a"), expected_action.is_none());
     }
 }
 
-/// Host b looks as soon as host a announces the migration.
+/// Host b polls the guest as soon as host a announces the migration.
 #[test]
-fn safe_1_a_host_that_has_moved_a_guest_away_does_not_start_it_before_the_other_host_has_looked() {
-    let mut bench = bench();
-    live(&mut bench, 300, false);
-    sees(&mut bench, WorkloadRunState::Running);
-    live(&mut bench, 300, false);
-    asked(&mut bench);
-    let (to, by) = (HostId::new(1).unwrap(), "root".to_owned());
+fn safe_1_a_host_keeps_its_claim_to_a_migrated_guest_until_the_destination_reports_it() {
+    let mut bench = with_guest_on_b();
+    run_with_idle_peers(&mut bench, 300);
+    report_state(&mut bench, WorkloadRunState::Running);
+    run_with_idle_peers(&mut bench, 300);
+    take_guest_actions(&mut bench);
+    let destination = HostId::new(1).unwrap();
+    let ordered_by = "root".to_owned();
     let order = OrderRequest::Move {
         workload: VM,
-        target_host: Some(to),
+        target_host: Some(destination),
         reason: "a new board".to_owned(),
-        ordered_by: by,
+        ordered_by,
     };
     bench.engine.handle_request(order, Time(bench.now)).unwrap();
-    bench.drain();
-    live_beside(&mut bench, 300, |word| {
-        word.busy_workloads.insert(VM);
-        word.placements.push(Placement { workload: VM, target: life(1, 1) }).unwrap();
+    bench.process_actions();
+    run_editing_b(&mut bench, 300, |heartbeat| {
+        heartbeat.busy_workloads.insert(VM);
+        heartbeat.placements.push(Placement { workload: VM, target: incarnation(HOST_B, 1) }).unwrap();
     });
-    assert_eq!(asked(&mut bench), []);
-    live(&mut bench, 300, false);
-    assert_eq!(asked(&mut bench), [WorkloadAction::Migrate { destination: to }]);
+    assert_eq!(take_guest_actions(&mut bench), []);
+    run_with_idle_peers(&mut bench, 300);
+    assert_eq!(take_guest_actions(&mut bench), [WorkloadAction::Migrate { destination }]);
     bench.engine.handle_workload_report(VM, WorkloadReport::Stopped, Time(bench.now));
-    bench.drain();
-    live(&mut bench, 1_000, false);
+    bench.process_actions();
+    run_with_idle_peers(&mut bench, 1_000);
     assert!(bench.last_heartbeat().busy_workloads.contains(VM));
-    live(&mut bench, 300, true);
-    assert_eq!(asked(&mut bench), []);
+    run_with_guest_on_b(&mut bench, 300);
+    assert_eq!(take_guest_actions(&mut bench), []);
     assert!(!bench.last_heartbeat().busy_workloads.contains(VM));
 }

@@ -1,4 +1,7 @@
-//! Moves by an operator's hand, and room.
+//! Tests the moves that an operator orders, and how free memory affects where a workload goes.
+//!
+//! A move stops the workload here. The *coordinator*, the member that chooses where workloads run, then
+//! *places* it on the destination. The engine under test runs on host a, and the test plays the other hosts.
 
 use std::sync::Arc;
 
@@ -6,278 +9,317 @@ use palisade_config::Cluster;
 use palisade_core::action::{
     OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport, WorkloadRunState,
 };
-use palisade_core::persisted::{PersistedState, StateFileContent};
-use palisade_proto::message::{HealthClass, Placement, VoteGrant};
-use palisade_proto::{ColdStartId, Heartbeat, HostId, Incarnation, Time, WorkloadId};
+use palisade_core::persisted::StateFileContent;
+use palisade_proto::message::{HealthClass, Placement};
+use palisade_proto::{Heartbeat, HostId, Incarnation, Time, WorkloadId};
 
-use crate::common::{BEGIN, Bench, life, parsed, text};
+use crate::common::{
+    Bench, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
+};
 
-const W: WorkloadId = WorkloadId(0);
+const WORKLOAD: WorkloadId = WorkloadId(0);
 
-fn b_and_c() -> [Incarnation; 2] {
-    [life(1, 1), life(2, 1)]
-}
-
-/// Three hosts, of which each may run workload 0, and what else is written of them.
-fn cluster(host: &str, workloads: &str) -> Arc<Cluster> {
+/// Returns a cluster of three hosts with these settings. Each `COMMAND` in `workloads` is replaced by a table
+/// of commands.
+fn cluster_from_template(host_settings: &str, workloads: &str) -> Arc<Cluster> {
     let command = |number: usize| {
         format!("[workload.command]\nstart = [\"/s\", \"{number}\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n")
     };
-    let mut text = text(3, "", &[]).replace("[[device]]", &format!("{host}\n[[device]]"));
+    let mut text = config_text(3, "", &[]).replace("[[device]]", &format!("{host_settings}\n[[device]]"));
     for (number, part) in workloads.split("COMMAND").enumerate() {
         text += part;
         if !part.is_empty() {
             text += &command(number);
         }
     }
-    parsed(&text)
+    parse_cluster(&text)
 }
 
-fn anywhere() -> Arc<Cluster> {
-    cluster("", "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\", \"c\"]\nCOMMAND")
+fn unrestricted_cluster() -> Arc<Cluster> {
+    cluster_from_template("", "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\", \"c\"]\nCOMMAND")
 }
 
-/// a is a member that runs these, and coordinates b and c.
-fn runs(cluster: &Arc<Cluster>, claims: &[WorkloadId]) -> Bench {
-    runs_beside(cluster, claims, |_| ())
+/// Returns host a as the coordinator of b and c, with these workloads running.
+fn coordinator_running(cluster: &Arc<Cluster>, claims: &[WorkloadId]) -> Bench {
+    coordinator_with_peers(cluster, claims, |_| ())
 }
 
-/// a runs these workloads, and coordinates b and c, which say so much more.
-fn runs_beside(cluster: &Arc<Cluster>, claims: &[WorkloadId], change: impl Fn(&mut Heartbeat)) -> Bench {
-    let mut saved = PersistedState::new(0);
-    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
+/// Works like [`coordinator_running`], but `change` edits the heartbeats of b and c.
+fn coordinator_with_peers(
+    cluster: &Arc<Cluster>,
+    claims: &[WorkloadId],
+    change: impl Fn(&mut Heartbeat),
+) -> Bench {
+    let mut saved = admitted_state();
     let me =
-        Bench::start_unseen(cluster.clone(), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
-    saved.electorate = b_and_c().into_iter().chain([me]).collect();
+        Bench::start_unpolled(cluster.clone(), StateFileContent::Found(Box::new(saved.clone())), START_MS)
+            .me();
+    saved.electorate = peers().into_iter().chain([me]).collect();
     saved.claims = claims.to_vec();
-    let mut bench = Bench::start_unseen(cluster.clone(), StateFileContent::Found(Box::new(saved)), BEGIN);
+    let mut bench =
+        Bench::start_unpolled(cluster.clone(), StateFileContent::Found(Box::new(saved)), START_MS);
     for workload in &cluster.workloads {
         let id = workload.id;
-        let seen = if claims.contains(&id) { WorkloadRunState::Running } else { WorkloadRunState::Stopped };
-        bench.engine.handle_workload_report(id, WorkloadReport::StateObserved(seen), Time(BEGIN));
+        let state = if claims.contains(&id) { WorkloadRunState::Running } else { WorkloadRunState::Stopped };
+        bench.engine.handle_workload_report(id, WorkloadReport::StateObserved(state), Time(START_MS));
     }
-    bench.drain();
-    bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
-    bench.live_saying(2_500, change);
+    bench.process_actions();
+    bench.engine.handle_unhealthy_probes(Vec::new(), Time(START_MS));
+    bench.run_editing_peers(2_500, change);
     bench
 }
 
 impl Bench {
-    fn moves(&mut self, to: Option<u8>) -> Result<String, RequestRefusedError> {
+    fn move_to(&mut self, to: Option<u8>) -> Result<String, RequestRefusedError> {
         let to = to.map(|host| HostId::new(host).unwrap());
-        let (reason, by) = ("a new board".to_owned(), "root".to_owned());
+        let reason = "a new board".to_owned();
+        let ordered_by = "root".to_owned();
         let outcome = self.engine.handle_request(
-            OrderRequest::Move { workload: W, target_host: to, reason, ordered_by: by },
+            OrderRequest::Move { workload: WORKLOAD, target_host: to, reason, ordered_by },
             Time(self.now),
         );
-        self.drain();
+        self.process_actions();
         outcome
     }
 
-    /// b and c live, and say so much more.
-    fn live_saying(&mut self, ms: u64, change: impl Fn(&mut Heartbeat)) {
+    /// Advances the clock while b and c send heartbeats, which `change` edits.
+    fn run_editing_peers(&mut self, ms: u64, change: impl Fn(&mut Heartbeat)) {
         for _ in 0..ms / 50 {
-            self.wait(50);
-            for member in b_and_c() {
-                let mut word = self.word(member, self.now * 1000, &b_and_c());
-                word.grants = [VoteGrant { grantee: self.me(), seq: self.last_seq() }].into_iter().collect();
-                change(&mut word);
-                self.hear(word);
+            self.advance(50);
+            for member in peers() {
+                let mut heartbeat = self.heartbeat_from(member, self.peer_seq(), &peers());
+                heartbeat.grants = [self.peer_vote()].into_iter().collect();
+                change(&mut heartbeat);
+                self.receive(heartbeat);
             }
         }
     }
 
-    /// The other host that has to carry out a move.
+    /// Returns the host to which an order to move the workload is forwarded, if any.
     fn executing_host(&self) -> Option<HostId> {
-        let (reason, by) = ("a new board".to_owned(), "root".to_owned());
+        let reason = "a new board".to_owned();
+        let ordered_by = "root".to_owned();
         self.engine.executing_host(
-            &OrderRequest::Move { workload: W, target_host: None, reason, ordered_by: by },
+            &OrderRequest::Move { workload: WORKLOAD, target_host: None, reason, ordered_by },
             Time(self.now),
         )
     }
 
-    fn placed(&self) -> Vec<Incarnation> {
-        let told = self.last_heartbeat();
-        // Its own workloads that do not run yet stand there, too, and are not orders.
-        let orders =
-            told.placements.iter().filter(|place| place.workload == W && !told.busy_workloads.contains(W));
-        orders.map(|place| place.target).collect()
+    /// Returns the hosts on which the engine has placed the workload.
+    fn placement_targets(&self) -> Vec<Incarnation> {
+        let heartbeat = self.last_heartbeat();
+        // A host also lists its own workloads that do not run yet. Those entries are not placements.
+        let placements = heartbeat.placements.iter().filter(|placement| {
+            placement.workload == WORKLOAD && !heartbeat.busy_workloads.contains(WORKLOAD)
+        });
+        placements.map(|placement| placement.target).collect()
     }
 }
 
 fn busy_on(host: u8) -> impl Fn(&mut Heartbeat) {
-    move |word| {
-        if word.from == life(host, 1) {
-            word.busy_workloads.insert(W);
+    move |heartbeat| {
+        if heartbeat.from == incarnation(host, 1) {
+            heartbeat.busy_workloads.insert(WORKLOAD);
         }
     }
 }
 
 #[test]
-fn a_move_is_a_stop_here_and_a_start_there() {
-    let mut bench = runs(&anywhere(), &[W]);
-    bench.moves(Some(2)).unwrap();
-    assert_eq!(bench.acts, [(W, WorkloadAction::Stop)]);
-    bench.live(500, &b_and_c());
-    assert_eq!(bench.placed(), [], "nobody may start what still stops here");
+fn a_move_stops_the_workload_and_places_it_on_the_destination() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    bench.move_to(Some(2)).unwrap();
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Stop)]);
+    bench.run_with_peers(500, &peers());
+    assert_eq!(bench.placement_targets(), [], "nobody may start what still stops here");
     bench.report(WorkloadReport::Stopped);
-    bench.live(300, &b_and_c());
-    assert_eq!(bench.placed(), [life(2, 1)], "not b, which is named first");
-    assert!(bench.last_heartbeat().refused_workloads.contains(W));
-    bench.live_saying(300, busy_on(2));
-    assert!(bench.placed().is_empty() && !bench.last_heartbeat().refused_workloads.contains(W), "it is over");
-    // Should c be lost, a may run it again.
-    bench.live(300, &b_and_c());
-    assert!(bench.last_heartbeat().busy_workloads.contains(W));
+    bench.run_with_peers(300, &peers());
+    assert_eq!(bench.placement_targets(), [incarnation(HOST_C, 1)], "not b, which is named first");
+    assert!(bench.last_heartbeat().refused_workloads.contains(WORKLOAD));
+    bench.run_editing_peers(300, busy_on(2));
+    assert!(
+        bench.placement_targets().is_empty() && !bench.last_heartbeat().refused_workloads.contains(WORKLOAD),
+        "it is over"
+    );
+
+    // Host c no longer reports the workload, so a may run it again.
+    bench.run_with_peers(300, &peers());
+    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
 }
 
 #[test]
-fn without_a_name_it_goes_where_it_would_be_placed() {
-    let mut bench = runs(&anywhere(), &[W]);
-    bench.moves(None).unwrap();
+fn a_move_without_a_destination_uses_the_normal_placement() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    bench.move_to(None).unwrap();
     bench.report(WorkloadReport::Stopped);
-    bench.live(300, &b_and_c());
-    assert_eq!(bench.placed(), [life(1, 1)]);
+    bench.run_with_peers(300, &peers());
+    assert_eq!(bench.placement_targets(), [incarnation(HOST_B, 1)]);
 }
 
 #[test]
-fn a_host_that_is_about_to_fail_comes_after_one_that_is_degraded() {
-    let mut bench = runs(&anywhere(), &[W]);
+fn a_degraded_host_is_preferred_to_one_that_is_about_to_fail() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
     bench.engine.handle_about_to_fail(true, Time(bench.now));
-    bench.live_saying(300, |word| word.max_wire_version = u8::MAX);
-    let sign = bench.last_heartbeat().failed_probes.clone();
-    bench.moves(None).unwrap();
-    let ail = |word: &mut Heartbeat| {
-        word.health = HealthClass::Degraded;
-        if word.from == life(1, 1) {
-            word.failed_probes = sign.clone();
+    bench.run_editing_peers(300, |heartbeat| heartbeat.max_wire_version = u8::MAX);
+    let about_to_fail_marker = bench.last_heartbeat().failed_probes.clone();
+    bench.move_to(None).unwrap();
+    let degrade = |heartbeat: &mut Heartbeat| {
+        heartbeat.health = HealthClass::Degraded;
+        if heartbeat.from == incarnation(HOST_B, 1) {
+            heartbeat.failed_probes = about_to_fail_marker.clone();
         }
     };
-    bench.live_saying(100, ail);
+    bench.run_editing_peers(100, degrade);
     bench.report(WorkloadReport::Stopped);
-    bench.live_saying(300, ail);
-    assert_eq!(bench.placed(), [life(2, 1)]);
+    bench.run_editing_peers(300, degrade);
+    assert_eq!(bench.placement_targets(), [incarnation(HOST_C, 1)]);
 }
 
 #[test]
-fn a_coordinator_follows_only_the_request_of_the_host_that_gives_a_workload_away() {
+fn the_coordinator_follows_a_placement_request_only_if_its_sender_refuses_the_workload() {
     for refuses in [true, false] {
-        let mut bench = runs_beside(&anywhere(), &[], busy_on(1));
-        assert!(bench.placed().is_empty());
-        bench.live_saying(100, |word| {
-            if word.from == life(1, 1) {
-                let _ = word.placements.push(Placement { workload: W, target: life(2, 1) });
+        let mut bench = coordinator_with_peers(&unrestricted_cluster(), &[], busy_on(1));
+        assert!(bench.placement_targets().is_empty());
+        bench.run_editing_peers(100, |heartbeat| {
+            if heartbeat.from == incarnation(HOST_B, 1) {
+                let _ = heartbeat
+                    .placements
+                    .push(Placement { workload: WORKLOAD, target: incarnation(HOST_C, 1) });
                 if refuses {
-                    word.refused_workloads.insert(W);
+                    heartbeat.refused_workloads.insert(WORKLOAD);
                 }
             }
         });
-        let placed = if refuses { vec![life(2, 1)] } else { vec![] };
-        assert_eq!((bench.placed(), bench.last_heartbeat().busy_workloads.contains(W)), (placed, !refuses));
+        let placed = if refuses { vec![incarnation(HOST_C, 1)] } else { vec![] };
+        assert_eq!(
+            (bench.placement_targets(), bench.last_heartbeat().busy_workloads.contains(WORKLOAD)),
+            (placed, !refuses)
+        );
     }
 }
 
 #[test]
-fn nothing_is_stopped_that_nobody_can_take() {
-    let mut bench = runs_beside(&anywhere(), &[], busy_on(1));
-    let on = "b".to_owned();
+fn a_move_is_refused_if_no_host_can_take_the_workload() {
+    let mut bench = coordinator_with_peers(&unrestricted_cluster(), &[], busy_on(1));
+    let current_host = "b".to_owned();
     assert_eq!(
-        bench.moves(None),
-        Err(RequestRefusedError::RunsOnOtherHost { host: on }),
+        bench.move_to(None),
+        Err(RequestRefusedError::RunsOnOtherHost { host: current_host }),
         "it is moved from where it runs"
     );
-    assert_eq!(bench.executing_host(), Some(life(1, 1).host), "and so b gets the order");
-    let mut bench = runs(&anywhere(), &[W]);
+    assert_eq!(bench.executing_host(), Some(incarnation(HOST_B, 1).host), "and so b gets the order");
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
     assert_eq!(bench.executing_host(), None);
-    let not_moved = |bench: &mut Bench, to: Option<u8>, why: &str| {
-        assert_eq!(bench.moves(to), Err(RequestRefusedError::NoDestination { reason: why.to_owned() }));
+    let assert_refused = |bench: &mut Bench, to: Option<u8>, reason: &str| {
+        assert_eq!(bench.move_to(to), Err(RequestRefusedError::NoDestination { reason: reason.to_owned() }));
     };
-    not_moved(&mut bench, Some(0), "workload db already runs on a");
+    assert_refused(&mut bench, Some(0), "workload db already runs on a");
+    const ALL_HOSTS: u8 = 9;
     let refuses = |host: u8| {
-        move |word: &mut Heartbeat| {
-            if host == 9 || word.from == life(host, 1) {
-                word.refused_workloads.insert(W);
+        move |heartbeat: &mut Heartbeat| {
+            if host == ALL_HOSTS || heartbeat.from == incarnation(host, 1) {
+                heartbeat.refused_workloads.insert(WORKLOAD);
             }
         }
     };
-    bench.live_saying(100, refuses(2));
-    let c = "c reports that it cannot start workload db: see `palisade status` on c";
-    not_moved(&mut bench, Some(2), c);
-    bench.live_saying(100, refuses(9));
-    not_moved(
+    bench.run_editing_peers(100, refuses(2));
+    let refusal_of_c = "c reports that it cannot start workload db: see `palisade status` on c";
+    assert_refused(&mut bench, Some(2), refusal_of_c);
+    bench.run_editing_peers(100, refuses(ALL_HOSTS));
+    assert_refused(
         &mut bench,
         None,
-        &format!("{}; {c}", c.replace("c reports", "b reports").replace("on c", "on b")),
+        &format!(
+            "{}; {refusal_of_c}",
+            refusal_of_c.replace("c reports", "b reports").replace("on c", "on b")
+        ),
     );
-    let failed = |word: &mut Heartbeat| (word.max_wire_version, word.health) = (u8::MAX, HealthClass::Failed);
-    bench.live_saying(100, failed);
-    not_moved(&mut bench, Some(1), "a health probe fails on b: see `palisade status` on b");
-    bench.drain_host(2, true).unwrap();
-    not_moved(&mut bench, Some(2), "c is drained: to end the drain, run `palisade host undrain c`");
-    let two = cluster("", "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\"]\nCOMMAND");
-    not_moved(&mut runs(&two, &[W]), Some(2), "the configuration does not list c in `hosts` of workload db");
-    bench.wait(3_000);
-    assert_eq!(bench.moves(None), Err(RequestRefusedError::NotQuorate));
-    assert!(bench.acts.iter().all(|(_, act)| *act != WorkloadAction::Stop), "{:?}", bench.acts);
+    let fail_probes = |heartbeat: &mut Heartbeat| {
+        heartbeat.max_wire_version = u8::MAX;
+        heartbeat.health = HealthClass::Failed;
+    };
+    bench.run_editing_peers(100, fail_probes);
+    assert_refused(&mut bench, Some(1), "a health probe fails on b: see `palisade status` on b");
+    bench.drain_host(HOST_C, true).unwrap();
+    assert_refused(&mut bench, Some(2), "c is drained: to end the drain, run `palisade host undrain c`");
+    let only_a_and_b =
+        cluster_from_template("", "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\"]\nCOMMAND");
+    assert_refused(
+        &mut coordinator_running(&only_a_and_b, &[WORKLOAD]),
+        Some(2),
+        "the configuration does not list c in `hosts` of workload db",
+    );
+    bench.advance(3_000);
+    assert_eq!(bench.move_to(None), Err(RequestRefusedError::NotQuorate));
+    assert!(
+        bench.workload_actions.iter().all(|(_, action)| *action != WorkloadAction::Stop),
+        "{:?}",
+        bench.workload_actions
+    );
 }
 
-/// 60 s for its stop, 30 s for its start, and ten to take it.
+/// A move times out after 100 s: 60 s for the stop, 30 s for the start, and 10 s for the handover.
 #[test]
-fn what_nobody_has_taken_in_time_may_run_here_again() {
-    let mut bench = runs(&anywhere(), &[W]);
-    bench.moves(Some(2)).unwrap();
+fn a_workload_may_run_here_again_after_its_move_has_timed_out() {
+    let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
+    bench.move_to(Some(2)).unwrap();
     bench.report(WorkloadReport::Stopped);
-    bench.live(99_000, &b_and_c());
+    bench.run_with_peers(99_000, &peers());
     assert_eq!(
-        (bench.placed(), bench.last_heartbeat().refused_workloads.contains(W)),
-        (vec![life(2, 1)], true)
+        (bench.placement_targets(), bench.last_heartbeat().refused_workloads.contains(WORKLOAD)),
+        (vec![incarnation(HOST_C, 1)], true)
     );
-    bench.live_saying(2_000, |word| word.refused_workloads = [W].into_iter().collect());
-    assert!(bench.last_heartbeat().busy_workloads.contains(W));
+    bench
+        .run_editing_peers(2_000, |heartbeat| heartbeat.refused_workloads = [WORKLOAD].into_iter().collect());
+    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
 }
 
-const ROOMY: &str = "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\", \"c\"]\nmemory = \"6GiB\"\nCOMMAND\
+const SIZED_WORKLOADS: &str = "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\", \"c\"]\nmemory = \"6GiB\"\nCOMMAND\
     [[workload]]\nid = 1\nname = \"web\"\nhosts = [\"a\", \"b\"]\nmemory = \"4GiB\"\npriority = 5\nCOMMAND\
     [[workload]]\nid = 2\nname = \"mail\"\nhosts = [\"b\", \"c\"]\nmemory = \"6GiB\"\nCOMMAND\
     [[workload]]\nid = 3\nname = \"pinned\"\nhosts = [\"a\"]\nmemory = \"1GiB\"\nCOMMAND";
 
-/// What a host has no memory left for goes to one that has, if there is one.
+/// If no host has enough memory, the order of `hosts` decides.
 #[test]
-fn what_is_placed_goes_where_there_is_room() {
-    for (memory, expected) in
-        [("", life(1, 1)), ("memory = \"8GiB\"", life(2, 1)), ("memory = \"4GiB\"", life(1, 1))]
-    {
-        let mut bench = runs(&cluster(memory, ROOMY), &[W]);
-        bench.moves(None).unwrap();
-        bench.live_saying(100, |word| {
-            if word.from == life(1, 1) {
-                word.busy_workloads.insert(WorkloadId(2));
+fn placement_prefers_a_host_with_enough_free_memory() {
+    for (memory, expected) in [
+        ("", incarnation(HOST_B, 1)),
+        ("memory = \"8GiB\"", incarnation(HOST_C, 1)),
+        ("memory = \"4GiB\"", incarnation(HOST_B, 1)),
+    ] {
+        let mut bench = coordinator_running(&cluster_from_template(memory, SIZED_WORKLOADS), &[WORKLOAD]);
+        bench.move_to(None).unwrap();
+        bench.run_editing_peers(100, |heartbeat| {
+            if heartbeat.from == incarnation(HOST_B, 1) {
+                heartbeat.busy_workloads.insert(WorkloadId(2));
             }
         });
         bench.report(WorkloadReport::Stopped);
-        bench.live_saying(300, |word| {
-            if word.from == life(1, 1) {
-                word.busy_workloads.insert(WorkloadId(2));
+        bench.run_editing_peers(300, |heartbeat| {
+            if heartbeat.from == incarnation(HOST_B, 1) {
+                heartbeat.busy_workloads.insert(WorkloadId(2));
             }
         });
-        assert_eq!(bench.placed(), [expected], "{memory}");
+        assert_eq!(bench.placement_targets(), [expected], "{memory}");
     }
 }
 
-/// N-1, counted by what the configuration says: by priority, each where it would be placed, together with what runs there.
+/// The status lists the workloads for which no other host would have enough memory if this host failed. They
+/// are assigned by priority, on top of what already runs on each host.
 #[test]
-fn what_nobody_could_take_is_told_before_it_happens() {
-    let claims = [W, WorkloadId(1), WorkloadId(3)];
+fn the_status_lists_the_workloads_that_would_not_fit_elsewhere() {
+    let claims = [WORKLOAD, WorkloadId(1), WorkloadId(3)];
     let stranded = |memory: &str, mail_on: u8| {
-        let mut bench = runs(&cluster(memory, ROOMY), &claims);
-        bench.live_saying(100, |word| {
-            if word.from == life(mail_on, 1) {
-                word.busy_workloads.insert(WorkloadId(2));
+        let mut bench = coordinator_running(&cluster_from_template(memory, SIZED_WORKLOADS), &claims);
+        bench.run_editing_peers(100, |heartbeat| {
+            if heartbeat.from == incarnation(mail_on, 1) {
+                heartbeat.busy_workloads.insert(WorkloadId(2));
             }
         });
         bench.engine.status(Time(bench.now)).stranded_workloads
     };
-    // web needs b; db then has c. What may run on a alone strands nobody's plans.
+
+    // Workload `web` needs b, which leaves c for `db`. Workload `pinned` may only run on a, so it is never
+    // listed.
     assert_eq!(stranded("", 1), Vec::<String>::new());
     assert_eq!(stranded("memory = \"10GiB\"", 1), Vec::<String>::new());
     assert_eq!(stranded("memory = \"8GiB\"", 1), ["web"], "mail leaves 2 GiB on b");

@@ -1,4 +1,7 @@
-//! By which MAC addresses the hosts answer in the networks of workloads' addresses.
+//! Tests how hosts share their MAC addresses, by which an agent recognises who answers for a virtual IP.
+//!
+//! Each host announces its MAC addresses, and the workloads whose address it has configured without running
+//! them. The engine under test runs on host a, and the test plays the other hosts.
 
 use palisade_core::action::{WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
@@ -6,97 +9,117 @@ use palisade_proto::message::{MemberPresence, NeighbourInfo};
 use palisade_proto::wire::{FENCE_AGES_VERSION, HEARTBEAT_VERSION};
 use palisade_proto::{Time, WorkloadId, WorkloadSet};
 
-use crate::common::{Bench, life};
+use crate::common::{Bench, HOST_B, incarnation};
 
-fn neighbour(last: u8, holds: &[u8]) -> NeighbourInfo {
-    let mac = [2, 0, 0, 0, 0, last].into_iter().collect();
+fn neighbour_info(last_byte: u8, held_addresses: &[u8]) -> NeighbourInfo {
+    let mac = [2, 0, 0, 0, 0, last_byte].into_iter().collect();
     NeighbourInfo {
         macs: [mac].into_iter().collect(),
-        conflicting_addresses: holds.iter().copied().map(WorkloadId).collect(),
+        conflicting_addresses: held_addresses.iter().copied().map(WorkloadId).collect(),
     }
 }
 
-fn known(bench: &Bench) -> Vec<(String, NeighbourInfo)> {
-    bench.engine.neighbours().map(|(name, said, _)| (name.to_owned(), said)).collect()
+fn known_neighbours(bench: &Bench) -> Vec<(String, NeighbourInfo)> {
+    bench.engine.neighbours().map(|(name, info, _)| (name.to_owned(), info)).collect()
 }
 
-/// A switch may answer for it long after it has died, and long after this agent was restarted.
+/// A switch may answer for a host long after that host has died, and long after this agent has restarted.
 #[test]
 pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
-    let b = life(1, 1);
+    let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, "", &[b]);
-    bench.live(2_500, &[b]);
-    bench.wait(50);
-    let mut word = bench.word(b, bench.now * 1000, &[b]);
-    word.neighbour_info = neighbour(2, &[0]);
-    bench.hear(word);
-    // What is not told every time still holds.
-    bench.live(500, &[b]);
-    assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[0]))]);
+    bench.run_with_peers(2_500, &[b]);
+    bench.advance(50);
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+    heartbeat.neighbour_info = neighbour_info(2, &[0]);
+    bench.receive(heartbeat);
+
+    // Most heartbeats omit the information, which stays valid.
+    bench.run_with_peers(500, &[b]);
+    assert_eq!(known_neighbours(&bench), [("b".to_owned(), neighbour_info(2, &[0]))]);
 
     let restarted = |bench: &Bench| {
         let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
         Bench::start(bench.cluster.clone(), saved, bench.now)
     };
     let mut bench = restarted(&bench);
-    bench.wait(3_000);
-    assert_eq!(known(&bench), [], "SAFE-1: it is silent, and may answer for the address itself");
-    bench.confirm(1).unwrap();
+    bench.advance(3_000);
+    assert_eq!(known_neighbours(&bench), [], "SAFE-1: it is silent, and may answer for the address itself");
+    bench.confirm_off(HOST_B).unwrap();
     assert!(bench.is_dead(b));
-    assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[]))], "a host that is off has no address");
+    assert_eq!(
+        known_neighbours(&bench),
+        [("b".to_owned(), neighbour_info(2, &[]))],
+        "a host that is off has no address"
+    );
     bench.saved.has_left = true;
-    assert_eq!(known(&restarted(&bench)).len(), 1, "this host joins anew");
+    assert_eq!(known_neighbours(&restarted(&bench)).len(), 1, "this host joins anew");
 }
 
-/// Its agent no longer runs, but the host does.
+/// The agent no longer runs, but the host does.
 #[test]
-fn a_host_that_has_left_keeps_the_addresses_that_are_its_own() {
-    let b = life(1, 1);
+fn a_host_that_has_left_keeps_its_conflicting_addresses() {
+    let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, "", &[b]);
-    bench.live(2_500, &[b]);
-    bench.wait(50);
-    let mut word = bench.word(b, bench.now * 1000, &[b]);
-    (word.neighbour_info, word.presence) = (neighbour(2, &[0]), MemberPresence::Left);
-    bench.hear(word);
+    bench.run_with_peers(2_500, &[b]);
+    bench.advance(50);
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+    heartbeat.neighbour_info = neighbour_info(2, &[0]);
+    heartbeat.presence = MemberPresence::Left;
+    bench.receive(heartbeat);
     assert!(bench.is_dead(b));
-    assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[0]))]);
-    // SAFE-1: it has booted and is not a member yet, so no host counts it.
-    bench.wait(50);
-    let mut word = bench.word(life(1, 2), bench.now * 1000, &[b]);
-    (word.neighbour_info, word.presence) = (neighbour(2, &[0]), MemberPresence::Joining);
-    bench.hear(word);
-    assert_eq!(known(&bench), [("b".to_owned(), neighbour(2, &[0]))]);
+    assert_eq!(known_neighbours(&bench), [("b".to_owned(), neighbour_info(2, &[0]))]);
+
+    // The host has rebooted and is not a member yet, but its addresses still count (SAFE-1).
+    bench.advance(50);
+    let mut heartbeat = bench.heartbeat_from(incarnation(HOST_B, 2), bench.peer_seq(), &[b]);
+    heartbeat.neighbour_info = neighbour_info(2, &[0]);
+    heartbeat.presence = MemberPresence::Joining;
+    bench.receive(heartbeat);
+    assert_eq!(known_neighbours(&bench), [("b".to_owned(), neighbour_info(2, &[0]))]);
 }
 
 #[test]
-fn mac_addresses_are_told_now_and_then_and_to_no_older_agent() {
-    let b = life(1, 1);
+fn mac_addresses_are_announced_periodically_and_not_to_older_agents() {
+    let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, "", &[b]);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
-    // Another host may be about to take the address that somebody has added here.
-    for (holds, at_once) in [(&[][..], false), (&[0], true), (&[], true)] {
+
+    // A change of the addresses is announced at once, because another host may be about to take one of them.
+    for (held_addresses, at_once) in [(&[][..], false), (&[0], true), (&[], true)] {
         while bench.last_seq() % 8 != 1 {
-            bench.wait(50);
+            bench.advance(50);
         }
-        bench.engine.handle_own_neighbour_info(neighbour(1, holds), Time(bench.now));
-        bench.drain();
-        bench.wait(10);
-        assert_eq!(bench.last_heartbeat().neighbour_info == neighbour(1, holds), at_once, "{holds:?}");
+        bench.engine.handle_own_neighbour_info(neighbour_info(1, held_addresses), Time(bench.now));
+        bench.process_actions();
+        bench.advance(10);
+        assert_eq!(
+            bench.last_heartbeat().neighbour_info == neighbour_info(1, held_addresses),
+            at_once,
+            "{held_addresses:?}"
+        );
     }
-    bench.wait(500);
-    let told = |bench: &mut Bench, speaks: u8| {
-        let from = bench.sent.len();
+    bench.advance(500);
+    let count_announcements = |bench: &mut Bench, wire_version: u8| {
+        let first_new = bench.sent_heartbeats.len();
         for _ in 0..60 {
-            bench.wait(50);
-            let mut word = bench.word(b, bench.now * 1000, &[b]);
-            word.max_wire_version = speaks;
-            bench.hear(word);
+            bench.advance(50);
+            let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+            heartbeat.max_wire_version = wire_version;
+            bench.receive(heartbeat);
         }
-        let said = &bench.sent[from..];
-        assert!(said.iter().all(|said| said.neighbour_info.conflicting_addresses == WorkloadSet::EMPTY));
-        (said.iter().filter(|said| said.neighbour_info == neighbour(1, &[])).count(), said.len())
+        let heartbeats = &bench.sent_heartbeats[first_new..];
+        assert!(
+            heartbeats
+                .iter()
+                .all(|heartbeat| heartbeat.neighbour_info.conflicting_addresses == WorkloadSet::EMPTY)
+        );
+        (
+            heartbeats.iter().filter(|heartbeat| heartbeat.neighbour_info == neighbour_info(1, &[])).count(),
+            heartbeats.len(),
+        )
     };
-    let (times, of) = told(&mut bench, HEARTBEAT_VERSION);
-    assert!(times > 0 && times <= of / 4, "{times} of {of}");
-    assert_eq!(told(&mut bench, FENCE_AGES_VERSION).0, 0);
+    let (announced, total) = count_announcements(&mut bench, HEARTBEAT_VERSION);
+    assert!(announced > 0 && announced <= total / 4, "{announced} of {total}");
+    assert_eq!(count_announcements(&mut bench, FENCE_AGES_VERSION).0, 0);
 }

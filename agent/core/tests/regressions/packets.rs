@@ -1,39 +1,45 @@
-//! What packets that should change nothing must not change, and what a sleep takes away.
+//! Tests two events that could make votes unreliable: replayed heartbeats, and a host that was suspended.
+//!
+//! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
+//! membership of a host, which lasts until the host reboots or leaves.
 
 use palisade_proto::Time;
 
-use crate::common::{Bench, life};
+use crate::common::{Bench, HOST_B, HOST_C, incarnation, peers};
 
-/// SAFE-7: whoever replays recorded packets of a dead life takes nothing from the living one.
+/// An attacker who replays the heartbeats of a dead incarnation must not affect its successor (SAFE-7).
 #[test]
-fn a_replayed_packet_of_a_dead_life_takes_no_grant_from_the_living_one() {
-    let (dead, b, c) = (life(1, 9), life(1, 1), life(2, 1));
+fn a_replayed_heartbeat_of_a_dead_incarnation_does_not_cost_its_successor_a_vote() {
+    let dead = incarnation(HOST_B, 9);
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_000, &[b, c]);
+    bench.run_with_peers(2_000, &[b, c]);
     for seq in 1..40 {
-        bench.live(50, &[b, c]);
-        let mut replayed = bench.word(dead, seq, &[]);
+        bench.run_with_peers(50, &[b, c]);
+        let mut replayed = bench.heartbeat_from(dead, seq, &[]);
         replayed.echoes = Default::default();
-        bench.hear(replayed);
+        bench.receive(replayed);
     }
-    bench.wait(250);
-    let said = bench.sent.last().unwrap();
-    assert!(said.grant_to(b).is_some(), "{:?}", said.echoes);
+    bench.advance(250);
+    let last_heartbeat = bench.last_heartbeat();
+    assert!(last_heartbeat.grant_to(b).is_some(), "{:?}", last_heartbeat.echoes);
     assert!(!bench.is_dead(b));
 }
 
-/// PROTOCOL, "Words": "the host slept: drop all grants, start a new silent period".
+/// A host that was suspended cannot rely on the age of any vote. So it drops them all, and does not vote
+/// during a *silent period*, in which its earlier votes expire.
 #[test]
-fn a_sleep_drops_all_grants_and_starts_a_silent_period() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_suspend_drops_all_votes_and_starts_a_silent_period() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_000, &[b, c]);
+    bench.run_with_peers(2_000, &[b, c]);
     assert!(bench.engine.is_quorate(Time(bench.now)));
     bench.engine.handle_host_slept(Time(bench.now));
     assert!(!bench.engine.is_quorate(Time(bench.now)));
     assert_eq!(bench.engine.granted_leases().count(), 0);
-    bench.live(500, &[b, c]);
-    assert!(bench.sent.last().unwrap().in_silent_period && bench.engine.granted_leases().count() == 0);
-    bench.live(1_000, &[b, c]);
+    bench.run_with_peers(500, &[b, c]);
+    assert!(bench.last_heartbeat().in_silent_period && bench.engine.granted_leases().count() == 0);
+    bench.run_with_peers(1_000, &[b, c]);
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.engine.granted_leases().count() > 0);
 }

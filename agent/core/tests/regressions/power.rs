@@ -1,362 +1,395 @@
-//! Power that a fence has cut: to whom it comes back, and who stays off.
+//! Tests which hosts are powered on again after a fence or a power failure, and which stay off.
+//!
+//! A host that a fence has switched off gets its power back. A host that a person may have switched off stays
+//! off, because that person may be working on it. The engine under test runs on host a, and the test plays
+//! the other hosts. An *incarnation* is one membership of a host, which lasts until the host reboots or
+//! leaves.
+
+use std::sync::Arc;
 
 use palisade_config::ProbeId;
-use palisade_core::action::{OrderRequest, RequestRefusedError, WorkloadReport};
+use palisade_core::action::{OrderRequest, RequestRefusedError, WorkloadReport, WorkloadRunState};
 use palisade_core::health::{ProbeVerdict, UnhealthyProbe};
-use palisade_core::persisted::StateFileContent;
+use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::{self, Event, WithheldReason};
+use palisade_ladder::attempt::MAX_FALSE_OFF_DURATION;
 use palisade_ladder::{
     DeviceCommand, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
 use palisade_proto::message::MemberPresence;
 use palisade_proto::{Duration, Incarnation, Time};
 
-use crate::budget::join;
-use crate::common::{Bench, answer_readings, life};
+use crate::budget::run_with_joining_host;
+use crate::common::{
+    Bench, HOST_A, HOST_B, HOST_C, HOST_D, HOST_E, START_MS, admitted_state, answer_all_orders, incarnation,
+    peers, successful_fence_responses, test_cluster,
+};
+use crate::pending_power_offs::run_with_bmcs;
 
-/// I4: an off is under way when its victim speaks as a new life: that life loses its power to it. The fence is over then, and
-/// the host that ordered the off gives the power back, also if that life has left meanwhile.
+/// The target reboots while its power-off is pending, so the order may hit the new incarnation. The fence is
+/// over by then, but the host that sent the order still powers the target on, even if the target has left
+/// since.
 #[test]
-fn power_that_a_fence_cut_in_vain_comes_back() {
+fn a_host_that_reboots_during_its_fence_is_powered_on_again() {
     for presence in [MemberPresence::Joining, MemberPresence::Left] {
-        let (b, c, reborn) = (life(1, 1), life(2, 1), life(2, 2));
+        let b = incarnation(HOST_B, 1);
+        let c = incarnation(HOST_C, 1);
+        let rebooted = incarnation(HOST_C, 2);
         let mut bench = Bench::new(3, "", &[b, c]);
-        bench.live(2_500, &[b, c]);
-        bench.live(1_300, &[b]);
-        let look = *bench.orders.last().unwrap();
-        bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
-        assert_eq!(bench.offs(), [2]);
-        let mut word = bench.word(reborn, 5, &[]);
-        word.presence = presence;
-        bench.hear(word);
-        bench.live(300, &[b]);
+        bench.run_with_peers(2_500, &[b, c]);
+        bench.run_with_peers(1_300, &[b]);
+        let read_order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
+        assert_eq!(bench.hosts_ordered_off(), [HOST_C]);
+        let mut heartbeat = bench.heartbeat_from(rebooted, 5, &[]);
+        heartbeat.presence = presence;
+        bench.receive(heartbeat);
+        bench.run_with_peers(300, &[b]);
         assert!(bench.is_dead(c) && bench.engine.is_quorate(Time(bench.now)));
-        // The off may lie in the BMC's queue: an on before it would be undone.
-        let is_on = |bench: &Bench| bench.orders.iter().any(|order| order.command == DeviceCommand::On);
-        assert!(!is_on(&bench));
-        bench.live(31_000, &[b]);
-        assert!(is_on(&bench));
-        // It is read back, and tried again.
-        let on = *bench.orders.iter().rfind(|order| order.command == DeviceCommand::On).unwrap();
-        bench.answer(&on, DeviceResponse::Acknowledged);
-        let read = *bench.orders.last().unwrap();
+        // The power-off may still be queued in the BMC, and would undo an earlier power-on.
+        let has_ordered_on =
+            |bench: &Bench| bench.device_orders.iter().any(|order| order.command == DeviceCommand::On);
+        assert!(!has_ordered_on(&bench));
+        bench.run_with_peers(31_000, &[b]);
+        assert!(has_ordered_on(&bench));
+        // The power-on is verified by a reading, and repeated if that fails.
+        let power_on = *bench.device_orders.iter().rfind(|order| order.command == DeviceCommand::On).unwrap();
+        bench.answer_order(&power_on, DeviceResponse::Acknowledged);
+        let read = *bench.device_orders.last().unwrap();
         assert_eq!(read.command, DeviceCommand::Read);
-        bench.live(130_000, &[b]);
-        assert!(bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count() > 1);
+        bench.run_with_peers(130_000, &[b]);
+        assert!(bench.device_orders.iter().filter(|order| order.command == DeviceCommand::On).count() > 1);
     }
 }
 
-/// A host that an operator confirms dead stays off: somebody may be at the open machine.
+/// A person may be working on the open machine.
 #[test]
-fn a_confirmation_switches_nothing_on() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_host_that_is_confirmed_off_is_not_powered_on() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_300, &[b]);
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_300, &[b]);
     for response in [DeviceResponse::Reading(DeviceReading::On), DeviceResponse::Acknowledged] {
-        let order = *bench.orders.last().unwrap();
-        bench.answer(&order, response);
+        let order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&order, response);
     }
-    assert_eq!(bench.offs(), [2]);
-    bench.confirm(2).unwrap();
-    bench.live(1_000, &[b]);
+    assert_eq!(bench.hosts_ordered_off(), [HOST_C]);
+    bench.confirm_off(HOST_C).unwrap();
+    bench.run_with_peers(1_000, &[b]);
     assert!(bench.is_dead(c) && bench.engine.is_quorate(Time(bench.now)));
-    assert!(bench.orders.iter().all(|order| order.command != DeviceCommand::On));
+    assert!(bench.device_orders.iter().all(|order| order.command != DeviceCommand::On));
 }
 
-/// What is given back is owed until it is done: a quorum that lapses in between changes nothing of that.
+/// The engine keeps trying until the power-on has succeeded.
 #[test]
-fn power_that_is_owed_outlasts_a_lapse_of_the_quorum() {
-    let (b, c, reborn) = (life(1, 1), life(2, 1), life(2, 2));
+fn a_pending_power_on_survives_a_gap_in_the_quorum() {
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let rebooted = incarnation(HOST_C, 2);
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_300, &[b]);
-    let look = *bench.orders.last().unwrap();
-    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
-    let mut word = bench.word(reborn, 5, &[]);
-    word.presence = MemberPresence::Joining;
-    bench.hear(word);
-    bench.live(31_300, &[b]);
-    let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
-    let before = ons(&bench);
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_300, &[b]);
+    let read_order = *bench.device_orders.last().unwrap();
+    bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
+    let mut heartbeat = bench.heartbeat_from(rebooted, 5, &[]);
+    heartbeat.presence = MemberPresence::Joining;
+    bench.receive(heartbeat);
+    bench.run_with_peers(31_300, &[b]);
+    let power_on_count =
+        |bench: &Bench| bench.device_orders.iter().filter(|order| order.command == DeviceCommand::On).count();
+    let before = power_on_count(&bench);
     assert!(before > 0);
-    bench.wait(1_500);
+    bench.advance(1_500);
     assert!(!bench.engine.is_quorate(Time(bench.now)));
-    bench.live(60_000, &[b]);
-    assert!(ons(&bench) > before);
+    bench.run_with_peers(60_000, &[b]);
+    assert!(power_on_count(&bench) > before);
 }
 
-/// "a confirmation switches nothing on": neither does anything that was owed to an earlier life of that host.
+/// A confirmed host stays off, even if the fence of an earlier incarnation has left a power-on pending.
 #[test]
-fn a_confirmation_ends_what_was_owed() {
-    let (b, c, reborn) = (life(1, 1), life(2, 1), life(2, 2));
+fn a_confirmation_cancels_a_pending_power_on() {
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let rebooted = incarnation(HOST_C, 2);
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_300, &[b]);
-    let look = *bench.orders.last().unwrap();
-    bench.answer(&look, DeviceResponse::Reading(DeviceReading::On));
-    // The off is never answered, and c comes back by itself: it is owed its power.
-    join(&mut bench, b, reborn, 45_000);
-    assert!(bench.engine.voters().contains(&reborn));
-    bench.live(2_000, &[b]);
-    let ons = |bench: &Bench| bench.orders.iter().filter(|order| order.command == DeviceCommand::On).count();
-    let before = ons(&bench);
-    bench.confirm(2).unwrap();
-    bench.live(60_000, &[b]);
-    assert!(bench.is_dead(reborn));
-    assert_eq!(ons(&bench), before);
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_300, &[b]);
+    let read_order = *bench.device_orders.last().unwrap();
+    bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
+
+    // The power-off is never answered, and c returns by itself. A power-on is still pending.
+    run_with_joining_host(&mut bench, b, rebooted, 45_000);
+    assert!(bench.engine.voters().contains(&rebooted));
+    bench.run_with_peers(2_000, &[b]);
+    let power_on_count =
+        |bench: &Bench| bench.device_orders.iter().filter(|order| order.command == DeviceCommand::On).count();
+    let before = power_on_count(&bench);
+    bench.confirm_off(HOST_C).unwrap();
+    bench.run_with_peers(60_000, &[b]);
+    assert!(bench.is_dead(rebooted));
+    assert_eq!(power_on_count(&bench), before);
 }
 
 #[test]
-fn power_that_is_being_given_back_outlasts_a_reload() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_pending_power_on_survives_a_reload() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    bench.live(1_300, &[b]);
-    for response in crate::common::fenced(DeviceReading::On) {
-        let order = *bench.orders.last().unwrap();
-        bench.answer(&order, response);
+    bench.run_with_peers(2_500, &[b, c]);
+    bench.run_with_peers(1_300, &[b]);
+    for response in successful_fence_responses(DeviceReading::On) {
+        let order = *bench.device_orders.last().unwrap();
+        bench.answer_order(&order, response);
     }
     assert!(bench.is_dead(c));
-    let told = bench.orders.len();
-    let same = std::sync::Arc::clone(&bench.cluster);
-    bench.engine.handle_reload(same, Time(bench.now)).unwrap();
-    bench.drain();
-    bench.live(30_000, &[b]);
-    assert!(bench.orders[told..].iter().any(|order| order.command == DeviceCommand::On));
+    let first_new = bench.device_orders.len();
+    let same_config = Arc::clone(&bench.cluster);
+    bench.engine.handle_reload(same_config, Time(bench.now)).unwrap();
+    bench.process_actions();
+    bench.run_with_peers(30_000, &[b]);
+    assert!(bench.device_orders[first_new..].iter().any(|order| order.command == DeviceCommand::On));
 }
 
-/// Answers the look, the off and the reading after it for this host, whichever order is the last of its.
-fn proves_off(bench: &mut Bench, host: u8, looks: DeviceReading) {
-    let last =
-        |bench: &Bench| *bench.orders.iter().rfind(|order| order.host.number() == host).expect("an order");
-    if looks == DeviceReading::Off {
-        bench.answer(&last(bench), DeviceResponse::Reading(looks));
-        bench.live(palisade_ladder::attempt::MAX_FALSE_OFF_DURATION.0, &[life(1, 1)]);
+/// Plays the BMC of this host through a successful fence, which begins with this reading.
+fn complete_fence(bench: &mut Bench, host: u8, first_reading: DeviceReading) {
+    let last_order = |bench: &Bench| {
+        *bench.device_orders.iter().rfind(|order| order.host.number() == host).expect("an order")
+    };
+    if first_reading == DeviceReading::Off {
+        bench.answer_order(&last_order(bench), DeviceResponse::Reading(first_reading));
+        bench.run_with_peers(MAX_FALSE_OFF_DURATION.0, &[incarnation(HOST_B, 1)]);
     }
-    for response in crate::common::fenced(looks) {
-        bench.answer(&last(bench), response);
+    for response in successful_fence_responses(first_reading) {
+        bench.answer_order(&last_order(bench), response);
     }
 }
 
-/// `after_off = "on"` gives back what a fence took, and nothing else: whoever reads off before any order was switched off by somebody,
-/// who may have his hands in it.
+/// `after_off = "on"` only undoes what a fence has done. A host that was off before any order was switched
+/// off by a person, who may be working on it.
 #[test]
-fn whoever_was_off_before_any_order_stays_off_until_an_operator_says_so() {
-    let (b, c) = (life(1, 1), life(2, 1));
-    for (after_off, looks, ons, told) in [
+fn a_host_that_was_off_before_its_fence_stays_off_until_an_operator_unfences_it() {
+    let [b, c] = peers();
+    for (after_off, first_reading, expected_ons, has_alarm) in [
         ("on", DeviceReading::On, vec![2], false),
         ("on", DeviceReading::Unknown, vec![2], false),
         ("on", DeviceReading::Off, vec![], true),
         ("off", DeviceReading::Off, vec![], false),
     ] {
         let mut bench = Bench::new(3, &format!("[fencing]\nafter_off = \"{after_off}\"\n"), &[b, c]);
-        bench.live(2_500, &[b, c]);
-        bench.live(1_300, &[b]);
-        proves_off(&mut bench, 2, looks);
-        if looks == DeviceReading::Unknown {
-            crate::orders_under_way::live(&mut bench, 600, &[b], DeviceReading::Off, |_| ());
+        bench.run_with_peers(2_500, &[b, c]);
+        bench.run_with_peers(1_300, &[b]);
+        complete_fence(&mut bench, 2, first_reading);
+        if first_reading == DeviceReading::Unknown {
+            run_with_bmcs(&mut bench, 600, &[b], DeviceReading::Off, |_| ());
         }
-        assert!(bench.is_dead(c) && bench.offs() == [2]);
-        bench.live(60_000, &[b]);
-        let mut given = bench.ons();
-        given.dedup();
-        assert_eq!(given, ons, "{after_off} {looks:?}");
-        let way_out = "`palisade unfence c`";
-        assert_eq!(bench.has_alarm(way_out), told);
-        let withheld = bench.recorded(|event| {
-            matches!(event, Event::Withheld(record::Withheld { action: what, reason_text: why, reason: Some(WithheldReason::AlreadyOff), .. }) if what == "powering c on again" && why.contains(way_out))
+        assert!(bench.is_dead(c) && bench.hosts_ordered_off() == [HOST_C]);
+        bench.run_with_peers(60_000, &[b]);
+        let mut powered_on = bench.hosts_ordered_on();
+        powered_on.dedup();
+        assert_eq!(powered_on, expected_ons, "{after_off} {first_reading:?}");
+        let remedy = "`palisade unfence c`";
+        assert_eq!(bench.has_alarm(remedy), has_alarm);
+        let withheld = bench.count_events(|event| {
+            matches!(event, Event::Withheld(record::Withheld {
+                action, reason_text, reason: Some(WithheldReason::AlreadyOff), ..
+            }) if action == "powering c on again" && reason_text.contains(remedy))
         });
-        assert_eq!(withheld, usize::from(told));
-        if !told {
+        assert_eq!(withheld, usize::from(has_alarm));
+        if !has_alarm {
             continue;
         }
         let request =
             OrderRequest::Unfence { host: c.host, reason: "fans".to_owned(), ordered_by: "root".to_owned() };
         assert!(bench.engine.handle_request(request, Time(bench.now)).is_ok());
-        bench.drain();
-        assert_eq!(bench.ons(), [2]);
+        bench.process_actions();
+        assert_eq!(bench.hosts_ordered_on(), [HOST_C]);
         for response in [DeviceResponse::Acknowledged, DeviceResponse::Reading(DeviceReading::On)] {
-            let order = *bench.orders.last().unwrap();
-            bench.answer(&order, response);
+            let order = *bench.device_orders.last().unwrap();
+            bench.answer_order(&order, response);
         }
-        assert!(!bench.has_alarm(way_out));
+        assert!(!bench.has_alarm(remedy));
     }
 }
 
-/// I4: a coordinator that is lost between its off and the proof leaves a host that reads off, and is to come back all the same. The
-/// coordinator itself was cut by nobody.
+/// A coordinator that is lost between its power-off and the proof leaves a host that reads `off`. The next
+/// coordinator must power that host on. The lost coordinator itself was not fenced, so it stays off.
 #[test]
-fn power_that_a_lost_coordinator_may_have_cut_comes_back() {
-    let (a, c, d, e) = (life(0, 1), life(2, 1), life(3, 1), life(4, 1));
-    let cluster = crate::common::cluster(5, "[fencing]\nbudget = 4\n");
-    let mut saved = palisade_core::persisted::PersistedState::new(0);
-    (saved.admitted, saved.cold_start_id) =
-        (true, Some(palisade_proto::ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let begin = crate::common::BEGIN;
-    let start = |saved: &palisade_core::persisted::PersistedState| {
+fn a_host_that_a_lost_coordinator_may_have_fenced_is_powered_on() {
+    let a = incarnation(HOST_A, 1);
+    let c = incarnation(HOST_C, 1);
+    let d = incarnation(HOST_D, 1);
+    let e = incarnation(HOST_E, 1);
+    let cluster = test_cluster(5, "[fencing]\nbudget = 4\n");
+    let mut saved = admitted_state();
+
+    let start = |saved: &PersistedState| {
         let saved = StateFileContent::Found(Box::new(saved.clone()));
-        let mut bench = Bench::start_on(1, cluster.clone(), saved, begin);
-        bench.report(WorkloadReport::StateObserved(palisade_core::action::WorkloadRunState::Stopped));
+        let mut bench = Bench::start_on_host(HOST_B, cluster.clone(), saved, START_MS);
+        bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
         bench
     };
     saved.electorate = vec![a, start(&saved).me(), c, d, e];
     let mut bench = start(&saved);
-    bench.live(2_500, &[a, c, d, e]);
-    // c is lost, and a coordinates; then a is.
-    bench.live(1_500, &[a, d, e]);
-    assert!(bench.orders.is_empty() && !bench.engine.view().contains(&c));
-    bench.live(1_500, &[d, e]);
+    bench.run_with_peers(2_500, &[a, c, d, e]);
+
+    // Host c is lost while a is the coordinator. Then a is lost too.
+    bench.run_with_peers(1_500, &[a, d, e]);
+    assert!(bench.device_orders.is_empty() && !bench.engine.view().contains(&c));
+    bench.run_with_peers(1_500, &[d, e]);
     assert!(bench.engine.is_coordinator(Time(bench.now)));
-    answer_readings(&mut bench, DeviceReading::Off);
-    crate::orders_under_way::live(&mut bench, 800, &[d, e], DeviceReading::Off, |_| ());
+    answer_all_orders(&mut bench, DeviceReading::Off);
+    run_with_bmcs(&mut bench, 800, &[d, e], DeviceReading::Off, |_| ());
     assert!(bench.is_dead(a) && bench.is_dead(c));
-    assert_eq!(bench.ons(), [2]);
+    assert_eq!(bench.hosts_ordered_on(), [HOST_C]);
     assert!(bench.has_alarm("`palisade unfence a`"));
 }
 
-/// A host that a UPS has shut down has left like any other. An operator can power it on, unless it is in maintenance.
+/// A host that a UPS has shut down has left like any other. An operator can power it on, unless it is in
+/// maintenance.
 #[test]
 fn an_operator_powers_on_a_host_that_has_left() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
-    leaves(&mut bench, c);
+    bench.run_with_peers(2_500, &[b, c]);
+    receive_leave(&mut bench, c);
     let unfence = |bench: &mut Bench| {
         let request =
             OrderRequest::Unfence { host: c.host, reason: "power".to_owned(), ordered_by: "root".to_owned() };
         let outcome = bench.engine.handle_request(request, Time(bench.now));
-        bench.drain();
+        bench.process_actions();
         outcome
     };
-    bench.live(200, &[b]);
+    bench.run_with_peers(200, &[b]);
     assert_eq!(unfence(&mut bench), Err(RequestRefusedError::HostIsLeaving), "it still runs");
-    bench.live(2_000, &[b]);
-    assert!(bench.is_dead(c) && bench.ons().is_empty());
+    bench.run_with_peers(2_000, &[b]);
+    assert!(bench.is_dead(c) && bench.hosts_ordered_on().is_empty());
     unfence(&mut bench).unwrap();
-    assert_eq!(bench.ons(), [2]);
-    let is_on = |bench: &mut Bench| {
+    assert_eq!(bench.hosts_ordered_on(), [HOST_C]);
+    let complete_power_on = |bench: &mut Bench| {
         for response in [DeviceResponse::Acknowledged, DeviceResponse::Reading(DeviceReading::On)] {
-            let order = *bench.orders.last().unwrap();
-            bench.answer(&order, response);
+            let order = *bench.device_orders.last().unwrap();
+            bench.answer_order(&order, response);
         }
     };
-    is_on(&mut bench);
-    // It was still shutting down.
-    bench.live(60_000, &[b]);
-    reads(&mut bench, DeviceReading::On);
-    assert_eq!(bench.ons(), [2]);
-    reads(&mut bench, DeviceReading::Off);
-    assert_eq!(bench.ons(), [2, 2]);
-    is_on(&mut bench);
-    // Somebody shuts it down on purpose.
-    leaves(&mut bench, life(2, 2));
-    bench.live(2_000, &[b]);
-    reads(&mut bench, DeviceReading::Off);
-    assert_eq!(bench.ons(), [2, 2]);
+    complete_power_on(&mut bench);
+
+    // The host was still shutting down, so it goes off after the power-on, which is then repeated.
+    bench.run_with_peers(60_000, &[b]);
+    report_device_test(&mut bench, DeviceReading::On);
+    assert_eq!(bench.hosts_ordered_on(), [HOST_C]);
+    report_device_test(&mut bench, DeviceReading::Off);
+    assert_eq!(bench.hosts_ordered_on(), [HOST_C, HOST_C]);
+    complete_power_on(&mut bench);
+
+    // A person shuts the host down on purpose.
+    receive_leave(&mut bench, incarnation(HOST_C, 2));
+    bench.run_with_peers(2_000, &[b]);
+    report_device_test(&mut bench, DeviceReading::Off);
+    assert_eq!(bench.hosts_ordered_on(), [HOST_C, HOST_C]);
 }
 
-/// Says that it leaves, and is off soon.
-fn leaves(bench: &mut Bench, who: Incarnation) {
-    let mut word = bench.word(who, bench.now * 1000 + 1, &[]);
-    word.presence = MemberPresence::Left;
-    bench.hear(word);
+/// Receives the announcement that this host leaves.
+fn receive_leave(bench: &mut Bench, member: Incarnation) {
+    let mut heartbeat = bench.heartbeat_from(member, bench.peer_seq() + 1, &[]);
+    heartbeat.presence = MemberPresence::Left;
+    bench.receive(heartbeat);
 }
 
-/// The agent asks the fence device of c, as it does every few minutes.
-fn reads(bench: &mut Bench, reads: DeviceReading) {
-    let proven =
-        VerifiedFencePath { identity: DeviceIdentity("0a".to_owned()), may_fence: true, reading: reads };
-    bench.engine.handle_fence_path_test(DeviceId(2), Ok(proven), Time(bench.now));
-    bench.drain();
+/// Reports the result of the test of the BMC of c, which the agent runs every few minutes.
+fn report_device_test(bench: &mut Bench, reading: DeviceReading) {
+    let verified_path =
+        VerifiedFencePath { identity: DeviceIdentity("0a".to_owned()), may_fence: true, reading };
+    bench.engine.handle_fence_path_test(DeviceId(2), Ok(verified_path), Time(bench.now));
+    bench.process_actions();
 }
 
-/// The UPS tells a shutdown for a power failure from one that somebody wants, and when the power is back.
+/// The UPS probe shows whether a power failure has caused a shutdown, and when the mains are back.
 #[test]
-pub(crate) fn hosts_that_a_power_failure_has_taken_come_back_if_the_configuration_says_so() {
-    let (b, c) = (life(1, 1), life(2, 1));
-    for (setting, on_battery, ons) in
+pub(crate) fn hosts_that_shut_down_on_battery_are_powered_on_if_configured() {
+    let [b, c] = peers();
+    for (setting, on_battery, expected_ons) in
         [("on", true, vec![2]), ("on", false, vec![]), ("off", true, vec![]), ("maintenance", true, vec![])]
     {
         let fencing = if setting == "off" { "off" } else { "on" };
-        let extra = format!(
+        let extra_config = format!(
             "[fencing]\nafter_power_failure = \"{fencing}\"\n[[probe]]\nname = \"ups\"\nkind = \"upsc\"\nups = \"ups@nas\"\n"
         );
-        let mut bench = Bench::new(3, &extra, &[b, c]);
-        let ups = |bench: &mut Bench, why: &str| {
-            let (probe, verdict) = (ProbeId::from_name("ups"), ProbeVerdict::Degraded);
+        let mut bench = Bench::new(3, &extra_config, &[b, c]);
+        let report_ups = |bench: &mut Bench, problem: &str| {
+            let probe = ProbeId::from_name("ups");
+            let verdict = ProbeVerdict::Degraded;
             let unhealthy = UnhealthyProbe {
                 probe,
                 verdict,
                 last_sample_verdict: verdict,
                 has_sample: true,
-                reason: why.to_owned(),
+                reason: problem.to_owned(),
             };
-            let unhealthy_probes = if why.is_empty() { vec![] } else { vec![unhealthy] };
+            let unhealthy_probes = if problem.is_empty() { vec![] } else { vec![unhealthy] };
             bench.engine.handle_unhealthy_probes(unhealthy_probes, Time(bench.now));
-            bench.drain();
+            bench.process_actions();
         };
-        ups(&mut bench, "");
-        bench.live_new(2_500, &[b, c], |_| ());
-        ups(&mut bench, if on_battery { "the UPS runs on battery" } else { "the UPS is overloaded" });
-        leaves(&mut bench, c);
-        bench.live_new(10_000, &[b], |_| ());
-        assert!(bench.is_dead(c) && bench.ons().is_empty(), "{setting} {on_battery}");
+        report_ups(&mut bench, "");
+        bench.run_with_edited_peers(2_500, &[b, c], |_| ());
+        report_ups(&mut bench, if on_battery { "the UPS runs on battery" } else { "the UPS is overloaded" });
+        receive_leave(&mut bench, c);
+        bench.run_with_edited_peers(10_000, &[b], |_| ());
+        assert!(bench.is_dead(c) && bench.hosts_ordered_on().is_empty(), "{setting} {on_battery}");
         if setting == "maintenance" {
-            let (reason, by) = ("fans".to_owned(), "root".to_owned());
+            let reason = "fans".to_owned();
+            let ordered_by = "root".to_owned();
             let request = OrderRequest::SetMaintenance {
                 host: c.host,
                 duration: Some(Duration::secs(60)),
                 reason,
-                ordered_by: by,
+                ordered_by,
             };
             bench.engine.handle_request(request, Time(bench.now)).unwrap();
         }
-        ups(&mut bench, "");
-        bench.live_new(1_000, &[b], |_| ());
-        assert_eq!(bench.ons(), ons, "{setting} {on_battery}");
+        report_ups(&mut bench, "");
+        bench.run_with_edited_peers(1_000, &[b], |_| ());
+        assert_eq!(bench.hosts_ordered_on(), expected_ons, "{setting} {on_battery}");
     }
 }
 
-/// A UPS has shut down all hosts, and one comes up first. The others are off, and nobody remembers why.
+/// A UPS has shut down all hosts, and one comes up first. No host remembers why the others are off.
 #[test]
-fn the_first_host_after_a_power_failure_powers_on_the_others_if_the_configuration_says_so() {
-    for (setting, ons) in [("on", vec![1, 2]), ("off", vec![])] {
-        let extra = format!("[fencing]\nafter_power_failure = \"{setting}\"\n");
-        let mut bench = Bench::new(3, &extra, &[]);
+fn the_first_host_after_a_power_failure_powers_on_the_others_if_configured() {
+    for (setting, expected_ons) in [("on", vec![1, 2]), ("off", vec![])] {
+        let extra_config = format!("[fencing]\nafter_power_failure = \"{setting}\"\n");
+        let mut bench = Bench::new(3, &extra_config, &[]);
         for _ in 0..200 {
-            bench.wait(50);
+            bench.advance(50);
             if !bench.engine.admitted() {
-                answer_readings(&mut bench, DeviceReading::Off);
+                answer_all_orders(&mut bench, DeviceReading::Off);
             }
         }
         assert!(bench.engine.is_quorate(Time(bench.now)));
-        let mut given = bench.ons();
-        given.sort_unstable();
-        given.dedup();
-        assert_eq!(given, ons, "{setting}");
-        // An operator can do the same.
+        let mut powered_on = bench.hosts_ordered_on();
+        powered_on.sort_unstable();
+        powered_on.dedup();
+        assert_eq!(powered_on, expected_ons, "{setting}");
+        // An operator can power a host on with either setting.
         let request = OrderRequest::Unfence {
-            host: life(1, 1).host,
+            host: incarnation(HOST_B, 1).host,
             reason: "power".to_owned(),
             ordered_by: "root".to_owned(),
         };
         assert!(bench.engine.handle_request(request, Time(bench.now)).is_ok());
-        bench.drain();
-        assert!(bench.ons().contains(&1));
+        bench.process_actions();
+        assert!(bench.hosts_ordered_on().contains(&1));
     }
 }
 
-/// I4: the same for a process that follows another one of its own host, which may have sent the off.
+/// The previous agent process on this host may have sent the power-off.
 #[test]
-fn power_that_the_process_before_may_have_cut_comes_back() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_host_that_the_previous_agent_process_may_have_fenced_is_powered_on() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    while bench.looks(2) == 0 {
-        assert!(bench.now < crate::common::BEGIN + 60_000);
-        bench.live(50, &[b]);
+    while bench.power_read_count(HOST_C) == 0 {
+        assert!(bench.now < START_MS + 60_000);
+        bench.run_with_peers(50, &[b]);
     }
-    proves_off(&mut bench, 2, DeviceReading::Off);
+    complete_fence(&mut bench, 2, DeviceReading::Off);
     assert!(bench.is_dead(c));
-    assert_eq!(bench.ons(), [2]);
+    assert_eq!(bench.hosts_ordered_on(), [HOST_C]);
 }

@@ -1,4 +1,8 @@
-//! A recorded flight, fed again: the same decisions; another flight told from it; other settings.
+//! Tests the replay of a recording, which holds all inputs of an engine and their outcomes.
+//!
+//! A replay must arrive at the same decisions, and report the first input at which it does not. A *what-if*
+//! replay uses other timing settings, and shows which decisions would have differed. The engine under test
+//! runs on host a, and the test plays the other hosts.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,11 +13,8 @@
 )]
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 
-use crate::common;
-
 use std::sync::Arc;
 
-use common::{Bench, life, text};
 use palisade_config::{ConfigWithText, ProbeId, TimingOverride};
 use palisade_core::action::{
     DeviceOrderId, JournalTicket, OrderRequest, StorageHealth, WorkloadReport, WorkloadRunState,
@@ -25,108 +26,136 @@ use palisade_core::{Engine, EngineInput};
 use palisade_ladder::{
     DeviceError, DeviceId, DeviceIdentity, DeviceReading, DeviceResponse, VerifiedFencePath,
 };
-use palisade_proto::message::{HealthClass, VoteGrant, WitnessVerdict};
+use palisade_proto::message::{HealthClass, WitnessVerdict};
 use palisade_proto::{HostId, Incarnation, Time, WitnessAnswer, WorkloadId};
 
-/// An engine whose every input is kept with what came of it.
-struct Flight {
+use crate::common::{Bench, HOST_A, HOST_B, config_text, incarnation, peers};
+
+/// An engine whose inputs are recorded together with their outcomes.
+struct Recording {
     bench: Bench,
-    written: ConfigWithText,
+    config: ConfigWithText,
     snapshot: Vec<u8>,
     steps: Vec<RecordedStep>,
 }
 
-impl Flight {
-    /// Three hosts that have stood together for a while; from then on it is recorded.
-    fn begin(extra: &str) -> Self {
-        let members = [life(1, 1), life(2, 1)];
-        let mut bench = Bench::new(3, extra, &members);
-        bench.live(15_000, &members);
+impl Recording {
+    /// Runs a cluster of three hosts until it is stable, and then starts to record.
+    fn begin(extra_config: &str) -> Self {
+        let members = peers();
+        let mut bench = Bench::new(3, extra_config, &members);
+        bench.run_with_peers(15_000, &members);
         bench.disk_hangs = true;
         let snapshot = postcard::to_allocvec(&bench.engine).unwrap();
-        let written = ConfigWithText::parse(&text(3, extra, &[0]), "test").unwrap();
-        Self { bench, written, snapshot, steps: Vec::new() }
+        let config = ConfigWithText::parse(&config_text(3, extra_config, &[0]), "test").unwrap();
+        Self { bench, config, snapshot, steps: Vec::new() }
     }
 
-    fn take(&mut self, input: EngineInput) {
-        let at = Time(self.bench.now);
-        drop(self.bench.engine.handle_input(input.clone(), at));
+    fn handle(&mut self, input: EngineInput) {
+        let time = Time(self.bench.now);
+        drop(self.bench.engine.handle_input(input.clone(), time));
         self.steps.push(RecordedStep {
-            time: at,
+            time,
             input,
             outcome: StepOutcome::from_engine(&self.bench.engine),
             compares_records_only: false,
         });
-        self.bench.drain();
+        self.bench.process_actions();
     }
 
-    /// Lets time pass; the disk takes 3 ms for a record.
-    fn wait(&mut self, ms: u64) {
+    /// Advances the clock. The disk takes 3 ms for a record.
+    fn advance(&mut self, ms: u64) {
         let end = self.bench.now + ms;
         loop {
-            let waiting = std::mem::take(&mut self.bench.waiting);
-            if !waiting.is_empty() {
+            let tickets = std::mem::take(&mut self.bench.pending_records);
+            if !tickets.is_empty() {
                 self.bench.now += 3;
             }
-            waiting.into_iter().for_each(|ticket| self.take(EngineInput::RecordDurable(ticket)));
-            let wake = self.bench.engine.next_wakeup().0;
-            if wake > end {
+            for ticket in tickets {
+                self.handle(EngineInput::RecordDurable(ticket));
+            }
+            let wakeup = self.bench.engine.next_wakeup().0;
+            if wakeup > end {
                 break;
             }
-            self.bench.now = self.bench.now.max(wake);
-            self.take(EngineInput::Tick);
+            self.bench.now = self.bench.now.max(wakeup);
+            self.handle(EngineInput::Tick);
         }
         self.bench.now = self.bench.now.max(end);
     }
 
-    /// These speak, and grant what is asked.
-    fn live(&mut self, ms: u64, speakers: &[Incarnation]) {
+    /// Advances the clock while `senders` send heartbeats with their votes.
+    fn run_with_peers(&mut self, ms: u64, senders: &[Incarnation]) {
         for _ in 0..ms / 50 {
-            self.wait(50);
-            for member in speakers {
-                let mut word = self.bench.word(*member, self.bench.now * 1000, &[life(1, 1), life(2, 1)]);
-                word.grants = [VoteGrant { grantee: self.bench.me(), seq: self.bench.last_seq() }]
-                    .into_iter()
-                    .collect();
-                self.take(EngineInput::Heartbeat(Arc::new(word)));
+            self.advance(50);
+            for member in senders {
+                let mut heartbeat = self.bench.heartbeat_from(*member, self.bench.peer_seq(), &peers());
+                heartbeat.grants = [self.bench.peer_vote()].into_iter().collect();
+                self.handle(EngineInput::Heartbeat(Arc::new(heartbeat)));
             }
         }
     }
 
-    fn engine(&self, written: &ConfigWithText) -> Engine {
+    /// Returns the engine as it was at the start of the recording, with this configuration.
+    fn restored_engine(&self, config: &ConfigWithText) -> Engine {
         let engine: Engine = postcard::from_bytes(&self.snapshot).unwrap();
-        engine.with_cluster(Arc::clone(written.cluster()))
+        engine.with_cluster(Arc::clone(config.cluster()))
     }
 
-    fn with(&self, set: &str) -> Vec<ComparedDecision> {
-        let set = [TimingOverride::parse(set).unwrap()];
-        let would = self.engine(&self.written.with_overrides(&set).unwrap());
-        let told = replay_what_if(self.engine(&self.written), would, &set, self.steps.clone()).unwrap();
-        assert!(told.divergence.is_none(), "{:?}", told.divergence);
-        assert_eq!(told.input_count, self.steps.len() as u64);
-        told.decisions
+    /// Replays the recording with a setting such as `suspect=2s`, and compares the decisions.
+    fn what_if(&self, setting: &str) -> Vec<ComparedDecision> {
+        let overrides = [TimingOverride::parse(setting).unwrap()];
+        let what_if_engine = self.restored_engine(&self.config.with_overrides(&overrides).unwrap());
+        let result = replay_what_if(
+            self.restored_engine(&self.config),
+            what_if_engine,
+            &overrides,
+            self.steps.clone(),
+        )
+        .unwrap();
+        assert!(result.divergence.is_none(), "{:?}", result.divergence);
+        assert_eq!(result.input_count, self.steps.len() as u64);
+        result.decisions
     }
 }
 
-/// Host c falls silent for 1.7 s and speaks again.
-fn silence(extra: &str) -> Flight {
-    let (b, c) = (life(1, 1), life(2, 1));
-    let mut flight = Flight::begin(extra);
-    flight.live(1_000, &[b, c]);
-    flight.live(1_700, &[b]);
-    flight.live(1_000, &[b, c]);
-    flight
+/// Records how host c falls silent for 1.7 s, and then returns.
+fn record_brief_silence(extra_config: &str) -> Recording {
+    let [b, c] = peers();
+    let mut recording = Recording::begin(extra_config);
+    recording.run_with_peers(1_000, &[b, c]);
+    recording.run_with_peers(1_700, &[b]);
+    recording.run_with_peers(1_000, &[b, c]);
+    recording
 }
 
-fn when(lines: &[ComparedDecision], otherwise: bool, kind: impl Fn(&Event) -> bool) -> Option<u64> {
-    lines.iter().find_map(|line| match line {
-        ComparedDecision::Both(one) if kind(&one.event) => Some(one.time.0),
-        ComparedDecision::OnlyRecorded(one) if !otherwise && kind(&one.event) => Some(one.time.0),
-        ComparedDecision::OnlyWhatIf(one) if otherwise && kind(&one.event) => Some(one.time.0),
+fn first_time(
+    decisions: &[ComparedDecision],
+    in_what_if: bool,
+    predicate: impl Fn(&Event) -> bool,
+) -> Option<u64> {
+    decisions.iter().find_map(|compared| match compared {
+        ComparedDecision::Both(decision) if predicate(&decision.event) => Some(decision.time.0),
+        ComparedDecision::OnlyRecorded(decision) if !in_what_if && predicate(&decision.event) => {
+            Some(decision.time.0)
+        }
+        ComparedDecision::OnlyWhatIf(decision) if in_what_if && predicate(&decision.event) => {
+            Some(decision.time.0)
+        }
         ComparedDecision::Both(_) | ComparedDecision::OnlyRecorded(_) | ComparedDecision::OnlyWhatIf(_) => {
             None
         }
     })
+}
+
+/// Returns the time of the first matching decision in the recording.
+fn recorded_time(decisions: &[ComparedDecision], predicate: impl Fn(&Event) -> bool) -> Option<u64> {
+    first_time(decisions, false, predicate)
+}
+
+/// Returns the time of the first matching decision in the what-if replay.
+fn what_if_time(decisions: &[ComparedDecision], predicate: impl Fn(&Event) -> bool) -> Option<u64> {
+    first_time(decisions, true, predicate)
 }
 
 fn is_fence(event: &Event) -> bool {
@@ -134,112 +163,133 @@ fn is_fence(event: &Event) -> bool {
 }
 
 #[test]
-fn a_flight_fed_again_gives_the_same_decisions() {
-    let flight = silence("");
-    let replayed = replay(flight.engine(&flight.written), flight.steps.clone());
+fn a_replay_gives_the_same_decisions() {
+    let recording = record_brief_silence("");
+    let replayed = replay(recording.restored_engine(&recording.config), recording.steps.clone());
     assert!(replayed.divergence.is_none(), "{:?}", replayed.divergence);
-    assert_eq!(replayed.input_count, flight.steps.len() as u64);
+    assert_eq!(replayed.input_count, recording.steps.len() as u64);
     assert!(replayed.decisions.iter().any(|decision| is_fence(&decision.event)));
-    let recorded: Vec<&Event> = flight.steps.iter().flat_map(|step| &step.outcome.events).collect();
+    let recorded: Vec<&Event> = recording.steps.iter().flat_map(|step| &step.outcome.events).collect();
     assert!(replayed.decisions.iter().map(|decision| &decision.event).eq(recorded));
 }
 
 #[test]
-fn the_first_input_at_which_they_part_is_told() {
-    let flight = silence("");
-    let decided = flight.steps.iter().position(|step| step.outcome.events.iter().any(is_fence)).unwrap();
-    let mut other_act = flight.steps.clone();
-    if let Some(digest) = &mut other_act[decided].outcome.digest {
+fn a_replay_reports_the_first_input_with_a_different_outcome() {
+    let recording = record_brief_silence("");
+    let fence_step =
+        recording.steps.iter().position(|step| step.outcome.events.iter().any(is_fence)).unwrap();
+    let mut other_digest = recording.steps.clone();
+    if let Some(digest) = &mut other_digest[fence_step].outcome.digest {
         digest[7] ^= 1;
     }
-    let mut other_word = flight.steps.clone();
-    other_word[decided].outcome.events.clear();
-    // A recording of an earlier release is compared without its sentences, but not without its decisions.
-    let mut other_victim = flight.steps.clone();
-    other_victim.iter_mut().for_each(|step| step.compares_records_only = true);
-    for event in &mut other_victim[decided].outcome.events {
+    let mut other_events = recording.steps.clone();
+    other_events[fence_step].outcome.events.clear();
+
+    // A recording of an earlier release is compared without its messages, but still with its decisions.
+    let mut other_victim = recording.steps.clone();
+    for step in &mut other_victim {
+        step.compares_records_only = true;
+    }
+    for event in &mut other_victim[fence_step].outcome.events {
         if let Event::FenceDecided(record::FenceDecided { victim, .. }) = event {
             victim.host = "b".to_owned();
         }
     }
-    for steps in [other_act, other_word, other_victim] {
-        let parting = replay(flight.engine(&flight.written), steps).divergence.unwrap();
-        assert_eq!((parting.input_number, parting.time), (decided as u64 + 1, flight.steps[decided].time));
-        assert!(parting.replayed_events.iter().any(is_fence) && !parting.replayed_actions.is_empty());
+    for steps in [other_digest, other_events, other_victim] {
+        let divergence = replay(recording.restored_engine(&recording.config), steps).divergence.unwrap();
+        assert_eq!(
+            (divergence.input_number, divergence.time),
+            (fence_step as u64 + 1, recording.steps[fence_step].time)
+        );
+        assert!(divergence.replayed_events.iter().any(is_fence) && !divergence.replayed_actions.is_empty());
     }
 }
 
-/// Every release may have other alarms, and other words for them.
+/// Each release may have different alarms, with different messages.
 #[test]
-fn alarms_alone_do_not_part_a_recording_of_an_earlier_release() {
-    let flight = silence("");
-    for records_alone in [false, true] {
-        let mut steps = flight.steps.clone();
-        steps.iter_mut().for_each(|step| step.compares_records_only = records_alone);
+fn different_alarms_are_no_divergence_in_a_recording_of_an_earlier_release() {
+    let recording = record_brief_silence("");
+    for records_only in [false, true] {
+        let mut steps = recording.steps.clone();
+        for step in &mut steps {
+            step.compares_records_only = records_only;
+        }
         let alarm =
             Event::Alarm(record::Alarm { message: "of old".into(), code: None, subject: Default::default() });
         steps[9].outcome.events.push(alarm);
-        assert_eq!(replay(flight.engine(&flight.written), steps).divergence.is_none(), records_alone);
+        assert_eq!(
+            replay(recording.restored_engine(&recording.config), steps).divergence.is_none(),
+            records_only
+        );
     }
 }
 
 #[test]
-fn with_a_shorter_suspect_the_verdict_comes_earlier() {
-    let flight = silence("[timing]\nsuspect = \"1400ms\"\n");
-    let lines = flight.with("suspect=1020ms");
-    let (was, would) = (when(&lines, false, is_fence).unwrap(), when(&lines, true, is_fence).unwrap());
-    // 380 ms at best; the peer's grant for the new view is that for the next heartbeat recorded.
-    assert!((180..=380).contains(&(was - would)), "{was} and {would}");
-    // So much earlier that the device is ordered off before the host is back.
+fn with_a_shorter_suspect_time_the_fence_comes_earlier() {
+    let recording = record_brief_silence("[timing]\nsuspect = \"1400ms\"\n");
+    let decisions = recording.what_if("suspect=1020ms");
+    let recorded_at = recorded_time(&decisions, is_fence).unwrap();
+    let what_if_at = what_if_time(&decisions, is_fence).unwrap();
+
+    // The gain is at most 380 ms, because the vote for the new view arrives only with the next recorded
+    // heartbeat.
+    assert!((180..=380).contains(&(recorded_at - what_if_at)), "{recorded_at} and {what_if_at}");
+
+    // That is early enough for the power-off to be ordered before the host is back.
     let is_order = |event: &Event| matches!(event, Event::OrderIntended { .. });
-    assert_eq!(when(&lines, false, is_order), None);
-    assert!(when(&lines, true, is_order).is_some());
+    assert_eq!(recorded_time(&decisions, is_order), None);
+    assert!(what_if_time(&decisions, is_order).is_some());
 }
 
 #[test]
-fn with_a_longer_suspect_the_fence_never_comes_and_the_quorum_stays() {
-    let flight = silence("");
-    let lines = flight.with("suspect=2s");
-    assert!(when(&lines, false, is_fence).is_some());
-    assert_eq!(when(&lines, true, is_fence), None);
-    let lost = |event: &Event| matches!(event, Event::Quorum(record::Quorum { quorate: false, .. }));
-    assert_eq!(when(&lines, true, lost), None, "the peers' grants are for what it would have asked");
+fn with_a_longer_suspect_time_there_is_no_fence_and_the_quorum_stays() {
+    let recording = record_brief_silence("");
+    let decisions = recording.what_if("suspect=2s");
+    assert!(recorded_time(&decisions, is_fence).is_some());
+    assert_eq!(what_if_time(&decisions, is_fence), None);
+    let is_quorum_lost =
+        |event: &Event| matches!(event, Event::Quorum(record::Quorum { quorate: false, .. }));
+    assert_eq!(
+        what_if_time(&decisions, is_quorum_lost),
+        None,
+        "the peers' grants are for what it would have asked"
+    );
 }
 
 #[test]
 fn with_the_same_settings_nothing_differs() {
-    let flight = silence("");
-    for line in flight.with("suspect=1020ms") {
-        assert!(matches!(line, ComparedDecision::Both(_)), "{line:?}");
+    let recording = record_brief_silence("");
+    for decision in recording.what_if("suspect=1020ms") {
+        assert!(matches!(decision, ComparedDecision::Both(_)), "{decision:?}");
     }
 }
 
 #[test]
-fn a_setting_that_is_none_is_refused_with_the_way_out() {
-    let refused = |text| TimingOverride::parse(text).unwrap_err();
+fn an_invalid_override_is_refused_with_a_hint() {
+    let refusal = |text| TimingOverride::parse(text).unwrap_err();
     assert!(
-        refused("suspekt=2s").contains("can be changed: heartbeat, suspect, grace"),
+        refusal("suspekt=2s").contains("can be changed: heartbeat, suspect, grace"),
         "{}",
-        refused("suspekt=2s")
+        refusal("suspekt=2s")
     );
-    assert!(refused("lease=2s").contains("the recorded heartbeats depend on it"), "{}", refused("lease=2s"));
-    assert!(refused("suspect").contains("KEY=VALUE"), "{}", refused("suspect"));
-    assert!(refused("suspect=2").contains("`2` is not a valid time"), "{}", refused("suspect=2"));
+    assert!(refusal("lease=2s").contains("the recorded heartbeats depend on it"), "{}", refusal("lease=2s"));
+    assert!(refusal("suspect").contains("KEY=VALUE"), "{}", refusal("suspect"));
+    assert!(refusal("suspect=2").contains("`2` is not a valid time"), "{}", refusal("suspect=2"));
     assert_eq!(TimingOverride::parse("timing.suspect = \"2s\"").unwrap().to_string(), "suspect = 2 s");
-    let written = ConfigWithText::parse(&text(3, "", &[0]), "test").unwrap();
-    let error = written.with_overrides(&[TimingOverride::parse("suspect=500ms").unwrap()]).unwrap_err();
+    let config = ConfigWithText::parse(&config_text(3, "", &[0]), "test").unwrap();
+    let error = config.with_overrides(&[TimingOverride::parse("suspect=500ms").unwrap()]).unwrap_err();
     assert!(!error.contradictions().is_empty(), "{error}");
 }
 
-/// Every variant, once or more: a new one is to be added here, and at the end of the enum.
+/// Returns at least one input of each variant. Add a new variant here, and at the end of the enum.
 fn every_input() -> Vec<EngineInput> {
-    let flight = {
-        let mut flight = Flight::begin("");
-        flight.live(200, &[life(1, 1)]);
-        flight
+    let recording = {
+        let mut recording = Recording::begin("");
+        recording.run_with_peers(200, &[incarnation(HOST_B, 1)]);
+        recording
     };
     let host = HostId::new(2).unwrap();
-    let proven = VerifiedFencePath {
+    let verified_path = VerifiedFencePath {
         identity: DeviceIdentity("a1".into()),
         may_fence: true,
         reading: DeviceReading::On,
@@ -247,12 +297,14 @@ fn every_input() -> Vec<EngineInput> {
     let answer = WitnessAnswer {
         witness_start_id: [1; 8],
         seq: 3,
-        requester: life(0, 1),
+        requester: incarnation(HOST_A, 1),
         request_seq: 9,
         verdict: WitnessVerdict::Granted,
     };
-    let heartbeat = flight.steps.iter().find(|step| matches!(step.input, EngineInput::Heartbeat(_))).unwrap();
-    let (reason, by) = ("seen".to_owned(), "root".to_owned());
+    let heartbeat =
+        recording.steps.iter().find(|step| matches!(step.input, EngineInput::Heartbeat(_))).unwrap();
+    let reason = "seen".to_owned();
+    let ordered_by = "root".to_owned();
     vec![
         EngineInput::Tick,
         EngineInput::HostSlept,
@@ -263,7 +315,7 @@ fn every_input() -> Vec<EngineInput> {
         EngineInput::JournalState(Some("no room".into())),
         EngineInput::DeviceAnswer(DeviceOrderId(4), Ok(DeviceResponse::Reading(DeviceReading::Off))),
         EngineInput::DeviceAnswer(DeviceOrderId(4), Err(DeviceError::NoAnswer { waited_ms: 5 })),
-        EngineInput::FencePathTest(DeviceId(1), Ok(proven)),
+        EngineInput::FencePathTest(DeviceId(1), Ok(verified_path)),
         EngineInput::FencePathTest(DeviceId(1), Err(DeviceError::Cancelled)),
         EngineInput::WorkloadReport(
             WorkloadId(0),
@@ -280,22 +332,26 @@ fn every_input() -> Vec<EngineInput> {
             reason: "gone".into(),
         }]),
         EngineInput::WatchdogArmed(Err("busy".into())),
-        EngineInput::Request(OrderRequest::Fence { host, reason: reason.clone(), ordered_by: by.clone() }),
+        EngineInput::Request(OrderRequest::Fence {
+            host,
+            reason: reason.clone(),
+            ordered_by: ordered_by.clone(),
+        }),
         EngineInput::Request(OrderRequest::ConfirmDead {
             host,
             reason: reason.clone(),
-            ordered_by: by.clone(),
+            ordered_by: ordered_by.clone(),
             statement: Ok(None),
         }),
         EngineInput::Request(OrderRequest::SetDesiredState {
             workload: WorkloadId(0),
             should_run: false,
             reason,
-            ordered_by: by,
+            ordered_by,
         }),
         EngineInput::Leave("the agent is stopped".into()),
         EngineInput::Restart,
-        EngineInput::ConfigReloaded(flight.written),
+        EngineInput::ConfigReloaded(recording.config),
         EngineInput::SilentLinks(host, 0b10),
         EngineInput::ExternalAlarms(true),
         EngineInput::AboutToFail(true),
@@ -303,7 +359,7 @@ fn every_input() -> Vec<EngineInput> {
 }
 
 #[test]
-fn every_input_reads_back_as_it_was_written() {
+fn every_input_survives_serialisation() {
     for input in every_input() {
         let bytes = postcard::to_allocvec(&input).unwrap();
         assert_eq!(postcard::from_bytes::<EngineInput>(&bytes).unwrap(), input);
@@ -311,12 +367,12 @@ fn every_input_reads_back_as_it_was_written() {
 }
 
 #[test]
-fn every_input_is_taken_the_same_way_twice() {
-    let mut flight = Flight::begin("");
+fn every_input_has_the_same_outcome_in_a_replay() {
+    let mut recording = Recording::begin("");
     for input in every_input() {
-        flight.bench.now += 10;
-        flight.take(input);
+        recording.bench.now += 10;
+        recording.handle(input);
     }
-    let replayed = replay(flight.engine(&flight.written), flight.steps.clone());
+    let replayed = replay(recording.restored_engine(&recording.config), recording.steps.clone());
     assert!(replayed.divergence.is_none(), "{:?}", replayed.divergence);
 }

@@ -1,11 +1,15 @@
-//! A restart of an agent or a host loses nothing that a fence or a quorum needs (PROTOCOL, counterexamples 72 and 74).
+//! Tests that the restart of an agent or a host loses nothing that a fence or a quorum depends on.
+//!
+//! The engine under test runs on host a, and the test plays the other hosts. The *view* of a host is the set
+//! of members that it can reach. A prefix such as `ceNN` gives the number of a counterexample in
+//! `witness/proto/PROTOCOL.md`.
 
 use palisade_core::persisted::StateFileContent;
 use palisade_ladder::DeviceReading;
 use palisade_proto::{Duration, Heartbeat, Time};
 
-use crate::common::{BEGIN, Bench, WATCHDOG, life};
-use crate::orders_under_way::live;
+use crate::common::{Bench, HOST_B, HOST_C, START_MS, WATCHDOG, incarnation, peers};
+use crate::pending_power_offs::run_with_bmcs;
 
 fn restarted(bench: &Bench) -> Bench {
     Bench::start(
@@ -15,48 +19,55 @@ fn restarted(bench: &Bench) -> Bench {
     )
 }
 
-/// The BMC of c is lost with it.
+/// The BMC of c is lost together with its host, so only the watchdog can prove that c is dead.
 #[test]
-pub(crate) fn ce72_the_wait_for_a_watchdog_begins_anew_and_ends() {
-    let (b, c) = (life(1, 1), life(2, 1));
+pub(crate) fn ce72_a_restarted_agent_waits_anew_for_the_watchdog_of_a_lost_host() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
-    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |word| word.watchdog_bound = Duration::secs(32));
-    bench.live(15_000, &[b]);
+    run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |heartbeat| {
+        heartbeat.watchdog_bound = Duration::secs(32)
+    });
+    bench.run_with_peers(15_000, &[b]);
     let mut bench = restarted(&bench);
-    bench.live(32_000, &[b]);
+    bench.run_with_peers(32_000, &[b]);
     assert!(!bench.is_dead(c));
-    bench.live(3_000, &[b]);
+    bench.run_with_peers(3_000, &[b]);
     assert!(bench.is_dead(c));
 }
 
 #[test]
 pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
-    let (b, c, old) = (life(1, 1), life(2, 1), life(2, 7));
-    // The boot clock stands at 1000 s.
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let old = incarnation(HOST_C, 7);
+
+    // This host has booted 1,000 s ago, so the reported fence happened before its boot.
     let mut bench = Bench::new(3, "[fencing]\nbudget_window = \"1h\"\n", &[b, c, old]);
-    let tells = |word: &mut Heartbeat| {
-        (word.dead, word.fenced) = ([old].into_iter().collect(), [old].into_iter().collect());
-        word.fenced_secs_ago = [3_590].into_iter().collect();
+    let report_old_fence = |heartbeat: &mut Heartbeat| {
+        heartbeat.dead = [old].into_iter().collect();
+        heartbeat.fenced = [old].into_iter().collect();
+        heartbeat.fenced_secs_ago = [3_590].into_iter().collect();
     };
-    live(&mut bench, 500, &[b], DeviceReading::On, tells);
+    run_with_bmcs(&mut bench, 500, &[b], DeviceReading::On, report_old_fence);
     let mut bench = restarted(&bench);
-    live(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
-    live(&mut bench, 5_000, &[b], DeviceReading::On, |_| ());
-    assert!(bench.offs().is_empty());
-    live(&mut bench, 5_000, &[b], DeviceReading::On, |_| ());
-    assert!(bench.offs() == [2] && bench.now < BEGIN + 15_000);
+    run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
+    run_with_bmcs(&mut bench, 5_000, &[b], DeviceReading::On, |_| ());
+    assert!(bench.hosts_ordered_off().is_empty());
+    run_with_bmcs(&mut bench, 5_000, &[b], DeviceReading::On, |_| ());
+    assert!(bench.hosts_ordered_off() == [HOST_C] && bench.now < START_MS + 15_000);
 }
 
-/// Host c notices the crash of b first, so the view of a is {a, b} for a moment. A vote for b would then block a's own for a whole lease.
+/// Host c notices the crash of b first, so the view of a is {a, b} for a moment. If a voted for b then, it
+/// could not vote for its own next view until that lease has expired.
 #[test]
 fn ce74_a_crashed_host_gets_no_late_vote() {
-    let (b, c) = (life(1, 1), life(2, 1));
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(500, &[b, c]);
-    bench.live_in_view(850, &[c], &[b, c]);
-    bench.live(50, &[c]);
+    bench.run_with_peers(500, &[b, c]);
+    bench.run_with_view(850, &[c], &[b, c]);
+    bench.run_with_peers(50, &[c]);
     assert!(bench.engine.view().contains(&b) && !bench.engine.view().contains(&c));
-    assert_eq!(bench.lease_of(b), None);
-    bench.live(300, &[c]);
+    assert_eq!(bench.leased_view(b), None);
+    bench.run_with_peers(300, &[c]);
     assert!(bench.engine.is_quorate(Time(bench.now)));
 }

@@ -1,123 +1,144 @@
-//! The engine of a host with a copy of the database `shop`, beside a fake keeper and two scripted members.
+//! A fixture for tests of replication: host a with a replica of the database `shop`.
+//!
+//! Host b has the other replica, and c has none. The fixture plays both peers, and the *keeper*, which is the
+//! process that manages the replica on a. The *sync set* lists the replicas that have every acknowledged
+//! write. Hosts announce the one that they know in a *notice* in their heartbeats.
 
 use palisade_core::action::{
     EngineAction, OrderRequest, ReplicaOrder, ReplicaReport, RequestRefusedError, WorkloadAction,
     WorkloadReport, WorkloadRunState,
 };
-use palisade_core::persisted::{PersistedState, StateFileContent};
+use palisade_core::persisted::StateFileContent;
 use palisade_core::record::{AlarmCode, Event, ReplicaChange};
 use palisade_core::status::ReplicationStatus;
-use palisade_proto::message::VoteGrant;
 use palisade_proto::replication::{ReplicaNotice, ReplicaState, SyncSet};
 use palisade_proto::wire::HEARTBEAT_VERSION;
-use palisade_proto::{ColdStartId, Duration, HostId, Incarnation, Time, WorkloadId};
+use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
 
-use crate::common::{BEGIN, Bench, life, parsed, text};
+use crate::common::{
+    Bench, HOST_A, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster,
+};
 
 pub(crate) const SHOP: WorkloadId = WorkloadId(0);
 pub(crate) const WORKLOAD: &str =
     "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\n";
 
-pub(crate) fn b() -> Incarnation {
-    life(1, 1)
+pub(crate) fn host_b() -> Incarnation {
+    incarnation(HOST_B, 1)
 }
 
-pub(crate) fn c() -> Incarnation {
-    life(2, 1)
+pub(crate) fn host_c() -> Incarnation {
+    incarnation(HOST_C, 1)
 }
 
-pub(crate) fn sync_set(losses: &[u64], version: u64, by: Incarnation, complete: &[Incarnation]) -> SyncSet {
-    let (losses, complete) = (losses.iter().copied().collect(), complete.iter().copied().collect());
+pub(crate) fn sync_set(
+    generations: &[u64],
+    version: u64,
+    writer: Incarnation,
+    complete: &[Incarnation],
+) -> SyncSet {
+    let generations = generations.iter().copied().collect();
+    let complete = complete.iter().copied().collect();
     SyncSet {
-        generations: losses,
+        generations,
         term: 2,
         version,
-        written_by: Some(by),
+        written_by: Some(writer),
         complete_replicas: complete,
         ..SyncSet::default()
     }
 }
 
-/// Host a with a copy, in a cluster with b, which has the other copy, and c.
-pub(crate) struct Shop(pub(crate) Bench, pub(crate) Script);
+/// The engine of host a, with a simulated keeper and simulated peers.
+pub(crate) struct Shop {
+    pub(crate) bench: Bench,
+    pub(crate) script: Script,
+}
 
-/// What the keeper on a and the standby on b do besides.
+/// Optional behaviour of the keeper on a and of the standby on b.
 #[derive(Default)]
 pub(crate) struct Script {
+    /// Whether the keeper reports that an administrator has replaced the data.
     pub(crate) awaits_recovery: bool,
+    /// The `standby_timeout` that b announces.
     standby_timeout: Option<Duration>,
 }
 
 impl Shop {
+    /// Returns host a with a usable replica, beside which this sync set is stored.
     pub(crate) fn new(sync_set: SyncSet) -> Self {
         Self::with_workload(WORKLOAD, sync_set)
     }
 
     pub(crate) fn with_workload(workload: &str, sync_set: SyncSet) -> Self {
-        let cluster = parsed(&(text(3, "", &[]) + workload));
-        let mut saved = PersistedState::new(0);
-        (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-        let me =
-            Bench::start_unseen(cluster.clone(), StateFileContent::Found(Box::new(saved.clone())), BEGIN)
-                .me();
-        saved.electorate = [b(), c(), me].into_iter().collect();
-        let mut bench = Bench::start_unseen(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
+        let cluster = parse_cluster(&(config_text(3, "", &[]) + workload));
+        let mut saved = admitted_state();
+        let me = Bench::start_unpolled(
+            cluster.clone(),
+            StateFileContent::Found(Box::new(saved.clone())),
+            START_MS,
+        )
+        .me();
+        saved.electorate = [host_b(), host_c(), me].into_iter().collect();
+        let mut bench = Bench::start_unpolled(cluster, StateFileContent::Found(Box::new(saved)), START_MS);
         bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
-        bench.engine.handle_unhealthy_probes(Vec::new(), Time(BEGIN));
-        let mut shop = Self(bench, Script::default());
+        bench.engine.handle_unhealthy_probes(Vec::new(), Time(START_MS));
+        let mut shop = Self { bench, script: Script::default() };
         shop.report(ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set });
         shop
     }
 
-    /// a is the primary, and b's copy counts. b promises this timeout.
+    /// Returns host a as the primary, with b as a standby that is in sync and announces this timeout.
     pub(crate) fn with_standby(workload: &str, standby_timeout: Option<Duration>) -> Self {
-        let mut shop = Self::with_workload(workload, origin());
-        shop.1.standby_timeout = standby_timeout;
-        shop.follow(3_000);
-        shop.report(ReplicaReport::StandbyConnected(b().host));
-        shop.follow(1_000);
-        assert!(shop.copies().has_two_in_sync());
+        let mut shop = Self::with_workload(workload, initial_sync_set());
+        shop.script.standby_timeout = standby_timeout;
+        shop.run_with_standby(3_000);
+        shop.report(ReplicaReport::StandbyConnected(host_b().host));
+        shop.run_with_standby(1_000);
+        assert!(shop.replication().has_two_in_sync());
         shop
     }
 
     pub(crate) fn report(&mut self, report: ReplicaReport) {
-        self.0.engine.handle_replica_report(SHOP, report, Time(self.0.now));
-        self.0.drain();
+        self.bench.engine.handle_replica_report(SHOP, report, Time(self.bench.now));
+        self.bench.process_actions();
     }
 
-    /// Time passes while c speaks, and b too if it has a notice to give. b runs the workload if the notice is in force. All orders about the
-    /// copy on a are carried out.
-    pub(crate) fn live(&mut self, ms: u64, of_b: Option<&ReplicaNotice>) {
-        let members: &[Incarnation] = if of_b.is_some() { &[b(), c()] } else { &[c()] };
+    /// Advances the clock while c sends heartbeats, and b too if it has a notice. Host b runs the workload if
+    /// that notice is in force. The keeper on a carries out all orders.
+    pub(crate) fn run_with_peers(&mut self, ms: u64, notice_of_b: Option<&ReplicaNotice>) {
+        let members: &[Incarnation] = if notice_of_b.is_some() { &[host_b(), host_c()] } else { &[host_c()] };
         for _ in 0..ms / 50 {
-            self.0.wait(50);
+            self.bench.advance(50);
             for member in members {
-                let mut word = self.0.word(*member, self.0.now * 1000, members);
-                word.max_wire_version = HEARTBEAT_VERSION;
-                word.grants =
-                    [VoteGrant { grantee: self.0.me(), seq: self.0.last_seq() }].into_iter().collect();
-                if let Some(notice) = of_b.filter(|_| *member == b()) {
-                    word.replica_notices = [notice.clone()].into_iter().collect();
+                let mut heartbeat = self.bench.heartbeat_from(*member, self.bench.peer_seq(), members);
+                heartbeat.max_wire_version = HEARTBEAT_VERSION;
+                heartbeat.grants = [self.bench.peer_vote()].into_iter().collect();
+                if let Some(notice) = notice_of_b
+                    && *member == host_b()
+                {
+                    heartbeat.replica_notices = [notice.clone()].into_iter().collect();
                     if notice.is_in_force {
-                        word.busy_workloads.insert(SHOP);
+                        heartbeat.busy_workloads.insert(SHOP);
                     } else {
-                        word.refused_workloads.insert(SHOP);
+                        heartbeat.refused_workloads.insert(SHOP);
                     }
                 }
-                self.0.hear(word);
+                self.bench.receive(heartbeat);
             }
-            self.carry_out();
+            self.carry_out_orders();
         }
     }
 
-    pub(crate) fn carry_out(&mut self) {
+    /// Reports success for each pending order to the keeper or the workload's driver.
+    pub(crate) fn carry_out_orders(&mut self) {
         let is_order = |action: &EngineAction| {
             matches!(action, EngineAction::Replica { .. } | EngineAction::Workload { .. })
         };
-        while let Some(at) = self.0.done.iter().position(|(_, action)| is_order(action)) {
-            match self.0.done.remove(at).1 {
+        while let Some(index) = self.bench.actions.iter().position(|(_, action)| is_order(action)) {
+            match self.bench.actions.remove(index).1 {
                 EngineAction::Replica { order: ReplicaOrder::StoreSyncSet(sync_set), .. } => {
-                    if self.1.awaits_recovery {
+                    if self.script.awaits_recovery {
                         self.report(ReplicaReport::DataReplaced);
                     }
                     self.report(ReplicaReport::SyncSetStored(sync_set));
@@ -129,10 +150,10 @@ impl Shop {
                     self.report(ReplicaReport::WaitOrderConfirmed(order));
                 }
                 EngineAction::Workload { action: WorkloadAction::Start, .. } => {
-                    self.0.report(WorkloadReport::Started)
+                    self.bench.report(WorkloadReport::Started)
                 }
                 EngineAction::Workload { action: WorkloadAction::Stop, .. } => {
-                    self.0.report(WorkloadReport::Stopped)
+                    self.bench.report(WorkloadReport::Stopped)
                 }
                 EngineAction::Replica {
                     order: ReplicaOrder::AwaitCatchUp { host, order_number: order },
@@ -148,36 +169,38 @@ impl Shop {
         }
     }
 
-    /// Time passes while b follows the copy on a.
-    pub(crate) fn follow(&mut self, ms: u64) {
-        self.follow_behind(ms, None);
+    /// Advances the clock while b follows the primary on a, and repeats its sync set.
+    pub(crate) fn run_with_standby(&mut self, ms: u64) {
+        self.run_with_lagging_standby(ms, None);
     }
 
-    pub(crate) fn follow_behind(&mut self, ms: u64, behind: Option<Duration>) {
+    pub(crate) fn run_with_lagging_standby(&mut self, ms: u64, lag: Option<Duration>) {
         for _ in 0..ms / 50 {
-            let told = self.0.sent.last().and_then(|told| told.replica_notices.first());
-            let known = told.map(|notice| notice.sync_set.clone());
+            let own_notice =
+                self.bench.sent_heartbeats.last().and_then(|heartbeat| heartbeat.replica_notices.first());
+            let known = own_notice.map(|notice| notice.sync_set.clone());
             let notice = notice(known.unwrap_or_default(), ReplicaState::Usable, false);
-            self.live(
+            self.run_with_peers(
                 50,
-                Some(&ReplicaNotice { max_lag: behind, standby_timeout: self.1.standby_timeout, ..notice }),
+                Some(&ReplicaNotice { max_lag: lag, standby_timeout: self.script.standby_timeout, ..notice }),
             );
         }
     }
 
-    pub(crate) fn copies(&self) -> ReplicationStatus {
-        self.0.engine.status(Time(self.0.now)).workloads[0].replication.clone().unwrap()
+    pub(crate) fn replication(&self) -> ReplicationStatus {
+        self.bench.engine.status(Time(self.bench.now)).workloads[0].replication.clone().unwrap()
     }
 
     pub(crate) fn alarm(&self, code: AlarmCode) -> Option<String> {
-        let status = self.0.engine.status(Time(self.0.now));
+        let status = self.bench.engine.status(Time(self.bench.now));
         status.alarm(code).map(|alarm| alarm.message.to_owned())
     }
 
-    pub(crate) fn changes(&self) -> Vec<(ReplicaChange, String)> {
-        let events = self.0.done.iter().filter_map(|(_, action)| match action {
+    /// Returns the recorded changes of replicas, each with the name of its host.
+    pub(crate) fn replica_changes(&self) -> Vec<(ReplicaChange, String)> {
+        let events = self.bench.actions.iter().filter_map(|(_, action)| match action {
             EngineAction::Record { event, .. } => match &**event {
-                Event::Replicas(copies) => Some((copies.change, copies.host.clone())),
+                Event::Replicas(record) => Some((record.change, record.host.clone())),
                 _ => None,
             },
             _ => None,
@@ -185,50 +208,51 @@ impl Shop {
         events.collect()
     }
 
-    pub(crate) fn order(
+    /// Submits the request that is built from a reason and an operator's name.
+    pub(crate) fn submit(
         &mut self,
-        order: impl FnOnce(String, String) -> OrderRequest,
+        build_request: impl FnOnce(String, String) -> OrderRequest,
     ) -> Result<String, RequestRefusedError> {
-        let request = order("the disk of b burnt".to_owned(), "root".to_owned());
-        let told = self.0.engine.handle_request(request, Time(self.0.now));
-        self.0.drain();
-        told
+        let request = build_request("the disk of b burnt".to_owned(), "root".to_owned());
+        let outcome = self.bench.engine.handle_request(request, Time(self.bench.now));
+        self.bench.process_actions();
+        outcome
     }
 
     pub(crate) fn accept_loss(&mut self) -> Result<String, RequestRefusedError> {
-        self.order(|reason, by| OrderRequest::AcceptLoss {
+        self.submit(|reason, writer| OrderRequest::AcceptLoss {
             workload: SHOP,
             generation_nonce: 7,
             reason,
-            ordered_by: by,
+            ordered_by: writer,
         })
     }
 
-    pub(crate) fn rebuild(&mut self, on: Option<u8>) -> Result<String, RequestRefusedError> {
-        let on = on.and_then(HostId::new);
-        self.order(|reason, by| OrderRequest::RebuildReplica {
+    pub(crate) fn rebuild(&mut self, host: Option<u8>) -> Result<String, RequestRefusedError> {
+        let host = host.and_then(HostId::new);
+        self.submit(|reason, writer| OrderRequest::RebuildReplica {
             workload: SHOP,
-            host: on,
+            host,
             reason,
-            ordered_by: by,
+            ordered_by: writer,
         })
     }
 }
 
-pub(crate) fn notice(sync_set: SyncSet, state: ReplicaState, in_force: bool) -> ReplicaNotice {
+pub(crate) fn notice(sync_set: SyncSet, state: ReplicaState, is_in_force: bool) -> ReplicaNotice {
     ReplicaNotice {
         workload: SHOP,
         sync_set,
         state,
         max_lag: None,
-        is_in_force: in_force,
+        is_in_force,
         migration: Default::default(),
         is_disk_unread: false,
         standby_timeout: None,
     }
 }
 
-/// The data on a was there before it was copied.
-pub(crate) fn origin() -> SyncSet {
-    SyncSet { written_by: None, ..sync_set(&[], 0, life(0, 0), &[life(0, 0)]) }
+/// Returns the sync set of data that existed on a before replication was set up.
+pub(crate) fn initial_sync_set() -> SyncSet {
+    SyncSet { written_by: None, ..sync_set(&[], 0, incarnation(HOST_A, 0), &[incarnation(HOST_A, 0)]) }
 }

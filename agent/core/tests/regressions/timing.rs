@@ -1,99 +1,111 @@
-//! SAFE-10: what a healthy host loses if the time-outs do not fit together. Each relation that the configuration demands is one that a
-//! host here needs.
+//! Tests that the limits on the timing settings are needed (SAFE-10).
+//!
+//! With a setting just inside a limit, a healthy host keeps its workload. With one beyond the limit, the host
+//! kills it, and the configuration reports a *hazard*: a setting that is known to be unsafe. The engine under
+//! test runs on host a, and the test plays the other hosts.
 
 use palisade_core::action::{EngineAction, WorkloadAction, WorkloadReport};
 use palisade_proto::message::{MemberPresence, VoteGrant};
 use palisade_proto::{Incarnation, Time, WorkloadId};
 
-use crate::common::{Bench, WITNESS, cluster, life};
+use crate::common::{Bench, HOST_B, WITNESS, incarnation, test_cluster};
 
-/// b is lost, and a has the vote of the witness `round_trip` after it asks. b was the better half, so a asks late.
-fn survivor_kills(timing: &str, round_trip: u64) -> bool {
-    let b = life(1, 1);
+/// Returns whether host a kills its workload after it has lost b, if the witness takes `round_trip` ms to
+/// answer. Host b ran more workloads, so a waits before it asks the witness.
+fn survivor_kills_workload(timing: &str, round_trip: u64) -> bool {
+    let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, &format!("[timing]\n{timing}\n{WITNESS}"), &[b]);
-    bench.live(2_500, &[b]);
+    bench.run_with_peers(2_500, &[b]);
     bench.report(WorkloadReport::Started);
-    // The last word of b votes for what a asked a whole interval ago.
+
+    // In the worst case, the last heartbeat of b votes for a request that is a whole interval old.
     let before = bench.last_seq();
     while bench.last_seq() == before {
-        bench.wait(1);
+        bench.advance(1);
     }
-    let asked = bench.last_seq();
-    bench.wait(bench.cluster.timing.heartbeat_interval.0 - 1);
-    let mut word = bench.word(b, bench.now * 1000, &[b]);
-    word.grants = [VoteGrant { grantee: bench.me(), seq: asked }].into_iter().collect();
-    word.busy_workloads = [WorkloadId(1), WorkloadId(2)].into_iter().collect();
-    bench.hear(word);
-    let mut answered = bench.done.len();
+    let requested_seq = bench.last_seq();
+    bench.advance(bench.cluster.timing.heartbeat_interval.0 - 1);
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+    heartbeat.grants = [VoteGrant { grantee: bench.me(), seq: requested_seq }].into_iter().collect();
+    heartbeat.busy_workloads = [WorkloadId(1), WorkloadId(2)].into_iter().collect();
+    bench.receive(heartbeat);
+    let mut answered = bench.actions.len();
     for _ in 0..12_000 {
-        bench.wait(1);
-        while let Some((at, action)) = bench.done.get(answered).cloned()
-            && at + round_trip <= bench.now
+        bench.advance(1);
+        while let Some((requested_at, action)) = bench.actions.get(answered).cloned()
+            && requested_at + round_trip <= bench.now
         {
             answered += 1;
-            if let EngineAction::AskWitness(ask) = action {
-                bench.consent(&ask);
+            if let EngineAction::AskWitness(request) = action {
+                bench.grant_witness_request(&request);
             }
         }
     }
-    bench.acts.iter().any(|(_, act)| *act == WorkloadAction::Kill)
+    bench.workload_actions.iter().any(|(_, action)| *action == WorkloadAction::Kill)
 }
 
 #[test]
 fn safe_10_a_survivor_has_the_vote_of_the_witness_before_its_grace_is_over() {
     for (suspect, kills) in [("3199ms", false), ("3300ms", true)] {
-        let (timing, round_trip) = (format!("suspect = \"{suspect}\"\nrestart_hold = \"5s\""), 200);
-        assert_eq!(survivor_kills(&timing, round_trip), kills, "suspect = {suspect}");
-        let cluster = cluster(2, &format!("[timing]\n{timing}\n{WITNESS}"));
+        let timing = format!("suspect = \"{suspect}\"\nrestart_hold = \"5s\"");
+        let round_trip = 200;
+        assert_eq!(survivor_kills_workload(&timing, round_trip), kills, "suspect = {suspect}");
+        let cluster = test_cluster(2, &format!("[timing]\n{timing}\n{WITNESS}"));
         assert_eq!(cluster.hazards.is_empty(), !kills, "{:?}", cluster.hazards);
     }
 }
 
 #[test]
-fn safe_10_without_a_witness_a_restart_of_one_host_costs_the_other_no_workload() {
+fn safe_10_without_a_witness_the_restart_of_one_agent_does_not_kill_the_workload_of_the_other() {
     for (grace, kills) in [(1412, false), (1300, true)] {
-        assert_eq!(parting_kills(grace, MemberPresence::AgentRestarting), kills, "grace = {grace} ms");
-        assert!(!parting_kills(grace, MemberPresence::Left), "grace = {grace} ms");
-        let cluster = cluster(2, &format!("[timing]\ngrace = \"{grace}ms\"\n"));
+        assert_eq!(
+            kills_workload_when_peer_departs(grace, MemberPresence::AgentRestarting),
+            kills,
+            "grace = {grace} ms"
+        );
+        assert!(!kills_workload_when_peer_departs(grace, MemberPresence::Left), "grace = {grace} ms");
+        let cluster = test_cluster(2, &format!("[timing]\ngrace = \"{grace}ms\"\n"));
         assert_eq!(cluster.hazards.is_empty(), !kills, "{:?}", cluster.hazards);
     }
 }
 
-/// An agent that has such a configuration uses it, and says so.
+/// The agent uses such a configuration, but warns about it.
 #[test]
-fn safe_10_times_that_harm_healthy_hosts_are_an_alarm() {
-    let b = life(1, 1);
+fn safe_10_unsafe_timing_settings_raise_an_alarm() {
+    let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, &format!("[timing]\nsuspect = \"5s\"\n{WITNESS}"), &[b]);
-    bench.live(2_500, &[b]);
+    bench.run_with_peers(2_500, &[b]);
     assert!(bench.engine.is_quorate(Time(bench.now)));
     assert!(bench.has_alarm("unsafe setting: timing.suspect (5 s) must be less than"));
-    let safe = cluster(2, WITNESS);
+    let safe = test_cluster(2, WITNESS);
     bench.engine.handle_reload(safe, Time(bench.now)).unwrap();
     assert!(!bench.has_alarm("unsafe setting"));
 }
 
-/// One of two hosts leaves, or restarts its agent, which takes no time at all.
-fn parting_kills(grace: u64, how: MemberPresence) -> bool {
-    let b: Incarnation = life(1, 1);
+/// Returns whether host a kills its workload when its only peer leaves, or restarts its agent as fast as
+/// possible.
+fn kills_workload_when_peer_departs(grace: u64, presence: MemberPresence) -> bool {
+    let b: Incarnation = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, &format!("[timing]\ngrace = \"{grace}ms\"\n"), &[b]);
-    bench.live(2_500, &[b]);
+    bench.run_with_peers(2_500, &[b]);
     bench.report(WorkloadReport::Started);
-    let mut word = bench.word(b, bench.now * 1000 + 1, &[]);
-    word.presence = how;
-    bench.hear(word);
-    if how == MemberPresence::Left {
-        bench.wait(5_000);
+    let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[]);
+    heartbeat.presence = presence;
+    bench.receive(heartbeat);
+    if presence == MemberPresence::Left {
+        bench.advance(5_000);
     } else {
-        bench.wait(220);
-        let silent = bench.now + bench.cluster.timing.voter_lease().0;
+        bench.advance(220);
+        let silent_until = bench.now + bench.cluster.timing.voter_lease().0;
         for _ in 0..50 {
-            let mut word = bench.word(b, bench.now * 1000, &[b]);
-            word.in_silent_period = bench.now < silent;
-            let grant = VoteGrant { grantee: bench.me(), seq: bench.last_seq() };
-            word.grants = [grant].into_iter().filter(|_| bench.now >= silent).collect();
-            bench.hear(word);
-            bench.wait(100);
+            let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
+            heartbeat.in_silent_period = bench.now < silent_until;
+            if bench.now >= silent_until {
+                heartbeat.grants = [bench.peer_vote()].into_iter().collect();
+            }
+            bench.receive(heartbeat);
+            bench.advance(100);
         }
     }
-    bench.acts.iter().any(|(_, act)| *act == WorkloadAction::Kill)
+    bench.workload_actions.iter().any(|(_, action)| *action == WorkloadAction::Kill)
 }

@@ -1,63 +1,75 @@
-//! When the witness is asked.
+//! Tests when a host asks the witness for its vote. The *witness* is the tie-breaker on a third machine.
+//!
+//! If a cluster splits into two equal halves, the witness votes for the half that asks first. So the less
+//! healthy half waits for two heartbeat intervals before it asks. The engine under test runs on host a, and
+//! the test plays the other hosts.
 
 use palisade_core::action::EngineAction;
 use palisade_core::record::Event;
 use palisade_proto::message::HealthClass;
 use palisade_proto::{Time, WitnessRequestKind};
 
-use crate::common::{Bench, WITNESS, life};
+use crate::common::{Bench, HOST_B, WITNESS, incarnation};
 
-fn asked_at(bench: &Bench, from: u64) -> Option<u64> {
-    let mut asks = bench.done.iter().filter_map(|(at, action)| match action {
-        EngineAction::AskWitness(ask) if matches!(ask.kind, WitnessRequestKind::QuorumVote { .. }) => {
-            Some(*at)
+fn first_vote_request_after(bench: &Bench, start: u64) -> Option<u64> {
+    let mut request_times = bench.actions.iter().filter_map(|(time, action)| match action {
+        EngineAction::AskWitness(request)
+            if matches!(request.kind, WitnessRequestKind::QuorumVote { .. }) =>
+        {
+            Some(*time)
         }
         _ => None,
     });
-    asks.find(|at| *at >= from)
+    request_times.find(|time| *time >= start)
 }
 
 fn view_changed_at(bench: &Bench) -> u64 {
-    let mut changes = bench.done.iter().filter_map(|(at, action)| match action {
-        EngineAction::Record { event, .. } if matches!(**event, Event::View { .. }) => Some(*at),
+    let mut changes = bench.actions.iter().filter_map(|(time, action)| match action {
+        EngineAction::Record { event, .. } if matches!(**event, Event::View { .. }) => Some(*time),
         _ => None,
     });
     changes.next_back().expect("a view")
 }
 
-/// PROTOCOL, "Witness": "the half that ranks worse [...] waits 2*hb before it first asks W for a view", and then asks: it does
-/// not wait for its next heartbeat as well.
+/// The request must not also wait for the next periodic heartbeat.
 #[test]
-fn the_witness_is_asked_the_moment_the_hesitation_ends() {
-    let b = life(1, 1);
+fn the_witness_is_asked_as_soon_as_the_wait_ends() {
+    let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
-    bench.live(2_500, &[b]);
+    bench.run_with_peers(2_500, &[b]);
     bench.engine.handle_health(HealthClass::Degraded, Time(bench.now));
-    bench.wait(1_020);
-    let from = view_changed_at(&bench);
+    bench.advance(1_020);
+    let changed_at = view_changed_at(&bench);
     assert_eq!(bench.engine.view().len(), 1);
-    // A heartbeat out of turn, so that no periodic one falls on the end of the hesitation.
-    bench.wait(from + 130 - bench.now);
+
+    // A change of health sends an extra heartbeat, so that no periodic one coincides with the end of the
+    // wait.
+    bench.advance(changed_at + 130 - bench.now);
     bench.engine.handle_health(HealthClass::Failed, Time(bench.now));
-    bench.drain();
-    bench.wait(1_000);
-    assert_eq!(asked_at(&bench, from), Some(from + 400));
+    bench.process_actions();
+    bench.advance(1_000);
+    assert_eq!(first_vote_request_after(&bench, changed_at), Some(changed_at + 400));
 }
 
-/// A host that may not be armed cannot serve: it weighs itself as it tells others, so both halves agree on which ranks worse.
+/// A host that must not be armed cannot run workloads. The host ranks itself by the health that it announces,
+/// so both halves agree on which of them waits.
 #[test]
-fn an_unfit_half_hesitates() {
-    let b = life(1, 1);
-    for (unfit, hesitation) in [(false, 0), (true, 400)] {
+fn a_host_that_cannot_run_workloads_waits_before_it_asks() {
+    let b = incarnation(HOST_B, 1);
+    for (unfit, wait_ms) in [(false, 0), (true, 400)] {
         let mut bench = Bench::new(2, WITNESS, &[b]);
-        bench.live(2_500, &[b]);
+        bench.run_with_peers(2_500, &[b]);
         if unfit {
             bench.engine.handle_must_not_be_armed(vec!["an enabled unit".to_owned()], Time(bench.now));
         }
-        bench.wait(1_100);
-        let from = view_changed_at(&bench);
-        assert_eq!(bench.sent.last().unwrap().health == HealthClass::Failed, unfit);
-        bench.wait(1_000);
-        assert_eq!(asked_at(&bench, from), Some(from + hesitation), "unfit: {unfit}");
+        bench.advance(1_100);
+        let changed_at = view_changed_at(&bench);
+        assert_eq!(bench.last_heartbeat().health == HealthClass::Failed, unfit);
+        bench.advance(1_000);
+        assert_eq!(
+            first_vote_request_after(&bench, changed_at),
+            Some(changed_at + wait_ms),
+            "unfit: {unfit}"
+        );
     }
 }

@@ -1,4 +1,8 @@
-//! Claims and starts.
+//! Tests how workloads are claimed, started and stopped.
+//!
+//! Before a start, a host announces a *claim*, and waits until every other member has confirmed that the
+//! workload does not run there. A host is *busy* with a workload from its claim until the workload has
+//! stopped. The engine under test runs on host a, and the test plays the other hosts.
 
 use std::sync::Arc;
 
@@ -6,315 +10,337 @@ use palisade_core::action::{
     EngineAction, OrderRequest, StorageHealth, WorkloadAction, WorkloadReport, WorkloadRunState,
 };
 use palisade_core::persisted::{PersistedState, StateFileContent};
-use palisade_proto::message::{HealthClass, HeartbeatEcho, Placement, VoteGrant};
-use palisade_proto::{ColdStartId, Time, WorkloadId};
+use palisade_proto::message::{HealthClass, HeartbeatEcho, Placement};
+use palisade_proto::{Time, WorkloadId};
 
-use crate::common::{BEGIN, Bench, cluster, cluster_of, life};
+use crate::common::{
+    Bench, HOST_B, HOST_C, START_MS, admitted_state, cluster_with_workloads, incarnation, peers, test_cluster,
+};
 
-const W: WorkloadId = WorkloadId(0);
+const WORKLOAD: WorkloadId = WorkloadId(0);
 const STORAGE: &str = "[[storage]]\nname = \"images\"\npath = \"/srv/images\"\n\
     [[workload]]\nid = 1\nname = \"stored\"\nhosts = [\"a\", \"b\"]\nstorage = [\"images\"]\n\
     [workload.command]\nstart = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
 
-/// Host a has claimed what is placed on it and waits for c, whose words echo nothing new.
-fn claimed(extra: &str) -> Bench {
-    let (b, c) = (life(1, 1), life(2, 1));
-    let mut bench = Bench::new(3, extra, &[b, c]);
-    if !extra.is_empty() {
+/// Returns host a after it has claimed its workloads. The starts still wait for c, which echoes only an old
+/// heartbeat.
+fn with_pending_claim(extra_config: &str) -> Bench {
+    let [b, c] = peers();
+    let mut bench = Bench::new(3, extra_config, &[b, c]);
+    if !extra_config.is_empty() {
         bench.engine.handle_storage_health(0, StorageHealth::Healthy, Time(bench.now));
-        bench.drain();
+        bench.process_actions();
     }
-    bench.wait(250);
-    stale_words(&mut bench, 2_500);
-    assert!(bench.sent.last().unwrap().busy_workloads.contains(W), "claimed");
+    bench.advance(250);
+    run_with_stale_echoes(&mut bench, 2_500);
+    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD), "claimed");
     bench
 }
 
-fn stale_words(bench: &mut Bench, ms: u64) {
-    let (b, c) = (life(1, 1), life(2, 1));
-    let stale = bench.sent[0].seq;
+fn run_with_stale_echoes(bench: &mut Bench, ms: u64) {
+    let [b, c] = peers();
+    let stale = bench.sent_heartbeats[0].seq;
     for _ in 0..ms / 50 {
-        bench.wait(50);
+        bench.advance(50);
         for from in [b, c] {
-            let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-            word.grants = [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+            let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[b, c]);
+            heartbeat.grants = [bench.peer_vote()].into_iter().collect();
             if from == c {
-                word.echoes = [HeartbeatEcho { sender: bench.me(), seq: stale }].into_iter().collect();
-                word.grants = Default::default();
+                heartbeat.echoes = [HeartbeatEcho { sender: bench.me(), seq: stale }].into_iter().collect();
+                heartbeat.grants = Default::default();
             }
-            bench.hear(word);
+            bench.receive(heartbeat);
         }
     }
 }
 
-/// What this host cannot start any more is not kept from the others: "A claim is withdrawn when place names another", and place
-/// names another only for what nobody is busy with.
+/// The coordinator places only workloads with which no host is busy. So a host that can no longer start a
+/// workload has to withdraw its claim.
 #[test]
-fn a_claim_that_cannot_start_here_is_given_back() {
-    let [journal, unfit, storage]: [fn(&mut Bench); 3] = [
+fn a_claim_is_withdrawn_if_the_workload_can_no_longer_start_here() {
+    let [fail_journal, forbid_arming, fail_storage]: [fn(&mut Bench); 3] = [
         |bench| bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now)),
         |bench| bench.engine.handle_must_not_be_armed(vec!["an enabled unit".to_owned()], Time(bench.now)),
         |bench| {
             bench.engine.handle_storage_health(0, StorageHealth::Failed("EIO".to_owned()), Time(bench.now))
         },
     ];
-    for (extra, id, fail) in [("", W, journal), ("", W, unfit), (STORAGE, WorkloadId(1), storage)] {
-        let mut bench = claimed(extra);
-        assert!(bench.sent.last().unwrap().busy_workloads.contains(id));
+    for (extra_config, id, fail) in
+        [("", WORKLOAD, fail_journal), ("", WORKLOAD, forbid_arming), (STORAGE, WorkloadId(1), fail_storage)]
+    {
+        let mut bench = with_pending_claim(extra_config);
+        assert!(bench.last_heartbeat().busy_workloads.contains(id));
         fail(&mut bench);
-        bench.drain();
-        stale_words(&mut bench, 100);
-        let said = bench.sent.last().unwrap();
-        assert!(!said.busy_workloads.contains(id) && said.refused_workloads.contains(id));
+        bench.process_actions();
+        run_with_stale_echoes(&mut bench, 100);
+        let heartbeat = bench.last_heartbeat();
+        assert!(!heartbeat.busy_workloads.contains(id) && heartbeat.refused_workloads.contains(id));
         assert!(
-            said.placements.iter().any(|place| place.workload == id && place.target == life(1, 1)),
+            heartbeat
+                .placements
+                .iter()
+                .any(|placement| placement.workload == id && placement.target == incarnation(HOST_B, 1)),
             "b has it now"
         );
-        assert!(bench.acts.is_empty());
+        assert!(bench.workload_actions.is_empty());
     }
 }
 
-/// A claim is also withdrawn for a start whose intent the disk never takes.
+/// The intent to start the workload never reaches the disk.
 #[test]
-fn a_start_that_waits_for_a_dead_disk_is_given_back() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_claim_is_withdrawn_if_its_start_waits_for_a_dead_disk() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.disk_hangs = true;
-    bench.live(2_500, &[b, c]);
-    assert!(bench.sent.last().unwrap().busy_workloads.contains(W) && bench.waiting.len() == 1);
+    bench.run_with_peers(2_500, &[b, c]);
+    assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD) && bench.pending_records.len() == 1);
     bench.engine.handle_journal_state(Some("the disk has not answered".to_owned()), Time(bench.now));
-    bench.drain();
-    bench.live(100, &[b, c]);
-    assert!(!bench.sent.last().unwrap().busy_workloads.contains(W));
-    // The disk answers late: what was given back does not start.
+    bench.process_actions();
+    bench.run_with_peers(100, &[b, c]);
+    assert!(!bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
+
+    // The disk answers late, which must not start the workload any more.
     bench.release_disk();
-    assert_eq!(bench.acts, []);
+    assert_eq!(bench.workload_actions, []);
 }
 
-/// ARCHITECTURE, "Workloads": after three failures another host is placed; the first may be tried again. A workload that dies a moment after
-/// each start fails as often as one that never starts.
+/// After three failures, the host refuses the workload, but may try it again later. A workload that dies
+/// right after its start fails just like one that does not start.
 #[test]
-fn failures_are_counted_within_a_window_and_forgotten_after_it_or_when_an_operator_says_so() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn three_failures_block_a_workload_until_they_expire_or_an_operator_starts_it() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_000, &[b, c]);
+    bench.run_with_peers(2_000, &[b, c]);
     for failure in 1..=3 {
-        bench.live(500, &[b, c]);
-        assert_eq!(bench.acts.len(), failure);
+        bench.run_with_peers(500, &[b, c]);
+        assert_eq!(bench.workload_actions.len(), failure);
         if failure == 2 {
             bench.report(WorkloadReport::StartFailed("its storage is away".to_owned()));
         } else {
             bench.report(WorkloadReport::Started);
-            bench.live(500, &[b, c]);
+            bench.run_with_peers(500, &[b, c]);
             bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
         }
     }
-    bench.live(3_000, &[b, c]);
-    assert!(bench.sent.last().unwrap().refused_workloads.contains(W) && bench.acts.len() == 3);
+    bench.run_with_peers(3_000, &[b, c]);
+    assert!(bench.last_heartbeat().refused_workloads.contains(WORKLOAD) && bench.workload_actions.len() == 3);
     assert!(bench.has_alarm("failed 3 times"));
-    bench.wait(600_000);
-    bench.live(3_000, &[b, c]);
-    assert!(!bench.sent.last().unwrap().refused_workloads.contains(W));
-    assert_eq!(bench.acts.len(), 4, "tried again");
+    bench.advance(600_000);
+    bench.run_with_peers(3_000, &[b, c]);
+    assert!(!bench.last_heartbeat().refused_workloads.contains(WORKLOAD));
+    assert_eq!(bench.workload_actions.len(), 4, "tried again");
     assert!(!bench.has_alarm("failed 3 times"));
     for _ in 0..3 {
         bench.report(WorkloadReport::StartFailed("its storage is away".to_owned()));
-        bench.live(500, &[b, c]);
+        bench.run_with_peers(500, &[b, c]);
     }
-    assert!(bench.last_heartbeat().refused_workloads.contains(W) && bench.has_alarm("failed 3 times"));
-    // Mended: it was never stopped, and is to be tried again wherever it has failed.
+    assert!(bench.last_heartbeat().refused_workloads.contains(WORKLOAD) && bench.has_alarm("failed 3 times"));
+
+    // An operator has repaired the cause. The start order clears the failures on all hosts, although the
+    // workload was never stopped.
     let version = bench.last_heartbeat().desired_workloads.version;
-    let (reason, by) = ("mended".to_owned(), "root".to_owned());
-    let start = OrderRequest::SetDesiredState { workload: W, should_run: true, reason, ordered_by: by };
+    let reason = "mended".to_owned();
+    let ordered_by = "root".to_owned();
+    let start = OrderRequest::SetDesiredState { workload: WORKLOAD, should_run: true, reason, ordered_by };
     assert!(bench.engine.handle_request(start, Time(bench.now)).is_ok());
-    bench.live(500, &[b, c]);
-    assert!(!bench.last_heartbeat().refused_workloads.contains(W) && !bench.has_alarm("failed 3 times"));
+    bench.run_with_peers(500, &[b, c]);
+    assert!(
+        !bench.last_heartbeat().refused_workloads.contains(WORKLOAD) && !bench.has_alarm("failed 3 times")
+    );
     assert!(bench.last_heartbeat().desired_workloads.version > version, "the others hear of it");
 }
 
-/// A start that waits for another workload waits until that one runs, here or elsewhere: a claim serves nobody.
+/// With `start_after`, the other workload has to be running, on this host or another. A claim is not enough.
 #[test]
-fn a_workload_starts_once_those_before_it_run() {
+fn a_workload_starts_once_its_dependencies_run() {
     const LATE: &str = "[[workload]]\nid = 1\nname = \"late\"\nhosts = [\"a\"]\nstart_after = [\"w0\"]\n\
         [workload.command]\nstart = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
-    let (b, c, late) = (life(1, 1), life(2, 1), WorkloadId(1));
+    let b = incarnation(HOST_B, 1);
+    let c = incarnation(HOST_C, 1);
+    let late = WorkloadId(1);
     let mut bench = Bench::new(3, LATE, &[b, c]);
-    bench.live(30_000, &[b, c]);
-    assert_eq!(bench.acts, [(W, WorkloadAction::Start)]);
+    bench.run_with_peers(30_000, &[b, c]);
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
     assert!(
-        bench.last_heartbeat().busy_workloads.contains(W) && !bench.last_heartbeat().is_running(W),
+        bench.last_heartbeat().busy_workloads.contains(WORKLOAD)
+            && !bench.last_heartbeat().is_running(WORKLOAD),
         "the others wait as well"
     );
     assert!(!bench.has_alarm("late"), "a start may take its time");
     bench.report(WorkloadReport::Started);
-    bench.live(500, &[b, c]);
-    assert!(bench.last_heartbeat().is_running(W));
-    assert_eq!(bench.acts[1..], [(late, WorkloadAction::Start)]);
+    bench.run_with_peers(500, &[b, c]);
+    assert!(bench.last_heartbeat().is_running(WORKLOAD));
+    assert_eq!(bench.workload_actions[1..], [(late, WorkloadAction::Start)]);
 
-    // Nor is it claimed while b starts it.
+    // The dependent workload also waits while b is still starting the first one.
     let mut bench = Bench::new(3, LATE, &[b, c]);
-    let lives = |bench: &mut Bench, runs: bool| {
+    let run_with_workload_on_b = |bench: &mut Bench, is_running: bool| {
         for _ in 0..100 {
-            bench.wait(50);
+            bench.advance(50);
             for from in [b, c] {
-                let mut word = bench.word(from, bench.now * 1000, &[b, c]);
-                word.grants =
-                    [VoteGrant { grantee: bench.me(), seq: bench.last_seq() }].into_iter().collect();
+                let mut heartbeat = bench.heartbeat_from(from, bench.peer_seq(), &[b, c]);
+                heartbeat.grants = [bench.peer_vote()].into_iter().collect();
                 if from == b {
-                    word.busy_workloads.insert(W);
-                    word.placements =
-                        (!runs).then_some(Placement { workload: W, target: b }).into_iter().collect();
+                    heartbeat.busy_workloads.insert(WORKLOAD);
+                    if !is_running {
+                        heartbeat.placements =
+                            [Placement { workload: WORKLOAD, target: b }].into_iter().collect();
+                    }
                 }
-                bench.hear(word);
+                bench.receive(heartbeat);
             }
         }
     };
-    let of_w = |bench: &Bench| {
-        let w = bench.engine.status(Time(bench.now)).workloads.remove(0);
-        (w.is_down(), w.busy_hosts, w.claimed_on)
+    let workload_status = |bench: &Bench| {
+        let workload = bench.engine.status(Time(bench.now)).workloads.remove(0);
+        (workload.is_down(), workload.busy_hosts, workload.claimed_on)
     };
     let on_b = vec!["b".to_owned()];
-    lives(&mut bench, false);
-    assert_eq!(bench.acts, []);
-    assert_eq!(of_w(&bench), (true, on_b.clone(), on_b.clone()), "it is only claimed there");
-    lives(&mut bench, true);
-    assert_eq!(of_w(&bench), (false, on_b, vec![]));
-    assert_eq!(bench.acts, [(late, WorkloadAction::Start)]);
+    run_with_workload_on_b(&mut bench, false);
+    assert_eq!(bench.workload_actions, []);
+    assert_eq!(workload_status(&bench), (true, on_b.clone(), on_b.clone()), "it is only claimed there");
+    run_with_workload_on_b(&mut bench, true);
+    assert_eq!(workload_status(&bench), (false, on_b, vec![]));
+    assert_eq!(bench.workload_actions, [(late, WorkloadAction::Start)]);
 }
 
-/// What may run is not started beside itself, and somebody is told which program is missing.
+/// The workload may already be running here. The alarm names the program that is missing.
 #[test]
-fn a_workload_whose_state_cannot_be_told_is_not_started_here() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_workload_with_an_unknown_state_is_not_started_here() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown(
         "its status program /srv/w cannot be run".to_owned(),
     )));
-    bench.live(3_000, &[b, c]);
-    assert!(bench.last_heartbeat().refused_workloads.contains(W) && bench.acts.is_empty());
+    bench.run_with_peers(3_000, &[b, c]);
+    assert!(bench.last_heartbeat().refused_workloads.contains(WORKLOAD) && bench.workload_actions.is_empty());
     assert!(
         bench.has_alarm("the state of workload w0 on a is unknown: its status program /srv/w cannot be run")
     );
     assert_eq!(
-        bench.last_heartbeat().placements.first().map(|place| place.target),
+        bench.last_heartbeat().placements.first().map(|placement| placement.target),
         Some(b),
         "b may run it as well"
     );
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
-    bench.live(500, &[b, c]);
-    assert!(!bench.last_heartbeat().refused_workloads.contains(W) && !bench.has_alarm("is unknown"));
+    bench.run_with_peers(500, &[b, c]);
+    assert!(!bench.last_heartbeat().refused_workloads.contains(WORKLOAD) && !bench.has_alarm("is unknown"));
 }
 
-/// SAFE-1: of too many alarms the last ones are dropped, and none that keeps a workload from starting.
+/// The number of alarms is limited. An unknown state must prevent a start even if its alarm is dropped
+/// (SAFE-1).
 #[test]
-fn safe_1_a_state_that_is_unknown_counts_however_many_alarms_there_are() {
-    let (b, c) = (life(1, 1), life(2, 1));
-    let all: Vec<u8> = (0..=255).collect();
-    let cluster = cluster_of(3, "", &all);
-    let mut saved = PersistedState { admitted: true, ..PersistedState::new(0) };
-    saved.cold_start_id = Some(ColdStartId { decider: life(9, 9), epoch: 1 });
-    let me = Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), BEGIN).me();
+fn safe_1_an_unknown_state_prevents_a_start_however_many_alarms_there_are() {
+    let [b, c] = peers();
+    let ids: Vec<u8> = (0..=255).collect();
+    let cluster = cluster_with_workloads(3, "", &ids);
+    let mut saved = admitted_state();
+    let me =
+        Bench::start(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved.clone())), START_MS).me();
     saved.electorate = vec![me, b, c];
-    let mut bench = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), BEGIN);
+    let mut bench = Bench::start(cluster, StateFileContent::Found(Box::new(saved)), START_MS);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
         "an alarm of its own".to_owned(),
     )));
-    for id in all {
+    for id in ids {
         let unknown =
             WorkloadReport::StateObserved(WorkloadRunState::Unknown("libvirt does not answer".to_owned()));
         bench.engine.handle_workload_report(WorkloadId(id), unknown, Time(bench.now));
     }
-    bench.drain();
-    bench.live(3_000, &[b, c]);
+    bench.process_actions();
+    bench.run_with_peers(3_000, &[b, c]);
     assert!(bench.last_heartbeat().refused_workloads.contains(WorkloadId(255)));
-    assert_eq!(bench.acts, [(W, WorkloadAction::Kill)]);
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Kill)]);
 }
 
-/// PROTOCOL, "Acting": "claim = its next seq; in /run". A process that is killed right after the start must not have forgotten.
+/// An agent that is killed right after the start must find the claim in its state file.
 #[test]
-fn a_claim_is_in_run_before_its_start() {
-    let mut saved = PersistedState::new(0);
-    (saved.admitted, saved.cold_start_id) = (true, Some(ColdStartId { decider: life(9, 9), epoch: 1 }));
-    let me = Bench::start(cluster(2, ""), StateFileContent::Absent, BEGIN).me();
+fn a_claim_is_saved_before_its_start() {
+    let mut saved = admitted_state();
+    let me = Bench::start(test_cluster(2, ""), StateFileContent::Absent, START_MS).me();
     saved.electorate = vec![me];
-    // Alone in E: its own heartbeat makes it quorate, and nobody's word is waited for.
-    let mut bench = Bench::start(cluster(2, ""), StateFileContent::Found(Box::new(saved)), BEGIN);
+
+    // Host a is the only voter, so its own heartbeat gives it a quorum, and the claim waits for no peer.
+    let mut bench = Bench::start(test_cluster(2, ""), StateFileContent::Found(Box::new(saved)), START_MS);
     while !bench.engine.is_quorate(Time(bench.now)) {
-        assert!(bench.now < BEGIN + 3_000);
-        bench.wait(1);
+        assert!(bench.now < START_MS + 3_000);
+        bench.advance(1);
     }
-    assert_eq!(bench.acts, []);
-    // An input within the gap in which no other heartbeat goes out.
+    assert_eq!(bench.workload_actions, []);
+
+    // This input arrives so soon after a heartbeat that the engine does not send another one.
     bench.now += 1;
     bench.engine.handle_health(HealthClass::Healthy, Time(bench.now));
-    bench.drain();
-    assert_eq!(bench.acts, [(W, WorkloadAction::Start)]);
+    bench.process_actions();
+    assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
     let start =
-        bench.done.iter().position(|(_, action)| matches!(action, EngineAction::Workload { .. })).unwrap();
-    let saved = bench.done[..start].iter().rev().find_map(|(_, action)| match action {
+        bench.actions.iter().position(|(_, action)| matches!(action, EngineAction::Workload { .. })).unwrap();
+    let saved = bench.actions[..start].iter().rev().find_map(|(_, action)| match action {
         EngineAction::SaveState(saved) => Some(saved),
         _ => None,
     });
-    assert_eq!(saved.expect("saved").claims, [W]);
+    assert_eq!(saved.expect("saved").claims, [WORKLOAD]);
 }
 
-/// A database may repair its data for hours before it has started.
+/// A database may spend hours on recovery before its start completes.
 #[test]
 fn a_workload_can_be_stopped_while_it_starts() {
-    let (reason, by) = ("test".to_owned(), "root".to_owned());
-    let stop = OrderRequest::SetDesiredState { workload: W, should_run: false, reason, ordered_by: by };
+    let reason = "test".to_owned();
+    let ordered_by = "root".to_owned();
+    let stop = OrderRequest::SetDesiredState { workload: WORKLOAD, should_run: false, reason, ordered_by };
     for order in [Some(stop), None] {
-        let (b, c) = (life(1, 1), life(2, 1));
+        let [b, c] = peers();
         let mut bench = Bench::new(3, "", &[b, c]);
-        bench.live(2_500, &[b, c]);
-        assert_eq!(bench.acts, [(W, WorkloadAction::Start)]);
+        bench.run_with_peers(2_500, &[b, c]);
+        assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Start)]);
         match order {
             Some(order) => drop(bench.engine.handle_request(order, Time(bench.now)).unwrap()),
             None => bench.engine.handle_leave("test", Time(bench.now)),
         }
-        bench.live(500, &[b, c]);
-        assert_eq!(bench.acts[1..], [(W, WorkloadAction::Stop)]);
-        assert!(bench.last_heartbeat().busy_workloads.contains(W), "SAFE-1: it may still run");
+        bench.run_with_peers(500, &[b, c]);
+        assert_eq!(bench.workload_actions[1..], [(WORKLOAD, WorkloadAction::Stop)]);
+        assert!(bench.last_heartbeat().busy_workloads.contains(WORKLOAD), "SAFE-1: it may still run");
         bench.report(WorkloadReport::Stopped);
-        bench.live(500, &[b, c]);
-        assert!(!bench.last_heartbeat().busy_workloads.contains(W) && bench.acts.len() == 2);
+        bench.run_with_peers(500, &[b, c]);
+        assert!(
+            !bench.last_heartbeat().busy_workloads.contains(WORKLOAD) && bench.workload_actions.len() == 2
+        );
     }
 }
 
-/// ARCHITECTURE, "Workloads": "desired state, which persists: what an operator stopped stays stopped".
+/// The order to stop a workload is saved, and holds until an operator starts the workload again.
 #[test]
-fn what_an_operator_stopped_stays_stopped_until_it_is_started() {
-    let (b, c) = (life(1, 1), life(2, 1));
+fn a_workload_that_an_operator_has_stopped_stays_stopped_until_it_is_started() {
+    let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
-    bench.live(2_500, &[b, c]);
+    bench.run_with_peers(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
-    let desire = |bench: &mut Bench, run: bool| {
+    let set_desired_state = |bench: &mut Bench, should_run: bool| {
         let request = OrderRequest::SetDesiredState {
             workload: WorkloadId(0),
-            should_run: run,
+            should_run,
             reason: "test".into(),
             ordered_by: "root".into(),
         };
         bench.engine.handle_request(request, Time(bench.now)).unwrap();
-        bench.drain();
+        bench.process_actions();
     };
-    desire(&mut bench, false);
-    assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Stop)));
+    set_desired_state(&mut bench, false);
+    assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Stop)));
     bench.report(WorkloadReport::Stopped);
-    bench.live(2_000, &[b, c]);
-    assert_eq!(bench.acts.len(), 2, "not placed again");
-    // Over a leave and the next life of the same boot, too.
+    bench.run_with_peers(2_000, &[b, c]);
+    assert_eq!(bench.workload_actions.len(), 2, "not placed again");
+
+    // The order also survives if the host leaves and joins again within the same boot.
     assert!(bench.saved.stopped_by_operator == [WorkloadId(0)] && bench.saved.desired_version == 1);
     let left = PersistedState { has_left: true, ..bench.saved.clone() };
-    let mut next = Bench::start(
-        std::sync::Arc::clone(&bench.cluster),
-        StateFileContent::Found(Box::new(left)),
-        bench.now,
-    );
-    next.wait(700);
-    assert!(next.sent.last().unwrap().desired_workloads.stopped.contains(WorkloadId(0)));
-    // A peer that knows less takes it over; then it is started again.
-    desire(&mut bench, true);
-    bench.live(2_000, &[b, c]);
-    assert_eq!(bench.acts.last(), Some(&(WorkloadId(0), WorkloadAction::Start)));
+    let mut next =
+        Bench::start(Arc::clone(&bench.cluster), StateFileContent::Found(Box::new(left)), bench.now);
+    next.advance(700);
+    assert!(next.last_heartbeat().desired_workloads.stopped.contains(WorkloadId(0)));
+
+    // An operator starts the workload again.
+    set_desired_state(&mut bench, true);
+    bench.run_with_peers(2_000, &[b, c]);
+    assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Start)));
 }

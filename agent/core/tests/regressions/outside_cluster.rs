@@ -1,0 +1,190 @@
+//! Tests workloads that keep running outside the control of the cluster.
+//!
+//! This happens when a running workload is removed from one host's configuration, or when a person migrates a
+//! guest (a virtual machine) to an unknown host. No member may start such a workload a second time, so its
+//! last host keeps reporting itself as *busy* with it.
+//!
+//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ceNN` gives
+//! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+
+use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
+use palisade_core::guest::{GuestCondition, GuestReport};
+use palisade_core::persisted::StateFileContent;
+use palisade_ladder::DeviceReading;
+use palisade_proto::message::MemberPresence;
+use palisade_proto::{Heartbeat, Time, WorkloadId};
+
+use crate::common::{Bench, START_MS, cluster_with_workloads, config_text, parse_cluster, peers};
+use crate::pending_power_offs::run_with_bmcs;
+
+const VM: WorkloadId = WorkloadId(1);
+const GUEST: &str =
+    "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\nlibvirt = { domain = \"vm\" }\n";
+
+fn report_guest(bench: &mut Bench, report: WorkloadReport) {
+    bench.engine.handle_workload_report(VM, report, Time(bench.now));
+    bench.process_actions();
+}
+
+/// Returns host a of three with a running guest.
+fn with_running_guest() -> Bench {
+    let mut bench = Bench::new(3, GUEST, &peers());
+    run_with_bmcs(&mut bench, 2_500, &peers(), DeviceReading::On, |_| ());
+    assert!(bench.workload_actions.contains(&(VM, WorkloadAction::Start)));
+    report_guest(&mut bench, WorkloadReport::Started);
+    bench.report(WorkloadReport::Started);
+    bench.workload_actions.clear();
+    bench
+}
+
+#[test]
+pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
+    for others_follow in [true, false] {
+        let bench = with_running_guest();
+        let old_digest = bench.cluster.digest();
+        let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
+        let mut bench = Bench::start(cluster_with_workloads(3, "", &[0]), saved, START_MS + 3_000);
+        let keep_old_config = |heartbeat: &mut Heartbeat| heartbeat.config_digest = old_digest;
+        run_with_bmcs(&mut bench, 3_000, &peers(), DeviceReading::On, keep_old_config);
+        assert!(bench.last_heartbeat().busy_workloads.contains(VM));
+        if others_follow {
+            run_with_bmcs(&mut bench, 500, &peers(), DeviceReading::On, |_| ());
+        }
+        bench.engine.handle_leave("stopped", Time(bench.now));
+        for _ in 0..10 {
+            run_with_bmcs(&mut bench, 200, &peers(), DeviceReading::On, keep_old_config);
+            bench.report(WorkloadReport::Stopped);
+        }
+        let last_heartbeat = bench.last_heartbeat();
+        assert_eq!(last_heartbeat.presence, MemberPresence::Left);
+        assert_eq!(
+            (
+                last_heartbeat.busy_workloads.contains(VM),
+                last_heartbeat.desired_workloads.stopped.contains(VM)
+            ),
+            (!others_follow, !others_follow)
+        );
+    }
+}
+
+#[test]
+fn ce60_a_workload_that_a_leaving_host_has_left_running_is_not_started() {
+    let [b, c] = peers();
+    let mut bench = Bench::new(3, GUEST, &[b, c]);
+    let b_reports = |presence| {
+        move |heartbeat: &mut Heartbeat| {
+            if heartbeat.from == b {
+                heartbeat.presence = presence;
+                heartbeat.config_digest = parse_cluster(&config_text(3, "", &[0])).digest();
+                heartbeat.busy_workloads.insert(VM);
+            }
+        }
+    };
+    run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, b_reports(MemberPresence::Admitted));
+    run_with_bmcs(&mut bench, 100, &[b, c], DeviceReading::On, b_reports(MemberPresence::Left));
+    run_with_bmcs(&mut bench, 5_000, &[c], DeviceReading::On, |_| ());
+    assert!(bench.is_dead(b) && !bench.workload_actions.contains(&(VM, WorkloadAction::Start)));
+    assert!(bench.has_alarm("workload vm may still run on b"));
+}
+
+#[test]
+pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_back() {
+    let mut bench = with_running_guest();
+    let observe = |bench: &mut Bench, condition, state| {
+        report_guest(bench, WorkloadReport::Guest(GuestReport::Condition(condition)));
+        report_guest(bench, WorkloadReport::StateObserved(state));
+    };
+    observe(&mut bench, GuestCondition::MigratedAway, WorkloadRunState::Stopped);
+    run_with_bmcs(&mut bench, 10_000, &peers(), DeviceReading::On, |_| ());
+    assert!(bench.last_heartbeat().busy_workloads.contains(VM));
+    run_with_bmcs(&mut bench, 20_000, &peers(), DeviceReading::On, |_| ());
+    assert!(
+        bench.last_heartbeat().desired_workloads.stopped.contains(VM)
+            && bench.has_alarm("to a host outside the cluster")
+    );
+    observe(&mut bench, GuestCondition::Arrived, WorkloadRunState::Running);
+    run_with_bmcs(&mut bench, 1_000, &peers(), DeviceReading::On, |_| ());
+    assert!(bench.last_heartbeat().is_running(VM) && !bench.has_alarm("outside the cluster"));
+    assert!(
+        bench.workload_actions.iter().all(|(id, action)| *id != VM || *action == WorkloadAction::PollState),
+        "{:?}",
+        bench.workload_actions
+    );
+}
+
+/// Otherwise this host would keep reporting the guest, and the other host would kill the only instance as a
+/// duplicate.
+#[test]
+fn a_host_that_is_not_listed_for_a_guest_polls_it_when_another_host_reports_it() {
+    let mut bench = Bench::new(3, &GUEST.replace("\"a\", ", ""), &peers());
+    run_with_bmcs(&mut bench, 2_500, &peers(), DeviceReading::On, |_| ());
+    report_guest(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::Arrived)));
+    report_guest(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Running));
+    run_with_bmcs(&mut bench, 500, &peers(), DeviceReading::On, |_| ());
+    assert!(bench.last_heartbeat().is_running(VM));
+    bench.workload_actions.clear();
+    run_with_bmcs(&mut bench, 500, &peers(), DeviceReading::On, |heartbeat| {
+        if heartbeat.from == peers()[0] {
+            heartbeat.busy_workloads.insert(VM);
+        }
+    });
+    assert_eq!(bench.workload_actions, [(VM, WorkloadAction::PollState)]);
+}
+
+/// After a power failure, libvirt is slow to answer, and its log ends with the last migration.
+#[test]
+fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {
+    let mut bench =
+        Bench::start_unpolled(cluster_with_workloads(3, GUEST, &[]), StateFileContent::Absent, START_MS);
+    report_guest(
+        &mut bench,
+        WorkloadReport::StateObserved(WorkloadRunState::Unknown("virsh is late".to_owned())),
+    );
+    assert!(bench.workload_actions.contains(&(VM, WorkloadAction::Kill)));
+    report_guest(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
+    report_guest(&mut bench, WorkloadReport::Stopped);
+    bench.advance(1_000);
+    assert!(!bench.last_heartbeat().busy_workloads.contains(VM));
+}
+
+/// Without the kill, the host would wait for ever for the other host to release the guest.
+#[test]
+fn a_host_leaves_although_a_person_has_just_migrated_its_guest() {
+    let mut bench = Bench::new(3, &GUEST.replace("\"vm\" }", "\"vm\", migrate = true }"), &peers());
+    run_with_bmcs(&mut bench, 2_500, &peers(), DeviceReading::On, |_| ());
+    report_guest(&mut bench, WorkloadReport::Started);
+    bench.engine.handle_leave("stopped", Time(bench.now));
+    run_with_bmcs(&mut bench, 500, &peers(), DeviceReading::On, |heartbeat| {
+        if heartbeat.from == peers()[0] {
+            heartbeat.busy_workloads.insert(VM);
+        }
+    });
+    assert!(bench.workload_actions.contains(&(VM, WorkloadAction::Kill)), "{:?}", bench.workload_actions);
+}
+
+#[test]
+fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_runs_it() {
+    for is_found in [false, true] {
+        let mut bench = with_running_guest();
+        bench.engine.handle_leave("stopped", Time(bench.now));
+        bench.process_actions();
+        report_guest(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
+        report_guest(&mut bench, WorkloadReport::Stopped);
+        bench.report(WorkloadReport::Stopped);
+        run_with_bmcs(&mut bench, 5_000, &peers(), DeviceReading::On, |_| ());
+        run_with_bmcs(&mut bench, 11_000, &peers(), DeviceReading::On, |heartbeat| {
+            if is_found && heartbeat.from == peers()[0] {
+                heartbeat.busy_workloads.insert(VM);
+            }
+        });
+        let last_heartbeat = bench.last_heartbeat();
+        assert_eq!(
+            (
+                last_heartbeat.presence,
+                last_heartbeat.busy_workloads.contains(VM),
+                last_heartbeat.desired_workloads.stopped.contains(VM)
+            ),
+            (MemberPresence::Left, !is_found, !is_found)
+        );
+    }
+}
