@@ -1,8 +1,11 @@
-//! Side by side on the same host: a cut by nftables, by routes and at an iSCSI target (tgt) and its proof, by this driver and by hand;
-//! over ssh, and by nftables also on this host itself.
+//! Measures how long it takes to isolate a host and to confirm the isolation, with Palisade's drivers and
+//! with the equivalent shell commands.
 //!
-//! `cargo run --release -p palisade-devices --example enforce_bench [RUNS]`, as root. By hand: one login that sets the rules, another
-//! that prints them, by the same ssh client with the same key; nobody judges there what is printed.
+//! The benchmark covers nftables, routes and an iSCSI target (tgt) over SSH, and nftables on the local host.
+//! The manual variant uses the same SSH client and key. It logs in once to apply the block and once to print
+//! it, but does not evaluate the output.
+//!
+//! Run as root: `cargo run --release -p palisade-devices --example enforce_bench [RUNS]`
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -16,28 +19,36 @@ mod configured;
 mod enforcing;
 mod side_by_side;
 
-use std::process::{Command as Process, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use enforcing::points::{self, ADM, B, checking, tgtd};
+use enforcing::points::{self, INITIATOR_B, TGTADM, lab_with_rp_filter, start_tgtd};
 use enforcing::{Lab, run};
 use palisade_devices::ssh::{BlockDriver, HostBlocker};
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use side_by_side::print_times;
 
-const RUNS: usize = 10;
+const DEFAULT_RUNS: usize = 10;
 
-/// A login that must succeed; without a lab, a shell of this host.
-fn by_hand(lab: Option<&Lab>, command: &str) {
+/// The shell commands with which an operator would do the driver's work.
+#[derive(Clone, Copy)]
+struct ManualCommands<'a> {
+    block: &'a str,
+    show: &'a str,
+    unblock: &'a str,
+}
+
+/// Runs `command` over SSH on the lab's gateway, or in a local shell if `lab` is `None`.
+fn run_shell_command(lab: Option<&Lab>, command: &str) {
     let Some(lab) = lab else {
-        let mut sh = Process::new("sh");
+        let mut sh = Command::new("sh");
         sh.args(["-c", command]).stdout(Stdio::null());
         assert!(sh.status().unwrap().success(), "{command}");
         return;
     };
-    let known = format!("UserKnownHostsFile={}", lab.path("known_hosts").display());
-    let mut ssh = Process::new("ssh");
-    ssh.args(["-q", "-o", "BatchMode=yes", "-o", "IdentitiesOnly=yes", "-o", &known, "-i"])
+    let known_hosts = format!("UserKnownHostsFile={}", lab.path("known_hosts").display());
+    let mut ssh = Command::new("ssh");
+    ssh.args(["-q", "-o", "BatchMode=yes", "-o", "IdentitiesOnly=yes", "-o", &known_hosts, "-i"])
         .arg(lab.path("id"));
     ssh.args(["-p", "2222", "root@10.9.0.2", command]);
     ssh.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -49,11 +60,11 @@ async fn compare<P: HostBlocker>(
     runs: usize,
     kind: &str,
     mut device: BlockDriver<P>,
-    hand: [&str; 3],
+    manual: ManualCommands<'_>,
 ) {
-    let [cut, read, undo] = hand;
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    // By turns, so that whatever else the machine does strikes all alike.
+    let mut driver_times = Vec::new();
+    let mut manual_times = Vec::new();
+    // Alternate between the variants, so that background load affects both equally.
     for _ in 0..runs {
         let started = Instant::now();
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
@@ -61,42 +72,46 @@ async fn compare<P: HostBlocker>(
             run(&mut device, DeviceCommand::Read).await,
             Ok(DeviceResponse::Reading(DeviceReading::Off))
         );
-        ours.push(started.elapsed());
+        driver_times.push(started.elapsed());
         assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
         let started = Instant::now();
-        by_hand(lab, cut);
-        by_hand(lab, read);
-        theirs.push(started.elapsed());
-        by_hand(lab, undo);
+        run_shell_command(lab, manual.block);
+        run_shell_command(lab, manual.show);
+        manual_times.push(started.elapsed());
+        run_shell_command(lab, manual.unblock);
     }
-    print_times(&format!("palisade, kind {kind}"), ours);
-    print_times(&format!("{kind} by hand"), theirs);
+    print_times(&format!("palisade, kind {kind}"), driver_times);
+    print_times(&format!("{kind} by hand"), manual_times);
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let runs = std::env::args().nth(1).map_or(RUNS, |runs| runs.parse().unwrap());
-    // What checks the source of packets, as routes need it.
-    let lab = checking(1);
-    let _tgtd = tgtd(&lab);
+    let runs = std::env::args().nth(1).map_or(DEFAULT_RUNS, |runs| runs.parse().unwrap());
+    // The route driver requires reverse path filtering.
+    let lab = lab_with_rp_filter(1);
+    let _tgtd = start_tgtd(&lab);
     println!("\nisolating a host and confirming it, {runs} runs, median (lowest-highest)");
-    let nft = points::nft(&lab.ssh(), &["10.0.0.2"]);
-    let cut = "nft 'add table inet hand; add chain inet hand in { type filter hook prerouting priority -500; }; \
+    let nft = points::nft_driver(&lab.ssh_settings(), &["10.0.0.2"]);
+    let block = "nft 'add table inet hand; add chain inet hand in { type filter hook prerouting priority -500; }; \
                add rule inet hand in ip saddr 10.0.0.2 drop; add chain inet hand out { type filter hook output priority -500; }; \
                add rule inet hand out ip daddr 10.0.0.2 drop'";
-    let hand = [cut, "nft list table inet hand", "nft delete table inet hand"];
-    compare(Some(&lab), runs, "nft over ssh", nft, hand).await;
-    // This thread has a network namespace of its own.
-    compare(None, runs, "nft on this host", points::wall(&["10.0.0.2"]), hand).await;
-    let route = points::route(&lab.ssh(), &["10.0.0.2"]);
-    let hand =
-        ["ip route add unreachable 10.0.0.2", "! ip route get 10.0.0.2", "ip route del unreachable 10.0.0.2"];
-    compare(Some(&lab), runs, "route over ssh", route, hand).await;
-    let lun = points::lun(&lab.ssh(), "tgt", B);
-    let (cut, undo) = (
-        format!("{ADM} --op unbind --mode target --tid 1 -Q {B}"),
-        format!("{ADM} --op bind --mode target --tid 1 -Q {B}"),
-    );
-    compare(Some(&lab), runs, "lun over ssh", lun, [&cut, &format!("{ADM} --op show --mode target"), &undo])
-        .await;
+    let manual =
+        ManualCommands { block, show: "nft list table inet hand", unblock: "nft delete table inet hand" };
+    compare(Some(&lab), runs, "nft over ssh", nft, manual).await;
+    // The lab has moved this thread into its own network namespace, so the machine's firewall is not touched.
+    compare(None, runs, "nft on this host", points::local_nft_driver(&["10.0.0.2"]), manual).await;
+    let route = points::route_driver(&lab.ssh_settings(), &["10.0.0.2"]);
+    let manual = ManualCommands {
+        block: "ip route add unreachable 10.0.0.2",
+        show: "! ip route get 10.0.0.2",
+        unblock: "ip route del unreachable 10.0.0.2",
+    };
+    compare(Some(&lab), runs, "route over ssh", route, manual).await;
+    let lun = points::lun_driver(&lab.ssh_settings(), "tgt", INITIATOR_B);
+    let manual = ManualCommands {
+        block: &format!("{TGTADM} --op unbind --mode target --tid 1 -Q {INITIATOR_B}"),
+        show: &format!("{TGTADM} --op show --mode target"),
+        unblock: &format!("{TGTADM} --op bind --mode target --tid 1 -Q {INITIATOR_B}"),
+    };
+    compare(Some(&lab), runs, "lun over ssh", lun, manual).await;
 }

@@ -1,8 +1,10 @@
-//! Side by side on the same switch and load balancer and the same virtual machine: a cut and its proof, by this driver and by the tool of
-//! the ecosystem.
+//! Measures how long it takes to fence a host and to confirm the result, with Palisade's drivers and with the
+//! usual tool for each kind of device.
 //!
-//! `cargo run --release -p palisade-devices --example network_bench [RUNS]`, as root: net-snmp's snmpd and `fence_ifmib`; HAProxy and
-//! its runtime API alone; libvirt's test hypervisor and `virsh` by hand. Nobody judges there what is printed.
+//! The benchmark compares the hypervisor driver with `virsh`, the HAProxy driver with raw commands to the
+//! runtime API, and the switch driver with `fence_ifmib`. The output of these tools is not evaluated.
+//!
+//! Run as root: `cargo run --release -p palisade-devices --example network_bench [RUNS]`
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -21,93 +23,102 @@ mod side_by_side;
 #[path = "../tests/peers/switch_peers/mod.rs"]
 mod switch_peers;
 
-use std::process::{Command as Process, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use haproxy_peers::HOST_B;
 use palisade_devices::FenceDriver;
 use palisade_ladder::{DeviceCommand, DeviceReading, DeviceResponse};
 use side_by_side::print_times;
-use switch_peers::AGENT;
+use switch_peers::SNMPD_ADDRESS;
 use tempfile::TempDir;
 
-const RUNS: usize = 10;
+const DEFAULT_RUNS: usize = 10;
 const DEADLINE: Duration = Duration::from_secs(20);
 
-async fn ours(device: &mut impl FenceDriver, command: DeviceCommand) -> DeviceResponse {
+async fn run_driver(device: &mut impl FenceDriver, command: DeviceCommand) -> DeviceResponse {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await.unwrap()
 }
 
-/// A program that must succeed, with these words on its standard input.
-fn theirs(program: &str, arguments: &[&str], input: &str) {
-    let mut tool = Process::new(program);
+/// Runs `program` with `input` on its standard input, and asserts that it succeeds.
+fn run_tool(program: &str, arguments: &[&str], input: &str) {
+    let mut tool = Command::new(program);
     tool.args(arguments).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut tool = tool.spawn().unwrap_or_else(|error| panic!("{program}: {error}"));
     std::io::Write::write_all(&mut tool.stdin.take().unwrap(), input.as_bytes()).unwrap();
     assert!(tool.wait().unwrap().success(), "{program} {arguments:?} {input}");
 }
 
-/// By turns, so that whatever else the machine does strikes all alike.
-async fn compare(runs: usize, mut device: impl FenceDriver, names: [&str; 2], by_hand: impl AsyncFn()) {
-    let (mut driver, mut tool) = (Vec::new(), Vec::new());
-    ours(&mut device, DeviceCommand::VerifyPath).await;
+/// Measures the driver and the tool alternately, so that background load affects both equally.
+async fn compare(
+    runs: usize,
+    mut device: impl FenceDriver,
+    driver_name: &str,
+    tool_name: &str,
+    fence_with_tool: impl AsyncFn(),
+) {
+    let mut driver_times = Vec::new();
+    let mut tool_times = Vec::new();
+    run_driver(&mut device, DeviceCommand::VerifyPath).await;
     for _ in 0..runs {
         let started = Instant::now();
-        assert_eq!(ours(&mut device, DeviceCommand::Off).await, DeviceResponse::Acknowledged);
-        while ours(&mut device, DeviceCommand::Read).await != DeviceResponse::Reading(DeviceReading::Off) {}
-        driver.push(started.elapsed());
-        ours(&mut device, DeviceCommand::On).await;
+        assert_eq!(run_driver(&mut device, DeviceCommand::Off).await, DeviceResponse::Acknowledged);
+        while run_driver(&mut device, DeviceCommand::Read).await
+            != DeviceResponse::Reading(DeviceReading::Off)
+        {}
+        driver_times.push(started.elapsed());
+        run_driver(&mut device, DeviceCommand::On).await;
         let started = Instant::now();
-        by_hand().await;
-        tool.push(started.elapsed());
-        ours(&mut device, DeviceCommand::On).await;
+        fence_with_tool().await;
+        tool_times.push(started.elapsed());
+        run_driver(&mut device, DeviceCommand::On).await;
     }
-    print_times(names[0], driver);
-    print_times(names[1], tool);
+    print_times(driver_name, driver_times);
+    print_times(tool_name, tool_times);
 }
 
-/// Off the run loop: its peers may live on it.
-async fn apart(work: impl FnOnce() + Send + 'static) {
+/// Runs `work` on another thread, so that it does not block servers that run on this runtime.
+async fn run_blocking(work: impl FnOnce() + Send + 'static) {
     tokio::task::spawn_blocking(work).await.unwrap();
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let runs = std::env::args().nth(1).map_or(RUNS, |runs| runs.parse().unwrap());
+    let runs = std::env::args().nth(1).map_or(DEFAULT_RUNS, |runs| runs.parse().unwrap());
     println!("\nisolating a host and confirming it, {runs} runs, median (lowest-highest)");
 
     let dir = TempDir::new().unwrap();
-    let (_daemon, _keeper, uri) = hypervisor_peers::libvirt(&dir).await;
-    hypervisor_peers::virsh(&uri, &["define", &hypervisor_peers::domain(&dir)]);
+    let (_daemon, _client, uri) = hypervisor_peers::start_libvirt(&dir).await;
+    hypervisor_peers::virsh(&uri, &["define", &hypervisor_peers::write_domain_xml(&dir)]);
     hypervisor_peers::virsh(&uri, &["start", "b"]);
     let virsh = async || {
         let uri = uri.clone();
-        apart(move || {
-            theirs("virsh", &["-q", "-c", &uri, "destroy", "b"], "");
-            theirs("virsh", &["-q", "-c", &uri, "domstate", "--reason", "b"], "");
+        run_blocking(move || {
+            run_tool("virsh", &["-q", "-c", &uri, "destroy", "b"], "");
+            run_tool("virsh", &["-q", "-c", &uri, "domstate", "--reason", "b"], "");
         })
         .await;
     };
-    let names = ["palisade, kind hypervisor", "virsh destroy, virsh domstate"];
-    compare(runs, hypervisor_peers::at_libvirt(&uri), names, virsh).await;
+    let device = hypervisor_peers::libvirt_driver(&uri);
+    compare(runs, device, "palisade, kind hypervisor", "virsh destroy, virsh domstate", virsh).await;
 
-    let balancer = haproxy_peers::balancer().await;
+    let balancer = haproxy_peers::start_balancer().await;
     let api = async || {
         for line in
             ["set server web/b state maint", "shutdown sessions server web/b", "show servers state web"]
         {
-            balancer.asked(line).await;
+            balancer.query(line).await;
         }
     };
-    let names = ["palisade, kind haproxy", "HAProxy's runtime API, unchecked"];
-    compare(runs, balancer.device("b", HOST_B), names, api).await;
+    let device = balancer.device("b", HOST_B);
+    compare(runs, device, "palisade, kind haproxy", "HAProxy's runtime API, unchecked", api).await;
 
-    // This thread moves into another network, so it comes last.
-    let _agent = switch_peers::agent().await;
-    let port = AGENT.rsplit(':').next().unwrap();
+    // The switch comes last, because starting it moves this thread into a new network namespace.
+    let _switch = switch_peers::start_switch().await;
+    let port = SNMPD_ADDRESS.rsplit(':').next().unwrap();
     let settings =
         format!("action=off\nip=127.0.0.1\nipport={port}\ncommunity=writer\nsnmp_version=2c\nplug=sw1\n");
-    let ifmib = async || theirs("/usr/sbin/fence_ifmib", &[], &settings);
-    let names = ["palisade, kind switch (v2c)", "fence_ifmib -o off"];
-    compare(runs, switch_peers::writer(AGENT), names, ifmib).await;
+    let ifmib = async || run_tool("/usr/sbin/fence_ifmib", &[], &settings);
+    let device = switch_peers::writable_driver(SNMPD_ADDRESS);
+    compare(runs, device, "palisade, kind switch (v2c)", "fence_ifmib -o off", ifmib).await;
 }

@@ -1,8 +1,15 @@
-//! The device of kind `scsi` as one life of one host has it, ordered by hand, on a machine whose kernel has the disk: `cargo lab
-//! guests nvme` runs it in virtual machines.
+//! An interactive front end for the driver that fences with persistent reservations. `cargo lab guests nvme`
+//! runs this program in VMs that share a disk.
 //!
-//! `reservations LUN HOST LIFE` takes orders on its standard input, one a line, and answers each with one line: `on` opens this
-//! host's own paths, `off HOST LIFE` cuts that life, `read HOST` and `prove HOST` change nothing. `key HOST LIFE` names a life's key.
+//! `reservations LUN HOST LIFE` acts as one *incarnation* (one run) of a host. `HOST` is the ID of the host, and
+//! `LIFE` is the number of the incarnation. The program reads one command per line from its standard input,
+//! and prints one line in response:
+//!
+//! - `on` registers the paths of the local host.
+//! - `off HOST LIFE` removes the key of that incarnation.
+//! - `read HOST` reports whether that host has access to the disk.
+//! - `prove HOST` checks that this host could fence that host.
+//! - `key HOST LIFE` prints the reservation key of that incarnation.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "this example is run by hand, with valid input")]
 
 #[path = "../tests/peers/configured.rs"]
@@ -20,52 +27,54 @@ use palisade_proto::{HostId, Incarnation};
 const CLUSTER: &str = "by-hand";
 const DEADLINE: Duration = Duration::from_secs(10);
 
-fn life(host: &str, life: &str) -> Incarnation {
-    Incarnation::new(HostId::new(host.parse().unwrap()).unwrap(), [life.parse().unwrap(); 8])
+fn parse_incarnation(host: &str, number: &str) -> Incarnation {
+    Incarnation::new(HostId::new(host.parse().unwrap()).unwrap(), [number.parse().unwrap(); 8])
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [lun, host, own] = words.as_slice() else { panic!("usage: reservations LUN HOST LIFE") };
-    let me = life(host, own);
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [lun, host, local_number] = arguments.as_slice() else { panic!("usage: reservations LUN HOST LIFE") };
+    let local = parse_incarnation(host, local_number);
     let mut devices: BTreeMap<HostId, ScsiDriver<KernelFabric>> = BTreeMap::new();
     for line in std::io::stdin().lines() {
         let line = line.unwrap();
-        let order: Vec<&str> = line.split_whitespace().collect();
-        let (command, whom) = match order.as_slice() {
-            ["on"] => (DeviceCommand::On, me),
-            ["off", host, its] => (DeviceCommand::Off, life(host, its)),
-            ["read", host] => (DeviceCommand::Read, life(host, "0")),
-            ["prove", host] => (DeviceCommand::VerifyPath, life(host, "0")),
-            ["key", host, its] => {
-                println!("{}", ReservationKey::for_incarnation(CLUSTER, life(host, its)));
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let (command, target) = match words.as_slice() {
+            ["on"] => (DeviceCommand::On, local),
+            ["off", host, number] => (DeviceCommand::Off, parse_incarnation(host, number)),
+            ["read", host] => (DeviceCommand::Read, parse_incarnation(host, "0")),
+            ["prove", host] => (DeviceCommand::VerifyPath, parse_incarnation(host, "0")),
+            ["key", host, number] => {
+                println!("{}", ReservationKey::for_incarnation(CLUSTER, parse_incarnation(host, number)));
                 continue;
             }
             _ => panic!("{line}"),
         };
-        // Each stays, as an agent's do.
-        let device = devices.entry(whom.host).or_insert_with(|| {
-            let config = ScsiConfig::new(reservations(std::slice::from_ref(lun)), CLUSTER, whom.host);
+        // Like the agent, keep one driver for each host, because a driver remembers what it has seen.
+        let device = devices.entry(target.host).or_insert_with(|| {
+            let config = ScsiConfig::new(reservations(std::slice::from_ref(lun)), CLUSTER, target.host);
             ScsiDriver::new(
                 config,
-                Some(FenceSender { incarnation: me, is_first_since_boot: true }),
+                Some(FenceSender { incarnation: local, is_first_since_boot: true }),
                 KernelFabric::default(),
             )
         });
         let deadline = tokio::time::Instant::now() + DEADLINE;
-        let warrant = Warrant { target_incarnation: Some(whom), ..deadline.into() };
+        let warrant = Warrant { target_incarnation: Some(target), ..deadline.into() };
         match device.run(command, warrant).await {
             Ok(DeviceResponse::Acknowledged) => println!("acknowledged"),
             Ok(DeviceResponse::AlreadyInState) => println!("already so"),
-            Ok(DeviceResponse::Reading(reads)) => println!("reads {}", name(reads)),
-            Ok(DeviceResponse::PathVerified(proven)) => println!("proven, reads {}", name(proven.reading)),
+            Ok(DeviceResponse::Reading(reading)) => println!("reads {}", reading_name(reading)),
+            Ok(DeviceResponse::PathVerified(verified)) => {
+                println!("proven, reads {}", reading_name(verified.reading))
+            }
             Err(failure) => println!("failed: {failure}"),
         }
     }
 }
 
-fn name(reading: DeviceReading) -> &'static str {
+fn reading_name(reading: DeviceReading) -> &'static str {
     match reading {
         DeviceReading::On => "on",
         DeviceReading::Off => "off",

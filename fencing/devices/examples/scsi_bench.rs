@@ -1,9 +1,13 @@
-//! One cut by SCSI reservations and its proof, timed, on a host that sees the disk. `cargo lab bench` runs it in a virtual machine
-//! beside `fence_scsi`, which needs the kernel's own devices as this does.
+//! Measures one fence with SCSI persistent reservations, including the reading that confirms it.
 //!
-//! `scsi_bench key` prints the key that the victim must have registered; `scsi_bench naa.LUN` opens this host's own paths, then cuts the
-//! victim off, reads it off, and prints how long that took in ms: `warm` from the order on, as an agent does it, and `cold` from the
-//! beginning.
+//! The program needs a disk that the kernel provides, so `cargo lab bench` runs it in a VM and compares it
+//! with `fence_scsi` there.
+//!
+//! `scsi_bench key` prints the key that the host to be fenced must have registered.
+//!
+//! `scsi_bench naa.LUN` registers the local host and fences the other one. It prints two durations in
+//! milliseconds. The first starts at the off command, as for an agent that is already running. The second
+//! starts when the program starts.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a benchmark may stop at an unexpected result")]
 
 #[path = "../tests/peers/configured.rs"]
@@ -20,47 +24,52 @@ use palisade_proto::{HostId, Incarnation};
 const CLUSTER: &str = "bench";
 const DEADLINE: Duration = Duration::from_secs(20);
 
-fn life(host: u8) -> Incarnation {
+/// Returns a fixed incarnation, which identifies one run of `host`.
+fn incarnation(host: u8) -> Incarnation {
     Incarnation::new(HostId::new(host).unwrap(), [host; 8])
 }
 
 async fn run(
     device: &mut ScsiDriver<KernelFabric>,
     command: DeviceCommand,
-    whom: Incarnation,
+    target: Incarnation,
 ) -> DeviceResponse {
     let deadline = tokio::time::Instant::now() + DEADLINE;
-    let warrant = Warrant { target_incarnation: Some(whom), ..deadline.into() };
+    let warrant = Warrant { target_incarnation: Some(target), ..deadline.into() };
     device.run(command, warrant).await.unwrap()
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let began = Instant::now();
-    let word = std::env::args().nth(1).unwrap_or_default();
-    let (victim, own) = (life(0), life(1));
-    if word == "key" {
+    let program_started = Instant::now();
+    let argument = std::env::args().nth(1).unwrap_or_default();
+    let victim = incarnation(0);
+    let local = incarnation(1);
+    if argument == "key" {
         println!("{}", ReservationKey::for_incarnation(CLUSTER, victim));
         return;
     }
     let device = |host: HostId| {
-        let config = ScsiConfig::new(reservations(std::slice::from_ref(&word)), CLUSTER, host);
+        let config = ScsiConfig::new(reservations(std::slice::from_ref(&argument)), CLUSTER, host);
         ScsiDriver::new(
             config,
-            Some(FenceSender { incarnation: own, is_first_since_boot: true }),
+            Some(FenceSender { incarnation: local, is_first_since_boot: true }),
             KernelFabric::default(),
         )
     };
-    assert_eq!(run(&mut device(own.host), DeviceCommand::On, own).await, DeviceResponse::Acknowledged);
-    let mut cut = device(victim.host);
+    assert_eq!(run(&mut device(local.host), DeviceCommand::On, local).await, DeviceResponse::Acknowledged);
+    let mut victim_driver = device(victim.host);
     assert_eq!(
-        run(&mut cut, DeviceCommand::Read, victim).await,
+        run(&mut victim_driver, DeviceCommand::Read, victim).await,
         DeviceResponse::Reading(DeviceReading::On),
         "the victim is not registered"
     );
-    let ordered = Instant::now();
-    assert_eq!(run(&mut cut, DeviceCommand::Off, victim).await, DeviceResponse::Acknowledged);
-    assert_eq!(run(&mut cut, DeviceCommand::Read, victim).await, DeviceResponse::Reading(DeviceReading::Off));
+    let off_started = Instant::now();
+    assert_eq!(run(&mut victim_driver, DeviceCommand::Off, victim).await, DeviceResponse::Acknowledged);
+    assert_eq!(
+        run(&mut victim_driver, DeviceCommand::Read, victim).await,
+        DeviceResponse::Reading(DeviceReading::Off)
+    );
     let ms = |since: Instant| since.elapsed().as_secs_f64() * 1000.0;
-    println!("{:.2} {:.2}", ms(ordered), ms(began));
+    println!("{:.2} {:.2}", ms(off_started), ms(program_started));
 }

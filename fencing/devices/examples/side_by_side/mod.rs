@@ -1,11 +1,13 @@
-//! What benchmarks that compare share.
+//! Output formatting for the benchmarks that compare a driver with another tool.
 
 use std::time::Duration;
 
-/// One line: the median, the least and the most.
+/// Prints the median, the minimum and the maximum of `times` on one line.
 pub(crate) fn print_times(name: &str, mut times: Vec<Duration>) {
     times.sort();
     let ms = |time: &Duration| time.as_secs_f64() * 1000.0;
-    let (median, last) = (times[times.len() / 2], times[times.len() - 1]);
-    println!("  {name:<32} {:>9.1} ({:.1}-{:.1}) ms", ms(&median), ms(&times[0]), ms(&last));
+    let median = times[times.len() / 2];
+    let min = times[0];
+    let max = times[times.len() - 1];
+    println!("  {name:<32} {:>9.1} ({:.1}-{:.1}) ms", ms(&median), ms(&min), ms(&max));
 }

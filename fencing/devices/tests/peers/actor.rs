@@ -1,4 +1,8 @@
-//! A device's task, on a device that does as the test says: who goes first, what is cancelled, what is published.
+//! Tests the task that owns a fence device.
+//!
+//! The task runs commands one at a time. Between commands it runs *path checks*, which verify that the device
+//! is reachable and could fence its host. The tests use a scripted driver and Tokio's paused clock, so their
+//! sleeps take no real time.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -18,46 +22,52 @@ use tokio::time::Instant;
 
 type Log = Arc<Mutex<Vec<&'static str>>>;
 
-/// Takes as long as it is told, and keeps a log.
-struct Scripted {
+/// A driver with configurable delays that logs each call. A path check is logged as `prove`.
+struct ScriptedDriver {
     log: Log,
-    prove_takes: Duration,
-    off_takes: Duration,
-    login: Result<(), DeviceError>,
+    check_duration: Duration,
+    off_duration: Duration,
+    /// If this is an error, every command fails with it.
+    login_result: Result<(), DeviceError>,
 }
 
-impl Scripted {
+impl ScriptedDriver {
     fn new(log: &Log) -> Self {
         let quick = Duration::from_millis(1);
-        Self { log: Arc::clone(log), prove_takes: quick, off_takes: quick, login: Ok(()) }
+        Self { log: Arc::clone(log), check_duration: quick, off_duration: quick, login_result: Ok(()) }
     }
 }
 
-/// Says when a command was dropped before its end.
-struct Unfinished(Log, bool);
+/// Logs `dropped` if a command's future is dropped before it has finished.
+struct CancellationGuard {
+    log: Log,
+    finished: bool,
+}
 
-impl Drop for Unfinished {
+impl Drop for CancellationGuard {
     fn drop(&mut self) {
-        if !self.1 {
-            self.0.lock().unwrap().push("dropped");
+        if !self.finished {
+            self.log.lock().unwrap().push("dropped");
         }
     }
 }
 
-impl FenceDriver for Scripted {
+impl FenceDriver for ScriptedDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
-        let mut unfinished = Unfinished(Arc::clone(&self.log), false);
-        let (name, takes, response) = match command {
-            DeviceCommand::Off => ("off", self.off_takes, DeviceResponse::Acknowledged),
+        let mut guard = CancellationGuard { log: Arc::clone(&self.log), finished: false };
+        let (name, duration, response) = match command {
+            DeviceCommand::Off => ("off", self.off_duration, DeviceResponse::Acknowledged),
             DeviceCommand::On => ("on", Duration::ZERO, DeviceResponse::Acknowledged),
             DeviceCommand::Read => ("read", Duration::ZERO, DeviceResponse::Reading(DeviceReading::Off)),
-            DeviceCommand::VerifyPath => ("prove", self.prove_takes, DeviceResponse::PathVerified(proven())),
+            DeviceCommand::VerifyPath => {
+                ("prove", self.check_duration, DeviceResponse::PathVerified(verified_path()))
+            }
         };
         self.log.lock().unwrap().push(name);
-        let ended = tokio::time::timeout_at(warrant.deadline, tokio::time::sleep(takes)).await;
-        unfinished.1 = true;
-        ended.map_err(|_| DeviceError::NoAnswer { waited_ms: 0 })?;
-        self.login.clone()?;
+        let result = tokio::time::timeout_at(warrant.deadline, tokio::time::sleep(duration)).await;
+        guard.finished = true;
+        result.map_err(|_| DeviceError::NoAnswer { waited_ms: 0 })?;
+        self.login_result.clone()?;
         Ok(response)
     }
 
@@ -66,92 +76,98 @@ impl FenceDriver for Scripted {
     }
 }
 
-fn proven() -> VerifiedFencePath {
+fn verified_path() -> VerifiedFencePath {
     VerifiedFencePath { identity: DeviceIdentity("a1".into()), may_fence: true, reading: DeviceReading::On }
 }
 
-fn every(seconds: u64) -> Option<PathCheckSchedule> {
-    let deadline = Duration::from_secs(60);
-    Some(PathCheckSchedule { interval: Duration::from_secs(seconds), timeout: deadline, keeps_session: true })
+fn check_every(seconds: u64) -> Option<PathCheckSchedule> {
+    let timeout = Duration::from_secs(60);
+    Some(PathCheckSchedule { interval: Duration::from_secs(seconds), timeout, keeps_session: true })
 }
 
-fn soon() -> Instant {
+fn default_deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_order_goes_before_a_proof_that_hangs_and_the_proof_is_made_up_for() {
+async fn command_interrupts_a_hanging_path_check_which_is_then_repeated() {
     let log = Log::default();
-    let device = Scripted { prove_takes: Duration::from_secs(3600), ..Scripted::new(&log) };
-    let handle = spawn(device, every(10));
-    tokio::time::sleep(Duration::from_secs(1)).await; // paused time: lets the proof begin
+    let device = ScriptedDriver { check_duration: Duration::from_secs(3600), ..ScriptedDriver::new(&log) };
+    let handle = spawn(device, check_every(10));
+    tokio::time::sleep(Duration::from_secs(1)).await; // Let the first path check begin.
     let started = Instant::now();
-    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Ok(DeviceResponse::Acknowledged));
     assert!(started.elapsed() < Duration::from_millis(10), "{:?}", started.elapsed());
     assert_eq!(*log.lock().unwrap(), ["prove", "dropped", "off"]);
-    // A path without any proof would be an unknown one for minutes.
+    // The interrupted check is repeated soon. Otherwise the state of the path could stay unknown for minutes.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(*log.lock().unwrap(), ["prove", "dropped", "off", "prove"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_the_answer_cancels_the_command() {
+async fn dropping_the_future_cancels_the_command() {
     let log = Log::default();
-    let device = Scripted { off_takes: Duration::from_secs(3600), ..Scripted::new(&log) };
+    let device = ScriptedDriver { off_duration: Duration::from_secs(3600), ..ScriptedDriver::new(&log) };
     let handle = spawn(device, None);
-    let far = Instant::now() + Duration::from_secs(7200);
-    let gone = tokio::time::timeout(Duration::from_secs(1), handle.run(DeviceCommand::Off, far)).await;
-    assert!(gone.is_err());
+    let distant_deadline = Instant::now() + Duration::from_secs(7200);
+    let timed_out =
+        tokio::time::timeout(Duration::from_secs(1), handle.run(DeviceCommand::Off, distant_deadline)).await;
+    assert!(timed_out.is_err());
     assert_eq!(
-        handle.run(DeviceCommand::Read, soon()).await,
+        handle.run(DeviceCommand::Read, default_deadline()).await,
         Ok(DeviceResponse::Reading(DeviceReading::Off))
     );
     assert_eq!(*log.lock().unwrap(), ["off", "dropped", "read"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_order_that_waited_out_its_deadline_is_never_sent() {
+async fn command_whose_deadline_passes_in_the_queue_is_never_sent() {
     let log = Log::default();
-    // Ends a little after the deadline of the second order, while its sender still waits for word.
-    let device = Scripted { off_takes: Duration::from_millis(5200), ..Scripted::new(&log) };
+    // The first command ends just after the deadline of the second one, while the second caller is still
+    // waiting for a response.
+    let device = ScriptedDriver { off_duration: Duration::from_millis(5200), ..ScriptedDriver::new(&log) };
     let handle = spawn(device, None);
-    let long = handle.run(DeviceCommand::Off, Instant::now() + Duration::from_secs(20));
-    let late = handle.run(DeviceCommand::On, soon());
-    let (long, late) = tokio::join!(long, late);
-    assert_eq!(long, Ok(DeviceResponse::Acknowledged));
-    assert!(matches!(late, Err(DeviceError::NoAnswer { .. })), "{late:?}");
+    let slow = handle.run(DeviceCommand::Off, Instant::now() + Duration::from_secs(20));
+    let queued = handle.run(DeviceCommand::On, default_deadline());
+    let (slow, queued) = tokio::join!(slow, queued);
+    assert_eq!(slow, Ok(DeviceResponse::Acknowledged));
+    assert!(matches!(queued, Err(DeviceError::NoAnswer { .. })), "{queued:?}");
     assert_eq!(
-        handle.run(DeviceCommand::Read, soon()).await,
+        handle.run(DeviceCommand::Read, default_deadline()).await,
         Ok(DeviceResponse::Reading(DeviceReading::Off))
     );
     assert_eq!(*log.lock().unwrap(), ["off", "read"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_path_is_proven_at_once_and_then_at_its_pace() {
+async fn path_is_checked_immediately_and_then_periodically_with_jitter() {
     let log = Log::default();
-    let handle = spawn(Scripted::new(&log), every(10));
+    let handle = spawn(ScriptedDriver::new(&log), check_every(10));
     let mut health = handle.health();
     assert!(health.borrow().last_result.is_none(), "nothing is known before the first proof");
-    let mut at = Vec::new();
+    let mut check_times = Vec::new();
     for _ in 0..20 {
         health.changed().await.unwrap();
-        assert_eq!(health.borrow().last_result, Some(Ok(proven())));
-        at.push(health.borrow().verified_at.unwrap());
+        assert_eq!(health.borrow().last_result, Some(Ok(verified_path())));
+        check_times.push(health.borrow().verified_at.unwrap());
     }
-    for pair in at.windows(2) {
-        let apart = pair[1] - pair[0];
-        assert!((7500..=10_010).contains(&apart.as_millis()), "{apart:?}");
+    for pair in check_times.windows(2) {
+        let interval = pair[1] - pair[0];
+        assert!((7500..=10_010).contains(&interval.as_millis()), "{interval:?}");
     }
-    assert!(at.windows(3).any(|w| w[1] - w[0] != w[2] - w[1]), "never the same rhythm");
+    // The intervals have jitter, so that hosts do not all contact a BMC at the same time.
+    assert!(
+        check_times.windows(3).any(|times| times[1] - times[0] != times[2] - times[1]),
+        "never the same rhythm"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_pace_can_change() {
+async fn path_check_schedule_can_be_changed() {
     let log = Log::default();
-    let handle = spawn(Scripted::new(&log), None);
+    let handle = spawn(ScriptedDriver::new(&log), None);
     let mut health = handle.health();
-    handle.set_schedule(every(10));
+    handle.set_schedule(check_every(10));
     let started = Instant::now();
     health.changed().await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(1), "at once");
@@ -163,24 +179,24 @@ async fn the_pace_can_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_path_that_does_not_work_is_tried_again_within_a_minute() {
+async fn failed_path_check_is_retried_within_a_minute() {
     let log = Log::default();
-    let down = DeviceError::Unreachable { error: "no route".into() };
-    let device = Scripted { login: Err(down), ..Scripted::new(&log) };
-    let handle = spawn(device, every(300));
+    let unreachable = DeviceError::Unreachable { error: "no route".into() };
+    let device = ScriptedDriver { login_result: Err(unreachable), ..ScriptedDriver::new(&log) };
+    let handle = spawn(device, check_every(300));
     let mut health = handle.health();
     health.changed().await.unwrap();
-    let failed = Instant::now();
+    let failed_at = Instant::now();
     health.changed().await.unwrap();
-    assert!(failed.elapsed() < Duration::from_secs(61), "{:?}", failed.elapsed());
+    assert!(failed_at.elapsed() < Duration::from_secs(61), "{:?}", failed_at.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_login_is_tried_ever_more_slowly() {
+async fn path_checks_back_off_after_refused_logins() {
     let log = Log::default();
     let refused = DeviceError::LoginRefused { step: "RAKP message 2".into() };
-    let device = Scripted { login: Err(refused.clone()), ..Scripted::new(&log) };
-    let handle = spawn(device, every(10));
+    let device = ScriptedDriver { login_result: Err(refused.clone()), ..ScriptedDriver::new(&log) };
+    let handle = spawn(device, check_every(10));
     let mut health = handle.health();
     let started = Instant::now();
     for _ in 0..5 {
@@ -188,62 +204,65 @@ async fn a_refused_login_is_tried_ever_more_slowly() {
         assert_eq!(health.borrow().last_result, Some(Err(refused.clone())));
         assert!(health.borrow().verified_at.is_none());
     }
-    let took = started.elapsed();
-    assert!(took > Duration::from_secs(150), "an account must not be locked by us: {took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed > Duration::from_secs(150), "an account must not be locked by us: {elapsed:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_order_in_between_makes_no_refused_login_come_sooner() {
+async fn command_does_not_shorten_the_backoff_after_a_refused_login() {
     let log = Log::default();
-    let device = Scripted {
-        prove_takes: Duration::from_secs(5),
-        login: Err(DeviceError::LoginRefused { step: "RAKP message 2".into() }),
-        ..Scripted::new(&log)
+    let device = ScriptedDriver {
+        check_duration: Duration::from_secs(5),
+        login_result: Err(DeviceError::LoginRefused { step: "RAKP message 2".into() }),
+        ..ScriptedDriver::new(&log)
     };
-    let handle = spawn(device, every(60));
+    let handle = spawn(device, check_every(60));
     let mut health = handle.health();
     health.changed().await.unwrap();
     while log.lock().unwrap().len() < 2 {
-        tokio::time::sleep(Duration::from_secs(1)).await; // paused time: until the second proof has begun
+        tokio::time::sleep(Duration::from_secs(1)).await; // Wait for the second path check to begin.
     }
-    assert!(handle.run(DeviceCommand::Off, soon()).await.is_err());
+    assert!(handle.run(DeviceCommand::Off, default_deadline()).await.is_err());
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert_eq!(*log.lock().unwrap(), ["prove", "prove", "dropped", "off"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn orders_do_not_lock_an_account_either() {
+async fn commands_pause_after_refused_logins_to_avoid_an_account_lockout() {
     let log = Log::default();
     let refused = DeviceError::LoginRefused { step: "Sessions: 401".into() };
-    let device = Scripted { login: Err(refused.clone()), ..Scripted::new(&log) };
+    let device = ScriptedDriver { login_result: Err(refused.clone()), ..ScriptedDriver::new(&log) };
     let handle = spawn(device, None);
     for _ in 0..5 {
-        assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Err(refused.clone()));
+        assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Err(refused.clone()));
     }
+    // After two refused logins, the task pauses and fails commands without calling the driver.
     assert_eq!(*log.lock().unwrap(), ["off", "off"], "then it rests");
-    tokio::time::sleep(Duration::from_secs(31)).await; // paused time: the rest
+    tokio::time::sleep(Duration::from_secs(31)).await; // Wait until the pause has ended.
     for _ in 0..2 {
-        assert_eq!(handle.run(DeviceCommand::Read, soon()).await, Err(refused.clone()));
+        assert_eq!(handle.run(DeviceCommand::Read, default_deadline()).await, Err(refused.clone()));
     }
     assert_eq!(*log.lock().unwrap(), ["off", "off", "read"], "one more");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_only_looks_now_and_then_keeps_no_session() {
+async fn session_is_closed_after_each_path_check_unless_the_schedule_keeps_it() {
     let log = Log::default();
-    let handle =
-        spawn(Scripted::new(&log), every(10).map(|pace| PathCheckSchedule { keeps_session: false, ..pace }));
+    let handle = spawn(
+        ScriptedDriver::new(&log),
+        check_every(10).map(|schedule| PathCheckSchedule { keeps_session: false, ..schedule }),
+    );
     let mut health = handle.health();
     health.changed().await.unwrap();
     health.changed().await.unwrap();
-    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(*log.lock().unwrap(), ["prove", "close", "prove", "close", "off"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_task_takes_leave_when_the_last_handle_goes() {
+async fn driver_is_closed_when_the_last_handle_is_dropped() {
     let log = Log::default();
-    let handle = spawn(Scripted::new(&log), every(10));
+    let handle = spawn(ScriptedDriver::new(&log), check_every(10));
     let mut health = handle.health();
     health.changed().await.unwrap();
     drop(handle);
@@ -252,9 +271,9 @@ async fn the_task_takes_leave_when_the_last_handle_goes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn faults_are_injected_and_end_by_the_deadline() {
+async fn commands_with_injected_faults_end_by_the_deadline() {
     let log = Log::default();
-    let faulty = FaultyDevice::new(Scripted::new(&log))
+    let faulty = FaultyDevice::new(ScriptedDriver::new(&log))
         .with_next_fault(Some(DeviceFault::Delay(Duration::from_secs(2))))
         .with_next_fault(Some(DeviceFault::Delay(Duration::from_secs(60))))
         .with_next_fault(Some(DeviceFault::LoseAnswer))
@@ -265,45 +284,54 @@ async fn faults_are_injected_and_end_by_the_deadline() {
         .with_default_fault(DeviceFault::FakeReading(DeviceReading::On));
     let handle = spawn(faulty, None);
     let started = Instant::now();
-    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Ok(DeviceResponse::Acknowledged));
     assert!(started.elapsed() >= Duration::from_secs(2));
     for _ in 0..3 {
         let started = Instant::now();
-        let lost = handle.run(DeviceCommand::Off, soon()).await;
-        assert!(matches!(lost, Err(DeviceError::NoAnswer { .. })), "{lost:?}");
+        let response = handle.run(DeviceCommand::Off, default_deadline()).await;
+        assert!(matches!(response, Err(DeviceError::NoAnswer { .. })), "{response:?}");
         assert!(started.elapsed() <= Duration::from_millis(5010));
     }
     assert!(matches!(
-        handle.run(DeviceCommand::Off, soon()).await,
+        handle.run(DeviceCommand::Off, default_deadline()).await,
         Err(DeviceError::MalformedResponse { .. })
     ));
-    assert!(matches!(handle.run(DeviceCommand::Off, soon()).await, Err(DeviceError::Refused { .. })));
-    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
+    assert!(matches!(
+        handle.run(DeviceCommand::Off, default_deadline()).await,
+        Err(DeviceError::Refused { .. })
+    ));
+    assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Ok(DeviceResponse::Acknowledged));
+    // Only three commands reached the driver: the one with the short delay, the one whose response was lost,
+    // and the one without a fault.
     assert_eq!(*log.lock().unwrap(), ["off", "off", "off"], "late, its answer lost, and as told");
-    assert_eq!(handle.run(DeviceCommand::Off, soon()).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(handle.run(DeviceCommand::Read, soon()).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
+    assert_eq!(handle.run(DeviceCommand::Off, default_deadline()).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(
+        handle.run(DeviceCommand::Read, default_deadline()).await,
+        Ok(DeviceResponse::Reading(DeviceReading::On))
+    );
     assert_eq!(log.lock().unwrap().len(), 3, "a lie orders nothing");
 }
 
-/// An order that waits behind another one until the quorum is lost is never begun; a reading needs no quorum.
+/// A power command is not started if the quorum is lost while the command is queued. A reading needs no
+/// quorum.
 #[tokio::test(start_paused = true)]
-async fn safe_2_an_order_that_waited_until_the_quorum_was_lost_is_not_begun() {
+async fn safe_2_queued_command_is_cancelled_when_the_quorum_is_lost() {
     let log = Log::default();
-    let device = Scripted { off_takes: Duration::from_secs(2), ..Scripted::new(&log) };
+    let device = ScriptedDriver { off_duration: Duration::from_secs(2), ..ScriptedDriver::new(&log) };
     let handle = spawn(device, None);
     let send_deadline = SendDeadline::new(2, || 1);
-    let warrant = || Warrant { send_deadline: Some(send_deadline.clone()), ..soon().into() };
+    let warrant = || Warrant { send_deadline: Some(send_deadline.clone()), ..default_deadline().into() };
     let first = handle.run(DeviceCommand::Off, warrant());
-    let waiting = handle.run(DeviceCommand::Off, warrant());
-    let lost = async {
+    let queued = handle.run(DeviceCommand::Off, warrant());
+    let lose_quorum = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         send_deadline.expire();
     };
-    let (first, waiting, ()) = tokio::join!(first, waiting, lost);
+    let (first, queued, ()) = tokio::join!(first, queued, lose_quorum);
     assert_eq!(first, Ok(DeviceResponse::Acknowledged), "sent while it stood: its answer counts");
-    assert_eq!(waiting, Err(DeviceError::Cancelled));
+    assert_eq!(queued, Err(DeviceError::Cancelled));
     assert_eq!(
-        handle.run(DeviceCommand::Read, soon()).await,
+        handle.run(DeviceCommand::Read, default_deadline()).await,
         Ok(DeviceResponse::Reading(DeviceReading::Off))
     );
     assert_eq!(*log.lock().unwrap(), ["off", "read"]);

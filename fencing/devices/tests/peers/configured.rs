@@ -1,5 +1,7 @@
-//! The settings of a fence device for the tests of its driver. The agent's parser reads them, because nothing else can create checked
-//! settings.
+//! Builds the settings of a fence device for the tests of its driver.
+//!
+//! Only the agent's parser can create validated settings, so these helpers write a minimal `cluster.toml` and
+//! parse it.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -10,13 +12,13 @@
 
 use palisade_config::{Cluster, DeviceKind, Scsi};
 
-/// A device of `kind` that fences the only host of a cluster. `settings` are the device's own lines in `cluster.toml`. The tables to
-/// which these lines refer may follow them.
+/// Parses a device of `kind` that fences the only host of a cluster. `settings` holds the device's own lines
+/// in `cluster.toml`, followed by any tables that these lines refer to.
 pub fn configured(kind: &str, settings: &str) -> DeviceKind {
     cluster_with(kind, settings).devices[0].kind.clone()
 }
 
-/// The cluster of [`configured`].
+/// Like [`configured`], but returns the whole cluster.
 pub fn cluster_with(kind: &str, settings: &str) -> Cluster {
     let text = format!(
         "[cluster]\nname = \"edge\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
@@ -26,7 +28,7 @@ pub fn cluster_with(kind: &str, settings: &str) -> Cluster {
     Cluster::parse(&text, "cluster.toml").unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A device of kind `scsi` for these logical units.
+/// Returns the settings of a `scsi` device for the given logical units.
 pub fn reservations(luns: &[String]) -> Scsi {
     let settings =
         format!("storage = [\"disks\"]\n[[storage]]\nname = \"disks\"\npath = \"/srv\"\nluns = {luns:?}");

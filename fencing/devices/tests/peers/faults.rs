@@ -1,5 +1,8 @@
-//! Every kind of device, on its real or fake peer, goes through one table of faults: each ends by the deadline with an error of its
-//! name, tells nothing that was not so, and works again when the fault is over.
+//! Runs every kind of driver through the same table of injected faults.
+//!
+//! `FaultyDevice` wraps a driver that talks to a real or simulated device, and delays, loses or falsifies its
+//! commands. Each command must end by its deadline with the expected result, and the driver must work again
+//! after the fault.
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 #![allow(
     clippy::unwrap_used,
@@ -22,238 +25,319 @@ use std::time::Duration;
 
 use common::Bmc;
 use enforcing::Lab;
-use enforcing::points::{self, checking, tgtd};
-use iscsi::{Tgt, life};
-use outcome::{in_time, name};
+use enforcing::points::{self, lab_with_rp_filter, start_tgtd};
+use iscsi::{Tgt, incarnation};
+use outcome::{error_name, run_with_warrant};
 use palisade_config::CipherSuite;
 use palisade_devices::fault::{DeviceFault, FaultyDevice};
 use palisade_devices::{FenceDriver, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use palisade_proto::Incarnation;
-use redfish_peers::{Fake, UUID};
+use redfish_peers::{FakeService, UUID};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-const WAIT: Duration = Duration::from_secs(60);
-/// Less than any of the commands may take; what is slower than this is silence.
-const SHORT: Duration = Duration::from_millis(200);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for commands that are expected to get no response.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A kind of device, and what its peer here does when nothing goes wrong.
-struct Kind {
-    name: &'static str,
-    /// Enough for a command to be carried out, and short to wait out.
-    enough: Duration,
-    /// So long after an off it may still read otherwise.
-    reads_off_within: Duration,
-    /// Orders that this peer, or this device, carries out for nobody: the refusal says so in these words.
-    cannot: &'static [(DeviceCommand, &'static str)],
-    /// What it reads after an off.
-    off_reads: DeviceReading,
-    whom: Option<Incarnation>,
+/// One row of the fault table.
+struct FaultCase {
+    fault: DeviceFault,
+    timeout: Duration,
+    /// The name of the expected result, or `None` if the device's normal response is expected.
+    expected: Option<&'static str>,
+    /// Whether commands reach the device despite the fault.
+    reaches_device: bool,
 }
 
-impl Kind {
+/// Describes how a driver and its device behave without faults.
+struct DriverProfile {
+    name: &'static str,
+    /// A timeout that is long enough for a command to complete, but short enough for a test to wait for.
+    command_timeout: Duration,
+    /// How long the device may take to report an off command in its readings.
+    reads_off_within: Duration,
+    /// Commands that are always refused, each with a part of the expected error message.
+    refused_commands: &'static [(DeviceCommand, &'static str)],
+    /// The expected reading after an off command.
+    reading_after_off: DeviceReading,
+    /// The incarnation (one run of a host) to fence, for drivers that need to know it.
+    target: Option<Incarnation>,
+}
+
+impl DriverProfile {
     fn new(name: &'static str) -> Self {
         Self {
             name,
-            enough: Duration::from_secs(1),
+            command_timeout: Duration::from_secs(1),
             reads_off_within: Duration::ZERO,
-            cannot: &[],
-            off_reads: DeviceReading::Off,
-            whom: None,
+            refused_commands: &[],
+            reading_after_off: DeviceReading::Off,
+            target: None,
         }
     }
 
-    /// One whose every command is a login or a program of its own.
+    /// Returns the profile of a driver that logs in or starts a program for every command.
     fn slow(name: &'static str) -> Self {
-        Self { enough: Duration::from_secs(3), ..Self::new(name) }
+        Self { command_timeout: Duration::from_secs(3), ..Self::new(name) }
     }
 
     async fn run(
         &self,
         device: &mut impl FenceDriver,
         command: DeviceCommand,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<DeviceResponse, DeviceError> {
-        let deadline = Instant::now() + within;
-        let warrant = Warrant { target_incarnation: self.whom, ..deadline.into() };
-        in_time(self.name, device, command, warrant).await
+        let deadline = Instant::now() + timeout;
+        let warrant = Warrant { target_incarnation: self.target, ..deadline.into() };
+        run_with_warrant(self.name, device, command, warrant).await
     }
 
-    /// Whether that is how a command ends that has reached the peer.
-    fn is_its_own(&self, command: DeviceCommand, answer: &Result<DeviceResponse, DeviceError>) -> bool {
-        let cannot = self.cannot.iter().find(|(cannot, _)| *cannot == command);
-        match (command, answer, cannot) {
-            (_, Err(DeviceError::Refused { code }), Some((_, words))) => code.contains(words),
-            (_, _, Some(_)) => false,
-            (DeviceCommand::VerifyPath, Ok(DeviceResponse::PathVerified(proven)), None) => proven.may_fence,
-            (DeviceCommand::Read, Ok(DeviceResponse::Reading(_)), None) => true,
+    /// Returns whether `response` is what `command` should return in the absence of faults.
+    fn is_normal_response(
+        &self,
+        command: DeviceCommand,
+        response: &Result<DeviceResponse, DeviceError>,
+    ) -> bool {
+        if let Some((_, message)) = self.refused_commands.iter().find(|(refused, _)| *refused == command) {
+            return matches!(response, Err(DeviceError::Refused { code }) if code.contains(message));
+        }
+        match (command, response) {
+            (DeviceCommand::VerifyPath, Ok(DeviceResponse::PathVerified(verified))) => verified.may_fence,
+            (DeviceCommand::Read, Ok(DeviceResponse::Reading(_))) => true,
             (
                 DeviceCommand::Off | DeviceCommand::On,
                 Ok(DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState),
-                None,
             ) => true,
             _ => false,
         }
     }
 
-    async fn goes_through_the_table(&self, inner: impl FenceDriver) {
-        // What each command comes to (nothing: to what the peer says), and whether it reaches the peer.
-        let table = [
-            (DeviceFault::Delay(Duration::from_millis(50)), WAIT, None, true),
-            (DeviceFault::Delay(WAIT), SHORT, Some("no answer"), false),
-            (DeviceFault::LoseAnswer, self.enough, Some("no answer"), true),
-            (DeviceFault::LoseCommand, SHORT, Some("no answer"), false),
-            (DeviceFault::Garbage, WAIT, Some("garbage"), false),
-            (DeviceFault::Refuse, WAIT, Some("refused"), false),
-            (DeviceFault::FakeReading(DeviceReading::Off), WAIT, Some("an answer"), false),
-        ];
+    fn fault_cases(&self) -> [FaultCase; 7] {
+        [
+            FaultCase {
+                fault: DeviceFault::Delay(Duration::from_millis(50)),
+                timeout: LONG_TIMEOUT,
+                expected: None,
+                reaches_device: true,
+            },
+            FaultCase {
+                fault: DeviceFault::Delay(LONG_TIMEOUT),
+                timeout: SHORT_TIMEOUT,
+                expected: Some("no answer"),
+                reaches_device: false,
+            },
+            FaultCase {
+                fault: DeviceFault::LoseAnswer,
+                timeout: self.command_timeout,
+                expected: Some("no answer"),
+                reaches_device: true,
+            },
+            FaultCase {
+                fault: DeviceFault::LoseCommand,
+                timeout: SHORT_TIMEOUT,
+                expected: Some("no answer"),
+                reaches_device: false,
+            },
+            FaultCase {
+                fault: DeviceFault::Garbage,
+                timeout: LONG_TIMEOUT,
+                expected: Some("garbage"),
+                reaches_device: false,
+            },
+            FaultCase {
+                fault: DeviceFault::Refuse,
+                timeout: LONG_TIMEOUT,
+                expected: Some("refused"),
+                reaches_device: false,
+            },
+            FaultCase {
+                fault: DeviceFault::FakeReading(DeviceReading::Off),
+                timeout: LONG_TIMEOUT,
+                expected: Some("an answer"),
+                reaches_device: false,
+            },
+        ]
+    }
+
+    async fn run_fault_table(&self, inner: impl FenceDriver) {
         let mut device = FaultyDevice::new(inner);
-        for (fault, wait, expected, reaches) in table {
+        for FaultCase { fault, timeout, expected, reaches_device } in self.fault_cases() {
             for command in
                 [DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::Off, DeviceCommand::On]
             {
                 device = device.with_next_fault(Some(fault.clone()));
-                let answer = self.run(&mut device, command, wait).await;
+                let response = self.run(&mut device, command, timeout).await;
                 let as_expected = match expected {
-                    Some(expected) => answer.as_ref().map_or_else(name, |_| "an answer") == expected,
-                    None => self.is_its_own(command, &answer),
+                    Some(expected) => response.as_ref().map_or_else(error_name, |_| "an answer") == expected,
+                    None => self.is_normal_response(command, &response),
                 };
-                assert!(as_expected, "{}: {fault:?}, {command:?}: {answer:?}", self.name);
+                assert!(as_expected, "{}: {fault:?}, {command:?}: {response:?}", self.name);
             }
-            // And it is over with the fault: what it reads is what it was told last that reached it.
-            let told = if reaches { DeviceReading::On } else { self.off_reads };
-            let read = self.run(&mut device, DeviceCommand::Read, WAIT).await;
-            assert_eq!(read, Ok(DeviceResponse::Reading(told)), "{}, after {fault:?}", self.name);
-            let ordered = self.run(&mut device, DeviceCommand::Off, WAIT).await;
-            assert!(self.is_its_own(DeviceCommand::Off, &ordered), "{}: {ordered:?}", self.name);
-            self.comes_to_read_off(&mut device, &fault).await;
+            // The last command was `On`. If it did not reach the device, the device is still in the state in
+            // which the previous case left it.
+            let expected_reading = if reaches_device { DeviceReading::On } else { self.reading_after_off };
+            let reading = self.run(&mut device, DeviceCommand::Read, LONG_TIMEOUT).await;
+            assert_eq!(
+                reading,
+                Ok(DeviceResponse::Reading(expected_reading)),
+                "{}, after {fault:?}",
+                self.name
+            );
+            let off_response = self.run(&mut device, DeviceCommand::Off, LONG_TIMEOUT).await;
+            assert!(
+                self.is_normal_response(DeviceCommand::Off, &off_response),
+                "{}: {off_response:?}",
+                self.name
+            );
+            self.wait_for_reading_after_off(&mut device, &fault).await;
         }
     }
 
-    async fn comes_to_read_off(&self, device: &mut impl FenceDriver, fault: &DeviceFault) {
-        let until = Instant::now() + self.reads_off_within;
+    async fn wait_for_reading_after_off(&self, device: &mut impl FenceDriver, fault: &DeviceFault) {
+        let deadline = Instant::now() + self.reads_off_within;
         loop {
-            let read = self.run(device, DeviceCommand::Read, WAIT).await;
-            if read == Ok(DeviceResponse::Reading(self.off_reads)) {
+            let reading = self.run(device, DeviceCommand::Read, LONG_TIMEOUT).await;
+            if reading == Ok(DeviceResponse::Reading(self.reading_after_off)) {
                 return;
             }
-            assert!(read.is_ok() && Instant::now() < until, "{}, after {fault:?}: {read:?}", self.name);
+            assert!(
+                reading.is_ok() && Instant::now() < deadline,
+                "{}, after {fault:?}: {reading:?}",
+                self.name
+            );
         }
     }
 }
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn ipmi() {
+async fn ipmi_driver_handles_injected_faults() {
     let bmc = Bmc::pyghmi();
-    Kind::new("ipmi").goes_through_the_table(bmc.device(CipherSuite::Suite17)).await;
+    DriverProfile::new("ipmi").run_fault_table(bmc.device(CipherSuite::Suite17)).await;
 }
 
 #[tokio::test]
-async fn redfish() {
-    let fake = Fake::start().await;
-    let device = redfish_peers::device(fake.address, None, "session", "secret", UUID);
-    Kind::new("redfish").goes_through_the_table(device).await;
+async fn redfish_driver_handles_injected_faults() {
+    let service = FakeService::start().await;
+    let device = redfish_peers::device(service.address, None, "session", "secret", UUID);
+    DriverProfile::new("redfish").run_fault_table(device).await;
 }
 
 #[tokio::test]
 #[ignore = "needs fence-agents"]
-async fn agent() {
+async fn fence_agent_driver_handles_injected_faults() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path().join("state").display().to_string();
     let program = std::path::Path::new("/usr/sbin/fence_dummy");
     assert!(program.exists(), "fence_dummy is missing: run tests/peers/install.sh");
-    let mut device = crate::agent::agent(program, &[("status_file", &state)], "");
-    let kind = Kind::slow("agent");
-    assert!(kind.run(&mut device, DeviceCommand::On, WAIT).await.is_ok());
-    kind.goes_through_the_table(device).await;
+    let mut device = crate::agent::agent_driver(program, &[("status_file", &state)], "");
+    let profile = DriverProfile::slow("agent");
+    assert!(profile.run(&mut device, DeviceCommand::On, LONG_TIMEOUT).await.is_ok());
+    profile.run_fault_table(device).await;
 }
 
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn hypervisor_by_its_monitor() {
+async fn qmp_driver_handles_injected_faults() {
     let dir = TempDir::new().unwrap();
-    let (_machine, socket) = hypervisor_peers::qemu(&dir).await;
-    let device = hypervisor_peers::monitored(&socket, hypervisor_peers::UUID);
-    Kind::new("hypervisor (QMP)").goes_through_the_table(device).await;
+    let (_vm, socket) = hypervisor_peers::start_qemu(&dir).await;
+    let device = hypervisor_peers::qmp_driver(&socket, hypervisor_peers::UUID);
+    DriverProfile::new("hypervisor (QMP)").run_fault_table(device).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root and libvirt-daemon-system"]
-async fn hypervisor_by_libvirt() {
+async fn libvirt_driver_handles_injected_faults() {
     let dir = TempDir::new().unwrap();
-    let (_daemon, _keeper, uri) = hypervisor_peers::libvirt(&dir).await;
-    hypervisor_peers::switched_off(&dir, &uri);
-    Kind::slow("hypervisor (libvirt)").goes_through_the_table(hypervisor_peers::at_libvirt(&uri)).await;
+    let (_daemon, _client, uri) = hypervisor_peers::start_libvirt(&dir).await;
+    hypervisor_peers::create_stopped_domain(&dir, &uri);
+    DriverProfile::slow("hypervisor (libvirt)").run_fault_table(hypervisor_peers::libvirt_driver(&uri)).await;
 }
 
-/// snmpd tells an interface's operational status some seconds late, and a port is off only if that says so, too.
+/// A port counts as off only when its operational status is down too, and snmpd reports that status a few
+/// seconds late.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn switch() {
-    let _agent = switch_peers::agent().await;
-    let kind = Kind { reads_off_within: switch_peers::DEADLINE, ..Kind::new("switch") };
-    kind.goes_through_the_table(switch_peers::writer(switch_peers::AGENT)).await;
+async fn switch_driver_handles_injected_faults() {
+    let _switch = switch_peers::start_switch().await;
+    let profile = DriverProfile { reads_off_within: switch_peers::DEADLINE, ..DriverProfile::new("switch") };
+    profile.run_fault_table(switch_peers::writable_driver(switch_peers::SNMPD_ADDRESS)).await;
 }
 
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn haproxy() {
-    let balancer = haproxy_peers::balancer().await;
+async fn haproxy_driver_handles_injected_faults() {
+    let balancer = haproxy_peers::start_balancer().await;
     let device = balancer.device("b", haproxy_peers::HOST_B);
-    Kind::new("haproxy").goes_through_the_table(device).await;
+    DriverProfile::new("haproxy").run_fault_table(device).await;
 }
 
-/// tgtd has no PREEMPT AND ABORT: an off is refused, and leaves the host's paths open. At LIO, which has it, `lio_*` of scsi.rs
-/// show what an off comes to.
+/// tgtd does not support PREEMPT AND ABORT, so an off command is refused and the host keeps its access. The
+/// `lio_*` tests in `scsi.rs` cover a successful off command.
 #[tokio::test]
 #[ignore = "needs root and tgt"]
-async fn scsi() {
-    let (_tgt, places) = Tgt::start(2);
-    let (a, b) = (iscsi::Host::new("a", &places, 1), iscsi::Host::new("b", &places, 1));
-    iscsi::open(&a, &places, life(0, 1)).await;
-    iscsi::open(&b, &places, life(1, 1)).await;
-    let cannot = &[
+async fn scsi_driver_handles_injected_faults() {
+    let (_tgt, units) = Tgt::start(2);
+    let a = iscsi::Host::new("a", &units, 1);
+    let b = iscsi::Host::new("b", &units, 1);
+    iscsi::register(&a, &units, incarnation(0, 1)).await;
+    iscsi::register(&b, &units, incarnation(1, 1)).await;
+    let refused_commands = &[
         (DeviceCommand::Off, "PREEMPT AND ABORT"),
         (DeviceCommand::On, "only the agent of the fenced host can register the paths"),
     ];
-    let of_another =
-        Kind { cannot, off_reads: DeviceReading::On, whom: Some(life(0, 1)), ..Kind::new("scsi") };
-    of_another.goes_through_the_table(iscsi::device(&b, &places, 0, life(1, 1))).await;
+    let profile = DriverProfile {
+        refused_commands,
+        reading_after_off: DeviceReading::On,
+        target: Some(incarnation(0, 1)),
+        ..DriverProfile::new("scsi")
+    };
+    profile.run_fault_table(iscsi::device(&b, &units, 0, incarnation(1, 1))).await;
 }
 
-/// What opens a host's own paths never cuts them.
+/// The driver with which a host registers its own paths must never fence that host.
 #[tokio::test]
 #[ignore = "needs root and tgt"]
-async fn scsi_of_the_host_itself() {
-    let (_tgt, places) = Tgt::start(2);
-    let a = iscsi::Host::new("a", &places, 2);
-    iscsi::open(&a, &places, life(0, 1)).await;
-    let cannot = &[(DeviceCommand::Off, "the fence device cannot isolate")];
-    let own =
-        Kind { cannot, off_reads: DeviceReading::On, whom: Some(life(0, 1)), ..Kind::new("scsi, own paths") };
-    own.goes_through_the_table(iscsi::device(&a, &places, 0, life(0, 1))).await;
+async fn scsi_driver_for_the_local_host_handles_injected_faults() {
+    let (_tgt, units) = Tgt::start(2);
+    let a = iscsi::Host::new("a", &units, 2);
+    iscsi::register(&a, &units, incarnation(0, 1)).await;
+    let refused_commands = &[(DeviceCommand::Off, "the fence device cannot isolate")];
+    let profile = DriverProfile {
+        refused_commands,
+        reading_after_off: DeviceReading::On,
+        target: Some(incarnation(0, 1)),
+        ..DriverProfile::new("scsi, own paths")
+    };
+    profile.run_fault_table(iscsi::device(&a, &units, 0, incarnation(0, 1))).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn nft() {
+async fn nft_driver_handles_injected_faults() {
     let lab = Lab::new();
-    Kind::slow("nft").goes_through_the_table(points::nft(&lab.ssh(), &["10.0.0.2", "fd00::2"])).await;
+    DriverProfile::slow("nft")
+        .run_fault_table(points::nft_driver(&lab.ssh_settings(), &["10.0.0.2", "fd00::2"]))
+        .await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn route() {
-    let lab = checking(1);
-    Kind::slow("route").goes_through_the_table(points::route(&lab.ssh(), &["10.0.0.2"])).await;
+async fn route_driver_handles_injected_faults() {
+    let lab = lab_with_rp_filter(1);
+    DriverProfile::slow("route")
+        .run_fault_table(points::route_driver(&lab.ssh_settings(), &["10.0.0.2"]))
+        .await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and tgt"]
-async fn lun() {
+async fn lun_driver_handles_injected_faults() {
     let lab = Lab::new();
-    let _tgtd = tgtd(&lab);
-    Kind::slow("lun").goes_through_the_table(points::lun(&lab.ssh(), "tgt", points::B)).await;
+    let _tgtd = start_tgtd(&lab);
+    DriverProfile::slow("lun")
+        .run_fault_table(points::lun_driver(&lab.ssh_settings(), "tgt", points::INITIATOR_B))
+        .await;
 }

@@ -1,4 +1,7 @@
-//! HAProxy's driver on a real HAProxy with two servers, and on peers that do wrong.
+//! Tests the driver that isolates a host by taking its server out of an HAProxy backend. For this driver,
+//! "off" means that the server is in maintenance and has no active or queued sessions.
+//!
+//! Most tests use a real HAProxy. The others use a fake runtime API socket that misbehaves.
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 #![allow(
     clippy::unwrap_used,
@@ -7,13 +10,14 @@
     reason = "clippy knows a test only inside #[test]"
 )]
 
-use std::cell::Cell;
 use std::time::Duration;
 
-use haproxy_peers::{Balancer, DEADLINE, HOST_B, HOST_C, balancer, device, device_of, free_port};
-use outcome::within;
+use haproxy_peers::{
+    Balancer, DEADLINE, HOST_B, HOST_C, device, device_for_backend, free_port, start_balancer,
+};
+use outcome::{quorum_lost_after, run_within};
+use palisade_devices::FenceDriver as _;
 use palisade_devices::haproxy::HaProxyDriver;
-use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -26,97 +30,88 @@ async fn run(device: &mut HaProxyDriver, command: DeviceCommand) -> Result<Devic
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
-thread_local! {
-    static LOOKS: Cell<u64> = const { Cell::new(0) };
-}
-
-/// A quorum that is lost after so many looks at it.
-fn holds_for(looks: u64) -> Warrant {
-    LOOKS.set(0);
-    let send_deadline = SendDeadline::new(looks, || LOOKS.replace(LOOKS.get() + 1));
-    Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
-}
-
-async fn reads(device: &mut HaProxyDriver) -> DeviceReading {
+async fn read_state(device: &mut HaProxyDriver) -> DeviceReading {
     match run(device, DeviceCommand::Read).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),
     }
 }
 
-/// Reads until it is so, as the ladder does.
-async fn comes_to_read(device: &mut HaProxyDriver, wanted: DeviceReading) {
-    let until = Instant::now() + DEADLINE;
-    while reads(device).await != wanted {
-        assert!(Instant::now() < until, "it never reads {wanted:?}");
+/// Polls until the driver reports `wanted`, as a real fence does.
+async fn wait_for_reading(device: &mut HaProxyDriver, wanted: DeviceReading) {
+    let deadline = Instant::now() + DEADLINE;
+    while read_state(device).await != wanted {
+        assert!(Instant::now() < deadline, "it never reads {wanted:?}");
     }
 }
 
-async fn proven(device: &mut HaProxyDriver) -> (String, bool) {
+/// Runs a path check, and returns the server's identity and whether the driver may fence it.
+async fn check_path(device: &mut HaProxyDriver) -> (String, bool) {
     match run(device, DeviceCommand::VerifyPath).await {
-        Ok(DeviceResponse::PathVerified(proven)) => (proven.identity.0, proven.may_fence),
+        Ok(DeviceResponse::PathVerified(verified)) => (verified.identity.0, verified.may_fence),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn a_server_is_taken_out_with_its_sessions_read_off_and_given_back() {
-    let balancer = balancer().await;
+async fn off_ends_the_servers_sessions_and_on_restores_the_server() {
+    let balancer = start_balancer().await;
     let mut device = balancer.device("b", HOST_B);
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
-    assert_eq!(proven(&mut device).await, (HOST_B.to_owned(), true));
-    balancer.by_hand("set server web/c state ready").await;
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
+    assert_eq!(check_path(&mut device).await, (HOST_B.to_owned(), true));
+    balancer.execute("set server web/c state ready").await;
     let (mut client, name) = balancer.client().await;
     assert_eq!(name, b'b');
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0, "an open session ends");
-    comes_to_read(&mut device, DeviceReading::Off).await;
+    wait_for_reading(&mut device, DeviceReading::Off).await;
     assert_eq!(balancer.client().await.1, b'c', "new ones go elsewhere");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(balancer.client().await.1, b'b');
 }
 
-/// SAFE-4: in maintenance by hand it keeps the sessions that it has.
+/// SAFE-4: a server that an operator has put into maintenance keeps its existing sessions.
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn safe_4_a_server_with_a_session_is_not_off() {
-    let balancer = balancer().await;
+async fn safe_4_server_with_a_session_does_not_read_off() {
+    let balancer = start_balancer().await;
     let mut device = balancer.device("b", HOST_B);
     let (mut client, _) = balancer.client().await;
-    balancer.by_hand("set server web/b state drain").await;
-    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
-    balancer.by_hand("set server web/b state maint").await;
-    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
+    balancer.execute("set server web/b state drain").await;
+    assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
+    balancer.execute("set server web/b state maint").await;
+    assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
     client.write_u8(7).await.unwrap();
     assert_eq!(client.read_u8().await.unwrap(), 7, "it lives");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    comes_to_read(&mut device, DeviceReading::Off).await;
+    wait_for_reading(&mut device, DeviceReading::Off).await;
     assert_eq!(client.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
-/// SAFE-4: who waits in the server's queue gets it although it is in maintenance.
+/// SAFE-4: a connection that waits in a server's queue can still reach the server during maintenance.
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn safe_4_a_server_is_not_off_before_its_queue_is_empty() {
-    let balancer = balancer().await;
-    let mut device = device_of("stuck", balancer.socket().display(), "b", HOST_B);
+async fn safe_4_server_does_not_read_off_until_its_queue_is_empty() {
+    let balancer = start_balancer().await;
+    let mut device = device_for_backend("stuck", balancer.socket().display(), "b", HOST_B);
     let (mut first, _) = Balancer::client_at(balancer.queue).await;
     let mut second = TcpStream::connect(balancer.queue).await.unwrap();
-    let until = Instant::now() + DEADLINE;
-    while !balancer.asked("show stat -1 4 -1").await.contains("\nstuck,b,1,1,1,1,") {
-        assert!(Instant::now() < until, "the second one does not wait");
+    let deadline = Instant::now() + DEADLINE;
+    while !balancer.query("show stat -1 4 -1").await.contains("\nstuck,b,1,1,1,1,") {
+        assert!(Instant::now() < deadline, "the second one does not wait");
     }
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    let reading = reads(&mut device).await;
+    let reading = read_state(&mut device).await;
     assert_eq!(first.read(&mut [0]).await.unwrap_or(0), 0);
     let served = second.read_u8().await;
-    // HAProxy 2.6 gives the server to the second one. Version 3.0 ends its connection.
-    if served.is_err() && !balancer.asked("show version").await.starts_with("2.") {
-        return comes_to_read(&mut device, DeviceReading::Off).await;
+    // HAProxy 2.6 passes the queued connection to the server, whereas version 3.0 closes it.
+    if served.is_err() && !balancer.query("show version").await.starts_with("2.") {
+        wait_for_reading(&mut device, DeviceReading::Off).await;
+        return;
     }
     assert_eq!(
         (served.unwrap(), reading),
@@ -124,58 +119,57 @@ async fn safe_4_a_server_is_not_off_before_its_queue_is_empty() {
         "the second one was on its way or there"
     );
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    comes_to_read(&mut device, DeviceReading::Off).await;
+    wait_for_reading(&mut device, DeviceReading::Off).await;
     assert_eq!(second.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
-/// SAFE-4: a session that was given to the server counts nowhere for a moment.
+/// SAFE-4: HAProxy briefly omits a session from its statistics while it hands the session to a server. The
+/// fake socket therefore reports a session only in its second response.
 #[tokio::test]
-async fn safe_4_one_look_without_a_session_is_not_enough() {
+async fn safe_4_off_requires_two_consecutive_checks_without_a_session() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("api");
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move {
-        let mut stats = 0;
+        let mut stat_requests = 0;
         while let Ok((mut stream, _)) = listener.accept().await {
-            let mut question = [0; 256];
-            let len = stream.read(&mut question).await.unwrap();
-            let says = match question[..len].starts_with(b"show stat") {
-                true => {
-                    stats += 1;
-                    format!("# pxname,svname,qcur,qmax,scur\nweb,b,0,0,{}\n\n", u8::from(stats == 2))
-                }
-                false => {
-                    "1\n# be_id be_name srv_id srv_name srv_addr srv_admin_state\n3 web 1 b 127.0.0.2 1\n\n"
-                        .to_owned()
-                }
+            let mut request = [0; 256];
+            let len = stream.read(&mut request).await.unwrap();
+            let reply = if request[..len].starts_with(b"show stat") {
+                stat_requests += 1;
+                format!("# pxname,svname,qcur,qmax,scur\nweb,b,0,0,{}\n\n", u8::from(stat_requests == 2))
+            } else {
+                "1\n# be_id be_name srv_id srv_name srv_addr srv_admin_state\n3 web 1 b 127.0.0.2 1\n\n"
+                    .to_owned()
             };
-            stream.write_all(says.as_bytes()).await.unwrap();
+            stream.write_all(reply.as_bytes()).await.unwrap();
         }
     });
     let mut device = device(path.display(), "b", HOST_B);
-    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
 }
 
-/// One that the configuration has disabled is off, and on once it is told so.
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn a_disabled_server_can_be_given_back() {
-    let balancer = balancer().await;
+async fn server_disabled_in_the_configuration_reads_off_and_can_be_enabled() {
+    let balancer = start_balancer().await;
     let mut device = balancer.device("c", HOST_C);
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
 }
 
-/// SAFE-4, SAFE-2
+/// SAFE-4: the driver never switches a server that has the wrong address.
+///
+/// SAFE-2: the driver sends no command after the quorum is lost.
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn another_server_and_an_order_without_a_quorum_are_left_alone() {
-    let balancer = balancer().await;
-    let mut stranger = balancer.device("b", HOST_C);
+async fn nothing_is_switched_for_a_wrong_server_or_without_a_quorum() {
+    let balancer = start_balancer().await;
+    let mut wrong_address = balancer.device("b", HOST_C);
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read] {
-        let failure = run(&mut stranger, command).await.unwrap_err();
+        let failure = run(&mut wrong_address, command).await.unwrap_err();
         assert!(
             matches!(&failure, DeviceError::WrongIdentity { found, .. } if found.0 == HOST_B),
             "{failure}"
@@ -187,56 +181,58 @@ async fn another_server_and_an_order_without_a_quorum_are_left_alone() {
         "{failure}"
     );
     let mut device = balancer.device("b", HOST_B);
-    for looks in [0, 1] {
-        let answer = device.run(DeviceCommand::Off, holds_for(looks)).await;
-        assert_eq!(answer, Err(DeviceError::Cancelled), "{looks} looks");
-        assert_eq!(reads(&mut device).await, DeviceReading::On);
+    for checks in [0, 1] {
+        let response = device.run(DeviceCommand::Off, quorum_lost_after(checks)).await;
+        assert_eq!(response, Err(DeviceError::Cancelled), "{checks} looks");
+        assert_eq!(read_state(&mut device).await, DeviceReading::On);
     }
-    assert_eq!(device.run(DeviceCommand::Off, holds_for(2)).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(device.run(DeviceCommand::On, holds_for(1)).await, Err(DeviceError::Cancelled));
+    assert_eq!(device.run(DeviceCommand::Off, quorum_lost_after(2)).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(device.run(DeviceCommand::On, quorum_lost_after(1)).await, Err(DeviceError::Cancelled));
 }
 
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn a_socket_that_may_not_switch_is_told_apart_and_refused() {
-    let balancer = balancer().await;
+async fn socket_without_admin_level_is_reported_as_privilege_too_low() {
+    let balancer = start_balancer().await;
     let mut device = device(balancer.operator, "b", HOST_B);
-    assert_eq!(proven(&mut device).await, (HOST_B.to_owned(), false));
+    assert_eq!(check_path(&mut device).await, (HOST_B.to_owned(), false));
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{failure}");
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
 }
 
 #[tokio::test]
-async fn silence_a_closed_port_garbage_and_half_an_answer_are_told_apart() {
+async fn silence_garbage_truncation_and_a_closed_port_produce_distinct_errors() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("api");
-    let state = "1\n# be_id be_name srv_id srv_name srv_addr srv_admin_state\n3 web 1 b 127.0.0.2 1\n";
-    for (says, means) in [
+    let truncated_state =
+        "1\n# be_id be_name srv_id srv_name srv_addr srv_admin_state\n3 web 1 b 127.0.0.2 1\n";
+    for (reply, expected) in [
         (None, "no answer"),
         (Some("what?\n\n"), "refused: HAProxy: what?"),
-        (Some(state), "is incomplete"),
+        (Some(truncated_state), "is incomplete"),
         (Some(""), "is incomplete"),
     ] {
         #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         drop(std::fs::remove_file(&path));
         let listener = UnixListener::bind(&path).unwrap();
         let peer = tokio::spawn(async move {
-            let mut kept = Vec::new();
+            let mut open_streams = Vec::new();
             while let Ok((mut stream, _)) = listener.accept().await {
-                match says {
-                    // The question is read first, or closing would be a reset.
-                    Some(says) => {
+                match reply {
+                    // Read the request first. Closing a socket with unread data would reset the connection.
+                    Some(reply) => {
                         drop(stream.read(&mut [0; 256]).await);
-                        drop(stream.write_all(says.as_bytes()).await);
+                        drop(stream.write_all(reply.as_bytes()).await);
                     }
-                    None => kept.push(stream),
+                    None => open_streams.push(stream),
                 }
             }
         });
         let mut device = device(path.display(), "b", HOST_B);
-        let failure = within(&mut device, DeviceCommand::Off, Duration::from_millis(300)).await.unwrap_err();
-        assert!(failure.to_string().contains(means), "{says:?}: {failure}");
+        let failure =
+            run_within(&mut device, DeviceCommand::Off, Duration::from_millis(300)).await.unwrap_err();
+        assert!(failure.to_string().contains(expected), "{reply:?}: {failure}");
         peer.abort();
     }
     #[expect(clippy::disallowed_methods, reason = "the test has made it")]

@@ -1,4 +1,5 @@
-//! The hypervisor's driver on real ones: QEMU with its own monitor, and a libvirt daemon with its test hypervisor.
+//! Tests the driver that fences a VM through its hypervisor, against QEMU's monitor (QMP) and against a
+//! libvirt daemon with the test hypervisor.
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 #![allow(
     clippy::unwrap_used,
@@ -8,47 +9,38 @@
 )]
 
 use crate::hypervisor_peers;
+use crate::outcome::quorum_lost_after;
 
-use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
 use hypervisor_peers::{
-    DEADLINE, HYPHENATED, UUID, at_libvirt, domain, libvirt, monitored, qemu, qemu_with, switched_off, virsh,
+    DEADLINE, HYPHENATED_UUID, UUID, create_stopped_domain, libvirt_driver, qmp_driver, start_libvirt,
+    start_qemu, start_qemu_with, virsh, write_domain_xml,
 };
+use palisade_devices::FenceDriver as _;
 use palisade_devices::hypervisor::HypervisorDriver;
-use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::Instant;
 
-const OTHER: &str = "4c4c4544005135108052b4c04f4d3131";
+const OTHER_UUID: &str = "4c4c4544005135108052b4c04f4d3131";
+
 async fn run(device: &mut HypervisorDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
-thread_local! {
-    static LOOKS: Cell<u64> = const { Cell::new(0) };
-}
-
-/// A quorum that is lost after so many looks at it.
-fn holds_for(looks: u64) -> Warrant {
-    LOOKS.set(0);
-    let send_deadline = SendDeadline::new(looks, || LOOKS.replace(LOOKS.get() + 1));
-    Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
-}
-
-async fn reads(device: &mut HypervisorDriver) -> DeviceReading {
+async fn read_state(device: &mut HypervisorDriver) -> DeviceReading {
     match run(device, DeviceCommand::Read).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
-        other => panic!("{other:?}"),
+        other_client => panic!("{other_client:?}"),
     }
 }
 
-/// What somebody else does at the monitor.
-async fn by_hand(socket: &Path, command: &str) {
+/// Runs a QMP command without the driver, as an operator would.
+async fn run_qmp_command(socket: &Path, command: &str) {
     let mut monitor = BufReader::new(UnixStream::connect(socket).await.unwrap());
     let mut line = String::new();
     monitor.read_line(&mut line).await.unwrap();
@@ -67,162 +59,174 @@ async fn by_hand(socket: &Path, command: &str) {
 
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn a_machine_is_ended_read_off_and_started_anew_at_its_monitor() {
-    // As libvirt starts its machines, and many a script: this one would end with its first reset.
+async fn vm_is_switched_off_and_on_through_qmp() {
+    // libvirt and many scripts start QEMU with `-no-reboot`, which makes QEMU exit on its first reset.
     for options in [&[][..], &["-no-reboot"]] {
-        is_ended_read_off_and_started_anew(options).await;
+        check_power_cycle(options).await;
     }
 }
 
-async fn is_ended_read_off_and_started_anew(options: &[&str]) {
+async fn check_power_cycle(options: &[&str]) {
     let dir = TempDir::new().unwrap();
-    let (_machine, socket) = qemu_with(&dir, options).await;
-    let mut device = monitored(&socket, UUID);
-    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+    let (_vm, socket) = start_qemu_with(&dir, options).await;
+    let mut device = qmp_driver(&socket, UUID);
+    let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
         panic!("not proven")
     };
     assert_eq!(
-        (proven.identity.0.as_str(), proven.may_fence, proven.reading),
+        (verified.identity.0.as_str(), verified.may_fence, verified.reading),
         (UUID, true, DeviceReading::On)
     );
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
 }
 
-/// SAFE-4: whoever continues a paused machine continues the life in it.
+/// SAFE-4: a paused VM can be resumed where it stopped, so it does not count as off.
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn safe_4_a_paused_machine_is_on_until_its_life_is_ended() {
+async fn safe_4_paused_vm_reads_on_until_it_is_switched_off() {
     let dir = TempDir::new().unwrap();
-    let (_machine, socket) = qemu(&dir).await;
-    let mut device = monitored(&socket, UUID);
-    by_hand(&socket, "stop").await;
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    let (_vm, socket) = start_qemu(&dir).await;
+    let mut device = qmp_driver(&socket, UUID);
+    run_qmp_command(&socket, "stop").await;
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
     let failure = run(&mut device, DeviceCommand::On).await.unwrap_err();
     assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("paused")), "{failure}");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
 }
 
-/// SAFE-4, SAFE-2
+/// SAFE-4: the driver never switches a VM that has the wrong UUID.
+///
+/// SAFE-2: the driver sends no command after the quorum is lost.
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn another_machine_and_an_order_without_a_quorum_are_left_alone() {
+async fn nothing_is_switched_for_a_wrong_uuid_or_without_a_quorum() {
     let dir = TempDir::new().unwrap();
-    let (_machine, socket) = qemu(&dir).await;
-    let mut stranger = monitored(&socket, OTHER);
+    let (_vm, socket) = start_qemu(&dir).await;
+    let mut wrong_uuid = qmp_driver(&socket, OTHER_UUID);
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read] {
-        let failure = run(&mut stranger, command).await.unwrap_err();
+        let failure = run(&mut wrong_uuid, command).await.unwrap_err();
         assert!(matches!(&failure, DeviceError::WrongIdentity { found, .. } if found.0 == UUID), "{failure}");
     }
-    let mut device = monitored(&socket, UUID);
-    for looks in [0, 1] {
+    let mut device = qmp_driver(&socket, UUID);
+    for checks in [0, 1] {
         assert_eq!(
-            device.run(DeviceCommand::Off, holds_for(looks)).await,
+            device.run(DeviceCommand::Off, quorum_lost_after(checks)).await,
             Err(DeviceError::Cancelled),
-            "{looks} looks"
+            "{checks} looks"
         );
-        assert_eq!(reads(&mut device).await, DeviceReading::On);
+        assert_eq!(read_state(&mut device).await, DeviceReading::On);
     }
 }
 
-/// A process that is gone is no reading: its socket may be another's, its path mistyped.
+/// A missing QEMU process does not prove that the VM is off, because the socket path may be misspelt or
+/// belong to another VM.
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn a_monitor_that_is_gone_or_busy_proves_nothing() {
+async fn busy_or_missing_monitor_yields_no_reading() {
     let dir = TempDir::new().unwrap();
-    let (machine, socket) = qemu(&dir).await;
-    let mut device = monitored(&socket, UUID);
-    let mut other = BufReader::new(UnixStream::connect(&socket).await.unwrap());
-    other.read_line(&mut String::new()).await.unwrap();
-    let soon = Instant::now() + Duration::from_millis(300);
-    let failure = device.run(DeviceCommand::Read, soon.into()).await.unwrap_err();
+    let (vm, socket) = start_qemu(&dir).await;
+    let mut device = qmp_driver(&socket, UUID);
+    let mut other_client = BufReader::new(UnixStream::connect(&socket).await.unwrap());
+    other_client.read_line(&mut String::new()).await.unwrap();
+    let deadline = Instant::now() + Duration::from_millis(300);
+    let failure = device.run(DeviceCommand::Read, deadline.into()).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
-    drop(other);
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
-    drop(machine);
+    drop(other_client);
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
+    drop(vm);
     let failure = run(&mut device, DeviceCommand::Read).await.unwrap_err();
     assert!(matches!(&failure, DeviceError::Unreachable { error } if error.contains("b.qmp")), "{failure}");
 }
 
-/// QEMU gives a client what is left of the answers to the one before it, when that broke off (seen on 7.2, about once in ten runs of
-/// wire_faults.rs). Here somebody in between brings them always, numbered as a client that counts from 1 would have had them.
-async fn with_leftovers(dir: &TempDir, socket: &Path) -> std::path::PathBuf {
-    let near = dir.path().join("leftovers");
-    let (listener, far) = (UnixListener::bind(&near).unwrap(), socket.to_owned());
-    let leftovers: String = (1..9)
+/// Starts a QMP proxy that sends stale "VM is off" replies before each real reply, and returns its socket.
+///
+/// If a client disconnects early, QEMU can deliver the remaining replies to the next client. With QEMU 7.2,
+/// this happened in about one of ten runs of `wire_faults.rs`. The stale replies have the IDs that a client
+/// would use if it counted from 1.
+async fn start_stale_reply_proxy(dir: &TempDir, socket: &Path) -> std::path::PathBuf {
+    let proxy_socket = dir.path().join("leftovers");
+    let listener = UnixListener::bind(&proxy_socket).unwrap();
+    let qmp_socket = socket.to_owned();
+    let stale_replies: String = (1..9)
         .map(|id| {
             format!("{{\"return\": {{\"running\": false, \"status\": \"prelaunch\"}}, \"id\": {id}}}\n")
         })
         .collect();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let mut far = BufReader::new(UnixStream::connect(&far).await.unwrap());
+            let mut monitor = BufReader::new(UnixStream::connect(&qmp_socket).await.unwrap());
             let mut client = BufReader::new(client);
             let mut line = String::new();
-            far.read_line(&mut line).await.unwrap();
+            monitor.read_line(&mut line).await.unwrap();
             client.write_all(line.as_bytes()).await.unwrap();
             loop {
                 line.clear();
                 if client.read_line(&mut line).await.unwrap_or(0) == 0 {
                     break;
                 }
-                far.write_all(line.as_bytes()).await.unwrap();
+                monitor.write_all(line.as_bytes()).await.unwrap();
                 line.clear();
-                far.read_line(&mut line).await.unwrap();
-                drop(client.write_all(format!("{leftovers}{line}").as_bytes()).await);
+                monitor.read_line(&mut line).await.unwrap();
+                drop(client.write_all(format!("{stale_replies}{line}").as_bytes()).await);
             }
         }
     });
-    near
+    proxy_socket
 }
 
-/// SAFE-4: what the machine was when somebody else asked is no reading, and keeps nobody from one.
+/// SAFE-4: a stale reply must neither count as a reading nor prevent the driver from getting a fresh one.
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn safe_4_an_answer_to_an_earlier_client_is_passed_over() {
+async fn safe_4_replies_to_an_earlier_client_are_ignored() {
     let dir = TempDir::new().unwrap();
-    let (_machine, socket) = qemu(&dir).await;
-    let near = with_leftovers(&dir, &socket).await;
-    assert_eq!(reads(&mut monitored(&near, UUID)).await, DeviceReading::On);
+    let (_vm, socket) = start_qemu(&dir).await;
+    let proxy_socket = start_stale_reply_proxy(&dir, &socket).await;
+    assert_eq!(read_state(&mut qmp_driver(&proxy_socket, UUID)).await, DeviceReading::On);
 }
 
 #[tokio::test]
 #[ignore = "needs root and libvirt-daemon-system"]
-async fn a_domain_is_destroyed_read_off_and_started_by_libvirt() {
+async fn domain_is_switched_off_and_on_through_libvirt() {
     let dir = TempDir::new().unwrap();
-    let (_daemon, _keeper, uri) = libvirt(&dir).await;
-    let xml = domain(&dir);
-    let mut device = at_libvirt(&uri);
+    let (_daemon, _client, uri) = start_libvirt(&dir).await;
+    let xml = write_domain_xml(&dir);
+    let mut device = libvirt_driver(&uri);
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(
         matches!(&failure, DeviceError::Refused { code } if code.contains("failed to get domain")),
         "{failure}"
     );
-    // Never started since its daemon was: it may be off after a migration as well.
+    // The domain has not run since the daemon started, so libvirt cannot say why it is shut off. It might
+    // have been migrated to another host.
     virsh(&uri, &["define", &xml]);
-    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
     let failure = run(&mut device, DeviceCommand::On).await.unwrap_err();
     assert!(failure.to_string().contains("`virsh start`"), "{failure}");
-    switched_off(&dir, &uri);
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    create_stopped_domain(&dir, &uri);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+    let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
         panic!("not proven")
     };
     assert_eq!(
-        (proven.identity.0.as_str(), proven.may_fence, proven.reading),
+        (verified.identity.0.as_str(), verified.may_fence, verified.reading),
         (UUID, true, DeviceReading::On)
     );
-    assert_eq!(device.run(DeviceCommand::Off, holds_for(1)).await, Err(DeviceError::Cancelled), "SAFE-2");
+    assert_eq!(
+        device.run(DeviceCommand::Off, quorum_lost_after(1)).await,
+        Err(DeviceError::Cancelled),
+        "SAFE-2"
+    );
     virsh(&uri, &["suspend", "b"]);
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     virsh(&uri, &["undefine", "b"]);
     virsh(&uri, &["create", &xml]);
@@ -230,8 +234,8 @@ async fn a_domain_is_destroyed_read_off_and_started_by_libvirt() {
         let failure = run(&mut device, command).await.unwrap_err();
         assert!(failure.to_string().contains("transient"), "{failure}");
     }
-    virsh(&uri, &["domstate", HYPHENATED]);
-    let mut nowhere = at_libvirt("test+unix:///default?socket=/nonexistent/libvirt-sock");
-    let failure = run(&mut nowhere, DeviceCommand::Read).await.unwrap_err();
+    virsh(&uri, &["domstate", HYPHENATED_UUID]);
+    let mut missing_daemon = libvirt_driver("test+unix:///default?socket=/nonexistent/libvirt-sock");
+    let failure = run(&mut missing_daemon, DeviceCommand::Read).await.unwrap_err();
     assert!(matches!(failure, DeviceError::Unreachable { .. }), "{failure}");
 }

@@ -1,6 +1,10 @@
-//! A host's right to a LUN taken away at a real LIO, over a real ssh login, from sessions that write: `cargo lab guests lun` runs
-//! these tests at a guest whose kernel serves the LUNs, one after another. They are marked `ignore`, since they want such a target:
-//! `PALISADE_LIO=PORTAL,IQN,SSH,FOLDER` names it, where root's shell answers ssh, and a folder with `id` and `known_hosts`.
+//! Tests the driver that revokes a host's access to a LUN against a real LIO, Linux's iSCSI target. For this
+//! driver, "off" means that the host's initiator has no access and no session.
+//!
+//! These tests are ignored by default, because they need a VM whose kernel serves the LUNs.
+//! `cargo lab guests lun` starts that VM and runs the tests one at a time. It sets
+//! `PALISADE_LIO=PORTAL,IQN,SSH,FOLDER`, where `SSH` is the address at which root can log in, and `FOLDER`
+//! contains the files `id` and `known_hosts`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -11,61 +15,68 @@
 
 use crate::enforcing;
 use crate::iscsi;
+use crate::outcome::quorum_lost_after;
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::process::{Child, ChildStdout, Command as Process, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use enforcing::points::{B, C, lun_at};
-use enforcing::{DEADLINE, holds_for, login, reads, run};
-use iscsi::{Place, Session, writing};
+use enforcing::points::{INITIATOR_B, INITIATOR_C, lun_driver_for};
+use enforcing::{DEADLINE, login_settings, read_state, run};
+use iscsi::{LogicalUnit, Session, write_request};
 use palisade_devices::FenceDriver as _;
 use palisade_devices::lun::LunDriver;
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 
-/// Passes where a reading waits, and need not be longer than one that does not.
-const SHORT: Duration = Duration::from_secs(2);
-/// How many writes of one initiator are under way at any time.
-const AT_ONCE: u8 = 4;
-/// More rounds of writes than there is time for.
-const WITHOUT_A_PAUSE: usize = 1_000_000;
-/// More blocks than all writers write to.
-const BLOCKS: u8 = 20;
-/// What a target answers whom it does not let in (RFC 7143 11.13.5): authorization failure.
-const SHUT_OUT: &str = "login refused: 0202";
+/// The timeout for a reading that may block. A reading that does not block finishes within this time.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of writes that a writer sends before it waits for their responses.
+const WRITES_PER_ROUND: u8 = 4;
+/// A number of rounds that no writer reaches during a test, so that the writer never pauses.
+const UNLIMITED_ROUNDS: usize = 1_000_000;
+/// The number of blocks that the tests inspect. All writers stay below this number.
+const BLOCK_COUNT: u8 = 20;
+/// The login error "authorization failure" (RFC 7143, section 11.13.5), with which a target rejects an
+/// initiator.
+const AUTHORIZATION_FAILURE: &str = "login refused: 0202";
 
-/// The target, and a shell there for what is done behind the driver's back.
-struct Array {
-    place: Place,
-    /// The lines of `cluster.toml` for the login there.
-    ssh: String,
+/// The LIO target, together with a root shell on it for inspecting and changing it without the driver.
+struct LioTarget {
+    unit: LogicalUnit,
+    /// The lines of `cluster.toml` for logging in to the target over SSH.
+    ssh_settings: String,
     shell: Child,
-    said: BufReader<ChildStdout>,
+    shell_output: BufReader<ChildStdout>,
 }
 
-impl Array {
-    /// With ACLs of b and c: LUN 0 to write to, and LUN 7, of which they may only read.
-    fn fresh() -> Self {
+impl LioTarget {
+    /// Connects to the target and resets it. The initiators of hosts b and c each get an ACL with a writable
+    /// LUN 0 and a read-only LUN 7.
+    fn reset() -> Self {
         let variable = std::env::var("PALISADE_LIO").expect("PALISADE_LIO=PORTAL,IQN,SSH,FOLDER names a LIO");
         let parts: Vec<&str> = variable.split(',').collect();
         let [portal, target, address, folder] = parts[..] else { panic!("PALISADE_LIO={variable}") };
-        let place =
-            Place { portal: portal.parse().unwrap(), target: target.to_owned(), lun: 0, name: String::new() };
+        let unit = LogicalUnit {
+            portal: portal.parse().unwrap(),
+            target: target.to_owned(),
+            lun: 0,
+            name: String::new(),
+        };
         let [identity, known_hosts] = ["id", "known_hosts"].map(|name| format!("{folder}/{name}"));
         let (host, port) = address.split_once(':').unwrap();
-        let mut shell = Process::new("ssh")
+        let mut shell = Command::new("ssh")
             .args(["-F", "none", "-T", "-o", "BatchMode=yes", "-i", &identity, "-p", port])
             .args(["-o", &format!("UserKnownHostsFile={known_hosts}"), &format!("root@{host}"), "exec sh"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .expect("no ssh: install the package openssh-client");
-        let said = BufReader::new(shell.stdout.take().unwrap());
-        let ssh = login(address.parse().unwrap(), identity.as_ref(), known_hosts.as_ref());
-        let mut array = Self { place, ssh, shell, said };
-        array.sh(&format!(
+        let shell_output = BufReader::new(shell.stdout.take().unwrap());
+        let ssh_settings = login_settings(address.parse().unwrap(), identity.as_ref(), known_hosts.as_ref());
+        let mut lio = Self { unit, ssh_settings, shell, shell_output };
+        lio.sh(&format!(
             "fsfreeze --unfreeze /mnt 2>/dev/null || :
              for acl in acls/*; do
                  [ -d $acl ] || continue
@@ -78,7 +89,7 @@ impl Array {
              done
              rm -rf /run/palisade-lun
              for setting in generate_node_acls cache_dynamic_acls demo_mode_write_protect; do echo 0 >attrib/$setting; done
-             for acl in acls/{B} acls/{C}; do
+             for acl in acls/{INITIATOR_B} acls/{INITIATOR_C}; do
                  mkdir $acl $acl/lun_0 $acl/lun_7
                  ln -s $PWD/lun/lun_0 $acl/lun_0/here
                  ln -s $PWD/lun/lun_1 $acl/lun_7/there
@@ -88,29 +99,30 @@ impl Array {
                  echo 0 >$acl/attrib/nopin_timeout
              done"
         ));
-        array
+        lio
     }
 
-    /// What a script prints there, which has to succeed; it begins in the directory of the portal group.
+    /// Runs `script` on the target in the folder of the portal group, asserts that it succeeds, and returns
+    /// its output.
     fn sh(&mut self, script: &str) -> String {
-        let framed = format!(
+        let wrapped_script = format!(
             "(set -e; cd /sys/kernel/config/target/iscsi/{}/tpgt_1\n{script}\n) </dev/null 2>&1; code=$?; echo; echo \"done $code\"\n",
-            self.place.target
+            self.unit.target
         );
-        self.shell.stdin.as_mut().unwrap().write_all(framed.as_bytes()).unwrap();
-        let mut text = String::new();
+        self.shell.stdin.as_mut().unwrap().write_all(wrapped_script.as_bytes()).unwrap();
+        let mut output = String::new();
         loop {
-            let from = text.len();
-            assert_ne!(self.said.read_line(&mut text).unwrap(), 0, "the shell has ended: {script}");
-            if let Some(code) = text[from..].strip_prefix("done ") {
-                assert_eq!(code, "0\n", "{script}: {text}");
-                text.truncate(from);
-                return text.trim_end().to_owned();
+            let line_start = output.len();
+            assert_ne!(self.shell_output.read_line(&mut output).unwrap(), 0, "the shell has ended: {script}");
+            if let Some(code) = output[line_start..].strip_prefix("done ") {
+                assert_eq!(code, "0\n", "{script}: {output}");
+                output.truncate(line_start);
+                return output.trim_end().to_owned();
             }
         }
     }
 
-    /// Waits until a condition holds there.
+    /// Waits until the shell command `condition` succeeds on the target.
     fn wait_for(&mut self, condition: &str) {
         self.sh(&format!(
             "n=0; until {condition}; do [ $((n += 1)) -lt 2000 ] || exit 1; usleep 10000; done"
@@ -118,33 +130,34 @@ impl Array {
     }
 
     fn device(&self, initiator: &str) -> LunDriver {
-        lun_at(&self.ssh, "lio", &self.place.target, initiator)
+        lun_driver_for(&self.ssh_settings, "lio", &self.unit.target, initiator)
     }
 
     fn session(&self, initiator: &str, isid: u8) -> io::Result<Session> {
-        Session::open(&self.place, initiator, isid)
+        Session::open(&self.unit, initiator, isid)
     }
 
-    /// Whether libiscsi is let in under that name; `login` is `user%password@`, or nothing.
-    fn inquires(&self, initiator: &str, login: &str) -> bool {
-        let Place { portal, target, .. } = &self.place;
-        let url = format!("iscsi://{login}{portal}/{target}/0");
-        let inquiry = Process::new("iscsi-inq").args(["-i", initiator, &url]).output();
+    /// Returns whether libiscsi, an independent client, can log in as `initiator`. `credentials` is either
+    /// empty or has the form `user%password@`.
+    fn can_log_in(&self, initiator: &str, credentials: &str) -> bool {
+        let LogicalUnit { portal, target, .. } = &self.unit;
+        let url = format!("iscsi://{credentials}{portal}/{target}/0");
+        let inquiry = Command::new("iscsi-inq").args(["-i", initiator, &url]).output();
         let inquiry = inquiry.expect("no iscsi-inq: install the package libiscsi-bin");
         String::from_utf8_lossy(&inquiry.stdout).contains("Peripheral Qualifier:CONNECTED")
     }
 
-    /// The first byte of each block of LUN 0, as it is on the disk.
-    fn stored(&mut self) -> Vec<u8> {
+    /// Reads the first byte of each block of LUN 0 directly from the disk.
+    fn first_bytes_on_disk(&mut self) -> Vec<u8> {
         let text = self.sh(&format!(
             "echo 1 >/proc/sys/vm/drop_caches
-             n=0; while [ $n -lt {BLOCKS} ]; do dd if=/dev/ram0 bs=512 skip=$n count=1 2>/dev/null | od -An -tu1 -N1; n=$((n + 1)); done"
+             n=0; while [ $n -lt {BLOCK_COUNT} ]; do dd if=/dev/ram0 bs=512 skip=$n count=1 2>/dev/null | od -An -tu1 -N1; n=$((n + 1)); done"
         ));
         text.split_whitespace().map(|byte| byte.parse().unwrap()).collect()
     }
 
-    /// All that an ACL consists of; nothing if there is none.
-    fn acl(&mut self, initiator: &str) -> String {
+    /// Returns all settings and LUN mappings of an initiator's ACL, or an empty string if there is no ACL.
+    fn read_acl(&mut self, initiator: &str) -> String {
         self.sh(&format!(
             "[ -d acls/{initiator} ] || exit 0; cd acls/{initiator}
              for file in cmdsn_depth tag attrib/* auth/*; do echo $file $(od -An -c $file); done
@@ -153,300 +166,327 @@ impl Array {
     }
 }
 
-impl Drop for Array {
+impl Drop for LioTarget {
     fn drop(&mut self) {
         drop(self.shell.kill());
         drop(self.shell.wait());
     }
 }
 
-/// Somebody who writes.
+/// A thread that keeps writing through one iSCSI session.
 struct Writer {
+    /// Receives one message for each completed round of writes.
     rounds: Receiver<()>,
     thread: JoinHandle<io::Result<u8>>,
 }
 
 impl Writer {
-    /// `number` tells its blocks from other writers'. It makes so many rounds of writes before it waits for [`Self::goes_on`].
-    fn new(mut session: Session, number: u8, ahead: usize) -> Self {
-        assert_eq!(session.write_full_of(1, number * AT_ONCE).unwrap(), 0);
-        let (done, rounds) = sync_channel(ahead);
-        let thread = std::thread::spawn(move || write_on(&mut session, number * AT_ONCE, &done));
+    /// Starts a writer. `number` selects its range of blocks. After `max_rounds_ahead` rounds, the writer
+    /// pauses until [`Self::assert_progress`] is called.
+    fn new(mut session: Session, number: u8, max_rounds_ahead: usize) -> Self {
+        assert_eq!(session.fill_block(1, number * WRITES_PER_ROUND).unwrap(), 0);
+        let (round_done, rounds) = sync_channel(max_rounds_ahead);
+        let thread = std::thread::spawn(move || {
+            write_until_failure(&mut session, number * WRITES_PER_ROUND, &round_done)
+        });
         Self { rounds, thread }
     }
 
-    /// Waits until writes go through that were begun from now on.
-    fn goes_on(&self) {
-        self.rounds.try_iter().for_each(drop);
+    /// Asserts that the writer completes a round that it starts after this call.
+    fn assert_progress(&self) {
+        while self.rounds.try_recv().is_ok() {}
         for _ in 0..2 {
             self.rounds.recv_timeout(DEADLINE).expect("it writes no more");
         }
     }
 
-    /// How it was stopped: its session ended, or this status was answered.
-    fn end(self) -> io::Result<u8> {
+    /// Stops the writer. Returns an error if its session had ended, and otherwise the SCSI status of the last
+    /// write, which is 0 on success.
+    fn stop(self) -> io::Result<u8> {
         drop(self.rounds);
         self.thread.join().unwrap()
     }
 }
 
-/// Until a write does not go through, or nobody wants to know.
-fn write_on(session: &mut Session, first: u8, done: &SyncSender<()>) -> io::Result<u8> {
+/// Writes in rounds until a write fails or the receiver of `round_done` is dropped.
+fn write_until_failure(
+    session: &mut Session,
+    first_block: u8,
+    round_done: &SyncSender<()>,
+) -> io::Result<u8> {
     for fill in (1..=200).cycle() {
-        for block in first..first + AT_ONCE {
-            session.say(&writing(fill, block))?;
+        for block in first_block..first_block + WRITES_PER_ROUND {
+            session.send_command(&write_request(fill, block))?;
         }
-        for _ in 0..AT_ONCE {
-            let status = session.hear()?.status;
+        for _ in 0..WRITES_PER_ROUND {
+            let status = session.receive_reply()?.status;
             if status != 0 {
                 return Ok(status);
             }
         }
-        if done.send(()).is_err() {
+        if round_done.send(()).is_err() {
             break;
         }
     }
     Ok(0)
 }
 
-/// Orders an off that has to wait at the target, and loses the connection while it does.
-async fn order_off_and_leave(mut array: Array, initiator: &str) -> Array {
-    let mut device = array.device(initiator);
-    let waits = format!(
+/// Starts an off command that blocks on the target, and cancels it while it is blocked, which closes the
+/// driver's SSH connection.
+async fn start_blocked_off_and_cancel(mut lio: LioTarget, initiator: &str) -> LioTarget {
+    let mut device = lio.device(initiator);
+    let rmdir_is_blocked = format!(
         "p=$(pidof rmdir) && tr '\\000' ' ' </proc/$p/cmdline | grep -q 'acls/{initiator} $' && grep -q '^State:.D' /proc/$p/status"
     );
-    let seen = tokio::task::spawn_blocking(move || {
-        array.wait_for(&waits);
-        array
+    let blocked = tokio::task::spawn_blocking(move || {
+        lio.wait_for(&rmdir_is_blocked);
+        lio
     });
     tokio::select! {
-        array = seen => array.unwrap(),
-        done = run(&mut device, DeviceCommand::Off) => panic!("an order that waited for nothing: {done:?}"),
+        lio = blocked => lio.unwrap(),
+        result = run(&mut device, DeviceCommand::Off) => panic!("an order that waited for nothing: {result:?}"),
     }
 }
 
-/// Whether a reading says off; one that waits says nothing.
+/// Returns whether the driver reports "off". A reading that times out counts as not off.
 async fn is_off(device: &mut LunDriver) -> bool {
-    let reading = device.run(DeviceCommand::Read, (tokio::time::Instant::now() + SHORT).into()).await;
+    let reading = device.run(DeviceCommand::Read, (tokio::time::Instant::now() + SHORT_TIMEOUT).into()).await;
     reading == Ok(DeviceResponse::Reading(DeviceReading::Off))
 }
 
-/// What it waited for is over.
-async fn reads_off_at_last(device: &mut LunDriver) {
-    let until = Instant::now() + DEADLINE;
+/// Polls until the driver reports "off".
+async fn wait_until_off(device: &mut LunDriver) {
+    let deadline = Instant::now() + DEADLINE;
     while run(device, DeviceCommand::Read).await != Ok(DeviceResponse::Reading(DeviceReading::Off)) {
-        assert!(Instant::now() < until, "still not off");
+        assert!(Instant::now() < deadline, "still not off");
     }
 }
 
-fn is_shut_out(login: io::Result<Session>) -> bool {
-    login.is_err_and(|error| error.to_string() == SHUT_OUT)
+fn is_rejected(login: io::Result<Session>) -> bool {
+    login.is_err_and(|error| error.to_string() == AUTHORIZATION_FAILURE)
 }
 
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_sessions_that_write_are_ended_and_let_in_again_and_a_neighbours_goes_on() {
-    let mut array = Array::fresh();
-    let (before, neighbours) = (array.acl(B), array.acl(C));
-    assert!(before.contains("lun_7 1 /sys/kernel/config/target/iscsi/"), "{before}");
-    let mut device = array.device(B);
-    let Ok(DeviceResponse::PathVerified(proven)) = run(&mut device, DeviceCommand::VerifyPath).await else {
+async fn lio_off_ends_only_the_victims_sessions_and_on_restores_access() {
+    let mut lio = LioTarget::reset();
+    let original_acl = lio.read_acl(INITIATOR_B);
+    let neighbour_acl = lio.read_acl(INITIATOR_C);
+    assert!(original_acl.contains("lun_7 1 /sys/kernel/config/target/iscsi/"), "{original_acl}");
+    let mut device = lio.device(INITIATOR_B);
+    let Ok(DeviceResponse::PathVerified(verified)) = run(&mut device, DeviceCommand::VerifyPath).await else {
         panic!("not proven")
     };
-    assert_eq!((proven.may_fence, proven.reading), (true, DeviceReading::On));
-    assert_eq!(device.run(DeviceCommand::Off, holds_for(1)).await, Err(DeviceError::Cancelled), "SAFE-2");
-    let neighbour = Writer::new(array.session(C, 1).unwrap(), 3, 0);
+    assert_eq!((verified.may_fence, verified.reading), (true, DeviceReading::On));
+    assert_eq!(
+        device.run(DeviceCommand::Off, quorum_lost_after(1)).await,
+        Err(DeviceError::Cancelled),
+        "SAFE-2"
+    );
+    let neighbour = Writer::new(lio.session(INITIATOR_C, 1).unwrap(), 3, 0);
     let writers =
-        [1, 2].map(|number| Writer::new(array.session(B, number).unwrap(), number, WITHOUT_A_PAUSE));
-    assert!(array.inquires(B, "") && array.inquires(C, ""));
+        [1, 2].map(|number| Writer::new(lio.session(INITIATOR_B, number).unwrap(), number, UNLIMITED_ROUNDS));
+    assert!(lio.can_log_in(INITIATOR_B, "") && lio.can_log_in(INITIATOR_C, ""));
     for writer in [&neighbour, &writers[0], &writers[1]] {
-        writer.goes_on();
+        writer.assert_progress();
     }
 
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
-    let stored = array.stored();
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
+    let blocks_at_fence = lio.first_bytes_on_disk();
     for writer in writers {
-        let end = writer.end();
-        assert!(!matches!(end, Ok(0)), "{end:?}");
+        let result = writer.stop();
+        assert!(!matches!(result, Ok(0)), "{result:?}");
     }
-    assert!(is_shut_out(array.session(B, 1)) && !array.inquires(B, ""));
-    neighbour.goes_on();
+    assert!(is_rejected(lio.session(INITIATOR_B, 1)) && !lio.can_log_in(INITIATOR_B, ""));
+    neighbour.assert_progress();
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
-    assert_eq!((array.acl(B), array.acl(C)), (String::new(), neighbours.clone()));
-    let now = array.stored();
-    assert_eq!(now[4..12], stored[4..12], "what b wrote");
-    assert!(now[4..12].iter().all(|fill| *fill != 0), "{now:?}");
+    assert_eq!(
+        (lio.read_acl(INITIATOR_B), lio.read_acl(INITIATOR_C)),
+        (String::new(), neighbour_acl.clone())
+    );
+    let blocks_later = lio.first_bytes_on_disk();
+    assert_eq!(blocks_later[4..12], blocks_at_fence[4..12], "what b wrote");
+    assert!(blocks_later[4..12].iter().all(|fill| *fill != 0), "{blocks_later:?}");
 
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::On);
+    assert_eq!(read_state(&mut device).await, DeviceReading::On);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
-    assert_eq!((array.acl(B), array.acl(C)), (before, neighbours));
-    assert_eq!(array.session(B, 1).unwrap().write_full_of(231, 4).unwrap(), 0);
-    assert_eq!(array.stored()[4], 231);
-    assert!(array.inquires(B, ""));
-    // On the session that it had from the beginning.
-    neighbour.goes_on();
-    assert_eq!(neighbour.end().unwrap(), 0);
+    assert_eq!((lio.read_acl(INITIATOR_B), lio.read_acl(INITIATOR_C)), (original_acl, neighbour_acl));
+    assert_eq!(lio.session(INITIATOR_B, 1).unwrap().fill_block(231, 4).unwrap(), 0);
+    assert_eq!(lio.first_bytes_on_disk()[4], 231);
+    assert!(lio.can_log_in(INITIATOR_B, ""));
+    // The neighbour is still using its original session.
+    neighbour.assert_progress();
+    assert_eq!(neighbour.stop().unwrap(), 0);
 }
 
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_passwords_and_settings_come_back_as_they_were() {
-    let mut array = Array::fresh();
-    // As its tools write them: without an end of line, which would be a part of them.
-    array.sh(&format!(
-        "cd acls/{B}; printf a-tag >tag; echo 32 >cmdsn_depth; echo 1 >attrib/authentication
+async fn lio_on_restores_the_passwords_and_settings_of_the_acl() {
+    let mut lio = LioTarget::reset();
+    // The values have no trailing newline, as with LIO's own tools. A newline would become part of the value.
+    lio.sh(&format!(
+        "cd acls/{INITIATOR_B}; printf a-tag >tag; echo 32 >cmdsn_depth; echo 1 >attrib/authentication
          printf b >auth/userid; printf 'its own secret' >auth/password
          printf store >auth/userid_mutual; printf store-secret >auth/password_mutual"
     ));
-    let before = array.acl(B);
+    let original_acl = lio.read_acl(INITIATOR_B);
     let credentials = "b%its own secret@";
     assert!(
-        array.inquires(B, credentials) && !array.inquires(B, "") && !array.inquires(B, "b%wrong-secret-@")
+        lio.can_log_in(INITIATOR_B, credentials)
+            && !lio.can_log_in(INITIATOR_B, "")
+            && !lio.can_log_in(INITIATOR_B, "b%wrong-secret-@")
     );
-    let mut device = array.device(B);
+    let mut device = lio.device(INITIATOR_B);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
-    assert!(!array.inquires(B, credentials));
-    // SAFE-6: a password lies where only root reads it.
-    assert_eq!(array.sh("stat -c %a /run/palisade-lun"), "700");
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
+    assert!(!lio.can_log_in(INITIATOR_B, credentials));
+    // SAFE-6: the saved ACL contains passwords, so only root may read it.
+    assert_eq!(lio.sh("stat -c %a /run/palisade-lun"), "700");
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(array.acl(B), before);
-    assert!(array.inquires(B, credentials) && !array.inquires(B, ""));
-    // An on that broke off after its first step lets in nobody to anything, and is finished.
+    assert_eq!(lio.read_acl(INITIATOR_B), original_acl);
+    assert!(lio.can_log_in(INITIATOR_B, credentials) && !lio.can_log_in(INITIATOR_B, ""));
+    // An on command that was interrupted after its first step leaves an empty ACL, which grants access to no
+    // LUN. The next on command completes it.
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    array.sh(&format!("mkdir acls/{B}"));
-    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
-    assert_ne!(array.session(B, 1).unwrap().write_full_of(241, 1).unwrap(), 0);
+    lio.sh(&format!("mkdir acls/{INITIATOR_B}"));
+    assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
+    assert_ne!(lio.session(INITIATOR_B, 1).unwrap().fill_block(241, 1).unwrap(), 0);
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!((reads(&mut device).await, array.acl(B)), (DeviceReading::On, before));
-    assert_ne!(array.stored()[1], 241);
+    assert_eq!((read_state(&mut device).await, lio.read_acl(INITIATOR_B)), (DeviceReading::On, original_acl));
+    assert_ne!(lio.first_bytes_on_disk()[1], 241);
 }
 
-/// SAFE-4: each of these lets the initiator in, or might.
+/// SAFE-4: in each of these situations the initiator has access or may have it, so the driver must not report
+/// "off".
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_safe_4_a_target_that_lets_in_otherwise_is_not_off() {
-    let mut array = Array::fresh();
-    let mut device = array.device(B);
+async fn lio_safe_4_target_does_not_read_off_while_the_initiator_may_have_access() {
+    let mut lio = LioTarget::reset();
+    let mut device = lio.device(INITIATOR_B);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
-    assert!(is_shut_out(array.session(B, 1)));
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
+    assert!(is_rejected(lio.session(INITIATOR_B, 1)));
 
-    // Demo mode lets in anybody, and who was let in stays.
-    array.sh("echo 1 >attrib/generate_node_acls");
-    let mut session = array.session(B, 1).expect("this is why");
-    assert_eq!(session.write_full_of(221, 1).unwrap(), 0);
-    is_refused(&mut device, "demo mode").await;
-    array.sh("echo 0 >attrib/generate_node_acls");
-    assert_eq!(session.write_full_of(222, 1).unwrap(), 0);
-    end(&mut array, session);
-    // Whom it has let in is let in again, though nothing tells of it: the kernel has begun to cache them by itself.
-    assert_eq!(array.sh("cat attrib/generate_node_acls attrib/cache_dynamic_acls"), "0\n1");
-    is_refused(&mut device, "cache_dynamic_acls=0").await;
-    let mut session = array.session(B, 1).expect("this is why");
-    assert_eq!(session.write_full_of(223, 1).unwrap(), 0);
-    array.sh("echo 0 >attrib/cache_dynamic_acls");
-    is_refused(&mut device, "end the sessions of these initiators").await;
-    assert_eq!(session.write_full_of(224, 1).unwrap(), 0);
-    end(&mut array, session);
-    assert!(is_shut_out(array.session(B, 1)));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
-    // Write-protected, it lets in anybody all the same.
-    array.sh("echo 1 >attrib/demo_mode_write_protect; echo 1 >attrib/generate_node_acls");
-    let mut session = array.session(B, 1).unwrap();
-    assert_ne!(session.write_full_of(225, 1).unwrap(), 0);
-    is_refused(&mut device, "demo mode").await;
-    array.sh("for setting in generate_node_acls cache_dynamic_acls demo_mode_write_protect; do echo 0 >attrib/$setting; done");
-    end(&mut array, session);
-    assert!(is_shut_out(array.session(B, 1)));
+    // LIO's demo mode accepts initiators without an ACL, and their sessions outlive the demo mode.
+    lio.sh("echo 1 >attrib/generate_node_acls");
+    let mut session = lio.session(INITIATOR_B, 1).expect("this is why");
+    assert_eq!(session.fill_block(221, 1).unwrap(), 0);
+    assert_off_refused(&mut device, "demo mode").await;
+    lio.sh("echo 0 >attrib/generate_node_acls");
+    assert_eq!(session.fill_block(222, 1).unwrap(), 0);
+    close_demo_session(&mut lio, session);
+    // The kernel has enabled `cache_dynamic_acls` by itself. An initiator that demo mode once accepted can
+    // therefore log in again, although it has no visible ACL.
+    assert_eq!(lio.sh("cat attrib/generate_node_acls attrib/cache_dynamic_acls"), "0\n1");
+    assert_off_refused(&mut device, "cache_dynamic_acls=0").await;
+    let mut session = lio.session(INITIATOR_B, 1).expect("this is why");
+    assert_eq!(session.fill_block(223, 1).unwrap(), 0);
+    lio.sh("echo 0 >attrib/cache_dynamic_acls");
+    assert_off_refused(&mut device, "end the sessions of these initiators").await;
+    assert_eq!(session.fill_block(224, 1).unwrap(), 0);
+    close_demo_session(&mut lio, session);
+    assert!(is_rejected(lio.session(INITIATOR_B, 1)));
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
+    // A write-protected demo mode still accepts any initiator.
+    lio.sh("echo 1 >attrib/demo_mode_write_protect; echo 1 >attrib/generate_node_acls");
+    let mut session = lio.session(INITIATOR_B, 1).unwrap();
+    assert_ne!(session.fill_block(225, 1).unwrap(), 0);
+    assert_off_refused(&mut device, "demo mode").await;
+    lio.sh("for setting in generate_node_acls cache_dynamic_acls demo_mode_write_protect; do echo 0 >attrib/$setting; done");
+    close_demo_session(&mut lio, session);
+    assert!(is_rejected(lio.session(INITIATOR_B, 1)));
 
-    // A portal group without ACLs of ours.
-    array.sh("mkdir ../tpgt_2");
-    is_refused(&mut device, "exactly one portal group, not 2").await;
-    array.sh("rmdir ../tpgt_2");
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
+    // A second portal group is not covered by the ACL that the driver has removed.
+    lio.sh("mkdir ../tpgt_2");
+    assert_off_refused(&mut device, "exactly one portal group, not 2").await;
+    lio.sh("rmdir ../tpgt_2");
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
 
-    // One that the target never knew was never cut off.
-    let mut mistyped = array.device("iqn.2026-01.example:bb");
-    is_refused(&mut mistyped, "has no ACL").await;
+    // An initiator that the target does not know is probably misspelt, so its absence proves nothing.
+    let mut mistyped = lio.device("iqn.2026-01.example:bb");
+    assert_off_refused(&mut mistyped, "has no ACL").await;
     let failure = run(&mut mistyped, DeviceCommand::On).await.unwrap_err();
     assert!(
         matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("not blocked")),
         "{failure}"
     );
 
-    // An ACL that somebody has made anew, with a session, is not off, and is cut.
-    array.sh(&format!("mkdir acls/{B} acls/{B}/lun_0; ln -s $PWD/lun/lun_0 acls/{B}/lun_0/anew"));
-    let writer = Writer::new(array.session(B, 1).unwrap(), 1, WITHOUT_A_PAUSE);
-    assert_eq!(reads(&mut device).await, DeviceReading::Unknown);
-    writer.goes_on();
+    // If the ACL is recreated by hand, the reading is no longer "off". Another off command removes the ACL
+    // and ends its session.
+    lio.sh(&format!("mkdir acls/{INITIATOR_B} acls/{INITIATOR_B}/lun_0; ln -s $PWD/lun/lun_0 acls/{INITIATOR_B}/lun_0/anew"));
+    let writer = Writer::new(lio.session(INITIATOR_B, 1).unwrap(), 1, UNLIMITED_ROUNDS);
+    assert_eq!(read_state(&mut device).await, DeviceReading::Unknown);
+    writer.assert_progress();
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut device).await, DeviceReading::Off);
-    let end = writer.end();
-    assert!(!matches!(end, Ok(0)), "{end:?}");
+    assert_eq!(read_state(&mut device).await, DeviceReading::Off);
+    let result = writer.stop();
+    assert!(!matches!(result, Ok(0)), "{result:?}");
 }
 
-/// Ends a session that demo mode has let in.
-fn end(array: &mut Array, session: Session) {
+/// Closes a session that demo mode has accepted, and waits until the target no longer lists it.
+fn close_demo_session(lio: &mut LioTarget, session: Session) {
     drop(session);
-    array.wait_for("[ -z \"$(tr -d '\\000' <dynamic_sessions)\" ]");
+    lio.wait_for("[ -z \"$(tr -d '\\000' <dynamic_sessions)\" ]");
 }
 
-/// Reads unknown, and no off is ordered.
-async fn is_refused(device: &mut LunDriver, words: &str) {
-    assert_eq!(reads(device).await, DeviceReading::Unknown, "{words}");
+/// Asserts that the reading is unknown, and that an off command is refused with an error that contains
+/// `message`.
+async fn assert_off_refused(device: &mut LunDriver, message: &str) {
+    assert_eq!(read_state(device).await, DeviceReading::Unknown, "{message}");
     let failure = run(device, DeviceCommand::Off).await.unwrap_err();
-    assert!(matches!(&failure, DeviceError::Refused { code } if code.contains(words)), "{failure}");
+    assert!(matches!(&failure, DeviceError::Refused { code } if code.contains(message)), "{failure}");
 }
 
-/// SAFE-4: what the target has taken on is not revoked before it has been done, whoever still waits for the order.
+/// SAFE-4: a write that the target has accepted can still reach the disk, so the driver must not report "off"
+/// until that write has finished. This also holds if the off command was cancelled in the meantime.
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_safe_4_a_write_under_way_keeps_the_reading_from_off() {
-    let mut array = Array::fresh();
-    // LUN 0 of b lies on a file system that can be told to take nothing on.
-    array.sh(&format!(
+async fn lio_safe_4_target_does_not_read_off_while_a_write_is_pending() {
+    let mut lio = LioTarget::reset();
+    // Move LUN 0 of host b to a file system that the test can freeze.
+    lio.sh(&format!(
         "modprobe loop; modprobe ext4
          dd if=/dev/zero of=/tmp/image bs=1M count=8; mke2fs -F /tmp/image; mkdir -p /mnt; mount -t ext2 -o loop /tmp/image /mnt
          dd if=/dev/zero of=/mnt/disk bs=1M count=1; losetup /dev/loop7 /mnt/disk
          disk=/sys/kernel/config/target/core/iblock_7/disk; mkdir -p $disk; echo udev_path=/dev/loop7 >$disk/control; echo 1 >$disk/enable
-         mkdir lun/lun_9; ln -s $disk lun/lun_9/disk; rm acls/{B}/lun_0/here; ln -s $PWD/lun/lun_9 acls/{B}/lun_0/here"
+         mkdir lun/lun_9; ln -s $disk lun/lun_9/disk; rm acls/{INITIATOR_B}/lun_0/here; ln -s $PWD/lun/lun_9 acls/{INITIATOR_B}/lun_0/here"
     ));
-    let mut device = array.device(B);
-    let mut session = array.session(B, 1).unwrap();
-    assert_eq!(session.write_full_of(11, 1).unwrap(), 0);
-    let on_disk = "sync; od -An -tu1 -j512 -N1 /mnt/disk";
-    assert_eq!(array.sh(on_disk).trim(), "11");
+    let mut device = lio.device(INITIATOR_B);
+    let mut session = lio.session(INITIATOR_B, 1).unwrap();
+    assert_eq!(session.fill_block(11, 1).unwrap(), 0);
+    let read_block_script = "sync; od -An -tu1 -j512 -N1 /mnt/disk";
+    assert_eq!(lio.sh(read_block_script).trim(), "11");
 
-    array.sh("fsfreeze --freeze /mnt");
-    session.say(&writing(21, 1)).unwrap();
-    array.wait_for("grep -q ' 1$' /sys/block/loop7/inflight");
-    let mut array = order_off_and_leave(array, B).await;
+    lio.sh("fsfreeze --freeze /mnt");
+    session.send_command(&write_request(21, 1)).unwrap();
+    lio.wait_for("grep -q ' 1$' /sys/block/loop7/inflight");
+    let mut lio = start_blocked_off_and_cancel(lio, INITIATOR_B).await;
     let was_off = is_off(&mut device).await;
-    let under_way = array.sh("cat /sys/block/loop7/inflight; fsfreeze --unfreeze /mnt");
-    assert!(!was_off && under_way.ends_with(" 1"), "{under_way}");
-    reads_off_at_last(&mut device).await;
-    assert!(session.hear().and_then(|_| session.write_full_of(31, 1)).is_err());
-    assert!(is_shut_out(array.session(B, 1)));
-    assert_eq!(array.sh(on_disk).trim(), "21");
+    let writes_in_flight = lio.sh("cat /sys/block/loop7/inflight; fsfreeze --unfreeze /mnt");
+    assert!(!was_off && writes_in_flight.ends_with(" 1"), "{writes_in_flight}");
+    wait_until_off(&mut device).await;
+    assert!(session.receive_reply().and_then(|_| session.fill_block(31, 1)).is_err());
+    assert!(is_rejected(lio.session(INITIATOR_B, 1)));
+    assert_eq!(lio.sh(read_block_script).trim(), "21");
 }
 
-/// SAFE-4: who was about to be let in reaches nothing, and is not taken for gone.
+/// SAFE-4: an initiator that completes its login after the off command cannot write. The driver must still
+/// not report "off" until that session has ended.
 #[tokio::test]
 #[ignore = "at a LIO: cargo lab guests lun"]
-async fn lio_safe_4_a_login_that_began_before_the_cut_keeps_the_reading_from_off() {
-    let array = Array::fresh();
-    let mut device = array.device(B);
-    let login = Session::begin(&array.place, B, 1).unwrap();
-    let mut array = order_off_and_leave(array, B).await;
-    let mut session = login.finish(1).unwrap();
-    let before = array.stored();
-    assert_ne!(session.write_full_of(211, 1).unwrap(), 0);
-    assert_eq!(array.stored(), before);
+async fn lio_safe_4_target_does_not_read_off_while_an_earlier_login_is_pending() {
+    let lio = LioTarget::reset();
+    let mut device = lio.device(INITIATOR_B);
+    let login = Session::begin_login(&lio.unit, INITIATOR_B, 1).unwrap();
+    let mut lio = start_blocked_off_and_cancel(lio, INITIATOR_B).await;
+    let mut session = login.finish_login(1).unwrap();
+    let before = lio.first_bytes_on_disk();
+    assert_ne!(session.fill_block(211, 1).unwrap(), 0);
+    assert_eq!(lio.first_bytes_on_disk(), before);
     assert!(!is_off(&mut device).await);
     drop(session);
-    reads_off_at_last(&mut device).await;
-    assert!(is_shut_out(array.session(B, 1)));
+    wait_until_off(&mut device).await;
+    assert!(is_rejected(lio.session(INITIATOR_B, 1)));
 }

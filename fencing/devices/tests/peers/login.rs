@@ -1,4 +1,8 @@
-//! Logging in to real BMCs: what works, and what each kind of refusal is called. No refusal may leave an order behind.
+//! Tests IPMI logins against emulated BMCs: which logins succeed, and which error each kind of failure
+//! produces. No power command may reach the host after a failed login.
+//!
+//! An IPMI 2.0 login consists of an Open Session request and its response, followed by the RAKP messages 1 to
+//! 4, which authenticate both sides.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -9,9 +13,9 @@
 use std::time::Duration;
 
 use common::proxy::{Direction, Proxy};
-use common::{Bmc, GUID, Kind, PASSWORD, Setup, USER, config};
+use common::{Bmc, GUID, Kind, PASSWORD, Setup, USER, config, device_at};
 use nix::sys::signal::Signal;
-use outcome::within;
+use outcome::run_within;
 use palisade_config::{CipherSuite, Privilege};
 use palisade_devices::FenceDriver;
 use palisade_devices::ipmi::{IpmiConfig, IpmiDriver};
@@ -24,12 +28,21 @@ use crate::{common, outcome};
 
 const DEADLINE: Duration = Duration::from_secs(4);
 
+/// The offset of the payload type in an RMCP+ datagram.
+const PAYLOAD_TYPE_OFFSET: usize = 5;
+// The payload types of the login messages.
+const OPEN_SESSION_REQUEST: u8 = 0x10;
+const OPEN_SESSION_RESPONSE: u8 = 0x11;
+const RAKP_2: u8 = 0x13;
+const RAKP_4: u8 = 0x15;
+
 async fn run(device: &mut IpmiDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
-    within(device, command, DEADLINE).await
+    run_within(device, command, DEADLINE).await
 }
 
-/// Tries to fence with `config` and expects a refusal before anything reached the host.
-async fn refusal(bmc: &Bmc, config: IpmiConfig) -> DeviceError {
+/// Sends an off command with `config`, asserts that the command fails without reaching the host, and returns
+/// the error.
+async fn expect_off_to_fail(bmc: &Bmc, config: IpmiConfig) -> DeviceError {
     let mut device = IpmiDriver::new(config);
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(bmc.power_is_on(), "the host lost power");
@@ -37,12 +50,12 @@ async fn refusal(bmc: &Bmc, config: IpmiConfig) -> DeviceError {
     failure
 }
 
-fn with_user(bmc: &Bmc, suite: CipherSuite, user: (&str, &str), privilege: Privilege) -> IpmiConfig {
+fn config_with_user(bmc: &Bmc, suite: CipherSuite, user: (&str, &str), privilege: Privilege) -> IpmiConfig {
     config(bmc.address, suite, user, None, privilege, GUID)
 }
 
-/// Each BMC with each suite that it speaks.
-fn all() -> Vec<(Bmc, CipherSuite)> {
+/// Starts one BMC for each supported combination of emulator and cipher suite.
+fn start_all_bmcs() -> Vec<(Bmc, CipherSuite)> {
     vec![
         (Bmc::sim(), CipherSuite::Suite3),
         (Bmc::pyghmi(), CipherSuite::Suite3),
@@ -52,9 +65,9 @@ fn all() -> Vec<(Bmc, CipherSuite)> {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_path_is_proven_with_both_suites_and_both_privileges() {
-    for (bmc, suite) in all() {
-        let proven = VerifiedFencePath {
+async fn path_check_succeeds_with_both_cipher_suites_and_both_privilege_levels() {
+    for (bmc, suite) in start_all_bmcs() {
+        let verified = VerifiedFencePath {
             identity: DeviceIdentity(GUID.into()),
             may_fence: true,
             reading: DeviceReading::On,
@@ -62,12 +75,12 @@ async fn a_path_is_proven_with_both_suites_and_both_privileges() {
         for (user, privilege) in
             [((USER, PASSWORD), Privilege::Administrator), (("fencer", "fence"), Privilege::Operator)]
         {
-            let mut device = IpmiDriver::new(with_user(&bmc, suite, user, privilege));
+            let mut device = IpmiDriver::new(config_with_user(&bmc, suite, user, privilege));
             for _ in 0..3 {
                 let outcome = run(&mut device, DeviceCommand::VerifyPath).await;
                 assert_eq!(
                     outcome,
-                    Ok(DeviceResponse::PathVerified(proven.clone())),
+                    Ok(DeviceResponse::PathVerified(verified.clone())),
                     "{:?} {suite:?}",
                     bmc.kind
                 );
@@ -80,11 +93,13 @@ async fn a_path_is_proven_with_both_suites_and_both_privileges() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_wrong_password_is_a_refused_login() {
-    for (bmc, suite) in all() {
-        let failure = refusal(&bmc, with_user(&bmc, suite, (USER, "Secret"), Privilege::Operator)).await;
+async fn wrong_password_is_reported_as_a_refused_login() {
+    for (bmc, suite) in start_all_bmcs() {
+        let failure =
+            expect_off_to_fail(&bmc, config_with_user(&bmc, suite, (USER, "Secret"), Privilege::Operator))
+                .await;
         assert!(
-            matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("RAKP message 2")),
+            matches!(&failure, DeviceError::LoginRefused { step } if step.contains("RAKP message 2")),
             "{:?}: {failure:?}",
             bmc.kind
         );
@@ -93,20 +108,28 @@ async fn a_wrong_password_is_a_refused_login() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_wrong_user_is_a_refused_login() {
-    for (bmc, suite) in all() {
-        let failure = refusal(&bmc, with_user(&bmc, suite, ("nobody", PASSWORD), Privilege::Operator)).await;
+async fn unknown_user_is_reported_as_a_refused_login() {
+    for (bmc, suite) in start_all_bmcs() {
+        let failure = expect_off_to_fail(
+            &bmc,
+            config_with_user(&bmc, suite, ("nobody", PASSWORD), Privilege::Operator),
+        )
+        .await;
         assert!(matches!(failure, DeviceError::LoginRefused { .. }), "{:?}: {failure:?}", bmc.kind);
     }
 }
 
-/// Silence does not count as a refusal: the next order would wait half a minute for nothing.
+/// After refused logins, further commands are held back for 30 seconds. A BMC that merely stays silent must
+/// not cause this delay.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_bmc_that_is_silent_after_the_users_name_has_not_refused() {
+async fn silence_after_the_user_name_is_not_reported_as_a_refused_login() {
     let bmc = Bmc::start(Kind::Pyghmi, &Setup { silent_user: true, ..Setup::default() });
-    let failure =
-        refusal(&bmc, with_user(&bmc, CipherSuite::Suite17, ("nobody", PASSWORD), Privilege::Operator)).await;
+    let failure = expect_off_to_fail(
+        &bmc,
+        config_with_user(&bmc, CipherSuite::Suite17, ("nobody", PASSWORD), Privilege::Operator),
+    )
+    .await;
     assert!(
         matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("The user name is wrong")),
         "{failure:?}"
@@ -115,12 +138,12 @@ async fn a_bmc_that_is_silent_after_the_users_name_has_not_refused() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_login_of_two_seconds_a_step_works() {
+async fn login_succeeds_when_each_step_takes_two_seconds() {
     let bmc = Bmc::pyghmi();
     bmc.knob("slow_login", "2");
     let mut device = bmc.device(CipherSuite::Suite17);
     for _ in 0..2 {
-        let outcome = within(&mut device, DeviceCommand::VerifyPath, Duration::from_secs(10)).await;
+        let outcome = run_within(&mut device, DeviceCommand::VerifyPath, Duration::from_secs(10)).await;
         assert!(outcome.is_ok(), "{outcome:?}");
         device.close(Instant::now() + DEADLINE).await;
     }
@@ -128,7 +151,7 @@ async fn a_login_of_two_seconds_a_step_works() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn kg_is_used_and_a_wrong_one_is_a_refused_login() {
+async fn login_requires_the_correct_kg_key() {
     let setup = Setup { kg: Some("sixteen-byte-key"), ..Setup::default() };
     for (kind, suite) in [
         (Kind::Sim, CipherSuite::Suite3),
@@ -137,10 +160,10 @@ async fn kg_is_used_and_a_wrong_one_is_a_refused_login() {
     ] {
         let bmc = Bmc::start(kind, &setup);
         let with_kg = |kg| config(bmc.address, suite, (USER, PASSWORD), kg, Privilege::Operator, GUID);
-        for wrong in [Some("sixteen-byte-kez"), None] {
-            let failure = refusal(&bmc, with_kg(wrong)).await;
+        for wrong_kg in [Some("sixteen-byte-kez"), None] {
+            let failure = expect_off_to_fail(&bmc, with_kg(wrong_kg)).await;
             assert!(
-                matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("RAKP message 4")),
+                matches!(&failure, DeviceError::LoginRefused { step } if step.contains("RAKP message 4")),
                 "{kind:?}: {failure:?}"
             );
         }
@@ -151,23 +174,27 @@ async fn kg_is_used_and_a_wrong_one_is_a_refused_login() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_user_who_may_only_look_is_a_privilege_too_low() {
-    // Not on ipmi_sim: it lets any user of RMCP+ have any level (ipmitool can power off with such a user, too).
+async fn read_only_user_is_reported_as_privilege_too_low() {
+    // This test skips `ipmi_sim`, which grants any privilege level to any RMCP+ user. There, even ipmitool
+    // can power off the host with a read-only account.
     for suite in [CipherSuite::Suite3, CipherSuite::Suite17] {
         let bmc = Bmc::pyghmi();
-        // Found out by asking for the level, long before an order would be refused.
-        let mut viewer = IpmiDriver::new(with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator));
+        // The path check requests the privilege level, so it finds the problem before a fence is needed.
+        let mut viewer =
+            IpmiDriver::new(config_with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator));
         let failure = run(&mut viewer, DeviceCommand::VerifyPath).await.unwrap_err();
         assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{failure:?}");
-        let failure = refusal(&bmc, with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator)).await;
+        let failure =
+            expect_off_to_fail(&bmc, config_with_user(&bmc, suite, ("viewer", "look"), Privilege::Operator))
+                .await;
         assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{:?}: {failure:?}", bmc.kind);
     }
 }
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn safe_4_another_hosts_bmc_is_ordered_nothing_and_read_nothing() {
-    for (bmc, suite) in all() {
+async fn safe_4_bmc_of_another_host_is_neither_switched_nor_read() {
+    for (bmc, suite) in start_all_bmcs() {
         let other = "b123456789abcdefa123456789abcde1";
         let config = config(bmc.address, suite, (USER, PASSWORD), None, Privilege::Operator, other);
         let mut device = IpmiDriver::new(config);
@@ -184,14 +211,15 @@ async fn safe_4_another_hosts_bmc_is_ordered_nothing_and_read_nothing() {
     }
 }
 
-/// Nothing is ordered from it, and the next try may find it with one: BMCs that have just started tell none.
+/// A BMC that has just started may report a blank GUID. Such a BMC gets no power command, but a later attempt
+/// can succeed.
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn safe_4_a_blank_guid_is_nobodys_and_may_be_told_later() {
+async fn safe_4_bmc_with_a_blank_guid_is_refused_until_it_reports_one() {
     for guid in ["00000000000000000000000000000000", "ffffffffffffffffffffffffffffffff"] {
         for kind in [Kind::Sim, Kind::Pyghmi] {
             let bmc = Bmc::start(kind, &Setup { guid, ..Setup::default() });
-            let failure = refusal(&bmc, bmc.config(CipherSuite::Suite3)).await;
+            let failure = expect_off_to_fail(&bmc, bmc.config(CipherSuite::Suite3)).await;
             assert!(
                 matches!(&failure, DeviceError::Refused { code } if code.contains("has no GUID")),
                 "{kind:?}: {failure:?}"
@@ -207,15 +235,15 @@ async fn safe_4_a_blank_guid_is_nobodys_and_may_be_told_later() {
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
 }
 
-/// Supermicro's boards tell their UUID in another byte order after an update of the firmware.
+/// Supermicro BMCs report their GUID in a different byte order after a firmware update.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_guid_in_another_byte_order_is_the_same() {
+async fn guid_in_another_byte_order_is_accepted() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite3);
-    for turned in ["674523a1ab89efcda123456789abcde1", "e1cdab89674523a1efcdab89674523a1"] {
-        bmc.knob("guid", turned);
-        assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{turned}");
+    for reordered in ["674523a1ab89efcda123456789abcde1", "e1cdab89674523a1efcdab89674523a1"] {
+        bmc.knob("guid", reordered);
+        assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{reordered}");
     }
     bmc.knob("guid", "b123456789abcdefa123456789abcde1");
     assert!(matches!(
@@ -226,81 +254,79 @@ async fn a_guid_in_another_byte_order_is_the_same() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_bmc_without_the_suite_has_no_common_cipher() {
-    let bmc = Bmc::sim(); // knows no SHA-256
-    let failure = refusal(&bmc, bmc.config(CipherSuite::Suite17)).await;
+async fn unsupported_cipher_suite_is_reported_as_no_common_cipher() {
+    let bmc = Bmc::sim(); // `ipmi_sim` lacks SHA-256, which suite 17 needs.
+    let failure = expect_off_to_fail(&bmc, bmc.config(CipherSuite::Suite17)).await;
     assert!(matches!(failure, DeviceError::NoCommonCipher { .. }), "{failure:?}");
 }
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_bmc_that_answers_with_another_suite_is_not_followed() {
-    for (asked, forced) in [(CipherSuite::Suite17, 3), (CipherSuite::Suite3, 17)] {
+async fn login_fails_if_the_bmc_selects_another_cipher_suite() {
+    for (requested, forced) in [(CipherSuite::Suite17, 3), (CipherSuite::Suite3, 17)] {
         let bmc = Bmc::start(Kind::Pyghmi, &Setup { force_suite: Some(forced), ..Setup::default() });
-        let failure = refusal(&bmc, bmc.config(asked)).await;
+        let failure = expect_off_to_fail(&bmc, bmc.config(requested)).await;
         assert!(matches!(failure, DeviceError::NoCommonCipher { .. }), "{failure:?}");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_closed_port_is_unreachable_and_said_soon() {
+async fn closed_port_is_reported_as_unreachable() {
     let mut bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
     bmc.stop();
     for _ in 0..2 {
-        // Warm at first, cold then.
-        let failure = within(&mut device, DeviceCommand::Off, Duration::from_secs(2)).await.unwrap_err();
+        // The first attempt uses the open session, and the second one has to log in.
+        let failure = run_within(&mut device, DeviceCommand::Off, Duration::from_secs(2)).await.unwrap_err();
         assert!(matches!(failure, DeviceError::Unreachable { .. }), "{failure:?}");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_stopped_bmc_is_no_answer_at_the_deadline() {
-    for (bmc, suite) in all() {
-        let mut warm = bmc.device(suite);
-        assert!(run(&mut warm, DeviceCommand::VerifyPath).await.is_ok());
+async fn frozen_bmc_is_reported_as_no_answer_at_the_deadline() {
+    for (bmc, suite) in start_all_bmcs() {
+        let mut logged_in = bmc.device(suite);
+        assert!(run(&mut logged_in, DeviceCommand::VerifyPath).await.is_ok());
         bmc.signal(Signal::SIGSTOP);
-        for device in [&mut warm, &mut bmc.device(suite)] {
+        for device in [&mut logged_in, &mut bmc.device(suite)] {
             let started = Instant::now();
-            let failure = within(device, DeviceCommand::Read, Duration::from_secs(1)).await.unwrap_err();
-            let took = started.elapsed().as_millis();
+            let failure = run_within(device, DeviceCommand::Read, Duration::from_secs(1)).await.unwrap_err();
+            let elapsed_ms = started.elapsed().as_millis();
             assert!(
-                matches!(failure, DeviceError::NoAnswer { waited_ms } if (900..=took).contains(&waited_ms.into())),
-                "{failure:?} after {took} ms"
+                matches!(failure, DeviceError::NoAnswer { waited_ms } if (900..=elapsed_ms).contains(&waited_ms.into())),
+                "{failure:?} after {elapsed_ms} ms"
             );
         }
         bmc.signal(Signal::SIGCONT);
         assert_eq!(
-            run(&mut warm, DeviceCommand::Read).await,
+            run(&mut logged_in, DeviceCommand::Read).await,
             Ok(DeviceResponse::Reading(DeviceReading::On)),
             "it recovers"
         );
     }
 }
 
-/// Get Session Info (section 22.20) tells the number of active sessions in its third byte.
 #[tokio::test]
 #[ignore = "needs openipmi and ipmitool"]
-async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
-    // The payload types of RAKP messages 2 and 4.
-    for lost in [0x13, 0x15] {
-        let (bmc, mut losses) = (Bmc::sim(), 0..2);
-        let rule = move |way, datagram: &[u8]| match way {
-            Direction::FromBmc if datagram[5] == lost && losses.next().is_some() => vec![],
-            Direction::FromBmc | Direction::ToBmc => vec![datagram.to_vec()],
+async fn lost_login_response_does_not_leak_a_session() {
+    for lost_type in [RAKP_2, RAKP_4] {
+        let bmc = Bmc::sim();
+        let mut losses_left = 2;
+        let rule = move |direction, datagram: &[u8]| {
+            if direction == Direction::FromBmc
+                && datagram[PAYLOAD_TYPE_OFFSET] == lost_type
+                && losses_left > 0
+            {
+                losses_left -= 1;
+                return vec![];
+            }
+            vec![datagram.to_vec()]
         };
         let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-        let mut device = IpmiDriver::new(config(
-            proxy.address,
-            CipherSuite::Suite3,
-            (USER, PASSWORD),
-            None,
-            Privilege::Operator,
-            GUID,
-        ));
+        let mut device = device_at(proxy.address, CipherSuite::Suite3);
         device.check_path(DEADLINE).await.unwrap();
         device.close(Instant::now() + DEADLINE).await;
         let mut ipmitool = std::process::Command::new("ipmitool");
@@ -317,50 +343,56 @@ async fn a_login_whose_answer_is_lost_leaves_no_session_behind() {
             "-p",
             &bmc.address.port().to_string(),
         ]);
-        let told =
+        // The third byte of the response to Get Session Info (IPMI 2.0, section 22.20) is the number of
+        // active sessions. Only ipmitool's own session should be left.
+        let session_info =
             String::from_utf8(ipmitool.args(["raw", "0x06", "0x3d", "0"]).output().unwrap().stdout).unwrap();
-        assert_eq!(told.split_whitespace().nth(2), Some("01"), "{lost:#x}: {told}");
+        assert_eq!(session_info.split_whitespace().nth(2), Some("01"), "{lost_type:#x}: {session_info}");
     }
 }
 
-/// Each further Open Session is a chance to lose its answer, and with it a slot of the BMC.
+/// If the response to an Open Session request is lost, the BMC keeps a session slot occupied. The driver
+/// therefore sends as few of these requests as possible.
 #[tokio::test]
 #[ignore = "needs openipmi and pyghmi"]
-async fn a_check_opens_no_second_session_because_a_later_answer_is_lost() {
-    // The payload types of RAKP messages 2 and 4. ipmi_sim 2.0.37 ignores a repeated message 1, so there only a new session helps.
-    for (lost, bmc, reopened_max) in [(0x13, Bmc::pyghmi(), 0), (0x13, Bmc::sim(), 2), (0x15, Bmc::sim(), 0)]
+async fn path_check_avoids_a_second_session_after_a_lost_rakp_message() {
+    // `ipmi_sim` 2.0.37 ignores a repeated RAKP message 1, so the driver needs a new session when message 2
+    // is lost.
+    for (lost_type, bmc, max_reopened) in
+        [(RAKP_2, Bmc::pyghmi(), 0), (RAKP_2, Bmc::sim(), 2), (RAKP_4, Bmc::sim(), 0)]
     {
-        let mut losses = 0..2;
-        let (opens, opened) = std::sync::mpsc::channel();
+        let mut losses_left = 2;
+        let (sender, open_requests) = std::sync::mpsc::channel();
         let mut is_open = false;
-        let rule = move |way, datagram: &[u8]| match (way, datagram[5]) {
-            (Direction::FromBmc, kind) if kind == lost && losses.next().is_some() => vec![],
-            (Direction::FromBmc, 0x11) => {
+        let rule = move |direction, datagram: &[u8]| match (direction, datagram[PAYLOAD_TYPE_OFFSET]) {
+            (Direction::FromBmc, payload_type) if payload_type == lost_type && losses_left > 0 => {
+                losses_left -= 1;
+                vec![]
+            }
+            (Direction::FromBmc, OPEN_SESSION_RESPONSE) => {
                 is_open = true;
                 vec![datagram.to_vec()]
             }
-            (Direction::ToBmc, 0x10) => {
-                opens.send(is_open).unwrap();
+            (Direction::ToBmc, OPEN_SESSION_REQUEST) => {
+                sender.send(is_open).unwrap();
                 vec![datagram.to_vec()]
             }
             (Direction::FromBmc | Direction::ToBmc, _) => vec![datagram.to_vec()],
         };
         let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-        let user = (USER, PASSWORD);
-        let config = config(proxy.address, CipherSuite::Suite3, user, None, Privilege::Operator, GUID);
-        IpmiDriver::new(config).check_path(DEADLINE).await.unwrap();
-        let reopened = opened.try_iter().filter(|was_open| *was_open).count();
-        assert!(reopened <= reopened_max, "{lost:#x}: {reopened}");
+        device_at(proxy.address, CipherSuite::Suite3).check_path(DEADLINE).await.unwrap();
+        let reopened = open_requests.try_iter().filter(|was_open| *was_open).count();
+        assert!(reopened <= max_reopened, "{lost_type:#x}: {reopened}");
     }
 }
 
-/// The login and the three questions after it take longer than one `deadline`.
+/// The login and the three requests that follow it together take longer than `DEADLINE`.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_bmc_that_needs_a_second_for_each_request_is_proven() {
+async fn path_check_succeeds_when_each_request_takes_a_second() {
     let bmc = Bmc::pyghmi();
     bmc.knob("slow_login", "0.8");
     bmc.knob("slow", "1");
-    let proven = bmc.device(CipherSuite::Suite3).check_path(DEADLINE).await;
-    assert!(matches!(proven, Ok(DeviceResponse::PathVerified(_))), "{proven:?}");
+    let verified = bmc.device(CipherSuite::Suite3).check_path(DEADLINE).await;
+    assert!(matches!(verified, Ok(DeviceResponse::PathVerified(_))), "{verified:?}");
 }

@@ -1,4 +1,6 @@
-//! Every driver at its real peers, and what goes wrong on the way to them. One program: most of what a test costs is to build it.
+//! Tests each fence driver against a real or simulated device, which these tests call a peer.
+//!
+//! All tests are in one binary, because building a test binary takes longer than running most of the tests.
 
 #![allow(
     clippy::unwrap_used,

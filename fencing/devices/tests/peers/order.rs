@@ -1,4 +1,7 @@
-//! Power orders on real BMCs, well-behaved and not: what the driver says, what the host has, and how often it was told.
+//! Tests IPMI power commands against emulated BMCs, including faulty ones.
+//!
+//! The tests compare three things: the driver's result, the actual power state of the host, and how often the
+//! BMC executed the command.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -13,10 +16,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use common::proxy::{Direction, Proxy};
-use common::{Bmc, GUID, PASSWORD, USER, config};
+use common::{Bmc, device_at};
 use nix::sys::signal::Signal;
-use outcome::within;
-use palisade_config::{CipherSuite, Privilege};
+use outcome::run_within;
+use palisade_config::CipherSuite;
 use palisade_devices::ipmi::IpmiDriver;
 use palisade_devices::{FenceDriver, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
@@ -25,10 +28,11 @@ use tokio::time::Instant;
 const DEADLINE: Duration = Duration::from_secs(4);
 
 async fn run(device: &mut IpmiDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
-    within(device, command, DEADLINE).await
+    run_within(device, command, DEADLINE).await
 }
 
-fn all() -> Vec<(Bmc, CipherSuite)> {
+/// Starts one BMC for each supported combination of emulator and cipher suite.
+fn start_all_bmcs() -> Vec<(Bmc, CipherSuite)> {
     vec![
         (Bmc::sim(), CipherSuite::Suite3),
         (Bmc::pyghmi(), CipherSuite::Suite3),
@@ -38,8 +42,8 @@ fn all() -> Vec<(Bmc, CipherSuite)> {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn off_is_ordered_once_and_read_back() {
-    for (bmc, suite) in all() {
+async fn power_command_is_executed_once_and_confirmed_by_a_reading() {
+    for (bmc, suite) in start_all_bmcs() {
         let mut device = bmc.device(suite);
         for round in 1..=3 {
             assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
@@ -61,26 +65,28 @@ async fn off_is_ordered_once_and_read_back() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_refusal_counts_as_already_so_only_if_the_bmc_reads_so() {
+async fn refusal_counts_as_already_in_state_only_if_the_bmc_reports_that_state() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
     bmc.knob("strict", "");
+    // With the knob `strict`, the BMC refuses a command for the state that the host is already in.
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    // A BMC whose host is on gives this code too.
+    // A BMC can also return these completion codes while its host is on, so they do not prove that the host
+    // is off.
     for code in ["d5", "ff", "80"] {
         bmc.knob("refuse", code);
         let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
         assert!(
-            matches!(&failure, DeviceError::Refused { code: said } if said.contains(code)),
+            matches!(&failure, DeviceError::Refused { code: message } if message.contains(code)),
             "{failure:?}"
         );
     }
     assert!(bmc.power_is_on());
-    // Codes that speak of something else are never taken so, not even with the host off.
-    bmc.unset("refuse");
+    // Unrelated completion codes never count as "already off", even if the host is off.
+    bmc.remove_knob("refuse");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     bmc.knob("refuse", "cc");
     assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::Refused { .. })));
@@ -88,31 +94,33 @@ async fn a_refusal_counts_as_already_so_only_if_the_bmc_reads_so() {
     assert!(matches!(run(&mut device, DeviceCommand::Off).await, Err(DeviceError::PrivilegeTooLow { .. })));
 }
 
-/// SAFE-4: a reading, the order, and two readings after it. Each further request delays the recovery.
+/// SAFE-4: a fence needs one reading, the off command, and two readings that confirm it. Any further request
+/// would delay the recovery.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_fence_takes_four_requests() {
+async fn fence_takes_four_requests() {
     let bmc = Bmc::pyghmi();
     bmc.knob("strict", "");
     let mut device = bmc.device(CipherSuite::Suite17);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
-    let served = || bmc.calls("get power") + bmc.calls("set power 0");
-    // On a busy machine, a request that is answered late is sent again.
-    let mut requests = [usize::MAX; 2];
+    let request_count = || bmc.calls("get power") + bmc.calls("set power 0");
+    // On a busy machine, the driver resends a request whose response is late. The test therefore takes the
+    // minimum of several runs.
+    let mut fewest_requests = [usize::MAX; 2];
     for _ in 0..5 {
-        for (is_off, fewest) in [false, true].into_iter().zip(&mut requests) {
-            let before = served();
-            outcome::fence(&mut device, is_off).await;
-            *fewest = (served() - before).min(*fewest);
+        for (is_off, fewest) in [false, true].into_iter().zip(&mut fewest_requests) {
+            let before = request_count();
+            outcome::run_fence(&mut device, is_off).await;
+            *fewest = (request_count() - before).min(*fewest);
         }
         assert!(run(&mut device, DeviceCommand::On).await.is_ok());
     }
-    assert_eq!(requests, [4, 4]);
+    assert_eq!(fewest_requests, [4, 4]);
 }
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_busy_bmc_is_asked_again_and_then_named() {
+async fn command_is_retried_three_times_while_the_bmc_is_busy() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite3);
     bmc.knob("refuse", "c0");
@@ -123,7 +131,7 @@ async fn a_busy_bmc_is_asked_again_and_then_named() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_failing_chassis_is_a_refusal() {
+async fn chassis_failure_is_reported_as_refused() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
     bmc.knob("fail", "");
@@ -134,8 +142,8 @@ async fn a_failing_chassis_is_a_refusal() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn safe_4_a_lying_bmc_is_reported_as_it_reads() {
-    for (bmc, suite) in all() {
+async fn safe_4_host_reads_on_if_the_bmc_acknowledges_off_without_acting() {
+    for (bmc, suite) in start_all_bmcs() {
         let mut device = bmc.device(suite);
         bmc.knob("lie", "");
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
@@ -149,7 +157,7 @@ async fn safe_4_a_lying_bmc_is_reported_as_it_reads() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_slow_bmc_is_ordered_once_and_a_later_on_stays() {
+async fn slow_off_is_executed_once_and_does_not_undo_a_later_on() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
@@ -157,9 +165,13 @@ async fn a_slow_bmc_is_ordered_once_and_a_later_on_stays() {
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure:?}");
     bmc.knob("delay_set", "0");
-    // The off is still under way in the BMC. The on waits until nothing of it is left, and then stands.
-    let long = Duration::from_secs(15);
-    assert_eq!(within(&mut device, DeviceCommand::On, long).await, Ok(DeviceResponse::Acknowledged));
+    // The BMC is still executing the off command. The driver must delay the on command until the off command
+    // has finished, or the host could end up off.
+    let long_timeout = Duration::from_secs(15);
+    assert_eq!(
+        run_within(&mut device, DeviceCommand::On, long_timeout).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
     assert_eq!(bmc.calls("set power 0"), 1, "executed once");
     assert!(bmc.power_is_on());
@@ -167,7 +179,7 @@ async fn a_slow_bmc_is_ordered_once_and_a_later_on_stays() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_slow_off_is_acknowledged_within_a_longer_deadline() {
+async fn slow_off_is_acknowledged_if_it_ends_before_the_deadline() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
     bmc.knob("delay_set", "2");
@@ -178,8 +190,8 @@ async fn a_slow_off_is_acknowledged_within_a_longer_deadline() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_restarted_bmc_is_logged_in_to_again_within_the_command() {
-    for (mut bmc, suite) in all() {
+async fn driver_logs_in_again_after_a_bmc_restart() {
+    for (mut bmc, suite) in start_all_bmcs() {
         let mut device = bmc.device(suite);
         assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
         bmc.restart();
@@ -195,22 +207,22 @@ async fn a_restarted_bmc_is_logged_in_to_again_within_the_command() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_bmc_that_restarts_during_an_order_still_takes_it() {
+async fn off_succeeds_if_the_bmc_restarts_during_the_command() {
     let mut bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
     bmc.signal(Signal::SIGSTOP);
-    let order = tokio::spawn(async move { (run(&mut device, DeviceCommand::Off).await, device) });
+    let pending_off = tokio::spawn(async move { (run(&mut device, DeviceCommand::Off).await, device) });
     bmc = tokio::task::spawn_blocking(move || {
         bmc.restart();
         bmc
     })
     .await
     .unwrap();
-    let (outcome, mut device) = order.await.unwrap();
+    let (outcome, mut device) = pending_off.await.unwrap();
     match outcome {
         Ok(DeviceResponse::Acknowledged) => {}
-        // It was down for the moment that was tried in; the next try of the ladder takes it.
+        // The command arrived while the BMC was down. A real fence would retry it.
         Err(DeviceError::Unreachable { .. }) => {
             assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
         }
@@ -219,19 +231,23 @@ async fn a_bmc_that_restarts_during_an_order_still_takes_it() {
     assert!(!bmc.power_is_on());
 }
 
-/// As OpenBMC, which answers a knock at once, and an order once D-Bus has been round.
+/// This imitates OpenBMC, which answers requests outside a session immediately, but passes power commands
+/// through D-Bus.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_bmc_that_answers_orders_seconds_later_keeps_its_session() {
+async fn session_is_kept_if_the_bmc_takes_seconds_to_respond() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
-    let long = Duration::from_secs(8);
+    let long_timeout = Duration::from_secs(8);
     bmc.knob("slow", "5");
-    assert_eq!(within(&mut device, DeviceCommand::Off, long).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(
+        run_within(&mut device, DeviceCommand::Off, long_timeout).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
     assert!(!bmc.power_is_on());
     bmc.knob("slow", "0.7");
-    // Cold as well, where the identity is answered as slowly.
+    // A new driver must succeed too, although its request for the GUID is answered just as slowly.
     for device in [&mut device, &mut bmc.device(CipherSuite::Suite17)] {
         assert_eq!(run(device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
     }
@@ -239,17 +255,17 @@ async fn a_bmc_that_answers_orders_seconds_later_keeps_its_session() {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_cancelled_command_leaves_a_working_device() {
+async fn driver_still_works_after_cancelled_commands() {
     let bmc = Bmc::sim();
     let mut device = bmc.device(CipherSuite::Suite3);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
     bmc.knob("delay", "0.02");
     for _ in 0..50 {
-        // Dropped at whatever await it has come to.
-        let soon = Instant::now() + DEADLINE;
+        // The timeout drops the future at an arbitrary await point.
+        let deadline = Instant::now() + DEADLINE;
         let _ = tokio::time::timeout(
             Duration::from_millis(7),
-            device.run(DeviceCommand::VerifyPath, soon.into()),
+            device.run(DeviceCommand::VerifyPath, deadline.into()),
         )
         .await;
     }
@@ -257,40 +273,34 @@ async fn a_cancelled_command_leaves_a_working_device() {
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
 }
 
-/// The first copy of an off is held back on the way, a second one gets through. When the first arrives at last, after an
-/// on, it must change nothing.
+/// The proxy holds back the first transmission of an off command, and the retransmission gets through. The
+/// held datagram is delivered after an on command, and must have no effect.
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn a_late_copy_of_an_off_cannot_undo_a_later_on() {
+async fn delayed_duplicate_of_an_off_cannot_undo_a_later_on() {
     let bmc = Bmc::sim();
-    let hold = Arc::new(Mutex::new(false));
+    let hold_next = Arc::new(Mutex::new(false));
     let held = Arc::new(Mutex::new(Vec::new()));
-    let (hold_here, held_here) = (Arc::clone(&hold), Arc::clone(&held));
     let release = Arc::new(Mutex::new(false));
-    let release_here = Arc::clone(&release);
-    let rule = move |way: Direction, datagram: &[u8]| {
-        if way == Direction::ToBmc && std::mem::take(&mut *hold_here.lock().unwrap()) {
-            held_here.lock().unwrap().push(datagram.to_vec());
+    let proxy_hold_next = Arc::clone(&hold_next);
+    let proxy_held = Arc::clone(&held);
+    let proxy_release = Arc::clone(&release);
+    let rule = move |direction: Direction, datagram: &[u8]| {
+        if direction == Direction::ToBmc && std::mem::take(&mut *proxy_hold_next.lock().unwrap()) {
+            proxy_held.lock().unwrap().push(datagram.to_vec());
             return Vec::new();
         }
-        let mut out = vec![datagram.to_vec()];
-        if way == Direction::ToBmc && std::mem::take(&mut *release_here.lock().unwrap()) {
-            out.splice(0..0, held_here.lock().unwrap().drain(..));
+        let mut forwarded = vec![datagram.to_vec()];
+        if direction == Direction::ToBmc && std::mem::take(&mut *proxy_release.lock().unwrap()) {
+            forwarded.splice(0..0, proxy_held.lock().unwrap().drain(..));
         }
-        out
+        forwarded
     };
     let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-    let mut device = IpmiDriver::new(config(
-        proxy.address,
-        CipherSuite::Suite3,
-        (USER, PASSWORD),
-        None,
-        Privilege::Operator,
-        GUID,
-    ));
+    let mut device = device_at(proxy.address, CipherSuite::Suite3);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
 
-    *hold.lock().unwrap() = true;
+    *hold_next.lock().unwrap() = true;
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(held.lock().unwrap().len(), 1, "the first copy is held");
     assert_eq!(bmc.calls("set power 0"), 1, "the second went through");
@@ -308,43 +318,44 @@ async fn a_late_copy_of_an_off_cannot_undo_a_later_on() {
     assert!(bmc.power_is_on());
 }
 
-/// What happens to the quorum while the first copy of an off is on its way. That copy is lost.
-async fn first_copy_lost(
-    and_then: fn(&SendDeadline),
-) -> (Bmc, Result<DeviceResponse, DeviceError>, IpmiDriver, Proxy) {
+/// The state after an off command whose first transmission was lost.
+struct LostOff {
+    bmc: Bmc,
+    outcome: Result<DeviceResponse, DeviceError>,
+    device: IpmiDriver,
+    _proxy: Proxy,
+}
+
+/// Runs an off command and drops its first transmission. At that moment, `on_loss` can expire or extend the
+/// send deadline, which is the time until which the sender is known to have a quorum.
+async fn lose_first_transmission(on_loss: fn(&SendDeadline)) -> LostOff {
     let bmc = Bmc::sim();
-    let lose = Arc::new(Mutex::new(false));
-    let lose_here = Arc::clone(&lose);
+    let drop_next = Arc::new(Mutex::new(false));
+    let proxy_drop_next = Arc::clone(&drop_next);
     let send_deadline = SendDeadline::new(2, || 1);
-    let moved = send_deadline.clone();
-    let rule = move |way: Direction, datagram: &[u8]| {
-        if way == Direction::ToBmc && std::mem::take(&mut *lose_here.lock().unwrap()) {
-            and_then(&moved);
+    let proxy_send_deadline = send_deadline.clone();
+    let rule = move |direction: Direction, datagram: &[u8]| {
+        if direction == Direction::ToBmc && std::mem::take(&mut *proxy_drop_next.lock().unwrap()) {
+            on_loss(&proxy_send_deadline);
             return Vec::new();
         }
         vec![datagram.to_vec()]
     };
     let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-    let mut device = IpmiDriver::new(config(
-        proxy.address,
-        CipherSuite::Suite3,
-        (USER, PASSWORD),
-        None,
-        Privilege::Operator,
-        GUID,
-    ));
+    let mut device = device_at(proxy.address, CipherSuite::Suite3);
     assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok());
-    *lose.lock().unwrap() = true;
+    *drop_next.lock().unwrap() = true;
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     let outcome = device.run(DeviceCommand::Off, warrant).await;
-    (bmc, outcome, device, proxy)
+    LostOff { bmc, outcome, device, _proxy: proxy }
 }
 
-/// The question that follows an unanswered off is answered after the quorum was lost: the off is not sent again.
+/// After an unanswered off command, the driver sends a query to find out whether the command was lost. The
+/// quorum is gone by the time the BMC responds, so the driver must not retransmit the command.
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn safe_2_no_second_copy_of_an_off_once_the_quorum_is_lost() {
-    let (bmc, outcome, mut device, _proxy) = first_copy_lost(SendDeadline::expire).await;
+async fn safe_2_off_is_not_retransmitted_after_the_quorum_is_lost() {
+    let LostOff { bmc, outcome, mut device, _proxy } = lose_first_transmission(SendDeadline::expire).await;
     assert_eq!(outcome, Err(DeviceError::Cancelled));
     assert_eq!(
         run(&mut device, DeviceCommand::Read).await,
@@ -353,40 +364,34 @@ async fn safe_2_no_second_copy_of_an_off_once_the_quorum_is_lost() {
     );
     assert_eq!(bmc.calls("set power 0"), 0);
     assert!(bmc.power_is_on());
-    // A new order, given by one who has a quorum, is not held up.
+    // The cancellation does not affect a later command with a valid warrant.
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
 }
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn an_off_whose_giver_keeps_the_quorum_is_sent_again() {
-    let (bmc, outcome, _device, _proxy) = first_copy_lost(|send_deadline| send_deadline.set(3)).await;
+async fn lost_off_is_retransmitted_while_the_quorum_holds() {
+    let LostOff { bmc, outcome, device: _device, _proxy } =
+        lose_first_transmission(|send_deadline| send_deadline.set(3)).await;
     assert_eq!(outcome, Ok(DeviceResponse::Acknowledged));
     assert_eq!(bmc.calls("set power 0"), 1);
 }
 
-/// The quorum is lost while the login that the order needs is under way: not even the first copy leaves.
+/// The quorum is lost while the driver logs in, so the off command must not be sent at all.
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn safe_2_no_off_leaves_after_a_login_that_outlasted_the_quorum() {
+async fn safe_2_off_is_not_sent_if_the_quorum_is_lost_during_the_login() {
     let bmc = Bmc::sim();
     let send_deadline = SendDeadline::new(2, || 1);
-    let moved = send_deadline.clone();
-    let rule = move |way: Direction, datagram: &[u8]| {
-        if way == Direction::FromBmc {
-            moved.expire();
+    let proxy_send_deadline = send_deadline.clone();
+    let rule = move |direction: Direction, datagram: &[u8]| {
+        if direction == Direction::FromBmc {
+            proxy_send_deadline.expire();
         }
         vec![datagram.to_vec()]
     };
     let proxy = Proxy::start(bmc.address, Box::new(rule)).await;
-    let mut device = IpmiDriver::new(config(
-        proxy.address,
-        CipherSuite::Suite3,
-        (USER, PASSWORD),
-        None,
-        Privilege::Operator,
-        GUID,
-    ));
+    let mut device = device_at(proxy.address, CipherSuite::Suite3);
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(DeviceCommand::Off, warrant).await, Err(DeviceError::Cancelled));
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));

@@ -1,4 +1,5 @@
-//! The driver of kind `plug` at a FAKE plug: one that answers as the makers' documents say.
+//! Tests the driver for smart plugs (Tasmota and Shelly) against fake plugs that follow their vendors'
+//! documentation.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener};
@@ -12,18 +13,32 @@ use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse}
 use palisade_proto::{HostId, Incarnation};
 use tokio::time::Instant;
 
-/// What it does with a request: status, further headers, body.
-type Says = (u16, String, String);
+/// The HTTP response of a fake plug.
+struct HttpResponse {
+    status: u16,
+    /// Additional header lines, each ending in CRLF.
+    headers: String,
+    body: String,
+}
 
-/// Answers each request by `says`, which is given its path and its `Authorization`.
-fn plug(mut says: impl FnMut(&str, Option<&str>) -> Says + Send + 'static) -> SocketAddr {
-    plug_with_headers(move |path, head| {
-        Some(says(path, head.iter().find_map(|line| line.strip_prefix("authorization: "))))
+impl HttpResponse {
+    fn new(status: u16, body: impl Into<String>) -> Self {
+        Self { status, headers: String::new(), body: body.into() }
+    }
+}
+
+/// Starts a fake plug. `respond` is called with the path and the `Authorization` header of each request.
+fn start_plug(mut respond: impl FnMut(&str, Option<&str>) -> HttpResponse + Send + 'static) -> SocketAddr {
+    start_plug_with_headers(move |path, head| {
+        Some(respond(path, head.iter().find_map(|line| line.strip_prefix("authorization: "))))
     })
 }
 
-/// `says` is given the path and all header lines. If it returns `None`, the plug closes the connection without an answer.
-fn plug_with_headers(mut says: impl FnMut(&str, &[String]) -> Option<Says> + Send + 'static) -> SocketAddr {
+/// Starts a fake plug. `respond` is called with the path and all header lines of each request. If it returns
+/// `None`, the plug closes the connection without a response.
+fn start_plug_with_headers(
+    mut respond: impl FnMut(&str, &[String]) -> Option<HttpResponse> + Send + 'static,
+) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -32,18 +47,19 @@ fn plug_with_headers(mut says: impl FnMut(&str, &[String]) -> Option<Says> + Sen
             let lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let Some(path) = head.first().and_then(|line| line.split(' ').nth(1)) else { continue };
-            let Some((status, headers, body)) = says(path, &head) else { continue };
+            let Some(HttpResponse { status, headers, body }) = respond(path, &head) else { continue };
             let length = body.len();
-            let answer = format!(
+            let response = format!(
                 "HTTP/1.1 {status} x\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
             );
-            // A client that has lost its patience is gone.
-            drop(stream.write_all(answer.as_bytes()));
+            // The client may have timed out and disconnected.
+            drop(stream.write_all(response.as_bytes()));
         }
     });
     address
 }
 
+/// Configures a plug at `address` with the additional `settings`. The password is `s3 cret`.
 fn access(address: SocketAddr, settings: &str) -> DeviceAccess {
     let text = format!(
         "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
@@ -53,135 +69,143 @@ fn access(address: SocketAddr, settings: &str) -> DeviceAccess {
     let cluster = Cluster::parse(&text, "t").unwrap_or_else(|error| panic!("{error}"));
     let device = &cluster.devices[0];
     let load = |_: &SecretRef| Ok(Secret::new(b"s3 cret".to_vec()));
-    let around = DriverContext {
+    let context = DriverContext {
         load_secret: &load,
         read_file: &|path| std::fs::read(path),
         cluster: &cluster,
         fenced_host: device.target_host,
         local_host: None,
     };
-    DeviceAccess::new(device, &around).unwrap()
+    DeviceAccess::new(device, &context).unwrap()
 }
 
-async fn prove(access: &DeviceAccess) -> Result<DeviceReading, DeviceError> {
-    let DeviceResponse::PathVerified(proven) = access.check_path(Duration::from_secs(4)).await? else {
+async fn check_path(access: &DeviceAccess) -> Result<DeviceReading, DeviceError> {
+    let DeviceResponse::PathVerified(verified) = access.check_path(Duration::from_secs(4)).await? else {
         panic!("not proven")
     };
-    Ok(proven.reading)
+    Ok(verified.reading)
 }
 
 #[tokio::test]
-async fn a_tasmota_is_known_by_its_mac_address_and_switched() {
-    let (power, orders) = (Arc::new(Mutex::new("ON")), Arc::new(Mutex::new(0)));
-    let (says, counted) = (power.clone(), orders.clone());
-    let address = plug(move |path, _| {
+async fn tasmota_is_identified_by_its_mac_address_and_switched() {
+    let power = Mutex::new("ON");
+    let off_count = Arc::new(Mutex::new(0));
+    let plug_off_count = Arc::clone(&off_count);
+    let address = start_plug(move |path, _| {
         let command = path.strip_prefix("/cm?user=admin&password=%73%33%20%63%72%65%74&cmnd=").unwrap();
-        let mut power = says.lock().unwrap();
+        let mut power = power.lock().unwrap();
         match command {
             "Status%205" => {
-                return (200, String::new(), r#"{"StatusNET":{"Mac":"A8:03:2A:B6:36:EC"}}"#.to_owned());
+                return HttpResponse::new(200, r#"{"StatusNET":{"Mac":"A8:03:2A:B6:36:EC"}}"#);
             }
             "Power1" => {}
-            "Power1%20Off" => (*power, *counted.lock().unwrap()) = ("OFF", 1),
+            "Power1%20Off" => {
+                *power = "OFF";
+                *plug_off_count.lock().unwrap() = 1;
+            }
             other => panic!("{other}"),
         }
-        (200, String::new(), format!(r#"{{"POWER":"{power}"}}"#))
+        HttpResponse::new(200, format!(r#"{{"POWER":"{power}"}}"#))
     });
     let access = access(address, "model = \"tasmota\"\npassword = { file = \"/p\" }");
-    assert_eq!(prove(&access).await, Ok(DeviceReading::On));
-    let me = FenceSender {
+    assert_eq!(check_path(&access).await, Ok(DeviceReading::On));
+    let sender = FenceSender {
         incarnation: Incarnation::new(HostId::new(1).unwrap(), [1; 8]),
         is_first_since_boot: true,
     };
-    let device = access.spawn(me, None);
-    let until = Instant::now() + Duration::from_secs(4);
-    let over = Warrant { send_deadline: Some(SendDeadline::new(0, || 1)), ..until.into() };
-    assert_eq!(device.run(DeviceCommand::Off, over).await, Err(DeviceError::Cancelled), "SAFE-2");
-    assert_eq!(*orders.lock().unwrap(), 0);
-    assert_eq!(device.run(DeviceCommand::Off, until).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(device.run(DeviceCommand::Off, until).await, Ok(DeviceResponse::AlreadyInState));
-    assert_eq!(prove(&access).await, Ok(DeviceReading::Off));
+    let device = access.spawn(sender, None);
+    let deadline = Instant::now() + Duration::from_secs(4);
+    let expired = Warrant { send_deadline: Some(SendDeadline::new(0, || 1)), ..deadline.into() };
+    assert_eq!(device.run(DeviceCommand::Off, expired).await, Err(DeviceError::Cancelled), "SAFE-2");
+    assert_eq!(*off_count.lock().unwrap(), 0);
+    assert_eq!(device.run(DeviceCommand::Off, deadline).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(device.run(DeviceCommand::Off, deadline).await, Ok(DeviceResponse::AlreadyInState));
+    assert_eq!(check_path(&access).await, Ok(DeviceReading::Off));
 }
 
 #[tokio::test]
-async fn a_shelly_is_logged_in_to_and_another_hosts_is_refused() {
+async fn shelly_uses_digest_authentication_and_a_wrong_mac_address_is_rejected() {
     let mac = Arc::new(Mutex::new("A8032AB636EC"));
-    let says = mac.clone();
-    let address = plug(move |path, login| match (path, login) {
-        // Open without a login, as its maker says.
-        ("/rpc/Shelly.GetDeviceInfo", _) => {
-            (200, String::new(), format!(r#"{{"mac":"{}","gen":2,"auth_en":true}}"#, says.lock().unwrap()))
-        }
-        ("/rpc/Switch.GetStatus?id=1", Some(login)) => {
+    let plug_mac = Arc::clone(&mac);
+    let address = start_plug(move |path, authorization| match (path, authorization) {
+        // According to the vendor, this endpoint needs no login.
+        ("/rpc/Shelly.GetDeviceInfo", _) => HttpResponse::new(
+            200,
+            format!(r#"{{"mac":"{}","gen":2,"auth_en":true}}"#, plug_mac.lock().unwrap()),
+        ),
+        ("/rpc/Switch.GetStatus?id=1", Some(authorization)) => {
             assert!(
-                login.contains("uri=\"/rpc/Switch.GetStatus?id=1\"") && login.contains("nonce=\"60dc2c6d\"")
+                authorization.contains("uri=\"/rpc/Switch.GetStatus?id=1\"")
+                    && authorization.contains("nonce=\"60dc2c6d\"")
             );
-            (200, String::new(), r#"{"id":1,"output":false}"#.to_owned())
+            HttpResponse::new(200, r#"{"id":1,"output":false}"#)
         }
         (_, None) => {
             let challenge = "WWW-Authenticate: Digest qop=\"auth\", realm=\"shellyplus\", nonce=\"60dc2c6d\", algorithm=SHA-256\r\n";
-            (401, challenge.to_owned(), String::new())
+            HttpResponse { status: 401, headers: challenge.to_owned(), body: String::new() }
         }
         other => panic!("{other:?}"),
     });
     let access = access(address, "model = \"shelly\"\noutlet = 2\npassword = { file = \"/p\" }");
-    assert_eq!(prove(&access).await, Ok(DeviceReading::Off));
+    assert_eq!(check_path(&access).await, Ok(DeviceReading::Off));
     *mac.lock().unwrap() = "A8032AB636ED";
-    assert!(matches!(prove(&access).await, Err(DeviceError::WrongIdentity { .. })));
+    assert!(matches!(check_path(&access).await, Err(DeviceError::WrongIdentity { .. })));
 }
 
 #[tokio::test]
-async fn a_tasmota_without_its_http_api_works_or_names_the_setting() {
-    let address = plug_with_headers(|_, head| {
+async fn tasmota_without_its_http_api_works_or_the_error_names_the_setting() {
+    let address = start_plug_with_headers(|_, head| {
         let body = r#"{"StatusNET":{"Mac":"A8:03:2A:B6:36:EC"},"POWER":"ON"}"#.to_owned();
-        head.iter().any(|line| line.starts_with("referer: http://127.0.0.1")).then_some((
-            200,
-            String::new(),
-            body,
-        ))
+        // If its HTTP API is disabled, Tasmota responds only to requests that appear to come from its own pages.
+        let has_referer = head.iter().any(|line| line.starts_with("referer: http://127.0.0.1"));
+        if has_referer { Some(HttpResponse::new(200, body)) } else { None }
     });
-    assert_eq!(prove(&access(address, "model = \"tasmota\"")).await, Ok(DeviceReading::On));
-    let failure = prove(&access(plug_with_headers(|_, _| None), "model = \"tasmota\"")).await.unwrap_err();
+    assert_eq!(check_path(&access(address, "model = \"tasmota\"")).await, Ok(DeviceReading::On));
+    let failure =
+        check_path(&access(start_plug_with_headers(|_, _| None), "model = \"tasmota\"")).await.unwrap_err();
     assert!(failure.to_string().contains("SetOption128 1"), "{failure}");
 }
 
 #[tokio::test]
-async fn a_tasmota_says_what_to_change() {
+async fn tasmota_errors_say_which_setting_to_change() {
     for (body, remedy) in [
         (r#"{"WARNING":"Need user=<username>&password=<password>"}"#, "check user and password"),
         (r#"{"StatusNET":{"Mac":"A8:03:2A:B6:36:EC"},"POWER":"AN"}"#, "StateText2 ON"),
         ("<html>", "`model`"),
     ] {
-        let address = plug(move |_, _| (200, String::new(), body.to_owned()));
-        let failure = prove(&access(address, "model = \"tasmota\"")).await.unwrap_err();
+        let address = start_plug(move |_, _| HttpResponse::new(200, body));
+        let failure = check_path(&access(address, "model = \"tasmota\"")).await.unwrap_err();
         assert!(failure.to_string().contains(remedy), "{failure}");
     }
 }
 
 #[tokio::test]
-async fn a_shelly_of_the_first_generation_is_named_and_switched() {
+async fn first_generation_shelly_is_recognised_and_switched() {
     let mut is_on = true;
-    let address = plug(move |path, login| match path {
-        "/shelly" => {
-            (200, String::new(), r#"{"type":"SHPLG-S","mac":"A8032AB636EC","auth":true}"#.to_owned())
+    let address = start_plug(move |path, authorization| match path {
+        "/shelly" => HttpResponse::new(200, r#"{"type":"SHPLG-S","mac":"A8032AB636EC","auth":true}"#),
+        // The header holds `admin:s3 cret` in Base64.
+        "/relay/0" | "/relay/0?turn=off" if authorization == Some("Basic YWRtaW46czMgY3JldA==") => {
+            if path != "/relay/0" {
+                is_on = false;
+            }
+            HttpResponse::new(200, format!(r#"{{"ison":{is_on}}}"#))
         }
-        // admin:s3 cret
-        "/relay/0" | "/relay/0?turn=off" if login == Some("Basic YWRtaW46czMgY3JldA==") => {
-            is_on &= path == "/relay/0";
-            (200, String::new(), format!(r#"{{"ison":{is_on}}}"#))
-        }
-        "/relay/0" | "/relay/0?turn=off" => (401, String::new(), String::new()),
-        _ => (404, String::new(), "Not Found".to_owned()),
+        "/relay/0" | "/relay/0?turn=off" => HttpResponse::new(401, String::new()),
+        _ => HttpResponse::new(404, "Not Found"),
     });
-    let failure = prove(&access(address, "model = \"shelly\"")).await.unwrap_err();
+    let failure = check_path(&access(address, "model = \"shelly\"")).await.unwrap_err();
     assert!(failure.to_string().contains("first generation, write `model = \"shelly_gen1\"`"), "{failure}");
     let access = access(address, "model = \"shelly_gen1\"\npassword = { file = \"/p\" }");
-    assert_eq!(prove(&access).await, Ok(DeviceReading::On));
-    let me = FenceSender {
+    assert_eq!(check_path(&access).await, Ok(DeviceReading::On));
+    let sender = FenceSender {
         incarnation: Incarnation::new(HostId::new(1).unwrap(), [1; 8]),
         is_first_since_boot: true,
     };
-    let until = Instant::now() + Duration::from_secs(4);
-    assert_eq!(access.spawn(me, None).run(DeviceCommand::Off, until).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(prove(&access).await, Ok(DeviceReading::Off));
+    let deadline = Instant::now() + Duration::from_secs(4);
+    assert_eq!(
+        access.spawn(sender, None).run(DeviceCommand::Off, deadline).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
+    assert_eq!(check_path(&access).await, Ok(DeviceReading::Off));
 }

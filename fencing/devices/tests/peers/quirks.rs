@@ -1,4 +1,5 @@
-//! The drivers at FAKE BMCs with quirks that other projects have met on real ones. `fencing/devices/QUIRKS.md` names the sources.
+//! Tests the Redfish and IPMI drivers against simulated BMCs with quirks that other projects have found in
+//! real hardware. `fencing/devices/QUIRKS.md` lists the source of each quirk.
 
 use std::time::Duration;
 
@@ -11,27 +12,27 @@ use tokio::time::Instant;
 
 use crate::common::{self, Bmc, GUID, Kind, PASSWORD, Setup, USER};
 use crate::configured::configured;
-use crate::outcome::{self, within};
-use crate::redfish_peers::{self, Fake, OldTls, UUID, Wrong};
+use crate::outcome::{self, run_within};
+use crate::redfish_peers::{self, FakeService, OutdatedTlsServer, Quirk, UUID};
 
 const DEADLINE: Duration = Duration::from_secs(6);
 const ACKNOWLEDGED: Result<DeviceResponse, DeviceError> = Ok(DeviceResponse::Acknowledged);
 
 async fn run(device: &mut impl FenceDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
-    within(device, command, DEADLINE).await
+    run_within(device, command, DEADLINE).await
 }
 
-/// A fake service, and a driver that has a session with it.
-async fn logged_in() -> (Fake, RedfishDriver) {
-    let fake = Fake::start().await;
-    let mut device = redfish_peers::device(fake.address, None, "session", "secret", UUID);
+/// Starts a fake Redfish service, and returns it together with a driver that is logged in to it.
+async fn logged_in() -> (FakeService, RedfishDriver) {
+    let service = FakeService::start().await;
+    let mut device = redfish_peers::device(service.address, None, "session", "secret", UUID);
     device.check_path(DEADLINE).await.unwrap();
-    (fake, device)
+    (service, device)
 }
 
 #[tokio::test]
-async fn a_forgotten_session_is_replaced_whatever_the_answer_is() {
-    for answer in [
+async fn forgotten_session_is_replaced_regardless_of_the_response() {
+    for response in [
         "HTTP/1.1 401 Unauthorized\r\nTransfer-Encoding: chunked\r\n\r\n",
         "HTTP/1.1 401 Unauthorized\r\nContent-Length: 99\r\n\r\n{",
         "HTTP/1.1 401 Unauth",
@@ -43,107 +44,107 @@ async fn a_forgotten_session_is_replaced_whatever_the_answer_is() {
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
         "",
     ] {
-        let (fake, mut device) = logged_in().await;
-        fake.goes(Wrong::AnswersStaleToken(answer));
-        fake.state().tokens.clear();
-        assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED, "{answer:?}");
-        assert_eq!(fake.state().logins, 2, "{answer:?}");
-        assert_eq!(fake.state().orders, ["ForceOff"]);
+        let (service, mut device) = logged_in().await;
+        service.set_quirk(Quirk::AnswersStaleToken(response));
+        service.state().tokens.clear();
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED, "{response:?}");
+        assert_eq!(service.state().logins, 2, "{response:?}");
+        assert_eq!(service.state().power_commands, ["ForceOff"]);
     }
 }
 
 #[tokio::test]
-async fn a_session_that_ends_between_the_reading_and_the_order_is_replaced() {
-    for answer in [
+async fn session_that_expires_between_the_reading_and_the_command_is_replaced() {
+    for response in [
         "HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 302 Found\r\nLocation: /login.html\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n<html>",
         "HTTP/1.1 200 OK\r\nContent-Length: 44\r\n\r\n{\"error\":{\"code\":\"Base.1.0.NoValidSession\"}}",
     ] {
-        let (fake, mut device) = logged_in().await;
+        let (service, mut device) = logged_in().await;
         run(&mut device, DeviceCommand::Read).await.unwrap();
-        fake.goes(Wrong::AnswersStaleToken(answer));
-        fake.state().tokens.clear();
-        assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED, "{answer:?}");
-        assert_eq!(fake.state().orders, ["ForceOff"], "{answer:?}");
+        service.set_quirk(Quirk::AnswersStaleToken(response));
+        service.state().tokens.clear();
+        assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED, "{response:?}");
+        assert_eq!(service.state().power_commands, ["ForceOff"], "{response:?}");
     }
 }
 
 #[tokio::test]
-async fn a_lasting_fault_neither_leaks_sessions_nor_causes_a_login_for_each_command() {
-    let (fake, mut device) = logged_in().await;
-    fake.goes(Wrong::Forbids("Base.1.8.InsufficientPrivilege"));
+async fn persistent_error_neither_leaks_sessions_nor_causes_a_login_per_command() {
+    let (service, mut device) = logged_in().await;
+    service.set_quirk(Quirk::Forbids("Base.1.8.InsufficientPrivilege"));
     for _ in 0..5 {
         assert!(matches!(
             run(&mut device, DeviceCommand::Read).await,
             Err(DeviceError::PrivilegeTooLow { .. })
         ));
     }
-    assert_eq!(fake.state().tokens, ["token-2"]);
-    assert_eq!(fake.state().logins, 2);
+    assert_eq!(service.state().tokens, ["token-2"]);
+    assert_eq!(service.state().logins, 2);
 }
 
 #[tokio::test]
-async fn a_service_with_slow_readings_fences_and_gets_no_further_copies_of_them() {
-    let (fake, mut device) = logged_in().await;
-    fake.goes(Wrong::ReadsSlowly(Duration::from_millis(2500)));
-    // The reading takes longer than the time that the check is given.
+async fn fence_succeeds_without_repeating_slow_readings() {
+    let (service, mut device) = logged_in().await;
+    service.set_quirk(Quirk::ReadsSlowly(Duration::from_millis(2500)));
+    // The reading takes longer than the timeout of the path check, but the driver waits for it.
     device.check_path(Duration::from_secs(1)).await.unwrap();
-    fake.state().requests = 0;
-    outcome::fence(&mut device, false).await;
-    assert_eq!(fake.state().requests, 4);
+    service.state().requests = 0;
+    outcome::run_fence(&mut device, false).await;
+    assert_eq!(service.state().requests, 4);
 }
 
 #[tokio::test]
-async fn an_order_waits_for_the_slow_reading_before_it() {
-    let (fake, mut device) = logged_in().await;
-    fake.goes(Wrong::ReadsSlowly(Duration::from_millis(2500)));
-    assert!(within(&mut device, DeviceCommand::Read, Duration::from_millis(300)).await.is_err());
+async fn power_command_waits_for_a_pending_slow_reading() {
+    let (service, mut device) = logged_in().await;
+    service.set_quirk(Quirk::ReadsSlowly(Duration::from_millis(2500)));
+    assert!(run_within(&mut device, DeviceCommand::Read, Duration::from_millis(300)).await.is_err());
     assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
 }
 
 #[tokio::test]
-async fn a_service_that_never_answers_does_not_get_the_time_of_a_slow_one() {
-    let fake = Fake::start().await;
-    fake.goes(Wrong::Silent);
-    let mut device = redfish_peers::device(fake.address, None, "session", "secret", UUID);
+async fn timeout_is_not_extended_for_a_service_that_never_responds() {
+    let service = FakeService::start().await;
+    service.set_quirk(Quirk::Silent);
+    let mut device = redfish_peers::device(service.address, None, "session", "secret", UUID);
     let failure = device.check_path(Duration::from_millis(300)).await;
     assert_eq!(failure, Err(DeviceError::NoAnswer { waited_ms: 300 }));
 }
 
 #[tokio::test]
 async fn a_reading_is_repeated_after_a_server_error() {
-    let (fake, mut device) = logged_in().await;
-    fake.goes(Wrong::FailsReadings(2));
+    let (service, mut device) = logged_in().await;
+    service.set_quirk(Quirk::FailsReadings(2));
     assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
-    assert_eq!(fake.state().logins, 1);
+    assert_eq!(service.state().logins, 1);
 }
 
 #[tokio::test]
-async fn an_order_is_repeated_while_the_bmc_is_not_ready() {
+async fn power_command_is_retried_while_the_bmc_is_not_ready() {
     for (status, id) in [
         (500, "IDRAC.2.8.SYS518"),
         (400, "iLO.2.15.InvalidOperationForSystemState"),
         (409, "Base.1.18.ActionParameterValueConflict"),
     ] {
-        let (fake, mut device) = logged_in().await;
+        let (service, mut device) = logged_in().await;
         for command in [DeviceCommand::Off, DeviceCommand::On] {
-            fake.goes(Wrong::NotReady(status, id));
+            service.set_quirk(Quirk::NotReady(status, id));
             assert_eq!(run(&mut device, command).await, ACKNOWLEDGED, "{id}");
         }
-        fake.goes(Wrong::NotReady(status, id));
+        service.set_quirk(Quirk::NotReady(status, id));
         assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState), "{id}");
     }
 }
 
 #[tokio::test]
-async fn a_first_password_or_a_missing_licence_is_named() {
+async fn error_explains_a_required_password_change_or_a_missing_licence() {
     for (id, remedy) in [
         ("Base.1.8.PasswordChangeRequired", "requires a new password"),
         ("SMC.1.0.OemLicenseNotPassed", "needs a licence"),
     ] {
-        let (fake, mut device) = logged_in().await;
-        fake.goes(Wrong::Forbids(id));
+        let (service, mut device) = logged_in().await;
+        service.set_quirk(Quirk::Forbids(id));
         let failure = device.check_path(DEADLINE).await.unwrap_err().to_string();
         assert!(failure.contains(remedy), "{failure}");
     }
@@ -151,23 +152,23 @@ async fn a_first_password_or_a_missing_licence_is_named() {
 
 #[tokio::test]
 async fn strict_headers_and_closed_connections_do_not_stop_a_fence() {
-    for wrong in [Wrong::ChecksHeaders, Wrong::Closes] {
-        let (fake, mut device) = logged_in().await;
-        fake.goes(wrong);
-        outcome::fence(&mut device, false).await;
+    for quirk in [Quirk::ChecksHeaders, Quirk::ClosesConnections] {
+        let (service, mut device) = logged_in().await;
+        service.set_quirk(quirk);
+        outcome::run_fence(&mut device, false).await;
         device.close(Instant::now() + DEADLINE).await;
-        assert!(fake.state().tokens.is_empty(), "{wrong:?}");
+        assert!(service.state().tokens.is_empty(), "{quirk:?}");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs openssl"]
-async fn a_renewed_certificate_is_named_with_the_way_out() {
-    let before = OldTls::start(2048, "-extfile version-3", "-tls1_2");
+async fn error_explains_how_to_accept_a_renewed_certificate() {
+    let original = OutdatedTlsServer::start(2048, "-extfile version-3", "-tls1_2");
     for certificate in ["-extfile version-3", "-extfile own-ca", "-extfile version-3 -subj /CN=other"] {
-        let renewed = OldTls::start(2048, certificate, "-tls1_2");
+        let renewed = OutdatedTlsServer::start(2048, certificate, "-tls1_2");
         let mut device =
-            redfish_peers::device(renewed.address, Some(before.pinned()), "session", "secret", UUID);
+            redfish_peers::device(renewed.address, Some(original.pinned()), "session", "secret", UUID);
         let failure = device.check_path(DEADLINE).await.unwrap_err().to_string();
         assert!(
             failure.contains("If the certificate was renewed") && !failure.contains("OtherError"),
@@ -178,8 +179,9 @@ async fn a_renewed_certificate_is_named_with_the_way_out() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn each_rejection_of_a_cipher_suite_names_the_suite() {
+async fn error_names_the_rejected_cipher_suite_for_every_status_code() {
     let bmc = Bmc::pyghmi();
+    // BMCs reject an unsupported cipher suite with any of these RMCP+ status codes.
     for status in ["04", "06", "07", "09", "11", "12"] {
         bmc.knob("reject_suite_17", status);
         let failure = run(&mut bmc.device(CipherSuite::Suite17), DeviceCommand::Read).await.unwrap_err();
@@ -190,9 +192,10 @@ async fn each_rejection_of_a_cipher_suite_names_the_suite() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn a_busy_bmc_gets_the_order_again_unless_it_may_have_acted() {
+async fn power_command_is_retried_on_a_busy_bmc_unless_it_may_have_taken_effect() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
+    // The IPMI completion codes mean "out of space", "initialization in progress" and "timeout".
     for (code, may_have_acted) in [("c4", false), ("d2", false), ("c3", true)] {
         bmc.knob("refuse", code);
         let before = bmc.calls("set power 0");
@@ -221,7 +224,7 @@ async fn a_kg_key_may_be_hexadecimal() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn safe_4_a_bmc_without_a_guid_is_bound_by_its_mac_address() {
+async fn safe_4_bmc_without_a_guid_is_identified_by_its_mac_address() {
     let bmc =
         Bmc::start(Kind::Pyghmi, &Setup { guid: "00000000000000000000000000000000", ..Setup::default() });
     let failure = run(&mut bmc.device(CipherSuite::Suite17), DeviceCommand::Off).await.unwrap_err();
@@ -243,7 +246,7 @@ async fn safe_4_a_bmc_without_a_guid_is_bound_by_its_mac_address() {
     bmc.knob("mac", "3cecef123456");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, ACKNOWLEDGED);
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
-    // Each check asks again, also within a session.
+    // Every path check reads the MAC address again, even in an existing session.
     bmc.knob("mac", "3cecef123457");
     assert!(matches!(device.check_path(DEADLINE).await, Err(DeviceError::WrongIdentity { .. })));
 }

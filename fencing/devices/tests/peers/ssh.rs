@@ -1,5 +1,5 @@
-//! The way to a host that enforces: what a real sshd comes to, and one that breaks off. Closed ports, silence and
-//! rubbish are in `wire_faults.rs`.
+//! Tests the SSH transport of the isolating drivers against a real sshd: host keys, failed logins, delayed
+//! commands and interrupted connections. `wire_faults.rs` covers closed ports, silence and garbage.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -16,8 +16,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use enforcing::points::nft;
-use enforcing::{Lab, SSHD, known_at, reads, run};
+use enforcing::points::nft_driver;
+use enforcing::{Lab, SSHD_ADDRESS, read_state, run, write_known_hosts};
 use palisade_devices::nft::NftDriver;
 use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
@@ -25,160 +25,174 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use wire::{Fault, Link, Place};
+use wire::{Endpoint, Fault, StreamRelay};
 
 fn device(ssh: &str) -> NftDriver {
-    nft(ssh, &["10.0.0.2"])
+    nft_driver(ssh, &["10.0.0.2"])
 }
 
-/// SAFE-4: whoever has another host key gets no order, and no login.
+/// SAFE-4: a server with an unexpected host key may be a different machine, so the driver neither logs in nor
+/// sends a command.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn safe_4_another_host_key_is_another_host() {
+async fn safe_4_unexpected_host_key_is_reported_as_a_wrong_identity() {
     let lab = Lab::new();
-    for (file, words) in [("other_known_hosts", "SHA256:"), ("empty_known_hosts", "ED25519")] {
-        let mut stranger = device(&lab.ssh_with("id", file));
+    for (file, message) in [("other_known_hosts", "SHA256:"), ("empty_known_hosts", "ED25519")] {
+        let mut driver = device(&lab.ssh_settings_with("id", file));
         for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read]
         {
-            let failure = run(&mut stranger, command).await.unwrap_err();
+            let failure = run(&mut driver, command).await.unwrap_err();
             let DeviceError::WrongIdentity { expected, found } = &failure else { panic!("{failure}") };
-            assert!(expected.0.contains(file) && found.0.contains(words), "{failure}");
+            assert!(expected.0.contains(file) && found.0.contains(message), "{failure}");
         }
     }
-    assert_eq!(reads(&mut device(&lab.ssh())).await, DeviceReading::On);
+    assert_eq!(read_state(&mut device(&lab.ssh_settings())).await, DeviceReading::On);
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn a_key_that_is_not_let_in_is_a_refused_login() {
+async fn rejected_key_is_reported_as_a_refused_login() {
     let lab = Lab::new();
     for identity in ["other_id", "missing", "known_hosts"] {
-        let failure =
-            run(&mut device(&lab.ssh_with(identity, "known_hosts")), DeviceCommand::Off).await.unwrap_err();
+        let failure = run(&mut device(&lab.ssh_settings_with(identity, "known_hosts")), DeviceCommand::Off)
+            .await
+            .unwrap_err();
         assert!(
-            matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("Permission denied")),
+            matches!(&failure, DeviceError::LoginRefused { step } if step.contains("Permission denied")),
             "{failure}"
         );
     }
-    // Not even the client itself takes a key that everybody can read.
+    // The SSH client itself rejects a private key that other users can read.
     fs::set_permissions(lab.path("id"), std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
-    let failure = run(&mut device(&lab.ssh()), DeviceCommand::VerifyPath).await.unwrap_err();
+    let failure = run(&mut device(&lab.ssh_settings()), DeviceCommand::VerifyPath).await.unwrap_err();
     assert!(
-        matches!(&failure, DeviceError::LoginRefused { step: at } if at.contains("UNPROTECTED")),
+        matches!(&failure, DeviceError::LoginRefused { step } if step.contains("UNPROTECTED")),
         "{failure}"
     );
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn a_login_without_a_shell_or_without_rights_is_told() {
+async fn login_without_a_shell_or_without_root_is_reported() {
     let lab = Lab::new();
     let key = fs::read_to_string(lab.path("id.pub")).unwrap();
-    let with = |options: &str| fs::write(lab.path("authorized_keys"), format!("{options} {key}")).unwrap();
-    with("restrict,command=\"echo no shell here >&2; exit 3\"");
-    let failure = run(&mut device(&lab.ssh()), DeviceCommand::Off).await.unwrap_err();
+    let set_key_options =
+        |options: &str| fs::write(lab.path("authorized_keys"), format!("{options} {key}")).unwrap();
+    set_key_options("restrict,command=\"echo no shell here >&2; exit 3\"");
+    let failure = run(&mut device(&lab.ssh_settings()), DeviceCommand::Off).await.unwrap_err();
     assert!(
         matches!(&failure, DeviceError::Refused { code } if code.contains("exit status 3: no shell here")),
         "{failure}"
     );
-    with("restrict,command=\"setpriv --reuid 65534 --clear-groups sh\"");
-    let failure = run(&mut device(&lab.ssh()), DeviceCommand::Off).await.unwrap_err();
+    set_key_options("restrict,command=\"setpriv --reuid 65534 --clear-groups sh\"");
+    let failure = run(&mut device(&lab.ssh_settings()), DeviceCommand::Off).await.unwrap_err();
     assert!(
         matches!(&failure, DeviceError::PrivilegeTooLow { detail } if detail.contains("uid 65534")),
         "{failure}"
     );
-    // What a shell says of its own accord does not confuse.
-    with("restrict,command=\"echo welcome; exec sh\"");
-    assert_eq!(reads(&mut device(&lab.ssh())).await, DeviceReading::On);
+    // Unrelated output of the login shell must not confuse the driver.
+    set_key_options("restrict,command=\"echo welcome; exec sh\"");
+    assert_eq!(read_state(&mut device(&lab.ssh_settings())).await, DeviceReading::On);
 }
 
-/// Between the client and the host: passes everything on, and keeps back what the client says while `held`.
-struct Proxy {
+/// A TCP proxy in front of sshd that can hold back the client's data.
+struct HoldingProxy {
     address: SocketAddr,
+    /// While this is true, the client's data is not forwarded.
     held: watch::Sender<bool>,
-    /// Set once the host has ended a connection.
-    ended: watch::Receiver<bool>,
+    /// Becomes true when sshd has closed a connection.
+    closed: watch::Receiver<bool>,
 }
 
-impl Proxy {
+impl HoldingProxy {
     async fn new() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (held, holding) = watch::channel(false);
-        let (end, ended) = watch::channel(false);
+        let (held, hold_receiver) = watch::channel(false);
+        let (closed_sender, closed) = watch::channel(false);
         tokio::spawn(async move {
             loop {
                 let (client, _) = listener.accept().await.unwrap();
-                let host = TcpStream::connect(SSHD).await.unwrap();
-                let ((mut said, mut client), (mut answers, mut host)) =
-                    (client.into_split(), host.into_split());
-                let (mut holding, end) = (holding.clone(), end.clone());
+                let server = TcpStream::connect(SSHD_ADDRESS).await.unwrap();
+                let (mut client_reader, mut client_writer) = client.into_split();
+                let (mut server_reader, mut server_writer) = server.into_split();
+                let mut hold_receiver = hold_receiver.clone();
+                let closed_sender = closed_sender.clone();
                 tokio::spawn(async move {
                     let mut buffer = vec![0; 65536];
-                    while let Ok(read @ 1..) = said.read(&mut buffer).await {
-                        holding.wait_for(|held| !held).await.unwrap();
-                        drop(host.write_all(&buffer[..read]).await);
+                    while let Ok(len @ 1..) = client_reader.read(&mut buffer).await {
+                        hold_receiver.wait_for(|held| !held).await.unwrap();
+                        drop(server_writer.write_all(&buffer[..len]).await);
                     }
                 });
                 tokio::spawn(async move {
-                    drop(tokio::io::copy(&mut answers, &mut client).await);
-                    end.send_replace(true);
+                    drop(tokio::io::copy(&mut server_reader, &mut client_writer).await);
+                    closed_sender.send_replace(true);
                 });
             }
         });
-        Self { address, held, ended }
+        Self { address, held, closed }
     }
 }
 
-/// SAFE-2: an order that the network keeps back until its deadline is over is not carried out when it arrives at last.
+/// SAFE-2: if the network delays a command beyond its deadline, the gateway must not execute the command when
+/// it finally arrives.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn safe_2_an_order_that_arrives_late_is_not_carried_out() {
-    static HOLD: Mutex<Option<watch::Sender<bool>>> = Mutex::new(None);
+async fn safe_2_command_that_arrives_after_its_deadline_is_not_executed() {
+    // The clock of a `SendDeadline` is a function pointer, so it cannot capture this state.
+    static HOLD_SENDER: Mutex<Option<watch::Sender<bool>>> = Mutex::new(None);
+    static WAS_CHECKED: AtomicBool = AtomicBool::new(false);
     let lab = Lab::new();
-    let mut proxy = Proxy::new().await;
-    known_at(&lab, "known_proxy", proxy.address);
-    let mut device_late = device(&lab.ssh_at(proxy.address, "id", "known_proxy"));
-    *HOLD.lock().unwrap() = Some(proxy.held.clone());
-    static ASKED: AtomicBool = AtomicBool::new(false);
-    // The second look is the one right before the order; what follows it is held.
+    let mut proxy = HoldingProxy::new().await;
+    write_known_hosts(&lab, "known_proxy", proxy.address);
+    let mut delayed_device = device(&lab.ssh_settings_at(proxy.address, "id", "known_proxy"));
+    *HOLD_SENDER.lock().unwrap() = Some(proxy.held.clone());
+    // The driver checks the quorum for the second time right before it sends the command. From then on, the
+    // proxy holds back the driver's data.
     let send_deadline = SendDeadline::new(1, || {
-        if ASKED.swap(true, Ordering::SeqCst) {
-            HOLD.lock().unwrap().as_ref().unwrap().send_replace(true);
+        if WAS_CHECKED.swap(true, Ordering::SeqCst) {
+            HOLD_SENDER.lock().unwrap().as_ref().unwrap().send_replace(true);
         }
         0
     });
     let warrant =
         Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + Duration::from_secs(3)).into() };
-    let failure = device_late.run(DeviceCommand::Off, warrant).await.unwrap_err();
+    let failure = delayed_device.run(DeviceCommand::Off, warrant).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
     assert!(*proxy.held.borrow(), "the order was on its way");
     proxy.held.send_replace(false);
-    proxy.ended.wait_for(|ended| *ended).await.unwrap();
-    assert_eq!(reads(&mut device(&lab.ssh())).await, DeviceReading::On);
+    proxy.closed.wait_for(|closed| *closed).await.unwrap();
+    assert_eq!(read_state(&mut device(&lab.ssh_settings())).await, DeviceReading::On);
 }
 
-/// A connection that breaks off anywhere is no answer, and never off.
+/// The connection is closed after a growing number of bytes. Each attempt must fail until the response is
+/// complete.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn half_an_answer_is_none() {
+async fn truncated_response_never_yields_a_reading() {
     let lab = Lab::new();
-    assert_eq!(run(&mut device(&lab.ssh()), DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    let mut whole = 0;
+    assert_eq!(
+        run(&mut device(&lab.ssh_settings()), DeviceCommand::Off).await,
+        Ok(DeviceResponse::Acknowledged)
+    );
+    let mut complete_size = 0;
     for bytes in (0..).map(|step| 400 + 400 * step) {
-        let mut link = Link::start(&Place::any(), &Place::Address(SSHD.parse().unwrap())).await;
-        link.goes(Fault::Ends(bytes)).await;
-        let address = link.place.address();
-        known_at(&lab, "known_wire", address);
-        let answer = run(&mut device(&lab.ssh_at(address, "id", "known_wire")), DeviceCommand::Read).await;
-        match answer {
+        let mut relay =
+            StreamRelay::start(&Endpoint::any(), &Endpoint::Address(SSHD_ADDRESS.parse().unwrap())).await;
+        relay.set_fault(Fault::CloseAfter(bytes)).await;
+        let address = relay.endpoint.address();
+        write_known_hosts(&lab, "known_wire", address);
+        let response =
+            run(&mut device(&lab.ssh_settings_at(address, "id", "known_wire")), DeviceCommand::Read).await;
+        match response {
             Err(DeviceError::Unreachable { .. } | DeviceError::MalformedResponse { .. }) => {}
             Ok(DeviceResponse::Reading(DeviceReading::Off)) => {
-                whole = bytes;
+                complete_size = bytes;
                 break;
             }
             other @ (Ok(_) | Err(_)) => panic!("after {bytes} bytes: {other:?}"),
         }
     }
-    assert!(whole > 4000, "{whole}");
+    assert!(complete_size > 4000, "{complete_size}");
 }

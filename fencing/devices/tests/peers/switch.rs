@@ -1,4 +1,8 @@
-//! The switch's driver on net-snmp's `snmpd` with real interfaces, in a network namespace of each test, and on peers that do wrong.
+//! Tests the driver that isolates a host by disabling its switch port over SNMP. For this driver, "off" means
+//! that the port is down both administratively and operationally.
+//!
+//! Each test runs net-snmp's `snmpd` with real interfaces in its own network namespace. Some tests add a
+//! relay that loses or replays datagrams.
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
 #![allow(
     clippy::unwrap_used,
@@ -11,385 +15,414 @@
 use crate::outcome;
 use crate::switch_peers;
 
-use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use outcome::within;
+use outcome::{quorum_lost_after, run_within};
+use palisade_devices::FenceDriver as _;
 use palisade_devices::switch::SwitchDriver;
-use palisade_devices::{FenceDriver as _, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
 use switch_peers::{
-    AGENT, AUTH, DEADLINE, PRIV, agent, at_port, boot, boot_with, community, index, run, set_alias, tool,
-    user, writer,
+    AUTH_PASSWORD, DEADLINE, PRIV_PASSWORD, SNMPD_ADDRESS, community_login, interface_index, port_driver,
+    run, run_tool, set_alias, start_snmpd, start_snmpd_with, start_switch, user_login, writable_driver,
 };
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-const RELAY: &str = "127.0.0.1:16101";
-/// The tags of a set and of its answer.
-const SET: u8 = 0xa3;
+const RELAY_ADDRESS: &str = "127.0.0.1:16101";
+/// The BER tag of a SetRequest PDU.
+const SET_REQUEST: u8 = 0xa3;
+/// The BER tag of a Response PDU.
 const RESPONSE: u8 = 0xa2;
 
-/// Until the agent says that it is told to be up, and is not: it tells an interface's operational status some seconds late.
-fn loses_its_link(port: &str) {
-    let object = |column: u32| format!("1.3.6.1.2.1.2.2.1.{column}.{}", index(port));
-    let (admin, oper) = (object(7), object(8));
-    let until = Instant::now() + DEADLINE;
+/// Waits until `snmpd` reports that `port` is enabled but has no link. `snmpd` reports the operational status
+/// a few seconds late.
+fn wait_for_link_loss(port: &str) {
+    // Columns 7 and 8 of `ifTable` are `ifAdminStatus` and `ifOperStatus`. The value 1 means "up".
+    let oid = |column: u32| format!("1.3.6.1.2.1.2.2.1.{column}.{}", interface_index(port));
+    let admin = oid(7);
+    let oper = oid(8);
+    let deadline = Instant::now() + DEADLINE;
     loop {
-        let said = tool("snmpget", &["-v2c", "-c", "reader", "-Oqve", AGENT, &admin, &oper], "snmp");
-        match said.split_whitespace().collect::<Vec<_>>()[..] {
-            ["1", "1"] => assert!(Instant::now() < until, "it keeps its link"),
+        let output =
+            run_tool("snmpget", &["-v2c", "-c", "reader", "-Oqve", SNMPD_ADDRESS, &admin, &oper], "snmp");
+        match output.split_whitespace().collect::<Vec<_>>()[..] {
+            ["1", "1"] => assert!(Instant::now() < deadline, "it keeps its link"),
             ["1", _] => return,
-            _ => panic!("{said}"),
+            _ => panic!("{output}"),
         }
     }
 }
 
-/// What the kernel says, whatever the agent does.
-fn is_open(port: &str) -> bool {
-    tool("ip", &["-o", "link", "show", port], "iproute2").contains(",UP")
+/// Returns whether `port` is enabled, according to the kernel rather than `snmpd`.
+fn is_enabled(port: &str) -> bool {
+    run_tool("ip", &["-o", "link", "show", port], "iproute2").contains(",UP")
 }
 
-thread_local! {
-    static LOOKS: Cell<u64> = const { Cell::new(0) };
-}
-
-/// A quorum that is lost after so many looks at it.
-fn holds_for(looks: u64) -> Warrant {
-    LOOKS.set(0);
-    let send_deadline = SendDeadline::new(looks, || LOOKS.replace(LOOKS.get() + 1));
-    Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() }
-}
-
-/// Reads until it is so, as the ladder does: snmpd tells an interface's operational status some seconds late.
-async fn comes_to_read(device: &mut SwitchDriver, wanted: DeviceReading) {
-    let until = Instant::now() + DEADLINE;
+/// Polls until the driver reports `wanted`, as a real fence does. `snmpd` reports the operational status a
+/// few seconds late.
+async fn wait_for_reading(device: &mut SwitchDriver, wanted: DeviceReading) {
+    let deadline = Instant::now() + DEADLINE;
     loop {
         match run(device, DeviceCommand::Read).await {
             Ok(DeviceResponse::Reading(reading)) if reading == wanted => return,
-            Ok(DeviceResponse::Reading(_)) => assert!(Instant::now() < until, "it never reads {wanted:?}"),
+            Ok(DeviceResponse::Reading(_)) => assert!(Instant::now() < deadline, "it never reads {wanted:?}"),
             other => panic!("{other:?}"),
         }
     }
 }
 
-async fn proven(device: &mut SwitchDriver) -> (String, bool) {
+/// Runs a path check, and returns the port's alias and whether the driver may disable the port.
+async fn check_path(device: &mut SwitchDriver) -> (String, bool) {
     match run(device, DeviceCommand::VerifyPath).await {
-        Ok(DeviceResponse::PathVerified(proven)) => (proven.identity.0, proven.may_fence),
+        Ok(DeviceResponse::PathVerified(verified)) => (verified.identity.0, verified.may_fence),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn a_port_is_closed_read_off_and_opened_by_every_login() {
-    let _agent = agent().await;
-    for login in [community("writer"), user("sha1", "sha1", AUTH, PRIV), user("sha2", "sha256", AUTH, PRIV)] {
-        let mut device = at_port(AGENT, "sw1", "host-b", &login);
-        comes_to_read(&mut device, DeviceReading::On).await;
-        assert_eq!(proven(&mut device).await, ("host-b".to_owned(), true));
-        assert!(is_open("sw1"), "a proof changes nothing");
+async fn port_is_disabled_and_enabled_with_each_kind_of_login() {
+    let _switch = start_switch().await;
+    for login in [
+        community_login("writer"),
+        user_login("sha1", "sha1", AUTH_PASSWORD, PRIV_PASSWORD),
+        user_login("sha2", "sha256", AUTH_PASSWORD, PRIV_PASSWORD),
+    ] {
+        let mut device = port_driver(SNMPD_ADDRESS, "sw1", "host-b", &login);
+        wait_for_reading(&mut device, DeviceReading::On).await;
+        assert_eq!(check_path(&mut device).await, ("host-b".to_owned(), true));
+        assert!(is_enabled("sw1"), "a proof changes nothing");
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-        assert!(!is_open("sw1"));
-        comes_to_read(&mut device, DeviceReading::Off).await;
+        assert!(!is_enabled("sw1"));
+        wait_for_reading(&mut device, DeviceReading::Off).await;
         assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::AlreadyInState));
-        assert_eq!(proven(&mut device).await, ("host-b".to_owned(), true));
-        assert!(!is_open("sw1"), "a proof changes nothing");
+        assert_eq!(check_path(&mut device).await, ("host-b".to_owned(), true));
+        assert!(!is_enabled("sw1"), "a proof changes nothing");
         assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-        assert!(is_open("sw1"));
-        comes_to_read(&mut device, DeviceReading::On).await;
+        assert!(is_enabled("sw1"));
+        wait_for_reading(&mut device, DeviceReading::On).await;
         assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     }
 }
 
-/// The far end closed: the port is told to be open, and has no link. SAFE-4: it is not off. Nor is it cut: what is opened for a host
-/// that is still down reads on, or that host would wait for its own link.
+/// SAFE-4: an enabled port without a link does not count as off, because the link can return at any time. The
+/// port reads on, so that enabling it succeeds even while the host behind it is still down.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn safe_4_a_port_without_a_link_is_not_off_and_one_that_is_opened_without_a_link_reads_on() {
-    let _agent = agent().await;
-    let mut far = at_port(AGENT, "far1", "host-c", &community("writer"));
-    assert_eq!(run(&mut far, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    let mut device = writer(AGENT);
-    loses_its_link("sw1");
+async fn safe_4_enabled_port_without_a_link_reads_on() {
+    let _switch = start_switch().await;
+    let mut far_end = port_driver(SNMPD_ADDRESS, "far1", "host-c", &community_login("writer"));
+    assert_eq!(run(&mut far_end, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    let mut device = writable_driver(SNMPD_ADDRESS);
+    wait_for_link_loss("sw1");
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::AlreadyInState));
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    comes_to_read(&mut device, DeviceReading::Off).await;
+    wait_for_reading(&mut device, DeviceReading::Off).await;
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    comes_to_read(&mut device, DeviceReading::On).await;
-    loses_its_link("sw1");
-    assert!(is_open("sw1"));
+    wait_for_reading(&mut device, DeviceReading::On).await;
+    wait_for_link_loss("sw1");
+    assert!(is_enabled("sw1"));
 }
 
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn who_may_only_read_is_told_apart_and_refused() {
-    let _agent = agent().await;
-    for login in [community("reader"), user("viewer", "sha1", AUTH, PRIV)] {
-        let mut device = at_port(AGENT, "sw1", "host-b", &login);
-        assert_eq!(proven(&mut device).await, ("host-b".to_owned(), false));
+async fn read_only_login_is_reported_as_privilege_too_low() {
+    let _switch = start_switch().await;
+    for login in [community_login("reader"), user_login("viewer", "sha1", AUTH_PASSWORD, PRIV_PASSWORD)] {
+        let mut device = port_driver(SNMPD_ADDRESS, "sw1", "host-b", &login);
+        assert_eq!(check_path(&mut device).await, ("host-b".to_owned(), false));
         let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
         assert!(matches!(failure, DeviceError::PrivilegeTooLow { .. }), "{failure}");
-        assert!(is_open("sw1"));
+        assert!(is_enabled("sw1"));
     }
 }
 
-/// Version 2c has no word for a wrong community; version 3 has.
+/// SNMPv2c silently ignores a wrong community, whereas SNMPv3 reports failed authentication.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn a_wrong_login_is_refused_where_snmp_can_say_so() {
-    let _agent = agent().await;
-    let second = Duration::from_secs(1);
-    let mut stranger = at_port(AGENT, "sw1", "host-b", &community("nobody"));
-    let failure = within(&mut stranger, DeviceCommand::Off, second).await.unwrap_err();
+async fn wrong_credentials_are_reported_as_a_refused_login_where_snmp_allows() {
+    let _switch = start_switch().await;
+    let timeout = Duration::from_secs(1);
+    let mut wrong_community = port_driver(SNMPD_ADDRESS, "sw1", "host-b", &community_login("nobody"));
+    let failure = run_within(&mut wrong_community, DeviceCommand::Off, timeout).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
-    for (login, at) in [
-        (user("nobody", "sha1", AUTH, PRIV), "the user name"),
-        (user("sha1", "sha1", "not the words", PRIV), "authentication"),
-        (user("sha1", "sha256", AUTH, PRIV), "authentication"),
+    for (login, expected_step) in [
+        (user_login("nobody", "sha1", AUTH_PASSWORD, PRIV_PASSWORD), "the user name"),
+        (user_login("sha1", "sha1", "not the words", PRIV_PASSWORD), "authentication"),
+        (user_login("sha1", "sha256", AUTH_PASSWORD, PRIV_PASSWORD), "authentication"),
     ] {
-        let mut device = at_port(AGENT, "sw1", "host-b", &login);
+        let mut device = port_driver(SNMPD_ADDRESS, "sw1", "host-b", &login);
         let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
-        assert!(matches!(&failure, DeviceError::LoginRefused { step } if step.contains(at)), "{failure}");
+        assert!(
+            matches!(&failure, DeviceError::LoginRefused { step } if step.contains(expected_step)),
+            "{failure}"
+        );
     }
-    // What cannot be decrypted is no message: snmpd drops some of it, and says so of some.
-    let mut device = at_port(AGENT, "sw1", "host-b", &user("sha1", "sha1", AUTH, "not the words"));
-    let failure = within(&mut device, DeviceCommand::Off, second).await.unwrap_err();
+    // With a wrong privacy password, `snmpd` either drops the message or reports a decryption error.
+    let mut device = port_driver(
+        SNMPD_ADDRESS,
+        "sw1",
+        "host-b",
+        &user_login("sha1", "sha1", AUTH_PASSWORD, "not the words"),
+    );
+    let failure = run_within(&mut device, DeviceCommand::Off, timeout).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. } | DeviceError::LoginRefused { .. }), "{failure}");
-    assert!(is_open("sw1"));
+    assert!(is_enabled("sw1"));
 }
 
-/// SAFE-4, SAFE-2
+/// SAFE-4: the driver never switches a port that has the wrong alias.
+///
+/// SAFE-2: the driver sends no command after the quorum is lost.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn another_port_and_an_order_without_a_quorum_are_left_alone() {
-    let _agent = agent().await;
-    let (by_name, by_index) = (
-        at_port(AGENT, "sw1", "host-a", &community("writer")),
-        at_port(AGENT, index("sw1"), "host-a", &community("writer")),
-    );
-    for mut stranger in [by_name, by_index] {
+async fn nothing_is_switched_for_a_wrong_port_or_without_a_quorum() {
+    let _switch = start_switch().await;
+    let by_name = port_driver(SNMPD_ADDRESS, "sw1", "host-a", &community_login("writer"));
+    let by_index = port_driver(SNMPD_ADDRESS, interface_index("sw1"), "host-a", &community_login("writer"));
+    for mut wrong_alias in [by_name, by_index] {
         for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On, DeviceCommand::Read]
         {
-            let failure = run(&mut stranger, command).await.unwrap_err();
+            let failure = run(&mut wrong_alias, command).await.unwrap_err();
             assert!(
                 matches!(&failure, DeviceError::WrongIdentity { found, .. } if found.0 == "host-b"),
                 "{failure}"
             );
         }
     }
-    let mut none = at_port(AGENT, "Gi1/0/12", "host-b", &community("writer"));
-    let failure = run(&mut none, DeviceCommand::Off).await.unwrap_err();
+    let mut missing_port = port_driver(SNMPD_ADDRESS, "Gi1/0/12", "host-b", &community_login("writer"));
+    let failure = run(&mut missing_port, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(&failure, DeviceError::Refused { code } if code.contains("no port")), "{failure}");
-    let mut device = writer(AGENT);
-    for looks in [0, 1] {
-        let answer = device.run(DeviceCommand::Off, holds_for(looks)).await;
-        assert_eq!(answer, Err(DeviceError::Cancelled), "{looks} looks");
-        assert!(is_open("sw1"));
+    let mut device = writable_driver(SNMPD_ADDRESS);
+    for checks in [0, 1] {
+        let response = device.run(DeviceCommand::Off, quorum_lost_after(checks)).await;
+        assert_eq!(response, Err(DeviceError::Cancelled), "{checks} looks");
+        assert!(is_enabled("sw1"));
     }
-    assert_eq!(device.run(DeviceCommand::Off, holds_for(2)).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(device.run(DeviceCommand::Off, quorum_lost_after(2)).await, Ok(DeviceResponse::Acknowledged));
 }
 
-/// SAFE-4: after a boot the port's name stands at another index, and another port at its old one.
+/// SAFE-4: when a switch reboots, a port can get a new index, and another port can get its old one.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn a_port_is_looked_up_anew_in_each_command() {
-    let before = agent().await;
-    let mut device = writer(AGENT);
-    assert_eq!(proven(&mut device).await.0, "host-b");
-    let known = index("sw1");
-    drop(before);
+async fn port_index_is_looked_up_for_each_command() {
+    let old_switch = start_switch().await;
+    let mut device = writable_driver(SNMPD_ADDRESS);
+    assert_eq!(check_path(&mut device).await.0, "host-b");
+    let old_index = interface_index("sw1");
+    drop(old_switch);
     for line in ["sw1 down", "far1 down", "sw1 name sw9", "far1 name sw1", "sw1 up", "sw9 up"] {
         let line = format!("link set {line}");
-        tool("ip", &line.split(' ').collect::<Vec<_>>(), "iproute2");
+        run_tool("ip", &line.split(' ').collect::<Vec<_>>(), "iproute2");
     }
-    let _agent = boot().await;
-    assert_eq!(index("sw9"), known);
+    let _switch = start_snmpd().await;
+    assert_eq!(interface_index("sw9"), old_index);
     set_alias("sw9", "host-b");
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(failure, DeviceError::WrongIdentity { .. }), "{failure}");
     set_alias("sw1", "host-b");
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert!(is_open("sw9") && !is_open("sw1"));
+    assert!(is_enabled("sw9") && !is_enabled("sw1"));
 }
 
-/// Hands datagrams on, or not: `passes` is asked with each, and whether it goes to the agent.
-async fn relay(mut passes: impl FnMut(bool, &[u8]) -> bool + Send + 'static) {
-    let near = UdpSocket::bind(RELAY).await.unwrap();
-    let far = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    far.connect(AGENT).await.unwrap();
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    ToSwitch,
+    FromSwitch,
+}
+
+/// Starts a UDP relay in front of `snmpd`, which forwards a datagram only if `should_forward` returns true.
+async fn start_relay(mut should_forward: impl FnMut(Direction, &[u8]) -> bool + Send + 'static) {
+    let client_socket = UdpSocket::bind(RELAY_ADDRESS).await.unwrap();
+    let switch_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    switch_socket.connect(SNMPD_ADDRESS).await.unwrap();
     tokio::spawn(async move {
         let mut client: Option<SocketAddr> = None;
-        let (mut there, mut back) = (vec![0; 65_536], vec![0; 65_536]);
+        let mut request = vec![0; 65_536];
+        let mut response = vec![0; 65_536];
         loop {
             tokio::select! {
-                Ok((len, from)) = near.recv_from(&mut there) => {
-                    client = Some(from);
-                    if passes(true, &there[..len]) { drop(far.send(&there[..len]).await); }
+                Ok((len, sender)) = client_socket.recv_from(&mut request) => {
+                    client = Some(sender);
+                    if should_forward(Direction::ToSwitch, &request[..len]) {
+                        drop(switch_socket.send(&request[..len]).await);
+                    }
                 }
-                Ok(len) = far.recv(&mut back) => {
+                Ok(len) = switch_socket.recv(&mut response) => {
                     let Some(client) = client else { continue };
-                    if passes(false, &back[..len]) { drop(near.send_to(&back[..len], client).await); }
+                    if should_forward(Direction::FromSwitch, &response[..len]) {
+                        drop(client_socket.send_to(&response[..len], client).await);
+                    }
                 }
             }
         }
     });
 }
 
-/// As Junos and RouterOS have it: the object is there, and nobody can set it.
+/// On Junos and RouterOS, `ifAdminStatus` exists but no user can set it. The error must not blame the login's
+/// privileges.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn a_switch_that_closes_no_port_by_snmp_is_no_matter_of_rights() {
-    drop(agent().await);
-    let _agent = boot_with(&format!("override 1.3.6.1.2.1.2.2.1.7.{} integer 1\n", index("sw1"))).await;
+async fn read_only_admin_status_is_not_reported_as_a_privilege_problem() {
+    drop(start_switch().await);
+    let _switch =
+        start_snmpd_with(&format!("override 1.3.6.1.2.1.2.2.1.7.{} integer 1\n", interface_index("sw1")))
+            .await;
     set_alias("sw1", "host-b");
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Off] {
-        let failure = run(&mut writer(AGENT), command).await.unwrap_err();
+        let failure = run(&mut writable_driver(SNMPD_ADDRESS), command).await.unwrap_err();
         assert!(
             matches!(&failure, DeviceError::Refused { code } if code.contains("Junos")),
             "{command:?}: {failure}"
         );
     }
-    assert!(is_open("sw1"));
+    assert!(is_enabled("sw1"));
 }
 
-/// As a switch with several addresses does, whose answers come from the one that is nearest to whom it answers.
+/// A switch with several addresses may respond from the one that is closest to the client.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn answers_from_another_of_its_addresses_are_the_switchs() {
-    let _agent = agent().await;
-    let near = UdpSocket::bind(RELAY).await.unwrap();
-    let other = UdpSocket::bind("127.0.0.2:16101").await.unwrap();
-    let far = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    far.connect(AGENT).await.unwrap();
+async fn responses_from_another_address_of_the_switch_are_accepted() {
+    let _switch = start_switch().await;
+    let client_socket = UdpSocket::bind(RELAY_ADDRESS).await.unwrap();
+    let second_address = UdpSocket::bind("127.0.0.2:16101").await.unwrap();
+    let switch_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    switch_socket.connect(SNMPD_ADDRESS).await.unwrap();
     tokio::spawn(async move {
         let mut buffer = vec![0; 65_536];
         loop {
-            let (len, client) = near.recv_from(&mut buffer).await.unwrap();
-            far.send(&buffer[..len]).await.unwrap();
-            let len = far.recv(&mut buffer).await.unwrap();
-            other.send_to(&buffer[..len], client).await.unwrap();
+            let (len, client) = client_socket.recv_from(&mut buffer).await.unwrap();
+            switch_socket.send(&buffer[..len]).await.unwrap();
+            let len = switch_socket.recv(&mut buffer).await.unwrap();
+            second_address.send_to(&buffer[..len], client).await.unwrap();
         }
     });
-    for login in [community("writer"), user("sha2", "sha256", AUTH, PRIV)] {
-        let mut device = at_port(RELAY, "sw1", "host-b", &login);
-        assert_eq!(proven(&mut device).await, ("host-b".to_owned(), true));
+    for login in [community_login("writer"), user_login("sha2", "sha256", AUTH_PASSWORD, PRIV_PASSWORD)] {
+        let mut device = port_driver(RELAY_ADDRESS, "sw1", "host-b", &login);
+        assert_eq!(check_path(&mut device).await, ("host-b".to_owned(), true));
     }
 }
 
-/// The tag of a message's PDU, with the community "writer".
-fn kind(message: &[u8]) -> u8 {
-    let at = message.windows(6).position(|six| six == b"writer").unwrap();
-    message[at + 6]
+/// Returns the tag of the PDU in an SNMPv2c message, which directly follows the community `writer`.
+fn pdu_tag(message: &[u8]) -> u8 {
+    let community_start = message.windows(6).position(|window| window == b"writer").unwrap();
+    message[community_start + 6]
 }
 
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn an_order_that_is_lost_is_sent_again_and_one_whose_answer_is_lost_is_not() {
-    let _agent = agent().await;
-    let (orders, order) = std::sync::mpsc::channel();
-    let (mut lost, mut answer_due) = (0, false);
-    relay(move |there, message| {
-        if there && kind(message) == SET {
-            orders.send((Instant::now(), message.to_vec())).unwrap();
-            lost += 1;
-            // The first is lost itself, the third's answer is.
-            answer_due = lost == 3;
-            return lost != 1;
+async fn lost_command_is_resent_but_one_with_a_lost_response_is_not() {
+    let _switch = start_switch().await;
+    let (set_sender, set_requests) = std::sync::mpsc::channel();
+    let mut set_count = 0;
+    let mut drop_next_response = false;
+    // The relay drops the first SetRequest, and the response to the third one.
+    start_relay(move |direction, message| {
+        if direction == Direction::ToSwitch && pdu_tag(message) == SET_REQUEST {
+            set_sender.send((Instant::now(), message.to_vec())).unwrap();
+            set_count += 1;
+            drop_next_response = set_count == 3;
+            return set_count != 1;
         }
-        let swallowed = !there && answer_due && kind(message) == RESPONSE;
-        answer_due &= !swallowed;
-        !swallowed
+        if direction == Direction::FromSwitch && drop_next_response && pdu_tag(message) == RESPONSE {
+            drop_next_response = false;
+            return false;
+        }
+        true
     })
     .await;
-    let mut device = writer(RELAY);
+    let mut device = writable_driver(RELAY_ADDRESS);
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    assert!(!is_open("sw1"));
-    let off: Vec<(Instant, Vec<u8>)> = order.try_iter().collect();
-    assert_eq!(off.len(), 2);
-    assert_eq!(off[0].1, off[1].1, "a copy, not another order");
+    assert!(!is_enabled("sw1"));
+    let off_requests: Vec<(Instant, Vec<u8>)> = set_requests.try_iter().collect();
+    assert_eq!(off_requests.len(), 2);
+    assert_eq!(off_requests[0].1, off_requests[1].1, "a copy, not another order");
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
-    assert!(is_open("sw1"));
-    let on: Vec<(Instant, Vec<u8>)> = order.try_iter().collect();
-    assert_eq!(on.len(), 1, "the port said that it was done");
-    let waited = on[0].0 - off[1].0;
+    assert!(is_enabled("sw1"));
+    let on_requests: Vec<(Instant, Vec<u8>)> = set_requests.try_iter().collect();
+    assert_eq!(on_requests.len(), 1, "the port said that it was done");
+    let waited = on_requests[0].0 - off_requests[1].0;
     assert!(
         waited > Duration::from_millis(1900),
         "a copy of the off may be late: the on came after {waited:?}"
     );
 }
 
-/// A failure after a copy has left never says that nothing was done.
+/// Once a SetRequest has been sent, no error may claim that nothing was done.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn an_order_is_in_doubt_when_its_port_becomes_another_ones() {
-    let _agent = agent().await;
-    relay(|there, message| {
-        let is_order = there && kind(message) == SET;
-        if is_order {
+async fn result_is_uncertain_if_the_alias_changes_after_the_command_was_sent() {
+    let _switch = start_switch().await;
+    start_relay(|direction, message| {
+        let is_set_request = direction == Direction::ToSwitch && pdu_tag(message) == SET_REQUEST;
+        if is_set_request {
             set_alias("sw1", "host-x");
         }
-        !is_order
+        !is_set_request
     })
     .await;
-    let failure = run(&mut writer(RELAY), DeviceCommand::Off).await.unwrap_err();
+    let failure = run(&mut writable_driver(RELAY_ADDRESS), DeviceCommand::Off).await.unwrap_err();
     assert!(
         matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("may have taken effect")),
         "{failure}"
     );
-    assert!(is_open("sw1"));
+    assert!(is_enabled("sw1"));
 }
 
-/// SAFE-2: the quorum is looked at before each copy.
+/// SAFE-2: the driver checks the quorum before each transmission.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn safe_2_no_further_copy_leaves_once_the_quorum_is_lost() {
-    let _agent = agent().await;
-    let (orders, order) = std::sync::mpsc::channel();
-    relay(move |there, message| {
-        let is_order = there && kind(message) == SET;
-        if is_order {
-            orders.send(()).unwrap();
+async fn safe_2_command_is_not_retransmitted_after_the_quorum_is_lost() {
+    let _switch = start_switch().await;
+    let (set_sender, set_requests) = std::sync::mpsc::channel();
+    start_relay(move |direction, message| {
+        let is_set_request = direction == Direction::ToSwitch && pdu_tag(message) == SET_REQUEST;
+        if is_set_request {
+            set_sender.send(()).unwrap();
         }
-        !is_order
+        !is_set_request
     })
     .await;
-    assert_eq!(writer(RELAY).run(DeviceCommand::Off, holds_for(2)).await, Err(DeviceError::Cancelled));
-    assert_eq!(order.try_iter().count(), 1);
-    assert!(is_open("sw1"));
+    assert_eq!(
+        writable_driver(RELAY_ADDRESS).run(DeviceCommand::Off, quorum_lost_after(2)).await,
+        Err(DeviceError::Cancelled)
+    );
+    assert_eq!(set_requests.try_iter().count(), 1);
+    assert!(is_enabled("sw1"));
 }
 
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn answers_to_other_questions_and_lost_ones_change_nothing() {
-    let _agent = agent().await;
-    let mut held: Vec<u8> = Vec::new();
-    let near = UdpSocket::bind(RELAY).await.unwrap();
-    let far = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    far.connect(AGENT).await.unwrap();
-    // Before each answer comes the one before it once more; the first copy of every second question is lost.
+async fn stale_responses_and_lost_requests_are_tolerated() {
+    let _switch = start_switch().await;
+    let mut last_response: Vec<u8> = Vec::new();
+    let client_socket = UdpSocket::bind(RELAY_ADDRESS).await.unwrap();
+    let switch_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    switch_socket.connect(SNMPD_ADDRESS).await.unwrap();
+    // The relay replays the previous response before each new one, and drops the first transmission of every
+    // second request.
     tokio::spawn(async move {
-        let (mut buffer, mut asked) = (vec![0; 65_536], Vec::new());
+        let mut buffer = vec![0; 65_536];
+        let mut seen_requests = Vec::new();
         loop {
-            let (len, client) = near.recv_from(&mut buffer).await.unwrap();
-            let question = buffer[..len].to_vec();
-            if !asked.contains(&question) {
-                asked.push(question);
-                if asked.len() % 2 == 0 {
+            let (len, client) = client_socket.recv_from(&mut buffer).await.unwrap();
+            let request = buffer[..len].to_vec();
+            if !seen_requests.contains(&request) {
+                seen_requests.push(request);
+                if seen_requests.len() % 2 == 0 {
                     continue;
                 }
             }
-            far.send(&buffer[..len]).await.unwrap();
-            let len = far.recv(&mut buffer).await.unwrap();
-            drop(near.send_to(&held, client).await);
-            held = buffer[..len].to_vec();
-            drop(near.send_to(&held, client).await);
+            switch_socket.send(&buffer[..len]).await.unwrap();
+            let len = switch_socket.recv(&mut buffer).await.unwrap();
+            drop(client_socket.send_to(&last_response, client).await);
+            last_response = buffer[..len].to_vec();
+            drop(client_socket.send_to(&last_response, client).await);
         }
     });
-    let mut device = writer(RELAY);
-    comes_to_read(&mut device, DeviceReading::On).await;
+    let mut device = writable_driver(RELAY_ADDRESS);
+    wait_for_reading(&mut device, DeviceReading::On).await;
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
-    comes_to_read(&mut device, DeviceReading::Off).await;
+    wait_for_reading(&mut device, DeviceReading::Off).await;
 }

@@ -1,6 +1,11 @@
-//! Every kind of device whose peer is on a wire goes through one table of what a wire does: a closed port, silence, garbage, half
-//! an answer and slowness each end by the deadline with a failure of their name, never with a reading, and the device works
-//! again when they are over.
+//! Runs every driver that uses the network through the same table of network faults.
+//!
+//! The faults include a closed port, silence, garbage, truncated responses and slow responses. Each command
+//! must fail by its deadline with the matching kind of error, and must never return a reading. The driver
+//! must work again after the fault.
+//!
+//! Each case runs twice: with a *cold* driver, which has not connected yet, and with a *warm* one, which has
+//! already verified its path to the device.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -18,279 +23,339 @@ use crate::redfish_peers;
 use crate::switch_peers;
 use crate::wire;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use common::Bmc;
 use common::proxy::{Direction, Proxy};
-use common::{Bmc, GUID, PASSWORD, USER};
-use enforcing::points::{self, checking_in, tgtd};
-use enforcing::{Lab, SSHD, known_at};
+use enforcing::points::{self, start_tgtd, with_rp_filter};
+use enforcing::{Lab, SSHD_ADDRESS, write_known_hosts};
 use haproxy_peers::HOST_B;
-use hypervisor_peers::UUID as MACHINE;
-use outcome::{in_time, name};
-use palisade_config::{CipherSuite, Privilege};
-use palisade_devices::ipmi::IpmiDriver;
+use hypervisor_peers::UUID as VM_UUID;
+use outcome::{error_name, run_with_warrant};
+use palisade_config::CipherSuite;
 use palisade_devices::ssh::{BlockDriver, HostBlocker};
 use palisade_devices::{FenceDriver, SendDeadline, Warrant};
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceReading, DeviceResponse};
-use redfish_peers::{Fake, Sushy, UUID};
-use switch_peers::{AUTH, PRIV, at_port, community, user};
+use redfish_peers::{FakeService, Sushy, UUID};
+use switch_peers::{AUTH_PASSWORD, PRIV_PASSWORD, community_login, port_driver, user_login};
 use tempfile::TempDir;
 use tokio::time::Instant;
-use wire::{Condition, Fault, Link, Place};
+use wire::{Endpoint, Fault, FaultState, StreamRelay};
 
-/// For a command that a working peer answers, and for what ends by itself.
-const WAIT: Duration = Duration::from_secs(10);
-/// For what only the deadline ends.
-const SHORT: Duration = Duration::from_millis(400);
+/// The timeout for commands that should succeed or fail before their deadline.
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for commands that should run into their deadline.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// No driver repeats a question sooner.
-const FIRST_COPY: Duration = Duration::from_millis(200);
+/// No driver retransmits a request sooner than this.
+const MIN_RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 
-/// One fault, how long a command may take, and what it may be called.
-type Row = (Fault, Duration, &'static [&'static str]);
+/// One row of a fault table.
+#[derive(Clone, Copy)]
+struct FaultCase {
+    fault: Fault,
+    timeout: Duration,
+    /// The names of the acceptable errors.
+    expected: &'static [&'static str],
+}
 
-/// Each command ends in time with one of the names. `begin` begins the fault anew.
-async fn each_is_named<D: FenceDriver>(
+impl FaultCase {
+    fn new(fault: Fault, timeout: Duration, expected: &'static [&'static str]) -> Self {
+        Self { fault, timeout, expected }
+    }
+}
+
+/// Asserts that each command fails by its deadline with one of the expected errors. `start_fault` is called
+/// before each command.
+async fn assert_commands_fail<D: FenceDriver>(
     kind: &str,
-    row: Row,
+    case: FaultCase,
     device: &mut D,
-    mut begin: impl AsyncFnMut(&mut D),
+    mut start_fault: impl AsyncFnMut(&mut D),
 ) {
-    let (fault, wait, expected) = row;
+    let FaultCase { fault, timeout, expected } = case;
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Read, DeviceCommand::Off] {
-        begin(device).await;
-        let deadline = Instant::now() + wait;
-        let answer = in_time(&format!("{kind}: {fault:?}"), device, command, deadline.into()).await;
-        let Err(failure) = answer else { panic!("{kind}: {fault:?}, {command:?}: {answer:?}") };
-        assert!(expected.contains(&name(&failure)), "{kind}: {fault:?}, {command:?}: {failure}");
+        start_fault(device).await;
+        let deadline = Instant::now() + timeout;
+        let response =
+            run_with_warrant(&format!("{kind}: {fault:?}"), device, command, deadline.into()).await;
+        let Err(failure) = response else { panic!("{kind}: {fault:?}, {command:?}: {response:?}") };
+        assert!(expected.contains(&error_name(&failure)), "{kind}: {fault:?}, {command:?}: {failure}");
     }
 }
 
 async fn run(device: &mut impl FenceDriver, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
-    device.run(command, (Instant::now() + WAIT).into()).await
+    device.run(command, (Instant::now() + LONG_TIMEOUT).into()).await
 }
 
-/// How much of its peer's answers a reading takes: of a device that is new, or has proven its path.
-async fn whole(device: &mut impl FenceDriver, is_warm: bool, condition: &Condition) -> usize {
+/// Returns how many bytes or datagrams the device sends for one reading.
+async fn measure_reading(device: &mut impl FenceDriver, is_warm: bool, faults: &FaultState) -> usize {
     if is_warm {
         assert!(run(device, DeviceCommand::VerifyPath).await.is_ok());
     }
-    let before = condition.passed();
+    let before = faults.passed();
     assert_eq!(run(device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
-    condition.passed() - before
+    faults.passed() - before
 }
 
-/// How garbage and half an answer are called by a kind: who runs a program tells what that says.
-struct Names {
+/// The acceptable errors for two faults. They differ between drivers, because a driver that runs an external
+/// program can only pass on what that program reports.
+struct ExpectedErrors {
     garbage: &'static [&'static str],
-    half: &'static [&'static str],
+    truncated: &'static [&'static str],
 }
 
-/// A device over connections. No order leaves before its peer was looked at, so whatever goes wrong it stays on.
-async fn over_connections<D: FenceDriver>(
+/// Runs the fault table for a driver that uses stream connections.
+///
+/// These drivers read the device's state before they send a power command. Every fault makes that reading
+/// fail, so the device must stay on.
+async fn check_stream_faults<D: FenceDriver>(
     kind: &str,
-    names: Names,
-    (near, peer): (&Place, &Place),
-    device: impl Fn(&Place) -> D,
+    expected: ExpectedErrors,
+    listen_at: &Endpoint,
+    peer: &Endpoint,
+    device: impl Fn(&Endpoint) -> D,
 ) {
     for is_warm in [false, true] {
-        let link = Link::start(near, peer).await;
-        let half = whole(&mut device(&link.place), is_warm, &link.condition).await / 2;
-        drop(link);
-        let table: [Row; 7] = [
-            (Fault::Closed, WAIT, &["unreachable"]),
-            (Fault::Silence, SHORT, &["no answer"]),
-            (Fault::Garbage, WAIT, names.garbage),
-            (Fault::Flood, WAIT, names.garbage),
-            (Fault::Ends(half), WAIT, names.half),
-            (Fault::Stops(half), SHORT, &["no answer"]),
-            (Fault::Slow, SHORT, &["no answer"]),
+        let relay = StreamRelay::start(listen_at, peer).await;
+        let half_size = measure_reading(&mut device(&relay.endpoint), is_warm, &relay.faults).await / 2;
+        drop(relay);
+        let table: [FaultCase; 7] = [
+            FaultCase::new(Fault::Closed, LONG_TIMEOUT, &["unreachable"]),
+            FaultCase::new(Fault::Silence, SHORT_TIMEOUT, &["no answer"]),
+            FaultCase::new(Fault::Garbage, LONG_TIMEOUT, expected.garbage),
+            FaultCase::new(Fault::Flood, LONG_TIMEOUT, expected.garbage),
+            FaultCase::new(Fault::CloseAfter(half_size), LONG_TIMEOUT, expected.truncated),
+            FaultCase::new(Fault::StallAfter(half_size), SHORT_TIMEOUT, &["no answer"]),
+            FaultCase::new(Fault::Slow, SHORT_TIMEOUT, &["no answer"]),
         ];
-        for row in table {
-            let mut link = Link::start(near, peer).await;
-            let mut device = device(&link.place);
+        for case in table {
+            let mut relay = StreamRelay::start(listen_at, peer).await;
+            let mut device = device(&relay.endpoint);
             if is_warm {
                 assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{kind}");
             }
-            each_is_named(kind, row, &mut device, async |_| link.goes(row.0).await).await;
-            if row.0 == Fault::Closed {
-                link = Link::start(&link.place, peer).await;
+            assert_commands_fail(kind, case, &mut device, async |_| relay.set_fault(case.fault).await).await;
+            if case.fault == Fault::Closed {
+                relay = StreamRelay::start(&relay.endpoint, peer).await;
             }
-            link.goes(Fault::Passes).await;
-            let read = run(&mut device, DeviceCommand::Read).await;
-            assert_eq!(read, Ok(DeviceResponse::Reading(DeviceReading::On)), "{kind}, after {:?}", row.0);
+            relay.set_fault(Fault::None).await;
+            let reading = run(&mut device, DeviceCommand::Read).await;
+            assert_eq!(
+                reading,
+                Ok(DeviceResponse::Reading(DeviceReading::On)),
+                "{kind}, after {:?}",
+                case.fault
+            );
         }
     }
-    an_order_whose_answer_breaks_off_is_in_doubt(kind, (near, peer), device).await;
+    check_lost_off_response(kind, listen_at, peer, device).await;
 }
 
+// The clock of a `SendDeadline` is a function pointer, so it cannot capture this state.
 thread_local! {
-    /// How often the quorum was looked at, and what breaks at the second look.
-    static LOOKS: RefCell<(u64, Condition)> = RefCell::new((0, Condition::good()));
+    static QUORUM_CHECKS: Cell<u64> = const { Cell::new(0) };
+    static RELAY_FAULTS: RefCell<FaultState> = RefCell::new(FaultState::new());
 }
 
-/// Nor is it called by a name that says that nothing was done.
-async fn an_order_whose_answer_breaks_off_is_in_doubt<D: FenceDriver>(
+/// Checks the result of an off command whose response is lost. The command may have taken effect, so the
+/// error must not be of a kind that promises that nothing was done.
+async fn check_lost_off_response<D: FenceDriver>(
     kind: &str,
-    (near, peer): (&Place, &Place),
-    device: impl Fn(&Place) -> D,
+    listen_at: &Endpoint,
+    peer: &Endpoint,
+    device: impl Fn(&Endpoint) -> D,
 ) {
-    let mut link = Link::start(near, peer).await;
-    LOOKS.set((0, link.condition.clone()));
-    // The first look is when the order begins, the second one right before it is sent.
+    let mut relay = StreamRelay::start(listen_at, peer).await;
+    QUORUM_CHECKS.set(0);
+    RELAY_FAULTS.set(relay.faults.clone());
+    // The driver checks the quorum when the command starts, and again right before it sends the command. From
+    // the second check on, the relay closes the connection instead of passing the next response.
     let send_deadline = SendDeadline::new(1, || {
-        LOOKS.with_borrow_mut(|(looks, condition)| {
-            *looks += 1;
-            if *looks == 2 {
-                condition.goes(Fault::Ends(0));
-            }
-        });
+        QUORUM_CHECKS.set(QUORUM_CHECKS.get() + 1);
+        if QUORUM_CHECKS.get() == 2 {
+            RELAY_FAULTS.with_borrow(|faults| faults.set_fault(Fault::CloseAfter(0)));
+        }
         0
     });
-    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + WAIT).into() };
-    let answer = in_time(kind, &mut device(&link.place), DeviceCommand::Off, warrant).await;
-    assert_eq!(LOOKS.with_borrow(|(looks, _)| *looks), 2, "{kind}");
-    let Err(failure) = answer else { panic!("{kind}: {answer:?}") };
-    assert!(["no answer", "unreachable", "garbage"].contains(&name(&failure)), "{kind}: {failure}");
-    link.goes(Fault::Passes).await;
-    // An order may also be half done: QEMU forgets a reset behind a stop when its client goes, and the machine reads on, paused.
+    let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + LONG_TIMEOUT).into() };
+    let response = run_with_warrant(kind, &mut device(&relay.endpoint), DeviceCommand::Off, warrant).await;
+    assert_eq!(QUORUM_CHECKS.get(), 2, "{kind}");
+    let Err(failure) = response else { panic!("{kind}: {response:?}") };
+    assert!(["no answer", "unreachable", "garbage"].contains(&error_name(&failure)), "{kind}: {failure}");
+    relay.set_fault(Fault::None).await;
+    // The command may have been executed only in part. For example, QEMU drops the reset that follows a stop
+    // if its client disconnects, which leaves the VM paused. Later commands must succeed nevertheless.
     for command in [DeviceCommand::Off, DeviceCommand::On] {
-        let answer = run(&mut device(&link.place), command).await;
-        assert!(answer.is_ok(), "{kind}, {command:?} after it: {answer:?}");
+        let response = run(&mut device(&relay.endpoint), command).await;
+        assert!(response.is_ok(), "{kind}, {command:?} after it: {response:?}");
     }
 }
 
-/// A device over datagrams: what comes is no answer, so only the deadline ends it.
-async fn over_datagrams<D: FenceDriver>(kind: &str, peer: SocketAddr, device: impl Fn(SocketAddr) -> D) {
+/// Runs the fault table for a driver that uses UDP. These drivers ignore invalid datagrams and keep waiting,
+/// so most commands run into their deadline.
+async fn check_datagram_faults<D: FenceDriver>(
+    kind: &str,
+    peer: SocketAddr,
+    device: impl Fn(SocketAddr) -> D,
+) {
     for is_warm in [false, true] {
-        let (_proxy, condition, address) = proxy(peer).await;
-        let half = loop {
-            let begun = Instant::now();
-            let whole = whole(&mut device(address), is_warm, &condition).await;
-            // A peer that stood still has answered each copy of a question: half of that many answers can be a whole reading.
-            if begun.elapsed() < FIRST_COPY {
-                break whole / 2;
+        let (_proxy, faults, address) = start_proxy(peer).await;
+        let half_size = loop {
+            let started = Instant::now();
+            let size = measure_reading(&mut device(address), is_warm, &faults).await;
+            // If the device was slow, it has also answered retransmissions, and half of the count could be
+            // enough for a complete reading. Measure again in that case.
+            if started.elapsed() < MIN_RETRANSMIT_DELAY {
+                break size / 2;
             }
         };
-        let table: [Row; 6] = [
-            (Fault::Silence, SHORT, &["no answer"]),
-            (Fault::Garbage, SHORT, &["garbage"]),
-            (Fault::Halves, SHORT, &["garbage"]),
-            (Fault::Slow, SHORT, &["garbage"]),
-            (Fault::Stops(half), SHORT, &["no answer"]),
-            (Fault::Closed, WAIT, &["unreachable"]),
+        let table: [FaultCase; 6] = [
+            FaultCase::new(Fault::Silence, SHORT_TIMEOUT, &["no answer"]),
+            FaultCase::new(Fault::Garbage, SHORT_TIMEOUT, &["garbage"]),
+            FaultCase::new(Fault::Truncate, SHORT_TIMEOUT, &["garbage"]),
+            FaultCase::new(Fault::Slow, SHORT_TIMEOUT, &["garbage"]),
+            FaultCase::new(Fault::StallAfter(half_size), SHORT_TIMEOUT, &["no answer"]),
+            FaultCase::new(Fault::Closed, LONG_TIMEOUT, &["unreachable"]),
         ];
-        for row in table {
-            let (proxy, condition, address) = proxy(peer).await;
-            let (mut proxy, mut closed) = (Some(proxy), None);
+        for case in table {
+            let (proxy, faults, address) = start_proxy(peer).await;
+            let mut proxy = Some(proxy);
+            let mut closed_port = None;
             let new_device = || device(address);
             let mut device = new_device();
             if is_warm {
                 assert!(run(&mut device, DeviceCommand::VerifyPath).await.is_ok(), "{kind}");
             }
-            each_is_named(kind, row, &mut device, async |device| {
-                // A driver keeps the steps of its login, so the halves of three commands can add up to a whole one.
-                if !is_warm && matches!(row.0, Fault::Stops(_)) {
+            assert_commands_fail(kind, case, &mut device, async |device| {
+                // A driver resumes an incomplete login, so the responses to three commands could add up to a
+                // complete one. Use a new driver for each command.
+                if !is_warm && matches!(case.fault, Fault::StallAfter(_)) {
                     *device = new_device();
                 }
-                condition.goes(row.0);
-                if row.0 == Fault::Closed {
+                faults.set_fault(case.fault);
+                if case.fault == Fault::Closed {
                     proxy = None;
-                    // Its tasks go when they are next looked at.
-                    while closed.is_none() {
-                        tokio::task::yield_now().await;
-                        // A free port could be given to the device, which would then read its own question. This one hears nobody else.
-                        closed = std::net::UdpSocket::bind(address)
-                            .ok()
-                            .filter(|port| port.connect(address).is_ok());
+                    if closed_port.is_none() {
+                        closed_port = Some(reserve_closed_port(address).await);
                     }
                 }
             })
             .await;
             if proxy.is_some() {
-                condition.goes(Fault::Passes);
-                // Whether an order has reached the peer, its garbled answer does not say.
-                assert!(run(&mut device, DeviceCommand::On).await.is_ok(), "{kind}, after {:?}", row.0);
-                let read = run(&mut device, DeviceCommand::Read).await;
-                assert_eq!(read, Ok(DeviceResponse::Reading(DeviceReading::On)), "{kind}, after {:?}", row.0);
+                faults.set_fault(Fault::None);
+                // The off command may have reached the device although its response did not arrive.
+                assert!(run(&mut device, DeviceCommand::On).await.is_ok(), "{kind}, after {:?}", case.fault);
+                let reading = run(&mut device, DeviceCommand::Read).await;
+                assert_eq!(
+                    reading,
+                    Ok(DeviceResponse::Reading(DeviceReading::On)),
+                    "{kind}, after {:?}",
+                    case.fault
+                );
             }
         }
     }
 }
 
-async fn proxy(peer: SocketAddr) -> (Proxy, Condition, SocketAddr) {
-    let condition = Condition::good();
-    let ruling = condition.clone();
-    let rule = move |way: Direction, datagram: &[u8]| match way {
+/// Takes over the port of a proxy that has been dropped, and keeps that port closed to all clients.
+///
+/// If the port were left free, the kernel could assign it to the driver, which would then receive its own
+/// requests. A socket that is connected to itself occupies the port, but accepts no other datagrams.
+async fn reserve_closed_port(address: SocketAddr) -> std::net::UdpSocket {
+    loop {
+        // The proxy's tasks release the port only after the runtime has cancelled them.
+        tokio::task::yield_now().await;
+        if let Ok(socket) = std::net::UdpSocket::bind(address)
+            && socket.connect(address).is_ok()
+        {
+            return socket;
+        }
+    }
+}
+
+/// Starts a UDP proxy that applies the current fault to the responses of `peer`, which may be a BMC or a
+/// switch.
+async fn start_proxy(peer: SocketAddr) -> (Proxy, FaultState, SocketAddr) {
+    let faults = FaultState::new();
+    let proxy_faults = faults.clone();
+    let rule = move |direction: Direction, datagram: &[u8]| match direction {
         Direction::ToBmc => vec![datagram.to_vec()],
-        Direction::FromBmc => ruling.datagrams(datagram),
+        Direction::FromBmc => proxy_faults.apply_to_datagram(datagram),
     };
     let proxy = Proxy::start(peer, Box::new(rule)).await;
     let address = proxy.address;
-    (proxy, condition, address)
+    (proxy, faults, address)
 }
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn ipmi() {
+async fn ipmi_driver_handles_network_faults() {
     let bmc = Bmc::pyghmi();
-    let device = |address| {
-        let user = (USER, PASSWORD);
-        IpmiDriver::new(common::config(address, CipherSuite::Suite17, user, None, Privilege::Operator, GUID))
-    };
-    over_datagrams("ipmi", bmc.address, device).await;
+    let device = |address| common::device_at(address, CipherSuite::Suite17);
+    check_datagram_faults("ipmi", bmc.address, device).await;
 }
 
-async fn a_switch(login: &str) {
-    let _agent = switch_peers::agent().await;
-    let device = |address: SocketAddr| at_port(&address.to_string(), "sw1", "host-b", login);
-    over_datagrams("switch", switch_peers::AGENT.parse().unwrap(), device).await;
+async fn check_switch_faults(login: &str) {
+    let _switch = switch_peers::start_switch().await;
+    let device = |address: SocketAddr| port_driver(&address.to_string(), "sw1", "host-b", login);
+    check_datagram_faults("switch", switch_peers::SNMPD_ADDRESS.parse().unwrap(), device).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn switch_with_a_community() {
-    a_switch(&community("writer")).await;
+async fn switch_driver_handles_network_faults_with_snmpv2c() {
+    check_switch_faults(&community_login("writer")).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn switch_with_a_user() {
-    a_switch(&user("sha2", "sha256", AUTH, PRIV)).await;
+async fn switch_driver_handles_network_faults_with_snmpv3() {
+    check_switch_faults(&user_login("sha2", "sha256", AUTH_PASSWORD, PRIV_PASSWORD)).await;
 }
 
 #[tokio::test]
-async fn redfish() {
-    let fake = Fake::start().await;
-    let names = Names { garbage: &["garbage"], half: &["garbage", "unreachable"] };
-    over_connections("redfish", names, (&Place::any(), &Place::Address(fake.address)), |at| {
-        redfish_peers::device(at.address(), None, "session", "secret", UUID)
-    })
+async fn redfish_driver_handles_network_faults() {
+    let service = FakeService::start().await;
+    let expected = ExpectedErrors { garbage: &["garbage"], truncated: &["garbage", "unreachable"] };
+    check_stream_faults(
+        "redfish",
+        expected,
+        &Endpoint::any(),
+        &Endpoint::Address(service.address),
+        |endpoint| redfish_peers::device(endpoint.address(), None, "session", "secret", UUID),
+    )
     .await;
 }
 
 #[tokio::test]
 #[ignore = "needs openssl and mosquitto"]
-async fn redfish_over_tls() {
+async fn redfish_driver_handles_network_faults_over_tls() {
     let sushy = Sushy::start();
-    let names = Names { garbage: &["garbage"], half: &["garbage", "unreachable"] };
-    over_connections("redfish, TLS", names, (&Place::any(), &Place::Address(sushy.address)), |at| {
-        redfish_peers::device(at.address(), Some(sushy.tls("127.0.0.1")), "basic", "secret", UUID)
-    })
+    let expected = ExpectedErrors { garbage: &["garbage"], truncated: &["garbage", "unreachable"] };
+    check_stream_faults(
+        "redfish, TLS",
+        expected,
+        &Endpoint::any(),
+        &Endpoint::Address(sushy.address),
+        |endpoint| {
+            redfish_peers::device(endpoint.address(), Some(sushy.tls("127.0.0.1")), "basic", "secret", UUID)
+        },
+    )
     .await;
 }
 
 #[tokio::test]
 #[ignore = "needs qemu-system-x86"]
-async fn hypervisor_by_its_monitor() {
+async fn qmp_driver_handles_network_faults() {
     let dir = TempDir::new().unwrap();
-    let (_machine, socket) = hypervisor_peers::qemu(&dir).await;
-    for near in [Place::Socket(dir.path().join("wire")), Place::any()] {
-        let names = Names { garbage: &["garbage"], half: &["unreachable"] };
-        over_connections("QMP", names, (&near, &Place::Socket(socket.clone())), |at| {
-            hypervisor_peers::with(&format!("qmp = \"{at}\""), MACHINE)
+    let (_vm, socket) = hypervisor_peers::start_qemu(&dir).await;
+    for listen_at in [Endpoint::Socket(dir.path().join("wire")), Endpoint::any()] {
+        let expected = ExpectedErrors { garbage: &["garbage"], truncated: &["unreachable"] };
+        check_stream_faults("QMP", expected, &listen_at, &Endpoint::Socket(socket.clone()), |endpoint| {
+            hypervisor_peers::driver_with_transport(&format!("qmp = \"{endpoint}\""), VM_UUID)
         })
         .await;
     }
@@ -298,69 +363,80 @@ async fn hypervisor_by_its_monitor() {
 
 #[tokio::test]
 #[ignore = "needs root and libvirt-daemon-system"]
-async fn hypervisor_by_libvirt() {
+async fn libvirt_driver_handles_network_faults() {
     let dir = TempDir::new().unwrap();
-    let (_daemon, _keeper, uri) = hypervisor_peers::libvirt(&dir).await;
-    hypervisor_peers::switched_off(&dir, &uri);
+    let (_daemon, _client, uri) = hypervisor_peers::start_libvirt(&dir).await;
+    hypervisor_peers::create_stopped_domain(&dir, &uri);
     hypervisor_peers::virsh(&uri, &["start", "b"]);
-    let (near, peer) = (dir.path().join("wire"), dir.path().join("libvirt-sock"));
-    let names = Names { garbage: &["unreachable"], half: &["unreachable", "refused"] };
-    over_connections("libvirt", names, (&Place::Socket(near.clone()), &Place::Socket(peer)), |_| {
-        hypervisor_peers::at_libvirt(&format!("test+unix:///default?socket={}", near.display()))
-    })
+    let listen_at = dir.path().join("wire");
+    let peer = dir.path().join("libvirt-sock");
+    let expected = ExpectedErrors { garbage: &["unreachable"], truncated: &["unreachable", "refused"] };
+    check_stream_faults(
+        "libvirt",
+        expected,
+        &Endpoint::Socket(listen_at.clone()),
+        &Endpoint::Socket(peer),
+        |_| hypervisor_peers::libvirt_driver(&format!("test+unix:///default?socket={}", listen_at.display())),
+    )
     .await;
 }
 
 #[tokio::test]
 #[ignore = "needs haproxy"]
-async fn haproxy() {
-    let balancer = haproxy_peers::balancer().await;
-    for near in [Place::Socket(balancer.dir.path().join("wire")), Place::any()] {
-        let names = Names { garbage: &["garbage", "refused"], half: &["garbage"] };
-        over_connections("haproxy", names, (&near, &Place::Socket(balancer.socket())), |at| {
-            haproxy_peers::device(at, "b", HOST_B)
-        })
+async fn haproxy_driver_handles_network_faults() {
+    let balancer = haproxy_peers::start_balancer().await;
+    for listen_at in [Endpoint::Socket(balancer.dir.path().join("wire")), Endpoint::any()] {
+        let expected = ExpectedErrors { garbage: &["garbage", "refused"], truncated: &["garbage"] };
+        check_stream_faults(
+            "haproxy",
+            expected,
+            &listen_at,
+            &Endpoint::Socket(balancer.socket()),
+            |endpoint| haproxy_peers::device(endpoint, "b", HOST_B),
+        )
         .await;
     }
 }
 
-/// From version 9.8 on, sshd turns an address away for a while after many broken logins, as these tests make them within seconds.
-fn without_penalties() -> Lab {
+/// Returns a lab whose sshd does not penalise clients. Since version 9.8, sshd temporarily blocks an address
+/// after many aborted logins, and these tests cause many within seconds.
+fn lab_without_penalties() -> Lab {
     const SETTING: &str = "PerSourcePenalties no";
-    let tried = std::process::Command::new("/usr/sbin/sshd").args(["-t", "-o", SETTING]).output().unwrap();
-    let is_known = !String::from_utf8_lossy(&tried.stderr).contains("Bad configuration option");
-    Lab::with(if is_known { SETTING } else { "" })
+    let output = std::process::Command::new("/usr/sbin/sshd").args(["-t", "-o", SETTING]).output().unwrap();
+    let is_supported = !String::from_utf8_lossy(&output.stderr).contains("Bad configuration option");
+    Lab::with_sshd_settings(if is_supported { SETTING } else { "" })
 }
 
-/// A point of a host that is reached over ssh.
-async fn over_ssh<P: HostBlocker>(kind: &str, lab: &Lab, device: impl Fn(&str) -> BlockDriver<P>) {
-    let names = Names { garbage: &["garbage", "unreachable"], half: &["unreachable", "garbage"] };
-    let sshd = Place::Address(SSHD.parse().unwrap());
-    over_connections(kind, names, (&Place::any(), &sshd), |at| {
-        known_at(lab, "known_wire", at.address());
-        device(&lab.ssh_at(at.address(), "id", "known_wire"))
+/// Runs the fault table for a driver that isolates a host by running commands over SSH.
+async fn check_ssh_faults<P: HostBlocker>(kind: &str, lab: &Lab, device: impl Fn(&str) -> BlockDriver<P>) {
+    let expected =
+        ExpectedErrors { garbage: &["garbage", "unreachable"], truncated: &["unreachable", "garbage"] };
+    let sshd = Endpoint::Address(SSHD_ADDRESS.parse().unwrap());
+    check_stream_faults(kind, expected, &Endpoint::any(), &sshd, |endpoint| {
+        write_known_hosts(lab, "known_wire", endpoint.address());
+        device(&lab.ssh_settings_at(endpoint.address(), "id", "known_wire"))
     })
     .await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn nft() {
-    let lab = without_penalties();
-    over_ssh("nft", &lab, |ssh| points::nft(ssh, &["10.0.0.2"])).await;
+async fn nft_driver_handles_network_faults() {
+    let lab = lab_without_penalties();
+    check_ssh_faults("nft", &lab, |ssh| points::nft_driver(ssh, &["10.0.0.2"])).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn route() {
-    let lab = checking_in(without_penalties(), 1);
-    over_ssh("route", &lab, |ssh| points::route(ssh, &["10.0.0.2"])).await;
+async fn route_driver_handles_network_faults() {
+    let lab = with_rp_filter(lab_without_penalties(), 1);
+    check_ssh_faults("route", &lab, |ssh| points::route_driver(ssh, &["10.0.0.2"])).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, openssh-server and tgt"]
-async fn lun() {
-    let lab = without_penalties();
-    let _tgtd = tgtd(&lab);
-    over_ssh("lun", &lab, |ssh| points::lun(ssh, "tgt", points::B)).await;
+async fn lun_driver_handles_network_faults() {
+    let lab = lab_without_penalties();
+    let _tgtd = start_tgtd(&lab);
+    check_ssh_faults("lun", &lab, |ssh| points::lun_driver(ssh, "tgt", points::INITIATOR_B)).await;
 }

@@ -1,5 +1,8 @@
-//! Real BMCs for the driver's tests: OpenIPMI's `ipmi_sim` and pyghmi's, each its own process on its own loopback port, and
-//! a UDP proxy that loses, doubles, damages or keeps back. A missing part fails the test with its name.
+//! Emulated BMCs for the tests of the IPMI driver: OpenIPMI's `ipmi_sim` and a BMC based on pyghmi.
+//!
+//! Each BMC is a separate process with its own loopback port and state folder. A test changes how a BMC
+//! behaves by setting a *knob*, which is a file in that folder. If a required program is missing, the test
+//! fails with the name of that program.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
 #![allow(
     clippy::unwrap_used,
@@ -14,7 +17,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command as Process, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -28,41 +31,58 @@ use crate::configured::configured;
 pub const GUID: &str = "a123456789abcdefa123456789abcde1";
 pub const USER: &str = "admin";
 pub const PASSWORD: &str = "secret";
-/// A BMC that does not answer in this time will not.
-const START_WAIT: Duration = Duration::from_secs(120);
+/// How long a BMC may take to start answering requests.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TRIES: u32 = 5;
 
-/// Name, password, IPMI privilege level.
-pub type User = (&'static str, &'static str, u8);
+/// The IPMI request Get Channel Authentication Capabilities, which a BMC answers without a session.
+const GET_AUTH_CAPABILITIES: &[u8] =
+    b"\x06\x00\xff\x07\0\0\0\0\0\0\0\0\0\x09\x20\x18\xc8\x81\x00\x38\x8e\x04\xb5";
 
-/// How a BMC is set up.
+/// A user account on a BMC.
+#[derive(Clone)]
+pub struct Account {
+    name: &'static str,
+    password: &'static str,
+    /// The IPMI privilege level: 2 for user, 3 for operator, 4 for administrator.
+    level: u8,
+}
+
+/// The configuration of an emulated BMC.
 #[derive(Clone)]
 pub struct Setup {
     pub guid: &'static str,
-    pub users: Vec<User>,
+    pub users: Vec<Account>,
+    /// The BMC key (Kg), if logins need one.
     pub kg: Option<&'static str>,
-    /// pyghmi: answer with this suite, whatever is asked.
+    /// The cipher suite to answer with, regardless of the requested one. Only pyghmi supports this.
     pub force_suite: Option<u8>,
-    /// pyghmi: pass over unknown users instead of refusing them.
+    /// Whether to ignore logins of unknown users instead of rejecting them. Only pyghmi supports this.
     pub silent_user: bool,
 }
 
 impl Default for Setup {
     fn default() -> Self {
-        let users = vec![(USER, PASSWORD, 4), ("fencer", "fence", 3), ("viewer", "look", 2)];
+        let users = vec![
+            Account { name: USER, password: PASSWORD, level: 4 },
+            Account { name: "fencer", password: "fence", level: 3 },
+            Account { name: "viewer", password: "look", level: 2 },
+        ];
         Self { guid: GUID, users, kg: None, force_suite: None, silent_user: false }
     }
 }
 
+/// The program that emulates a BMC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// OpenIPMI's simulator with a chassis script; suite 3 only, one thing at a time.
+    /// OpenIPMI's simulator, which runs a script for each chassis request. The simulator supports only cipher
+    /// suite 3, and handles one request at a time.
     Sim,
-    /// pyghmi's BMC with suite 17 added; acts at once.
+    /// pyghmi's BMC, extended with cipher suite 17. Power commands take effect immediately.
     Pyghmi,
 }
 
-/// A BMC process, its state folder and its port. Killed when dropped.
+/// A running BMC. The process is killed when this value is dropped.
 pub struct Bmc {
     pub kind: Kind,
     pub address: SocketAddr,
@@ -76,9 +96,9 @@ impl Bmc {
             let mut bmc = Self::launch(kind, setup);
             match bmc.wait_until_up() {
                 Ok(()) => return bmc,
-                // Somebody was given the port between our look and the BMC's bind.
-                Err(why) if why.contains("in use") => {}
-                Err(why) => panic!("{why}"),
+                // Another process took the port after we chose it and before the BMC could bind it.
+                Err(error) if error.contains("in use") => {}
+                Err(error) => panic!("{error}"),
             }
         }
         panic!("{kind:?} found no free port in {START_TRIES} tries");
@@ -90,10 +110,10 @@ impl Bmc {
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         fs::write(folder.path().join("power"), "1\n").unwrap();
         match kind {
-            Kind::Sim => write_sim(folder.path(), port, setup),
-            Kind::Pyghmi => write_pyghmi(folder.path(), port, setup),
+            Kind::Sim => write_sim_config(folder.path(), port, setup),
+            Kind::Pyghmi => write_pyghmi_config(folder.path(), port, setup),
         }
-        let process = launch(kind, folder.path());
+        let process = spawn_process(kind, folder.path());
         Self { kind, address, process, folder }
     }
 
@@ -105,22 +125,22 @@ impl Bmc {
         Self::start(Kind::Pyghmi, &Setup::default())
     }
 
-    /// Sets one of the chassis' knobs.
+    /// Sets a knob. `chassis.sh` and `pyghmi_bmc.py` in `tests/peers` describe the available knobs.
     pub fn knob(&self, name: &str, value: &str) {
         fs::write(self.folder.path().join(name), format!("{value}\n")).unwrap();
     }
 
-    pub fn unset(&self, name: &str) {
+    pub fn remove_knob(&self, name: &str) {
         #[expect(clippy::disallowed_methods, reason = "the test has made it")]
         fs::remove_file(self.folder.path().join(name)).unwrap();
     }
 
-    /// What the host behind it really has.
+    /// Returns the actual power state of the emulated host, bypassing IPMI.
     pub fn power_is_on(&self) -> bool {
         fs::read_to_string(self.folder.path().join("power")).unwrap().trim() == "1"
     }
 
-    /// How often the chassis was told exactly this.
+    /// Counts how often the chassis has received `call`, such as `set power 0`.
     pub fn calls(&self, call: &str) -> usize {
         let calls = fs::read_to_string(self.folder.path().join("calls")).unwrap_or_default();
         calls.lines().filter(|line| line.trim() == call).count()
@@ -135,23 +155,22 @@ impl Bmc {
         let _ = self.process.wait();
     }
 
-    /// Another process on the same port: every session is forgotten.
+    /// Restarts the BMC on the same port, which discards all of its sessions.
     pub fn restart(&mut self) {
         self.stop();
-        self.process = launch(self.kind, self.folder.path());
+        self.process = spawn_process(self.kind, self.folder.path());
         self.wait_until_up().unwrap();
     }
 
-    /// Asks for channel authentication capabilities until it answers.
+    /// Polls the BMC until it answers.
     fn wait_until_up(&mut self) -> Result<(), String> {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(self.address).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-        let question = b"\x06\x00\xff\x07\0\0\0\0\0\0\0\0\0\x09\x20\x18\xc8\x81\x00\x38\x8e\x04\xb5";
         let started = Instant::now();
         loop {
-            // Refused while it is not there yet.
-            let answered = socket.send(question).is_ok() && socket.recv(&mut [0; 100]).is_ok();
+            // These calls fail until the BMC has bound its port.
+            let answered = socket.send(GET_AUTH_CAPABILITIES).is_ok() && socket.recv(&mut [0; 100]).is_ok();
             if answered {
                 return Ok(());
             }
@@ -159,12 +178,13 @@ impl Bmc {
                 let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
                 return Err(format!("{:?} ended at its start ({status}): {log}", self.kind));
             }
-            if started.elapsed() > START_WAIT {
+            if started.elapsed() > START_TIMEOUT {
                 return Err(format!("{:?} does not answer", self.kind));
             }
         }
     }
 
+    /// Returns a driver configuration that logs in to this BMC as [`USER`].
     pub fn config(&self, suite: CipherSuite) -> IpmiConfig {
         config(self.address, suite, (USER, PASSWORD), None, Privilege::Operator, GUID)
     }
@@ -203,11 +223,16 @@ pub fn config(
     IpmiConfig::new(settings, secret(password), kg.map(secret)).unwrap()
 }
 
-fn peers() -> PathBuf {
+/// Returns a driver that logs in as [`USER`] at `address`, which is usually a proxy in front of a BMC.
+pub fn device_at(address: SocketAddr, suite: CipherSuite) -> IpmiDriver {
+    IpmiDriver::new(config(address, suite, (USER, PASSWORD), None, Privilege::Operator, GUID))
+}
+
+fn peers_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/peers").canonicalize().unwrap()
 }
 
-fn write_sim(folder: &Path, port: u16, setup: &Setup) {
+fn write_sim_config(folder: &Path, port: u16, setup: &Setup) {
     let mut lan = String::from("name \"peer\"\nset_working_mc 0x20\n  startlan 1\n");
     writeln!(lan, "    addr 127.0.0.1 {port}\n    priv_limit admin").unwrap();
     for level in ["callback", "user", "operator", "admin"] {
@@ -217,10 +242,10 @@ fn write_sim(folder: &Path, port: u16, setup: &Setup) {
     if let Some(kg) = setup.kg {
         writeln!(lan, "    bmc_key \"{kg}\"").unwrap();
     }
-    let script = peers().join("chassis.sh");
+    let script = peers_dir().join("chassis.sh");
     writeln!(lan, "  endlan\n  chassis_control \"{} {}\"", script.display(), folder.display()).unwrap();
     writeln!(lan, "  user 1 true \"\" \"test\" user 10 none md2 md5 straight").unwrap();
-    for (number, (name, password, level)) in (2..).zip(&setup.users) {
+    for (number, Account { name, password, level }) in (2..).zip(&setup.users) {
         let level = ["", "", "user", "operator", "admin"][usize::from(*level)];
         writeln!(lan, "  user {number} true \"{name}\" \"{password}\" {level} 10 none md2 md5 straight")
             .unwrap();
@@ -232,12 +257,12 @@ fn write_sim(folder: &Path, port: u16, setup: &Setup) {
     fs::create_dir(folder.join("state")).unwrap();
 }
 
-fn write_pyghmi(folder: &Path, port: u16, setup: &Setup) {
+fn write_pyghmi_config(folder: &Path, port: u16, setup: &Setup) {
     let quoted = |text: Option<&str>| text.map_or("null".to_owned(), |text| format!("{text:?}"));
     let users: Vec<String> = setup
         .users
         .iter()
-        .map(|(name, password, level)| {
+        .map(|Account { name, password, level }| {
             format!("{name:?}: {{\"password\": {password:?}, \"privilege\": {level}}}")
         })
         .collect();
@@ -253,20 +278,20 @@ fn write_pyghmi(folder: &Path, port: u16, setup: &Setup) {
     fs::write(folder.join("bmc.json"), bmc).unwrap();
 }
 
-fn launch(kind: Kind, folder: &Path) -> Child {
+fn spawn_process(kind: Kind, folder: &Path) -> Child {
     let mut process = match kind {
         Kind::Sim => {
-            let mut process = Process::new("ipmi_sim");
+            let mut process = Command::new("ipmi_sim");
             process.args(["-c", "lan.conf", "-f", "sim.emu", "-s", "state", "-n"]);
             process
         }
         Kind::Pyghmi => {
             let python = std::env::var_os("PALISADE_PEERS_VENV")
-                .map_or_else(|| peers().join("../../.lab/venv"), PathBuf::from)
+                .map_or_else(|| peers_dir().join("../../.lab/venv"), PathBuf::from)
                 .join("bin/python3");
             assert!(python.exists(), "{} is missing: run tests/peers/install.sh", python.display());
-            let mut process = Process::new(python);
-            process.arg(peers().join("pyghmi_bmc.py")).arg(folder);
+            let mut process = Command::new(python);
+            process.arg(peers_dir().join("pyghmi_bmc.py")).arg(folder);
             process
         }
     };

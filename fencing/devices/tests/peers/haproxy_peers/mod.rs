@@ -1,4 +1,5 @@
-//! A real HAProxy with two servers, for the driver's tests.
+//! Runs a real HAProxy with two backend servers, `b` and `c`, for the tests of the HAProxy driver. Server `c`
+//! starts out disabled.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
 #![allow(
     clippy::unwrap_used,
@@ -11,7 +12,7 @@
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Child, Command as Process, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use palisade_config::DeviceKind;
@@ -27,14 +28,16 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 pub const HOST_B: &str = "127.0.0.2";
 pub const HOST_C: &str = "127.0.0.3";
 
-/// A load balancer and its two servers.
+/// A running HAProxy. The process is killed when this value is dropped.
 pub struct Balancer {
     child: Child,
     pub dir: TempDir,
-    /// Of the runtime API with level operator.
+    /// The address of a runtime API socket with the level `operator`, which may not change a server's state.
     pub operator: SocketAddr,
+    /// The address of the frontend for the backend `web`.
     pub clients: SocketAddr,
-    /// Of the backend `stuck`: one session at a time, and the same server for whoever comes again.
+    /// The address of the frontend for the backend `stuck`. That backend allows one session at a time and
+    /// keeps each client on the same server, so a second connection has to wait in the server's queue.
     pub queue: SocketAddr,
 }
 
@@ -46,6 +49,7 @@ impl Drop for Balancer {
 }
 
 impl Balancer {
+    /// Returns the path of the runtime API socket with the level `admin`.
     pub fn socket(&self) -> PathBuf {
         self.dir.path().join("api")
     }
@@ -54,7 +58,8 @@ impl Balancer {
         device(self.socket().display(), server, address)
     }
 
-    /// A client that a server has answered with its name.
+    /// Connects to the backend `web`, and returns the connection with the name of the server that has
+    /// accepted it.
     pub async fn client(&self) -> (TcpStream, u8) {
         Self::client_at(self.clients).await
     }
@@ -65,29 +70,31 @@ impl Balancer {
         (client, name)
     }
 
-    pub async fn by_hand(&self, line: &str) {
-        assert_eq!(self.asked(line).await, "\n", "{line}");
+    /// Runs a runtime API command without the driver, and asserts that it succeeds.
+    pub async fn execute(&self, command: &str) {
+        assert_eq!(self.query(command).await, "\n", "{command}");
     }
 
-    pub async fn asked(&self, line: &str) -> String {
+    /// Sends a runtime API command, and returns the response.
+    pub async fn query(&self, command: &str) -> String {
         let mut socket = UnixStream::connect(self.socket()).await.unwrap();
-        socket.write_all(format!("{line}\n").as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.unwrap();
-        answer
+        socket.write_all(format!("{command}\n").as_bytes()).await.unwrap();
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        response
     }
 }
 
-/// Greets with its name, and then echoes for as long as the client stays.
-pub async fn server(address: &str, name: u8) -> SocketAddr {
+/// Starts a backend server that sends its one-byte name to each client, and then echoes the client's data.
+pub async fn start_server(address: &str, name: u8) -> SocketAddr {
     let listener = TcpListener::bind((address, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
-                let (mut reads, mut writes) = stream.split();
-                drop(writes.write_u8(name).await);
-                drop(tokio::io::copy(&mut reads, &mut writes).await);
+                let (mut reader, mut writer) = stream.split();
+                drop(writer.write_u8(name).await);
+                drop(tokio::io::copy(&mut reader, &mut writer).await);
             });
         }
     });
@@ -98,25 +105,27 @@ pub async fn free_port() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
-pub async fn balancer() -> Balancer {
-    let (b, c) = (server(HOST_B, b'b').await, server(HOST_C, b'c').await);
-    // HAProxy shares a port with another HAProxy without a word. So each process has its own address, and takes its ports together.
+pub async fn start_balancer() -> Balancer {
+    let server_b = start_server(HOST_B, b'b').await;
+    let server_c = start_server(HOST_C, b'c').await;
+    // HAProxy silently shares a port with another HAProxy. To avoid collisions, each test process uses its
+    // own loopback address, and binds all three ports at once so that they differ.
     let [_, _, high, low] = std::process::id().to_be_bytes();
     let [operator, clients, queue] = [(); 3]
         .map(|()| std::net::TcpListener::bind((Ipv4Addr::new(127, 1, high, low), 0)).unwrap())
         .map(|listener| listener.local_addr().unwrap());
     let dir = TempDir::new().unwrap();
     let path = dir.path().display();
-    let text = format!(
+    let config = format!(
         "global\n stats socket {path}/api level admin\n stats socket ipv4@{operator} level operator\n\
          defaults\n mode tcp\n timeout connect 5s\n timeout client 60s\n timeout server 60s\n\
          frontend all\n bind {clients}\n default_backend web\n\
-         backend web\n balance first\n server b {b}\n server c {c} disabled\n\
+         backend web\n balance first\n server b {server_b}\n server c {server_c} disabled\n\
          frontend queue\n bind {queue}\n default_backend stuck\n\
-         backend stuck\n stick-table type ip size 10 expire 1m\n stick on src\n server b {b} maxconn 1\n"
+         backend stuck\n stick-table type ip size 10 expire 1m\n stick on src\n server b {server_b} maxconn 1\n"
     );
-    std::fs::write(dir.path().join("haproxy.cfg"), text).unwrap();
-    let mut haproxy = Process::new("/usr/sbin/haproxy");
+    std::fs::write(dir.path().join("haproxy.cfg"), config).unwrap();
+    let mut haproxy = Command::new("/usr/sbin/haproxy");
     haproxy
         .arg("-db")
         .arg("-f")
@@ -125,20 +134,22 @@ pub async fn balancer() -> Balancer {
         .stderr(Stdio::null());
     let child = haproxy.spawn().expect("no haproxy: install the package haproxy");
     let mut balancer = Balancer { child, dir, operator, clients, queue };
-    let until = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + DEADLINE;
     while UnixStream::connect(balancer.socket()).await.is_err() {
         assert_eq!(balancer.child.try_wait().unwrap(), None, "it ends at once");
-        assert!(Instant::now() < until, "haproxy does not start");
+        assert!(Instant::now() < deadline, "haproxy does not start");
         tokio::task::yield_now().await;
     }
     balancer
 }
 
+/// Returns a driver for `server` in the backend `web`. `address` is the address that the server is expected
+/// to have.
 pub fn device(socket: impl Display, server: &str, address: &str) -> HaProxyDriver {
-    device_of("web", socket, server, address)
+    device_for_backend("web", socket, server, address)
 }
 
-pub fn device_of(backend: &str, socket: impl Display, server: &str, address: &str) -> HaProxyDriver {
+pub fn device_for_backend(backend: &str, socket: impl Display, server: &str, address: &str) -> HaProxyDriver {
     let settings = format!(
         "socket = \"{socket}\"\nbackend = \"{backend}\"\nserver = \"{server}\"\nserver_address = \"{address}\""
     );

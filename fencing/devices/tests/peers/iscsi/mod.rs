@@ -1,5 +1,8 @@
-//! A small iSCSI initiator (RFC 7143) as the driver's way to a real target: each session is an I_T nexus of its own, as each path
-//! of each host is. And Debian's `tgtd` as such a target, on loopback, with the devices that use it.
+//! An iSCSI initiator and target for testing the driver that fences with SCSI persistent reservations.
+//!
+//! The initiator is a minimal implementation of RFC 7143, which the driver uses in place of the kernel's
+//! disks. Each session is a separate I_T nexus, so a session can stand for one path from one host to a disk.
+//! The target is Debian's `tgtd` on the loopback interface.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
 #![allow(
     clippy::unwrap_used,
@@ -11,10 +14,12 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::{Child, Command as Process, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use palisade_devices::scsi::{
     FenceSender, IoPath, ScsiConfig, ScsiDriver, ScsiPath, ScsiReply, ScsiRequest, StorageFabric,
 };
@@ -27,51 +32,118 @@ use crate::configured::reservations;
 pub const CLUSTER: &str = "edge-7";
 pub const DEADLINE: Duration = Duration::from_secs(10);
 
-/// A logical unit of a target on the network.
+/// The address of a logical unit on an iSCSI target.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct LogicalUnit {
     pub portal: SocketAddr,
     pub target: String,
     pub lun: u8,
-    /// As in VPD page 83h.
+    /// The NAA identifier from the Device Identification page (VPD page 83h).
     pub name: String,
 }
 
-/// One session.
+/// The length of the basic header of an iSCSI protocol data unit (PDU).
+const HEADER_LEN: usize = 48;
+
+/// The opcodes in byte 0 of a PDU.
+pub mod opcode {
+    pub const MASK: u8 = 0x3f;
+    pub const SCSI_COMMAND: u8 = 0x01;
+    pub const IMMEDIATE_LOGIN_REQUEST: u8 = 0x43;
+    pub const NOP_IN: u8 = 0x20;
+    pub const SCSI_RESPONSE: u8 = 0x21;
+    pub const LOGIN_RESPONSE: u8 = 0x23;
+    pub const DATA_IN: u8 = 0x25;
+    pub const ASYNC_MESSAGE: u8 = 0x32;
+}
+
+/// The flags in byte 1 of a PDU. Their meaning depends on the opcode.
+pub mod flag {
+    pub const FINAL: u8 = 0x80;
+    pub const READ: u8 = 0x40;
+    pub const WRITE: u8 = 0x20;
+    pub const SIMPLE_TASK: u8 = 0x01;
+    /// The login moves on to its next stage.
+    pub const TRANSIT: u8 = 0x80;
+    /// A Data-In PDU also carries the status of the command.
+    pub const HAS_STATUS: u8 = 0x01;
+}
+
+/// The positions of the other fields in the header of a PDU.
+pub mod field {
+    use std::ops::Range;
+
+    pub const RESPONSE: usize = 2;
+    pub const SCSI_STATUS: usize = 3;
+    pub const DATA_LEN: Range<usize> = 5..8;
+    pub const ISID: Range<usize> = 8..14;
+    pub const LUN: usize = 9;
+    pub const TASK_TAG: Range<usize> = 16..20;
+    pub const TRANSFER_LEN: Range<usize> = 20..24;
+    pub const COMMAND_SN: Range<usize> = 24..28;
+    pub const STATUS_SN: Range<usize> = 24..28;
+    pub const EXPECTED_STATUS_SN: Range<usize> = 28..32;
+    pub const CDB: usize = 32;
+    pub const LOGIN_STATUS_CLASS: usize = 36;
+    pub const LOGIN_STATUS_DETAIL: usize = 37;
+}
+
+// The stages of an iSCSI login.
+const SECURITY_STAGE: u8 = 0;
+const OPERATIONAL_STAGE: u8 = 1;
+const FULL_FEATURE_PHASE: u8 = 3;
+
+// SCSI status codes.
+pub const GOOD: u8 = 0x00;
+const CHECK_CONDITION: u8 = 0x02;
+const RESERVATION_CONFLICT: u8 = 0x18;
+
+/// The sense key with which a logical unit reports an event, such as a reset, instead of running a command.
+const UNIT_ATTENTION: u8 = 6;
+/// The designator type of an NAA identifier in the Device Identification page.
+const NAA_DESIGNATOR: u8 = 3;
+
+/// Returns the length of the data that follows `header`, without padding.
+pub fn data_len(header: &[u8; HEADER_LEN]) -> usize {
+    let bytes = &header[field::DATA_LEN];
+    u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]) as usize
+}
+
+/// An iSCSI session with one connection, which sends all commands to one logical unit.
 pub struct Session {
     stream: TcpStream,
     lun: u8,
-    tag: u32,
-    command: u32,
-    status: u32,
+    task_tag: u32,
+    /// The sequence number of the next command (CmdSN).
+    command_sn: u32,
+    /// The expected sequence number of the next status (ExpStatSN).
+    status_sn: u32,
 }
 
-const HEADER: usize = 48;
-
 impl Session {
-    /// Logs in as `initiator`, without authentication.
-    pub fn open(place: &Place, initiator: &str, isid: u8) -> std::io::Result<Self> {
-        Self::begin(place, initiator, isid)?.finish(isid)
+    /// Logs in as `initiator`, without authentication. `isid` distinguishes the sessions of one initiator.
+    pub fn open(unit: &LogicalUnit, initiator: &str, isid: u8) -> std::io::Result<Self> {
+        Self::begin_login(unit, initiator, isid)?.finish_login(isid)
     }
 
-    /// The first half of a login: who it is.
-    pub fn begin(place: &Place, initiator: &str, isid: u8) -> std::io::Result<Self> {
-        let stream = TcpStream::connect(place.portal)?;
+    /// Runs the first stage of a login, in which the initiator identifies itself.
+    pub fn begin_login(unit: &LogicalUnit, initiator: &str, isid: u8) -> std::io::Result<Self> {
+        let stream = TcpStream::connect(unit.portal)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        let mut session = Self { stream, lun: place.lun, tag: 1, command: 1, status: 0 };
+        let mut session = Self { stream, lun: unit.lun, task_tag: 1, command_sn: 1, status_sn: 0 };
         let text = [
             format!("InitiatorName={initiator}"),
-            format!("TargetName={}", place.target),
+            format!("TargetName={}", unit.target),
             "SessionType=Normal".into(),
             "AuthMethod=None".into(),
         ];
-        session.login(isid, 0, 1, &text)?;
+        session.login(isid, SECURITY_STAGE, OPERATIONAL_STAGE, &text)?;
         Ok(session)
     }
 
-    /// The second half: how it talks.
-    pub fn finish(mut self, isid: u8) -> std::io::Result<Self> {
+    /// Runs the second stage of a login, which negotiates the parameters of the session.
+    pub fn finish_login(mut self, isid: u8) -> std::io::Result<Self> {
         let text = [
             "HeaderDigest=None".into(),
             "DataDigest=None".into(),
@@ -86,189 +158,215 @@ impl Session {
             "DefaultTime2Retain=0".into(),
             "MaxRecvDataSegmentLength=262144".into(),
         ];
-        self.login(isid, 1, 3, &text)?;
+        self.login(isid, OPERATIONAL_STAGE, FULL_FEATURE_PHASE, &text)?;
         Ok(self)
     }
 
-    fn login(&mut self, isid: u8, stage: u8, next: u8, text: &[String]) -> std::io::Result<()> {
-        let mut pdu = [0; HEADER];
-        (pdu[0], pdu[1]) = (0x43, 0x80 | stage << 2 | next);
-        pdu[8..14].copy_from_slice(&[0x80, 0, 0, 0x50, 0x61, isid]);
-        pdu[16..20].copy_from_slice(&self.tag.to_be_bytes());
-        pdu[24..28].copy_from_slice(&self.command.to_be_bytes());
-        pdu[28..32].copy_from_slice(&self.status.to_be_bytes());
+    fn login(&mut self, isid: u8, stage: u8, next_stage: u8, text: &[String]) -> std::io::Result<()> {
+        let mut pdu = [0; HEADER_LEN];
+        pdu[0] = opcode::IMMEDIATE_LOGIN_REQUEST;
+        pdu[1] = flag::TRANSIT | stage << 2 | next_stage;
+        pdu[field::ISID].copy_from_slice(&[0x80, 0, 0, 0x50, 0x61, isid]);
+        pdu[field::TASK_TAG].copy_from_slice(&self.task_tag.to_be_bytes());
+        pdu[field::COMMAND_SN].copy_from_slice(&self.command_sn.to_be_bytes());
+        pdu[field::EXPECTED_STATUS_SN].copy_from_slice(&self.status_sn.to_be_bytes());
         let data: Vec<u8> = text.iter().flat_map(|line| line.bytes().chain([0])).collect();
         self.send(pdu, &data)?;
-        let (answer, _) = self.receive()?;
-        if answer[0] & 0x3f != 0x23 || answer[36] != 0 || answer[1] & 0x80 == 0 {
+        let (response, _) = self.receive()?;
+        let is_accepted = response[0] & opcode::MASK == opcode::LOGIN_RESPONSE
+            && response[field::LOGIN_STATUS_CLASS] == 0
+            && response[1] & flag::TRANSIT != 0;
+        if !is_accepted {
             return Err(std::io::Error::other(format!(
                 "login refused: {:02x}{:02x}",
-                answer[36], answer[37]
+                response[field::LOGIN_STATUS_CLASS],
+                response[field::LOGIN_STATUS_DETAIL]
             )));
         }
         Ok(())
     }
 
-    fn send(&mut self, mut pdu: [u8; HEADER], data: &[u8]) -> std::io::Result<()> {
-        pdu[5..8].copy_from_slice(&(data.len() as u32).to_be_bytes()[1..]);
+    fn send(&mut self, mut pdu: [u8; HEADER_LEN], data: &[u8]) -> std::io::Result<()> {
+        pdu[field::DATA_LEN].copy_from_slice(&(data.len() as u32).to_be_bytes()[1..]);
         let mut bytes = pdu.to_vec();
         bytes.extend(data);
-        bytes.resize(HEADER + data.len().next_multiple_of(4), 0);
+        bytes.resize(HEADER_LEN + data.len().next_multiple_of(4), 0);
         self.stream.write_all(&bytes)
     }
 
-    fn receive(&mut self) -> std::io::Result<([u8; HEADER], Vec<u8>)> {
-        let mut pdu = [0; HEADER];
+    fn receive(&mut self) -> std::io::Result<([u8; HEADER_LEN], Vec<u8>)> {
+        let mut pdu = [0; HEADER_LEN];
         self.stream.read_exact(&mut pdu)?;
-        let length = u32::from_be_bytes([0, pdu[5], pdu[6], pdu[7]]) as usize;
+        let length = data_len(&pdu);
         let mut data = vec![0; length.next_multiple_of(4)];
         self.stream.read_exact(&mut data)?;
         data.truncate(length);
-        self.status = u32::from_be_bytes(pdu[24..28].try_into().unwrap()).wrapping_add(1);
+        self.status_sn = u32::from_be_bytes(pdu[field::STATUS_SN].try_into().unwrap()).wrapping_add(1);
         Ok((pdu, data))
     }
 
-    /// Says a command, and does not wait for what becomes of it.
-    pub fn say(&mut self, request: &ScsiRequest) -> std::io::Result<()> {
-        self.tag += 1;
-        let mut pdu = [0; HEADER];
-        (pdu[0], pdu[1]) = (0x01, 0x81 | if request.data_out.is_empty() { 0x40 } else { 0x20 });
-        if request.data_out.is_empty() && request.max_reply_len == 0 {
-            pdu[1] = 0x81;
-        }
-        pdu[9] = self.lun;
-        pdu[16..20].copy_from_slice(&self.tag.to_be_bytes());
-        let length = request.data_out.len().max(request.max_reply_len) as u32;
-        pdu[20..24].copy_from_slice(&length.to_be_bytes());
-        pdu[24..28].copy_from_slice(&self.command.to_be_bytes());
-        pdu[28..32].copy_from_slice(&self.status.to_be_bytes());
-        pdu[32..32 + request.cdb.len()].copy_from_slice(&request.cdb);
-        self.command = self.command.wrapping_add(1);
+    /// Sends a SCSI command without waiting for its reply.
+    pub fn send_command(&mut self, request: &ScsiRequest) -> std::io::Result<()> {
+        self.task_tag += 1;
+        let direction = if !request.data_out.is_empty() {
+            flag::WRITE
+        } else if request.max_reply_len > 0 {
+            flag::READ
+        } else {
+            0
+        };
+        let transfer_len = request.data_out.len().max(request.max_reply_len) as u32;
+        let mut pdu = [0; HEADER_LEN];
+        pdu[0] = opcode::SCSI_COMMAND;
+        pdu[1] = flag::FINAL | flag::SIMPLE_TASK | direction;
+        pdu[field::LUN] = self.lun;
+        pdu[field::TASK_TAG].copy_from_slice(&self.task_tag.to_be_bytes());
+        pdu[field::TRANSFER_LEN].copy_from_slice(&transfer_len.to_be_bytes());
+        pdu[field::COMMAND_SN].copy_from_slice(&self.command_sn.to_be_bytes());
+        pdu[field::EXPECTED_STATUS_SN].copy_from_slice(&self.status_sn.to_be_bytes());
+        pdu[field::CDB..field::CDB + request.cdb.len()].copy_from_slice(&request.cdb);
+        self.command_sn = self.command_sn.wrapping_add(1);
         self.send(pdu, &request.data_out)
     }
 
-    /// What became of what was said last.
-    pub fn hear(&mut self) -> std::io::Result<ScsiReply> {
+    /// Waits for the next reply to a SCSI command.
+    pub fn receive_reply(&mut self) -> std::io::Result<ScsiReply> {
         let mut reply = ScsiReply::default();
         loop {
             let (pdu, data) = self.receive()?;
-            match pdu[0] & 0x3f {
-                0x21 => {
-                    if pdu[2] != 0 {
-                        return Err(std::io::Error::other(format!("response {:02x}h", pdu[2])));
+            match pdu[0] & opcode::MASK {
+                opcode::SCSI_RESPONSE => {
+                    if pdu[field::RESPONSE] != 0 {
+                        return Err(std::io::Error::other(format!("response {:02x}h", pdu[field::RESPONSE])));
                     }
-                    reply.status = pdu[3];
+                    reply.status = pdu[field::SCSI_STATUS];
+                    // The first two bytes hold the length of the sense data.
                     reply.sense = data.get(2..).unwrap_or_default().to_vec();
                     return Ok(reply);
                 }
-                0x25 => {
+                opcode::DATA_IN => {
                     reply.data.extend(data);
-                    if pdu[1] & 0x01 != 0 {
-                        reply.status = pdu[3];
+                    if pdu[1] & flag::HAS_STATUS != 0 {
+                        reply.status = pdu[field::SCSI_STATUS];
                         return Ok(reply);
                     }
                 }
-                // A ping of the target's, which wants none of its own back, or news.
-                0x20 | 0x32 => {}
+                // The target's pings and notifications are irrelevant to these tests.
+                opcode::NOP_IN | opcode::ASYNC_MESSAGE => {}
                 other => return Err(std::io::Error::other(format!("opcode {other:02x}h"))),
             }
         }
     }
 
     pub fn command(&mut self, request: &ScsiRequest) -> std::io::Result<ScsiReply> {
-        self.say(request)?;
-        self.hear()
+        self.send_command(request)?;
+        self.receive_reply()
     }
 
-    /// WRITE(10) of one block; the SCSI status. What the unit has to tell first is passed over.
+    /// Writes a fixed pattern to `block`, and returns the SCSI status.
     pub fn write(&mut self, block: u8) -> u8 {
-        self.write_full_of(0xa5, block).unwrap()
+        self.fill_block(0xa5, block).unwrap()
     }
 
-    /// WRITE(10) of a block that is full of `fill`; fails where the session does.
-    pub fn write_full_of(&mut self, fill: u8, block: u8) -> std::io::Result<u8> {
+    /// Fills `block` with the byte `fill`, and returns the SCSI status. The write is repeated after each unit
+    /// attention.
+    pub fn fill_block(&mut self, fill: u8, block: u8) -> std::io::Result<u8> {
         loop {
-            let reply = self.command(&writing(fill, block))?;
-            let attention = reply.status == 2 && reply.sense.get(2).is_some_and(|key| key & 0x0f == 6);
-            if !attention {
+            let reply = self.command(&write_request(fill, block))?;
+            let is_unit_attention = reply.status == CHECK_CONDITION
+                && reply.sense.get(2).is_some_and(|key| key & 0x0f == UNIT_ATTENTION);
+            if !is_unit_attention {
                 return Ok(reply.status);
             }
         }
     }
 }
 
-/// WRITE(10) of one block.
-pub fn writing(fill: u8, block: u8) -> ScsiRequest {
+/// Builds a WRITE(10) command that fills `block` with the byte `fill`.
+pub fn write_request(fill: u8, block: u8) -> ScsiRequest {
     let cdb = vec![0x2a, 0, 0, 0, 0, block, 0, 0, 1, 0];
     ScsiRequest { cdb, data_out: vec![fill; 512], max_reply_len: 0, timeout: Duration::from_secs(5) }
 }
 
-/// Where it leads, its session, and what operators would call it.
-type OnePath = (Place, Arc<Mutex<Session>>, String);
+/// One path from a host to a logical unit.
+pub struct HostPath {
+    unit: LogicalUnit,
+    session: Arc<Mutex<Session>>,
+    /// The name of the path in error messages.
+    name: String,
+}
 
-/// The paths of one host: a session each, opened once. Those to one logical unit stand together, in the order of the places.
+/// A simulated host with its paths to the target. The paths are ordered by logical unit, and each path has
+/// its own session.
 #[derive(Clone)]
 pub struct Host {
-    pub paths: Arc<Vec<OnePath>>,
-    /// What to do before each command that changes something.
-    pub before_order: Arc<dyn Fn() + Send + Sync>,
+    pub paths: Arc<Vec<HostPath>>,
+    /// A hook that runs before each command that sends data to the target, such as a registration.
+    pub before_change: Arc<dyn Fn() + Send + Sync>,
 }
 
 impl Host {
-    /// `paths`: how many to each place.
-    pub fn new(name: &str, places: &[Place], paths: u8) -> Self {
-        let mut all = Vec::new();
-        for place in places {
-            for path in 0..paths {
-                // A second session with the same number would end the first one (RFC 7143 6.3.5).
-                let number = all.len() as u8 + 1;
-                let session = Session::open(place, &format!("iqn.2026-11.lab:{name}"), number).unwrap();
-                all.push((place.clone(), Arc::new(Mutex::new(session)), format!("{name}{path}")));
+    /// Logs in `paths_per_unit` times for each logical unit.
+    pub fn new(name: &str, units: &[LogicalUnit], paths_per_unit: u8) -> Self {
+        let mut host_paths = Vec::new();
+        for unit in units {
+            for path in 0..paths_per_unit {
+                // A second session with the same ISID would replace the first one (RFC 7143, section 6.3.5).
+                let isid = host_paths.len() as u8 + 1;
+                let session = Session::open(unit, &format!("iqn.2026-11.lab:{name}"), isid).unwrap();
+                host_paths.push(HostPath {
+                    unit: unit.clone(),
+                    session: Arc::new(Mutex::new(session)),
+                    name: format!("{name}{path}"),
+                });
             }
         }
-        Self { paths: Arc::new(all), before_order: Arc::new(|| {}) }
+        Self { paths: Arc::new(host_paths), before_change: Arc::new(|| {}) }
     }
 
-    /// Whether a write on that path goes through.
-    pub fn writes(&self, path: usize) -> bool {
-        match self.paths[path].1.lock().unwrap().write(path as u8) {
-            0x00 => true,
-            0x18 => false,
+    /// Returns true if a write through `path` succeeds, and false if a reservation rejects it.
+    pub fn can_write(&self, path: usize) -> bool {
+        match self.paths[path].session.lock().unwrap().write(path as u8) {
+            GOOD => true,
+            RESERVATION_CONFLICT => false,
             other => panic!("a write ended with status {other:02x}h"),
         }
     }
 
-    /// The raw session, for what a host should not do.
+    /// Returns the session of `path`, so that a test can send commands without the driver.
     pub fn session(&self, path: usize) -> Arc<Mutex<Session>> {
-        Arc::clone(&self.paths[path].1)
+        Arc::clone(&self.paths[path].session)
     }
 }
 
 impl StorageFabric for Host {
     fn paths(&self, lun: &str) -> Result<Vec<IoPath>, DeviceError> {
-        let ours = self.paths.iter().filter(|(place, ..)| place.name == lun);
-        let route = |session, name: &String| {
-            let before_order = Arc::clone(&self.before_order);
-            IoPath::Scsi(Box::new(Route { session: Arc::clone(session), name: name.clone(), before_order }))
+        let to_io_path = |path: &HostPath| {
+            IoPath::Scsi(Box::new(SessionPath {
+                session: Arc::clone(&path.session),
+                name: path.name.clone(),
+                before_change: Arc::clone(&self.before_change),
+            }))
         };
-        Ok(ours.map(|(_, session, name)| route(session, name)).collect())
+        Ok(self.paths.iter().filter(|path| path.unit.name == lun).map(to_io_path).collect())
     }
 }
 
-struct Route {
+/// A path in the form in which the driver uses it.
+struct SessionPath {
     session: Arc<Mutex<Session>>,
     name: String,
-    before_order: Arc<dyn Fn() + Send + Sync>,
+    before_change: Arc<dyn Fn() + Send + Sync>,
 }
 
-impl ScsiPath for Route {
+impl ScsiPath for SessionPath {
     fn name(&self) -> &str {
         &self.name
     }
 
     fn execute(&mut self, request: &ScsiRequest) -> Result<ScsiReply, DeviceError> {
         if !request.data_out.is_empty() {
-            (self.before_order)();
+            (self.before_change)();
         }
         let mut session = self.session.lock().unwrap();
         session.stream.set_read_timeout(Some(request.timeout)).unwrap();
@@ -276,7 +374,7 @@ impl ScsiPath for Route {
     }
 }
 
-/// `tgtd` with its own control socket and port. Killed when dropped.
+/// A running `tgtd` with its own control socket and port. The process is killed when this value is dropped.
 pub struct Tgt {
     process: Child,
     control: String,
@@ -287,14 +385,15 @@ pub struct Tgt {
 impl Tgt {
     pub const IQN: &'static str = "iqn.2026-11.lab:san";
 
-    /// With so many logical units.
-    pub fn start(luns: u8) -> (Self, Vec<Place>) {
+    /// Starts a target with `lun_count` logical units, and returns it with their addresses.
+    pub fn start(lun_count: u8) -> (Self, Vec<LogicalUnit>) {
         let folder = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let portal = SocketAddr::from(([127, 0, 0, 1], port));
-        // The control socket is named by a number of 15 bits; ephemeral ports have their first bit set.
+        // The number of the control socket is limited to 15 bits. All ephemeral ports have the top bit set,
+        // so the other 15 bits are still unique.
         let control = (port & 0x7fff).to_string();
-        let process = Process::new("tgtd")
+        let process = Command::new("tgtd")
             .args(["-f", "-C", &control, "--iscsi", &format!("portal={portal}")])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -308,38 +407,48 @@ impl Tgt {
             std::thread::yield_now();
         }
         assert!(tgt.admin(&["--op", "new", "--mode", "target", "--tid", "1", "-T", Self::IQN]));
-        let mut places = Vec::new();
-        for lun in 1..=luns {
+        let mut units = Vec::new();
+        for lun in 1..=lun_count {
             let image = tgt.folder.path().join(format!("{lun}.img"));
             std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();
-            let (number, image) = (lun.to_string(), image.display().to_string());
-            let new = ["--op", "new", "--mode", "logicalunit", "--tid", "1", "--lun", &number, "-b", &image];
-            assert!(tgt.admin(&new));
-            places.push(Place { portal, target: Self::IQN.into(), lun, name: String::new() });
+            let number = lun.to_string();
+            let image = image.display().to_string();
+            let arguments =
+                ["--op", "new", "--mode", "logicalunit", "--tid", "1", "--lun", &number, "-b", &image];
+            assert!(tgt.admin(&arguments));
+            units.push(LogicalUnit { portal, target: Self::IQN.into(), lun, name: String::new() });
         }
         assert!(tgt.admin(&["--op", "bind", "--mode", "target", "--tid", "1", "-I", "ALL"]));
-        for place in &mut places {
-            place.name = name_of(place);
+        for unit in &mut units {
+            unit.name = read_naa_name(unit);
         }
-        (tgt, places)
+        (tgt, units)
     }
 
+    /// Runs `tgtadm`, and returns whether it succeeds.
     fn admin(&self, arguments: &[&str]) -> bool {
-        let mut admin = Process::new("tgtadm");
+        let mut admin = Command::new("tgtadm");
         admin.args(["-C", &self.control, "--lld", "iscsi"]).args(arguments);
         admin.stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success()
     }
 
-    /// Answers nothing from now on.
+    /// Kills the target.
     pub fn stop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 
-    pub fn freeze(&self, frozen: bool) {
-        use nix::sys::signal::{Signal, kill};
-        let signal = if frozen { Signal::SIGSTOP } else { Signal::SIGCONT };
-        kill(nix::unistd::Pid::from_raw(self.process.id() as i32), signal).unwrap();
+    /// Suspends the target, which keeps its connections open but no longer responds.
+    pub fn freeze(&self) {
+        self.signal(Signal::SIGSTOP);
+    }
+
+    pub fn thaw(&self) {
+        self.signal(Signal::SIGCONT);
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.process.id() as i32), signal).unwrap();
     }
 }
 
@@ -349,21 +458,24 @@ impl Drop for Tgt {
     }
 }
 
-/// Asks the logical unit for its NAA name.
-pub fn name_of(place: &Place) -> String {
-    let mut session = Session::open(place, "iqn.2026-11.lab:name", 9).unwrap();
+/// Reads the NAA identifier of a logical unit.
+pub fn read_naa_name(unit: &LogicalUnit) -> String {
+    let mut session = Session::open(unit, "iqn.2026-11.lab:name", 9).unwrap();
+    // The command is INQUIRY for the Device Identification page.
     let cdb = vec![0x12, 1, 0x83, 4, 0, 0];
     let request = ScsiRequest { cdb, data_out: vec![], max_reply_len: 1024, timeout: Duration::from_secs(5) };
     let data = loop {
         let reply = session.command(&request).unwrap();
-        if reply.status == 0 {
+        if reply.status == GOOD {
             break reply.data;
         }
     };
+    // After its header, the page is a list of designators, each with a header of four bytes.
     let mut rest = &data[4..];
     while rest.len() >= 4 {
-        let (kind, length) = (rest[1] & 0x3f, usize::from(rest[3]));
-        if kind == 3 {
+        let designator_type = rest[1] & 0x3f;
+        let length = usize::from(rest[3]);
+        if designator_type == NAA_DESIGNATOR {
             return format!("naa.{}", hex::encode(&rest[4..4 + length]));
         }
         rest = &rest[4 + length..];
@@ -371,36 +483,47 @@ pub fn name_of(place: &Place) -> String {
     panic!("no NAA name in {data:02x?}");
 }
 
-pub fn life(host: u8, life: u8) -> Incarnation {
-    Incarnation::new(HostId::new(host).unwrap(), [life; 8])
+/// Returns an incarnation, which identifies one run of a host. Each incarnation has its own reservation key.
+pub fn incarnation(host: u8, number: u8) -> Incarnation {
+    Incarnation::new(HostId::new(host).unwrap(), [number; 8])
 }
 
-/// The device that cuts `host`, as `me` uses it over its own paths.
-pub fn device(paths: &Host, places: &[Place], host: u8, me: Incarnation) -> ScsiDriver<Host> {
-    let luns: Vec<String> = places.iter().map(|place| place.name.clone()).collect();
-    let config = ScsiConfig::new(reservations(&luns), CLUSTER, HostId::new(host).unwrap());
-    ScsiDriver::new(config, Some(FenceSender { incarnation: me, is_first_since_boot: true }), paths.clone())
+/// Returns the driver with which the incarnation `sender` fences `target_host`. The driver uses the paths of
+/// `sender_host`.
+pub fn device(
+    sender_host: &Host,
+    units: &[LogicalUnit],
+    target_host: u8,
+    sender: Incarnation,
+) -> ScsiDriver<Host> {
+    let luns: Vec<String> = units.iter().map(|unit| unit.name.clone()).collect();
+    let config = ScsiConfig::new(reservations(&luns), CLUSTER, HostId::new(target_host).unwrap());
+    ScsiDriver::new(
+        config,
+        Some(FenceSender { incarnation: sender, is_first_since_boot: true }),
+        sender_host.clone(),
+    )
 }
 
 pub async fn run(
     device: &mut ScsiDriver<Host>,
     command: DeviceCommand,
-    whom: Option<Incarnation>,
+    target: Option<Incarnation>,
 ) -> Result<DeviceResponse, DeviceError> {
     let deadline = tokio::time::Instant::now() + DEADLINE;
-    device.run(command, Warrant { target_incarnation: whom, ..deadline.into() }).await
+    device.run(command, Warrant { target_incarnation: target, ..deadline.into() }).await
 }
 
-pub async fn reads(device: &mut ScsiDriver<Host>) -> DeviceReading {
+pub async fn read_state(device: &mut ScsiDriver<Host>) -> DeviceReading {
     match run(device, DeviceCommand::Read, None).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
         other => panic!("{other:?}"),
     }
 }
 
-/// Opens the paths of a life, as its agent does when it starts.
-pub async fn open(paths: &Host, places: &[Place], me: Incarnation) {
-    let mut own = device(paths, places, me.host.number(), me);
-    assert_eq!(run(&mut own, DeviceCommand::On, Some(me)).await, Ok(DeviceResponse::Acknowledged));
-    assert_eq!(reads(&mut own).await, DeviceReading::On);
+/// Registers the key of `sender` on all paths of `sender_host`, as the agent does when it starts.
+pub async fn register(sender_host: &Host, units: &[LogicalUnit], sender: Incarnation) {
+    let mut driver = device(sender_host, units, sender.host.number(), sender);
+    assert_eq!(run(&mut driver, DeviceCommand::On, Some(sender)).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(read_state(&mut driver).await, DeviceReading::On);
 }

@@ -1,44 +1,66 @@
-//! How a command may end: by its deadline, and under which name.
+//! Helpers that run commands on any fence driver, check that the driver meets its deadline, and classify its
+//! errors.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
 #![allow(clippy::panic, reason = "clippy knows a test only inside #[test]")]
 
+use std::cell::Cell;
 use std::time::Duration;
 
-use palisade_devices::{FenceDriver, Warrant};
-use palisade_ladder::{DeviceCommand, DeviceError, DeviceResponse};
+use palisade_devices::{FenceDriver, SendDeadline, Warrant};
+use palisade_ladder::{
+    AfterFence, DeviceCommand, DeviceError, DeviceId, DeviceResponse, Fence, FenceEffect, FenceLevel,
+    FenceOutcome, FencePlan, FenceStartMode, PlannedDevice,
+};
+use palisade_proto::{HostId, Incarnation, Time};
 use tokio::time::{Instant, timeout_at};
 
-/// How much later than its deadline an answer may be there. Both are seen by one clock after everything that is ready has
-/// run, so this holds on a machine that is busy, or was stopped for a while, as well.
-const SLACK: Duration = Duration::from_millis(300);
-/// One that keeps its thread waiting ends late without the clock being seen. So does one on a machine that was stopped,
-/// hence the room.
-const BLOCKS: Duration = Duration::from_secs(10);
+/// How long after its deadline a driver may still respond. Tokio polls the driver before it checks this
+/// timeout, so the limit also holds on a machine that is busy or was suspended.
+const DEADLINE_SLACK: Duration = Duration::from_millis(300);
+/// A driver that blocks its thread keeps the timeout from firing, so the elapsed time is checked as well.
+/// This limit is generous, because a suspended machine has the same effect.
+const BLOCKING_SLACK: Duration = Duration::from_secs(10);
 
-/// Holds the device to its deadline; one that would never end is not waited for.
-pub async fn in_time(
-    what: &str,
+/// Runs `command`, and panics if the driver misses the deadline of `warrant`. `context` is the start of the
+/// panic message.
+pub async fn run_with_warrant(
+    context: &str,
     device: &mut impl FenceDriver,
     command: DeviceCommand,
     warrant: Warrant,
 ) -> Result<DeviceResponse, DeviceError> {
     let deadline = warrant.deadline;
-    match timeout_at(deadline + SLACK, device.run(command, warrant)).await {
-        Ok(answer) if Instant::now() < deadline + BLOCKS => answer,
-        Ok(_) | Err(_) => panic!("{what}, {command:?}: past its deadline by {:?}", deadline.elapsed()),
+    match timeout_at(deadline + DEADLINE_SLACK, device.run(command, warrant)).await {
+        Ok(response) if Instant::now() < deadline + BLOCKING_SLACK => response,
+        Ok(_) | Err(_) => panic!("{context}, {command:?}: past its deadline by {:?}", deadline.elapsed()),
     }
 }
 
-/// Holds the device to a deadline after so much time.
-pub async fn within(
+/// Runs `command`, and panics if the driver does not respond within `timeout`.
+pub async fn run_within(
     device: &mut impl FenceDriver,
     command: DeviceCommand,
-    time: Duration,
+    timeout: Duration,
 ) -> Result<DeviceResponse, DeviceError> {
-    in_time("the device", device, command, (Instant::now() + time).into()).await
+    run_with_warrant("the device", device, command, (Instant::now() + timeout).into()).await
 }
 
-pub fn name(failure: &DeviceError) -> &'static str {
+/// Returns a warrant (the permission to send a command) that passes the driver's first `checks` quorum checks
+/// and fails all later ones.
+pub fn quorum_lost_after(checks: u64) -> Warrant {
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    thread_local! {
+        static CHECK_COUNT: Cell<u64> = const { Cell::new(0) };
+    }
+
+    CHECK_COUNT.set(0);
+    // Each check reads the clock once, so a clock that counts its calls expires after `checks` checks.
+    let send_deadline = SendDeadline::new(checks, || CHECK_COUNT.replace(CHECK_COUNT.get() + 1));
+    Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + TIMEOUT).into() }
+}
+
+/// Returns a short name for the kind of `failure`, for use in tables of expected results.
+pub fn error_name(failure: &DeviceError) -> &'static str {
     match failure {
         DeviceError::NoAnswer { .. } => "no answer",
         DeviceError::Unreachable { .. } => "unreachable",
@@ -54,42 +76,39 @@ pub fn name(failure: &DeviceError) -> &'static str {
     }
 }
 
-/// Fences a host with `device` until the proof. `has_read_off`: the host was read before the fence, and was off. The ladder's clock jumps
-/// over each pause.
-pub async fn fence(device: &mut impl FenceDriver, has_read_off: bool) {
-    use palisade_ladder::{
-        AfterFence, DeviceId, Fence, FenceEffect, FenceLevel, FenceOutcome, FencePlan, FenceStartMode,
-        PlannedDevice,
-    };
-    use palisade_proto::{HostId, Incarnation, Time};
-
-    let long = palisade_proto::Duration::secs(30);
-    let planned = PlannedDevice {
+/// Runs a complete fence with `device`, and asserts that it proves the host to be off. The fence uses a
+/// simulated clock, which skips every pause.
+///
+/// `read_off_before_fence` says whether the host was already reported as off before the fence began.
+pub async fn run_fence(device: &mut impl FenceDriver, read_off_before_fence: bool) {
+    let timeout = palisade_proto::Duration::secs(30);
+    let planned_device = PlannedDevice {
         id: DeviceId(0),
-        answer_timeout: long,
+        answer_timeout: timeout,
         max_tries: 1,
         needs_second_reading: false,
-        power_timeout: long,
+        power_timeout: timeout,
         verifies_own_commands: false,
-        read_off_before_fence: has_read_off,
+        read_off_before_fence,
         min_off_time: palisade_proto::Duration(0),
         slow_reading_timeout: palisade_proto::Duration(0),
     };
     let plan = FencePlan {
         effect: FenceEffect::Power,
-        levels: vec![FenceLevel { devices: vec![planned] }],
+        levels: vec![FenceLevel { devices: vec![planned_device] }],
         start_mode: FenceStartMode::ReadFirst,
         after_off: AfterFence::StayOff,
-        order_deadline: long,
+        order_deadline: timeout,
         follows_earlier_off: false,
     };
     let mut now = Time(0);
     let mut fence = Fence::new(Incarnation::new(HostId::new(0).unwrap(), [1; 8]), plan, now);
     while let Some(order) = fence.poll_order(now) {
-        let answer = within(device, order.command, Duration::from_millis(long.0)).await;
-        fence.handle_answer(order.device, order.command, order.attempt, answer, now);
+        let response = run_within(device, order.command, Duration::from_millis(timeout.0)).await;
+        fence.handle_answer(order.device, order.command, order.attempt, response, now);
         if let Some(outcome) = fence.poll_outcome() {
-            return assert!(matches!(outcome, FenceOutcome::Proven(_)), "{outcome:?}");
+            assert!(matches!(outcome, FenceOutcome::Proven(_)), "{outcome:?}");
+            return;
         }
         now = fence.next_wakeup().unwrap();
     }

@@ -1,5 +1,8 @@
-//! What lies between a driver and its real peer, and fails as networks and strangers on a port do: a relay of connections whose
-//! answers it keeps back, breaks off, slows down or replaces, and a rule for the proxy of datagrams that does the same.
+//! Injects network faults between a driver and its device.
+//!
+//! [`StreamRelay`] forwards TCP or Unix socket connections, and can withhold, truncate, slow down or replace the
+//! device's responses. [`FaultState::apply_to_datagram`] does the same for the UDP proxy. Requests always
+//! pass unchanged.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
 #![allow(
     clippy::unwrap_used,
@@ -18,42 +21,45 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
-/// Between two bytes of a slow peer: no answer is whole within any deadline here, and no pause is long.
-const PACE: Duration = Duration::from_millis(20);
-/// No protocol's words. It has lines, and an empty one, so that nothing waits for an end.
-pub const NOISE: &[u8] = b"\xff\xfe\x00 what? \x80\x81\xff\xff\xff\xff\xff\xff\xff\n\n";
+/// The pause after each byte of a slow response. No single pause is long, but no response completes within
+/// the timeouts of these tests.
+const BYTE_INTERVAL: Duration = Duration::from_millis(20);
+/// Bytes that are invalid in every protocol. They end with an empty line, so that a line-based parser does
+/// not wait for more.
+pub const GARBAGE: &[u8] = b"\xff\xfe\x00 what? \x80\x81\xff\xff\xff\xff\xff\xff\xff\n\n";
 
-/// What becomes of a peer's answers.
+/// What happens to the device's responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    Passes,
-    /// Nobody listens.
+    /// Responses pass unchanged.
+    None,
+    /// The port is closed.
     Closed,
-    /// What is said is heard, and not answered.
+    /// Requests arrive, but all responses are dropped.
     Silence,
-    /// Something else comes instead, and then the end.
+    /// Garbage replaces the response, and then the connection is closed.
     Garbage,
-    /// Something else comes, for ever.
+    /// An endless stream of garbage replaces the response.
     Flood,
-    /// So much of it comes (bytes of connections, or datagrams), and then the end.
-    Ends(usize),
-    /// So much of it comes, and then nothing.
-    Stops(usize),
-    /// It comes byte by byte.
+    /// This many bytes or datagrams pass, and then the connection is closed.
+    CloseAfter(usize),
+    /// This many bytes or datagrams pass, and then nothing more arrives.
+    StallAfter(usize),
+    /// Responses arrive one byte at a time.
     Slow,
-    /// Datagrams: the first half of each.
-    Halves,
+    /// Each datagram is truncated to its first half.
+    Truncate,
 }
 
-/// Where somebody listens.
+/// A TCP address or the path of a Unix socket.
 #[derive(Clone, Debug)]
-pub enum Place {
+pub enum Endpoint {
     Address(SocketAddr),
     Socket(PathBuf),
 }
 
-/// As a setting of `cluster.toml` names it.
-impl fmt::Display for Place {
+/// Formats the endpoint as it is written in `cluster.toml`.
+impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => write!(f, "{address}"),
@@ -62,8 +68,8 @@ impl fmt::Display for Place {
     }
 }
 
-impl Place {
-    /// A port that the system chooses.
+impl Endpoint {
+    /// Returns a loopback address for which the kernel chooses a free port.
     pub fn any() -> Self {
         Self::Address(SocketAddr::from(([127, 0, 0, 1], 0)))
     }
@@ -100,140 +106,150 @@ impl Listener {
     }
 }
 
-/// The fault of now, and how much has been handed back without one.
+/// A shared handle to the current fault.
 #[derive(Clone)]
-pub struct Condition(Arc<Mutex<(Fault, usize)>>);
+pub struct FaultState(Arc<Mutex<FaultStateInner>>);
 
-impl Condition {
-    pub fn good() -> Self {
-        Self(Arc::new(Mutex::new((Fault::Passes, 0))))
+struct FaultStateInner {
+    fault: Fault,
+    /// The number of bytes or datagrams that have passed while there was no fault.
+    passed: usize,
+}
+
+impl FaultState {
+    pub fn new() -> Self {
+        Self(Arc::new(Mutex::new(FaultStateInner { fault: Fault::None, passed: 0 })))
     }
 
-    pub fn goes(&self, fault: Fault) {
-        self.0.lock().unwrap().0 = fault;
+    pub fn set_fault(&self, fault: Fault) {
+        self.0.lock().unwrap().fault = fault;
     }
 
+    /// Returns the number of bytes or datagrams that have passed while there was no fault.
     pub fn passed(&self) -> usize {
-        self.0.lock().unwrap().1
+        self.0.lock().unwrap().passed
     }
 
-    fn now(&self) -> Fault {
-        self.0.lock().unwrap().0
+    fn current(&self) -> Fault {
+        self.0.lock().unwrap().fault
     }
 
-    /// How much of so much may pass.
-    fn pass(&self, amount: usize) -> usize {
-        let (fault, passed) = &mut *self.0.lock().unwrap();
+    /// Returns how many of `amount` bytes or datagrams may pass, and counts them.
+    fn admit(&self, amount: usize) -> usize {
+        let FaultStateInner { fault, passed } = &mut *self.0.lock().unwrap();
         match fault {
-            Fault::Passes => *passed += amount,
-            Fault::Ends(left) | Fault::Stops(left) => {
-                let passes = amount.min(*left);
-                *left -= passes;
-                return passes;
+            Fault::None => *passed += amount,
+            Fault::CloseAfter(remaining) | Fault::StallAfter(remaining) => {
+                let admitted = amount.min(*remaining);
+                *remaining -= admitted;
+                return admitted;
             }
-            Fault::Slow | Fault::Halves => {}
+            Fault::Slow | Fault::Truncate => {}
             Fault::Closed | Fault::Silence | Fault::Garbage | Fault::Flood => return 0,
         }
         amount
     }
 
-    /// What comes instead of a datagram.
-    pub fn datagrams(&self, answer: &[u8]) -> Vec<Vec<u8>> {
-        match self.now() {
-            Fault::Garbage | Fault::Flood => vec![NOISE.to_vec()],
-            Fault::Slow => answer.iter().map(|byte| vec![*byte]).collect(),
-            Fault::Halves => vec![answer[..answer.len() / 2].to_vec()],
-            Fault::Passes | Fault::Closed | Fault::Silence | Fault::Ends(_) | Fault::Stops(_) => {
-                (0..self.pass(1)).map(|_| answer.to_vec()).collect()
+    /// Returns the datagrams to forward in place of `response`.
+    pub fn apply_to_datagram(&self, response: &[u8]) -> Vec<Vec<u8>> {
+        match self.current() {
+            Fault::Garbage | Fault::Flood => vec![GARBAGE.to_vec()],
+            Fault::Slow => response.iter().map(|byte| vec![*byte]).collect(),
+            Fault::Truncate => vec![response[..response.len() / 2].to_vec()],
+            Fault::None | Fault::Closed | Fault::Silence | Fault::CloseAfter(_) | Fault::StallAfter(_) => {
+                vec![response.to_vec(); self.admit(1)]
             }
         }
     }
 }
 
-/// A relay of connections.
-pub struct Link {
-    pub place: Place,
-    pub condition: Condition,
-    serving: JoinSet<()>,
+/// A relay for stream connections that applies the current fault to all responses.
+pub struct StreamRelay {
+    pub endpoint: Endpoint,
+    pub faults: FaultState,
+    accept_task: JoinSet<()>,
 }
 
-impl Link {
-    /// Listens at `near`, and hands on to `peer`.
-    pub async fn start(near: &Place, peer: &Place) -> Self {
-        let (listener, place) = match near {
-            Place::Address(address) => {
+impl StreamRelay {
+    /// Listens at `listen_at`, and forwards each connection to `peer`.
+    pub async fn start(listen_at: &Endpoint, peer: &Endpoint) -> Self {
+        let (listener, endpoint) = match listen_at {
+            Endpoint::Address(address) => {
                 let listener = TcpListener::bind(address).await.unwrap();
                 let address = listener.local_addr().unwrap();
-                (Listener::Address(listener), Place::Address(address))
+                (Listener::Address(listener), Endpoint::Address(address))
             }
-            Place::Socket(path) => {
+            Endpoint::Socket(path) => {
                 #[expect(clippy::disallowed_methods, reason = "the test has made it")]
                 drop(std::fs::remove_file(path));
-                (Listener::Socket(UnixListener::bind(path).unwrap()), near.clone())
+                (Listener::Socket(UnixListener::bind(path).unwrap()), listen_at.clone())
             }
         };
-        let (condition, peer) = (Condition::good(), peer.clone());
-        let mut serving = JoinSet::new();
-        let shared = condition.clone();
-        serving.spawn(async move {
+        let faults = FaultState::new();
+        let peer = peer.clone();
+        let mut accept_task = JoinSet::new();
+        let relay_faults = faults.clone();
+        accept_task.spawn(async move {
             let mut connections = JoinSet::new();
-            while let Ok(near) = listener.accept().await {
-                connections.spawn(relay(near, peer.clone(), shared.clone()));
+            while let Ok(client) = listener.accept().await {
+                connections.spawn(relay(client, peer.clone(), relay_faults.clone()));
             }
         });
-        Self { place, condition, serving }
+        Self { endpoint, faults, accept_task }
     }
 
-    pub async fn goes(&mut self, fault: Fault) {
-        self.condition.goes(fault);
+    pub async fn set_fault(&mut self, fault: Fault) {
+        self.faults.set_fault(fault);
         if fault == Fault::Closed {
-            self.serving.shutdown().await;
+            self.accept_task.shutdown().await;
         }
     }
 }
 
-/// Ends when either side does.
-async fn relay(near: Box<dyn Stream>, peer: Place, condition: Condition) {
-    let Ok(far) = peer.connect().await else { return };
-    let ((mut said, mut near), (mut answers, mut far)) = (tokio::io::split(near), tokio::io::split(far));
+/// Relays one connection until either side closes it.
+async fn relay(client: Box<dyn Stream>, peer: Endpoint, faults: FaultState) {
+    let Ok(server) = peer.connect().await else { return };
+    let (mut client_reader, mut client_writer) = tokio::io::split(client);
+    let (mut server_reader, mut server_writer) = tokio::io::split(server);
     tokio::select! {
-        _ = tokio::io::copy(&mut said, &mut far) => {}
-        _ = hand_back(&mut answers, &mut near, &condition) => {}
+        _ = tokio::io::copy(&mut client_reader, &mut server_writer) => {}
+        _ = forward_responses(&mut server_reader, &mut client_writer, &faults) => {}
     }
 }
 
-async fn hand_back(
-    answers: &mut (impl AsyncRead + Unpin),
-    near: &mut (impl AsyncWrite + Unpin),
-    condition: &Condition,
+async fn forward_responses(
+    server: &mut (impl AsyncRead + Unpin),
+    client: &mut (impl AsyncWrite + Unpin),
+    faults: &FaultState,
 ) -> io::Result<()> {
     let mut buffer = vec![0; 65_536];
     loop {
-        let read = answers.read(&mut buffer).await.unwrap_or(0);
-        let bytes = &buffer[..condition.pass(read)];
-        match condition.now() {
-            // Not even that there is no more.
+        let len = server.read(&mut buffer).await.unwrap_or(0);
+        let bytes = &buffer[..faults.admit(len)];
+        match faults.current() {
             Fault::Silence => {}
-            Fault::Stops(0) if bytes.is_empty() => {}
-            Fault::Garbage => return near.write_all(NOISE).await,
+            Fault::StallAfter(0) if bytes.is_empty() => {}
+            Fault::Garbage => return client.write_all(GARBAGE).await,
             Fault::Flood => loop {
-                near.write_all(NOISE).await?;
+                client.write_all(GARBAGE).await?;
             },
             Fault::Slow => {
                 for byte in bytes {
-                    near.write_all(&[*byte]).await?;
-                    tokio::time::sleep(PACE).await;
+                    client.write_all(&[*byte]).await?;
+                    tokio::time::sleep(BYTE_INTERVAL).await;
                 }
             }
-            Fault::Ends(0) => return near.write_all(bytes).await,
-            Fault::Passes | Fault::Closed | Fault::Ends(_) | Fault::Stops(_) | Fault::Halves => {
-                near.write_all(bytes).await?;
+            Fault::CloseAfter(0) => return client.write_all(bytes).await,
+            Fault::None | Fault::Closed | Fault::CloseAfter(_) | Fault::StallAfter(_) | Fault::Truncate => {
+                client.write_all(bytes).await?;
             }
         }
-        match (read, condition.now()) {
-            (0, Fault::Silence | Fault::Stops(0)) => std::future::pending().await,
-            (0, _) => return Ok(()),
-            _ => {}
+        if len == 0 {
+            // The device has closed the connection. A silent relay must not reveal even that.
+            if matches!(faults.current(), Fault::Silence | Fault::StallAfter(0)) {
+                std::future::pending::<()>().await;
+            }
+            return Ok(());
         }
     }
 }
