@@ -12,7 +12,7 @@
     clippy::panic,
     reason = "a benchmark may stop at an unexpected result"
 )]
-#![allow(dead_code, reason = "the tests use more of the peers")]
+#![allow(dead_code, reason = "the benchmark uses only some of the test helpers")]
 
 #[path = "../tests/peers/configured.rs"]
 mod configured;

@@ -3,12 +3,6 @@
 //! The task runs commands one at a time. Between commands it runs *path checks*, which verify that the device
 //! is reachable and could fence its host. The tests use a scripted driver and Tokio's paused clock, so their
 //! sleeps take no real time.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

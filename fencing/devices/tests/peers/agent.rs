@@ -1,12 +1,6 @@
 //! Tests the driver that runs external fence agents. Some tests use Debian's fence agents, and others use
 //! shell scripts that imitate faulty ones.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they expect")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -70,7 +64,7 @@ fn write_script(folder: &Path, name: &str, script: &str) -> PathBuf {
     let temporary = folder.join(format!("{name}.new"));
     fs::write(&temporary, script).unwrap();
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o700)).unwrap();
-    #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+    #[expect(clippy::disallowed_methods, reason = "the test created this file")]
     fs::rename(&temporary, &path).unwrap();
     path
 }

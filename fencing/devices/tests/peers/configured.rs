@@ -7,7 +7,7 @@
     unreachable_pub,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test stops at settings that are not valid, and may need only one of these functions"
+    reason = "test helpers may panic, and each test uses only some of them"
 )]
 
 use palisade_config::{Cluster, DeviceKind, Scsi};

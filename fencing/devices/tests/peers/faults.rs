@@ -3,14 +3,7 @@
 //! `FaultyDevice` wraps a driver that talks to a real or simulated device, and delays, loses or falsifies its
 //! commands. Each command must end by its deadline with the expected result, and the driver must work again
 //! after the fault.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    dead_code,
-    reason = "clippy knows a test only inside #[test]; each test file uses its own part of the peers"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they expect")]
 
 use crate::common;
 use crate::enforcing;

@@ -2,13 +2,7 @@
 //! "off" means that the server is in maintenance and has no active or queued sessions.
 //!
 //! Most tests use a real HAProxy. The others use a fake runtime API socket that misbehaves.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they expect")]
 
 use std::time::Duration;
 
@@ -213,7 +207,7 @@ async fn silence_garbage_truncation_and_a_closed_port_produce_distinct_errors() 
         (Some(truncated_state), "is incomplete"),
         (Some(""), "is incomplete"),
     ] {
-        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+        #[expect(clippy::disallowed_methods, reason = "the test created this file")]
         drop(std::fs::remove_file(&path));
         let listener = UnixListener::bind(&path).unwrap();
         let peer = tokio::spawn(async move {
@@ -235,7 +229,7 @@ async fn silence_garbage_truncation_and_a_closed_port_produce_distinct_errors() 
         assert!(failure.to_string().contains(expected), "{reply:?}: {failure}");
         peer.abort();
     }
-    #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+    #[expect(clippy::disallowed_methods, reason = "the test created this file")]
     drop(std::fs::remove_file(&path));
     for socket in [path.display().to_string(), free_port().await.to_string()] {
         let failure = run(&mut device(socket, "b", HOST_B), DeviceCommand::Off).await.unwrap_err();

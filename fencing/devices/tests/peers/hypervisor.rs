@@ -1,12 +1,6 @@
 //! Tests the driver that fences a VM through its hypervisor, against QEMU's monitor (QMP) and against a
 //! libvirt daemon with the test hypervisor.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they expect")]
 
 use crate::hypervisor_peers;
 use crate::outcome::quorum_lost_after;

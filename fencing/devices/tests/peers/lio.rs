@@ -5,13 +5,6 @@
 //! `cargo lab guests lun` starts that VM and runs the tests one at a time. It sets
 //! `PALISADE_LIO=PORTAL,IQN,SSH,FOLDER`, where `SSH` is the address at which root can log in, and `FOLDER`
 //! contains the files `id` and `known_hosts`.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
 
 use crate::enforcing;
 use crate::iscsi;

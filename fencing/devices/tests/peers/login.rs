@@ -3,12 +3,6 @@
 //!
 //! An IPMI 2.0 login consists of an Open Session request and its response, followed by the RAKP messages 1 to
 //! 4, which authenticate both sides.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
 
 use std::time::Duration;
 

@@ -4,13 +4,6 @@
 //! Most tests use a real tgtd with sessions that write to the disk. One test uses plain files that imitate
 //! the configfs tree of LIO, Linux's iSCSI target, so that it can simulate interrupted commands. `lio.rs` has
 //! the tests against a real LIO.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
 
 use crate::enforcing;
 use crate::iscsi::{data_len, field, flag, opcode};

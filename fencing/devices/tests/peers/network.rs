@@ -1,11 +1,5 @@
 //! Tests the IPMI driver on an unreliable or hostile network. A proxy between the driver and an emulated BMC
 //! drops, duplicates, replays, corrupts or forges datagrams.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
 
 use crate::common;
 use crate::outcome;

@@ -2,7 +2,6 @@
 //!
 //! The driver blocks the addresses of the lab's victim at its gateway (see [`enforcing`]). For this driver,
 //! "off" means that the addresses are blocked.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "clippy knows a test only inside #[test]")]
 
 use crate::enforcing;
 use crate::outcome::quorum_lost_after;

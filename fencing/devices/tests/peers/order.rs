@@ -2,12 +2,6 @@
 //!
 //! The tests compare three things: the driver's result, the actual power state of the host, and how often the
 //! BMC executed the command.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
 
 use crate::common;
 use crate::outcome;

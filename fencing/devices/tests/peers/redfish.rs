@@ -1,12 +1,6 @@
 //! Tests the Redfish driver against the emulator from sushy-tools, and against a fake service that imitates
 //! the faults of real BMCs.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they expect")]
 
 use crate::outcome;
 use crate::redfish_peers;

@@ -8,13 +8,6 @@
 //! they use the target in `PALISADE_ISCSI`. `cargo lab guests scsi` runs them against LIO, Linux's iSCSI
 //! target.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "clippy knows a test only inside #[test]"
-)]
-
 use crate::iscsi;
 use crate::outcome;
 

@@ -1,11 +1,5 @@
 //! Tests the SSH transport of the isolating drivers against a real sshd: host keys, failed logins, delayed
 //! commands and interrupted connections. `wire_faults.rs` covers closed ports, silence and garbage.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
 
 use crate::enforcing;
 use crate::wire;

@@ -3,14 +3,7 @@
 //!
 //! Each test runs net-snmp's `snmpd` with real interfaces in its own network namespace. Some tests add a
 //! relay that loses or replays datagrams.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks at the variants it is about")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "tests match only the variants that they expect")]
 
 use crate::outcome;
 use crate::switch_peers;

@@ -6,13 +6,6 @@
 //!
 //! Each case runs twice: with a *cold* driver, which has not connected yet, and with a *warm* one, which has
 //! already verified its path to the device.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    dead_code,
-    reason = "clippy knows a test only inside #[test]; each test file uses its own part of the peers"
-)]
 
 use crate::common;
 use crate::enforcing;

@@ -3,13 +3,8 @@
 //! Each BMC is a separate process with its own loopback port and state folder. A test changes how a BMC
 //! behaves by setting a *knob*, which is a file in that folder. If a required program is missing, the test
 //! fails with the name of that program.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "test helpers may panic")]
 
 pub mod proxy;
 
@@ -131,7 +126,7 @@ impl Bmc {
     }
 
     pub fn remove_knob(&self, name: &str) {
-        #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+        #[expect(clippy::disallowed_methods, reason = "the test created this file")]
         fs::remove_file(self.folder.path().join(name)).unwrap();
     }
 

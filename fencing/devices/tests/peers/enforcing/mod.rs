@@ -4,13 +4,8 @@
 //! real sshd and enforces the isolation. The *victim* is the host to isolate. The *remote* host can be
 //! reached only through the gateway. The test itself runs in a fourth namespace, from which it logs in to the
 //! gateway.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers may panic")]
 
 pub mod points;
 

@@ -1,12 +1,12 @@
 //! Runs a real HAProxy with two backend servers, `b` and `c`, for the tests of the HAProxy driver. Server `c`
 //! starts out disabled.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
+    reason = "test helpers may panic"
 )]
 
 use std::fmt::Display;

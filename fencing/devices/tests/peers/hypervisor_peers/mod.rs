@@ -1,12 +1,12 @@
 //! Provides VMs for the tests of the hypervisor driver: a real QEMU with a QMP monitor socket, and a libvirt
 //! daemon that uses libvirt's test hypervisor.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
+    reason = "test helpers may panic"
 )]
 
 use std::io::{Read as _, Write as _};

@@ -3,13 +3,13 @@
 //! The initiator is a minimal implementation of RFC 7143, which the driver uses in place of the kernel's
 //! disks. Each session is a separate I_T nexus, so a session can stand for one path from one host to a disk.
 //! The target is Debian's `tgtd` on the loopback interface.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
     clippy::panic,
     clippy::cast_possible_truncation,
-    reason = "clippy knows a test only inside #[test]"
+    reason = "test helpers may panic, and their lengths are small"
 )]
 
 use std::io::{Read as _, Write as _};

@@ -1,7 +1,7 @@
 //! Helpers that run commands on any fence driver, check that the driver meets its deadline, and classify its
 //! errors.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
-#![allow(clippy::panic, reason = "clippy knows a test only inside #[test]")]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
+#![allow(clippy::panic, reason = "test helpers may panic")]
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -3,13 +3,8 @@
 //! [`Sushy`] runs the emulator from sushy-tools, an independent implementation that takes seconds to switch.
 //! [`FakeService`] adds what the emulator lacks: sessions, persistent connections and the quirks of real
 //! BMCs. [`OutdatedTlsServer`] offers the TLS settings of old BMCs.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a fake looks at the faults it is about")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "each handler matches only the quirks that affect it")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "test helpers may panic")]
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener as StdListener, TcpStream as StdStream};

@@ -2,13 +2,13 @@
 //!
 //! The switch is net-snmp's `snmpd`, which runs in a network namespace of the test's thread. Its ports `sw1`
 //! and `far1` are the two ends of a veth pair, so disabling one port takes down the link of the other.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
+    reason = "test helpers may panic"
 )]
 
 use std::fmt::Debug;

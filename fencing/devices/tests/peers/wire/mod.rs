@@ -3,13 +3,8 @@
 //! [`StreamRelay`] forwards TCP or Unix socket connections, and can withhold, truncate, slow down or replace the
 //! device's responses. [`FaultState::apply_to_datagram`] does the same for the UDP proxy. Requests always
 //! pass unchanged.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses its own part of this")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "clippy knows a test only inside #[test]"
-)]
+#![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "test helpers may panic")]
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -180,7 +175,7 @@ impl StreamRelay {
                 (Listener::Address(listener), Endpoint::Address(address))
             }
             Endpoint::Socket(path) => {
-                #[expect(clippy::disallowed_methods, reason = "the test has made it")]
+                #[expect(clippy::disallowed_methods, reason = "the test created this file")]
                 drop(std::fs::remove_file(path));
                 (Listener::Socket(UnixListener::bind(path).unwrap()), listen_at.clone())
             }
