@@ -154,7 +154,7 @@ async fn safe_4_earlier_rule_for_one_type_of_service_does_not_read_off() {
             matches!(&failure, DeviceError::Refused { code } if code.contains("overrides Palisade's")),
             "{failure}"
         );
-        // The same rule is harmless when it comes after the driver's rule.
+        // A rule for one type of service is harmless when it comes after the driver's rule.
         lab.gateway.sh(&format!(
             "ip rule del priority {priority} tos 0x08; ip rule add priority 11 tos 0x08 lookup main"
         ));
