@@ -1,4 +1,4 @@
-//! Tells the agent whether it is optimised, which decides the size of a stack.
+//! Sets `cfg(unoptimised)` for builds without optimisation, whose threads need larger stacks.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -1,6 +1,10 @@
-//! The agent of a host. It decides nothing; see `palisade-core` for what does.
+//! The Palisade agent, a daemon that runs on every host of a cluster.
 //!
-//! The modules are public for the command line: some commands work without a running agent, and do with a host what the agent does.
+//! This crate does the agent's I/O: it exchanges heartbeats, talks to fence devices, starts and stops
+//! workloads, and serves the local API. All decisions are made by the *engine* in `palisade-core`, a state
+//! machine without I/O. The [`run`] module connects the two.
+//!
+//! Some modules are public because the command line uses them for commands that work without a running agent.
 
 mod api;
 mod bus;
@@ -42,20 +46,22 @@ pub mod workload;
 use std::path::Path;
 use std::process::ExitCode;
 
-// The rules of a release cannot be broken.
+// Tests can switch safety rules off to check that the damage is detected. A release build must not contain
+// these switches.
 const _: () = assert!(
     cfg!(debug_assertions) || !palisade_proto::mutant::MUTANTS_ENABLED,
     "build palisade-proto without debug assertions"
 );
 
-/// The program `palisade-agent`. Its only argument is the configuration file, which `palisade agent` names.
+/// The entry point of `palisade-agent`. The only argument is either the absolute path of the configuration
+/// file, or the argument that selects the watchdog feeder.
 #[must_use]
 pub fn main() -> ExitCode {
     palisade_os::disable_core_dumps();
     let mut arguments = std::env::args_os().skip(1);
     match (arguments.next(), arguments.next()) {
         (Some(config), None) if config.as_encoded_bytes().starts_with(b"/") => run::main(Path::new(&config)),
-        (Some(word), None) if word == watchdog::feeder::FEEDER_ARGUMENT => watchdog::feeder::main(),
+        (Some(argument), None) if argument == watchdog::feeder::FEEDER_ARGUMENT => watchdog::feeder::main(),
         (Some(_) | None, _) => {
             eprintln!("palisade-agent: this program is started by `palisade agent`");
             ExitCode::from(2)

@@ -1,7 +1,12 @@
-//! The agent: one loop that waits, hands one input to the engine, and carries out what the engine wants, in order.
+//! Starts the agent, runs its main loop, and shuts it down.
 //!
-//! The loop runs on its own thread with real-time priority and never waits for anything but its inputs; whatever may be slow
-//! runs on the second thread (`slow`) or on the journal's. It decides nothing: see `palisade_core::Engine`.
+//! The *engine* ([`palisade_core::Engine`]) is a state machine that makes all decisions and does no I/O. The
+//! *run loop* waits for one input, passes it to the engine, and executes the resulting actions in order. A
+//! late heartbeat can get this host powered off by the other hosts, so the loop has a real-time thread and
+//! never blocks. Slow work runs on the I/O thread ([`io_thread`]) or on the thread of the journal.
+//!
+//! An *incarnation* is one membership of this host in the cluster. It survives a restart of the agent, and
+//! ends when the host reboots or leaves the cluster.
 
 mod accepted_config;
 mod actions;
@@ -10,6 +15,7 @@ mod config_watch;
 mod confirmation;
 mod dispatch;
 mod forecast;
+mod housekeeping;
 mod incident_timing;
 mod input;
 mod io_thread;
@@ -18,11 +24,13 @@ mod plan_steps;
 mod power_orders;
 mod reload;
 mod replicas;
+mod requests;
 mod reset;
 mod service_watchdog;
 mod setup;
 mod start;
 mod state_ages;
+mod status;
 mod watchdog_handle;
 
 pub use accepted_config::active_config;
@@ -30,6 +38,7 @@ pub use reset::{check_has_left, forget_cluster};
 pub use setup::telemetry_credentials;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -37,27 +46,31 @@ use std::time::Duration;
 
 use palisade_client::replication::ReplicaDetails;
 use palisade_config::Cluster;
-use palisade_core::Engine;
 use palisade_core::action::ExitKind;
 use palisade_core::persisted::StartupDecision;
+use palisade_core::{Engine, EngineInput};
 use palisade_devices::SendDeadline;
 use palisade_os::config_file;
 use palisade_proto::{Time, WorkloadId};
+use tokio::sync::{mpsc, oneshot};
 
 use crate::api::peers::PeerConfig;
 use crate::counters::Counters;
-use crate::journal::{Journal, JournalWriterOptions};
+use crate::journal::{DurableRecord, Journal, JournalWriterOptions};
 use crate::link::HeartbeatLinks;
-use crate::recording::{self, RecordedEngine, Recorder};
+use crate::recording::{RecordedEngine, Recorder, RecordingOptions};
 use crate::state_file::StateFile;
 use crate::witness::WitnessConnectionState;
+use crate::workload::StartDoubts;
 use crate::workload::address::SharedAddressState;
 use crate::{api, log, realtime, systemd, watchdog};
-use accepted_config::AcceptedConfig;
+use accepted_config::{AcceptedConfig, StartupConfig};
 use clock::{EngineClock, WakeTimer};
 use config_watch::ConfigWatch;
+use incident_timing::IncidentTimingTracker;
 use input::{LoopInput, Signals};
 use io_thread::{ControlRequest, IoReceivers, IoSenders};
+use latched_alarms::LatchedAlarms;
 use plan_steps::{HostMembershipPhase, PlanStepGate};
 use power_orders::PowerOrderDeadlines;
 use service_watchdog::ServiceWatchdog;
@@ -67,22 +80,27 @@ use watchdog_handle::WatchdogHandle;
 
 pub use start::RUN_DIR;
 
-/// The supervisor starts us again at once (Restart=always; SuccessExitStatus=75 keeps it from counting as a failure).
-const EXIT_AGAIN: u8 = 75;
-/// The configuration or a secret is not usable.
+const EXIT_FAILURE: u8 = 1;
+/// The exit status if the configuration or a secret cannot be used.
 const EXIT_CONFIG: u8 = 2;
-/// For the journal's last records and the goodbyes to the brokers.
-const GOODBYE: Duration = Duration::from_secs(1);
-/// For the steps of plans to end, after the last turn of the loop. systemd kills an agent whose loop has stood still for 5 s.
-const STEPS_TIMEOUT: Duration = Duration::from_secs(2);
-/// For the log's last lines.
-const LAST_LINES: Duration = Duration::from_millis(500);
-/// Heartbeats taken in a row before every other source has its turn (SAFE-12).
+/// The exit status of a planned restart. The unit has `Restart=always` and `SuccessExitStatus=75`, so systemd
+/// starts the agent again without recording a failure.
+const EXIT_RESTART: u8 = 75;
+/// How long a stopping agent waits for its last records to be written and its broker sessions to close.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping agent waits for running plan steps to end. This has to be short, because systemd kills
+/// the agent 5 s after the last iteration of the run loop.
+const PLAN_STEPS_TIMEOUT: Duration = Duration::from_secs(2);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+/// SAFE-12: after this many heartbeats in a row, the other inputs are served first, so that a flood of
+/// heartbeats cannot starve them.
 const MAX_HEARTBEAT_STREAK: u32 = 32;
+/// A deadline that has always expired, for a host without a quorum.
+const NO_QUORUM_DEADLINE_US: u64 = 0;
 
-/// `palisade agent`: runs until this life or this process ends.
-pub(crate) fn main(config: &Path) -> ExitCode {
-    let stored = start::take_passed_fd(watchdog::STORED_FD_NAME);
+/// Runs the agent until it leaves the cluster, restarts or fails.
+pub(crate) fn main(config_path: &Path) -> ExitCode {
+    let watchdog_fd = start::take_passed_fd(watchdog::STORED_FD_NAME);
     let log = match log::start() {
         Ok(log) => log,
         Err(error) => {
@@ -90,145 +108,188 @@ pub(crate) fn main(config: &Path) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    // A mask inherited from whoever started us would keep a stop, a reload or a child's end from us and from workloads.
+    // An inherited signal mask could hide SIGTERM, SIGHUP or SIGCHLD from the agent and from its children.
     if let Err(error) = nix::sys::signal::SigSet::empty().thread_set_mask() {
         tracing::warn!(%error, "cannot unblock signals: a stop or reload may be ignored");
     }
-    let code = begin(config, stored).unwrap_or_else(|(code, error)| {
-        log.write(tracing::Level::ERROR, format!("palisade: {error}\n").as_bytes());
-        ExitCode::from(code)
-    });
-    log.flush(LAST_LINES);
-    code
+    let exit_code = match start_and_run(config_path, watchdog_fd) {
+        Ok(exit_code) => exit_code,
+        Err(StartError { exit_status, message }) => {
+            log.write(tracing::Level::ERROR, format!("palisade: {message}\n").as_bytes());
+            ExitCode::from(exit_status)
+        }
+    };
+    log.flush(LOG_FLUSH_TIMEOUT);
+    exit_code
 }
 
-fn begin(config: &Path, stored: Option<std::os::fd::OwnedFd>) -> Result<ExitCode, (u8, String)> {
-    let failed = |error: String| (1, error);
-    let accepted = AcceptedConfig::new().map_err(failed)?;
-    let (setup, config_fault) = accepted.load_setup(config).map_err(|error| (EXIT_CONFIG, error))?;
-    let rejected_text = config_fault.as_ref().and_then(|_| config_file::read_text(config).ok());
-    let born = start::determine_incarnation(&setup).map_err(failed)?;
-    let slow = io_thread::build_runtime().map_err(|error| failed(format!("cannot start: {error}")))?;
+/// A failure before the run loop has started.
+struct StartError {
+    exit_status: u8,
+    message: String,
+}
+
+impl StartError {
+    fn config(error: impl ToString) -> Self {
+        Self { exit_status: EXIT_CONFIG, message: error.to_string() }
+    }
+
+    fn other(error: impl ToString) -> Self {
+        Self { exit_status: EXIT_FAILURE, message: error.to_string() }
+    }
+}
+
+/// Sets up all parts of the agent, and then runs the loop. `watchdog_fd` is the open hardware watchdog of the
+/// previous agent process, if systemd has kept it.
+fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<ExitCode, StartError> {
+    let accepted_config = AcceptedConfig::new().map_err(StartError::other)?;
+    let StartupConfig { setup, file_error } =
+        accepted_config.load_setup(config_path).map_err(StartError::config)?;
+    let rejected_text = if file_error.is_some() { config_file::read_text(config_path).ok() } else { None };
+    let startup = start::determine_incarnation(&setup).map_err(StartError::other)?;
+
+    let io_runtime =
+        io_thread::build_runtime().map_err(|error| StartError::other(format!("cannot start: {error}")))?;
+    // Binding fails if another agent is running, so this has to happen before we touch the watchdog or the
+    // journal.
     let listener = {
-        // One agent a host: a second one is turned away here, before it has touched anything of the first one's.
-        let _entered = slow.enter();
-        api::bind(Path::new(api::AGENT_SOCKET)).map_err(|error| failed(error.to_string()))?
+        let _runtime_guard = io_runtime.enter();
+        api::bind(Path::new(api::AGENT_SOCKET)).map_err(StartError::other)?
     };
-    let (me, mut saved, resumed) = match born.startup_decision {
-        StartupDecision::Proceed { incarnation: me, state: saved, is_resumed: resumed } => {
-            (me, saved, resumed)
-        }
-        StartupDecision::MustReboot { reason: why } => return Err(failed(actions::reboot(&why))),
+
+    let (me, mut saved_state, is_resumed) = match startup.decision {
+        StartupDecision::Proceed { incarnation, state, is_resumed } => (incarnation, state, is_resumed),
+        StartupDecision::MustReboot { reason } => return Err(StartError::other(actions::reboot(&reason))),
     };
-    let before = accepted.load().map_or_else(|| setup.cluster.clone(), |before| before.cluster().clone());
-    let watchdog = WatchdogHandle::new(&before, &setup.cluster, stored, &mut saved).map_err(failed)?;
-    let (way, counters) = (Arc::new(WitnessConnectionState::default()), Arc::new(Counters::default()));
-    let options = JournalWriterOptions::new(start::JOURNAL_DIR.into(), setup.host_name(), me.id.0);
-    let (journal, durable) = Journal::open(options).map_err(|error| failed(error.to_string()))?;
-    let recorder =
-        Recorder::open(recording::RecordingOptions::new(Path::new(start::JOURNAL_DIR)), counters.clone());
-    let recorder = recorder.map_err(|error| failed(error.to_string()))?;
-    let quorum = SendDeadline::new(0, clock::now_upper_bound_us);
+    let previous_cluster = match accepted_config.load() {
+        Some(previous_config) => previous_config.cluster().clone(),
+        None => setup.cluster.clone(),
+    };
+    let watchdog = WatchdogHandle::new(&previous_cluster, &setup.cluster, watchdog_fd, &mut saved_state)
+        .map_err(StartError::other)?;
+
+    let witness_connection = Arc::new(WitnessConnectionState::default());
+    let counters = Arc::new(Counters::default());
+    let journal_options = JournalWriterOptions::new(start::JOURNAL_DIR.into(), setup.host_name(), me.id.0);
+    let (journal, durable_records) = Journal::open(journal_options).map_err(StartError::other)?;
+    let recorder = Recorder::open(RecordingOptions::new(Path::new(start::JOURNAL_DIR)), counters.clone())
+        .map_err(StartError::other)?;
+
+    let quorum_deadline = SendDeadline::new(NO_QUORUM_DEADLINE_US, clock::now_upper_bound_us);
     let addresses = SharedAddressState::default();
-    let start = io_thread::IoThreadArgs {
-        config_path: config.to_owned(),
+    let io_args = io_thread::IoThreadArgs {
+        config_path: config_path.to_owned(),
         cluster: setup.cluster.clone(),
         me,
-        is_first_of_boot: saved.incarnation_number == 0,
+        is_first_of_boot: saved_state.incarnation_number == 0,
         devices: setup.devices,
         run_dir: Path::new(RUN_DIR),
-        quorum_deadline: quorum.clone(),
+        quorum_deadline: quorum_deadline.clone(),
         addresses: addresses.clone(),
         journal_dir: Path::new(start::JOURNAL_DIR),
         spool_dir: Path::new(start::SPOOL_DIR),
         used_orders_file: Path::new(start::USED_ORDERS_FILE),
         listener,
-        witness_transport: way.clone(),
+        witness_connection: witness_connection.clone(),
         counters: counters.clone(),
     };
-    let slow_thread = slow.handle().clone();
-    let (commands, events, ended) =
-        io_thread::spawn(slow, start).map_err(|error| failed(error.to_string()))?;
-    // Last before the loop, so that no other thread inherits its priority.
-    let missing: Vec<String> = realtime::apply().iter().map(ToString::to_string).collect();
-    missing.iter().for_each(|missing| tracing::warn!("{missing}"));
+    let io_handle = io_runtime.handle().clone();
+    let (io_senders, io_receivers, io_thread_ended) =
+        io_thread::spawn(io_runtime, io_args).map_err(StartError::other)?;
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| failed(format!("cannot start: {error}")))?;
+    // The priority is raised after the other threads have started, so that none of them inherits it.
+    let missing_privileges = enable_realtime();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| StartError::other(format!("cannot start: {error}")))?;
+
     runtime.block_on(async move {
         let mut clock = EngineClock::new();
-        let peers =
+        let peer_config =
             PeerConfig { cluster: setup.cluster.clone(), me: me.host, keyring: setup.keyring.clone() };
-        let links = HeartbeatLinks::open(&setup.cluster, me, setup.keyring, counters.clone());
-        let links = links.map_err(|error| (EXIT_CONFIG, error.to_string()))?;
+        let links = HeartbeatLinks::open(&setup.cluster, me, setup.keyring, counters.clone())
+            .map_err(StartError::config)?;
         let engine =
-            Engine::new(setup.cluster.clone(), &born.startup_facts, me, *saved, resumed, clock.now());
-        accepted.store(setup.config.clone());
+            Engine::new(setup.cluster.clone(), &startup.facts, me, *saved_state, is_resumed, clock.now());
+
+        accepted_config.store(setup.config.clone());
         if let Some(text) = rejected_text {
             accepted_config::mark_rejected(&text);
         }
         let config_watch =
-            ConfigWatch::start(&slow_thread, config, setup.config.clone(), config_fault.as_deref());
+            ConfigWatch::start(&io_handle, config_path, setup.config.clone(), file_error.as_deref());
         let engine = RecordedEngine::new(engine, setup.config, recorder);
-        let since = StateAgesFile::open(clock.now());
+        let state_ages = StateAgesFile::open(clock.now());
         let mut agent = Agent {
             cluster: setup.cluster,
             engine,
-            timer: WakeTimer::new().map_err(|error| failed(error.to_string()))?,
+            timer: WakeTimer::new().map_err(StartError::other)?,
             clock,
             links,
-            state_file: born.state_file,
+            state_file: startup.state_file,
             journal,
-            journal_error: None,
+            reported_journal_error: None,
             last_append_error: None,
             watchdog,
             service_watchdog: ServiceWatchdog::new(systemd::watchdog_interval(), EngineClock::new().now()),
-            io_senders: commands,
-            io_receivers: events,
-            durable_records: durable,
-            signals: Signals::new().map_err(|error| failed(error.to_string()))?,
+            io_senders,
+            io_receivers,
+            durable_records,
+            signals: Signals::new().map_err(StartError::other)?,
             queued_inputs: VecDeque::new(),
             power_orders: PowerOrderDeadlines::default(),
             plan_steps: PlanStepGate::default(),
-            quorum,
+            quorum_deadline,
             addresses,
             heartbeat_streak: 0,
             are_sessions_warm: false,
             is_leaving: false,
             reload_cause: None,
-            accepted_config: accepted,
+            accepted_config,
             config_watch,
             reload_reply: None,
             witness_broker: None,
             witness_fingerprint: None,
             state_published_us: 0,
             alarms_checked_us: 0,
-            has_alarms: false,
-            state_ages: since,
+            has_reported_alarms: false,
+            state_ages,
             state_ages_checked_us: 0,
             announced_status: None,
-            incident_timing: incident_timing::IncidentTimingTracker::default(),
-            latched_alarms: latched_alarms::LatchedAlarms::open(),
-            last_healthy_at: std::collections::BTreeMap::new(),
-            killed_at: std::collections::BTreeMap::new(),
-            missing_privileges: missing,
+            incident_timing: IncidentTimingTracker::default(),
+            latched_alarms: LatchedAlarms::open(),
+            last_healthy_at: BTreeMap::new(),
+            killed_at: BTreeMap::new(),
+            missing_privileges,
             uninstalled_workloads: Vec::new(),
             start_doubts: BTreeMap::new(),
             last_forecast: None,
             replica_details: BTreeMap::new(),
             is_replica_behind: false,
-            witness_transport: way,
+            witness_connection,
             counters,
         };
-        agent.send_control(ControlRequest::SetPeerConfig(Arc::new(peers)));
+        agent.send_control(ControlRequest::SetPeerConfig(Arc::new(peer_config)));
         agent.connect_brokers(setup.witness, setup.witness_fingerprint, setup.telemetry_credentials);
-        agent.queued_inputs.extend(agent.watchdog.adoption_report().map(Into::into));
+        if let Some(report) = agent.watchdog.take_adoption_report() {
+            agent.queue_engine_input(report);
+        }
         let exit = agent.run().await;
-        Ok(agent.end(exit, ended).await)
+        Ok(agent.shut_down(exit, io_thread_ended).await)
     })
 }
 
-/// Everything the loop holds.
+/// Gives the calling thread real-time behaviour. Logs and returns a message for each missing privilege.
+fn enable_realtime() -> Vec<String> {
+    let messages: Vec<String> = realtime::apply().iter().map(ToString::to_string).collect();
+    for message in &messages {
+        tracing::warn!("{message}");
+    }
+    messages
+}
+
+/// The state of the run loop.
 struct Agent {
     cluster: Arc<Cluster>,
     engine: RecordedEngine,
@@ -237,167 +298,182 @@ struct Agent {
     links: HeartbeatLinks,
     state_file: StateFile,
     journal: Journal,
-    /// The last journal problem that the engine was told.
-    journal_error: Option<String>,
-    /// The last record that it did not take, and when.
+    /// The journal problem that was last reported to the engine.
+    reported_journal_error: Option<String>,
+    /// The latest error from appending to the journal, and when it occurred.
     last_append_error: Option<(String, tokio::time::Instant)>,
+    /// The hardware watchdog, which resets this host unless it is fed.
     watchdog: WatchdogHandle,
     service_watchdog: ServiceWatchdog,
     io_senders: IoSenders,
     io_receivers: IoReceivers,
-    durable_records: tokio::sync::mpsc::Receiver<crate::journal::DurableRecord>,
+    /// Notifications that a journal record has reached the disk.
+    durable_records: mpsc::Receiver<DurableRecord>,
     signals: Signals,
-    /// Inputs that carrying out an action gave rise to; each at most one an action.
+    /// Inputs that the loop has produced itself, such as the failure of an action. These are handled before
+    /// any external input.
     queued_inputs: VecDeque<LoopInput>,
-    /// Power orders that the devices have been given.
     power_orders: PowerOrderDeadlines,
     plan_steps: PlanStepGate,
-    /// Holds while this host has a quorum, and runs out by itself.
-    quorum: SendDeadline,
-    /// The alarms of the addresses of this host's workloads, and the facts about other hosts for them.
+    /// The time until which this host has a quorum, for use by the I/O thread. The deadline expires unless
+    /// the loop renews it.
+    quorum_deadline: SendDeadline,
+    /// The state that the loop shares with the code that manages virtual IPs.
     addresses: SharedAddressState,
+    /// The number of heartbeats that have been handled since the last input of another kind.
     heartbeat_streak: u32,
-    /// Whether the fence devices were told to keep their sessions warm.
+    /// Whether the drivers of the fence devices have been asked to keep their sessions open.
     are_sessions_warm: bool,
+    /// Whether a signal has asked the agent to stop or restart.
     is_leaving: bool,
+    /// The cause of the configuration reload that is in progress, if any.
     reload_cause: Option<reload::ReloadCause>,
     accepted_config: AcceptedConfig,
     config_watch: ConfigWatch,
-    /// Who waits for what comes of it, if anybody does.
-    reload_reply: Option<tokio::sync::oneshot::Sender<api::OrderResponse>>,
-    /// The broker that the session with the witness goes by, and the print of its secrets.
+    /// The API client that waits for the result of the reload, if any.
+    reload_reply: Option<oneshot::Sender<api::OrderResponse>>,
+    /// The MQTT broker of the current session with the witness (the cluster's tie-breaker).
     witness_broker: Option<palisade_config::Broker>,
+    /// A hash of the secrets of that session, by which a reload detects a change.
     witness_fingerprint: Option<[u8; 32]>,
+    /// When the status was last sent to the telemetry broker.
     state_published_us: u64,
-    /// When this shell last looked for alarms of its own, and whether the engine was told of any.
+    /// When the daemon last checked its own alarms.
     alarms_checked_us: u64,
-    has_alarms: bool,
-    /// When alarms, drains and outages began, and when this was last looked at.
+    /// Whether the last report to the engine said that the daemon has alarms of its own.
+    has_reported_alarms: bool,
     state_ages: StateAgesFile,
     state_ages_checked_us: u64,
-    /// The status whose news other programs were last told of.
+    /// The status at the time when other programs were last notified of a change.
     announced_status: Option<palisade_client::Status>,
-    /// How long incidents took, for metrics.
-    incident_timing: incident_timing::IncidentTimingTracker,
-    latched_alarms: latched_alarms::LatchedAlarms,
-    /// For the next record of each workload, if that is its failure.
-    last_healthy_at: std::collections::BTreeMap<palisade_proto::WorkloadId, Time>,
-    /// When the stop of each workload last ended with a kill.
-    killed_at: std::collections::BTreeMap<palisade_proto::WorkloadId, Time>,
-    /// The rights that this process lacks, as alarms.
+    incident_timing: IncidentTimingTracker,
+    latched_alarms: LatchedAlarms,
+    /// When each failing workload was last healthy. The time is added to the record of its failure.
+    last_healthy_at: BTreeMap<WorkloadId, Time>,
+    /// When each workload last had to be killed because it did not stop.
+    killed_at: BTreeMap<WorkloadId, Time>,
+    /// An alarm message for each privilege that this process lacks.
     missing_privileges: Vec<String>,
-    /// Workloads that are not installed here, as alarms.
+    /// An alarm message for each workload that may run on this host but is not installed.
     uninstalled_workloads: Vec<String>,
-    start_doubts: BTreeMap<WorkloadId, crate::workload::StartDoubts>,
+    /// The reasons why each workload might fail to start on this host.
+    start_doubts: BTreeMap<WorkloadId, StartDoubts>,
     last_forecast: Option<forecast::LastForecast>,
-    /// What the programs say that keep this host's copies, and when they have said it.
+    /// The latest report about each local replica, and when it arrived.
     replica_details: BTreeMap<WorkloadId, (ReplicaDetails, Time)>,
-    /// Whether the last status had an alarm about a copy that is too far behind.
+    /// Whether the last status had an alarm about a replica that is too far behind.
     is_replica_behind: bool,
-    witness_transport: Arc<WitnessConnectionState>,
+    witness_connection: Arc<WitnessConnectionState>,
     counters: Arc<Counters>,
 }
 
-/// How the loop ended.
+/// The reason why the run loop has ended.
 enum LoopExit {
-    /// As the engine wanted.
+    /// The engine has asked for the process to exit.
     Requested(ExitKind),
-    /// Going on would break a promise.
+    /// The agent cannot continue safely.
     Failed(String),
 }
 
 impl Agent {
-    /// The run loop: wait, one input, carry out everything that follows from it.
+    /// The run loop. Each iteration handles one input, and executes all actions that result from it.
     async fn run(&mut self) -> LoopExit {
         systemd::notify_ready("starting");
-        if let Some(ended) = self.carry_out() {
-            return ended;
+        if let Some(exit) = self.execute_pending_actions() {
+            return exit;
         }
         loop {
             let mut input = self.next_input().await;
-            let begun_us = self.clock.now_us();
-            if self.clock.has_slept() {
-                // Before anything that arrived meanwhile.
-                self.queued_inputs
-                    .push_front(std::mem::replace(&mut input, palisade_core::EngineInput::HostSlept.into()));
+            let started_us = self.clock.now_us();
+            if self.clock.take_sleep_flag() {
+                // The engine has to learn of a suspend before it sees any input that arrived meanwhile.
+                self.queued_inputs.push_front(input);
+                input = EngineInput::HostSlept.into();
             }
-            self.handle_input(input, begun_us);
+            self.handle_input(input, started_us);
             self.power_orders.update_deadlines(|id| self.engine.order_valid_until(id));
-            self.quorum.set(self.engine.quorum_until().map_or(0, |until| until.0.saturating_mul(1000)));
-            if let Some(ended) = self.carry_out() {
-                return ended;
+            self.quorum_deadline
+                .set(self.engine.quorum_until().map_or(NO_QUORUM_DEADLINE_US, clock::time_to_us));
+            if let Some(exit) = self.execute_pending_actions() {
+                return exit;
             }
             self.run_housekeeping();
-            self.counters.longest_turn_us.observe(self.clock.now_us().saturating_sub(begun_us));
+            self.counters.longest_turn_us.observe(self.clock.now_us().saturating_sub(started_us));
         }
     }
 
-    fn carry_out(&mut self) -> Option<LoopExit> {
+    /// Executes the engine's actions in order. Returns `Some` if one of them ends the loop.
+    fn execute_pending_actions(&mut self) -> Option<LoopExit> {
         self.plan_steps.set_phase(HostMembershipPhase::from_engine(&self.engine));
-        self.release_held_actions();
+        self.execute_released_actions();
         while let Some(action) = self.engine.poll_action() {
-            if let Some(ended) =
-                self.plan_steps.pass_or_hold(action).and_then(|action| self.execute_action(action))
+            if let Some(action) = self.plan_steps.pass_or_hold(action)
+                && let Some(exit) = self.execute_action(action)
             {
-                return Some(ended);
+                return Some(exit);
             }
         }
         None
     }
 
-    fn release_held_actions(&mut self) {
+    /// Executes the actions that [`PlanStepGate`] has held back, if they no longer need to wait.
+    fn execute_released_actions(&mut self) {
         for action in self.plan_steps.take_released() {
-            // None of these actions ends the loop.
+            // The gate never holds an action that ends the loop.
             self.execute_action(action);
         }
     }
 
-    /// Nothing is left to decide: the last records, the goodbyes, the exit status.
-    async fn end(mut self, ended: LoopExit, slow_ended: tokio::sync::oneshot::Receiver<()>) -> ExitCode {
+    /// Writes the last records, closes the broker sessions, and returns the exit status of the process.
+    async fn shut_down(mut self, exit: LoopExit, io_thread_ended: oneshot::Receiver<()>) -> ExitCode {
         if self.plan_steps.is_holding_actions() {
-            match tokio::time::timeout(STEPS_TIMEOUT, self.plan_steps.wait_for_steps_to_end()).await {
-                Ok(()) => self.release_held_actions(),
+            match tokio::time::timeout(PLAN_STEPS_TIMEOUT, self.plan_steps.wait_for_steps_to_end()).await {
+                Ok(()) => self.execute_released_actions(),
                 Err(_) => tracing::error!(
                     "the agent stops without telling the other hosts, because the step of a plan has not ended. They will fence this host"
                 ),
             }
         }
-        let (code, words) = match &ended {
+        let (exit_code, message) = match &exit {
             LoopExit::Requested(ExitKind::LeftCluster) => {
                 (ExitCode::SUCCESS, "this host has left the cluster")
             }
-            LoopExit::Requested(ExitKind::AgentRestart) => (ExitCode::from(EXIT_AGAIN), "restarting"),
+            LoopExit::Requested(ExitKind::AgentRestart) => (ExitCode::from(EXIT_RESTART), "restarting"),
             LoopExit::Requested(ExitKind::NewIncarnation) => {
-                (ExitCode::from(EXIT_AGAIN), "the agent restarts, so that this host can rejoin the cluster")
+                (ExitCode::from(EXIT_RESTART), "the agent restarts, so that this host can rejoin the cluster")
             }
             LoopExit::Failed(error) => {
                 tracing::error!("{error}");
                 (ExitCode::FAILURE, "failed")
             }
         };
-        systemd::notify_stopping(words);
-        if matches!(ended, LoopExit::Requested(ExitKind::LeftCluster)) {
+        systemd::notify_stopping(message);
+        if matches!(exit, LoopExit::Requested(ExitKind::LeftCluster)) {
             self.accepted_config.remove();
         }
-        let (written, recorded) = (self.journal.close(), self.engine.close());
-        let mut commands = self.io_senders;
-        if let Some(session) = commands.telemetry.take() {
-            commands.spool.close(session);
+
+        let journal_closed = self.journal.close();
+        let recording_closed = self.engine.close();
+        let mut io_senders = self.io_senders;
+        if let Some(telemetry) = io_senders.telemetry.take() {
+            io_senders.spool.close(telemetry);
         }
-        drop((commands, self.io_receivers));
-        let both = async {
-            drop(written.await);
-            drop(recorded.await);
-            drop(slow_ended.await);
+        // Closing the channels ends the I/O thread.
+        drop(io_senders);
+        drop(self.io_receivers);
+        let threads_ended = async {
+            drop(journal_closed.await);
+            drop(recording_closed.await);
+            drop(io_thread_ended.await);
         };
-        if tokio::time::timeout(GOODBYE, both).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, threads_ended).await.is_err() {
             tracing::warn!(
                 "the agent stopped before all of its last records were saved on the disk and sent to the brokers"
             );
         }
-        tracing::info!("{words}");
-        // A watchdog that was not disarmed must outlive this process: its descriptor is not closed by hand.
+        tracing::info!("{message}");
+        // A watchdog that is still armed has to outlive this process, so its descriptor is not closed here.
         std::mem::forget(self.watchdog);
-        code
+        exit_code
     }
 }

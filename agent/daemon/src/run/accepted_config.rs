@@ -1,7 +1,9 @@
-//! Chooses the configuration with which the agent starts, and keeps the one that is in force for this boot.
+//! Chooses the configuration with which the agent starts, and remembers the active one until the next boot.
 //!
-//! A restart goes on with the configuration in force if the file cannot replace it, because a host whose agent does not return is fenced.
-//! After a boot or a stop, a valid file always wins, and only an invalid one is replaced by the copy on the disk.
+//! If the agent of a member fails to come back from a restart, the other hosts power that host off. A bad
+//! edit of the configuration file must not cause that, so a restarted agent falls back to the configuration
+//! that it was using. After a reboot or a clean stop, a valid file always wins. Only if the file is invalid
+//! does the agent use the last accepted configuration, which is saved on the disk.
 
 use std::path::Path;
 
@@ -13,11 +15,20 @@ use super::start::{RUN_DIR, load_previous_state};
 use crate::identity;
 use crate::state_file::StateFile;
 
-const FILE: &str = "configuration";
+const FILE_NAME: &str = "configuration";
 
+/// The file in `/run` that holds the text of the active configuration.
 pub(super) struct AcceptedConfig(StateFile);
 
-/// The configuration that this host's agent uses. The file may have been edited since.
+/// The configuration with which the agent starts.
+pub(super) struct StartupConfig {
+    pub(super) setup: AgentSetup,
+    /// If `setup` is a fallback, the reason why the configuration file could not be used.
+    pub(super) file_error: Option<String>,
+}
+
+/// Returns the configuration that this host's agent is using. The file may have been edited since it was
+/// loaded.
 pub fn active_config() -> Option<ConfigWithText> {
     AcceptedConfig::new().ok()?.load()
 }
@@ -25,26 +36,26 @@ pub fn active_config() -> Option<ConfigWithText> {
 impl AcceptedConfig {
     pub(super) fn new() -> Result<Self, String> {
         let boot = identity::boot_id().map_err(|error| error.to_string())?;
-        Ok(Self(StateFile::new(&Path::new(RUN_DIR).join(FILE), &boot)))
+        Ok(Self(StateFile::new(&Path::new(RUN_DIR).join(FILE_NAME), &boot)))
     }
 
-    /// The configuration with which the agent starts. If that is not the one in `config`, the fault of that file comes with it.
-    pub(super) fn load_setup(&self, config: &Path) -> Result<(AgentSetup, Option<String>), String> {
-        let in_force = self.load();
-        let fault = match (AgentSetup::load(config), &in_force) {
-            (Ok(setup), None) => return Ok((setup, None)),
-            (Ok(setup), Some(before)) => match may_follow(&setup.cluster, before.cluster()) {
-                Ok(()) => return Ok((setup, None)),
-                Err(why) => format!("{}: {why}", config.display()),
+    /// Loads the file at `path`, or falls back to the previous configuration if the file cannot be used.
+    pub(super) fn load_setup(&self, path: &Path) -> Result<StartupConfig, String> {
+        let active = self.load();
+        let file_error = match (AgentSetup::load(path), &active) {
+            (Ok(setup), None) => return Ok(StartupConfig { setup, file_error: None }),
+            (Ok(setup), Some(previous)) => match check_transition(&setup.cluster, previous.cluster()) {
+                Ok(()) => return Ok(StartupConfig { setup, file_error: None }),
+                Err(reason) => format!("{}: {reason}", path.display()),
             },
-            (Err(fault), _) => fault,
+            (Err(error), _) => error,
         };
-        let previous = in_force.or_else(|| last_accepted(config));
-        let Some(Ok(setup)) = previous.map(|previous| AgentSetup::from_config(previous, config)) else {
-            return Err(fault);
+        let previous = active.or_else(|| last_accepted(path));
+        let Some(Ok(setup)) = previous.map(|previous| AgentSetup::from_config(previous, path)) else {
+            return Err(file_error);
         };
-        tracing::error!("still using the previous configuration: {fault}");
-        Ok((setup, Some(fault)))
+        tracing::error!("still using the previous configuration: {file_error}");
+        Ok(StartupConfig { setup, file_error: Some(file_error) })
     }
 
     pub(super) fn load(&self) -> Option<ConfigWithText> {
@@ -52,40 +63,45 @@ impl AcceptedConfig {
         ConfigWithText::parse(&text, "the previous configuration").ok()
     }
 
-    pub(super) fn store(&self, written: ConfigWithText) {
+    pub(super) fn store(&self, config: ConfigWithText) {
         if let Err(error) = accepted::clear_rejected() {
             tracing::warn!(%error, "cannot remove the mark of a rejected configuration file from {RUN_DIR}");
         }
-        if let Err(error) = self.0.save(String::from(written).as_bytes()) {
-            tracing::warn!(%error, "cannot save the configuration to {RUN_DIR}/{FILE}, so a restart will need a valid configuration file");
+        if let Err(error) = self.0.save(String::from(config).as_bytes()) {
+            tracing::warn!(%error, "cannot save the configuration to {RUN_DIR}/{FILE_NAME}, so a restart will need a valid configuration file");
         }
     }
 
-    /// This life has left: the next one begins with what the file says then.
+    /// Forgets the active configuration after this host has left the cluster, so that the next start uses the
+    /// file.
     pub(super) fn remove(&self) {
         if let Err(error) = self.0.remove() {
-            tracing::warn!(%error, "cannot remove {RUN_DIR}/{FILE}, so the next start may use the previous configuration");
+            tracing::warn!(%error, "cannot remove {RUN_DIR}/{FILE_NAME}, so the next start may use the previous configuration");
         }
     }
 }
 
-/// Makes jobs and commands use the same configuration as the agent, which could not start with this text.
+/// Marks `text` as rejected, so that jobs and commands fall back to the same configuration as the agent.
 pub(super) fn mark_rejected(text: &str) {
     if let Err(error) = accepted::mark_rejected(text) {
         tracing::warn!(%error, "cannot mark the configuration file as rejected, so jobs and commands may still use it");
     }
 }
 
-/// Fails if a process of the same life cannot change from `before` to `new`.
-fn may_follow(new: &Cluster, before: &Cluster) -> Result<(), String> {
-    new.check_reload_from(before)?;
-    load_previous_state().map_or(Ok(()), |saved| saved.check_config_change(before, new))
+/// Checks that a member of the cluster can switch from `previous` to `new` without leaving it.
+fn check_transition(new: &Cluster, previous: &Cluster) -> Result<(), String> {
+    new.check_reload_from(previous)?;
+    match load_previous_state() {
+        Some(state) => state.check_config_change(previous, new),
+        None => Ok(()),
+    }
 }
 
-/// The copy on the disk, if it may take the place of `config`. A valid file without this machine means that the host was removed.
-fn last_accepted(config: &Path) -> Option<ConfigWithText> {
-    if config_file::load(config).is_ok_and(|cluster| identity::find_local_host(&cluster).is_none()) {
+/// Returns the last accepted configuration from the disk, if it may replace the file at `path`. A valid file
+/// that does not list this machine means that the host has been removed on purpose.
+fn last_accepted(path: &Path) -> Option<ConfigWithText> {
+    if config_file::load(path).is_ok_and(|cluster| identity::find_local_host(&cluster).is_none()) {
         return None;
     }
-    accepted::fallback_for(config)
+    accepted::fallback_for(path)
 }

@@ -1,263 +1,304 @@
-//! Carrying out what the engine wants, in its order and without waiting.
+//! Executes the actions of the *engine*, the state machine that makes the agent's decisions.
+//!
+//! Actions are executed in the order in which the engine returns them, and none of them blocks. Slow work is
+//! queued for the I/O thread. If a queue is full, the work fails at once, and the engine is informed wherever
+//! it waits for a result.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use palisade_core::EngineInput;
 use palisade_core::action::{
     DeviceOrder, DeviceOrderId, EngineAction, JournalTicket, ReplicaOrder, WorkloadAction,
 };
 use palisade_core::persisted::PersistedState;
-use palisade_core::record::{AlarmCode, Event};
+use palisade_core::record::{AlarmCode, Event, WorkloadChangeReason};
 use palisade_devices::Warrant;
 use palisade_ladder::DeviceError;
-use palisade_proto::{HostId, Time, WorkloadId};
+use palisade_proto::{HostId, WorkloadId};
 use tokio::time::Instant;
 
-use super::{Agent, LoopExit};
-use crate::{fences, witness, workload};
+use super::io_thread::ControlRequest;
+use super::reload::ReloadCause;
+use super::{Agent, LoopExit, clock};
+use crate::fences::{FenceWork, remote_reading};
+use crate::witness::WitnessOutgoing;
+use crate::workload::{self, ExecutorMessage};
 
-const SYSRQ: &str = "/proc/sysrq-trigger";
+const SYSRQ_TRIGGER: &str = "/proc/sysrq-trigger";
 
 impl Agent {
-    /// Does one thing; `Some` ends the loop.
+    /// Executes one action. Returns `Some` if the run loop has to end.
     pub(super) fn execute_action(&mut self, action: EngineAction) -> Option<LoopExit> {
         match action {
-            EngineAction::SaveState(saved) => return self.save(&saved),
-            EngineAction::SendHeartbeat(heartbeat) => self.links.send(&heartbeat),
-            EngineAction::AskWitness(ask) => self.publish(witness::WitnessOutgoing::Request(ask)),
-            EngineAction::PublishLeft(seq) => self.publish(witness::WitnessOutgoing::LeaveAnnouncement(seq)),
-            EngineAction::Record { ticket, event } => self.record_event(ticket, event),
-            EngineAction::SendDeviceOrder(order) => self.device(order),
-            EngineAction::ReadDeviceVia { neighbour, order } => self.read_through(neighbour, order),
-            EngineAction::CancelDeviceOrder(id) => self.cancel(id),
-            EngineAction::Workload { id, action: act } => self.workload(id, act),
-            EngineAction::Replica { id, order } => self.copy(id, order),
-            EngineAction::ArmWatchdog => {
-                self.queued_inputs.extend(self.watchdog.arm(&self.engine).map(Into::into))
-            }
-            EngineAction::FeedWatchdog => {
-                self.queued_inputs.extend(self.watchdog.feed(&self.engine).map(Into::into));
-                if let Some(device) = self.watchdog.fd_for_feeder(self.engine.now()) {
-                    // Without room for it, a later feed asks again.
-                    drop(
-                        self.io_senders
-                            .control
-                            .try_send(super::io_thread::ControlRequest::StartWatchdogFeeder(device)),
-                    );
+            EngineAction::SaveState(state) => {
+                // The next heartbeat may promise something that depends on this state. If a restart could
+                // make the agent forget that promise, the heartbeat must not be sent.
+                if let Err(error) = self.save_state(&state) {
+                    return Some(LoopExit::Failed(format!(
+                        "the agent stops, because it cannot save its state in /run/palisade: {error}"
+                    )));
                 }
             }
-            EngineAction::DisarmWatchdog => self.watchdog.disarm(),
-            // Without room for it, the watchdog resets this host.
-            EngineAction::FlushDisks(asked) => {
-                drop(self.io_senders.control.try_send(super::io_thread::ControlRequest::FlushDisks(asked)))
+            EngineAction::SendHeartbeat(heartbeat) => self.links.send(&heartbeat),
+            EngineAction::AskWitness(request) => {
+                self.send_to_witness_broker(WitnessOutgoing::Request(request))
             }
-            // This returns only if the reboot has failed. The engine ends this life either way.
-            EngineAction::Reboot { reason: why } => tracing::error!("{}", reboot(&why)),
+            EngineAction::PublishLeft(seq) => {
+                self.send_to_witness_broker(WitnessOutgoing::LeaveAnnouncement(seq))
+            }
+            EngineAction::Record { ticket, event } => self.record_event(ticket, event),
+            EngineAction::SendDeviceOrder(order) => self.send_device_order(order),
+            EngineAction::ReadDeviceVia { neighbour, order } => self.read_device_via_peer(neighbour, order),
+            EngineAction::CancelDeviceOrder(id) => self.cancel_device_order(id),
+            EngineAction::Workload { id, action } => self.send_workload_action(id, action),
+            EngineAction::Replica { id, order } => self.send_replica_order(id, order),
+            EngineAction::ArmWatchdog => {
+                if let Some(report) = self.watchdog.arm(&self.engine) {
+                    self.queue_engine_input(report);
+                }
+            }
+            EngineAction::FeedWatchdog => self.feed_watchdog(),
+            EngineAction::DisarmWatchdog => self.watchdog.disarm(),
+            EngineAction::FlushDisks(requested_at) => {
+                // If the queue is full, the flush is never confirmed, and the watchdog resets this host.
+                drop(self.io_senders.control.try_send(ControlRequest::FlushDisks(requested_at)));
+            }
+            // `reboot` returns only if it has failed. The engine ends this host's membership in either case.
+            EngineAction::Reboot { reason } => tracing::error!("{}", reboot(&reason)),
             EngineAction::Exit(kind) => return Some(LoopExit::Requested(kind)),
         }
         None
     }
 
-    /// Before the heartbeat that says it: what a restart would forget must never have been said.
-    fn save(&self, saved: &PersistedState) -> Option<LoopExit> {
-        let written = serde_json::to_vec(saved)
-            .map_err(std::io::Error::other)
-            .and_then(|content| self.state_file.save(&content));
-        written.err().map(|error| {
-            LoopExit::Failed(format!(
-                "the agent stops, because it cannot save its state in /run/palisade: {error}"
-            ))
-        })
+    fn save_state(&self, state: &PersistedState) -> io::Result<()> {
+        let content = serde_json::to_vec(state).map_err(io::Error::other)?;
+        self.state_file.save(&content)
     }
 
-    fn publish(&self, out: witness::WitnessOutgoing) {
-        let sent = match &self.io_senders.witness {
-            Some(asks) if self.witness_transport.is_connected() => asks.try_send(out).is_ok(),
+    fn feed_watchdog(&mut self) {
+        if let Some(report) = self.watchdog.feed(&self.engine) {
+            self.queue_engine_input(report);
+        }
+        if let Some(device) = self.watchdog.fd_for_feeder(self.engine.now()) {
+            // If the queue is full, a later feed repeats the request.
+            drop(self.io_senders.control.try_send(ControlRequest::StartWatchdogFeeder(device)));
+        }
+    }
+
+    fn send_to_witness_broker(&self, message: WitnessOutgoing) {
+        let is_queued = match &self.io_senders.witness {
+            Some(outbox) if self.witness_connection.is_connected() => outbox.try_send(message).is_ok(),
             Some(_) | None => false,
         };
-        if !sent {
+        if !is_queued {
             self.counters.witness_requests_unsent.increment();
         }
     }
 
+    /// Writes an event to the log, the journal and telemetry, and applies its effects on the daemon. With a
+    /// `ticket`, the engine is notified once the record is on the disk.
     pub(super) fn record_event(&mut self, ticket: Option<JournalTicket>, mut event: Box<Event>) {
-        if let Event::Workload(record) = &mut *event
-            && let Some(well) = self.last_healthy_at.remove(&record.workload.id)
-            && matches!(record.reason, Some(palisade_core::record::WorkloadChangeReason::Failed { .. }))
-        {
-            record.last_healthy_ago_ms = Some(self.clock.now().since(well).0);
-        }
+        self.add_last_healthy_time(&mut event);
         if matches!(&*event, Event::Alarm { .. } | Event::FenceFailed { .. } | Event::SelfFenced { .. }) {
             tracing::warn!("{event}");
         } else {
             tracing::info!("{event}");
         }
-        // One time for the journal and for telemetry, so that either leads to the other.
+        // The journal and telemetry get the same timestamp, so that their entries can be matched.
         let boot_us = self.io_senders.spool.next_timestamp_us();
         let token = ticket.map(|JournalTicket(token)| token);
         if let Err(error) = self.journal.try_append_at(&*event, token, boot_us / 1000) {
             tracing::error!("{error}");
-            // SAFE-5: what waits for this record would wait for ever; the engine hears of it when this turn ends.
+            // SAFE-5: the engine may be waiting for this record, so housekeeping reports the error to it at
+            // the end of this iteration.
             self.last_append_error = Some((error.to_string(), Instant::now()));
         }
-        if matches!(&*event, Event::SelfFenced { .. }) {
-            // In place of a watchdog's pretimeout, which ends the host early and whose words few drivers have.
-            let bites = self.cluster.watchdog.as_ref().map(|watchdog| {
+        self.react_to_event(&event);
+
+        let now_us = self.clock.now_us();
+        self.latched_alarms.observe(&event, clock::time_from_us(now_us));
+        self.update_incident_timing(&event, now_us);
+        if self.io_senders.telemetry.is_some() {
+            let changes_membership =
+                matches!(&*event, Event::Quorum { .. } | Event::Admitted { .. } | Event::Left { .. });
+            self.io_senders.spool.push_event(boot_us, event);
+            if changes_membership {
+                self.publish_state(now_us);
+            }
+        }
+    }
+
+    /// Adds to the record of a workload's failure how long ago the workload was last healthy.
+    fn add_last_healthy_time(&mut self, event: &mut Event) {
+        if let Event::Workload(record) = event
+            && let Some(healthy_at) = self.last_healthy_at.remove(&record.workload.id)
+            && matches!(record.reason, Some(WorkloadChangeReason::Failed { .. }))
+        {
+            record.last_healthy_ago_ms = Some(self.clock.now().since(healthy_at).0);
+        }
+    }
+
+    fn react_to_event(&mut self, event: &Event) {
+        if matches!(event, Event::SelfFenced { .. }) {
+            // The watchdog's pretimeout could leave such a message too, but it stops the host early, and few
+            // drivers support it.
+            let reset_warning = self.cluster.watchdog.as_ref().map(|watchdog| {
                 format!(
                     ". Unless the quorum returns, the watchdog resets this host within {}",
                     watchdog.timeout
                 )
             });
-            last_words(&format!("{event}{}", bites.unwrap_or_default()));
+            write_kernel_log(&format!("{event}{}", reset_warning.unwrap_or_default()));
         }
-        if matches!(&*event, Event::AdminChange { .. } | Event::Started { .. }) {
+        if matches!(event, Event::AdminChange { .. } | Event::Started { .. }) {
             let is_disarmed = self.engine.admin_state().disarmed_until.is_some();
-            let work = workload::ExecutorMessage::SetUnmanaged {
-                unmanaged: self.engine.unmanaged_workloads(),
-                is_disarmed,
-            };
-            if self.io_senders.workloads.try_send(work).is_err() {
+            let message =
+                ExecutorMessage::SetUnmanaged { unmanaged: self.engine.unmanaged_workloads(), is_disarmed };
+            if self.io_senders.workloads.try_send(message).is_err() {
                 self.counters.work_refused_queue_full.increment();
             }
         }
-        if matches!(&*event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::ConfigurationMismatch)) {
-            // If it cannot begin, the alarm says what to do.
-            let _ = self.begin_reload(super::reload::ReloadCause::PeerConfigDiffers);
+        if matches!(event, Event::Alarm(alarm) if alarm.code == Some(AlarmCode::ConfigurationMismatch)) {
+            // If the reload cannot start, the alarm still tells the operator what to do.
+            let _ = self.begin_reload(ReloadCause::PeerConfigDiffers);
         }
-        if matches!(&*event, Event::Quorum { .. } | Event::View { .. }) {
+        if matches!(event, Event::Quorum { .. } | Event::View { .. }) {
             self.update_systemd_status();
-        }
-        let now_us = self.clock.now_us();
-        self.latched_alarms.observe(&event, Time(now_us / 1000));
-        let last_ran = |host: &str| {
-            let status = self.engine.status(Time(now_us / 1000));
-            status.host_named(host).map(|host| host.last_workloads.clone()).unwrap_or_default()
-        };
-        let recovery = self.incident_timing.observe(&event, now_us, &self.counters, last_ran);
-        // A drill measures its recovery by itself.
-        let recovery = recovery.filter(|_| self.engine.status(self.clock.now()).budget_exemption.is_none());
-        if let Some((workload, took_us)) =
-            recovery.and_then(|(id, took_us)| Some((self.cluster.workload(id)?, took_us)))
-        {
-            self.incident_timing.check_recovery_target(workload, took_us, now_us);
-        }
-        let changes_state =
-            matches!(&*event, Event::Quorum { .. } | Event::Admitted { .. } | Event::Left { .. });
-        if self.io_senders.telemetry.is_some() {
-            self.io_senders.spool.push_event(boot_us, event);
-        }
-        if changes_state && self.io_senders.telemetry.is_some() {
-            self.publish_state(now_us);
         }
     }
 
-    /// The intent is durable and the quorum was checked a moment ago (SAFE-2, SAFE-5): at once, or not at all.
-    fn device(&mut self, order: DeviceOrder) {
+    /// Updates the failover metrics, and checks a completed failover against the workload's recovery target.
+    fn update_incident_timing(&mut self, event: &Event, now_us: u64) {
+        let last_workloads_of = |host: &str| {
+            let status = self.engine.status(clock::time_from_us(now_us));
+            status.host_named(host).map(|host| host.last_workloads.clone()).unwrap_or_default()
+        };
+        let Some(recovery) = self.incident_timing.observe(event, now_us, &self.counters, last_workloads_of)
+        else {
+            return;
+        };
+        // A drill is a deliberate failure, and measures its own recovery.
+        let is_drill = self.engine.status(self.clock.now()).budget_exemption.is_some();
+        if !is_drill && let Some(workload) = self.cluster.workload(recovery.workload) {
+            self.incident_timing.check_recovery_target(workload, recovery.duration_us, now_us);
+        }
+    }
+
+    /// Queues an order for a fence device.
+    ///
+    /// The engine has just checked the quorum (SAFE-2), and the intent is already on the disk (SAFE-5). The
+    /// check soon becomes stale, so the order is either queued at once or fails.
+    fn send_device_order(&mut self, order: DeviceOrder) {
         let DeviceOrder { id, device, host, command, deadline, send_until } = order;
-        let now = Time(self.clock.now_us() / 1000);
+        let now = self.clock.now();
         if send_until.is_some_and(|until| now >= until) {
-            // SAFE-2: what held up this loop since the engine's check has used up the time to send.
-            return self
-                .queued_inputs
-                .push_back(EngineInput::DeviceAnswer(id, Err(DeviceError::Cancelled)).into());
+            // SAFE-2: this loop has been delayed for so long that the engine's quorum check has expired.
+            self.fail_device_order(id, DeviceError::Cancelled);
+            return;
         }
         let send_deadline = send_until.map(|until| self.power_orders.begin(id, until, deadline));
-        let left = std::time::Duration::from_millis(deadline.since(now).0);
+        let time_left = Duration::from_millis(deadline.since(now).0);
         let warrant = Warrant {
-            deadline: Instant::now() + left,
+            deadline: Instant::now() + time_left,
             send_deadline,
             target_incarnation: self.engine.order_target(id),
             has_other_members: self.engine.has_other_members(),
             protected_writers: self.engine.allowed_writers(),
         };
-        let work = fences::FenceWork::Order { id, device, host, command, warrant };
+        let work = FenceWork::Order { id, device, host, command, warrant };
         if self.io_senders.devices.try_send(work).is_err() {
             self.counters.work_refused_queue_full.increment();
-            self.queued_inputs
-                .push_back(EngineInput::DeviceAnswer(id, Err(DeviceError::NoAnswer { waited_ms: 0 })).into());
+            self.fail_device_order(id, DeviceError::NoAnswer { waited_ms: 0 });
         }
     }
 
-    fn read_through(&mut self, neighbour: HostId, DeviceOrder { id, device, deadline, .. }: DeviceOrder) {
-        let within = std::time::Duration::from_millis(deadline.since(self.clock.now()).0);
-        let request =
-            self.cluster.host(neighbour).zip(fences::remote_reading::request_path(&self.cluster, device));
-        let work = request.map(|(host, path)| fences::FenceWork::ReadViaPeer {
-            id,
-            via_host: host.name.clone(),
-            path,
-            timeout: within,
-        });
-        if work.is_none_or(|work| self.io_senders.devices.try_send(work).is_err()) {
-            self.queued_inputs
-                .push_back(EngineInput::DeviceAnswer(id, Err(DeviceError::NoAnswer { waited_ms: 0 })).into());
+    /// Asks the agent on `peer` to read a fence device that this host cannot reach.
+    fn read_device_via_peer(&mut self, peer: HostId, order: DeviceOrder) {
+        let DeviceOrder { id, device, deadline, .. } = order;
+        let timeout = Duration::from_millis(deadline.since(self.clock.now()).0);
+        if let Some(host) = self.cluster.host(peer)
+            && let Some(path) = remote_reading::request_path(&self.cluster, device)
+        {
+            let work = FenceWork::ReadViaPeer { id, via_host: host.name.clone(), path, timeout };
+            if self.io_senders.devices.try_send(work).is_ok() {
+                return;
+            }
         }
+        self.fail_device_order(id, DeviceError::NoAnswer { waited_ms: 0 });
     }
 
-    fn cancel(&self, id: DeviceOrderId) {
-        // A full queue: the answer comes, and the engine does not know the order any more.
-        let _ = self.io_senders.devices.try_send(fences::FenceWork::Cancel(id));
+    fn fail_device_order(&mut self, id: DeviceOrderId, error: DeviceError) {
+        self.queue_engine_input(EngineInput::DeviceAnswer(id, Err(error)));
     }
 
-    fn copy(&self, id: WorkloadId, order: ReplicaOrder) {
-        if self.io_senders.workloads.try_send(workload::ExecutorMessage::ReplicaOrder(id, order)).is_err() {
+    fn cancel_device_order(&self, id: DeviceOrderId) {
+        // If the queue is full, the device's answer still arrives, and the engine ignores it.
+        let _ = self.io_senders.devices.try_send(FenceWork::Cancel(id));
+    }
+
+    fn send_replica_order(&self, id: WorkloadId, order: ReplicaOrder) {
+        if self.io_senders.workloads.try_send(ExecutorMessage::ReplicaOrder(id, order)).is_err() {
             self.counters.work_refused_queue_full.increment();
         }
     }
 
-    fn workload(&mut self, id: WorkloadId, act: WorkloadAction) {
-        if act == WorkloadAction::Start {
-            // The engine has just made sure that no other host runs it.
+    fn send_workload_action(&mut self, id: WorkloadId, action: WorkloadAction) {
+        if action == WorkloadAction::Start {
+            // The engine has just verified that no other host runs the workload. If the workload has a
+            // virtual IP, its check for address conflicts needs the same up-to-date knowledge.
             self.update_peer_macs();
         }
-        if self.io_senders.workloads.try_send(workload::ExecutorMessage::WorkloadOrder(id, act)).is_err() {
+        if self.io_senders.workloads.try_send(ExecutorMessage::WorkloadOrder(id, action)).is_err() {
             self.counters.work_refused_queue_full.increment();
             let report =
-                workload::not_begun_report(act, "too many operations on workloads are waiting".to_owned());
-            self.queued_inputs.push_back(EngineInput::WorkloadReport(id, report).into());
+                workload::not_begun_report(action, "too many operations on workloads are waiting".to_owned());
+            self.queue_engine_input(EngineInput::WorkloadReport(id, report));
         }
     }
 }
 
-/// Reboots at once, without a shutdown: nothing of this life may go on, and a shutdown could hang. Returns only if it failed.
-pub(super) fn reboot(why: &str) -> String {
-    last_words(&format!("reboots this host: {why}"));
-    // SAFE-5: before the log, which nothing of this may wait for; the caller logs what this returns.
-    let trigger = std::fs::OpenOptions::new().write(true).open(SYSRQ);
+/// Reboots this host immediately. There is no orderly shutdown, because it could hang while workloads keep
+/// running. If the function returns, the result is a message for the caller to log.
+pub(super) fn reboot(reason: &str) -> String {
+    write_kernel_log(&format!("reboots this host: {reason}"));
+    // SAFE-5: the reboot must never wait for a disk, so nothing is written to the normal log before it.
+    let trigger = std::fs::OpenOptions::new().write(true).open(SYSRQ_TRIGGER);
     let error = match trigger.and_then(|mut trigger| trigger.write_all(b"b")) {
-        Ok(()) => return format!("rebooting this host: {why}"),
+        Ok(()) => return format!("rebooting this host: {reason}"),
         Err(error) => error,
     };
-    let also = if is_withheld(&error) { ask_the_kernel() } else { String::new() };
+    let syscall_error = if is_access_denied(&error) { reboot_by_syscall() } else { String::new() };
     format!(
-        "this host must reboot: {why}. The automatic reboot failed, so reboot this host by hand now ({SYSRQ}: {error}{also})"
+        "this host must reboot: {reason}. The automatic reboot failed, so reboot this host by hand now ({SYSRQ_TRIGGER}: {error}{syscall_error})"
     )
 }
 
-/// The kernel's log outlives us on a console, in pstore or at a netconsole; without it all is as it would be.
-fn last_words(words: &str) {
-    let log = std::fs::OpenOptions::new().append(true).open("/dev/kmsg");
-    if let Ok(mut log) = log {
-        // One write is one line.
-        let _ = log.write_all(format!("<2>palisade: {words}\n").as_bytes());
+/// Writes a critical message to the kernel log, which can survive a reset on a console, in pstore or through
+/// netconsole. Errors are ignored.
+fn write_kernel_log(message: &str) {
+    if let Ok(mut log) = std::fs::OpenOptions::new().append(true).open("/dev/kmsg") {
+        // The kernel makes one line of each write.
+        let _ = log.write_all(format!("<2>palisade: {message}\n").as_bytes());
     }
 }
 
-/// Whether the trigger is there and only kept from us: masked in a container, or by `ProtectKernelTunables=`.
-fn is_withheld(error: &io::Error) -> bool {
+/// Whether the SysRq trigger exists but may not be written, as in a container or with
+/// `ProtectKernelTunables=`.
+fn is_access_denied(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
 }
 
-/// The other way to the same end; says why if this returns.
+/// Reboots with reboot(2). Returns only on failure, with the text to append to the error message.
 #[cfg(not(test))]
-fn ask_the_kernel() -> String {
+fn reboot_by_syscall() -> String {
     let Err(error) = nix::sys::reboot::reboot(nix::sys::reboot::RebootMode::RB_AUTOBOOT);
     format!("; reboot(2): {error}")
 }
 
-/// No test may come near the real one.
+/// A stub, so that no test can reach the real system call.
 #[cfg(test)]
-fn ask_the_kernel() -> String {
+fn reboot_by_syscall() -> String {
     "; reboot(2): not in a test".to_owned()
 }
 
@@ -268,16 +309,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_trigger_that_is_there_and_kept_from_us_leads_to_the_other_way() {
-        for (code, withheld) in [
+    fn reboot_falls_back_to_the_syscall_only_if_access_to_sysrq_is_denied() {
+        for (errno, is_denied) in [
             (libc::EACCES, true),
             (libc::EPERM, true),
             (libc::EROFS, true),
             (libc::ENOENT, false),
             (libc::EIO, false),
         ] {
-            let error = io::Error::from_raw_os_error(code);
-            assert_eq!(is_withheld(&error), withheld, "{error}");
+            let error = io::Error::from_raw_os_error(errno);
+            assert_eq!(is_access_denied(&error), is_denied, "{error}");
         }
     }
 }

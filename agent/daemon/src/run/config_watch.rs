@@ -1,6 +1,8 @@
-//! Watches `cluster.toml` for an edit that the agent would reject, and saves the accepted configuration for the next boot.
+//! Warns of a bad edit to `cluster.toml`, and saves the accepted configuration as a fallback for the next
+//! boot.
 //!
-//! Both wait for a disk, so they run beside the run loop. The watch only raises an alarm, and never loads an edit by itself.
+//! Both jobs need the disk, so they run as tasks on the I/O thread. The watcher only raises an alarm, and
+//! never loads a changed file by itself.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,52 +15,62 @@ use tokio::time::timeout;
 
 use super::AgentSetup;
 
-/// Between two readings of the file. A fault must be seen twice, because an editor or a push may be replacing the file.
+/// The interval between reads of the file. An error has to be seen twice in a row, because an editor or
+/// `palisade push` may be in the middle of replacing the file.
 const READ_INTERVAL: Duration = Duration::from_secs(3);
-/// Between two attempts to save the copy, such as on a full disk.
+/// The interval between attempts to save the fallback, for example while the disk is full.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The facts with which the file is compared.
+/// The state of the agent against which the file is checked.
 #[derive(Clone)]
 struct Baseline {
     in_use: ConfigWithText,
-    /// The agent could not start with the file, and no reload has succeeded since.
+    /// Whether the agent was unable to start with the file, and no reload has succeeded since.
     is_fallback: bool,
-    /// The text of a valid file that the engine has rejected, and the reason.
-    rejected: Option<(String, String)>,
+    /// The last file that was valid in itself, but was rejected by the running agent.
+    rejected: Option<RejectedFile>,
 }
 
-/// The run loop's end of the watch.
+#[derive(Clone)]
+struct RejectedFile {
+    text: String,
+    reason: String,
+}
+
+/// The handle by which the agent's main loop controls the two tasks.
 pub(super) struct ConfigWatch {
     baseline: watch::Sender<Baseline>,
     alarm: watch::Sender<Option<String>>,
 }
 
 impl ConfigWatch {
-    /// `fault` is the reason why the agent has started with an earlier configuration than that of the file.
+    /// Spawns the tasks. `file_error` is set if the agent had to start with an earlier configuration than the
+    /// one in the file.
     pub(super) fn start(
         runtime: &tokio::runtime::Handle,
         path: &Path,
         in_use: ConfigWithText,
-        fault: Option<&str>,
+        file_error: Option<&str>,
     ) -> Self {
-        let baseline = watch::Sender::new(Baseline { in_use, is_fallback: fault.is_some(), rejected: None });
-        let alarm = watch::Sender::new(fault.map(invalid_file_alarm));
-        runtime.spawn(save_copies(baseline.subscribe()));
+        let baseline =
+            watch::Sender::new(Baseline { in_use, is_fallback: file_error.is_some(), rejected: None });
+        let alarm = watch::Sender::new(file_error.map(invalid_file_alarm));
+        runtime.spawn(save_accepted_configs(baseline.subscribe()));
         runtime.spawn(watch_file(path.to_owned(), baseline.subscribe(), alarm.clone()));
         Self { baseline, alarm }
     }
 
-    /// A reload has succeeded.
+    /// Records that a reload has succeeded.
     pub(super) fn accept(&self, in_use: ConfigWithText) {
         self.baseline.send_replace(Baseline { in_use, is_fallback: false, rejected: None });
         self.alarm.send_replace(None);
     }
 
-    /// The engine has rejected a file for a reason that the file alone does not show.
-    pub(super) fn reject(&self, written: &ConfigWithText, why: &str) {
-        self.baseline
-            .send_modify(|baseline| baseline.rejected = Some((written.text().to_owned(), why.to_owned())));
+    /// Records that a reload was rejected for a reason that depends on the state of the cluster, which the
+    /// watcher cannot detect by itself.
+    pub(super) fn reject(&self, config: &ConfigWithText, reason: &str) {
+        let rejected = RejectedFile { text: config.text().to_owned(), reason: reason.to_owned() };
+        self.baseline.send_modify(|baseline| baseline.rejected = Some(rejected));
     }
 
     pub(super) fn alarm(&self) -> Option<String> {
@@ -66,26 +78,26 @@ impl ConfigWatch {
     }
 }
 
-async fn save_copies(mut baseline: watch::Receiver<Baseline>) {
+async fn save_accepted_configs(mut baseline: watch::Receiver<Baseline>) {
     loop {
         let in_use = baseline.borrow_and_update().in_use.clone();
         let saved = spawn_blocking(move || accepted::save(in_use.text())).await;
-        let has_ended = match saved.unwrap_or_else(|error| Err(error.into())) {
+        let has_agent_stopped = match saved.unwrap_or_else(|error| Err(error.into())) {
             Ok(()) => baseline.changed().await.is_err(),
             Err(error) => {
                 tracing::warn!(%error, "cannot save {}, so the next boot needs a valid configuration file", accepted::ACCEPTED_CONFIG_PATH);
                 matches!(timeout(SAVE_RETRY_INTERVAL, baseline.changed()).await, Ok(Err(_)))
             }
         };
-        if has_ended {
+        if has_agent_stopped {
             return;
         }
     }
 }
 
-/// The result of one reading of the file.
+/// The content of the file or the error from reading it, and the resulting alarm.
 #[derive(Clone, PartialEq, Eq)]
-struct Reading {
+struct FileCheck {
     text: Result<String, String>,
     alarm: Option<String>,
 }
@@ -95,48 +107,59 @@ async fn watch_file(
     mut baseline: watch::Receiver<Baseline>,
     alarm: watch::Sender<Option<String>>,
 ) {
-    let mut previous: Option<Reading> = None;
+    let mut previous: Option<FileCheck> = None;
     loop {
         match timeout(READ_INTERVAL, baseline.changed()).await {
+            // The baseline has changed, so the file has to be checked afresh.
             Ok(Ok(())) => previous = None,
-            Ok(Err(_)) => return,
-            Err(_) => {}
+            Ok(Err(_agent_stopped)) => return,
+            Err(_interval_elapsed) => {}
         }
-        let facts = baseline.borrow_and_update().clone();
-        let (path, known) = (path.clone(), previous.clone());
-        let Ok(reading) = spawn_blocking(move || read(&path, &facts, known)).await else { continue };
-        // A reload during the reading has made it outdated.
+        let current_baseline = baseline.borrow_and_update().clone();
+        let path = path.clone();
+        let cached = previous.clone();
+        let Ok(file_check) = spawn_blocking(move || read_and_check(&path, &current_baseline, cached)).await
+        else {
+            continue;
+        };
+        // If a reload has happened in the meantime, the result is outdated.
         let is_current = baseline.has_changed().is_ok_and(|has_changed| !has_changed);
-        if is_current && (reading.alarm.is_none() || previous.as_ref() == Some(&reading)) {
-            let before = alarm.send_replace(reading.alarm.clone());
-            if let Some(new) = reading.alarm.as_ref().filter(|new| before.as_ref() != Some(new)) {
-                tracing::warn!("{new}");
+        let is_confirmed = file_check.alarm.is_none() || previous.as_ref() == Some(&file_check);
+        if is_current && is_confirmed {
+            let previous_alarm = alarm.send_replace(file_check.alarm.clone());
+            if let Some(message) = &file_check.alarm
+                && previous_alarm != file_check.alarm
+            {
+                tracing::warn!("{message}");
             }
         }
-        previous = Some(reading);
+        previous = Some(file_check);
     }
 }
 
-/// Judges a text only once, because that loads the secrets and asks this host's BMC.
-fn read(path: &Path, baseline: &Baseline, previous: Option<Reading>) -> Reading {
+/// Reads and checks the file. Unchanged content is not checked again, because a check loads the secrets and
+/// queries this host's BMC.
+fn read_and_check(path: &Path, baseline: &Baseline, previous: Option<FileCheck>) -> FileCheck {
     let text = config_file::read_text(path);
-    if let Some(previous) = previous.filter(|previous| previous.text == text) {
+    if let Some(previous) = previous
+        && previous.text == text
+    {
         return previous;
     }
     let alarm = match &text {
-        Ok(text) => judge(path, text, baseline),
+        Ok(text) => alarm_for_text(path, text, baseline),
         Err(_) if accepted::is_missing(path) => Some(missing_file_alarm(path)),
-        Err(fault) => Some(invalid_file_alarm(fault)),
+        Err(error) => Some(invalid_file_alarm(error)),
     };
-    Reading { text, alarm }
+    FileCheck { text, alarm }
 }
 
-fn judge(path: &Path, text: &str, baseline: &Baseline) -> Option<String> {
+fn alarm_for_text(path: &Path, text: &str, baseline: &Baseline) -> Option<String> {
     if text == baseline.in_use.text() {
         return None;
     }
-    match check(path, text, baseline) {
-        Err(fault) => Some(invalid_file_alarm(&fault)),
+    match check_as_reload(path, text, baseline) {
+        Err(error) => Some(invalid_file_alarm(&error)),
         Ok(()) if baseline.is_fallback => Some(format!(
             "still using the previous configuration, because the agent could not start with {}. The file is valid now, so run `systemctl reload palisade`",
             path.display()
@@ -145,24 +168,29 @@ fn judge(path: &Path, text: &str, baseline: &Baseline) -> Option<String> {
     }
 }
 
-/// Fails with the reason why a reload would reject this text.
-fn check(path: &Path, text: &str, baseline: &Baseline) -> Result<(), String> {
+/// Returns the error with which a reload would reject `text`, if any.
+fn check_as_reload(path: &Path, text: &str, baseline: &Baseline) -> Result<(), String> {
     let name = path.display().to_string();
-    let written = ConfigWithText::parse(text, &name).map_err(|error| error.to_string())?;
-    let setup = AgentSetup::from_config(written, path)?;
+    let config = ConfigWithText::parse(text, &name).map_err(|error| error.to_string())?;
+    let setup = AgentSetup::from_config(config, path)?;
     setup.check_for_reload()?;
-    setup.cluster.check_reload_from(baseline.in_use.cluster()).map_err(|why| format!("{name}: {why}"))?;
+    setup
+        .cluster
+        .check_reload_from(baseline.in_use.cluster())
+        .map_err(|reason| format!("{name}: {reason}"))?;
     match &baseline.rejected {
-        Some((rejected, why)) if rejected == text => Err(format!("{name}: {why}")),
+        Some(RejectedFile { text: rejected_text, reason }) if rejected_text == text => {
+            Err(format!("{name}: {reason}"))
+        }
         Some(_) | None => Ok(()),
     }
 }
 
-/// The first line of a fault has its place. The following lines quote the file.
-fn invalid_file_alarm(fault: &str) -> String {
-    let first = fault.lines().next().unwrap_or_default();
+/// Uses only the first line of the error, which has the position. The other lines quote the file.
+fn invalid_file_alarm(file_error: &str) -> String {
+    let first_line = file_error.lines().next().unwrap_or_default();
     format!(
-        "still using the previous configuration, because the new one is not valid: {first}. Correct it, then run `systemctl reload palisade`"
+        "still using the previous configuration, because the new one is not valid: {first_line}. Correct it, then run `systemctl reload palisade`"
     )
 }
 

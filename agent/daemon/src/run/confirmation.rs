@@ -1,86 +1,139 @@
-//! Checks an operator's confirmation that a host is off, before the engine gets it.
+//! Checks an operator's confirmation that a host is off (`palisade confirm`).
 //!
-//! A host that is cut off keeps its workloads, so confirming it would run them twice. A confirmation is therefore refused while a power
-//! device reports `on`, unless the operator overrides that. The engine records the refusal or the override with the order.
+//! A confirmation makes the cluster start the host's workloads elsewhere. If the host is merely cut off from
+//! the network, they would then run twice. So a confirmation is refused while a power device, such as a BMC,
+//! reports `on`, unless the operator overrides that. The result is passed to the *engine*, the agent's
+//! decision logic, which records the refusal or the override.
 
+use std::time::SystemTime;
+
+use palisade_client::host_off_statement::{
+    HostOffStatement, STATEMENT_NAMESPACE, StatementError, UNKNOWN_INCARNATION, verify_signer,
+};
+use palisade_client::order::UnresolvedOrder;
 use palisade_config::FencingMode;
 use palisade_core::action::{OrderRequest, VerifiedStatement};
 use palisade_core::status::HostState;
 use palisade_proto::{HostId, Time};
 
 use super::Agent;
-use crate::api::{OperatorOrder, PowerReading};
+use crate::api::{OperatorOrder, PowerReading, UnverifiedStatement};
 
 /// How the operator can power a host off, in the present state of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PowerOffMethod<'a> {
-    /// This host has a quorum, or passes the fence on to a host that has one.
+    /// With `palisade fence`, because this host has a quorum, or can forward the command to a host that has
+    /// one.
     Fence,
-    /// No host in reach has a quorum. `on` names the host to run the command on, if this one cannot reach the devices.
-    DirectFence { on: Option<&'a str> },
-    /// `palisade fence` would be refused, for this reason.
-    ByHand { because: &'static str },
+    /// With `palisade fence --direct`, because no reachable host has a quorum. `run_on` names the host on
+    /// which to run the command, if this one cannot reach the devices.
+    DirectFence { run_on: Option<&'a str> },
+    /// By hand, because `palisade fence` would be refused for the given reason.
+    ByHand { reason: &'static str },
 }
 
 impl Agent {
-    /// The operator's statement, or the reason why the confirmation of `host` is refused.
+    /// Returns the operator's verified statement, if the order has one, or the reason why the confirmation of
+    /// `host` is refused.
     pub(super) fn check_confirmation(
         &self,
         host: HostId,
         order: &OperatorOrder,
         now: Time,
     ) -> Result<Option<VerifiedStatement>, String> {
-        // A host that hears nobody would take every other host for dead.
-        if let Some(lost) = self.network_outage() {
+        // Without a network, all other hosts look dead from here.
+        if let Some(outage) = self.network_outage() {
             return Err(format!(
-                "{lost}. The other hosts may still be running, so you cannot confirm here that a host is off. Repair the network first. For two hosts connected by a cable without a switch, set `direct_cable = true` under [cluster]"
+                "{outage}. The other hosts may still be running, so you cannot confirm here that a host is off. Repair the network first. For two hosts connected by a cable without a switch, set `direct_cable = true` under [cluster]"
             ));
         }
-        // The engine refuses to confirm a host that is still heard, and no option overrides that. So its reason is the more useful one.
-        if let Some(on) = order.power_check.blocking_reading()
+        // If any member still receives heartbeats from the host, the engine refuses the confirmation, and
+        // that cannot be overridden. Its message is then more useful than ours.
+        if let Some(reading) = order.power_check.blocking_reading()
             && self.engine.host_that_hears(host, now).is_none()
         {
-            // The order may come from an agent of version 0.5.0, which cannot pass the override on.
+            // A forwarded order may come from an agent of version 0.5.0, which cannot forward the override.
+            // So the operator is asked to repeat the command on this host.
             let status = self.engine.status(now);
             let override_on = order.caller.forwarded_by.as_ref().map(|_| status.host.as_str());
-            let method = self.power_off_method(on, now);
-            return Err(refusal(&on.host, &order.power_check.describe(&on.host), method, override_on));
+            let method = self.power_off_method(reading, now);
+            return Err(refusal_message(
+                &reading.host,
+                &order.power_check.describe(&reading.host),
+                method,
+                override_on,
+            ));
         }
-        self.verify_statement(order, now).map_err(|refusal| refusal.to_string())
+        self.verify_statement(order, now).map_err(|error| error.to_string())
     }
 
-    fn power_off_method<'a>(&self, on: &'a PowerReading, now: Time) -> PowerOffMethod<'a> {
+    /// Checks that the order's written statement matches this cluster, host and reason, and finds out which
+    /// of the configured operators has signed it.
+    fn verify_statement(
+        &self,
+        order: &OperatorOrder,
+        now: Time,
+    ) -> Result<Option<VerifiedStatement>, StatementError> {
+        let Some(UnverifiedStatement { text, signature }) = &order.statement else { return Ok(None) };
+        let status = self.engine.status(now);
+        let UnresolvedOrder { subject: host_name, reason, .. } = &order.action;
+        let host = status.hosts.iter().find(|host| host.name == *host_name);
+        let incarnation = host.and_then(|host| host.incarnation.as_deref()).unwrap_or(UNKNOWN_INCARNATION);
+        let statement = HostOffStatement::parse(text)?;
+        statement.check_matches([&self.cluster.name, host_name, incarnation, reason], SystemTime::now())?;
+
+        let operators = &self.cluster.operators;
+        let signature = signature.as_deref().unwrap_or_default();
+        // If no operators are configured, a signature cannot be verified, but it is still recorded.
+        let mut signer = None;
+        if !signature.is_empty() && !operators.is_empty() {
+            signer = Some(verify_signer(STATEMENT_NAMESPACE, operators, text, signature)?.name.clone());
+        }
+        Ok(Some(VerifiedStatement {
+            text: format!("{text}{signature}"),
+            evidence: statement.evidence,
+            signer,
+        }))
+    }
+
+    fn power_off_method<'a>(&self, reading: &'a PowerReading, now: Time) -> PowerOffMethod<'a> {
         if self.cluster.fencing.mode == FencingMode::Shadow {
-            return PowerOffMethod::ByHand { because: "fencing is in shadow mode" };
+            return PowerOffMethod::ByHand { reason: "fencing is in shadow mode" };
         }
         let status = self.engine.status(now);
-        if status.host_named(&on.host).is_some_and(|host| host.state == HostState::Maintenance) {
-            return PowerOffMethod::ByHand { because: "it is in maintenance" };
+        if status.host_named(&reading.host).is_some_and(|host| host.state == HostState::Maintenance) {
+            return PowerOffMethod::ByHand { reason: "it is in maintenance" };
         }
-        let is_passed_on = self.cluster.host_named(&on.host).is_some_and(|host| {
+        let can_be_forwarded = self.cluster.host_named(&reading.host).is_some_and(|host| {
             let fence =
                 OrderRequest::Fence { host: host.id, reason: String::new(), ordered_by: String::new() };
             self.engine.executing_host(&fence, now).is_some()
         });
-        if status.quorate || is_passed_on {
+        if status.quorate || can_be_forwarded {
             PowerOffMethod::Fence
         } else {
-            PowerOffMethod::DirectFence { on: on.read_by.as_deref() }
+            PowerOffMethod::DirectFence { run_on: reading.read_by.as_deref() }
         }
     }
 }
 
-/// The message that refuses a confirmation. `override_on` names the host on which the override has to be given.
-fn refusal(host: &str, readings: &str, method: PowerOffMethod<'_>, override_on: Option<&str>) -> String {
+/// Builds the message that refuses a confirmation. `override_on` names the host on which the operator would
+/// have to give the override.
+fn refusal_message(
+    host: &str,
+    readings: &str,
+    method: PowerOffMethod<'_>,
+    override_on: Option<&str>,
+) -> String {
     let on_host = |name: Option<&str>| name.map(|name| format!(" on {name}")).unwrap_or_default();
     let advice = match method {
         PowerOffMethod::Fence => format!("To power it off, run `palisade fence {host}`"),
-        PowerOffMethod::DirectFence { on } => format!(
+        PowerOffMethod::DirectFence { run_on } => format!(
             "To power it off, run `palisade fence {host} --direct --without-quorum`{}, and then confirm it again",
-            on_host(on)
+            on_host(run_on)
         ),
-        PowerOffMethod::ByHand { because } => format!(
-            "`palisade fence` cannot power it off, because {because}. Power it off yourself, and then confirm it again"
+        PowerOffMethod::ByHand { reason } => format!(
+            "`palisade fence` cannot power it off, because {reason}. Power it off yourself, and then confirm it again"
         ),
     };
     format!(
@@ -97,7 +150,7 @@ mod tests {
     use super::*;
     use crate::api::PowerCheck;
 
-    fn check(powers: &[DeviceReading], even_if_on: bool) -> PowerCheck {
+    fn power_check(powers: &[DeviceReading], even_if_on: bool) -> PowerCheck {
         let reading = |(device, power): (&str, &DeviceReading)| PowerReading {
             host: "a".to_owned(),
             device: device.to_owned(),
@@ -111,9 +164,9 @@ mod tests {
     }
 
     #[test]
-    fn one_device_that_reports_on_refuses_and_a_failed_one_does_not() {
+    fn a_device_that_reports_on_blocks_the_confirmation_but_an_unreadable_one_does_not() {
         use DeviceReading::{Off, On, Unknown};
-        for (powers, objects) in [
+        for (powers, blocking_device) in [
             (&[][..], None),
             (&[Unknown], None),
             (&[Off, Unknown, Off], None),
@@ -121,30 +174,37 @@ mod tests {
             (&[Unknown, Off, On], Some("right")),
             (&[Off, On, On], Some("left")),
         ] {
-            let plain = check(powers, false);
-            assert_eq!(plain.blocking_reading().map(|on| on.device.as_str()), objects, "{powers:?}");
-            assert_eq!(plain.describe_override(), None);
-            let overridden = check(powers, true);
+            let without_override = power_check(powers, false);
+            assert_eq!(
+                without_override.blocking_reading().map(|reading| reading.device.as_str()),
+                blocking_device,
+                "{powers:?}"
+            );
+            assert_eq!(without_override.describe_override(), None);
+            let overridden = power_check(powers, true);
             assert_eq!(overridden.blocking_reading(), None);
-            assert_eq!(overridden.describe_override().is_some(), objects.is_some(), "{powers:?}");
+            assert_eq!(overridden.describe_override().is_some(), blocking_device.is_some(), "{powers:?}");
         }
     }
 
     #[test]
     fn a_refusal_names_each_reading_and_a_command_that_works() {
-        let readings =
-            check(&[DeviceReading::Off, DeviceReading::On, DeviceReading::Unknown], false).describe("a");
+        let readings = power_check(&[DeviceReading::Off, DeviceReading::On, DeviceReading::Unknown], false)
+            .describe("a");
         assert_eq!(readings, "bmc reports `off`, left reports `on`, right could not be read");
         for (method, advice) in [
             (PowerOffMethod::Fence, "run `palisade fence a`."),
-            (PowerOffMethod::DirectFence { on: None }, "`palisade fence a --direct --without-quorum`, and"),
-            (PowerOffMethod::DirectFence { on: Some("c") }, "--without-quorum` on c, and"),
-            (PowerOffMethod::ByHand { because: "fencing is in shadow mode" }, "Power it off yourself"),
+            (
+                PowerOffMethod::DirectFence { run_on: None },
+                "`palisade fence a --direct --without-quorum`, and",
+            ),
+            (PowerOffMethod::DirectFence { run_on: Some("c") }, "--without-quorum` on c, and"),
+            (PowerOffMethod::ByHand { reason: "fencing is in shadow mode" }, "Power it off yourself"),
         ] {
-            let message = refusal("a", &readings, method, None);
+            let message = refusal_message("a", &readings, method, None);
             assert!(message.contains(&readings) && message.contains(advice), "{message}");
         }
-        let forwarded = refusal("a", &readings, PowerOffMethod::Fence, Some("b"));
+        let forwarded = refusal_message("a", &readings, PowerOffMethod::Fence, Some("b"));
         assert!(forwarded.ends_with("run `palisade confirm` on b with --even-if-on"), "{forwarded}");
     }
 }

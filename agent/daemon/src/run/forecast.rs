@@ -1,77 +1,90 @@
-//! The last forecast of each crash, which every status carries for as long as it counts.
+//! Caches the failover forecast, which predicts for each member of the cluster what would happen if it
+//! crashed.
+//!
+//! A forecast needs the status of every member, so it cannot be computed for each status request. Instead,
+//! the latest one is included in each status until it expires, or until one of its assumptions no longer
+//! holds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use palisade_core::status::{FailoverCoverage, Forecast, Status};
-use palisade_proto::Time;
+use palisade_proto::{Time, WorkloadId};
 
 use super::Agent;
 use crate::api::forecast_lifetime;
 
+/// The cached forecast.
 pub(super) struct LastForecast {
     coverage: FailoverCoverage,
-    premises: Premises,
-    made: Time,
+    assumptions: Assumptions,
+    made_at: Time,
 }
 
-/// What a forecast has relied on, and each status can tell at once.
-struct Premises {
-    /// The members that were asked for it.
+/// The facts that a forecast relies on, as far as the local status is enough to check them.
+struct Assumptions {
+    /// The reachable members, whose statuses went into the forecast.
     view: Vec<String>,
-    /// Each replica that was in sync, by its workload and its host.
+    /// The workload and the host of each replica that was in sync.
     in_sync: BTreeSet<(String, String)>,
 }
 
-impl Premises {
-    fn of(status: &Status) -> Self {
+impl Assumptions {
+    fn from_status(status: &Status) -> Self {
         let mut in_sync = BTreeSet::new();
         for workload in &status.workloads {
-            let replicas = workload.replication.iter().flat_map(|copies| &copies.replicas);
-            in_sync.extend(
-                replicas.filter(|it| it.is_in_sync).map(|it| (workload.name.clone(), it.host.clone())),
-            );
+            let Some(replication) = &workload.replication else { continue };
+            for replica in &replication.replicas {
+                if replica.is_in_sync {
+                    in_sync.insert((workload.name.clone(), replica.host.clone()));
+                }
+            }
         }
         Self { view: status.view.clone(), in_sync }
     }
 
     fn hold_in(&self, status: &Status) -> bool {
-        let now = Self::of(status);
-        status.quorate && self.view == now.view && self.in_sync.is_subset(&now.in_sync)
+        let current = Self::from_status(status);
+        status.quorate && self.view == current.view && self.in_sync.is_subset(&current.in_sync)
     }
 }
 
 impl Agent {
-    /// What the crash of each member would lead to. `reports` begins with that of this host.
-    pub(super) fn renew_forecast(&mut self, reports: &[Status], now: Time) -> Vec<Forecast> {
-        let predictions = self.engine.forecast_each_crash(reports, now);
-        let own = reports.first().filter(|own| own.quorate && self.engine.is_quorate(now));
-        self.last_forecast = own.map(|own| LastForecast {
-            coverage: FailoverCoverage::from_forecasts(&predictions, reports),
-            premises: Premises::of(own),
-            made: now,
-        });
-        predictions
+    /// Predicts the effect of each member's crash, and caches the result. The first of `statuses` must be
+    /// that of this host.
+    pub(super) fn renew_forecast(&mut self, statuses: &[Status], now: Time) -> Vec<Forecast> {
+        let forecasts = self.engine.forecast_each_crash(statuses, now);
+        self.last_forecast = match statuses.first() {
+            Some(own_status) if own_status.quorate && self.engine.is_quorate(now) => Some(LastForecast {
+                coverage: FailoverCoverage::from_forecasts(&forecasts, statuses),
+                assumptions: Assumptions::from_status(own_status),
+                made_at: now,
+            }),
+            Some(_) | None => None,
+        };
+        forecasts
     }
 
-    /// Adds this host's doubts about its workloads, and the last forecast.
+    /// Adds the cached forecast to `status`, and the reasons why a workload might fail to start on this host.
     pub(super) fn add_forecast(&self, status: &mut Status, now: Time) {
         for workload in &mut status.workloads {
-            let doubts =
-                self.start_doubts.get(&palisade_proto::WorkloadId(workload.id)).cloned().unwrap_or_default();
-            (workload.start_warning, workload.warning_before_start) = (doubts.current, doubts.before_start);
+            let doubts = self.start_doubts.get(&WorkloadId(workload.id)).cloned().unwrap_or_default();
+            workload.start_warning = doubts.current;
+            workload.warning_before_start = doubts.before_start;
         }
         self.addresses.traffic.sync_with_status(&self.cluster, status);
-        let counts = |last: &&LastForecast| {
-            let age = Duration::from_millis(now.since(last.made).0);
-            last.premises.hold_in(status) && age < forecast_lifetime(status.view.len())
-        };
-        let last = self.last_forecast.as_ref().filter(counts);
-        let aged = |last: &LastForecast| FailoverCoverage {
-            age_ms: Some(now.since(last.made).0),
-            ..last.coverage.clone()
-        };
-        status.coverage = Some(last.map(aged).unwrap_or_default());
+        status.coverage = Some(self.current_coverage(status, now).unwrap_or_default());
+    }
+
+    /// Returns the result of the cached forecast, unless it is outdated.
+    fn current_coverage(&self, status: &Status, now: Time) -> Option<FailoverCoverage> {
+        let forecast = self.last_forecast.as_ref()?;
+        let age_ms = now.since(forecast.made_at).0;
+        let is_expired = Duration::from_millis(age_ms) >= forecast_lifetime(status.view.len());
+        if is_expired || !forecast.assumptions.hold_in(status) {
+            return None;
+        }
+        Some(FailoverCoverage { age_ms: Some(age_ms), ..forecast.coverage.clone() })
     }
 }
 
@@ -82,15 +95,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forecast_ends_with_a_replica_that_it_has_counted_on() {
+    fn a_forecast_is_outdated_once_a_replica_falls_out_of_sync() {
         let status = |is_in_sync| {
-            let hosts = vec![ReplicaStatus { host: "b".to_owned(), is_in_sync, ..ReplicaStatus::default() }];
-            let copies = Some(ReplicationStatus { replicas: hosts, ..ReplicationStatus::default() });
-            let workloads = vec![WorkloadStatus { replication: copies, ..WorkloadStatus::default() }];
+            let replicas =
+                vec![ReplicaStatus { host: "b".to_owned(), is_in_sync, ..ReplicaStatus::default() }];
+            let replication = Some(ReplicationStatus { replicas, ..ReplicationStatus::default() });
+            let workloads = vec![WorkloadStatus { replication, ..WorkloadStatus::default() }];
             Status { quorate: true, workloads, ..Status::default() }
         };
-        for (before, now, holds) in [(true, true, true), (true, false, false), (false, true, true)] {
-            assert_eq!(Premises::of(&status(before)).hold_in(&status(now)), holds, "{before}, then {now}");
+        for (was_in_sync, is_in_sync, holds) in
+            [(true, true, true), (true, false, false), (false, true, true)]
+        {
+            assert_eq!(
+                Assumptions::from_status(&status(was_in_sync)).hold_in(&status(is_in_sync)),
+                holds,
+                "{was_in_sync}, then {is_in_sync}"
+            );
         }
     }
 }

@@ -1,8 +1,12 @@
-//! How long incidents took, read off the records as they pass: nothing is measured anew, and nothing is decided by it.
+//! Measures how long failovers take, for the metrics and for the alarm about a missed recovery target.
 //!
-//! **Detection** is the time for which a host had not been heard when it fell out of the view. **Recovery** is the time from when a host was
-//! last heard until one of its workloads runs here, and answers its `check` if it has one. A workload that has run elsewhere in between, or
-//! that an operator has stopped, is started for another reason. So is one that is started more than [`RECOVERY_US`] after the proof.
+//! The times are derived from the events that the agent records anyway, and no decision depends on them. Both
+//! start at the last heartbeat of the failed host. *Detection* ends when that host is no longer counted as
+//! reachable. *Recovery* ends when one of its workloads runs on this host, and passes its health check if it
+//! has one.
+//!
+//! A start does not count as a recovery if the workload has run elsewhere in the meantime, if an operator has
+//! stopped it, or if the host was proven dead more than [`MAX_RECOVERY_DELAY_US`] earlier.
 
 use std::collections::BTreeMap;
 
@@ -14,66 +18,94 @@ use palisade_proto::WorkloadId;
 
 use crate::counters::Counters;
 
-/// Longer than any start takes that a proof has set off.
-const RECOVERY_US: u64 = 600_000_000;
-/// The alarm about a missed target stands for so long.
-const MISSED_US: u64 = 3_600_000_000;
+/// A workload that starts this long after its host was proven dead has been started for another reason.
+const MAX_RECOVERY_DELAY_US: u64 = 600_000_000;
+/// How long the alarm about a missed recovery target stays active.
+const MISSED_TARGET_ALARM_US: u64 = 3_600_000_000;
 
-/// The incidents that are not over. Their number is bounded by the configured hosts and workloads.
+/// Tracks the failovers in progress. The size of each map is bounded by the number of configured hosts or
+/// workloads.
 #[derive(Debug, Default)]
 pub(super) struct IncidentTimingTracker {
-    /// When each silent host was last heard, and its workloads then.
-    silent: BTreeMap<String, (u64, Vec<String>)>,
-    /// The workloads of hosts that are proven dead or cut off, by their names.
+    /// The hosts that have become unreachable, but are not yet proven dead, by name.
+    silent: BTreeMap<String, SilentHost>,
+    /// The workloads whose host is proven dead or has been isolated, by name.
     lost: BTreeMap<String, Loss>,
-    /// Workloads that are being started for it, with when their host was last heard.
+    /// The lost workloads that are starting on this host, each with the time of its former host's last
+    /// heartbeat.
     starting: BTreeMap<WorkloadId, u64>,
-    /// The alarm about the last recovery of a workload, and when it ends.
-    missed: BTreeMap<WorkloadId, (String, u64)>,
+    missed: BTreeMap<WorkloadId, MissedTargetAlarm>,
 }
 
 #[derive(Debug)]
+struct SilentHost {
+    last_heard_us: u64,
+    /// The workloads that the host was running.
+    workloads: Vec<String>,
+}
+
+/// The loss of the host that was running a workload.
+#[derive(Debug)]
 struct Loss {
     host: String,
-    heard_us: u64,
-    proven_us: u64,
+    last_heard_us: u64,
+    proven_dead_us: u64,
+}
+
+#[derive(Debug)]
+struct MissedTargetAlarm {
+    message: String,
+    expires_us: u64,
+}
+
+/// A completed failover of a workload to this host.
+#[derive(Debug)]
+pub(super) struct Recovery {
+    pub(super) workload: WorkloadId,
+    pub(super) duration_us: u64,
 }
 
 impl IncidentTimingTracker {
     /// Forgets the lost workloads that have recovered on another host, or that are no longer wanted.
     pub(super) fn forget_resolved(&mut self, status: &Status) {
         self.lost.retain(|name, loss| {
-            let waits = |one: &WorkloadStatus| {
-                one.should_run() && one.running_host().is_none_or(|host| host == loss.host)
+            let awaits_recovery = |workload: &WorkloadStatus| {
+                workload.should_run() && workload.running_host().is_none_or(|host| host == loss.host)
             };
-            status.workload_named(name).is_some_and(waits)
+            status.workload_named(name).is_some_and(awaits_recovery)
         });
     }
 
     /// Raises an alarm if the recovery took longer than the workload's target.
-    pub(super) fn check_recovery_target(&mut self, workload: &Workload, took_us: u64, now_us: u64) {
-        let (name, took_ms) = (&workload.name, took_us / 1000);
-        let Some(target) = workload.recovery_target.max_downtime.filter(|target| took_ms > target.0) else {
+    pub(super) fn check_recovery_target(&mut self, workload: &Workload, duration_us: u64, now_us: u64) {
+        let name = &workload.name;
+        let duration_ms = duration_us / 1000;
+        let Some(target) = workload.recovery_target.max_downtime else { return };
+        if duration_ms <= target.0 {
             return;
-        };
-        let what = format!(
+        }
+        let message = format!(
             "workload {name} has missed its target: it was back {} after the loss of its host, and the target is {target}. `palisade why {name}` shows what took the time",
-            format_seconds(took_ms)
+            format_seconds(duration_ms)
         );
-        tracing::warn!("{what}");
-        self.missed.insert(workload.id, (what, now_us.saturating_add(MISSED_US)));
+        tracing::warn!("{message}");
+        self.missed.insert(
+            workload.id,
+            MissedTargetAlarm { message, expires_us: now_us.saturating_add(MISSED_TARGET_ALARM_US) },
+        );
     }
 
-    /// The alarms about targets that stand.
+    /// Returns the messages of the active alarms about missed recovery targets.
     pub(super) fn missed_targets(&self, now_us: u64) -> Vec<String> {
         self.missed
             .values()
-            .filter(|(_, until_us)| now_us < *until_us)
-            .map(|(what, _)| what.clone())
+            .filter(|alarm| now_us < alarm.expires_us)
+            .map(|alarm| alarm.message.clone())
             .collect()
     }
 
-    /// Takes in one record. Returns the workload whose recovery it ends, and how long that took. `last_ran` names the workloads of a host.
+    /// Processes one event, and returns the recovery that it completes, if any. `last_workloads_of` returns
+    /// the workloads that a host was last known to run.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "most kinds of events neither begin nor end a time that the agent measures"
@@ -83,21 +115,25 @@ impl IncidentTimingTracker {
         event: &Event,
         now_us: u64,
         counters: &Counters,
-        last_ran: impl Fn(&str) -> Vec<String>,
-    ) -> Option<(WorkloadId, u64)> {
+        last_workloads_of: impl Fn(&str) -> Vec<String>,
+    ) -> Option<Recovery> {
         match event {
             Event::View(record::View { view, lost }) => {
-                self.silent.retain(|host, _| view.iter().all(|who| who.host != *host));
-                for lost in lost {
-                    counters.detection_time.observe(lost.silent_ms.saturating_mul(1000));
-                    let heard_us = now_us.saturating_sub(lost.silent_ms.saturating_mul(1000));
-                    self.silent
-                        .insert(lost.incarnation.host.clone(), (heard_us, last_ran(&lost.incarnation.host)));
+                self.silent.retain(|host, _| view.iter().all(|member| member.host != *host));
+                for lost_host in lost {
+                    let silent_us = lost_host.silent_ms.saturating_mul(1000);
+                    counters.detection_time.observe(silent_us);
+                    let name = &lost_host.incarnation.host;
+                    let silent_host = SilentHost {
+                        last_heard_us: now_us.saturating_sub(silent_us),
+                        workloads: last_workloads_of(name),
+                    };
+                    self.silent.insert(name.clone(), silent_host);
                 }
             }
             Event::Dead(record::Dead { victim, .. }) | Event::Isolated(record::Isolated { victim, .. }) => {
-                let (heard_us, workloads) = self.silent.remove(&victim.host)?;
-                let loss = || Loss { host: victim.host.clone(), heard_us, proven_us: now_us };
+                let SilentHost { last_heard_us, workloads } = self.silent.remove(&victim.host)?;
+                let loss = || Loss { host: victim.host.clone(), last_heard_us, proven_dead_us: now_us };
                 self.lost.extend(workloads.into_iter().map(|name| (name, loss())));
             }
             Event::Desired(record::Desired { stopped, .. }) => {
@@ -105,19 +141,19 @@ impl IncidentTimingTracker {
             }
             Event::StartIntended(record::StartIntended { workload, .. }) => {
                 let loss = self.lost.get(&workload.name)?;
-                if now_us.saturating_sub(loss.proven_us) < RECOVERY_US {
-                    self.starting.insert(workload.id, loss.heard_us);
+                if now_us.saturating_sub(loss.proven_dead_us) < MAX_RECOVERY_DELAY_US {
+                    self.starting.insert(workload.id, loss.last_heard_us);
                 }
             }
-            // It recovers with its first answer.
+            // The workload is running, but has not recovered until its health check passes.
             Event::Workload(record::Workload {
                 reason: Some(WorkloadChangeReason::ChecksPending), ..
             }) => {}
             Event::Workload(record::Workload { workload, state, .. }) if *state == WorkloadState::Running => {
                 self.lost.remove(&workload.name);
-                let took_us = now_us.saturating_sub(self.starting.remove(&workload.id)?);
-                counters.recovery_time.observe(took_us);
-                return Some((workload.id, took_us));
+                let duration_us = now_us.saturating_sub(self.starting.remove(&workload.id)?);
+                counters.recovery_time.observe(duration_us);
+                return Some(Recovery { workload: workload.id, duration_us });
             }
             Event::Workload(record::Workload { workload, state, .. })
                 if *state != WorkloadState::Starting =>
@@ -136,37 +172,37 @@ mod tests {
 
     use super::*;
 
-    fn who(host: &str) -> NamedIncarnation {
+    fn incarnation(host: &str) -> NamedIncarnation {
         NamedIncarnation { host: host.to_owned(), life: "00".to_owned() }
     }
 
-    fn what() -> NamedWorkload {
+    fn db() -> NamedWorkload {
         NamedWorkload { id: WorkloadId(1), name: "db".to_owned() }
     }
 
-    fn lost() -> Event {
+    fn b_unreachable() -> Event {
         Event::View(record::View {
-            view: vec![who("a")],
-            lost: vec![LostHost { incarnation: who("b"), silent_ms: 1020 }],
+            view: vec![incarnation("a")],
+            lost: vec![LostHost { incarnation: incarnation("b"), silent_ms: 1020 }],
         })
     }
 
-    fn dead() -> Event {
+    fn b_dead() -> Event {
         Event::Dead(record::Dead {
-            victim: who("b"),
+            victim: incarnation("b"),
             proof_kind: "power_off".to_owned(),
             evidence: String::new(),
             basis: None,
         })
     }
 
-    fn intended() -> Event {
-        Event::StartIntended(record::StartIntended { workload: what(), safety_evidence: String::new() })
+    fn db_start_intended() -> Event {
+        Event::StartIntended(record::StartIntended { workload: db(), safety_evidence: String::new() })
     }
 
-    fn state(state: WorkloadState) -> Event {
+    fn db_in_state(state: WorkloadState) -> Event {
         Event::Workload(record::Workload {
-            workload: what(),
+            workload: db(),
             state,
             detail: String::new(),
             reason: None,
@@ -175,29 +211,40 @@ mod tests {
         })
     }
 
-    /// Each record at its time in ms; how many detections and recoveries, and their sums in us.
-    fn seen(records: &[(u64, Event)]) -> [(u64, u64); 2] {
-        let (mut incidents, counters) = (IncidentTimingTracker::default(), Counters::default());
+    /// The number of samples and their sum in microseconds, for each of the two histograms.
+    #[derive(Debug, PartialEq)]
+    struct Measured {
+        detections: (u64, u64),
+        recoveries: (u64, u64),
+    }
+
+    /// Feeds the events to a new tracker, each at its time in milliseconds.
+    fn measure(records: &[(u64, Event)]) -> Measured {
+        let mut tracker = IncidentTimingTracker::default();
+        let counters = Counters::default();
         for (ms, event) in records {
-            incidents.observe(event, ms * 1000, &counters, |_| vec![what().name]);
+            tracker.observe(event, ms * 1000, &counters, |_| vec![db().name]);
         }
-        [counters.detection_time.count_and_sum_us(), counters.recovery_time.count_and_sum_us()]
+        Measured {
+            detections: counters.detection_time.count_and_sum_us(),
+            recoveries: counters.recovery_time.count_and_sum_us(),
+        }
     }
 
     #[test]
-    fn from_the_last_sign_of_life_to_the_workload_that_runs() {
+    fn recovery_lasts_from_the_last_heartbeat_until_the_workload_is_healthy() {
         let records = [
-            (5000, lost()),
-            (5400, dead()),
-            (5410, intended()),
-            (5420, state(WorkloadState::Starting)),
-            (5500, state(WorkloadState::Running)),
+            (5000, b_unreachable()),
+            (5400, b_dead()),
+            (5410, db_start_intended()),
+            (5420, db_in_state(WorkloadState::Starting)),
+            (5500, db_in_state(WorkloadState::Running)),
         ];
-        assert_eq!(seen(&records), [(1, 1_020_000), (1, 1_520_000)]);
-        // With a check, its first answer counts.
+        assert_eq!(measure(&records), Measured { detections: (1, 1_020_000), recoveries: (1, 1_520_000) });
+        // With a health check, the recovery ends when the check first passes.
         let running = |reason| {
             Event::Workload(record::Workload {
-                workload: what(),
+                workload: db(),
                 state: WorkloadState::Running,
                 detail: String::new(),
                 reason: Some(reason),
@@ -205,80 +252,101 @@ mod tests {
                 last_healthy_ago_ms: None,
             })
         };
-        let last = [
+        let check_records = [
             (5500, running(WorkloadChangeReason::ChecksPending)),
             (5900, running(WorkloadChangeReason::ChecksPass)),
         ];
-        let records = [&records[..4], &last].concat();
-        assert_eq!(seen(&records)[1], (1, 1_920_000));
+        let records = [&records[..4], &check_records].concat();
+        assert_eq!(measure(&records).recoveries, (1, 1_920_000));
     }
 
     #[test]
-    fn a_start_for_another_reason_is_no_recovery() {
-        // Nobody was lost, nobody was proven dead, long after the proof, or it did not come to run.
-        assert_eq!(seen(&[(1, intended()), (2, state(WorkloadState::Running))])[1], (0, 0));
+    fn a_start_for_another_reason_does_not_count_as_a_recovery() {
+        // The cases are: no host was lost, the host was not proven dead, the start came too late, and the
+        // start failed.
         assert_eq!(
-            seen(&[(5000, lost()), (5001, intended()), (5002, state(WorkloadState::Running))])[1],
+            measure(&[(1, db_start_intended()), (2, db_in_state(WorkloadState::Running))]).recoveries,
             (0, 0)
         );
-        let late = 5400 + RECOVERY_US / 1000;
         assert_eq!(
-            seen(&[
-                (5000, lost()),
-                (5400, dead()),
-                (late, intended()),
-                (late + 1, state(WorkloadState::Running))
-            ])[1],
+            measure(&[
+                (5000, b_unreachable()),
+                (5001, db_start_intended()),
+                (5002, db_in_state(WorkloadState::Running))
+            ])
+            .recoveries,
             (0, 0)
         );
-        let failed =
-            [(5000, lost()), (5400, dead()), (5401, intended()), (5402, state(WorkloadState::Failed))];
-        assert_eq!(seen(&[&failed[..], &[(9000, state(WorkloadState::Running))]].concat())[1], (0, 0));
-        // It has recovered before, or an operator has stopped it.
+        let late = 5400 + MAX_RECOVERY_DELAY_US / 1000;
+        assert_eq!(
+            measure(&[
+                (5000, b_unreachable()),
+                (5400, b_dead()),
+                (late, db_start_intended()),
+                (late + 1, db_in_state(WorkloadState::Running))
+            ])
+            .recoveries,
+            (0, 0)
+        );
+        let failed = [
+            (5000, b_unreachable()),
+            (5400, b_dead()),
+            (5401, db_start_intended()),
+            (5402, db_in_state(WorkloadState::Failed)),
+        ];
+        assert_eq!(
+            measure(&[&failed[..], &[(9000, db_in_state(WorkloadState::Running))]].concat()).recoveries,
+            (0, 0)
+        );
+        // The workload has already recovered, or an operator has stopped it.
         let stopped =
-            Event::Desired(record::Desired { version: 1, stopped: vec![what()], ordered_by: String::new() });
-        let planned = [(20_000, intended()), (20_001, state(WorkloadState::Running))];
+            Event::Desired(record::Desired { version: 1, stopped: vec![db()], ordered_by: String::new() });
+        let later_start = [(20_000, db_start_intended()), (20_001, db_in_state(WorkloadState::Running))];
         assert_eq!(
-            seen(&[&failed[..3], &[(5500, state(WorkloadState::Running))], &planned].concat())[1],
+            measure(&[&failed[..3], &[(5500, db_in_state(WorkloadState::Running))], &later_start].concat())
+                .recoveries,
             (1, 1_520_000)
         );
-        assert_eq!(seen(&[&failed[..2], &[(5401, stopped)], &planned].concat())[1], (0, 0));
-        // A host that came back before it was proven dead.
-        let back = Event::View(record::View { view: vec![who("a"), who("b")], lost: Vec::new() });
+        assert_eq!(measure(&[&failed[..2], &[(5401, stopped)], &later_start].concat()).recoveries, (0, 0));
+        // The host came back before it was proven dead.
+        let b_reachable_again =
+            Event::View(record::View { view: vec![incarnation("a"), incarnation("b")], lost: Vec::new() });
         assert_eq!(
-            seen(&[
-                (5000, lost()),
-                (5100, back),
-                (9000, dead()),
-                (9001, intended()),
-                (9002, state(WorkloadState::Running))
-            ])[1],
+            measure(&[
+                (5000, b_unreachable()),
+                (5100, b_reachable_again),
+                (9000, b_dead()),
+                (9001, db_start_intended()),
+                (9002, db_in_state(WorkloadState::Running))
+            ])
+            .recoveries,
             (0, 0)
         );
     }
 
     #[test]
-    fn only_a_workload_of_the_lost_host_that_has_not_run_since_recovers() {
+    fn a_recovery_needs_a_workload_of_the_lost_host_that_has_not_run_elsewhere_since() {
         for (last_ran, runs_on, recovers) in
             [("db", None, true), ("db", Some("b"), true), ("db", Some("c"), false), ("web", None, false)]
         {
-            let (mut incidents, counters) = (IncidentTimingTracker::default(), Counters::default());
-            let see = |incidents: &mut IncidentTimingTracker, event| {
-                incidents.observe(&event, 9_000_000, &counters, |_| vec![last_ran.to_owned()])
+            let mut tracker = IncidentTimingTracker::default();
+            let counters = Counters::default();
+            let observe = |tracker: &mut IncidentTimingTracker, event| {
+                tracker.observe(&event, 9_000_000, &counters, |_| vec![last_ran.to_owned()])
             };
-            see(&mut incidents, lost());
-            see(&mut incidents, dead());
-            let on = runs_on.into_iter().map(str::to_owned).collect();
-            let db = WorkloadStatus {
-                name: what().name,
+            observe(&mut tracker, b_unreachable());
+            observe(&mut tracker, b_dead());
+            let busy_hosts = runs_on.into_iter().map(str::to_owned).collect();
+            let db_status = WorkloadStatus {
+                name: db().name,
                 desired: "running".into(),
-                busy_hosts: on,
+                busy_hosts,
                 ..WorkloadStatus::default()
             };
-            incidents.forget_resolved(&Status { workloads: vec![db], ..Status::default() });
-            see(&mut incidents, intended());
+            tracker.forget_resolved(&Status { workloads: vec![db_status], ..Status::default() });
+            observe(&mut tracker, db_start_intended());
             assert_eq!(
-                see(&mut incidents, state(WorkloadState::Running)).is_some(),
+                observe(&mut tracker, db_in_state(WorkloadState::Running)).is_some(),
                 recovers,
                 "{last_ran} {runs_on:?}"
             );

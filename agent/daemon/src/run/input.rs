@@ -1,82 +1,120 @@
-//! The inputs of the run loop, in the order in which it serves them: heartbeats first, the clock, then everything else.
+//! Waits for the next input of the run loop.
+//!
+//! Inputs are served by priority: first those that the loop has queued for itself, then a timer that is due,
+//! then heartbeats, and then all others. The *engine* is the state machine that makes the agent's decisions.
+//! Most inputs are passed straight to it.
 
 use std::io;
 
 use palisade_client::replication::ReplicaDetails;
+use palisade_core::EngineInput;
 use palisade_core::action::JournalTicket;
-use palisade_proto::WorkloadId;
+use palisade_proto::{Time, WorkloadId};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::io_thread::ControlReply;
-use super::{Agent, AgentSetup, MAX_HEARTBEAT_STREAK};
+use super::{Agent, AgentSetup, MAX_HEARTBEAT_STREAK, clock};
 use crate::api::ApiRequest;
 use crate::fences::FenceReply;
 use crate::systemd::StopKind;
 use crate::workload::{ExecutorReport, StartDoubts};
 
-/// One thing that happened.
+/// An event that the run loop has to handle.
 pub(super) enum LoopInput {
-    /// Something that the engine is told as it is.
-    Engine(palisade_core::EngineInput),
-    /// Somebody asks on the local socket.
+    /// An input that is passed to the engine unchanged.
+    Engine(EngineInput),
+    /// A request from the local API.
     Request(ApiRequest),
-    /// A signal.
+    /// A Unix signal.
     Signal(SignalRequest),
-    /// Workloads that may run here and are not installed.
+    /// An alarm message for each workload that may run on this host but is not installed.
     UninstalledWorkloads(Vec<String>),
-    /// Why a start of a workload may fail on this host.
+    /// The reasons why a workload might fail to start on this host.
     StartDoubts(WorkloadId, StartDoubts),
-    /// A workload that is about to be reported as failed was last seen to be well at this time.
-    LastHealthyAt(WorkloadId, palisade_proto::Time),
-    /// About this host's copy of a workload's data, for people.
+    /// The time at which a workload was last healthy. This arrives just before the report of its failure.
+    LastHealthyAt(WorkloadId, Time),
+    /// Details about the local replica of a workload's data, mainly for the status.
     ReplicaDetails(WorkloadId, Box<ReplicaDetails>),
-    /// The configuration was read again.
+    /// The result of reading the configuration again.
     ConfigReloaded(Result<Box<AgentSetup>, String>),
 }
 
 impl LoopInput {
-    /// The agent is to end, for a restart or for good.
+    /// Returns the input that makes the engine leave the cluster, or prepare for a restart of the agent.
     pub(super) fn stop(kind: StopKind) -> Self {
         Self::Engine(match kind {
-            StopKind::Stop => palisade_core::EngineInput::Leave("the agent is stopped".to_owned()),
-            StopKind::Restart => palisade_core::EngineInput::Restart,
+            StopKind::Stop => EngineInput::Leave("the agent is stopped".to_owned()),
+            StopKind::Restart => EngineInput::Restart,
         })
     }
 }
 
-impl From<palisade_core::EngineInput> for LoopInput {
-    fn from(input: palisade_core::EngineInput) -> Self {
+impl From<EngineInput> for LoopInput {
+    fn from(input: EngineInput) -> Self {
         Self::Engine(input)
     }
 }
 
-/// The meaning of a signal.
+impl From<FenceReply> for LoopInput {
+    fn from(reply: FenceReply) -> Self {
+        Self::Engine(match reply {
+            FenceReply::OrderResult(order, result) => EngineInput::DeviceAnswer(order, result),
+            FenceReply::PathChecked(device, result) => EngineInput::FencePathTest(device, result),
+        })
+    }
+}
+
+impl From<ExecutorReport> for LoopInput {
+    fn from(report: ExecutorReport) -> Self {
+        match report {
+            ExecutorReport::Workload(id, report) => EngineInput::WorkloadReport(id, report).into(),
+            ExecutorReport::Replica(id, report) => EngineInput::ReplicaReport(id, report).into(),
+            ExecutorReport::GuestMemoryLimit(bytes) => EngineInput::GuestMemory(bytes).into(),
+            ExecutorReport::LastHealthyAt(id, time) => Self::LastHealthyAt(id, time),
+            ExecutorReport::StartDoubts(id, doubts) => Self::StartDoubts(id, doubts),
+            ExecutorReport::NotInstalledAlarms(alarms) => Self::UninstalledWorkloads(alarms),
+            ExecutorReport::ReplicaDetails(id, details) => Self::ReplicaDetails(id, details),
+        }
+    }
+}
+
+impl From<ControlReply> for LoopInput {
+    fn from(reply: ControlReply) -> Self {
+        match reply {
+            ControlReply::StopKind(kind) => Self::stop(kind),
+            ControlReply::ConfigReloaded(setup) => Self::ConfigReloaded(setup),
+            ControlReply::DisksFlushed(requested_at) => EngineInput::DisksFlushed(requested_at).into(),
+        }
+    }
+}
+
+/// What a signal asks the agent to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SignalRequest {
-    /// SIGTERM, SIGINT: end, and systemd knows whether for a restart.
+    /// SIGTERM or SIGINT: exit. The agent asks systemd whether this is a stop or a restart.
     Terminate,
-    /// SIGUSR2: an announced restart.
+    /// SIGUSR2: restart without leaving the cluster.
     Restart,
     /// SIGHUP: read the configuration again.
     Reload,
 }
 
-/// The signals that mean something to the agent.
+/// The signals that the agent handles.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
-    user: Signal,
+    user_defined2: Signal,
 }
 
 impl Signals {
-    /// Called within the run loop's runtime.
+    /// Installs the signal handlers. Must be called within the run loop's runtime.
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
-            user: signal(SignalKind::user_defined2())?,
+            user_defined2: signal(SignalKind::user_defined2())?,
         })
     }
 
@@ -84,64 +122,56 @@ impl Signals {
         tokio::select! {
             Some(()) = self.terminate.recv() => SignalRequest::Terminate,
             Some(()) = self.interrupt.recv() => SignalRequest::Terminate,
-            Some(()) = self.user.recv() => SignalRequest::Restart,
+            Some(()) = self.user_defined2.recv() => SignalRequest::Restart,
             Some(()) = self.hangup.recv() => SignalRequest::Reload,
         }
     }
 }
 
 impl Agent {
-    /// The next input. Nothing is lost by not being chosen; every source is bounded where it is filled (SAFE-12).
-    pub(super) async fn next_input(&mut self) -> LoopInput {
-        use palisade_core::EngineInput as Engine;
+    /// Queues an input for a later iteration of the loop. The engine must not get a new input until the
+    /// actions from the current one have been executed.
+    pub(super) fn queue_engine_input(&mut self, input: EngineInput) {
+        self.queued_inputs.push_back(input.into());
+    }
 
-        if let Some(own) = self.queued_inputs.pop_front() {
-            return own;
+    /// Waits for the next input. All branches of the `select!` are cancel safe, so no input is lost.
+    ///
+    /// SAFE-12: each source is a bounded queue, so inputs cannot pile up while others have priority.
+    pub(super) async fn next_input(&mut self) -> LoopInput {
+        if let Some(input) = self.queued_inputs.pop_front() {
+            return input;
         }
         loop {
-            let (now_us, wake) = (self.clock.now_us(), self.engine.next_wakeup());
-            if now_us / 1000 >= wake.0 {
-                self.counters.max_tick_delay_us.observe(now_us.saturating_sub(wake.0.saturating_mul(1000)));
+            let now_us = self.clock.now_us();
+            let wake_at = self.engine.next_wakeup();
+            if clock::time_from_us(now_us) >= wake_at {
+                self.counters.max_tick_delay_us.observe(now_us.saturating_sub(clock::time_to_us(wake_at)));
                 self.heartbeat_streak = 0;
-                return Engine::Tick.into();
+                return EngineInput::Tick.into();
             }
-            if let Err(error) = self.timer.set(wake, now_us) {
+            if let Err(error) = self.timer.set(wake_at, now_us) {
                 tracing::error!("cannot set a timer: {error}");
             }
             let input = tokio::select! {
                 biased;
                 heartbeat = self.links.recv(), if self.heartbeat_streak < MAX_HEARTBEAT_STREAK => {
                     self.heartbeat_streak += 1;
-                    return Engine::Heartbeat(heartbeat).into();
+                    return EngineInput::Heartbeat(heartbeat).into();
                 }
-                // Whether it is time is asked again at the top.
+                // The timer may fire early, so the next iteration compares the times again.
                 _ = self.timer.wait() => continue,
-                Some(durable) = self.durable_records.recv() => Engine::RecordDurable(JournalTicket(durable.token)).into(),
-                Some(reply) = self.io_receivers.devices.recv() => match reply {
-                    FenceReply::OrderResult(order, result) => Engine::DeviceAnswer(order, result).into(),
-                    FenceReply::PathChecked(device, result) => Engine::FencePathTest(device, result).into(),
-                },
-                // The actions that have waited for this follow in the next turn.
-                () = self.plan_steps.wait_for_steps_to_end() => Engine::Tick.into(),
-                Some(heard) = self.io_receivers.witness_answers.recv() => heard.into(),
-                Some(report) = self.io_receivers.workloads.recv() => match report {
-                    ExecutorReport::Workload(id, report) => Engine::WorkloadReport(id, report).into(),
-                    ExecutorReport::Replica(id, report) => Engine::ReplicaReport(id, report).into(),
-                    ExecutorReport::GuestMemoryLimit(bytes) => Engine::GuestMemory(bytes).into(),
-                    ExecutorReport::LastHealthyAt(id, time) => LoopInput::LastHealthyAt(id, time),
-                    ExecutorReport::StartDoubts(id, doubts) => LoopInput::StartDoubts(id, doubts),
-                    ExecutorReport::NotInstalledAlarms(alarms) => LoopInput::UninstalledWorkloads(alarms),
-                    ExecutorReport::ReplicaDetails(id, details) => LoopInput::ReplicaDetails(id, details),
-                },
-                Some(finding) = self.io_receivers.probe_results.recv() => finding.into(),
-                Some(told) = self.io_receivers.control.recv() => match told {
-                    ControlReply::StopKind(kind) => LoopInput::stop(kind),
-                    ControlReply::ConfigReloaded(setup) => LoopInput::ConfigReloaded(setup),
-                    ControlReply::DisksFlushed(asked) => Engine::DisksFlushed(asked).into(),
-                },
-                asked = self.signals.next() => LoopInput::Signal(asked),
+                Some(durable) = self.durable_records.recv() => EngineInput::RecordDurable(JournalTicket(durable.token)).into(),
+                Some(reply) = self.io_receivers.devices.recv() => reply.into(),
+                // Any input makes the loop execute the actions that were waiting for the plan steps.
+                () = self.plan_steps.wait_for_steps_to_end() => EngineInput::Tick.into(),
+                Some(answer) = self.io_receivers.witness_answers.recv() => answer.into(),
+                Some(report) = self.io_receivers.workloads.recv() => report.into(),
+                Some(result) = self.io_receivers.probe_results.recv() => result.into(),
+                Some(reply) = self.io_receivers.control.recv() => reply.into(),
+                signal = self.signals.next() => LoopInput::Signal(signal),
                 Some(request) = self.io_receivers.requests.recv() => LoopInput::Request(request),
-                // Everybody else had a turn and had nothing: heartbeats again.
+                // No other source is ready, so heartbeats may be received again.
                 () = std::future::ready(()), if self.heartbeat_streak >= MAX_HEARTBEAT_STREAK => {
                     self.heartbeat_streak = 0;
                     continue;

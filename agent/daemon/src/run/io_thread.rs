@@ -1,5 +1,8 @@
-//! The second thread: everything that may wait (devices, workloads, brokers, the local API, the configuration's files) lives
-//! here, beside the run loop, joined to it by bounded channels only.
+//! The I/O thread, which does all work that may have to wait.
+//!
+//! The *run loop* on the main thread sends the heartbeats, and must never block. So fence devices, workloads,
+//! health probes, MQTT sessions and the local API run as tasks on this thread. The two threads send each
+//! other messages through bounded channels.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,8 +19,8 @@ use palisade_devices::scsi::FenceSender;
 use palisade_proto::{Incarnation, Time};
 use tokio::net::UnixListener;
 use tokio::runtime::Runtime;
-use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::task::LocalSet;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::{JoinHandle, LocalSet};
 
 use super::setup::AgentSetup;
 use crate::api::peers::{PeerClient, PeerConfig, PeerListeners};
@@ -33,114 +36,120 @@ use crate::witness::{self, WitnessAccess, WitnessConnectionState};
 use crate::workload::address::SharedAddressState;
 use crate::workload::{self, WorkloadOptions};
 
-/// More than the deepest call on this thread needs (JSON, D-Bus, RMCP+). All of it is resident: memory is locked.
-// An unoptimised build keeps each future several times over.
+/// The stack size of this thread and of its blocking threads. This is enough for the deepest calls (JSON,
+/// D-Bus and IPMI), and is kept small because the agent's memory is locked. An unoptimised build needs more,
+/// because it makes several copies of each future.
 const STACK_BYTES: usize = if cfg!(unoptimised) { 2048 * 1024 } else { 512 * 1024 };
-/// Requests of the run loop to this thread itself: a signal, or a reload, which takes four.
-const CONTROL_MAX: usize = 8;
-/// For the goodbyes to the brokers when the agent ends.
-const GOODBYE: Duration = Duration::from_millis(500);
+/// The capacity of the control channels. A reload, which is the largest user, sends four requests at once.
+const MAX_QUEUED_CONTROL: usize = 8;
+/// How long the MQTT sessions get to disconnect when the agent exits.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The channels from the run loop to the other parts of the agent. It never waits until there is room in one of these channels.
+/// The channels from the run loop to the I/O thread. The run loop never waits for space in any of them.
 pub(crate) struct IoSenders {
     pub(crate) devices: mpsc::Sender<fences::FenceWork>,
     pub(crate) workloads: mpsc::Sender<workload::ExecutorMessage>,
-    /// Configurations for the health probes.
+    /// New configurations for the health probes.
     pub(crate) health_reloads: mpsc::Sender<Arc<Cluster>>,
-    /// Absent without a witness.
+    /// Messages for the witness (the cluster's tie-breaker), or `None` if no witness is configured.
     pub(crate) witness: Option<mpsc::Sender<witness::WitnessOutgoing>>,
-    /// Absent without telemetry.
+    /// Messages for the telemetry broker, or `None` if telemetry is not configured.
     pub(crate) telemetry: Option<mpsc::Sender<TelemetryMessage>>,
-    /// Whether the session with its broker stands.
+    /// The state of the connection to the telemetry broker.
     pub(crate) telemetry_session: Arc<SessionStatus>,
-    /// Where events are kept for it.
+    /// The spool, which stores events until the telemetry broker has acknowledged them.
     pub(crate) spool: SpoolSender,
     pub(crate) control: mpsc::Sender<ControlRequest>,
-    /// The status has news, so the forecast may have changed.
+    /// Notified when the status has changed, so that the failover forecast is renewed.
     pub(crate) status_changed: Arc<Notify>,
-    /// A workload has started to run or to answer on this host.
+    /// Notified when a workload on this host has started, or has become healthy.
     pub(crate) workload_started: Arc<Notify>,
 }
 
-/// The channels from the other parts of the agent to the run loop.
+/// The channels from the I/O thread to the run loop.
 pub(crate) struct IoReceivers {
     pub(crate) devices: mpsc::Receiver<fences::FenceReply>,
     pub(crate) workloads: mpsc::Receiver<workload::ExecutorReport>,
     /// The results of the health probes.
     pub(crate) probe_results: mpsc::Receiver<EngineInput>,
-    pub(crate) job_statuses: tokio::sync::watch::Receiver<health::JobStatuses>,
-    /// The alarms about this host's parts.
-    pub(crate) part_alarms: tokio::sync::watch::Receiver<Vec<palisade_client::health::PartAlarm>>,
-    /// The heads of the notes of `palisade-jobs`.
-    pub(crate) note_heads: tokio::sync::watch::Receiver<Vec<NoteHead>>,
+    pub(crate) job_statuses: watch::Receiver<health::JobStatuses>,
+    /// The alarms about the parts of this host, such as its disks.
+    pub(crate) part_alarms: watch::Receiver<Vec<palisade_client::health::PartAlarm>>,
+    /// The summaries of the documents that `palisade-jobs` has stored on this host.
+    pub(crate) note_heads: watch::Receiver<Vec<NoteHead>>,
     pub(crate) witness_answers: mpsc::Receiver<EngineInput>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
     pub(crate) control: mpsc::Receiver<ControlReply>,
-    /// This thread puts a new one in as soon as it can.
+    /// The I/O thread keeps this channel full, which shows the run loop that the thread is not stuck.
     pub(crate) signs_of_life: mpsc::Receiver<()>,
 }
 
-/// A request of the run loop to this thread.
+/// A request from the run loop to the I/O thread.
 pub(crate) enum ControlRequest {
-    /// Is the stop that we were told of a restart?
+    /// Ask systemd whether the agent is being stopped or restarted.
     QueryStopKind,
     /// Read the configuration again.
     Reload,
-    /// Speak to the witness's broker so from now on.
+    /// Start a new session with the witness's broker.
     ConnectWitness(Box<BrokerSessionArgs<WitnessAccess, witness::WitnessOutgoing>>),
-    /// Answer the other hosts of this configuration from now on, and ask them.
+    /// Use this configuration for requests to and from other hosts.
     SetPeerConfig(Arc<PeerConfig>),
-    /// Answer monitoring there from now on, and nowhere else.
+    /// Serve the monitoring endpoints on this address, or stop serving them.
     SetMonitoringAddress(Option<SocketAddr>),
-    /// Speak to the telemetry broker so from now on.
-    ConnectTelemetry(Box<BrokerSessionArgs<Monitoring, TelemetryMessage>>),
-    /// Start the feeder of this open watchdog.
+    /// Start a new session with the telemetry broker.
+    ConnectTelemetry(Box<BrokerSessionArgs<TelemetryAccess, TelemetryMessage>>),
+    /// Start the helper process that feeds this open watchdog device.
     StartWatchdogFeeder(std::os::fd::OwnedFd),
-    /// Write out what the kernel holds for any file system or disk.
+    /// Flush the kernel's write caches. The time identifies the request, and is returned in the reply.
     FlushDisks(Time),
 }
 
-/// How to reach the telemetry broker, and the outbox's other end, for the spool.
-pub(crate) type Monitoring = (palisade_broker::BrokerCredentials, mpsc::WeakSender<TelemetryMessage>);
+/// What a session with the telemetry broker needs in addition to its outbox.
+pub(crate) struct TelemetryAccess {
+    pub(crate) credentials: palisade_broker::BrokerCredentials,
+    /// Lets the spool send messages to the outbox, without keeping the session alive.
+    pub(crate) outbox_sender: mpsc::WeakSender<TelemetryMessage>,
+}
 
-/// An MQTT session to begin; the one before ended when its sender was dropped.
+/// The arguments for a new MQTT session. A session ends when the sender of its outbox is dropped.
 pub(crate) struct BrokerSessionArgs<A, T> {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) access: A,
     pub(crate) outbox: mpsc::Receiver<T>,
 }
 
-/// The answer of this thread to [`ControlRequest`].
+/// The reply to a [`ControlRequest`].
 pub(crate) enum ControlReply {
-    /// Why we were told to stop.
+    /// Whether the agent is being stopped or restarted.
     StopKind(StopKind),
-    /// The configuration as it reads now, or what is wrong with it.
+    /// The configuration that has been read, or the error.
     ConfigReloaded(Result<Box<AgentSetup>, String>),
-    /// That [`ControlRequest::FlushDisks`] has ended.
+    /// The [`ControlRequest::FlushDisks`] with this time has completed.
     DisksFlushed(Time),
 }
 
-/// The arguments for the start of this thread.
+/// The arguments for [`spawn`].
 pub(crate) struct IoThreadArgs {
     pub(crate) config_path: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) me: Incarnation,
-    /// Whether no life of this boot was before this one.
+    /// Whether this is the host's first membership in the cluster since it booted.
     pub(crate) is_first_of_boot: bool,
     pub(crate) devices: Vec<LoadedDevice>,
     pub(crate) run_dir: &'static Path,
-    /// While this host has a quorum.
+    /// The time until which this host has a quorum.
     pub(crate) quorum_deadline: SendDeadline,
     pub(crate) addresses: SharedAddressState,
     pub(crate) journal_dir: &'static Path,
     pub(crate) spool_dir: &'static Path,
     pub(crate) used_orders_file: &'static Path,
     pub(crate) listener: UnixListener,
-    pub(crate) witness_transport: Arc<WitnessConnectionState>,
+    pub(crate) witness_connection: Arc<WitnessConnectionState>,
     pub(crate) counters: Arc<Counters>,
 }
 
-/// The runtime of the second thread; entered to bind the API's socket before anything else begins.
+/// Builds the runtime for the I/O thread. This is separate from [`spawn`], because the API's socket has to be
+/// bound on it early in the start-up.
 pub(crate) fn build_runtime() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -150,299 +159,315 @@ pub(crate) fn build_runtime() -> io::Result<Runtime> {
         .build()
 }
 
-/// Starts the thread. The receiver resolves when it has ended, which it does once [`IoSenders`] is dropped.
+/// Starts the I/O thread, which runs until [`IoSenders`] is dropped. The `oneshot` receiver completes when
+/// the thread has ended.
 pub(crate) fn spawn(
     runtime: Runtime,
-    start: IoThreadArgs,
+    args: IoThreadArgs,
 ) -> io::Result<(IoSenders, IoReceivers, oneshot::Receiver<()>)> {
-    let (devices, device_work) = mpsc::channel(fences::MAX_QUEUED_WORK);
-    let for_peers = devices.downgrade();
-    let (replies, device_replies) = mpsc::channel(fences::MAX_QUEUED_REPLIES);
-    let (workloads, workload_work) = mpsc::channel(workload::QUEUED_WORK_MAX);
-    let for_restores = workloads.downgrade();
-    let (reports, workload_reports) = mpsc::channel(workload::QUEUED_REPORTS_MAX);
-    let (reload_probes, reloaded_probes) = mpsc::channel(health::MAX_QUEUED_RELOADS);
-    let (findings, health_findings) = mpsc::channel(health::MAX_QUEUED_FINDINGS);
-    let (seen_jobs, jobs) = tokio::sync::watch::channel(health::JobStatuses::new());
-    let (note_heads, notes) = tokio::sync::watch::channel(Vec::new());
-    let (answers, heard_answers) = mpsc::channel(witness::QUEUED_ANSWERS_MAX);
-    let (requests, asked_requests) = mpsc::channel(api::MAX_QUEUED_REQUESTS);
-    let (control, controlled) = mpsc::channel(CONTROL_MAX);
-    let (replies_to_control, control_replies) = mpsc::channel(CONTROL_MAX);
-    let (lives, signs_of_life) = mpsc::channel(1);
-    let (end, ended) = oneshot::channel();
-    let name = start.cluster.host(start.me.host).map_or("", |host| &host.name);
-    let teller = telemetry::EventEncoder { host: name.to_owned(), incarnation: start.me.id.to_string() };
-    let (spool, seat) = telemetry::spool_channel(teller, start.counters.clone());
-    let monitored = Arc::new(SessionStatus::default());
-    let session = monitored.clone();
-    let news = Arc::new(Notify::new());
-    let has_news = news.clone();
-    let started = Arc::new(Notify::new());
-    let has_started = started.clone();
-    let health = SharedHealth::default();
-    let part_alarms = health.part_findings.alarms();
+    let (fence_work_tx, fence_work_rx) = mpsc::channel(fences::MAX_QUEUED_WORK);
+    let weak_fence_work_tx = fence_work_tx.downgrade();
+    let (fence_reply_tx, fence_reply_rx) = mpsc::channel(fences::MAX_QUEUED_REPLIES);
+    let (workload_tx, workload_rx) = mpsc::channel(workload::QUEUED_WORK_MAX);
+    let weak_workload_tx = workload_tx.downgrade();
+    let (report_tx, report_rx) = mpsc::channel(workload::QUEUED_REPORTS_MAX);
+    let (health_reload_tx, health_reload_rx) = mpsc::channel(health::MAX_QUEUED_RELOADS);
+    let (probe_result_tx, probe_result_rx) = mpsc::channel(health::MAX_QUEUED_FINDINGS);
+    let (job_status_tx, job_status_rx) = watch::channel(health::JobStatuses::new());
+    let (note_heads_tx, note_heads_rx) = watch::channel(Vec::new());
+    let (witness_answer_tx, witness_answer_rx) = mpsc::channel(witness::QUEUED_ANSWERS_MAX);
+    let (request_tx, request_rx) = mpsc::channel(api::MAX_QUEUED_REQUESTS);
+    let (control_tx, control_rx) = mpsc::channel(MAX_QUEUED_CONTROL);
+    let (control_reply_tx, control_reply_rx) = mpsc::channel(MAX_QUEUED_CONTROL);
+    let (sign_of_life_tx, sign_of_life_rx) = mpsc::channel(1);
+    let (ended_tx, ended_rx) = oneshot::channel();
 
-    let work = async move {
+    let host_name = args.cluster.host(args.me.host).map_or("", |host| &host.name);
+    let encoder = telemetry::EventEncoder { host: host_name.to_owned(), incarnation: args.me.id.to_string() };
+    let (spool_tx, spool_rx) = telemetry::spool_channel(encoder, args.counters.clone());
+    let telemetry_session = Arc::new(SessionStatus::default());
+    let status_changed = Arc::new(Notify::new());
+    let workload_started = Arc::new(Notify::new());
+    let health = SharedHealth::default();
+
+    let senders = IoSenders {
+        devices: fence_work_tx,
+        workloads: workload_tx,
+        health_reloads: health_reload_tx,
+        witness: None,
+        telemetry: None,
+        telemetry_session: telemetry_session.clone(),
+        spool: spool_tx,
+        control: control_tx,
+        status_changed: status_changed.clone(),
+        workload_started: workload_started.clone(),
+    };
+    let receivers = IoReceivers {
+        devices: fence_reply_rx,
+        workloads: report_rx,
+        probe_results: probe_result_rx,
+        job_statuses: job_status_rx,
+        part_alarms: health.part_findings.alarms(),
+        note_heads: note_heads_rx,
+        witness_answers: witness_answer_rx,
+        requests: request_rx,
+        control: control_reply_rx,
+        signs_of_life: sign_of_life_rx,
+    };
+
+    let main_task = async move {
         let IoThreadArgs {
-            config_path: config,
+            config_path,
             cluster,
             me,
-            is_first_of_boot: first_of_boot,
+            is_first_of_boot,
             devices,
             run_dir,
-            quorum_deadline: quorum,
+            quorum_deadline,
             addresses,
             journal_dir,
             spool_dir,
-            used_orders_file: orders_taken,
+            used_orders_file,
             listener,
-            witness_transport: way,
+            witness_connection,
             counters,
-        } = start;
+        } = args;
         let peers = PeerClient::default();
-        tokio::spawn(fences::run(
-            FenceSender { incarnation: me, is_first_since_boot: first_of_boot },
-            devices,
-            device_work,
-            replies,
-            peers.clone(),
-        ));
-        let options = WorkloadOptions {
-            quorum_deadline: quorum,
-            addresses,
-            ..WorkloadOptions::new(run_dir.to_owned())
-        };
-        let probing = health::run(
+        let fence_sender = FenceSender { incarnation: me, is_first_since_boot: is_first_of_boot };
+        tokio::spawn(fences::run(fence_sender, devices, fence_work_rx, fence_reply_tx, peers.clone()));
+
+        let options =
+            WorkloadOptions { quorum_deadline, addresses, ..WorkloadOptions::new(run_dir.to_owned()) };
+        tokio::task::spawn_local(health::run(
             cluster.clone(),
-            Some(config.clone()),
+            Some(config_path.clone()),
             me.host,
             health.clone(),
-            requests.clone(),
-            reloaded_probes,
-            findings,
-            seen_jobs,
+            request_tx.clone(),
+            health_reload_rx,
+            probe_result_tx,
+            job_status_tx,
+        ));
+        tokio::task::spawn_local(workload::run(cluster, me.host, options, workload_rx, report_tx.clone()));
+
+        let note_heads = note_heads_tx.subscribe();
+        let api_state = Arc::new(
+            api::ApiState::new(counters.clone(), health.clone(), request_tx.clone(), journal_dir.to_owned())
+                .with_devices(weak_fence_work_tx, peers)
+                .with_stored_waiting_orders()
+                .with_notes(NoteStore::new(Path::new(super::start::NOTES_DIR), note_heads_tx)),
         );
-        tokio::task::spawn_local(probing);
-        tokio::task::spawn_local(workload::run(cluster, me.host, options, workload_work, reports.clone()));
-        let shared =
-            api::ApiState::new(counters.clone(), health.clone(), requests.clone(), journal_dir.to_owned());
-        let shared = shared.with_devices(for_peers, peers).with_stored_waiting_orders();
-        let heads = note_heads.subscribe();
-        let shared =
-            Arc::new(shared.with_notes(NoteStore::new(Path::new(super::start::NOTES_DIR), note_heads)));
-        tokio::spawn(api::notes::load(Arc::clone(&shared)));
-        tokio::spawn(api::serve(listener, Arc::clone(&shared)));
-        tokio::spawn(api::run_forecast_loop(Arc::clone(&shared), has_news));
-        tokio::spawn(api::run_peer_checks(Arc::clone(&shared), has_started, reports));
-        tokio::spawn(api::follow_restores(Arc::clone(&shared), heads, for_restores));
-        tokio::spawn(async move { while lives.send(()).await.is_ok() {} });
-        let spool = Spooling { dir: spool_dir, seat: Some(seat), keeper: None };
-        let sessions = Vec::new();
-        let listening = Listening { shared: Arc::new(shared.for_monitoring()), at: None, task: None };
+        tokio::spawn(api::notes::load(Arc::clone(&api_state)));
+        tokio::spawn(api::serve(listener, Arc::clone(&api_state)));
+        tokio::spawn(api::run_forecast_loop(Arc::clone(&api_state), status_changed));
+        tokio::spawn(api::run_peer_checks(Arc::clone(&api_state), workload_started, report_tx));
+        tokio::spawn(api::follow_restores(Arc::clone(&api_state), note_heads, weak_workload_tx));
+        tokio::spawn(async move { while sign_of_life_tx.send(()).await.is_ok() {} });
+
         let controller = Controller {
-            config,
+            config_path,
             me,
-            way,
-            answers,
+            witness_connection,
+            witness_answers: witness_answer_tx,
             counters,
             health,
-            members: shared.member_statuses.clone(),
-            replies: replies_to_control,
-            sessions,
-            monitored: session,
-            spool,
-            listening,
-            peers: PeerListeners::new(shared),
-            requests,
-            orders_taken: Arc::new(Mutex::new(remote_orders::UsedOrders::new(orders_taken))),
+            member_statuses: api_state.member_statuses.clone(),
+            replies: control_reply_tx,
+            broker_sessions: Vec::new(),
+            telemetry_session,
+            spool: LazySpool { dir: spool_dir, receiver: Some(spool_rx), handle: None },
+            monitoring: MonitoringListener {
+                state: Arc::new(api_state.for_monitoring()),
+                address: None,
+                task: None,
+            },
+            peer_listeners: PeerListeners::new(api_state),
+            requests: request_tx,
+            used_orders: Arc::new(Mutex::new(remote_orders::UsedOrders::new(used_orders_file))),
         };
-        controller.run(controlled).await;
+        controller.run(control_rx).await;
     };
     std::thread::Builder::new().name("palisade-slow".to_owned()).stack_size(STACK_BYTES).spawn(
         move || {
-            LocalSet::new().block_on(&runtime, work);
-            // A blocking read that hangs must not hold up the end.
+            LocalSet::new().block_on(&runtime, main_task);
+            // A blocking read from a hung disk must not delay the exit.
             runtime.shutdown_background();
-            let _ = end.send(());
+            let _ = ended_tx.send(());
         },
     )?;
-    let commands = IoSenders {
-        devices,
-        workloads,
-        health_reloads: reload_probes,
-        witness: None,
-        telemetry: None,
-        telemetry_session: monitored,
-        spool,
-        control,
-        status_changed: news,
-        workload_started: started,
-    };
-    let events = IoReceivers {
-        devices: device_replies,
-        workloads: workload_reports,
-        probe_results: health_findings,
-        job_statuses: jobs,
-        part_alarms,
-        note_heads: notes,
-        witness_answers: heard_answers,
-        requests: asked_requests,
-        control: control_replies,
-        signs_of_life,
-    };
-    Ok((commands, events, ended))
+    Ok((senders, receivers, ended_rx))
 }
 
+/// Serves the [`ControlRequest`]s, and owns the tasks that they start.
 struct Controller {
-    config: PathBuf,
+    config_path: PathBuf,
     me: Incarnation,
-    way: Arc<WitnessConnectionState>,
-    answers: mpsc::Sender<EngineInput>,
+    witness_connection: Arc<WitnessConnectionState>,
+    witness_answers: mpsc::Sender<EngineInput>,
     counters: Arc<Counters>,
     health: SharedHealth,
-    members: MemberStatuses,
+    member_statuses: MemberStatuses,
     replies: mpsc::Sender<ControlReply>,
-    sessions: Vec<tokio::task::JoinHandle<()>>,
-    monitored: Arc<SessionStatus>,
-    spool: Spooling,
-    listening: Listening,
-    peers: PeerListeners,
-    /// For remote orders.
+    broker_sessions: Vec<JoinHandle<()>>,
+    telemetry_session: Arc<SessionStatus>,
+    spool: LazySpool,
+    monitoring: MonitoringListener,
+    peer_listeners: PeerListeners,
+    /// The channel by which signed orders from the telemetry broker reach the run loop.
     requests: mpsc::Sender<ApiRequest>,
-    orders_taken: Arc<Mutex<remote_orders::UsedOrders>>,
+    used_orders: Arc<Mutex<remote_orders::UsedOrders>>,
 }
 
-/// Where monitoring is answered over TCP.
-struct Listening {
-    shared: Arc<api::ApiState>,
-    at: Option<SocketAddr>,
-    task: Option<tokio::task::JoinHandle<()>>,
+/// The task that serves the monitoring endpoints over TCP.
+struct MonitoringListener {
+    state: Arc<api::ApiState>,
+    address: Option<SocketAddr>,
+    task: Option<JoinHandle<()>>,
 }
 
-impl Listening {
-    fn set(&mut self, at: Option<SocketAddr>) {
-        if self.at == at {
+impl MonitoringListener {
+    fn set_address(&mut self, address: Option<SocketAddr>) {
+        if self.address == address {
             return;
         }
         if let Some(task) = self.task.take() {
             task.abort();
         }
-        self.at = at;
-        self.task = at.map(|at| tokio::spawn(api::bind_and_serve_monitoring(at, Arc::clone(&self.shared))));
+        self.address = address;
+        if let Some(address) = address {
+            self.task = Some(tokio::spawn(api::bind_and_serve_monitoring(address, Arc::clone(&self.state))));
+        }
     }
 }
 
-/// The spool's thread begins with the first telemetry that is configured, and stays.
-struct Spooling {
+/// Starts the spool's thread when telemetry is first configured. The thread then runs until the agent exits.
+struct LazySpool {
     dir: &'static Path,
-    seat: Option<telemetry::SpoolReceiver>,
-    keeper: Option<telemetry::SpoolSessionHandle>,
+    /// `Some` until the first attempt to start the thread.
+    receiver: Option<telemetry::SpoolReceiver>,
+    handle: Option<telemetry::SpoolSessionHandle>,
 }
 
-impl Spooling {
-    fn keeper(&mut self, bytes: u64) -> Option<telemetry::SpoolSessionHandle> {
-        if let Some(seat) = self.seat.take() {
-            match seat.spawn(self.dir, bytes) {
-                Ok(keeper) => self.keeper = Some(keeper),
+impl LazySpool {
+    /// Returns `None` if the thread could not be started.
+    fn get_or_start(&mut self, max_disk_bytes: u64) -> Option<telemetry::SpoolSessionHandle> {
+        if let Some(receiver) = self.receiver.take() {
+            match receiver.spawn(self.dir, max_disk_bytes) {
+                Ok(handle) => self.handle = Some(handle),
                 Err(error) => {
                     tracing::error!("cannot start the thread that stores monitoring events: {error}")
                 }
             }
         }
-        self.keeper.clone()
+        self.handle.clone()
     }
 }
 
 impl Controller {
-    async fn run(mut self, mut controlled: mpsc::Receiver<ControlRequest>) {
-        while let Some(control) = controlled.recv().await {
-            self.sessions.retain(|session| !session.is_finished());
-            match control {
-                ControlRequest::QueryStopKind => {
-                    let replies = self.replies.clone();
+    async fn run(mut self, mut requests: mpsc::Receiver<ControlRequest>) {
+        while let Some(request) = requests.recv().await {
+            self.broker_sessions.retain(|session| !session.is_finished());
+            match request {
+                ControlRequest::QueryStopKind => self.query_stop_kind(),
+                ControlRequest::Reload => self.read_config(),
+                ControlRequest::FlushDisks(requested_at) => self.flush_disks(requested_at),
+                ControlRequest::StartWatchdogFeeder(device) => {
                     tokio::spawn(async move {
-                        let kind = systemd::query_stop_kind().await;
-                        drop(replies.send(ControlReply::StopKind(kind)).await);
+                        if let Err(error) = crate::watchdog::feeder::start(device).await {
+                            tracing::warn!("cannot start the feeder of the watchdog: {error}");
+                        }
                     });
                 }
-                ControlRequest::Reload => {
-                    let (replies, config) = (self.replies.clone(), self.config.clone());
-                    tokio::spawn(async move {
-                        systemd::notify_reloading();
-                        let read =
-                            tokio::task::spawn_blocking(move || AgentSetup::load(&config).map(Box::new))
-                                .await;
-                        let setup = read.unwrap_or_else(|error| Err(error.to_string()));
-                        drop(replies.send(ControlReply::ConfigReloaded(setup)).await);
-                    });
-                }
-                ControlRequest::FlushDisks(asked) => {
-                    let replies = self.replies.clone();
-                    // On Linux, sync(2) returns when the writes have ended. It hangs with a storage that still holds some.
-                    tokio::task::spawn_blocking(move || {
-                        nix::unistd::sync();
-                        drop(replies.blocking_send(ControlReply::DisksFlushed(asked)));
-                    });
-                }
-                ControlRequest::StartWatchdogFeeder(device) => drop(tokio::spawn(async move {
-                    if let Err(why) = crate::watchdog::feeder::start(device).await {
-                        tracing::warn!("cannot start the feeder of the watchdog: {why}");
-                    }
-                })),
-                ControlRequest::ConnectWitness(brokered) => self.witness(*brokered),
-                ControlRequest::ConnectTelemetry(brokered) => self.telemetry(*brokered),
-                ControlRequest::SetPeerConfig(membership) => self.peers.reload(membership),
-                ControlRequest::SetMonitoringAddress(at) => self.listening.set(at),
+                ControlRequest::ConnectWitness(args) => self.connect_witness(*args),
+                ControlRequest::ConnectTelemetry(args) => self.connect_telemetry(*args),
+                ControlRequest::SetPeerConfig(config) => self.peer_listeners.reload(config),
+                ControlRequest::SetMonitoringAddress(address) => self.monitoring.set_address(address),
             }
         }
-        // The run loop has ended. If an order has ended it, the task of that connection has the answer, and needs a turn to write it.
+        // The run loop has ended. If an API request caused that, its task still has to write the response.
         tokio::task::yield_now().await;
-        // Say goodbye where somebody listens.
-        let goodbyes = async {
-            for session in self.sessions {
+        let sessions_closed = async {
+            for session in self.broker_sessions {
                 drop(session.await);
             }
         };
-        let _ = tokio::time::timeout(GOODBYE, goodbyes).await;
+        let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, sessions_closed).await;
     }
 
-    fn witness(&mut self, brokered: BrokerSessionArgs<WitnessAccess, witness::WitnessOutgoing>) {
-        let BrokerSessionArgs { cluster, access, outbox } = brokered;
-        let (me, way, answers, counters) =
-            (self.me, self.way.clone(), self.answers.clone(), self.counters.clone());
-        self.sessions.push(tokio::task::spawn_local(async move {
-            if let Err(error) = witness::run(&cluster, me, access, way, outbox, answers, counters).await {
+    fn query_stop_kind(&self) {
+        let replies = self.replies.clone();
+        tokio::spawn(async move {
+            let kind = systemd::query_stop_kind().await;
+            drop(replies.send(ControlReply::StopKind(kind)).await);
+        });
+    }
+
+    fn read_config(&self) {
+        let replies = self.replies.clone();
+        let path = self.config_path.clone();
+        tokio::spawn(async move {
+            systemd::notify_reloading();
+            let task = tokio::task::spawn_blocking(move || AgentSetup::load(&path).map(Box::new));
+            let setup = task.await.unwrap_or_else(|error| Err(error.to_string()));
+            drop(replies.send(ControlReply::ConfigReloaded(setup)).await);
+        });
+    }
+
+    fn flush_disks(&self, requested_at: Time) {
+        let replies = self.replies.clone();
+        // On Linux, sync(2) returns only when all writes have completed. If some storage hangs, no reply is
+        // sent.
+        tokio::task::spawn_blocking(move || {
+            nix::unistd::sync();
+            drop(replies.blocking_send(ControlReply::DisksFlushed(requested_at)));
+        });
+    }
+
+    fn connect_witness(&mut self, args: BrokerSessionArgs<WitnessAccess, witness::WitnessOutgoing>) {
+        let BrokerSessionArgs { cluster, access, outbox } = args;
+        let me = self.me;
+        let connection = self.witness_connection.clone();
+        let answers = self.witness_answers.clone();
+        let counters = self.counters.clone();
+        self.broker_sessions.push(tokio::task::spawn_local(async move {
+            if let Err(error) =
+                witness::run(&cluster, me, access, connection, outbox, answers, counters).await
+            {
                 tracing::error!("cannot connect to the witness: {error}");
             }
         }));
     }
 
-    fn telemetry(&mut self, brokered: BrokerSessionArgs<Monitoring, TelemetryMessage>) {
-        let BrokerSessionArgs { cluster, access: (access, out), outbox } = brokered;
-        let (me, counters) = (self.me, self.counters.clone());
-        let known = (self.health.clone(), self.members.clone());
-        let bytes = cluster.telemetry.as_ref().map_or(0, |telemetry| telemetry.spool_bytes);
-        let Some(keeper) = self.spool.keeper(bytes) else { return };
-        let host = cluster.host(me.host).map_or("", |host| &host.name).to_owned();
-        let orders = cluster.signed_orders.is_some().then(|| {
-            let (orders, heard) = mpsc::channel(remote_orders::MAX_QUEUED_ORDERS);
-            let taking = remote_orders::RemoteOrderReceiver {
+    fn connect_telemetry(&mut self, args: BrokerSessionArgs<TelemetryAccess, TelemetryMessage>) {
+        let BrokerSessionArgs { cluster, access, outbox } = args;
+        let TelemetryAccess { credentials, outbox_sender } = access;
+        let max_spool_bytes = cluster.telemetry.as_ref().map_or(0, |telemetry| telemetry.spool_bytes);
+        let Some(spool) = self.spool.get_or_start(max_spool_bytes) else { return };
+        let host = cluster.host(self.me.host).map_or("", |host| &host.name).to_owned();
+
+        let mut signed_orders = None;
+        if cluster.signed_orders.is_some() {
+            let (order_tx, order_rx) = mpsc::channel(remote_orders::MAX_QUEUED_ORDERS);
+            let receiver = remote_orders::RemoteOrderReceiver {
                 cluster: cluster.clone(),
                 host: host.clone(),
-                used_orders: self.orders_taken.clone(),
+                used_orders: self.used_orders.clone(),
                 requests: self.requests.clone(),
-                outbox: out.clone(),
-                counters: counters.clone(),
+                outbox: outbox_sender.clone(),
+                counters: self.counters.clone(),
             };
-            // Ends with the session, which holds the other end.
-            tokio::task::spawn_local(taking.run(heard));
-            orders
-        });
-        let session = self.monitored.clone();
-        self.sessions.push(tokio::task::spawn_local(async move {
-            let ends = (out, outbox, orders);
-            telemetry::run(&cluster, &host, access, &session, ends, keeper, counters, known).await;
+            // This task ends together with the session, which owns the sender.
+            tokio::task::spawn_local(receiver.run(order_rx));
+            signed_orders = Some(order_tx);
+        }
+
+        let session = self.telemetry_session.clone();
+        let counters = self.counters.clone();
+        let status_sources = (self.health.clone(), self.member_statuses.clone());
+        self.broker_sessions.push(tokio::task::spawn_local(async move {
+            let channels = (outbox_sender, outbox, signed_orders);
+            telemetry::run(&cluster, &host, credentials, &session, channels, spool, counters, status_sources)
+                .await;
         }));
     }
 }

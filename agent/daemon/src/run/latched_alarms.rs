@@ -1,5 +1,8 @@
-//! The alarms about lost writes and about a split brain. Their cause is over, so they stand until an operator has acknowledged them, and
-//! outlast the process.
+//! Latches the alarms about lost writes and about a split brain (a workload that ran on two hosts at once).
+//!
+//! Other alarms end when their cause does. These two report damage that has already been done, so they stay
+//! active until an operator acknowledges them, or for a day at most. They are saved in `/run`, so they
+//! survive a restart of the agent.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,97 +14,127 @@ use palisade_proto::Time;
 
 use crate::state_file::StateFile;
 
-const KINDS: [(AlarmCode, &str); 2] =
+/// The latched alarms, each with the file that it is saved in.
+const ALARM_FILES: [(AlarmCode, &str); 2] =
     [(AlarmCode::DataLost, "/run/palisade/losses"), (AlarmCode::SplitBrain, "/run/palisade/split-brains")];
-/// The harm of a night is still shown on the next day.
-const STANDS: palisade_proto::Duration = palisade_proto::Duration::secs(24 * 3600);
-const ADVICE: &str = ". To end this alarm, run `palisade notify ack` on ";
+/// Long enough that an incident during the night is still shown on the next working day.
+const ALARM_LIFETIME: palisade_proto::Duration = palisade_proto::Duration::secs(24 * 3600);
+const ACKNOWLEDGE_HINT: &str = ". To end this alarm, run `palisade notify ack` on ";
 
-pub(super) struct LatchedAlarms([Kind; 2]);
+/// All latched alarms of this host.
+pub(super) struct LatchedAlarms([AlarmGroup; 2]);
 
-struct Kind {
+/// The latched alarms that have the same code.
+struct AlarmGroup {
     code: AlarmCode,
-    /// The last harm to each workload in words, and when its alarm ends. The empty name stands for the cluster.
-    all: BTreeMap<String, (String, Time)>,
+    /// The latest message for each workload, and when it expires. An alarm about the whole cluster has the
+    /// empty string as its key. This map is also the format of the file.
+    by_workload: BTreeMap<String, (String, Time)>,
     file: Option<StateFile>,
 }
 
-impl LatchedAlarms {
-    /// As the previous process of this boot left it.
-    pub(super) fn open() -> Self {
-        Self(KINDS.map(|(code, path)| {
-            let file = crate::identity::boot_id().ok().map(|boot| StateFile::new(Path::new(path), &boot));
-            let content = file.as_ref().and_then(|file| file.load().ok().flatten());
-            Kind {
-                code,
-                all: content.and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default(),
-                file,
-            }
-        }))
+impl AlarmGroup {
+    fn load(code: AlarmCode, path: &str) -> Self {
+        let file = crate::identity::boot_id().ok().map(|boot| StateFile::new(Path::new(path), &boot));
+        let content = file.as_ref().and_then(|file| file.load().ok().flatten());
+        let by_workload =
+            content.and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default();
+        Self { code, by_workload, file }
     }
 
-    /// Takes in one record.
+    fn save(&self) {
+        if let Some(file) = &self.file
+            && let Ok(content) = serde_json::to_vec(&self.by_workload)
+            && let Err(error) = file.save(&content)
+        {
+            tracing::warn!(%error, "cannot write to /run/palisade, so a restart of the agent ends the alarm {}", self.code.stored_key());
+        }
+    }
+
+    /// Returns the workload and the message of each alarm that has not expired.
+    fn active(&self, now: Time) -> impl Iterator<Item = (&String, &String)> {
+        self.by_workload
+            .iter()
+            .filter(move |(_, (_, expires_at))| now < *expires_at)
+            .map(|(workload, (message, _))| (workload, message))
+    }
+}
+
+impl LatchedAlarms {
+    /// Loads the alarms that the previous agent process has saved during this boot, if any.
+    pub(super) fn open() -> Self {
+        Self(ALARM_FILES.map(|(code, path)| AlarmGroup::load(code, path)))
+    }
+
+    /// Raises an alarm if `event` reports damage, and clears all alarms if it is an acknowledgement.
     pub(super) fn observe(&mut self, event: &Event, now: Time) {
-        let harm = harm(event);
-        let is_acknowledged =
+        let damage = Damage::from_event(event);
+        let is_acknowledgement =
             matches!(event, Event::Operator(order) if order.order == Some(OrderKind::Acknowledge));
-        for kind in &mut self.0 {
-            match &harm {
-                Some((code, workload, what)) if *code == kind.code => {
-                    kind.all.insert(workload.clone(), (what.clone(), now.after(STANDS)));
-                }
-                _ if is_acknowledged && !kind.all.is_empty() => kind.all.clear(),
-                _ => continue,
-            }
-            if let (Some(file), Ok(content)) = (&kind.file, serde_json::to_vec(&kind.all))
-                && let Err(error) = file.save(&content)
+        for group in &mut self.0 {
+            if let Some(damage) = &damage
+                && damage.code == group.code
             {
-                tracing::warn!(%error, "cannot write to /run/palisade, so a restart of the agent ends the alarm {}", kind.code.stored_key());
+                group
+                    .by_workload
+                    .insert(damage.workload.clone(), (damage.message.clone(), now.after(ALARM_LIFETIME)));
+                group.save();
+            } else if is_acknowledgement && !group.by_workload.is_empty() {
+                group.by_workload.clear();
+                group.save();
             }
         }
     }
 
-    fn standing(&self, now: Time) -> impl Iterator<Item = (AlarmCode, &String, &String)> {
-        self.0.iter().flat_map(move |kind| {
-            let standing = kind.all.iter().filter(move |(_, (_, until))| now < *until);
-            standing.map(|(workload, (what, _))| (kind.code, workload, what))
-        })
-    }
-
     pub(super) fn has_active(&self, now: Time) -> bool {
-        self.standing(now).next().is_some()
+        self.0.iter().any(|group| group.active(now).next().is_some())
     }
 
     pub(super) fn add_alarms(&self, status: &mut Status, now: Time) {
-        for (code, workload, what) in self.standing(now) {
-            // An earlier release has saved the advice too.
-            let what = what.split(ADVICE).next().unwrap_or_default();
-            let what = format!("{what}{ADVICE}{}", status.host);
-            let workload = (!workload.is_empty()).then(|| workload.clone());
-            status.add_alarm_about(
-                code,
-                AlarmSubject { host: Some(status.host.clone()), workload, ..AlarmSubject::default() },
-                what,
-            );
+        for group in &self.0 {
+            for (workload, message) in group.active(now) {
+                // Messages that were saved by an earlier release already end with the hint.
+                let message = message.split(ACKNOWLEDGE_HINT).next().unwrap_or_default();
+                let message = format!("{message}{ACKNOWLEDGE_HINT}{}", status.host);
+                let workload = if workload.is_empty() { None } else { Some(workload.clone()) };
+                let subject =
+                    AlarmSubject { host: Some(status.host.clone()), workload, ..AlarmSubject::default() };
+                status.add_alarm_about(group.code, subject, message);
+            }
         }
     }
 }
 
-/// Its code, its workload and its words. Lost writes are named by the wall clock, which the engine does not have.
-fn harm(event: &Event) -> Option<(AlarmCode, String, String)> {
-    if let Event::DataLoss(loss) = event
-        && !loss.may_be_lossless
-    {
-        let time = |ago_ms| {
-            let time = SystemTime::now().checked_sub(Duration::from_millis(ago_ms));
-            humantime::format_rfc3339_millis(
-                time.unwrap_or(SystemTime::UNIX_EPOCH).max(SystemTime::UNIX_EPOCH),
-            )
-            .to_string()
-        };
-        return Some((AlarmCode::DataLost, loss.workload.name.clone(), loss.describe(&time)));
+/// An event that raises a latched alarm.
+struct Damage {
+    code: AlarmCode,
+    /// The name of the workload, or the empty string for the whole cluster.
+    workload: String,
+    message: String,
+}
+
+impl Damage {
+    fn from_event(event: &Event) -> Option<Self> {
+        if let Event::DataLoss(loss) = event
+            && !loss.may_be_lossless
+        {
+            // The record has only relative times, because it is created by code that has no wall clock.
+            let message = loss.describe(&format_time_ago);
+            return Some(Self { code: AlarmCode::DataLost, workload: loss.workload.name.clone(), message });
+        }
+        if let Event::Alarm(alarm) = event
+            && alarm.code == Some(AlarmCode::SplitBrain)
+        {
+            let workload = alarm.subject.workload.clone().unwrap_or_default();
+            return Some(Self { code: AlarmCode::SplitBrain, workload, message: alarm.message.clone() });
+        }
+        None
     }
-    let Event::Alarm(alarm) = event else { return None };
-    let code = alarm.code.filter(|code| *code == AlarmCode::SplitBrain)?;
-    Some((code, alarm.subject.workload.clone().unwrap_or_default(), alarm.message.clone()))
+}
+
+/// Formats the wall-clock time of `ago_ms` milliseconds ago.
+fn format_time_ago(ago_ms: u64) -> String {
+    let time = SystemTime::now().checked_sub(Duration::from_millis(ago_ms)).unwrap_or(SystemTime::UNIX_EPOCH);
+    // `humantime` cannot format a time before 1970.
+    humantime::format_rfc3339_millis(time.max(SystemTime::UNIX_EPOCH)).to_string()
 }

@@ -1,8 +1,13 @@
-//! Ends the steps of plans on this host before another host may repeat them (SAFE-1).
+//! Kills this host's running plan steps before another host can repeat them (SAFE-1).
 //!
-//! The other hosts take a plan over once they have a proof about its host. Two proofs leave the host running: its own `left`, and the
-//! heartbeat of a new life. So these messages wait, and the watchdog stays armed, until a reading shows that no process of a plan is left. If
-//! a process cannot be killed, the host stays silent and is fenced. Nothing here depends on `palisade-jobs`, and the run loop never waits.
+//! A *plan* is a runbook that the cluster executes. Its steps run as processes of a separate service,
+//! `palisade-jobs`. If the host that runs a step is known to be out of the cluster, another host takes the
+//! plan over. Usually that host has been powered off, but it can also drop out while it keeps running: by
+//! announcing that it has left, or by sending heartbeats as a new member.
+//!
+//! So these messages are held back, and the hardware watchdog stays armed, until a scan has found no process
+//! of any plan. If a process cannot be killed, this host stays silent, and the other hosts power it off. The
+//! scan runs on its own thread and does not need `palisade-jobs`, so the agent's main loop never waits.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -16,147 +21,169 @@ use palisade_core::action::EngineAction;
 use palisade_os::wait;
 use tokio::sync::oneshot;
 
-/// The most actions that wait (SAFE-12): more than all parting words of a life. Later heartbeats are dropped, as a network may drop them.
-const HELD_MAX: usize = 32;
-/// No event tells that a process of another parent has ended.
+/// SAFE-12: the limit for held actions, which is more than a host sends when it leaves. Further messages are
+/// dropped, which is as harmless as a lost packet.
+const MAX_HELD_ACTIONS: usize = 32;
+/// The processes are not our children, so their exit can only be detected by polling.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// A process that is still there after this time hangs in the kernel, so it is looked for only once in this time.
-const HANG_INTERVAL: Duration = Duration::from_secs(1);
-/// The thread only reads small files, and its whole stack is locked in memory.
+/// A process that survives SIGKILL for this long is stuck in the kernel. From then on, this is also the
+/// polling interval.
+const STUCK_THRESHOLD: Duration = Duration::from_secs(1);
+/// The thread only reads small files, and its stack is locked in memory, so the stack is kept small.
 const STACK_BYTES: usize = 128 * 1024;
 
-/// What the state of this host means for the steps of plans.
+/// This host's membership in the cluster, as far as it affects plan steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum HostMembershipPhase {
     /// Steps may run.
     #[default]
     Member,
-    /// The host kills its workloads, and so it kills the steps.
+    /// The host has lost its quorum and is killing its workloads, so the steps are killed too.
     SelfFenced,
-    /// The host has left, or has not joined yet. No step can begin, so a reading stays true.
+    /// The host has left the cluster, or has not joined yet. No step can start, so one clean scan is final.
     Outside,
 }
 
 impl HostMembershipPhase {
     pub(super) fn from_engine(engine: &Engine) -> Self {
-        match (engine.is_outside_cluster(), engine.has_fenced_itself()) {
-            (true, _) => Self::Outside,
-            (false, true) => Self::SelfFenced,
-            (false, false) => Self::Member,
+        if engine.is_outside_cluster() {
+            Self::Outside
+        } else if engine.has_fenced_itself() {
+            Self::SelfFenced
+        } else {
+            Self::Member
         }
     }
 }
 
-/// The end of the steps, and the actions that wait for it.
+/// Starts the killing of plan steps, and holds back the actions that have to wait for it.
 #[derive(Default)]
 pub(super) struct PlanStepGate {
     phase: HostMembershipPhase,
-    /// Present until a reading in this phase has found no process.
-    ending: Option<oneshot::Receiver<()>>,
+    /// Completes when the scan for the current phase has found no process. `None` if there is nothing to wait
+    /// for.
+    steps_ended: Option<oneshot::Receiver<()>>,
     held: Vec<EngineAction>,
 }
 
 impl PlanStepGate {
-    /// Called before the actions of each turn.
+    /// Updates the phase. Must be called before the actions of each loop iteration are executed.
     pub(super) fn set_phase(&mut self, phase: HostMembershipPhase) {
-        self.enter_with(phase, begin_to_end);
+        self.set_phase_with(phase, spawn_step_killer);
     }
 
-    fn enter_with(
+    fn set_phase_with(
         &mut self,
         phase: HostMembershipPhase,
-        end: impl FnOnce() -> Option<oneshot::Receiver<()>>,
+        start_killing: impl FnOnce() -> Option<oneshot::Receiver<()>>,
     ) {
-        if std::mem::replace(&mut self.phase, phase) != phase {
-            self.ending = if phase == HostMembershipPhase::Member { None } else { end() };
+        if self.phase != phase {
+            self.phase = phase;
+            self.steps_ended = if phase == HostMembershipPhase::Member { None } else { start_killing() };
         }
     }
 
-    /// Whether the other hosts must not hear from this host.
+    /// Whether the other hosts must not hear from this host yet.
     pub(super) fn is_holding_actions(&self) -> bool {
-        self.phase == HostMembershipPhase::Outside && self.ending.is_some()
+        self.phase == HostMembershipPhase::Outside && self.steps_ended.is_some()
     }
 
-    /// Returns the action, unless it has to wait.
+    /// Returns the action if it may be executed now. Otherwise, holds it for [`Self::take_released`].
     pub(super) fn pass_or_hold(&mut self, action: EngineAction) -> Option<EngineAction> {
-        let is_word = matches!(action, EngineAction::SendHeartbeat(_) | EngineAction::PublishLeft(_));
-        if !self.is_holding_actions() || !(is_word || matches!(action, EngineAction::DisarmWatchdog)) {
+        let is_message = matches!(action, EngineAction::SendHeartbeat(_) | EngineAction::PublishLeft(_));
+        let must_wait_for_steps = is_message || matches!(action, EngineAction::DisarmWatchdog);
+        if !self.is_holding_actions() || !must_wait_for_steps {
             return Some(action);
         }
-        // The engine disarms the watchdog once, when a life leaves.
-        if !is_word || self.held.len() < HELD_MAX {
+        // A disarm is ordered only once, so it must not be dropped.
+        if !is_message || self.held.len() < MAX_HELD_ACTIONS {
             self.held.push(action);
         }
         None
     }
 
-    /// The actions that need not wait any longer, in their order.
+    /// Returns the held actions in their original order, once they may be executed.
     pub(super) fn take_released(&mut self) -> Vec<EngineAction> {
         if self.is_holding_actions() { Vec::new() } else { std::mem::take(&mut self.held) }
     }
 
-    /// Resolves once, when the steps have ended. Nothing is lost if the wait is given up.
+    /// Completes when the steps have ended, and never if there are none to wait for. Cancel safe.
     pub(super) async fn wait_for_steps_to_end(&mut self) {
-        // A thread that has failed has no reading, and a receiver must not be asked again after its error.
-        if let Some(ending) = self.ending.as_mut().filter(|ending| !ending.is_terminated())
-            && ending.await.is_ok()
+        // If the thread has failed, the steps may still be running, so we wait forever. A receiver must not
+        // be polled again after its error.
+        if let Some(steps_ended) = &mut self.steps_ended
+            && !steps_ended.is_terminated()
+            && steps_ended.await.is_ok()
         {
-            self.ending = None;
+            self.steps_ended = None;
             return;
         }
         std::future::pending().await
     }
 }
 
-/// `None`: no plan has run since the boot, which is the usual case. This reads only /run, which lies in memory.
-fn begin_to_end() -> Option<oneshot::Receiver<()>> {
+/// Starts a thread that kills all plan steps, and returns a receiver that completes when they are gone.
+/// Returns `None` in the usual case that no plan has run since the boot. That check only reads `/run`, so it
+/// cannot block on a disk.
+fn spawn_step_killer() -> Option<oneshot::Receiver<()>> {
     if plan_jobs_since_boot().is_ok_and(|plans| plans.is_empty()) {
         return None;
     }
-    let (gone, ending) = oneshot::channel();
+    let (done, steps_ended) = oneshot::channel();
     let thread = std::thread::Builder::new().name("palisade-steps".to_owned()).stack_size(STACK_BYTES);
-    if let Err(error) = thread.spawn(move || end_all(gone)) {
+    if let Err(error) = thread.spawn(move || kill_steps_until_gone(done)) {
         tracing::error!("cannot start the thread that ends the steps of plans: {error}");
     }
-    Some(ending)
+    Some(steps_ended)
 }
 
-/// Kills until nothing is left, or until the run loop no longer waits for that.
-fn end_all(gone: oneshot::Sender<()>) {
-    let (begun, mut was_empty, mut has_warned) = (Instant::now(), false, false);
-    while !gone.is_closed() {
-        let left = kill_all().unwrap_or_else(|error| Some(error.to_string()));
-        // One pass through /proc can miss a process that is just being started.
-        if left.is_none() && was_empty {
-            let _ = gone.send(());
+/// Kills plan steps until none is left, or until the receiver of `done` is dropped.
+fn kill_steps_until_gone(done: oneshot::Sender<()>) {
+    let started_at = Instant::now();
+    let mut was_last_scan_clean = false;
+    let mut has_warned = false;
+    while !done.is_closed() {
+        // A failed scan counts as if it had found a step.
+        let survivor = kill_steps().unwrap_or_else(|error| Some(error.to_string()));
+        // One scan of /proc can miss a process that is just being started, so two in a row have to be clean.
+        if survivor.is_none() && was_last_scan_clean {
+            let _ = done.send(());
             return;
         }
-        was_empty = left.is_none();
-        let Some(left) = left else { continue };
-        let hangs = begun.elapsed() > HANG_INTERVAL;
-        if hangs && !std::mem::replace(&mut has_warned, true) {
+        was_last_scan_clean = survivor.is_none();
+        let Some(survivor) = survivor else { continue };
+        let is_stuck = started_at.elapsed() > STUCK_THRESHOLD;
+        if is_stuck && !has_warned {
+            has_warned = true;
             tracing::error!(
-                "the step of a plan cannot be ended ({left}). Until it has ended, this host neither leaves nor joins the cluster, so the other hosts may fence it"
+                "the step of a plan cannot be ended ({survivor}). Until it has ended, this host neither leaves nor joins the cluster, so the other hosts may fence it"
             );
         }
-        wait::pause(if hangs { HANG_INTERVAL } else { POLL_INTERVAL });
+        wait::pause(if is_stuck { STUCK_THRESHOLD } else { POLL_INTERVAL });
     }
 }
 
-/// Kills the runs of all plans. Returns what it has found of them.
-fn kill_all() -> io::Result<Option<String>> {
-    let mut left = None;
+/// Sends SIGKILL to the processes of all plans. Returns a description of one step that was still running, if
+/// any.
+fn kill_steps() -> io::Result<Option<String>> {
+    let mut survivor = None;
     for job in plan_jobs_since_boot()? {
         let pids = job_processes::job_pids(&job)?;
         for pid in &pids {
-            // The next reading tells whether it has ended.
+            // The next scan shows whether the process has exited.
             let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
-        // A run that was started by hand is known only by its lock. It ends by itself when its host has left.
-        let found = pids.first().map(|pid| format!("process {pid} of the job {job}"));
-        left = left.or(found).or_else(|| JobFiles(&job).is_running().then(|| format!("the job {job}")));
+        if survivor.is_none() {
+            if let Some(pid) = pids.first() {
+                survivor = Some(format!("process {pid} of the job {job}"));
+            } else if JobFiles(&job).is_running() {
+                // A plan that was started by hand is only known by its lock file. Such a plan exits by itself
+                // once its host has left the cluster.
+                survivor = Some(format!("the job {job}"));
+            }
+        }
     }
-    Ok(left)
+    Ok(survivor)
 }
 
 #[cfg(test)]
@@ -166,25 +193,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn safe_1_a_host_says_left_and_disarms_only_after_a_reading_taken_since_it_has_left() {
-        let mut steps = PlanStepGate::default();
-        let ((early, first), (gone, second)) = (oneshot::channel(), oneshot::channel());
-        steps.enter_with(HostMembershipPhase::SelfFenced, || Some(first));
-        assert!(steps.pass_or_hold(EngineAction::PublishLeft(0)).is_some(), "a member is never silenced");
-        early.send(()).unwrap();
-        steps.wait_for_steps_to_end().await;
+    async fn safe_1_leaving_and_disarming_wait_for_a_scan_that_started_after_the_host_left() {
+        let mut gate = PlanStepGate::default();
+        let (first_scan_done, first_scan) = oneshot::channel();
+        let (second_scan_done, second_scan) = oneshot::channel();
+        gate.set_phase_with(HostMembershipPhase::SelfFenced, || Some(first_scan));
+        assert!(gate.pass_or_hold(EngineAction::PublishLeft(0)).is_some(), "a member is never silenced");
+        first_scan_done.send(()).unwrap();
+        gate.wait_for_steps_to_end().await;
 
-        steps.enter_with(HostMembershipPhase::Outside, || Some(second));
-        assert!((1..100).all(|seq| steps.pass_or_hold(EngineAction::PublishLeft(seq)).is_none()));
-        assert!(
-            steps.pass_or_hold(EngineAction::DisarmWatchdog).is_none() && steps.take_released().is_empty()
-        );
-        assert!(steps.pass_or_hold(EngineAction::Exit(ExitKind::LeftCluster)).is_some());
-        gone.send(()).unwrap();
-        steps.wait_for_steps_to_end().await;
-        let released = steps.take_released();
+        gate.set_phase_with(HostMembershipPhase::Outside, || Some(second_scan));
+        assert!((1..100).all(|seq| gate.pass_or_hold(EngineAction::PublishLeft(seq)).is_none()));
+        assert!(gate.pass_or_hold(EngineAction::DisarmWatchdog).is_none() && gate.take_released().is_empty());
+        assert!(gate.pass_or_hold(EngineAction::Exit(ExitKind::LeftCluster)).is_some());
+        second_scan_done.send(()).unwrap();
+        gate.wait_for_steps_to_end().await;
+        let released = gate.take_released();
         assert!(matches!(released[..], [EngineAction::PublishLeft(1), .., EngineAction::DisarmWatchdog]));
-        assert_eq!(released.len(), HELD_MAX + 1);
-        assert!(steps.pass_or_hold(EngineAction::PublishLeft(100)).is_some());
+        assert_eq!(released.len(), MAX_HELD_ACTIONS + 1);
+        assert!(gate.pass_or_hold(EngineAction::PublishLeft(100)).is_some());
     }
 }

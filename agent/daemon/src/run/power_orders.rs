@@ -1,6 +1,9 @@
-//! The power orders under way, and until when each may still be put on the wire (SAFE-2). The engine checked the quorum when it
-//! gave the order; the device may be reached seconds later, and by more copies than one. So each order carries a
-//! [`SendDeadline`] that this loop renews at each turn, and that runs out by itself if the loop does not turn.
+//! Limits the time during which a power order may be sent to a fence device, such as a BMC (SAFE-2).
+//!
+//! Only a host with a quorum may power another one off. The quorum is checked when the order is created, but
+//! the driver may need seconds to reach the device, and may retransmit. So each order carries a
+//! [`SendDeadline`], which the driver checks before every transmission. The agent's main loop renews the
+//! deadline for as long as the quorum lasts. If that loop hangs, the deadline simply expires.
 
 use std::collections::BTreeMap;
 
@@ -8,40 +11,47 @@ use palisade_core::action::DeviceOrderId;
 use palisade_devices::SendDeadline;
 use palisade_proto::Time;
 
-use super::clock;
+use super::clock::{now_upper_bound_us, time_to_us};
 
+/// The send deadlines of all power orders that are in progress.
 #[derive(Debug, Default)]
 pub(super) struct PowerOrderDeadlines {
-    under_way: BTreeMap<DeviceOrderId, (SendDeadline, Time)>,
+    in_progress: BTreeMap<DeviceOrderId, PowerOrder>,
+}
+
+#[derive(Debug)]
+struct PowerOrder {
+    /// Shared with the driver of the device.
+    send_deadline: SendDeadline,
+    /// When the order times out. The send deadline is never renewed beyond this.
+    timeout_at: Time,
 }
 
 impl PowerOrderDeadlines {
-    /// A power order is handed over that may be sent until `until`, and is given up at `deadline`.
-    pub(super) fn begin(&mut self, id: DeviceOrderId, until: Time, deadline: Time) -> SendDeadline {
-        let send_deadline = SendDeadline::new(us(until.min(deadline)), clock::now_upper_bound_us);
-        self.under_way.insert(id, (send_deadline.clone(), deadline));
+    /// Starts tracking an order that may be sent until `send_until`, and times out at `timeout_at`. Returns
+    /// the deadline for its driver.
+    pub(super) fn begin(&mut self, id: DeviceOrderId, send_until: Time, timeout_at: Time) -> SendDeadline {
+        let send_deadline = SendDeadline::new(time_to_us(send_until.min(timeout_at)), now_upper_bound_us);
+        self.in_progress.insert(id, PowerOrder { send_deadline: send_deadline.clone(), timeout_at });
         send_deadline
     }
 
-    /// After each input: what the engine says of each order now. One that has ended is never taken up again, whatever
-    /// quorum this host has later.
-    pub(super) fn update_deadlines(&mut self, until: impl Fn(DeviceOrderId) -> Option<Time>) {
-        self.under_way.retain(|id, (send_deadline, deadline)| match until(*id) {
-            Some(until) => {
-                send_deadline.set(us(until.min(*deadline)));
+    /// Renews each deadline to the time that `valid_until` returns for its order. If that is `None`, the
+    /// order has ended for good, even if the quorum returns later.
+    pub(super) fn update_deadlines(&mut self, valid_until: impl Fn(DeviceOrderId) -> Option<Time>) {
+        self.in_progress.retain(|id, order| match valid_until(*id) {
+            Some(send_until) => {
+                order.send_deadline.set(time_to_us(send_until.min(order.timeout_at)));
                 true
             }
             None => {
-                // SAFE-2: answered, cancelled or without a quorum: no further copy, not even until the device's task hears of it.
-                send_deadline.expire();
+                // SAFE-2: the order was answered or cancelled, or the quorum is lost. Retransmissions have to
+                // stop now, without waiting for a message to reach the driver.
+                order.send_deadline.expire();
                 false
             }
         });
     }
-}
-
-fn us(time: Time) -> u64 {
-    time.0.saturating_mul(1000)
 }
 
 #[cfg(test)]
@@ -50,18 +60,20 @@ mod tests {
 
     #[test]
     fn safe_2_an_order_is_renewed_up_to_its_deadline_and_never_after_the_quorum_was_lost() {
-        let now = clock::now_upper_bound_us() / 1000;
-        let (past, soon, far) = (Time(now - 1), Time(now + 60_000), Time(now + 120_000));
+        let now = now_upper_bound_us() / 1000;
+        let past = Time(now - 1);
+        let soon = Time(now + 60_000);
+        let far = Time(now + 120_000);
         let mut orders = PowerOrderDeadlines::default();
-        let (kept, lost) =
-            (orders.begin(DeviceOrderId(1), past, far), orders.begin(DeviceOrderId(2), soon, far));
-        assert!(!kept.is_valid() && lost.is_valid());
-        orders.update_deadlines(|id| (id == DeviceOrderId(1)).then_some(soon));
-        assert!(kept.is_valid() && !lost.is_valid());
+        let renewed = orders.begin(DeviceOrderId(1), past, far);
+        let revoked = orders.begin(DeviceOrderId(2), soon, far);
+        assert!(!renewed.is_valid() && revoked.is_valid());
+        orders.update_deadlines(|id| if id == DeviceOrderId(1) { Some(soon) } else { None });
+        assert!(renewed.is_valid() && !revoked.is_valid());
         orders.update_deadlines(|_| Some(far));
-        assert!(kept.is_valid() && !lost.is_valid(), "standing that comes back is not the order's");
-        let late = orders.begin(DeviceOrderId(3), soon, past);
+        assert!(renewed.is_valid() && !revoked.is_valid(), "standing that comes back is not the order's");
+        let timed_out = orders.begin(DeviceOrderId(3), soon, past);
         orders.update_deadlines(|_| Some(far));
-        assert!(!late.is_valid(), "standing is longer than the order's time");
+        assert!(!timed_out.is_valid(), "standing is longer than the order's time");
     }
 }

@@ -1,4 +1,8 @@
-//! Taking another configuration while everything runs. A bad one is told and recorded, and the old one stays.
+//! Applies a new configuration to the running agent.
+//!
+//! The I/O thread reads the file. The *engine*, which makes the agent's decisions, then accepts or rejects
+//! the change, and only after that is it passed to the other components. A rejected configuration is logged
+//! and recorded, and the previous one stays in use.
 
 use std::sync::Arc;
 
@@ -7,7 +11,7 @@ use palisade_core::record;
 use palisade_proto::Time;
 use tokio::sync::mpsc;
 
-use super::io_thread::{BrokerSessionArgs, ControlRequest};
+use super::io_thread::{BrokerSessionArgs, ControlRequest, TelemetryAccess};
 use super::{Agent, AgentSetup};
 use crate::api::OrderResponse;
 use crate::api::peers::PeerConfig;
@@ -17,26 +21,28 @@ use crate::telemetry;
 use crate::witness::{self, WitnessAccess};
 use crate::workload;
 
-/// Why the configuration is being read again.
+/// The reason why the configuration is being reloaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReloadCause {
-    /// An operator has asked for it.
+    /// An operator has requested the reload.
     OperatorRequest,
-    /// Another host has another configuration. The file is used only if that host has it, and only `[watchdog]` is new.
+    /// Another host uses a different configuration. The local file is applied only if that host already uses
+    /// it, and if it changes nothing but `[watchdog]`.
     PeerConfigDiffers,
-    /// An operator has asked during a reading for another host, as `palisade push` does. That reading may be older than the file.
-    AskedMeanwhile,
+    /// An operator has requested a reload while one for `PeerConfigDiffers` was in progress, as happens
+    /// during `palisade push`. That one may have read the file too early, so the file is read again.
+    OperatorRequestQueued,
 }
 
 impl Agent {
-    /// Has the configuration read again; otherwise why not.
+    /// Asks the I/O thread to read the configuration. [`Self::finish_reload`] handles the result.
     pub(super) fn begin_reload(&mut self, cause: ReloadCause) -> Result<(), &'static str> {
         if self.is_leaving {
             return Err("the agent is stopping");
         }
-        if (self.reload_cause, cause) == (Some(ReloadCause::PeerConfigDiffers), ReloadCause::OperatorRequest)
+        if self.reload_cause == Some(ReloadCause::PeerConfigDiffers) && cause == ReloadCause::OperatorRequest
         {
-            self.reload_cause = Some(ReloadCause::AskedMeanwhile);
+            self.reload_cause = Some(ReloadCause::OperatorRequestQueued);
             return Ok(());
         }
         if self.reload_cause.is_some() {
@@ -52,68 +58,73 @@ impl Agent {
         Ok(())
     }
 
-    /// The configuration was read again: the engine judges it first, then every part follows.
+    /// Applies the configuration that the I/O thread has read, and reports the outcome.
     pub(super) fn finish_reload(&mut self, setup: Result<Box<AgentSetup>, String>, now: Time) {
-        let is_under_way =
+        let peer_has_this_watchdog_change =
             setup.as_ref().is_ok_and(|setup| self.engine.is_watchdog_change_under_way(&setup.cluster));
         let setup = match self.reload_cause.take() {
-            Some(ReloadCause::PeerConfigDiffers) if !is_under_way => {
-                return systemd::notify_ready("configuration read");
+            Some(ReloadCause::PeerConfigDiffers) if !peer_has_this_watchdog_change => {
+                systemd::notify_ready("configuration read");
+                return;
             }
-            Some(ReloadCause::AskedMeanwhile) => match self.begin_reload(ReloadCause::OperatorRequest) {
+            Some(ReloadCause::OperatorRequestQueued) => match self.begin_reload(ReloadCause::OperatorRequest)
+            {
                 Ok(()) => return,
-                Err(why) => Err(why.to_owned()),
+                Err(reason) => Err(reason.to_owned()),
             },
             Some(ReloadCause::PeerConfigDiffers | ReloadCause::OperatorRequest) | None => setup,
         };
-        let taken = match setup {
-            Ok(setup) => self.take_setup(*setup, now),
+        let result = match setup {
+            Ok(setup) => self.apply_setup(*setup, now),
             Err(error) => {
-                self.refuse(error.lines().next().unwrap_or_default());
+                self.record_rejection(error.lines().next().unwrap_or_default());
                 Err(error)
             }
         };
-        if let Err(why) = &taken {
+        if let Err(reason) = &result {
             tracing::error!(
-                "still using the previous configuration, because the new one was rejected: {why}"
+                "still using the previous configuration, because the new one was rejected: {reason}"
             );
         }
         systemd::notify_ready("configuration read");
-        if let Some(asked) = self.reload_reply.take() {
-            let outcome = match taken {
+        if let Some(reply) = self.reload_reply.take() {
+            let response = match result {
                 Ok(()) => OrderResponse::Accepted { message: "the new configuration is in use".to_owned() },
-                Err(why) => OrderResponse::refused(format!("still using the previous configuration: {why}")),
+                Err(reason) => {
+                    OrderResponse::refused(format!("still using the previous configuration: {reason}"))
+                }
             };
-            // Whoever asked may have gone.
-            drop(asked.send(outcome));
+            // The client may have disconnected.
+            drop(reply.send(response));
         }
     }
 
-    fn refuse(&mut self, why: &str) {
+    fn record_rejection(&mut self, reason: &str) {
         let outcome =
-            format!("still using the previous configuration, because the new one was rejected: {why}");
+            format!("still using the previous configuration, because the new one was rejected: {reason}");
         self.record_event(None, Box::new(record::Configuration { outcome }.into()));
     }
 
-    fn take_setup(&mut self, setup: AgentSetup, now: Time) -> Result<(), String> {
-        if let Err(why) = setup.check_for_reload() {
-            self.refuse(why.lines().next().unwrap_or_default());
-            return Err(why);
+    fn apply_setup(&mut self, setup: AgentSetup, now: Time) -> Result<(), String> {
+        if let Err(reason) = setup.check_for_reload() {
+            self.record_rejection(reason.lines().next().unwrap_or_default());
+            return Err(reason);
         }
-        // From here on nothing can fail half-way: places in all queues are taken first.
-        let commands = &self.io_senders;
+        // Reserve space in all queues first, so that the configuration cannot be applied to only some of
+        // them.
+        let senders = &self.io_senders;
         let (Ok(devices), Ok(workloads), Ok(health)) = (
-            commands.devices.try_reserve(),
-            commands.workloads.try_reserve(),
-            commands.health_reloads.try_reserve(),
+            senders.devices.try_reserve(),
+            senders.workloads.try_reserve(),
+            senders.health_reloads.try_reserve(),
         ) else {
-            let why = "the agent is busy. Run the reload again";
-            self.refuse(why);
-            return Err(why.to_owned());
+            let reason = "the agent is busy. Run the reload again";
+            self.record_rejection(reason);
+            return Err(reason.to_owned());
         };
-        if let Err(why) = self.engine.handle(EngineInput::ConfigReloaded(setup.config.clone()), now) {
-            self.config_watch.reject(&setup.config, &why);
-            return Err(why);
+        if let Err(reason) = self.engine.handle(EngineInput::ConfigReloaded(setup.config.clone()), now) {
+            self.config_watch.reject(&setup.config, &reason);
+            return Err(reason);
         }
         self.accepted_config.store(setup.config.clone());
         self.config_watch.accept(setup.config);
@@ -123,9 +134,9 @@ impl Agent {
             self.engine.workloads_running_locally(),
         ));
         health.send(setup.cluster.clone());
-        let me = setup.me;
-        let peers = PeerConfig { cluster: setup.cluster.clone(), me, keyring: setup.keyring.clone() };
-        self.send_control(ControlRequest::SetPeerConfig(Arc::new(peers)));
+        let peer_config =
+            PeerConfig { cluster: setup.cluster.clone(), me: setup.me, keyring: setup.keyring.clone() };
+        self.send_control(ControlRequest::SetPeerConfig(Arc::new(peer_config)));
         if let Err(error) = self.links.reload(&setup.cluster, setup.keyring) {
             tracing::error!(
                 "packets are still encrypted with the previous keys: {error}. Run `systemctl reload palisade` again"
@@ -136,46 +147,54 @@ impl Agent {
         Ok(())
     }
 
-    /// Begins the sessions with the brokers; one that nothing changed for goes on.
+    /// Starts or ends the MQTT sessions as the current configuration requires. The session with the witness
+    /// (the cluster's tie-breaker) is kept if neither its broker nor its secrets have changed.
     pub(super) fn connect_brokers(
         &mut self,
         witness: Option<WitnessAccess>,
         fingerprint: Option<[u8; 32]>,
         telemetry: palisade_broker::BrokerCredentials,
     ) {
-        let broker = |cluster: &palisade_config::Cluster| {
-            cluster.witness.as_ref().map(|witness| witness.broker.clone())
-        };
-        let same = self.io_senders.witness.is_some()
-            && self.witness_broker == broker(&self.cluster)
+        self.connect_witness(witness, fingerprint);
+        self.send_control(ControlRequest::SetMonitoringAddress(self.cluster.metrics_address));
+        self.connect_telemetry(telemetry);
+    }
+
+    fn connect_witness(&mut self, access: Option<WitnessAccess>, fingerprint: Option<[u8; 32]>) {
+        let broker = self.cluster.witness.as_ref().map(|witness| witness.broker.clone());
+        let is_unchanged = self.io_senders.witness.is_some()
+            && self.witness_broker == broker
             && self.witness_fingerprint == fingerprint;
-        match witness {
-            Some(_) if same => {}
+        match access {
+            Some(_) if is_unchanged => {}
             Some(access) => {
-                let (asks, outbox) = mpsc::channel(witness::QUEUED_REQUESTS_MAX);
+                let (sender, outbox) = mpsc::channel(witness::QUEUED_REQUESTS_MAX);
                 let cluster = self.cluster.clone();
-                let brokered = Box::new(BrokerSessionArgs { cluster, access, outbox });
-                self.io_senders.witness = Some(asks);
-                self.send_control(ControlRequest::ConnectWitness(brokered));
+                let args = Box::new(BrokerSessionArgs { cluster, access, outbox });
+                self.io_senders.witness = Some(sender);
+                self.send_control(ControlRequest::ConnectWitness(args));
             }
             None => self.io_senders.witness = None,
         }
-        self.witness_broker = broker(&self.cluster);
+        self.witness_broker = broker;
         self.witness_fingerprint = fingerprint;
-        self.send_control(ControlRequest::SetMonitoringAddress(self.cluster.metrics_address));
+    }
+
+    fn connect_telemetry(&mut self, credentials: palisade_broker::BrokerCredentials) {
+        // Dropping the sender ends the previous session.
         self.io_senders.telemetry = None;
-        if let Some(configured) = &self.cluster.telemetry {
-            self.io_senders.spool.set_max_disk_bytes(configured.spool_bytes);
-            let (tell, outbox) = mpsc::channel(telemetry::MAX_QUEUED_MESSAGES);
-            let access = (telemetry, tell.downgrade());
-            let brokered = Box::new(BrokerSessionArgs { cluster: self.cluster.clone(), access, outbox });
-            self.io_senders.telemetry = Some(tell);
-            self.send_control(ControlRequest::ConnectTelemetry(brokered));
+        if let Some(settings) = &self.cluster.telemetry {
+            self.io_senders.spool.set_max_disk_bytes(settings.spool_bytes);
+            let (sender, outbox) = mpsc::channel(telemetry::MAX_QUEUED_MESSAGES);
+            let access = TelemetryAccess { credentials, outbox_sender: sender.downgrade() };
+            let args = Box::new(BrokerSessionArgs { cluster: self.cluster.clone(), access, outbox });
+            self.io_senders.telemetry = Some(sender);
+            self.send_control(ControlRequest::ConnectTelemetry(args));
         }
     }
 
-    pub(super) fn send_control(&self, control: ControlRequest) {
-        if self.io_senders.control.try_send(control).is_err() {
+    pub(super) fn send_control(&self, request: ControlRequest) {
+        if self.io_senders.control.try_send(request).is_err() {
             tracing::error!(
                 "the new configuration was applied only partly. Run `systemctl reload palisade` again"
             );

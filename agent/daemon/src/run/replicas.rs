@@ -1,5 +1,9 @@
-//! What people see of this host's copies of workloads' data, as the programs that keep them tell it. Of this, the engine learns only
-//! their problems, and whether a standby can serve readers.
+//! Adds details about replicated data to the status, and describes the data that an operator is about to give
+//! up.
+//!
+//! Each local replica is managed by a separate process, its *keeper*, which reports to the agent regularly.
+//! Most of a report is only for display. The *engine*, which makes the agent's decisions, is only told of the
+//! replica's problems, and whether a standby can serve read-only clients.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,158 +19,194 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::Agent;
 
-/// A program that sends a reading of its database each second hangs if it is silent for so long.
-const SILENT_MS: u64 = 5000;
-/// A standby measures its age once a second, and an idle primary writes about as often. An age grows by so much in between.
+/// A keeper with a running database server reports every second, so it counts as hung after this much
+/// silence.
+const KEEPER_SILENCE_LIMIT_MS: u64 = 5000;
+/// A standby measures the age of its data once a second, and an idle primary writes about as often. So even a
+/// replica that keeps up can report an age of this much.
 const AGE_PRECISION_MS: u64 = 2000;
 
 impl Agent {
     pub(super) fn handle_replica_details(&mut self, id: WorkloadId, details: ReplicaDetails, now: Time) {
         if self.cluster.workloads.iter().any(|reader| reader.reads_from_database == Some(id)) {
-            let server = details.server.as_ref().filter(|_| details.takeover_obstacle.is_none());
-            let delay_ms = server.and_then(|server| server.replay_delay_ms);
-            self.feed_engine(EngineInput::ReplicaReport(id, ReplicaReport::ReadableWithDelay(delay_ms)), now);
+            let delay_ms = match &details.server {
+                Some(server) if details.takeover_obstacle.is_none() => server.replay_delay_ms,
+                Some(_) | None => None,
+            };
+            self.pass_to_engine(
+                EngineInput::ReplicaReport(id, ReplicaReport::ReadableWithDelay(delay_ms)),
+                now,
+            );
         }
         let problem = details.problem.clone();
-        let before = self.replica_details.insert(id, (details, now)).and_then(|(before, _)| before.problem);
-        if problem != before {
-            // STYLE 3: the actions of the first input are taken before the engine gets this one.
-            self.queued_inputs
-                .push_back(EngineInput::ReplicaReport(id, ReplicaReport::Problem(problem)).into());
+        let previous = self.replica_details.insert(id, (details, now));
+        let previous_problem = previous.and_then(|(details, _)| details.problem);
+        if problem != previous_problem {
+            // This input is queued, because the actions from the one above have to be executed first.
+            self.queue_engine_input(EngineInput::ReplicaReport(id, ReplicaReport::Problem(problem)));
         }
     }
 
     pub(super) fn add_replica_details(&self, status: &mut Status, now: Time) {
         for workload in &mut status.workloads {
-            let Some(copies) = &mut workload.replication else { continue };
-            let Some((details, at)) = self.replica_details.get(&WorkloadId(workload.id)) else { continue };
-            let name = |host| self.cluster.host(host).map(|host| host.name.as_str());
-            for copy in &mut copies.replicas {
-                let behind =
-                    details.bytes_behind_by_host.iter().find(|(host, _)| name(**host) == Some(&*copy.host));
-                copy.behind_bytes = behind.map(|(_, bytes)| *bytes);
-                if copy.host == status.host {
-                    describe(copy, details, now.since(*at).0);
+            let Some(replication) = &mut workload.replication else { continue };
+            let Some((details, received_at)) = self.replica_details.get(&WorkloadId(workload.id)) else {
+                continue;
+            };
+            let host_name = |host| self.cluster.host(host).map(|host| host.name.as_str());
+            for replica in &mut replication.replicas {
+                let behind = details
+                    .bytes_behind_by_host
+                    .iter()
+                    .find(|(host, _)| host_name(**host) == Some(&*replica.host));
+                replica.behind_bytes = behind.map(|(_, bytes)| *bytes);
+                if replica.host == status.host {
+                    apply_keeper_report(replica, details, now.since(*received_at).0);
                 }
             }
         }
     }
 
-    /// The primary's host raises an alarm about each copy that lacks more writes than `target.loss` allows.
+    /// Adds an alarm for each replica that is further behind than the workload's `target.loss` allows. Only
+    /// the host of the primary does this.
     pub(super) fn add_replica_lag_alarms(&mut self, status: &mut Status, now: Time) {
         let mut alarms = Vec::new();
         for workload in &status.workloads {
-            let target =
-                self.cluster.workload(WorkloadId(workload.id)).and_then(|one| one.recovery_target.max_loss);
-            let Some((copies, target)) = workload.replication.as_ref().zip(target) else { continue };
-            if !copies.replica_on(&status.host).is_some_and(ReplicaStatus::is_primary) {
+            let settings = self.cluster.workload(WorkloadId(workload.id));
+            let Some(target) = settings.and_then(|settings| settings.recovery_target.max_loss) else {
+                continue;
+            };
+            let Some(replication) = &workload.replication else { continue };
+            if !replication.replica_on(&status.host).is_some_and(ReplicaStatus::is_primary) {
                 continue;
             }
             let name = &workload.name;
-            for copy in &copies.replicas {
-                let host = &copy.host;
-                if lacks_more_than(copy, self.state_ages.incomplete_for_ms(name, host, now), target.0) {
-                    let about = AlarmSubject {
+            for replica in &replication.replicas {
+                let host = &replica.host;
+                if is_further_behind_than(
+                    replica,
+                    self.state_ages.out_of_sync_for_ms(name, host, now),
+                    target.0,
+                ) {
+                    let subject = AlarmSubject {
                         host: Some(host.clone()),
                         workload: Some(name.clone()),
                         ..AlarmSubject::default()
                     };
-                    let what = format!(
+                    let message = format!(
                         "the replica of {name} on {host} is further behind than `target.loss` allows ({target}). `palisade replica list {name}` shows what it does"
                     );
-                    alarms.push((about, what));
+                    alarms.push((subject, message));
                 }
             }
         }
         self.is_replica_behind = !alarms.is_empty();
-        for (about, what) in alarms {
-            status.add_alarm_about(AlarmCode::ReplicaBehind, about, what);
+        for (subject, message) in alarms {
+            status.add_alarm_about(AlarmCode::ReplicaBehind, subject, message);
         }
     }
 }
 
-/// Adds what the program that keeps this host's copy has said `ago_ms` ago.
-fn describe(copy: &mut ReplicaStatus, details: &ReplicaDetails, ago_ms: u64) {
-    let is_silent = details.server.is_some() && ago_ms > SILENT_MS;
-    let silent = is_silent
-        .then(|| format!("the keeper of the replica has not reported for {}", format_duration(ago_ms)));
-    copy.has_host_answered = true;
-    copy.activity = Some(details.activity.clone()).filter(|does| !does.is_empty());
-    copy.newest_write_ms = details.newest_write_ms;
-    copy.set_aside_folders.clone_from(&details.set_aside_folders);
-    copy.restart_pending.clone_from(&details.restart_pending);
-    copy.notes.clone_from(&details.notes);
-    copy.server.clone_from(&details.server);
-    copy.keeper = details.pid.map(|pid| KeeperStatus { pid, version: details.version.clone() });
-    if !copy.is_primary() {
-        copy.replay_behind_bytes = details.replay_behind_bytes;
-        // The engine has said what keeps the host itself from a start, and for how long.
-        copy.takeover_obstacle =
-            silent.or_else(|| details.takeover_obstacle.clone()).or(copy.takeover_obstacle.take());
-        let delays = copy.max_takeover_ms.into_iter().chain(details.max_takeover_ms);
-        copy.max_takeover_ms =
-            delays.reduce(u64::saturating_add).filter(|_| copy.takeover_obstacle.is_none());
+/// Copies the keeper's report, which is `report_age_ms` old, into the status of the local replica.
+fn apply_keeper_report(replica: &mut ReplicaStatus, details: &ReplicaDetails, report_age_ms: u64) {
+    replica.has_host_answered = true;
+    replica.activity = if details.activity.is_empty() { None } else { Some(details.activity.clone()) };
+    replica.newest_write_ms = details.newest_write_ms;
+    replica.set_aside_folders.clone_from(&details.set_aside_folders);
+    replica.restart_pending.clone_from(&details.restart_pending);
+    replica.notes.clone_from(&details.notes);
+    replica.server.clone_from(&details.server);
+    replica.keeper = details.pid.map(|pid| KeeperStatus { pid, version: details.version.clone() });
+    if !replica.is_primary() {
+        replica.replay_behind_bytes = details.replay_behind_bytes;
+        // The status may already have an obstacle or a delay that concerns the host itself. The keeper's
+        // obstacle takes precedence, and the delays add up.
+        if details.server.is_some() && report_age_ms > KEEPER_SILENCE_LIMIT_MS {
+            replica.takeover_obstacle = Some(format!(
+                "the keeper of the replica has not reported for {}",
+                format_duration(report_age_ms)
+            ));
+        } else if details.takeover_obstacle.is_some() {
+            replica.takeover_obstacle.clone_from(&details.takeover_obstacle);
+        }
+        replica.max_takeover_ms = if replica.takeover_obstacle.is_some() {
+            None
+        } else {
+            replica.max_takeover_ms.into_iter().chain(details.max_takeover_ms).reduce(u64::saturating_add)
+        };
     }
 }
 
-/// Whether a copy may lack the writes of a longer time than `target_ms`. `incomplete_for_ms` is `None` if the beginning is not known.
-fn lacks_more_than(copy: &ReplicaStatus, incomplete_for_ms: Option<u64>, target_ms: u64) -> bool {
-    let age_ms = copy.data_age_ms.map(|ms| ms.saturating_sub(AGE_PRECISION_MS));
-    // Each of the two is an upper bound.
-    let lacks_ms = age_ms.into_iter().chain(incomplete_for_ms).min();
-    !copy.is_in_sync
-        && !copy.is_primary()
-        && copy.behind_bytes != Some(0)
-        && lacks_ms.is_none_or(|ms| ms > target_ms)
+/// Whether a replica may be missing more than `target_ms` worth of writes. `out_of_sync_for_ms` is `None` if
+/// it is unknown when the replica fell behind.
+fn is_further_behind_than(replica: &ReplicaStatus, out_of_sync_for_ms: Option<u64>, target_ms: u64) -> bool {
+    let age_ms = replica.data_age_ms.map(|ms| ms.saturating_sub(AGE_PRECISION_MS));
+    // Both values are upper bounds, so the smaller one is the better estimate.
+    let lag_ms = age_ms.into_iter().chain(out_of_sync_for_ms).min();
+    !replica.is_in_sync
+        && !replica.is_primary()
+        && replica.behind_bytes != Some(0)
+        && lag_ms.is_none_or(|ms| ms > target_ms)
 }
 
-/// The number that names an accepted loss.
-pub(super) fn new_data_loss_id() -> Result<u64, String> {
-    let mut number = [0; 8];
-    match SystemRandom::new().fill(&mut number) {
-        Ok(()) => Ok(u64::from_le_bytes(number)),
+/// Returns a random id for the generation of data that begins when an operator accepts the loss of writes.
+pub(super) fn new_generation_nonce() -> Result<u64, String> {
+    let mut bytes = [0; 8];
+    match SystemRandom::new().fill(&mut bytes) {
+        Ok(()) => Ok(u64::from_le_bytes(bytes)),
         Err(_) => Err("the system has no random numbers".to_owned()),
     }
 }
 
-/// The writes that are lost if the workload starts with this host's copy now, as exactly as this host knows.
+/// Returns warnings about the writes that would be lost if the workload started now with the local replica.
 pub(super) fn describe_lost_writes(status: &Status, id: WorkloadId, now: SystemTime) -> Vec<String> {
-    let workload = status.workloads.iter().find(|workload| workload.id == id.0);
-    let Some((workload, copies)) = workload.and_then(|one| Some((one, one.replication.as_ref()?))) else {
+    let Some(workload) = status.workloads.iter().find(|workload| workload.id == id.0) else {
         return Vec::new();
     };
-    let (name, here) = (&workload.name, &status.host);
-    let Some(own) = copies.replica_on(here) else { return Vec::new() };
-    let others = || copies.replicas.iter().filter(|copy| copy.host != *here);
-    let newer: Vec<&str> = others().filter(|copy| copy.is_in_sync).map(|copy| &*copy.host).collect();
-    // After a reboot, this host may not know which of the others is the newest.
-    let newer = if newer.is_empty() { others().map(|copy| &*copy.host).collect() } else { newer };
-    let whose = newer.join(" and ");
+    let Some(replication) = &workload.replication else { return Vec::new() };
+    let name = &workload.name;
+    let local_host = &status.host;
+    let Some(local_replica) = replication.replica_on(local_host) else { return Vec::new() };
+    let other_replicas = || replication.replicas.iter().filter(|replica| replica.host != *local_host);
+    let newer_hosts: Vec<&str> =
+        other_replicas().filter(|replica| replica.is_in_sync).map(|replica| &*replica.host).collect();
+    // After a reboot, this host may not know which replica is the newest, so it names all others.
+    let newer_hosts = if newer_hosts.is_empty() {
+        other_replicas().map(|replica| &*replica.host).collect()
+    } else {
+        newer_hosts
+    };
+    let newer_host_names = newer_hosts.join(" and ");
     vec![
         format!(
-            "{name} starts with the replica on {here}. All writes that are only on {whose} are lost, although clients were told that they are safe. {}",
-            how_old(own, now)
+            "{name} starts with the replica on {local_host}. All writes that are only on {newer_host_names} are lost, although clients were told that they are safe. {}",
+            describe_data_age(local_replica, now)
         ),
         format!(
-            "never start {whose} without a network connection to {here}. There, the accepted loss would not be known, and {name} could start with the other data"
+            "never start {newer_host_names} without a network connection to {local_host}. There, the accepted loss would not be known, and {name} could start with the other data"
         ),
     ]
 }
 
-/// Until when the copy has every write.
-fn how_old(own: &ReplicaStatus, now: SystemTime) -> String {
-    let here = &own.host;
-    let utc = |time: SystemTime| humantime::format_rfc3339_seconds(time).to_string();
-    let newest = own.newest_write_ms.map(from_unix_ms);
-    let newest = newest.map(|time| format!("this replica has the writes until {}", utc(time)));
-    let began = own.out_of_sync_for_ms.and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
-    let began = began.map(|(ms, time)| {
-        format!("this replica has not followed for {}, since {}", format_duration(ms), utc(time))
+/// Describes how recent the data of the local replica is.
+fn describe_data_age(local_replica: &ReplicaStatus, now: SystemTime) -> String {
+    let local_host = &local_replica.host;
+    let format_utc = |time: SystemTime| humantime::format_rfc3339_seconds(time).to_string();
+    let newest_write = local_replica.newest_write_ms.map(from_unix_ms);
+    let newest_write =
+        newest_write.map(|time| format!("this replica has the writes until {}", format_utc(time)));
+    let out_of_sync_since = local_replica
+        .out_of_sync_for_ms
+        .and_then(|ms| Some((ms, now.checked_sub(Duration::from_millis(ms))?)));
+    let out_of_sync_since = out_of_sync_since.map(|(ms, time)| {
+        format!("this replica has not followed for {}, since {}", format_duration(ms), format_utc(time))
     });
-    match (newest, began) {
-        (Some(newest), Some(began)) => format!("As far as {here} knows, {began}, and {newest}"),
-        (Some(one), None) | (None, Some(one)) => format!("As far as {here} knows, {one}"),
-        (None, None) => format!("{here} does not know how old its replica is: `palisade why` may tell"),
+    match (newest_write, out_of_sync_since) {
+        (Some(newest_write), Some(out_of_sync_since)) => {
+            format!("As far as {local_host} knows, {out_of_sync_since}, and {newest_write}")
+        }
+        (Some(fact), None) | (None, Some(fact)) => format!("As far as {local_host} knows, {fact}"),
+        (None, None) => format!("{local_host} does not know how old its replica is: `palisade why` may tell"),
     }
 }
 
@@ -177,58 +217,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_misses_the_target_only_if_it_lacks_older_writes() {
-        let left_out = ReplicaStatus::default();
-        let aged = |ms| ReplicaStatus { data_age_ms: Some(ms), ..ReplicaStatus::default() };
-        for (copy, incomplete_for_ms, misses) in [
-            (ReplicaStatus { is_in_sync: true, ..aged(60_000) }, None, false),
-            (ReplicaStatus { behind_bytes: Some(0), ..aged(60_000) }, None, false),
-            (left_out.clone(), Some(5000), false),
-            (left_out.clone(), Some(5001), true),
-            (left_out, None, true),
-            (aged(1000), Some(3_600_000), false),
-            (aged(8000), Some(3_600_000), true),
+    fn a_replica_is_behind_only_if_it_may_lack_writes_older_than_the_target() {
+        let unknown_age = ReplicaStatus::default();
+        let with_age = |ms| ReplicaStatus { data_age_ms: Some(ms), ..ReplicaStatus::default() };
+        for (replica, out_of_sync_for_ms, is_behind) in [
+            (ReplicaStatus { is_in_sync: true, ..with_age(60_000) }, None, false),
+            (ReplicaStatus { behind_bytes: Some(0), ..with_age(60_000) }, None, false),
+            (unknown_age.clone(), Some(5000), false),
+            (unknown_age.clone(), Some(5001), true),
+            (unknown_age, None, true),
+            (with_age(1000), Some(3_600_000), false),
+            (with_age(8000), Some(3_600_000), true),
         ] {
             assert_eq!(
-                lacks_more_than(&copy, incomplete_for_ms, 5000),
-                misses,
-                "{copy:?} {incomplete_for_ms:?}"
+                is_further_behind_than(&replica, out_of_sync_for_ms, 5000),
+                is_behind,
+                "{replica:?} {out_of_sync_for_ms:?}"
             );
         }
     }
 
     #[test]
-    fn safe_13_an_operator_reads_what_is_lost_before_it_is() {
-        let copy = |host: &str, complete| ReplicaStatus {
+    fn safe_13_the_operator_is_warned_which_writes_would_be_lost() {
+        let replica = |host: &str, is_in_sync| ReplicaStatus {
             host: host.to_owned(),
-            is_in_sync: complete,
+            is_in_sync,
             ..ReplicaStatus::default()
         };
-        let told = |own: ReplicaStatus, other: ReplicaStatus| {
-            let copies =
-                Some(ReplicationStatus { replicas: vec![other, own], ..ReplicationStatus::default() });
-            let workload = WorkloadStatus {
-                name: "shop".to_owned(),
-                id: 1,
-                replication: copies,
-                ..WorkloadStatus::default()
-            };
+        let warnings = |local_replica: ReplicaStatus, other: ReplicaStatus| {
+            let replication = Some(ReplicationStatus {
+                replicas: vec![other, local_replica],
+                ..ReplicationStatus::default()
+            });
+            let workload =
+                WorkloadStatus { name: "shop".to_owned(), id: 1, replication, ..WorkloadStatus::default() };
             let status = Status { host: "b".to_owned(), workloads: vec![workload], ..Status::default() };
             describe_lost_writes(&status, WorkloadId(1), from_unix_ms(1_796_000_000_000))
         };
-        let own = ReplicaStatus {
+        let local_replica = ReplicaStatus {
             newest_write_ms: Some(1_795_999_276_000),
             out_of_sync_for_ms: Some(720_000),
-            ..copy("b", false)
+            ..replica("b", false)
         };
         assert_eq!(
-            told(own, copy("a", true)),
+            warnings(local_replica, replica("a", true)),
             [
                 "shop starts with the replica on b. All writes that are only on a are lost, although clients were told that they are safe. As far as b knows, this replica has not followed for 12 min, since 2026-11-30T00:41:20Z, and this replica has the writes until 2026-11-30T00:41:16Z",
                 "never start a without a network connection to b. There, the accepted loss would not be known, and shop could start with the other data",
             ]
         );
-        let [first, _] = told(copy("b", false), copy("a", false)).try_into().unwrap();
+        let [first, _] = warnings(replica("b", false), replica("a", false)).try_into().unwrap();
         assert!(
             first.ends_with("b does not know how old its replica is: `palisade why` may tell"),
             "{first}"

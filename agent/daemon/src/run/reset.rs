@@ -1,4 +1,5 @@
-//! Resets the state of this boot for `palisade destroy`, so that an agent of a new cluster inherits nothing from the old one.
+//! Resets the state of this boot for `palisade destroy`, so that an agent of a new cluster inherits nothing
+//! from the old one.
 
 use std::path::Path;
 
@@ -11,35 +12,41 @@ use super::start::{RUN_DIR, STATE_FILE};
 use crate::identity;
 use crate::state_file::StateFile;
 
-/// The files in [`RUN_DIR`] that keep the configuration, alarms and orders across restarts of the agent.
+/// The files in [`RUN_DIR`] that preserve the configuration, alarms and operators' orders across restarts of
+/// the agent.
 const CLUSTER_FILES: [&str; 5] = ["configuration", "since", "losses", "split-brains", "waiting-orders"];
 
-/// Checks that no agent of this boot has ended as a member, such as by a crash.
+/// Checks that the last agent process has left the cluster cleanly, and has not crashed while this host was a
+/// member.
 ///
 /// # Errors
-/// The reason why its workloads may still run, and the way out.
+/// Returns a message for the operator if this host may still be running workloads.
 pub fn check_has_left() -> Result<(), String> {
-    let has_left = |saved: &PersistedState| saved.has_left || (!saved.admitted && !saved.watchdog_armed);
-    let why = match load(&state_file()?) {
-        Ok(saved) if saved.as_ref().is_none_or(has_left) => return Ok(()),
-        Ok(_) => "the agent has ended without leaving the cluster".to_owned(),
-        Err(why) => why,
+    let reason = match load_state(&state_file()?) {
+        Ok(Some(state)) if !is_outside_cluster(&state) => {
+            "the agent has ended without leaving the cluster".to_owned()
+        }
+        Ok(Some(_) | None) => return Ok(()),
+        Err(error) => error,
     };
     Err(format!(
-        "{why}, so its workloads may still run. Run `systemctl start palisade`, or reboot this host, then run the same command again"
+        "{reason}, so its workloads may still run. Run `systemctl start palisade`, or reboot this host, then run the same command again"
     ))
 }
 
-/// Drops all that the agent knows about its cluster in this boot. Only the number of its life stays, because other hosts may remember the
-/// earlier lives as dead. Call this only while no agent runs.
+/// Discards everything that the agent has learned about its cluster during this boot. Must only be called
+/// while no agent is running.
+///
+/// The counter of incarnations (memberships of this host) is kept. Other hosts may remember the earlier
+/// incarnations as dead, so their numbers must not be reused.
 ///
 /// # Errors
-/// A file cannot be read, written or removed.
+/// Fails if a file cannot be read, written or removed.
 pub fn forget_cluster() -> Result<(), String> {
     let file = state_file()?;
-    if let Some(saved) = load(&file)? {
-        let empty = PersistedState { has_left: true, ..PersistedState::new(saved.incarnation_number) };
-        let content = serde_json::to_vec(&empty).map_err(with_path(Path::new(STATE_FILE)))?;
+    if let Some(state) = load_state(&file)? {
+        let empty_state = PersistedState { has_left: true, ..PersistedState::new(state.incarnation_number) };
+        let content = serde_json::to_vec(&empty_state).map_err(with_path(Path::new(STATE_FILE)))?;
         file.save(&content).map_err(with_path(Path::new(STATE_FILE)))?;
     }
     for path in CLUSTER_FILES.map(|name| Path::new(RUN_DIR).join(name)) {
@@ -48,14 +55,16 @@ pub fn forget_cluster() -> Result<(), String> {
     accepted::clear_rejected().map_err(with_path(Path::new(RUN_DIR)))
 }
 
+fn is_outside_cluster(state: &PersistedState) -> bool {
+    state.has_left || (!state.admitted && !state.watchdog_armed)
+}
+
 fn state_file() -> Result<StateFile, String> {
     let boot = identity::boot_id().map_err(|error| error.to_string())?;
     Ok(StateFile::new(Path::new(STATE_FILE), &boot))
 }
 
-fn load(file: &StateFile) -> Result<Option<PersistedState>, String> {
-    let content = file.load().map_err(|error| error.to_string())?;
-    content
-        .map(|content| serde_json::from_slice(&content).map_err(with_path(Path::new(STATE_FILE))))
-        .transpose()
+fn load_state(file: &StateFile) -> Result<Option<PersistedState>, String> {
+    let Some(content) = file.load().map_err(|error| error.to_string())? else { return Ok(None) };
+    serde_json::from_slice(&content).map(Some).map_err(with_path(Path::new(STATE_FILE)))
 }

@@ -1,5 +1,7 @@
-//! The checked configuration, with every secret that it names. It is read at the start and at each reload, and used only if all of it could
-//! be read.
+//! Loads the configuration together with all secrets that it refers to.
+//!
+//! This happens at the start and at each reload. If any part cannot be loaded, the whole configuration is
+//! rejected, so the agent never runs with half of one.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,81 +20,85 @@ use crate::{identity, witness};
 pub(crate) struct AgentSetup {
     /// The checked configuration, as this host uses it.
     pub(crate) cluster: Arc<Cluster>,
-    /// The configuration with the file's text, for the recording.
+    /// The configuration with the text of its file, which is stored for restarts and for `palisade replay`.
     pub(crate) config: ConfigWithText,
-    /// Which of its hosts this is.
+    /// The id of this host in the configuration.
     pub(crate) me: HostId,
     /// This machine's identity.
     pub(crate) machine: MachineId,
-    /// The cluster keys.
+    /// The keys that protect the messages between the hosts.
     pub(crate) keyring: Keyring,
-    /// How to reach the witness.
+    /// The keys and credentials for the witness (the cluster's tie-breaker), if one is configured.
     pub(crate) witness: Option<witness::WitnessAccess>,
-    /// Tells whether a reload changed anything about the witness; not the secret itself.
+    /// A hash of the secrets in `witness`, by which a reload detects that they have changed.
     pub(crate) witness_fingerprint: Option<[u8; 32]>,
-    /// How to be let in by the telemetry broker.
+    /// The credentials for the telemetry broker.
     pub(crate) telemetry_credentials: BrokerCredentials,
-    /// The fence devices.
+    /// The fence devices, such as BMCs, by which hosts are powered off.
     pub(crate) devices: Vec<LoadedDevice>,
 }
 
 impl AgentSetup {
-    /// Reads `path` and everything it names. The error is one message with the place, what is wrong and the way out.
+    /// Reads the configuration at `path` and all secrets that it refers to. An error is a complete message
+    /// for the operator.
     pub(crate) fn load(path: &Path) -> Result<Self, String> {
         Self::from_config(config_file::load_with_text(path)?, path)
     }
 
-    /// Reads everything that a configuration names. `path` is for its errors.
-    pub(crate) fn from_config(written: ConfigWithText, path: &Path) -> Result<Self, String> {
-        let cluster = written.cluster().clone();
+    /// Reads all secrets that `config` refers to. `path` is only used in error messages.
+    pub(crate) fn from_config(config: ConfigWithText, path: &Path) -> Result<Self, String> {
+        let cluster = config.cluster().clone();
         let machine = identity::machine_uuid().map_err(|error| error.to_string())?;
         let machine =
             MachineId::parse(&machine).ok_or_else(|| format!("{machine} is not a valid machine UUID"))?;
-        let me = cluster.host_of_machine(machine).map(|host| host.id).ok_or_else(|| nobody(path, machine))?;
+        let me = cluster.host_of_machine(machine).ok_or_else(|| unknown_machine_error(path, machine))?.id;
         let cluster = cluster.with_parts_at_site_of(me);
-        let (keyring, of_keys) = keyring(&cluster, &cluster.keys)?;
+        let (keyring, cluster_keys_hash) = load_keyring(&cluster, &cluster.keys)?;
         let mut witness = None;
         let mut witness_fingerprint = None;
-        if let Some(configured) = &cluster.witness {
-            let of_cluster = (!cluster.sites.is_empty()).then(|| keyring.clone());
-            let (keyring, mut fingerprint) = self::keyring(&cluster, &configured.keys)?;
-            let broker = BrokerCredentials::load(
+        if let Some(settings) = &cluster.witness {
+            let (witness_keyring, mut fingerprint) = load_keyring(&cluster, &settings.keys)?;
+            let broker_credentials = BrokerCredentials::load(
                 "witness",
-                &configured.broker,
-                configured.login.as_ref(),
+                &settings.broker,
+                settings.login.as_ref(),
                 &mut fingerprint,
             )?;
-            if of_cluster.is_some() {
-                fingerprint.update(of_keys.finish().as_ref());
+            // In a cluster with sites, a host also announces through the witness's broker that it is leaving.
+            // That message is for the other hosts, so it needs the cluster keys.
+            let mut cluster_keyring = None;
+            if !cluster.sites.is_empty() {
+                cluster_keyring = Some(keyring.clone());
+                fingerprint.update(cluster_keys_hash.finish().as_ref());
             }
-            witness = Some(witness::WitnessAccess {
-                witness_keyring: keyring,
-                broker_credentials: broker,
-                cluster_keyring: of_cluster,
-            });
+            witness = Some(witness::WitnessAccess { witness_keyring, broker_credentials, cluster_keyring });
             witness_fingerprint = fingerprint.finish().as_ref().try_into().ok();
         }
-        let telemetry = telemetry_credentials(&cluster)?;
+        let telemetry_credentials = telemetry_credentials(&cluster)?;
         let devices = fences::load_devices(&cluster, me)?;
         Ok(Self {
             cluster,
-            config: written,
+            config,
             me,
             machine,
             keyring,
             witness,
             witness_fingerprint,
-            telemetry_credentials: telemetry,
+            telemetry_credentials,
             devices,
         })
     }
 
-    /// Fails with an unsafe setting. An agent starts with such a setting, but does not take it from a reload.
+    /// Fails if the configuration has an unsafe setting. The agent still starts with such a setting, so that
+    /// an upgrade cannot take a host down, but a reload must not introduce one.
     pub(crate) fn check_for_reload(&self) -> Result<(), String> {
         if let Some(hazard) = self.cluster.hazards.first() {
             return Err(hazard.error().to_string());
         }
-        self.devices.iter().find_map(LoadedDevice::refusal_reason).map_or(Ok(()), Err)
+        match self.devices.iter().find_map(LoadedDevice::refusal_reason) {
+            Some(reason) => Err(reason),
+            None => Ok(()),
+        }
     }
 
     /// This host's name.
@@ -101,27 +107,31 @@ impl AgentSetup {
     }
 }
 
-fn nobody(path: &Path, machine: MachineId) -> String {
+fn unknown_machine_error(path: &Path, machine: MachineId) -> String {
     format!(
         "{}: no [[host]] has machine = \"{machine}\", which is this machine's UUID. Add this host, or correct its `machine`",
         path.display()
     )
 }
 
-fn keyring(cluster: &Cluster, keys: &[KeyRef]) -> Result<(Keyring, digest::Context), String> {
+/// Loads `keys`. Also returns an unfinished hash of them, to which the caller can add further secrets.
+fn load_keyring(cluster: &Cluster, keys: &[KeyRef]) -> Result<(Keyring, digest::Context), String> {
     let mut fingerprint = digest::Context::new(&digest::SHA256);
-    let mut roots = Vec::with_capacity(keys.len());
+    let mut root_keys = Vec::with_capacity(keys.len());
     for key in keys {
         let secret = secret::load_key(&key.secret).map_err(|error| error.to_string())?;
         fingerprint.update(&[key.id]);
         fingerprint.update(secret.expose());
-        roots.push((key.id, RootKey::new(*secret.expose())));
+        root_keys.push((key.id, RootKey::new(*secret.expose())));
     }
-    let keyring = Keyring::new(&cluster.name, roots).map_err(|error| error.to_string())?;
+    let keyring = Keyring::new(&cluster.name, root_keys).map_err(|error| error.to_string())?;
     Ok((keyring, fingerprint))
 }
 
-/// How to be let in by the telemetry broker; without telemetry there is nothing to know.
+/// Loads the credentials for the telemetry broker. Returns empty credentials if telemetry is not configured.
 pub fn telemetry_credentials(cluster: &Cluster) -> Result<BrokerCredentials, String> {
-    Ok(cluster.telemetry.as_ref().map(BrokerCredentials::for_telemetry).transpose()?.unwrap_or_default())
+    match &cluster.telemetry {
+        Some(telemetry) => BrokerCredentials::for_telemetry(telemetry),
+        None => Ok(BrokerCredentials::default()),
+    }
 }

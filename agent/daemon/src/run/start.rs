@@ -1,5 +1,9 @@
-//! From nothing to a living agent: who this host is, which life it goes on with, and every part set up before the first
-//! packet. Each failure is one message with the way out.
+//! Restores the agent's state when the process starts.
+//!
+//! An *incarnation* is one membership of this host in the cluster, which lasts until the host reboots or
+//! leaves. A restarted agent resumes its incarnation from the state file in `/run`. After a reboot that file
+//! is gone, so the few facts that have to last longer are rebuilt from the *journal*, the audit log on the
+//! disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -18,34 +22,36 @@ use palisade_core::record::{self, Event};
 use palisade_journal::JournalLine;
 use palisade_proto::{HostId, Time, WorkloadId};
 
+use super::clock;
 use super::setup::AgentSetup;
 use crate::identity::{self, BootId};
 use crate::state_file::StateFile;
 use crate::systemd::PassedFds;
 
-/// This boot's own directory; systemd keeps it across restarts of the service (RuntimeDirectoryPreserve=yes).
+/// The directory for files that last until the next boot. systemd keeps it across restarts of the service
+/// (`RuntimeDirectoryPreserve=yes`).
 pub const RUN_DIR: &str = "/run/palisade";
-/// Where the state lies.
+/// The file with the engine's [`PersistedState`].
 pub(super) const STATE_FILE: &str = "/run/palisade/standing";
-/// Where the journal lies.
 pub(super) const JOURNAL_DIR: &str = "/var/lib/palisade/journal";
-/// Where events wait for the telemetry broker.
+/// The directory in which events wait until the telemetry broker has acknowledged them.
 pub(super) const SPOOL_DIR: &str = "/var/lib/palisade/spool";
-/// The notes of `palisade-jobs`.
+/// The directory for the documents that `palisade-jobs` stores on every host.
 pub(super) const NOTES_DIR: &str = "/var/lib/palisade/notes";
-/// Which remote orders were taken.
+/// The list of signed orders that have been executed, which protects against replays.
 pub(super) const USED_ORDERS_FILE: &str = "/var/lib/palisade/orders";
-/// Lives of one boot that are recognised in the journal: each ends by a leave of the agent, so this is a thousand of them.
-const LIVES_MAX: u64 = 1024;
+/// The number of incarnations per boot that can be recognised in the journal. Only leaving the cluster starts
+/// a new incarnation within a boot, so this is ample.
+const MAX_INCARNATIONS_PER_BOOT: u64 = 1024;
 
-/// Who begins, and with what.
-pub(super) struct Born {
-    pub(super) startup_facts: StartupFacts,
-    pub(super) startup_decision: StartupDecision,
+/// The inputs and the result of the decision how this process starts.
+pub(super) struct Startup {
+    pub(super) facts: StartupFacts,
+    pub(super) decision: StartupDecision,
     pub(super) state_file: StateFile,
 }
 
-/// The descriptor that systemd kept for us under `name`, if any.
+/// Takes the file descriptor that systemd has stored for the agent under `name`, if any.
 pub(super) fn take_passed_fd(name: &str) -> Option<OwnedFd> {
     // SAFETY: called once, at the start of `main`, before this process has opened anything.
     match unsafe { PassedFds::take() } {
@@ -57,18 +63,18 @@ pub(super) fn take_passed_fd(name: &str) -> Option<OwnedFd> {
     }
 }
 
-/// The state of an earlier process of this boot, if it can be read.
+/// Returns the state that an earlier agent process saved during this boot, if it can be read.
 pub(super) fn load_previous_state() -> Option<PersistedState> {
     let boot = identity::boot_id().ok()?;
     let content = StateFile::new(Path::new(STATE_FILE), &boot).load().ok()??;
     serde_json::from_slice(&content).ok()
 }
 
-/// Finds out with which life this process begins.
-pub(super) fn determine_incarnation(setup: &AgentSetup) -> Result<Born, String> {
+/// Decides whether this process resumes an incarnation, starts a new one, or has to reboot the host.
+pub(super) fn determine_incarnation(setup: &AgentSetup) -> Result<Startup, String> {
     make_run_dir()?;
     let boot = identity::boot_id().map_err(|error| error.to_string())?;
-    let boot_bytes = bytes(&boot).ok_or_else(|| format!("boot id {boot} is not a UUID"))?;
+    let boot_bytes = boot_id_bytes(&boot).ok_or_else(|| format!("boot id {boot} is not a UUID"))?;
     let state_file = StateFile::new(Path::new(STATE_FILE), &boot);
     let saved = match state_file.load() {
         Ok(None) => StateFileContent::Absent,
@@ -78,49 +84,58 @@ pub(super) fn determine_incarnation(setup: &AgentSetup) -> Result<Born, String> 
         },
         Err(error) => StateFileContent::Unreadable(error.to_string()),
     };
-    // Only where the state is lost does the journal matter; reading it takes time.
-    let journal_says_admitted = match &saved {
+    // Reading the journal is slow, and is only necessary if the state file is missing or damaged.
+    let was_admitted_this_boot = match &saved {
         StateFileContent::Found(_) => false,
         StateFileContent::Absent | StateFileContent::Unreadable(_) => {
             was_admitted(Path::new(JOURNAL_DIR), boot_bytes)?
         }
     };
-    let birth = StartupFacts {
+    let facts = StartupFacts {
         host: setup.me,
         boot_id: boot_bytes,
         machine_id: setup.machine.bytes(),
         first_seq: identity::boottime_us(),
         state_file: saved,
-        was_admitted_this_boot: journal_says_admitted,
+        was_admitted_this_boot,
     };
-    let mut awakening = decide_startup(&birth);
-    if let (StartupDecision::Proceed { state: saved, .. }, StateFileContent::Absent) =
-        (&mut awakening, &birth.state_file)
+    let mut decision = decide_startup(&facts);
+    if let StartupDecision::Proceed { state, .. } = &mut decision
+        && matches!(facts.state_file, StateFileContent::Absent)
     {
-        // A new boot: what operators stopped before it stays stopped.
-        (saved.desired_version, saved.stopped_by_operator) = last_desired(Path::new(JOURNAL_DIR))?;
-        // And what they drained or keep out stays so.
-        let now = Time(birth.first_seq / 1000);
-        saved.admin_state = last_admin_state(Path::new(JOURNAL_DIR), &setup.cluster, now)?;
-        // The agent starts even if it cannot read which hosts wait for their power.
-        let owed = owed_power(Path::new(JOURNAL_DIR), &setup.cluster);
-        let owed = owed
-            .inspect_err(|error| tracing::warn!(%error, "cannot read the last fences from the audit log"));
-        saved.owed_power_ons =
-            owed_power_on::owed_power_ons_after_boot(&owed.unwrap_or_default(), &setup.cluster, now);
+        restore_from_journal(state, &setup.cluster, clock::time_from_us(facts.first_seq))?;
     }
-    Ok(Born { startup_facts: birth, startup_decision: awakening, state_file })
+    Ok(Startup { facts, decision, state_file })
+}
+
+/// Restores the state that has to survive a reboot. For example, a workload that an operator has stopped must
+/// stay stopped.
+fn restore_from_journal(state: &mut PersistedState, cluster: &Cluster, now: Time) -> Result<(), String> {
+    let journal_dir = Path::new(JOURNAL_DIR);
+    (state.desired_version, state.stopped_by_operator) = last_stopped_workloads(journal_dir)?;
+    state.admin_state = last_admin_state(journal_dir, cluster, now)?;
+    // At worst a fenced host stays off, so this error does not prevent the start.
+    let hosts = hosts_awaiting_power_on(journal_dir, cluster).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the last fences from the audit log");
+        BTreeSet::new()
+    });
+    state.owed_power_ons = owed_power_on::owed_power_ons_after_boot(&hosts, cluster, now);
+    Ok(())
 }
 
 fn make_run_dir() -> Result<(), String> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o755).create(RUN_DIR);
-    made.map_err(|error| format!("cannot create {RUN_DIR}: {error}. Run the agent as root"))
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o755)
+        .create(RUN_DIR)
+        .map_err(|error| format!("cannot create {RUN_DIR}: {error}. Run the agent as root"))
 }
 
-/// Whether the journal holds an admission of a life of this boot. An unreadable journal is no answer: never start as new then.
+/// Whether the journal shows that this host has been admitted to the cluster during this boot. An unreadable
+/// journal is an error, because a former member must never start as if it were new.
 fn was_admitted(dir: &Path, boot: [u8; 16]) -> Result<bool, String> {
-    match last_of_kind(dir, "admitted") {
-        Ok(line) => Ok(line.is_some_and(|line| is_of_boot(&line.incarnation, boot))),
+    match last_line_of_kind(dir, "admitted") {
+        Ok(line) => Ok(line.is_some_and(|line| is_incarnation_of_boot(&line.incarnation, boot))),
         Err(error) => Err(format!(
             "{}: {error}. The agent cannot start without this audit log. Repair it, or reboot this host",
             dir.display()
@@ -128,43 +143,55 @@ fn was_admitted(dir: &Path, boot: [u8; 16]) -> Result<bool, String> {
     }
 }
 
-/// The workloads that operators have stopped, from the last such record in the journal. Without a record, all workloads run.
-fn last_desired(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> {
-    match last_orders(dir, "desired")? {
+/// Returns the workloads that operators have stopped, and the version number of that list.
+fn last_stopped_workloads(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> {
+    match last_order_event(dir, "desired")? {
         Some(Event::Desired(record::Desired { version, stopped, .. })) => {
-            Ok((version, stopped.into_iter().map(|what| what.id).collect()))
+            Ok((version, stopped.into_iter().map(|workload| workload.id).collect()))
         }
         Some(_) | None => Ok((0, Vec::new())),
     }
 }
 
-/// The lasting orders of operators for hosts, from the last such record in the journal. Without a record, there are none.
+/// Returns the operators' orders that outlast a reboot, such as draining a host.
 fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminState, String> {
-    let event = last_orders(dir, "wished")?;
+    let event = last_order_event(dir, "wished")?;
     Ok(event.and_then(|event| AdminState::from_record(&event, cluster, now)).unwrap_or_default())
 }
 
-/// The hosts that an order of an earlier boot has powered off, and that the journal does not show with their power again.
-fn owed_power(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet<HostId>> {
-    let (mut orders, mut owed) = (BTreeMap::new(), BTreeSet::new());
+/// Returns the hosts that were fenced (powered off) before this boot, and that still have to be powered on
+/// again according to the journal.
+fn hosts_awaiting_power_on(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet<HostId>> {
+    // The number of the record with the latest power-off order for each host.
+    let mut order_records = BTreeMap::new();
     palisade_journal::last_matching(dir, "\"owes_power\":true", |line| {
-        orders.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.number);
+        order_records.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.number);
         true
     })?;
-    let Some((first, last)) = orders.values().min().zip(orders.values().max()) else { return Ok(owed) };
-    palisade_journal::scan_raw(dir, *first, |bytes, _, n| {
+    let mut hosts = BTreeSet::new();
+    let (Some(&first_order), Some(&last_order)) =
+        (order_records.values().min(), order_records.values().max())
+    else {
+        return Ok(hosts);
+    };
+    // Replay the journal from the first of these orders, until all of them have been settled.
+    palisade_journal::scan_raw(dir, first_order, |bytes, _, record_number| {
         let line = serde_json::from_slice::<JournalLine>(bytes);
         if let Ok(event) = line.and_then(|line| serde_json::from_value(line.event)) {
-            owed_power_on::apply_record(&mut owed, &event, cluster);
+            owed_power_on::apply_record(&mut hosts, &event, cluster);
         }
-        if n >= *last && owed.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if record_number >= last_order && hosts.is_empty() {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     })?;
-    Ok(owed)
+    Ok(hosts)
 }
 
-/// The newest record of operators' orders of this kind.
-fn last_orders(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
-    let line = last_of_kind(dir, kind).map_err(|error| {
+/// Returns the newest record of this kind of operator's order.
+fn last_order_event(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
+    let line = last_line_of_kind(dir, kind).map_err(|error| {
         format!(
             "{}: {error}. The agent cannot start, because it reads the operators' earlier commands from this audit log. Correct the error, then run `systemctl restart palisade`",
             dir.display()
@@ -173,17 +200,17 @@ fn last_orders(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
     Ok(line.and_then(|line| serde_json::from_value(line.event).ok()))
 }
 
-fn last_of_kind(dir: &Path, kind: &str) -> io::Result<Option<JournalLine>> {
+fn last_line_of_kind(dir: &Path, kind: &str) -> io::Result<Option<JournalLine>> {
     palisade_journal::last_matching(dir, &format!("\"kind\":\"{kind}\""), |line| {
         line.event.get("kind").and_then(serde_json::Value::as_str) == Some(kind)
     })
 }
 
-fn is_of_boot(life: &str, boot: [u8; 16]) -> bool {
-    (0..LIVES_MAX).any(|number| incarnation_id(boot, number).to_string() == life)
+fn is_incarnation_of_boot(incarnation: &str, boot: [u8; 16]) -> bool {
+    (0..MAX_INCARNATIONS_PER_BOOT).any(|number| incarnation_id(boot, number).to_string() == incarnation)
 }
 
-fn bytes(boot: &BootId) -> Option<[u8; 16]> {
+fn boot_id_bytes(boot: &BootId) -> Option<[u8; 16]> {
     let digits: String = boot.as_str().chars().filter(|char| *char != '-').collect();
     hex::FromHex::from_hex(digits).ok()
 }
@@ -194,24 +221,25 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn a_boot_id_is_read_in_the_order_of_its_text() {
-        assert_eq!(bytes(&BootId::for_test('a')), None, "no UUID");
-        let here = identity::boot_id().unwrap();
-        let text = hex::encode(bytes(&here).unwrap());
-        assert_eq!(text, here.as_str().replace('-', ""));
+    fn boot_id_bytes_are_in_the_order_of_the_text() {
+        assert_eq!(boot_id_bytes(&BootId::for_test('a')), None, "no UUID");
+        let boot = identity::boot_id().unwrap();
+        let text = hex::encode(boot_id_bytes(&boot).unwrap());
+        assert_eq!(text, boot.as_str().replace('-', ""));
     }
 
     #[test]
-    fn only_lives_of_this_boot_count_as_admitted_in_it() {
-        let (this, other) = ([1; 16], [2; 16]);
-        for life in [0, 1, 1000] {
-            assert!(is_of_boot(&incarnation_id(this, life).to_string(), this));
-            assert!(!is_of_boot(&incarnation_id(other, life).to_string(), this));
+    fn incarnations_of_another_boot_are_not_recognised() {
+        let this_boot = [1; 16];
+        let other_boot = [2; 16];
+        for number in [0, 1, 1000] {
+            assert!(is_incarnation_of_boot(&incarnation_id(this_boot, number).to_string(), this_boot));
+            assert!(!is_incarnation_of_boot(&incarnation_id(other_boot, number).to_string(), this_boot));
         }
     }
 
     #[test]
-    fn no_journal_says_that_nobody_was_admitted() {
+    fn a_missing_journal_means_that_the_host_was_not_admitted() {
         let dir = TempDir::new();
         assert_eq!(was_admitted(&dir.path().join("journal"), [1; 16]), Ok(false));
     }

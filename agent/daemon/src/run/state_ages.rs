@@ -1,5 +1,7 @@
-//! The agent's memory of when alarms, drains and outages began. It outlasts the process, and ends with the boot. Without it, `palisade
-//! status` lacks these times, and nothing else changes.
+//! Remembers when alarms, outages and similar states began, so that `palisade status` can show their age.
+//!
+//! The times are stored in `/run`, so they survive a restart of the agent, but not a reboot. No decision
+//! depends on them, so a file that cannot be read or written is not an error.
 
 use std::path::Path;
 
@@ -8,33 +10,33 @@ use palisade_proto::Time;
 
 use crate::state_file::StateFile;
 
-/// Beside the state, with the same care for a `/run` that outlives a boot.
 const PATH: &str = "/run/palisade/since";
 
-/// The memory and its file.
+/// The start times of the current states, and the file that they are saved in.
 pub(super) struct StateAgesFile {
-    since: StateAges,
+    ages: StateAges,
+    /// `None` if the id of this boot cannot be read.
     file: Option<StateFile>,
 }
 
 impl StateAgesFile {
-    /// As the previous process of this boot left it.
+    /// Loads the times that the previous agent process has saved during this boot, if any.
     pub(super) fn open(now: Time) -> Self {
         let file = crate::identity::boot_id().ok().map(|boot| StateFile::new(Path::new(PATH), &boot));
         let content = file.as_ref().and_then(|file| file.load().ok().flatten());
-        let since = content.and_then(|content| serde_json::from_slice::<StateAges>(&content).ok());
-        Self { since: since.map(|since| since.resumed(now)).unwrap_or_default(), file }
+        let ages = content.and_then(|content| serde_json::from_slice::<StateAges>(&content).ok());
+        Self { ages: ages.map(|ages| ages.resumed(now)).unwrap_or_default(), file }
     }
 
-    /// See [`StateAges::out_of_sync_for_ms`].
-    pub(super) fn incomplete_for_ms(&self, workload: &str, host: &str, now: Time) -> Option<u64> {
-        self.since.out_of_sync_for_ms(workload, host, now)
+    /// Returns for how long the replica of `workload` on `host` has been out of sync, if that is known.
+    pub(super) fn out_of_sync_for_ms(&self, workload: &str, host: &str, now: Time) -> Option<u64> {
+        self.ages.out_of_sync_for_ms(workload, host, now)
     }
 
-    /// Writes the times into `status`.
+    /// Adds the ages to `status`, and saves the times if a state has begun or ended.
     pub(super) fn add_times(&mut self, status: &mut Status, now: Time) {
-        if self.since.update_status(status, now)
-            && let (Some(file), Ok(content)) = (&self.file, serde_json::to_vec(&self.since))
+        if self.ages.update_status(status, now)
+            && let (Some(file), Ok(content)) = (&self.file, serde_json::to_vec(&self.ages))
             && let Err(error) = file.save(&content)
         {
             tracing::debug!(%error, "cannot keep when alarms began: {PATH}");

@@ -1,12 +1,20 @@
-//! The hardware watchdog as the loop holds it: armed, fed and disarmed at the engine's word only. A device is armed with the long time-out, and
-//! gets a proven short one when its feeder runs. It keeps that until it is stopped, because the other hosts have heard the shorter bound.
-//! A device that has failed its test is not armed as a proof.
+//! Arms, feeds and disarms the hardware watchdog, as the engine (the agent's decision logic) orders.
+//!
+//! The watchdog resets this host unless it is fed regularly, and the engine allows feeding only while the
+//! host has a quorum. Each host advertises a *reset bound*: a time of silence after which its watchdog must
+//! have fired. The other hosts then treat it as dead and start its workloads, so a late reset could make a
+//! workload run twice. A device that has failed its reset test is therefore never armed for this purpose.
+//!
+//! A device is armed with the configured, long timeout. If it has passed its test with a shorter one, it is
+//! switched to that as soon as the *feeder* runs. The feeder is a helper process that keeps feeding until a
+//! deadline set by the agent, so that a restart of the agent does not reset the host. The device then keeps
+//! the short timeout until it is disarmed, because the other hosts rely on the shorter bound.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
-use palisade_config::Cluster;
+use palisade_config::{Cluster, WatchdogSettings};
 use palisade_core::persisted::PersistedState;
 use palisade_core::record::AlarmCode;
 use palisade_core::{Engine, EngineInput};
@@ -20,116 +28,137 @@ use crate::watchdog::{
     self, OpenWatchdog, STORED_FD_NAME, TrialVerdict, WatchdogError, WatchdogTrial, feeder,
 };
 
-/// A feeder that has not started is asked for again after this time.
-const FEEDER_RETRY: Duration = Duration::secs(10);
-/// A quarter of the shortest time-out of a device, because each try to stop it also feeds it.
-const STOP_RETRY: Duration = Duration::ms(250);
+/// How long to wait for the feeder before its start is requested again.
+const FEEDER_RETRY_INTERVAL: Duration = Duration::secs(10);
+/// The interval between attempts to stop a device that has refused to stop. Each attempt also feeds the
+/// device, so this is a quarter of the shortest possible timeout.
+const DISARM_RETRY_INTERVAL: Duration = Duration::ms(250);
 
-/// SAFE-4: a suspend stops the watchdog. systemd refuses it while this file exists (`systemd/palisade.sleep`).
-const ARMED: &str = "/run/palisade/watchdog-is-armed";
-/// SAFE-4: this file exists from a refused stop until one succeeds. `iTCO_wdt` switches the reset off before it refuses, and the kernel
-/// does not start a device again that it takes for running.
-const HALF_STOPPED: &str = "/run/palisade/watchdog-is-half-stopped";
+/// SAFE-4: suspending the host would pause the watchdog. A hook (`systemd/palisade.sleep`) makes systemd
+/// refuse to suspend while this file exists.
+const ARMED_MARKER: &str = "/run/palisade/watchdog-is-armed";
+/// SAFE-4: this file exists from a failed attempt to stop the device until a successful one. Such a device
+/// cannot be trusted: `iTCO_wdt` disables the reset before it reports the failure, and the kernel will not
+/// restart a device that it believes to be running.
+const HALF_STOPPED_MARKER: &str = "/run/palisade/watchdog-is-half-stopped";
 
 const HOW_TO_TEST: &str =
     "Run `systemctl stop palisade`, then `palisade check watchdog`, which resets this host";
 
-/// The configured watchdog, open or not.
+/// The hardware watchdog of this host, whether it is running or not.
+///
+/// Methods that return an [`EngineInput`] report the outcome to the engine that way.
 pub(super) struct WatchdogHandle {
-    /// The settings with which the device runs. They follow the configuration only while it is stopped.
-    configured: Option<palisade_config::WatchdogSettings>,
-    /// It cannot change while an agent runs.
+    /// The settings with which the device runs. A new configuration is applied only while it is stopped.
+    settings: Option<WatchdogSettings>,
+    /// The last reset test of this host. A test cannot run while the agent does, so this is loaded once.
     trial: Option<WatchdogTrial>,
-    /// What that trial said when the device was armed.
-    tested: TrialVerdict,
-    open: Option<OpenWatchdog>,
-    /// The result of taking over the descriptor of the previous process, to be reported once.
-    adopted: Option<Result<(), String>>,
-    deadline: DeadlineFile,
-    /// The short time-out that the device has.
-    short: Option<Duration>,
-    /// It has refused the short time-out of its test.
-    refuses_short: bool,
-    /// When a feeder was asked for that has not been seen since.
-    feeder_asked: Option<Time>,
-    /// Whether it had to be asked for again.
+    /// The result of that test for the settings with which the device was armed.
+    verdict: TrialVerdict,
+    /// `Some` while this process has the device open.
+    device: Option<OpenWatchdog>,
+    /// The result of taking over the device from the previous agent process, until it has been reported.
+    adoption_result: Option<Result<(), String>>,
+    /// The file that tells the feeder until when it may feed.
+    deadline_file: DeadlineFile,
+    /// The device's short timeout, or `None` while it has the long one.
+    short_timeout: Option<Duration>,
+    /// Whether an attempt to set the short timeout has failed.
+    has_refused_short_timeout: bool,
+    /// When the start of the feeder was last requested, unless it has been seen running since.
+    feeder_requested_at: Option<Time>,
+    /// Whether that request had to be repeated.
     is_feeder_overdue: bool,
-    /// Why it still runs, although the engine has had it stopped.
-    refused_stop: Option<WatchdogError>,
-    next_stop: Time,
+    /// The error that keeps the device running although the engine has ordered it disarmed.
+    disarm_error: Option<WatchdogError>,
+    /// The earliest time for the next attempt to disarm after such an error.
+    next_disarm_attempt: Time,
 }
 
 impl WatchdogHandle {
-    /// With the descriptor that systemd kept for us. The device runs as the configuration `before` this process says, and `saved` learns
-    /// whether those settings are outdated.
+    /// Takes over the watchdog of the previous agent process, if it is running.
+    ///
+    /// `stored_fd` is the open device that systemd has kept. It was set up according to `previous_cluster`.
+    /// If `cluster` has other settings, this is noted in `state`, so that the engine has the device set up
+    /// again.
     pub(super) fn new(
-        before: &Cluster,
+        previous_cluster: &Cluster,
         cluster: &Cluster,
-        stored: Option<OwnedFd>,
-        saved: &mut PersistedState,
+        stored_fd: Option<OwnedFd>,
+        state: &mut PersistedState,
     ) -> Result<Self, String> {
-        let unusable = |error| format!("{}: {error}", deadline::FILE);
-        let deadline = DeadlineFile::open(Path::new(deadline::FILE)).map_err(unusable)?;
-        let short = deadline.read().map_err(unusable)?.short_timeout;
-        let stored = stored.or_else(|| feeder::duplicate_feeder_device(deadline.feeder_pid()?).ok());
-        // They are unknown if the previous process has ended during a change.
-        let configured = before.watchdog.clone().filter(|_| !saved.watchdog_outdated);
-        saved.watchdog_outdated |=
-            configured != cluster.watchdog || (configured.is_none() && stored.is_some());
+        let deadline_file = DeadlineFile::open(Path::new(deadline::FILE)).map_err(deadline_file_error)?;
+        let short_timeout = deadline_file.read().map_err(deadline_file_error)?.short_timeout;
+        let stored_fd =
+            stored_fd.or_else(|| feeder::duplicate_feeder_device(deadline_file.feeder_pid()?).ok());
+        // If the previous process ended in the middle of a change, the device's settings are unknown.
+        let settings = if state.watchdog_outdated { None } else { previous_cluster.watchdog.clone() };
+        let runs_with_unknown_settings = settings.is_none() && stored_fd.is_some();
+        state.watchdog_outdated |= settings != cluster.watchdog || runs_with_unknown_settings;
         let mut handle = Self {
-            configured,
+            settings,
             trial: WatchdogTrial::load_last(),
-            tested: TrialVerdict::NotTested,
-            open: None,
-            adopted: None,
-            deadline,
-            short,
-            refuses_short: false,
-            feeder_asked: None,
+            verdict: TrialVerdict::NotTested,
+            device: None,
+            adoption_result: None,
+            deadline_file,
+            short_timeout,
+            has_refused_short_timeout: false,
+            feeder_requested_at: None,
             is_feeder_overdue: false,
-            refused_stop: None,
-            next_stop: Time(0),
+            disarm_error: None,
+            next_disarm_attempt: Time(0),
         };
-        handle.adopted = handle.adopt(stored, saved.watchdog_armed && !saved.watchdog_outdated);
+        let was_armed = state.watchdog_armed && !state.watchdog_outdated;
+        handle.adoption_result = handle.adopt(stored_fd, was_armed);
         Ok(handle)
     }
 
-    /// An error is told first, so that no bound is advertised that the device does not keep. The next `arm` sets it right.
-    fn adopt(&mut self, stored: Option<OwnedFd>, armed: bool) -> Option<Result<(), String>> {
-        let Some(configured) = self.configured.clone() else {
-            // It runs, whatever its state: the engine says when it may be stopped.
+    /// Takes over `stored_fd`, and returns the result to report to the engine, if any.
+    ///
+    /// The engine gets an error as its first input, so that this host does not go on advertising a bound that
+    /// the device would not keep. The next [`Self::arm`] sets the device up again.
+    fn adopt(&mut self, stored_fd: Option<OwnedFd>, was_armed: bool) -> Option<Result<(), String>> {
+        let Some(settings) = self.settings.clone() else {
+            // The device runs with unknown settings. Keep it open until the engine allows it to be stopped.
             let name = Path::new("the watchdog of the previous agent");
-            self.open = Some(OpenWatchdog::adopt(stored?, name, std::time::Duration::ZERO).0);
+            let (device, _) = OpenWatchdog::adopt(stored_fd?, name, std::time::Duration::ZERO);
+            self.device = Some(device);
             return None;
         };
-        let may_prove = self.may_prove(&configured);
-        let Some(stored) = stored else {
-            // It may run unfed; it is opened again with the first feed, right after a check says quorate.
-            return Some(may_prove).filter(|may_prove| armed && may_prove.is_err());
+        let reliability = self.check_reliability(&settings);
+        let Some(stored_fd) = stored_fd else {
+            // The device may still be running. Opening it would feed it, so that is left to the first feed,
+            // which follows a check of the quorum.
+            return if was_armed && reliability.is_err() { Some(reliability) } else { None };
         };
-        let timeout = length(self.short.unwrap_or(configured.timeout));
-        let (open, as_configured) = OpenWatchdog::adopt(stored, &configured.device, timeout);
-        self.open = Some(open);
-        let checked = as_configured.map_err(|error| error.to_string()).and(may_prove).and(forbid_sleep());
-        Some(checked).filter(|checked| armed || checked.is_err())
+        let timeout = to_std(self.short_timeout.unwrap_or(settings.timeout));
+        let (device, settings_check) = OpenWatchdog::adopt(stored_fd, &settings.device, timeout);
+        self.device = Some(device);
+        let sleep_forbidden = forbid_sleep();
+        let result = settings_check.map_err(|error| error.to_string()).and(reliability).and(sleep_forbidden);
+        if was_armed || result.is_err() { Some(result) } else { None }
     }
 
-    /// SAFE-4: others take its host for dead once it must have bitten. Its driver may have been loaded only now.
-    fn may_prove(&mut self, watchdog: &palisade_config::WatchdogSettings) -> Result<(), String> {
-        if !watchdog.runs_while_frozen {
+    /// SAFE-4: checks that the other hosts can rely on the device, because they will treat this host as dead
+    /// once its reset bound has passed. This is repeated whenever the device is armed, since its driver may
+    /// have been loaded in the meantime.
+    fn check_reliability(&mut self, settings: &WatchdogSettings) -> Result<(), String> {
+        // No host relies on a watchdog that would freeze together with this one.
+        if !settings.runs_while_frozen {
             return Ok(());
         }
-        watchdog::check_runs_while_frozen(&watchdog.device, watchdog.hosts_never_paused)
+        watchdog::check_runs_while_frozen(&settings.device, settings.hosts_never_paused)
             .map_err(|error| error.to_string())?;
-        self.tested = self.trial.as_ref().map_or(TrialVerdict::NotTested, |trial| trial.verdict(watchdog));
-        let device = watchdog.device.display();
-        if self.refused_stop.is_some() || Path::new(HALF_STOPPED).try_exists().unwrap_or(true) {
+        self.verdict = self.trial.as_ref().map_or(TrialVerdict::NotTested, |trial| trial.verdict(settings));
+        let device = settings.device.display();
+        if self.disarm_error.is_some() || Path::new(HALF_STOPPED_MARKER).try_exists().unwrap_or(true) {
             return Err(format!(
                 "{device} has refused to stop, and may no longer reset this host. Reboot the host"
             ));
         }
-        match self.tested {
-            TrialVerdict::NotTested if watchdog.require_test => {
+        match self.verdict {
+            TrialVerdict::NotTested if settings.require_test => {
                 Err(format!("{device} has not passed its test on this machine. {HOW_TO_TEST}"))
             }
             TrialVerdict::NotTested | TrialVerdict::Passed(_) | TrialVerdict::PassedOnlyShortTimeout(_) => {
@@ -144,242 +173,319 @@ impl WatchdogHandle {
         }
     }
 
-    /// The short time-out that the device is still to get.
-    fn proven(&self) -> Option<Duration> {
-        let short = match self.tested {
-            TrialVerdict::Passed(short) => short,
-            TrialVerdict::PassedOnlyShortTimeout(short) => Some(short),
+    /// Returns the short timeout with which the device has passed its test, if it is still to be set.
+    fn pending_short_timeout(&self) -> Option<Duration> {
+        if self.short_timeout.is_some() || self.has_refused_short_timeout {
+            return None;
+        }
+        match self.verdict {
+            TrialVerdict::Passed(short_timeout) => short_timeout,
+            TrialVerdict::PassedOnlyShortTimeout(short_timeout) => Some(short_timeout),
             TrialVerdict::NotTested | TrialVerdict::NeedsMarginSecs(_) | TrialVerdict::Failed => None,
-        };
-        short.filter(|_| self.short.is_none() && !self.refuses_short)
+        }
     }
 
-    /// The report to the engine about the descriptor of the previous process.
-    pub(super) fn adoption_report(&mut self) -> Option<EngineInput> {
-        self.adopted.take().map(EngineInput::WatchdogArmed)
+    fn current_or_pending_short_timeout(&self) -> Option<Duration> {
+        self.short_timeout.or(self.pending_short_timeout())
     }
 
-    /// Opens and first feeds it: the engine has checked the quorum a moment ago.
+    /// Returns the result of taking over the device from the previous process. Later calls return `None`.
+    pub(super) fn take_adoption_report(&mut self) -> Option<EngineInput> {
+        self.adoption_result.take().map(EngineInput::WatchdogArmed)
+    }
+
+    /// Opens the device and feeds it for the first time. The engine has just checked the quorum.
     pub(super) fn arm(&mut self, engine: &Engine) -> Option<EngineInput> {
-        if self.configured != engine.cluster().watchdog {
-            // The engine has had it stopped, and has forgotten its short time-out.
+        if self.settings != engine.cluster().watchdog {
+            // The engine has already ordered a disarm for this change, and no longer assumes a short timeout.
+            // That disarm may have failed, so try again.
             self.disarm();
-            if self.open.is_some() {
+            if self.device.is_some() {
                 return Some(EngineInput::WatchdogArmed(Err(
                     "it cannot be stopped to change its settings".to_owned()
                 )));
             }
-            self.configured.clone_from(&engine.cluster().watchdog);
-            self.tested = TrialVerdict::NotTested;
-            self.short = None;
-            self.refuses_short = false;
+            self.settings.clone_from(&engine.cluster().watchdog);
+            self.verdict = TrialVerdict::NotTested;
+            self.short_timeout = None;
+            self.has_refused_short_timeout = false;
         }
-        self.start(engine)
+        self.arm_with_current_settings(engine)
     }
 
-    fn start(&mut self, engine: &Engine) -> Option<EngineInput> {
-        let configured = self.configured.clone()?;
-        if let Err(why) = self.may_prove(&configured).and_then(|()| forbid_sleep()) {
-            // One that the process before us had armed would bite.
+    fn arm_with_current_settings(&mut self, engine: &Engine) -> Option<EngineInput> {
+        let settings = self.settings.clone()?;
+        if let Err(error) = self.check_reliability(&settings).and_then(|()| forbid_sleep()) {
+            // If the previous process has left the device running, it would now go unfed and reset the host.
             self.disarm();
-            return Some(EngineInput::WatchdogArmed(Err(why)));
+            return Some(EngineInput::WatchdogArmed(Err(error)));
         }
-        // SAFE-4: from now on, only the engine has it fed.
-        self.refused_stop = None;
-        if let TrialVerdict::PassedOnlyShortTimeout(short) = self.tested {
-            self.short = Some(short);
+        // SAFE-4: this ends the attempts to disarm, which feed the device without a check of the quorum.
+        self.disarm_error = None;
+        if let TrialVerdict::PassedOnlyShortTimeout(short_timeout) = self.verdict {
+            self.short_timeout = Some(short_timeout);
         }
-        let (path, long) = (&configured.device, length(configured.timeout));
-        let armed = match (&self.open, self.short) {
-            (_, Some(short)) => self.arm_short(path, short, engine),
-            (Some(open), None) => open.rearm(long).map_err(|error| error.to_string()),
-            (None, None) => self.arm_long(path, long).map_err(|error| error.to_string()),
+        let path = &settings.device;
+        let long_timeout = to_std(settings.timeout);
+        let result = match (&self.device, self.short_timeout) {
+            (_, Some(short_timeout)) => self.arm_with_short_timeout(path, short_timeout, engine),
+            (Some(device), None) => device.rearm(long_timeout).map_err(|error| error.to_string()),
+            (None, None) => self.arm_with_long_timeout(path, long_timeout).map_err(|error| error.to_string()),
         };
-        if self.open.is_none() {
+        if self.device.is_none() {
             allow_sleep();
         }
-        Some(EngineInput::WatchdogArmed(armed))
+        Some(EngineInput::WatchdogArmed(result))
     }
 
-    /// Opening the device starts it, so one that cannot be used is stopped again.
-    fn arm_long(&mut self, path: &Path, long: std::time::Duration) -> Result<(), WatchdogError> {
-        let open = OpenWatchdog::start(path)?;
-        if let Err(error) = open.set_up(long) {
-            self.open = Some(open);
+    fn arm_with_long_timeout(
+        &mut self,
+        path: &Path,
+        timeout: std::time::Duration,
+    ) -> Result<(), WatchdogError> {
+        let device = OpenWatchdog::start(path)?;
+        if let Err(error) = device.set_up(timeout) {
+            // Opening the device has started it, so it has to be stopped again.
+            self.device = Some(device);
             self.disarm();
             return Err(error);
         }
-        self.keep(open);
+        self.store_device(device);
         Ok(())
     }
 
-    /// Opening the device feeds it, and so does setting its time-out. Only the last step takes back an earlier `V`.
-    fn arm_short(&mut self, path: &Path, short: Duration, engine: &Engine) -> Result<(), String> {
-        let late = || "the agent was held up while it armed the watchdog".to_owned();
-        if self.open.is_none() {
-            // It has the device open. If that lasts a moment longer, the engine asks again.
+    /// Opening the device and setting its timeout both feed it, so each step is subject to the deadline. The
+    /// final write is still needed, because it cancels an earlier "magic close" (`V`), with which closing the
+    /// device would stop it.
+    fn arm_with_short_timeout(
+        &mut self,
+        path: &Path,
+        timeout: Duration,
+        engine: &Engine,
+    ) -> Result<(), String> {
+        let too_late = || "the agent was held up while it armed the watchdog".to_owned();
+        if self.device.is_none() {
+            // Only one process can open the device. If the feeder has not released it yet, the engine will
+            // order another attempt.
             self.kill_feeder();
-            let open = self.in_time(engine, || OpenWatchdog::start(path))?.ok_or_else(late)?;
-            self.keep(open);
+            let device =
+                self.feed_before_deadline(engine, || OpenWatchdog::start(path))?.ok_or_else(too_late)?;
+            self.store_device(device);
         }
-        let open = self.open.as_ref().ok_or_else(late)?;
-        self.in_time(engine, || open.set_timeout(length(short)))?.ok_or_else(late)?;
-        self.in_time(engine, || open.feed())?.ok_or_else(late)
+        let device = self.device.as_ref().ok_or_else(too_late)?;
+        self.feed_before_deadline(engine, || device.set_timeout(to_std(timeout)))?.ok_or_else(too_late)?;
+        self.feed_before_deadline(engine, || device.feed())?.ok_or_else(too_late)
     }
 
-    fn keep(&mut self, open: OpenWatchdog) {
-        if let Err(error) = systemd::store_fd(open.as_fd(), STORED_FD_NAME) {
+    /// Keeps the open device, and has systemd store it for the next agent process.
+    fn store_device(&mut self, device: OpenWatchdog) {
+        if let Err(error) = systemd::store_fd(device.as_fd(), STORED_FD_NAME) {
             tracing::warn!(%error, "cannot hand the watchdog to systemd, so a crash of the agent will reset this host");
         }
-        self.open = Some(open);
+        self.device = Some(device);
     }
 
-    /// Feeds it: the engine has checked the quorum a moment ago.
+    /// Feeds the device. The engine has just checked the quorum.
     pub(super) fn feed(&mut self, engine: &Engine) -> Option<EngineInput> {
-        let Some(open) = &self.open else { return self.start(engine) };
-        let fed = match self.short {
-            Some(_) => self.in_time(engine, || open.feed()).map(drop),
-            None => open.feed().map_err(|error| error.to_string()).and_then(|()| self.shorten(engine)),
-        };
-        match fed {
-            Ok(()) => {
-                self.short.filter(|_| !engine.is_watchdog_shortened()).map(EngineInput::WatchdogShortened)
+        let Some(device) = &self.device else { return self.arm_with_current_settings(engine) };
+        let result = match self.short_timeout {
+            Some(_) => self.feed_before_deadline(engine, || device.feed()).map(drop),
+            None => {
+                device.feed().map_err(|error| error.to_string()).and_then(|()| self.shorten_timeout(engine))
             }
-            Err(why) => Some(EngineInput::WatchdogArmed(Err(why))),
+        };
+        if let Err(error) = result {
+            return Some(EngineInput::WatchdogArmed(Err(error)));
+        }
+        if let Some(short_timeout) = self.short_timeout
+            && !engine.is_watchdog_shortened()
+        {
+            return Some(EngineInput::WatchdogShortened(short_timeout));
+        }
+        None
+    }
+
+    /// Switches the device to its tested short timeout, if it has one and the feeder is running.
+    fn shorten_timeout(&mut self, engine: &Engine) -> Result<(), String> {
+        let (Some(device), Some(short_timeout)) = (&self.device, self.pending_short_timeout()) else {
+            return Ok(());
+        };
+        let has_feeder = self.deadline_file.feeder_pid().is_some();
+        // Without a feeder, this only renews the deadline, so that a starting feeder finds a valid one.
+        let was_set = self.feed_before_deadline(engine, || {
+            if has_feeder {
+                device.set_timeout(to_std(short_timeout))?;
+            }
+            Ok(has_feeder)
+        });
+        match was_set {
+            Ok(Some(true)) => {
+                self.short_timeout = Some(short_timeout);
+                // The feeder and the next agent process have to know the timeout before the engine advertises
+                // the shorter bound.
+                self.deadline_file.write(self.next_deadline(engine)).map_err(deadline_file_error)
+            }
+            Ok(Some(false) | None) => Ok(()),
+            Err(error) => {
+                // The engine will arm the device again, and it then keeps the long timeout.
+                self.has_refused_short_timeout = true;
+                Err(error)
+            }
         }
     }
 
-    fn shorten(&mut self, engine: &Engine) -> Result<(), String> {
-        let (Some(open), Some(short)) = (&self.open, self.proven()) else { return Ok(()) };
-        let has_feeder = self.deadline.feeder_pid().is_some();
-        let set = self.in_time(engine, || has_feeder.then(|| open.set_timeout(length(short))).transpose());
-        // A device that refuses it is armed again with the long one.
-        if set.inspect_err(|_| self.refuses_short = true)?.flatten().is_some() {
-            self.short = Some(short);
-            // Before the engine announces the bound, the feeder and the next agent know the time-out.
-            self.deadline
-                .write(self.renewed(engine))
-                .map_err(|error| format!("{}: {error}", deadline::FILE))?;
-        }
-        Ok(())
-    }
-
-    /// SAFE-4: the deadline counts from the engine's check of the quorum, however long ago that is.
-    fn renewed(&self, engine: &Engine) -> FeedDeadline {
-        let hold = match (&self.configured, self.short.or(self.proven())) {
-            (Some(watchdog), Some(short)) => watchdog.feed_window(short, &engine.cluster().timing),
-            // Whatever its settings were, their hold is longer.
-            (None, Some(short)) => Duration(short.0 / 2),
+    /// SAFE-4: returns the time until which the device may be fed. This counts from the engine's last check
+    /// of the quorum and not from now, so a delay in the agent cannot extend it.
+    fn next_deadline(&self, engine: &Engine) -> FeedDeadline {
+        let feed_window = match (&self.settings, self.current_or_pending_short_timeout()) {
+            (Some(settings), Some(short_timeout)) => {
+                settings.feed_window(short_timeout, &engine.cluster().timing)
+            }
+            // The settings are unknown, but all valid ones allow a longer window than this.
+            (None, Some(short_timeout)) => Duration(short_timeout.0 / 2),
             (Some(_) | None, None) => Duration(0),
         };
-        FeedDeadline { feed_until: engine.now().after(hold), short_timeout: self.short }
+        FeedDeadline { feed_until: engine.now().after(feed_window), short_timeout: self.short_timeout }
     }
 
-    /// Renews the deadline, and takes a step that feeds the device once. `None`: that was not possible at this moment.
-    fn in_time<T>(
+    /// Renews the deadline, and runs `operation`, which may feed the device once. Returns `Ok(None)` without
+    /// running it if the deadline has already passed, or if the feeder is holding the lock.
+    fn feed_before_deadline<T>(
         &self,
         engine: &Engine,
-        feed: impl FnOnce() -> Result<T, WatchdogError>,
+        operation: impl FnOnce() -> Result<T, WatchdogError>,
     ) -> Result<Option<T>, String> {
-        let fed = self.deadline.renew(self.renewed(engine), || EngineClock::new().now(), feed);
-        fed.map_err(|error| format!("{}: {error}", deadline::FILE))?
-            .transpose()
-            .map_err(|error| error.to_string())
+        let outcome = self
+            .deadline_file
+            .renew(self.next_deadline(engine), || EngineClock::new().now(), operation)
+            .map_err(deadline_file_error)?;
+        outcome.transpose().map_err(|error| error.to_string())
     }
 
-    /// The open device, if a feeder is to be started with it.
+    /// Returns a duplicate of the device's descriptor if a feeder should be started now.
     pub(super) fn fd_for_feeder(&mut self, now: Time) -> Option<OwnedFd> {
-        let open = self.open.as_ref().filter(|_| self.short.or(self.proven()).is_some())?;
-        if self.deadline.feeder_pid().is_some() {
-            (self.feeder_asked, self.is_feeder_overdue) = (None, false);
+        let device = self.device.as_ref()?;
+        // The long timeout needs no feeder.
+        self.current_or_pending_short_timeout()?;
+        if self.deadline_file.feeder_pid().is_some() {
+            self.feeder_requested_at = None;
+            self.is_feeder_overdue = false;
             return None;
         }
-        self.feeder_asked.is_none_or(|asked| now >= asked.after(FEEDER_RETRY)).then_some(())?;
-        self.is_feeder_overdue = self.feeder_asked.replace(now).is_some();
-        open.as_fd().try_clone_to_owned().ok()
+        if let Some(requested_at) = self.feeder_requested_at
+            && now < requested_at.after(FEEDER_RETRY_INTERVAL)
+        {
+            return None;
+        }
+        self.is_feeder_overdue = self.feeder_requested_at.is_some();
+        self.feeder_requested_at = Some(now);
+        device.as_fd().try_clone_to_owned().ok()
     }
 
-    /// The alarms about a device that runs.
+    /// Returns the alarms about a running device.
     pub(super) fn alarms(&self) -> impl Iterator<Item = (AlarmCode, String)> {
-        let refused = self.refused_stop.as_ref().map(|error| {
-            format!("{error}. The agent goes on feeding it, but it may still reset this host. Use another watchdog")
-        });
-        let failed = refused.or_else(|| self.feeder_alarm()).map(|what| (AlarmCode::WatchdogFailed, what));
-        failed.into_iter().chain(self.test_alarm().map(|what| (AlarmCode::WatchdogUntested, what)))
+        let failure = match &self.disarm_error {
+            Some(error) => Some(format!(
+                "{error}. The agent goes on feeding it, but it may still reset this host. Use another watchdog"
+            )),
+            None => self.feeder_alarm(),
+        };
+        let failed = failure.map(|message| (AlarmCode::WatchdogFailed, message));
+        let untested = self.untested_alarm().map(|message| (AlarmCode::WatchdogUntested, message));
+        failed.into_iter().chain(untested)
     }
 
-    fn test_alarm(&self) -> Option<String> {
-        let watchdog = self.configured.as_ref()?;
-        (self.open.is_some() && watchdog.runs_while_frozen && self.tested == TrialVerdict::NotTested).then(|| {
-            format!(
-                "the other hosts rely on the watchdog of this host, but {} has not passed its test on this machine. {HOW_TO_TEST}",
-                watchdog.device.display()
-            )
-        })
+    fn untested_alarm(&self) -> Option<String> {
+        let settings = self.settings.as_ref()?;
+        let is_relied_on = self.device.is_some() && settings.runs_while_frozen;
+        if !is_relied_on || self.verdict != TrialVerdict::NotTested {
+            return None;
+        }
+        Some(format!(
+            "the other hosts rely on the watchdog of this host, but {} has not passed its test on this machine. {HOW_TO_TEST}",
+            settings.device.display()
+        ))
     }
 
-    /// What follows from a feeder that does not start.
     fn feeder_alarm(&self) -> Option<String> {
-        self.open.as_ref().filter(|_| self.is_feeder_overdue)?;
-        let effect = match (self.short, self.proven()) {
+        if self.device.is_none() || !self.is_feeder_overdue {
+            return None;
+        }
+        let consequence = match (self.short_timeout, self.pending_short_timeout()) {
             (Some(_), _) => "a restart of the agent may reset this host",
             (None, Some(_)) => "a failover waits for the long timeout",
             (None, None) => return None,
         };
         Some(format!(
-            "the feeder of the watchdog does not start, so {effect}. See `journalctl -u palisade -u palisade-watchdog`"
+            "the feeder of the watchdog does not start, so {consequence}. See `journalctl -u palisade -u palisade-watchdog`"
         ))
     }
 
-    /// Stops it: this life leaves, fencing is disarmed, or its settings have changed.
+    /// Stops the device. The engine orders this when the host leaves the cluster, when an operator suspends
+    /// fencing, or when the settings have changed.
     pub(super) fn disarm(&mut self) {
-        let Some(open) = self.open.take() else { return allow_sleep() };
-        // A later feed would take back the `V`. The first step ends a feeder that is just starting, and the second one a feeder that hangs.
-        drop(self.deadline.write(FeedDeadline::NONE));
+        let Some(device) = self.device.take() else {
+            allow_sleep();
+            return;
+        };
+        // The device is stopped by writing `V` and closing it, and any later feed would cancel the `V`. So
+        // the feeder has to go first. Clearing the deadline ends one that is just starting, and SIGKILL ends
+        // one that hangs.
+        drop(self.deadline_file.write(FeedDeadline::NONE));
         self.kill_feeder();
-        if let Err((open, error)) = open.disarm() {
-            if self.refused_stop.is_none() {
+        if let Err((device, error)) = device.disarm() {
+            if self.disarm_error.is_none() {
                 tracing::error!(%error, "the watchdog cannot be stopped, and may reset this host");
-                if let Err(error) = std::fs::File::create(HALF_STOPPED) {
-                    tracing::error!(%error, "cannot create {HALF_STOPPED}. Reboot this host before the agent restarts");
+                if let Err(error) = std::fs::File::create(HALF_STOPPED_MARKER) {
+                    tracing::error!(%error, "cannot create {HALF_STOPPED_MARKER}. Reboot this host before the agent restarts");
                 }
             }
-            (self.open, self.refused_stop) = (Some(open), Some(error));
+            self.device = Some(device);
+            self.disarm_error = Some(error);
             return;
         }
-        self.refused_stop = None;
-        // If the file stays, so does the alarm.
-        drop(PrivateFiles.remove(Path::new(HALF_STOPPED)));
+        self.disarm_error = None;
+        // If the marker cannot be removed, the next attempt to arm fails and raises an alarm.
+        drop(PrivateFiles.remove(Path::new(HALF_STOPPED_MARKER)));
         allow_sleep();
         if let Err(error) = systemd::remove_stored_fd(STORED_FD_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
         }
     }
 
-    /// Call it in each turn. No host relies on a device that the engine has had stopped, so it may be fed without a quorum.
+    /// Repeats a failed [`Self::disarm`] when that is due. Must be called in each iteration of the run loop.
+    ///
+    /// Each attempt feeds the device. This is safe without a quorum, because no host relies on a watchdog
+    /// that the engine has ordered disarmed.
     pub(super) fn retry_disarm(&mut self, now: Time) {
-        if self.refused_stop.is_some() && now >= self.next_stop {
-            self.next_stop = now.after(STOP_RETRY);
+        if self.disarm_error.is_some() && now >= self.next_disarm_attempt {
+            self.next_disarm_attempt = now.after(DISARM_RETRY_INTERVAL);
             self.disarm();
         }
     }
 
     fn kill_feeder(&self) {
-        // It may have ended by itself.
-        let _ = self.deadline.feeder_pid().map(|feeder| kill(feeder, Signal::SIGKILL));
+        if let Some(pid) = self.deadline_file.feeder_pid() {
+            // This fails if the feeder has just exited.
+            let _ = kill(pid, Signal::SIGKILL);
+        }
     }
 }
 
 fn forbid_sleep() -> Result<(), String> {
-    std::fs::File::create(ARMED).map(drop).map_err(|error| format!("{ARMED}: {error}"))
+    std::fs::File::create(ARMED_MARKER).map(drop).map_err(|error| format!("{ARMED_MARKER}: {error}"))
 }
 
 fn allow_sleep() {
-    if let Err(error) = PrivateFiles.remove(Path::new(ARMED)) {
-        tracing::warn!(%error, "cannot remove {ARMED}, so this host cannot be suspended");
+    if let Err(error) = PrivateFiles.remove(Path::new(ARMED_MARKER)) {
+        tracing::warn!(%error, "cannot remove {ARMED_MARKER}, so this host cannot be suspended");
     }
 }
 
-fn length(time: Duration) -> std::time::Duration {
-    std::time::Duration::from_millis(time.0)
+fn deadline_file_error(error: std::io::Error) -> String {
+    format!("{}: {error}", deadline::FILE)
+}
+
+fn to_std(duration: Duration) -> std::time::Duration {
+    std::time::Duration::from_millis(duration.0)
 }
