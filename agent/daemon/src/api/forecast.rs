@@ -1,4 +1,10 @@
-//! The routes of the forecast. They collect the status of each member, and the engine answers. The run loop never waits for another host.
+//! The routes for *forecasts*, which predict what would happen if a host or a site went away.
+//!
+//! A forecast needs the status of every member of the cluster. The *run loop*, which is the agent's main
+//! loop, must never wait for another host. So the statuses are collected here, and then passed to the run
+//! loop, which computes the forecast.
+//!
+//! An *unprotected guest* is a VM that is not configured as a workload, and so would not fail over.
 
 use std::time::Duration;
 
@@ -14,160 +20,170 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::http::{ApiError, ApiResponse, json_response};
 use super::peers::{PeerClient, PeerRequest};
-use super::routes::{
-    ApiError, ApiResponse, ApiState, INVALID_UID, ask_run_loop, json_response, read_full_status, read_status,
-};
+use super::state::{ApiState, ask_run_loop, read_full_status, read_status};
 use super::{ApiCaller, ApiRequest, ForecastQuery};
 
-/// A member that has not answered by then counts as unknown. Another host that has passed the question on waits for 7 s.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A host that is out of the cluster is often off. It is asked after the members, within the rest of those 7 s.
-const OUTSIDER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A member that has not answered within this time counts as unknown. This has to be shorter than the 7 s for
+/// which a host waits when it forwards a request.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a host that is not a member, and so is often off. Such a host is asked after the members,
+/// within the remainder of those 7 s.
+const NON_MEMBER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What happens if a host or a site goes. A client of version 0.3 names no departure.
+/// Predicts what happens if a host or a site goes away. A client of version 0.3 does not send `requested_departure`.
 pub(super) async fn forecast_departure(
     host: Option<String>,
     site: Option<String>,
-    how: Option<DepartureKind>,
-    shared: &ApiState,
+    requested_departure: Option<DepartureKind>,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    let departure =
-        how.unwrap_or(if site.is_some() { DepartureKind::PowerOutage } else { DepartureKind::Crash });
-    let (question, reports) =
-        (ForecastQuery::Departure { host, site, departure }, fetch_statuses(shared).await?);
+    let default_departure = if site.is_some() { DepartureKind::PowerOutage } else { DepartureKind::Crash };
+    let query =
+        ForecastQuery::Departure { host, site, departure: requested_departure.unwrap_or(default_departure) };
+    let statuses = fetch_statuses(state).await?;
     let (reply, answer) = oneshot::channel();
-    let request = ApiRequest::Forecast { query: question, statuses: reports.clone(), reply };
-    let prediction = ask_run_loop(shared, request, answer).await?.pop();
-    let refuse = |why: &str| Err(ApiError(StatusCode::CONFLICT, why.to_owned()));
-    match prediction {
-        None => refuse("the agent's configuration has no such host or site"),
-        // Such a client reads only the workloads, and would take an empty list for a yes.
-        Some(prediction)
-            if how.is_none()
-                && matches!(prediction.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_)) =>
-        {
-            refuse("only a host that has a quorum can tell what the loss of a host leads to")
-        }
-        Some(prediction) => {
-            Ok(json_response(StatusCode::OK, &with_unprotected(prediction, reports, shared).await))
-        }
+    let request = ApiRequest::Forecast { query, statuses: statuses.clone(), reply };
+    let Some(forecast) = ask_run_loop(state, request, answer).await?.pop() else {
+        return Err(ApiError::conflict("the agent's configuration has no such host or site".to_owned()));
+    };
+    // A client of version 0.3 reads only the list of affected workloads, and would take an empty list to mean
+    // that all is well.
+    if requested_departure.is_none()
+        && matches!(forecast.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_))
+    {
+        return Err(ApiError::conflict(
+            "only a host that has a quorum can tell what the loss of a host leads to".to_owned(),
+        ));
     }
+    Ok(json_response(StatusCode::OK, &with_unprotected_guests(forecast, statuses, state).await))
 }
 
-/// A host in maintenance is not a member, and may still run guests when an operator asks before its reboot.
-async fn with_unprotected(mut prediction: Forecast, mut reports: Vec<Status>, shared: &ApiState) -> Forecast {
-    if let ([ClusterConcern::AlreadyOut(host)], DepartureKind::Leave) =
-        (prediction.concerns.as_slice(), prediction.departure)
-        && !shared.peers.is_local_host(host)
+/// Adds the unprotected guests of the departing hosts to the forecast.
+///
+/// A host in maintenance is not a member, so it is missing from `statuses`. Such a host is asked separately,
+/// because it may still be running VMs when an operator is about to reboot it.
+async fn with_unprotected_guests(
+    mut forecast: Forecast,
+    mut statuses: Vec<Status>,
+    state: &ApiState,
+) -> Forecast {
+    if let [ClusterConcern::AlreadyOut(host)] = forecast.concerns.as_slice()
+        && matches!(forecast.departure, DepartureKind::Leave)
+        && !state.peers.is_local_host(host)
+        && let Ok(Some(status)) =
+            timeout(NON_MEMBER_TIMEOUT, fetch_status(host.clone(), state.peers.clone())).await
     {
-        reports.extend(
-            timeout(OUTSIDER_TIMEOUT, fetch_status(host.clone(), shared.peers.clone())).await.ok().flatten(),
-        );
+        statuses.push(status);
     }
-    let unprotected = |host: &String| {
-        let report = reports.iter().find(|report| report.host == *host);
+    let guests_on = |host: &String| {
+        let status = statuses.iter().find(|status| status.host == *host);
         HostUnprotectedGuests {
             host: host.clone(),
-            guests: report.and_then(|report| report.unprotected_on(host).guests),
+            guests: status.and_then(|status| status.unprotected_on(host).guests),
         }
     };
-    prediction.unprotected_guests = prediction.departing_hosts.iter().map(unprotected).collect();
-    prediction
+    forecast.unprotected_guests = forecast.departing_hosts.iter().map(guests_on).collect();
+    forecast
 }
 
-/// The warnings about the unprotected guests of the hosts that an order takes away.
-pub(super) fn unprotected_guest_warnings(verb: OrderKind, name: &str, reports: &[Status]) -> Vec<String> {
-    let departure = if [OrderKind::Drain, OrderKind::SiteAway].contains(&verb) {
+/// Returns warnings about the unprotected guests on the host or site `name`, which an order of this kind
+/// takes out of service.
+pub(super) fn unprotected_guest_warnings(kind: OrderKind, name: &str, statuses: &[Status]) -> Vec<String> {
+    let departure = if [OrderKind::Drain, OrderKind::SiteAway].contains(&kind) {
         DepartureKind::Drain
     } else {
         DepartureKind::Leave
     };
-    let goes = |report: &&Status| match verb.subject_kind() == SubjectKind::Site {
-        true => report.site_of(&report.host) == Some(name),
-        false => report.host == name,
+    let is_departing = |status: &&Status| {
+        if kind.subject_kind() == SubjectKind::Site {
+            status.site_of(&status.host) == Some(name)
+        } else {
+            status.host == name
+        }
     };
-    reports
+    statuses
         .iter()
-        .filter(goes)
-        .filter_map(|report| report.unprotected_on(&report.host).warning(Some(departure)))
+        .filter(is_departing)
+        .filter_map(|status| status.unprotected_on(&status.host).warning(Some(departure)))
         .collect()
 }
 
-/// What the crash of each member would lead to.
-pub(super) async fn forecast_crashes(shared: &ApiState) -> Result<ApiResponse, ApiError> {
-    Ok(json_response(StatusCode::OK, &renew_forecast(fetch_statuses(shared).await?, shared).await?))
+/// Predicts for each member what would happen if it crashed.
+pub(super) async fn forecast_crashes(state: &ApiState) -> Result<ApiResponse, ApiError> {
+    let statuses = fetch_statuses(state).await?;
+    let forecasts = renew_forecast(statuses, state).await?;
+    Ok(json_response(StatusCode::OK, &forecasts))
 }
 
-/// The status and the verdict, by what each member reports now.
-pub(super) async fn respond_with_verdict(shared: &ApiState) -> Result<ApiResponse, ApiError> {
-    let reports = fetch_statuses(shared).await?;
-    renew_forecast(reports.clone(), shared).await?;
-    let mut status = read_full_status(shared).await?;
-    for there in &reports {
-        status.merge_unprotected_from(there);
-        status.merge_test_results_from(there);
+/// Responds with the status and the verdict (the summary of the cluster's health), based on fresh statuses of
+/// all members.
+pub(super) async fn respond_with_verdict(state: &ApiState) -> Result<ApiResponse, ApiError> {
+    let statuses = fetch_statuses(state).await?;
+    renew_forecast(statuses.clone(), state).await?;
+    let mut status = read_full_status(state).await?;
+    for member_status in &statuses {
+        status.merge_unprotected_from(member_status);
+        status.merge_test_results_from(member_status);
     }
-    Ok(json_response(
-        StatusCode::OK,
-        &StatusWithVerdict { verdict: ClusterVerdict::with_members(&status, &reports), status },
-    ))
+    let verdict = ClusterVerdict::with_members(&status, &statuses);
+    Ok(json_response(StatusCode::OK, &StatusWithVerdict { verdict, status }))
 }
 
-/// Has the run loop make the forecast of each crash, which its statuses carry from then on.
+/// Has the run loop compute the forecast for each member's crash. The run loop caches the result, and
+/// includes it in later statuses.
 pub(super) async fn renew_forecast(
-    reports: Vec<Status>,
-    shared: &ApiState,
+    statuses: Vec<Status>,
+    state: &ApiState,
 ) -> Result<Vec<Forecast>, ApiError> {
-    shared.member_statuses.set(&reports);
+    state.member_statuses.set(&statuses);
     let (reply, answer) = oneshot::channel();
-    ask_run_loop(
-        shared,
-        ApiRequest::Forecast { query: ForecastQuery::EachMemberCrash, statuses: reports, reply },
-        answer,
-    )
-    .await
+    let request = ApiRequest::Forecast { query: ForecastQuery::EachMemberCrash, statuses, reply };
+    ask_run_loop(state, request, answer).await
 }
 
-/// As [`fetch_statuses`], from one member after the other. All hosts ask after the same news, and must not crowd an operator's order out.
-pub(super) async fn fetch_statuses_sequentially(shared: &ApiState) -> Result<Vec<Status>, ApiError> {
-    let own = read_status(shared).await?;
-    let mut others = others_of(&own);
-    // Each host begins with another one.
-    others.sort_by_key(|host| (*host < own.host, host.clone()));
-    let mut reports = vec![own];
-    for host in others {
-        reports.extend(fetch_status(host, shared.peers.clone()).await);
+/// Like [`fetch_statuses`], but asks one member at a time. All hosts poll after the same change, and must not
+/// use up the connections that an operator's command needs.
+pub(super) async fn fetch_statuses_sequentially(state: &ApiState) -> Result<Vec<Status>, ApiError> {
+    let own_status = read_status(state).await?;
+    let mut other_hosts = other_members(&own_status);
+    // Each host starts with its successor by name, which spreads the requests over the members.
+    other_hosts.sort_by_key(|host| (*host < own_status.host, host.clone()));
+    let mut statuses = vec![own_status];
+    for host in other_hosts {
+        statuses.extend(fetch_status(host, state.peers.clone()).await);
     }
-    Ok(reports)
+    Ok(statuses)
 }
 
-fn others_of(own: &Status) -> Vec<String> {
-    own.view.iter().filter(|host| own.quorate && **host != own.host).cloned().collect()
+/// Returns the members to ask. Without a quorum there is no forecast, so no member is asked.
+fn other_members(own_status: &Status) -> Vec<String> {
+    if !own_status.quorate {
+        return Vec::new();
+    }
+    own_status.view.iter().filter(|host| **host != own_status.host).cloned().collect()
 }
 
 pub(super) async fn fetch_status(host: String, peers: PeerClient) -> Option<Status> {
-    let request = PeerRequest {
-        path: STATUS_PATH.to_owned(),
-        caller: ApiCaller::local(INVALID_UID, None),
-        body: Vec::new(),
-    };
-    let (_, body) = timeout(REPORT_TIMEOUT, peers.send_request(&host, &request)).await.ok()?.ok()?;
+    let request =
+        PeerRequest { path: STATUS_PATH.to_owned(), caller: ApiCaller::ANONYMOUS, body: Vec::new() };
+    let (_, body) = timeout(MEMBER_TIMEOUT, peers.send_request(&host, &request)).await.ok()?.ok()?;
     serde_json::from_slice(&body).ok()
 }
 
-/// The status of this host, and then of each other member that answers.
-pub(super) async fn fetch_statuses(shared: &ApiState) -> Result<Vec<Status>, ApiError> {
-    let own = read_full_status(shared).await?;
-    let mut asked: JoinSet<_> =
-        others_of(&own).into_iter().map(|host| fetch_status(host, shared.peers.clone())).collect();
-    let mut reports = vec![own];
-    while let Some(answer) = asked.join_next().await {
-        reports.extend(answer.ok().flatten());
+/// Returns the status of this host, followed by those of the other members that have answered.
+pub(super) async fn fetch_statuses(state: &ApiState) -> Result<Vec<Status>, ApiError> {
+    let own_status = read_full_status(state).await?;
+    let mut requests: JoinSet<_> =
+        other_members(&own_status).into_iter().map(|host| fetch_status(host, state.peers.clone())).collect();
+    let mut statuses = vec![own_status];
+    while let Some(answer) = requests.join_next().await {
+        statuses.extend(answer.ok().flatten());
     }
-    // The order of the answers must not change the words of the verdict.
-    reports.get_mut(1..).unwrap_or_default().sort_by(|one, other| one.host.cmp(&other.host));
-    Ok(reports)
+    // The text of the verdict must not depend on which member answered first.
+    statuses.get_mut(1..).unwrap_or_default().sort_by(|a, b| a.host.cmp(&b.host));
+    Ok(statuses)
 }
 
 #[cfg(test)]
@@ -178,25 +194,26 @@ mod tests {
 
     #[test]
     fn an_order_warns_of_the_unprotected_guests_of_the_hosts_that_it_takes_away() {
-        let report = |(name, site, is_ignored): (&str, &str, bool)| {
+        let status_with_guest = |(name, site, is_ignored): (&str, &str, bool)| {
             let guests = vec![UnprotectedGuest { name: "new".to_owned(), is_ignored }];
-            let itself = HostStatus {
+            let host_status = HostStatus {
                 name: name.to_owned(),
                 site: Some(site.to_owned()),
                 unprotected_guests: Some(UnprotectedGuestsReading::Running(guests)),
                 ..HostStatus::default()
             };
-            Status { host: name.to_owned(), hosts: vec![itself], ..Status::default() }
+            Status { host: name.to_owned(), hosts: vec![host_status], ..Status::default() }
         };
-        let reports = [("a", "x", false), ("b", "x", false), ("c", "x", true), ("x", "y", false)].map(report);
-        for (verb, name, expected) in [
+        let statuses = [("a", "x", false), ("b", "x", false), ("c", "x", true), ("x", "y", false)]
+            .map(status_with_guest);
+        for (kind, name, expected) in [
             (OrderKind::SiteAway, "x", "ab"),
             (OrderKind::Drain, "x", "x"),
             (OrderKind::MaintenanceOn, "c", ""),
         ] {
-            let losses = unprotected_guest_warnings(verb, name, &reports);
+            let losses = unprotected_guest_warnings(kind, name, &statuses);
             let hosts: String = losses.iter().filter_map(|loss| loss.split(' ').next()).collect();
-            assert_eq!(hosts, expected, "{verb:?}");
+            assert_eq!(hosts, expected, "{kind:?}");
         }
     }
 }

@@ -1,68 +1,77 @@
-//! Requests on this host's socket that another host has to answer. They are passed on once: a host never passes on a request of another host.
+//! Forwards requests of the local API to another host, and turns the results into responses for the client.
+//!
+//! An *order* (an operator's command) must not be executed twice. So if its answer is missing, the client is
+//! told whether the order may have arrived.
 
 use hyper::StatusCode;
 use palisade_client::OrderResponse;
 use serde_json::Value;
 
 use super::ApiCaller;
+use super::http::{ApiError, ApiResponse, build_response, json_response};
 use super::peers::{PeerRequest, PeerRequestError};
-use super::routes::{ApiError, ApiResponse, ApiState, json_response};
+use super::state::ApiState;
 
-/// Has `host` answer a request that may be repeated without harm.
+/// Forwards a request that can safely be repeated.
 pub(super) async fn forward_request(
     host: &str,
     path: String,
-    by: ApiCaller,
+    caller: ApiCaller,
     body: Vec<u8>,
-    shared: &ApiState,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    match shared.peers.send_request(host, &PeerRequest { path, caller: by, body }).await {
-        Ok((status, body)) => Ok(super::routes::build_response(status, "application/json", body)),
-        Err(PeerRequestError::NotSent(why) | PeerRequestError::MaybeReceived(why)) => {
-            Err(ApiError(StatusCode::BAD_GATEWAY, format!("{host} cannot be asked: {why}")))
+    match state.peers.send_request(host, &PeerRequest { path, caller, body }).await {
+        Ok((status, body)) => Ok(build_response(status, "application/json", body)),
+        Err(PeerRequestError::NotSent(error) | PeerRequestError::MaybeReceived(error)) => {
+            Err(ApiError::new(StatusCode::BAD_GATEWAY, format!("{host} cannot be asked: {error}")))
         }
     }
 }
 
-/// Has `host` carry out an order.
+/// Forwards an order.
 pub(super) async fn forward_order(
     host: &str,
     path: String,
-    by: ApiCaller,
+    caller: ApiCaller,
     body: &[u8],
-    shared: &ApiState,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    tracing::info!("{by} gives a command that {host} has to carry out: {path}");
-    match shared.peers.send_request(host, &PeerRequest { path, caller: by, body: body.to_vec() }).await {
-        Ok((status, body)) => said_by(host, &body)
-            .map(|answer| json_response(status, &answer))
-            .ok_or_else(|| ApiError(StatusCode::BAD_GATEWAY, unclear(host, "its answer is not valid"))),
-        Err(PeerRequestError::NotSent(why)) => {
+    tracing::info!("{caller} gives a command that {host} has to carry out: {path}");
+    match state.peers.send_request(host, &PeerRequest { path, caller, body: body.to_vec() }).await {
+        Ok((status, body)) => match attribute_answer(host, &body) {
+            Some(answer) => Ok(json_response(status, &answer)),
+            None => Err(ApiError::new(
+                StatusCode::BAD_GATEWAY,
+                unknown_outcome_message(host, "its answer is not valid"),
+            )),
+        },
+        Err(PeerRequestError::NotSent(error)) => {
             let message =
-                format!("{host} has to carry out this command, and this host cannot pass it on ({why})");
+                format!("{host} has to carry out this command, and this host cannot pass it on ({error})");
             Ok(json_response(
                 StatusCode::CONFLICT,
                 &OrderResponse::Refused { message, run_on: Some(host.to_owned()) },
             ))
         }
-        Err(PeerRequestError::MaybeReceived(why)) => {
-            Err(ApiError(StatusCode::GATEWAY_TIMEOUT, unclear(host, &why)))
+        Err(PeerRequestError::MaybeReceived(error)) => {
+            Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, unknown_outcome_message(host, &error)))
         }
     }
 }
 
-fn unclear(host: &str, why: &str) -> String {
+fn unknown_outcome_message(host: &str, error: &str) -> String {
     format!(
-        "{host} did not answer ({why}). It may have carried out the command: look at `palisade status` before you repeat it"
+        "{host} did not answer ({error}). It may have carried out the command: look at `palisade status` before you repeat it"
     )
 }
 
-/// The answer of `host`. Its sentence then says which host "this host" is.
-fn said_by(host: &str, body: &[u8]) -> Option<Value> {
+/// Parses the answer of `host`, and puts the host's name in front of its message. Otherwise, the words "this
+/// host" in the message would mislead the operator.
+fn attribute_answer(host: &str, body: &[u8]) -> Option<Value> {
     let mut answer: Value = serde_json::from_slice(body).ok()?;
     for field in ["message", "error"] {
-        if let Some(Value::String(sentence)) = answer.get_mut(field) {
-            sentence.insert_str(0, &format!("{host} answered: "));
+        if let Some(Value::String(message)) = answer.get_mut(field) {
+            message.insert_str(0, &format!("{host} answered: "));
         }
     }
     Some(answer)

@@ -1,4 +1,8 @@
-//! Whatever a local process writes into the agent's socket, and whatever answers the command line there.
+//! The fuzz target for the local API. It writes arbitrary requests to the agent's socket, and also passes
+//! arbitrary responses to the parser of the command line.
+//!
+//! A fake *run loop* (the agent's main loop) collects the *orders*, or operators' commands, that the API lets
+//! through.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -19,14 +23,23 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
-use super::routes::ApiState;
 use super::*;
 
-/// The longest answer to a request in these runs: a status of three hosts, or the counters.
-const ANSWER_MAX: usize = 32 * 1024;
-/// More than a head and a body may have together.
-const MORE: usize = 16 * 1024;
-const STATUSES: [u16; 10] = [200, 202, 400, 403, 404, 405, 409, 413, 431, 503];
+/// The size limit for a response in these runs. The longest are a status of three hosts, and the metrics.
+const MAX_RESPONSE_BYTES: usize = 32 * 1024;
+/// Enough padding to exceed the limits for the head and the body of a request together.
+const PADDING_BYTES: usize = 16 * 1024;
+const EXPECTED_STATUS_CODES: [u16; 10] = [200, 202, 400, 403, 404, 405, 409, 413, 431, 503];
+/// The length of `HTTP/1.1 200`.
+const MIN_STATUS_LINE_BYTES: usize = 12;
+
+/// What the client does after it has written its request.
+#[derive(Clone, Copy)]
+enum RequestEnding {
+    Shutdown,
+    /// The client keeps writing until the request exceeds the agent's limits.
+    Padding,
+}
 
 pub(super) fn runtime() -> &'static Runtime {
     static RUNTIME: OnceLock<Runtime> = OnceLock::new();
@@ -36,63 +49,72 @@ pub(super) fn runtime() -> &'static Runtime {
     })
 }
 
-/// A journal for `why` to read.
+/// Returns a directory with a sample audit log, for the routes that read it.
 fn journal_dir() -> PathBuf {
-    static MADE: OnceLock<PathBuf> = OnceLock::new();
-    let make = || {
+    static DIR: OnceLock<PathBuf> = OnceLock::new();
+    let create = || {
         let dir = std::env::temp_dir().join("palisade-fuzz-why");
         std::fs::create_dir_all(&dir).expect("cannot make a directory for the journal");
         std::fs::write(dir.join("journal-000000000001.jsonl"), sample_journal()).expect("no journal");
         dir
     };
-    MADE.get_or_init(make).clone()
+    DIR.get_or_init(create).clone()
 }
 
-/// Any bytes get one well-formed answer or none; an order gets through only from root, with a name and a reason of one line;
-/// nothing else reaches the run loop.
+/// Checks that any request gets at most one response, which is well-formed, and that only valid orders from
+/// root reach the run loop.
 ///
 /// # Panics
-/// If not.
+/// Panics if one of these checks fails.
 pub fn local_api(bytes: &[u8]) {
-    let mut bytes = FuzzInput::new(bytes);
-    let mode = bytes.read_u8();
-    if let Some(answer) = palisade_client::parse_response(bytes.rest()) {
-        assert!(answer.body.len() + 12 <= bytes.rest().len());
+    let mut input = FuzzInput::new(bytes);
+    let mode = input.read_u8();
+    let is_root = mode & 1 == 0;
+    let is_raw_request = mode & 2 == 0;
+    let ending = if mode & 4 == 0 { RequestEnding::Shutdown } else { RequestEnding::Padding };
+
+    if let Some(response) = palisade_client::parse_response(input.rest()) {
+        assert!(response.body.len() + MIN_STATUS_LINE_BYTES <= input.rest().len());
     }
-    drop(serde_json::from_slice::<Status>(bytes.rest()));
-    let caller = ApiCaller::local(if mode & 1 == 0 { 0 } else { 1000 }, Some(7));
-    let request = if mode & 2 == 0 { bytes.rest().to_vec() } else { order(&mut bytes) };
-    let (answer, orders) = runtime().block_on(converse(&request, mode & 4 == 0, caller));
-    assert!(answer.len() <= ANSWER_MAX, "the API's answer is too long: {} bytes", answer.len());
+    drop(serde_json::from_slice::<Status>(input.rest()));
+
+    let caller = ApiCaller::local(if is_root { 0 } else { 1000 }, Some(7));
+    let request = if is_raw_request { input.rest().to_vec() } else { order_request(&mut input) };
+    let (response, orders) = runtime().block_on(send_request(&request, ending, caller));
+    assert!(response.len() <= MAX_RESPONSE_BYTES, "the API's answer is too long: {} bytes", response.len());
     orders.iter().for_each(check_order);
-    if answer.is_empty() {
-        return assert!(orders.is_empty(), "the API accepted an order, but did not answer");
+    if response.is_empty() {
+        assert!(orders.is_empty(), "the API accepted an order, but did not answer");
+        return;
     }
-    // The command line never asks whether to go on; who does is told first, and answered then.
-    let answer = answer.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(&answer);
-    // Who asks by HTTP/1.0 is answered so; the command line never does.
-    let answer =
-        answer.strip_prefix(b"HTTP/1.0").map_or(answer.to_vec(), |rest| [b"HTTP/1.1", rest].concat());
-    let said =
-        palisade_client::parse_response(&answer).expect("the command line cannot read the API's answer");
-    assert!(STATUSES.contains(&said.status), "status {}", said.status);
-    let taken = said.status == 202 || said.status == 409;
-    assert!(orders.len() <= 1 && (orders.len() == 1 || !taken), "{} orders", orders.len());
+
+    // The command line uses neither `Expect: 100-continue` nor HTTP/1.0, so its parser does not know the
+    // responses to them.
+    let response = response.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(&response);
+    let response =
+        response.strip_prefix(b"HTTP/1.0").map_or(response.to_vec(), |rest| [b"HTTP/1.1", rest].concat());
+    let response =
+        palisade_client::parse_response(&response).expect("the command line cannot read the API's answer");
+    assert!(EXPECTED_STATUS_CODES.contains(&response.status), "status {}", response.status);
+    let is_order_outcome = response.status == 202 || response.status == 409;
+    assert!(orders.len() <= 1 && (orders.len() == 1 || !is_order_outcome), "{} orders", orders.len());
 }
 
-/// SAFE-7: an order comes from root, and has a name and a reason of one line.
+/// SAFE-7: checks that the order comes from root, names a valid subject, and has a one-line reason.
 pub(super) fn check_order(order: &OperatorOrder) {
-    let name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     assert_eq!(order.caller.uid, 0, "the API accepted an order from a user other than root (SAFE-7)");
-    let UnresolvedOrder { kind: verb, subject: about, reason, .. } = &order.action;
-    let all = matches!(verb, OrderKind::Disarm | OrderKind::Arm);
-    assert!(about.len() <= 64 && about.bytes().all(name) && all == about.is_empty());
+    let UnresolvedOrder { kind, subject, reason, .. } = &order.action;
+    let is_cluster_wide = matches!(kind, OrderKind::Disarm | OrderKind::Arm);
+    assert!(
+        subject.len() <= 64 && subject.bytes().all(is_name_byte) && is_cluster_wide == subject.is_empty()
+    );
     assert!((1..=500).contains(&reason.chars().count()) && !reason.contains(char::is_control));
     assert_printable(&order.caller);
 }
 
-/// A request for an order with any body.
-fn order(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
+/// Builds a well-formed HTTP request for an order, with an arbitrary body.
+fn order_request(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
     let paths = [
         "/v1/disarm",
         "/v1/maintenance/on",
@@ -104,16 +126,16 @@ fn order(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
         "/v1/workload/move",
         "/v1/why?host=",
     ];
-    let (path, shape) = (paths[bytes.read_below(paths.len())], bytes.read_u8());
-    let body = match shape % 4 {
+    let path = paths[bytes.read_below(paths.len())];
+    let body_kind = bytes.read_u8() % 4;
+    let has_target_host = body_kind == 1;
+    let body = match body_kind {
         0 => bytes.rest().to_vec(),
         _ => {
             let host = String::from_utf8_lossy(bytes.read_chunk()).into_owned();
             let reason = String::from_utf8_lossy(bytes.rest());
             let mut body = serde_json::json!({ "host": host, "reason": reason });
-            if shape % 4 == 1
-                && let Some(body) = body.as_object_mut()
-            {
+            if has_target_host && let Some(body) = body.as_object_mut() {
                 body.insert("to".to_owned(), "h1".into());
             }
             serde_json::to_vec(&body).unwrap()
@@ -125,19 +147,19 @@ fn order(bytes: &mut FuzzInput<'_>) -> Vec<u8> {
     request
 }
 
-/// The data of an agent whose requests reach the other end.
+/// Returns the state of the API, and the receiver of its requests to the run loop.
 pub(super) fn api_state() -> (Arc<ApiState>, mpsc::Receiver<ApiRequest>) {
-    let (requests, asked) = mpsc::channel(MAX_QUEUED_REQUESTS);
-    (Arc::new(ApiState::new(Arc::default(), Default::default(), requests, journal_dir())), asked)
+    let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+    (Arc::new(ApiState::new(Arc::default(), Default::default(), requests, journal_dir())), receiver)
 }
 
-/// Refuses every order and keeps it, until the agent's data is dropped.
+/// Refuses every order, and adds it to `orders`. Returns when the state of the API has been dropped.
 pub(super) async fn fake_run_loop(
-    mut asked: mpsc::Receiver<ApiRequest>,
+    mut receiver: mpsc::Receiver<ApiRequest>,
     uid: u32,
     orders: &Mutex<Vec<OperatorOrder>>,
 ) {
-    while let Some(request) = asked.recv().await {
+    while let Some(request) = receiver.recv().await {
         match request {
             ApiRequest::Status { reply } => drop(reply),
             ApiRequest::Forecast { reply, .. } => drop(reply),
@@ -156,53 +178,44 @@ pub(super) async fn fake_run_loop(
                 assert_eq!(uid, 0, "the API accepted a reload from a user other than root");
                 drop(reply);
             }
-            ApiRequest::Order(OperatorOrder {
-                action: wanted,
-                statement: stated,
-                power_check: power,
-                caller: by,
-                received_at: given,
-                reply,
-            }) => {
-                let (unheard, _) = tokio::sync::oneshot::channel();
+            ApiRequest::Order(mut order) => {
+                // Replying consumes the sender, so the stored order gets a dummy.
+                let (dummy_reply, _) = tokio::sync::oneshot::channel();
+                let reply = std::mem::replace(&mut order.reply, dummy_reply);
                 drop(reply.send(OrderResponse::refused("no")));
-                orders.lock().unwrap().push(OperatorOrder {
-                    action: wanted,
-                    statement: stated,
-                    power_check: power,
-                    caller: by,
-                    received_at: given,
-                    reply: unheard,
-                });
+                orders.lock().unwrap().push(order);
             }
         }
     }
 }
 
-/// Writes the request and reads the whole answer; also the orders that reached the run loop. A caller that does not end writes
-/// on until the agent has had enough.
-async fn converse(request: &[u8], ends: bool, caller: ApiCaller) -> (Vec<u8>, Vec<OperatorOrder>) {
-    let (ours, theirs) = UnixStream::pair().expect("no socket");
-    let (shared, asked) = api_state();
+/// Sends `request` to the API. Returns the raw response, and the orders that have reached the run loop.
+async fn send_request(
+    request: &[u8],
+    ending: RequestEnding,
+    caller: ApiCaller,
+) -> (Vec<u8>, Vec<OperatorOrder>) {
+    let (client_stream, server_stream) = UnixStream::pair().expect("no socket");
+    let (state, receiver) = api_state();
     let orders = Mutex::new(Vec::new());
-    let run_loop = fake_run_loop(asked, caller.uid, &orders);
-    let talk = async {
-        let (mut read, mut write) = ours.into_split();
+    let run_loop = fake_run_loop(receiver, caller.uid, &orders);
+    let client = async {
+        let (mut reader, mut writer) = client_stream.into_split();
         let write = async {
-            // An agent that has had enough closes: what it did not read is lost.
-            let _ = write.write_all(request).await;
-            if ends {
-                let _ = write.shutdown().await;
-            } else {
-                let _ = write.write_all(&[b'x'; MORE]).await;
-            }
-            write
+            // Writing fails if the agent closes the connection early, which is allowed.
+            let _ = writer.write_all(request).await;
+            let _ = match ending {
+                RequestEnding::Shutdown => writer.shutdown().await,
+                RequestEnding::Padding => writer.write_all(&[b'x'; PADDING_BYTES]).await,
+            };
+            writer
         };
-        let mut answer = Vec::new();
-        // An answer from before the connection broke counts.
-        let (_write, _) = tokio::join!(write, read.read_to_end(&mut answer));
-        answer
+        let mut response = Vec::new();
+        // A read error is ignored, so that whatever has arrived before it is still checked.
+        let (_writer, _) = tokio::join!(write, reader.read_to_end(&mut response));
+        response
     };
-    let (answer, (), ()) = tokio::join!(talk, server::serve_connection(theirs, caller, shared), run_loop);
-    (answer, orders.into_inner().unwrap())
+    let (response, (), ()) =
+        tokio::join!(client, server::serve_connection(server_stream, caller, state), run_loop);
+    (response, orders.into_inner().unwrap())
 }

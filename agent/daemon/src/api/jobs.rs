@@ -1,4 +1,9 @@
-//! The orders and questions that the agent passes on to `palisade-jobs` on this host. The agent checks who gives an order, and records it.
+//! A client for `palisade-jobs`, the service on this host that runs backups, drills, plans (runbooks) and
+//! notifications.
+//!
+//! Operators give all their commands, called *orders*, to the agent. The agent checks the caller's rights and
+//! writes the audit log, and passes the orders that concern jobs on to that service. Each request is one JSON
+//! document on a Unix socket.
 
 use std::io;
 use std::time::Duration;
@@ -17,96 +22,100 @@ use tokio::time::timeout;
 
 use super::{ApiCaller, ApiRequest, OrderResponse};
 
-/// Less than a connection of the local API lasts.
+/// Shorter than the lifetime of a connection to the local API, so that the client still receives the error.
 const TIMEOUT: Duration = Duration::from_secs(9);
-/// The longest answer that is read (SAFE-12).
-const ANSWER_MAX: u64 = 1 << 20;
+/// SAFE-12: the size limit for an answer.
+const MAX_ANSWER_BYTES: u64 = 1 << 20;
 
-/// Has the order carried out, and records it. `statement` is the text of a signed order.
+/// Has `palisade-jobs` execute the order, and records the outcome. For a signed order, `statement` is its text.
 pub(crate) async fn execute_order(
-    wanted: UnresolvedOrder,
-    by: String,
+    order: UnresolvedOrder,
+    ordered_by: String,
     statement: Option<String>,
     requests: &mpsc::Sender<ApiRequest>,
 ) -> OrderResponse {
-    let UnresolvedOrder { kind: verb, subject: name, reason, .. } = &wanted;
-    let asked = format!("{} ({reason})", wanted.describe());
-    let named = |names| (verb.subject_kind() == names).then(|| name.clone());
-    let about = AlarmSubject {
-        host: named(SubjectKind::Host),
-        workload: named(SubjectKind::Workload),
-        ..AlarmSubject::default()
-    };
-    let order = Some(*verb);
-    let request = match (wanted.restore_point.clone(), wanted.question) {
-        (point, Some(question)) => JobsRequest::Answer(for_jobs(wanted, by.clone()), point, question),
-        (Some(point), None) => JobsRequest::OrderWithRestorePoint(for_jobs(wanted, by.clone()), point),
-        (None, None) => JobsRequest::Order(for_jobs(wanted, by.clone())),
+    let kind = order.kind;
+    let order_description = format!("{} ({})", order.describe(), order.reason);
+    let mut subject = AlarmSubject::default();
+    if kind.subject_kind() == SubjectKind::Host {
+        subject.host = Some(order.subject.clone());
+    } else if kind.subject_kind() == SubjectKind::Workload {
+        subject.workload = Some(order.subject.clone());
+    }
+    let request = match (order.restore_point.clone(), order.question) {
+        (restore_point, Some(question)) => {
+            JobsRequest::Answer(to_jobs_order(order, ordered_by.clone()), restore_point, question)
+        }
+        (Some(restore_point), None) => {
+            JobsRequest::OrderWithRestorePoint(to_jobs_order(order, ordered_by.clone()), restore_point)
+        }
+        (None, None) => JobsRequest::Order(to_jobs_order(order, ordered_by.clone())),
     };
     let outcome: OrderResponse = ask(&request).await.unwrap_or_else(OrderResponse::refused);
-    let (told, refused) = match &outcome {
+    let (outcome_text, refusal) = match &outcome {
         OrderResponse::Accepted { message } => (message.clone(), None),
         OrderResponse::Refused { .. } | OrderResponse::UnknownHost { .. } => {
             (format!("refused: {}", outcome.clone().message()), Some(RefusalCode::NotValid))
         }
     };
     let record = record::Operator {
-        ordered_by: by,
-        order_description: asked,
-        outcome: told,
+        ordered_by,
+        order_description,
+        outcome: outcome_text,
         statement,
-        order,
-        refusal: refused,
-        subject: about,
+        order: Some(kind),
+        refusal,
+        subject,
     };
-    // The run loop has ended if this fails.
+    // This fails only if the agent is exiting.
     drop(requests.send(ApiRequest::RecordEvent(Box::new(record.into()))).await);
     outcome
 }
 
-/// What the order would do, or why it would be refused.
-pub(super) async fn preview_order(wanted: UnresolvedOrder) -> ProtectionLossesResponse {
-    ask(&JobsRequest::Preview(for_jobs(wanted, String::new())))
+/// Returns what the order would do, or why it would be refused.
+pub(super) async fn preview_order(order: UnresolvedOrder) -> ProtectionLossesResponse {
+    ask(&JobsRequest::Preview(to_jobs_order(order, String::new())))
         .await
-        .unwrap_or_else(|why| ProtectionLossesResponse { losses: vec![why] })
+        .unwrap_or_else(|error| ProtectionLossesResponse { losses: vec![error] })
 }
 
-/// What this host lacks for a plan.
+/// Returns what this host lacks in order to run the named plan.
 pub(super) async fn missing_requirements(plan: &str) -> MissingRequirements {
     ask(&JobsRequest::MissingRequirements(plan.to_owned()))
         .await
-        .unwrap_or_else(|why| MissingRequirements { missing: vec![why] })
+        .unwrap_or_else(|error| MissingRequirements { missing: vec![error] })
 }
 
-/// The backups that this host is making. Their locks tell, because a backup goes on while `palisade-jobs` is stopped.
+/// Returns the backups that are running on this host. This reads their lock files, because a backup continues
+/// while `palisade-jobs` is stopped.
 pub(super) fn running_backups() -> Result<RunningBackups, String> {
     let jobs = palisade_client::jobs::running_backup_jobs();
     jobs.map(|jobs| RunningBackups { jobs })
         .map_err(|error| format!("the locks of the jobs cannot be read: {error}"))
 }
 
-/// A step of `palisade push`. The agent's unit cannot change the configuration, and `palisade-jobs` decides whether another host may.
-pub(super) async fn handle_push(body: &[u8], by: &ApiCaller) -> PushAnswer {
-    // SAFE-6: the message of the error might quote a secret.
+/// Passes on one step of `palisade push`, which distributes a new configuration. The agent's sandbox cannot
+/// write the configuration, and `palisade-jobs` decides whether another host is allowed to.
+pub(super) async fn handle_push(body: &[u8], caller: &ApiCaller) -> PushAnswer {
+    // SAFE-6: the parser's error is not returned, because it might quote a secret.
     let Ok(request) = serde_json::from_slice::<PushRequest>(body) else {
         return PushAnswer::Failed("the request is not a step of `palisade push`".to_owned());
     };
-    if let PushTask::Begin(words) = &request.task {
-        tracing::info!("{by} asks for a step of a push: {:?}", words.get(..2).unwrap_or(words));
+    if let PushTask::Begin(arguments) = &request.task {
+        tracing::info!("{caller} asks for a step of a push: {:?}", arguments.get(..2).unwrap_or(arguments));
     }
     ask(&JobsRequest::Push(request)).await.unwrap_or_else(PushAnswer::Failed)
 }
 
-/// Wakes `palisade-jobs`, which also looks by itself every few seconds.
+/// Notifies `palisade-jobs` that one of its stored documents has changed. A failure is harmless, because the
+/// service also polls every few seconds.
 pub(super) async fn wake_jobs() {
     drop(timeout(TIMEOUT, send(&JobsRequest::NoteChanged)).await);
 }
 
-fn for_jobs(
-    UnresolvedOrder { kind: verb, subject: name, reason, duration_ms: length_ms, .. }: UnresolvedOrder,
-    by: String,
-) -> JobsOrder {
-    JobsOrder { kind: verb, subject: name, reason, ordered_by: by, duration_ms: length_ms }
+fn to_jobs_order(order: UnresolvedOrder, ordered_by: String) -> JobsOrder {
+    let UnresolvedOrder { kind, subject, reason, duration_ms, .. } = order;
+    JobsOrder { kind, subject, reason, ordered_by, duration_ms }
 }
 
 async fn send(request: &JobsRequest) -> io::Result<UnixStream> {
@@ -117,24 +126,25 @@ async fn send(request: &JobsRequest) -> io::Result<UnixStream> {
 }
 
 async fn ask<T: DeserializeOwned>(request: &JobsRequest) -> Result<T, String> {
-    answer(request).await.map_err(|error| {
-        if is_stopped(&error) {
+    ask_with_timeout(request).await.map_err(|error| {
+        if is_service_down(&error) {
             return "palisade-jobs is not running. Run `systemctl start palisade-jobs`".to_owned();
         }
         format!("palisade-jobs did not answer ({error}), and may still carry the command out. See `journalctl -u palisade-jobs`")
     })
 }
 
-async fn answer<T: DeserializeOwned>(request: &JobsRequest) -> io::Result<T> {
-    Ok(serde_json::from_slice(&timeout(TIMEOUT, exchange(request)).await??)?)
+async fn ask_with_timeout<T: DeserializeOwned>(request: &JobsRequest) -> io::Result<T> {
+    let answer = timeout(TIMEOUT, exchange(request)).await??;
+    Ok(serde_json::from_slice(&answer)?)
 }
 
-fn is_stopped(error: &io::Error) -> bool {
+fn is_service_down(error: &io::Error) -> bool {
     [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused].contains(&error.kind())
 }
 
 async fn exchange(request: &JobsRequest) -> io::Result<Vec<u8>> {
     let mut answer = Vec::new();
-    send(request).await?.take(ANSWER_MAX).read_to_end(&mut answer).await?;
+    send(request).await?.take(MAX_ANSWER_BYTES).read_to_end(&mut answer).await?;
     Ok(answer)
 }

@@ -1,4 +1,8 @@
-//! What the other members report, and the regular forecast that follows from it. The verdict needs both.
+//! Polls the status of the other members of the cluster in the background.
+//!
+//! The statuses are needed for two things. The *forecast* predicts whether the workloads would fail over if a
+//! member crashed now. The *verdict* is the summary of the whole cluster's health that `palisade status`
+//! prints first.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,66 +14,67 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::forecast;
-use super::routes::ApiState;
+use super::state::ApiState;
 
-/// The pause between two forecasts after a change, for each [`MEMBERS_PER_PAUSE`] members. It doubles while nothing happens.
+/// The pause between two polls after a change, in a cluster of up to [`MEMBERS_PER_STEP`] members. The pause
+/// doubles for as long as nothing changes.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
-const MEMBERS_PER_PAUSE: usize = 4;
-/// The longest pause is so many of the shortest.
-const PAUSES_MAX: u32 = 10;
-/// A forecast counts for so many of the longest pauses.
-const ROUNDS_VALID: u32 = 6;
+/// Every member polls all others, so the pause grows by [`SHORTEST_PAUSE`] for each further group of this size.
+const MEMBERS_PER_STEP: usize = 4;
+/// The longest pause, as a multiple of the shortest.
+const MAX_BACKOFF_FACTOR: u32 = 10;
+/// The lifetime of a forecast, as a multiple of the longest pause.
+const FORECAST_LIFETIME_FACTOR: u32 = 6;
 
-/// The last reports of those other members that had something to add to the verdict.
+/// The latest status of each other member that has something to contribute to the verdict.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemberStatuses(Arc<Mutex<Vec<Status>>>);
 
 impl MemberStatuses {
-    /// The verdict on `status`, with the last reports that are still current.
+    /// Computes the verdict from this host's `status`, and from the members' statuses that are still current.
     pub(crate) fn with_verdict(&self, status: Status) -> StatusWithVerdict {
-        let mut reports = lock(&self.0);
-        reports.retain(|report| is_report_current(report, &status));
-        StatusWithVerdict { verdict: ClusterVerdict::with_members(&status, &reports), status }
+        let mut statuses = lock(&self.0);
+        statuses.retain(|member_status| is_report_current(member_status, &status));
+        StatusWithVerdict { verdict: ClusterVerdict::with_members(&status, &statuses), status }
     }
 
-    /// `reports` begins with that of this host.
-    pub(super) fn set(&self, reports: &[Status]) {
-        let migrates = |report: &Status| {
-            report
-                .workloads
-                .iter()
-                .any(|one| one.guest.as_ref().is_some_and(|guest| guest.migration.is_some()))
-        };
-        let adds = |report: &&Status| {
-            report.host_named(&report.host).is_some_and(|itself| itself.needs_attention)
-                || migrates(report)
-                || !ClusterVerdict::for_host(report).problems.is_empty()
-        };
-        *lock(&self.0) = reports.iter().skip(1).filter(adds).cloned().collect();
+    /// Replaces the stored statuses. The first of `statuses` must be that of this host, and is skipped.
+    pub(super) fn set(&self, statuses: &[Status]) {
+        *lock(&self.0) = statuses.iter().skip(1).filter(|status| affects_verdict(status)).cloned().collect();
     }
 }
 
-/// For how long the forecast for so many members counts.
+fn affects_verdict(status: &Status) -> bool {
+    let needs_attention = status.host_named(&status.host).is_some_and(|host| host.needs_attention);
+    let is_migrating_a_vm = status
+        .workloads
+        .iter()
+        .filter_map(|workload| workload.guest.as_ref())
+        .any(|guest| guest.migration.is_some());
+    needs_attention || is_migrating_a_vm || !ClusterVerdict::for_host(status).problems.is_empty()
+}
+
+/// Returns how long a forecast stays valid in a cluster with this number of members.
 pub(crate) fn forecast_lifetime(members: usize) -> Duration {
-    shortest_pause(members) * PAUSES_MAX * ROUNDS_VALID
+    shortest_pause(members) * MAX_BACKOFF_FACTOR * FORECAST_LIFETIME_FACTOR
 }
 
 fn shortest_pause(members: usize) -> Duration {
-    SHORTEST_PAUSE * u32::try_from(members.div_ceil(MEMBERS_PER_PAUSE).max(1)).unwrap_or(1)
+    SHORTEST_PAUSE * u32::try_from(members.div_ceil(MEMBERS_PER_STEP).max(1)).unwrap_or(1)
 }
 
-/// Renews the forecast soon after `news`, and regularly. Never ends.
-pub(crate) async fn run_forecast_loop(shared: Arc<ApiState>, news: Arc<Notify>) {
-    let mut pauses = 1;
+/// Renews the forecast regularly, and soon after `status_changed` is notified. Never returns.
+pub(crate) async fn run_forecast_loop(state: Arc<ApiState>, status_changed: Arc<Notify>) {
+    let mut backoff_factor = 1;
     loop {
-        // A busy run loop is asked again in the next round.
-        let reports = forecast::fetch_statuses_sequentially(&shared).await.unwrap_or_default();
-        let pause = shortest_pause(reports.len());
-        if !reports.is_empty() {
-            drop(forecast::renew_forecast(reports, &shared).await);
+        // If the agent is too busy to answer, the next round tries again.
+        let statuses = forecast::fetch_statuses_sequentially(&state).await.unwrap_or_default();
+        let pause = shortest_pause(statuses.len());
+        if !statuses.is_empty() {
+            drop(forecast::renew_forecast(statuses, &state).await);
         }
         sleep(pause).await;
-        let has_news = timeout(pause * (pauses - 1), news.notified()).await.is_ok();
-        pauses = if has_news { 1 } else { (pauses * 2).min(PAUSES_MAX) };
+        let has_changed = timeout(pause * (backoff_factor - 1), status_changed.notified()).await.is_ok();
+        backoff_factor = if has_changed { 1 } else { (backoff_factor * 2).min(MAX_BACKOFF_FACTOR) };
     }
 }

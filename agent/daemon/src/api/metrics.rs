@@ -1,4 +1,10 @@
-//! The status as Prometheus text, and as JSON for `/metrics/global`: in exposition format 0.0.4. Nothing is measured here.
+//! Formats this host's status for monitoring systems: as Prometheus text (exposition format 0.0.4) for
+//! `/metrics`, and as JSON for `/metrics/global` and `/metrics/capacity`. This module measures nothing
+//! itself.
+//!
+//! A *workload* is a VM or service that the cluster keeps running. The *verdict* summarises the health of the
+//! whole cluster. A *fence path* is this host's connection to a device that can power off or isolate another
+//! host.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -16,7 +22,7 @@ use crate::telemetry::SCHEMA_VERSION;
 use palisade_client::readiness::Readiness;
 use palisade_client::verdict::{ClusterCondition, ClusterVerdict, Problem, StatusWithVerdict};
 
-/// The body of `/metrics/global`: what concerns the whole cluster, as this host sees it.
+/// The body of `/metrics/global`, which describes the whole cluster as this host sees it.
 #[derive(Serialize)]
 pub(super) struct GlobalMetrics<'a> {
     schema: u32,
@@ -25,8 +31,9 @@ pub(super) struct GlobalMetrics<'a> {
     verdict: &'a ClusterVerdict,
     admitted: bool,
     quorate: bool,
-    /// Hosts counted, and hosts in the view.
+    /// The number of hosts that count towards the quorum.
     counted: usize,
+    /// The number of hosts that can reach each other, including this one.
     view: usize,
     quorum_margin: i64,
     witness: &'a WitnessStatus,
@@ -34,13 +41,13 @@ pub(super) struct GlobalMetrics<'a> {
     not_armed: &'a [String],
     alarms: &'a [String],
     alarm_codes: &'a [AlarmStatus],
-    telemetry: Telemetry,
+    telemetry: TelemetryMetrics,
     readiness: Readiness,
 }
 
-/// How telemetry stands.
+/// The state of the connection to the telemetry broker, and of the spool in which unsent events wait.
 #[derive(Serialize)]
-struct Telemetry {
+struct TelemetryMetrics {
     connected: bool,
     spool_events: u64,
     spool_bytes: u64,
@@ -68,7 +75,7 @@ impl<'a> GlobalMetrics<'a> {
             not_armed: &status.not_armed_reasons,
             alarms: &status.alarms,
             alarm_codes: &status.alarm_codes,
-            telemetry: Telemetry {
+            telemetry: TelemetryMetrics {
                 connected: counters.telemetry_connected.value() == 1,
                 spool_events: counters.spool_events.value(),
                 spool_bytes: counters.spool_bytes.value(),
@@ -80,19 +87,20 @@ impl<'a> GlobalMetrics<'a> {
     }
 }
 
-/// The body of `/metrics/capacity`: what this host measures of itself, what is not as usual, and what runs out.
+/// The body of `/metrics/capacity`, which has this host's measurements, the anomalies among them, and
+/// warnings about resources that are running out.
 #[derive(Serialize)]
 pub(super) struct CapacityMetrics {
     schema: u32,
-    /// Percent, degrees Celsius, or the unit that the name says.
+    /// The values are in percent or degrees Celsius, unless their name ends in another unit.
     values: BTreeMap<String, f64>,
-    anomalies: Vec<Unusual>,
+    anomalies: Vec<AnomalyMetric>,
     warnings: Vec<String>,
 }
 
-/// A number beyond two standard deviations of what is usual for it.
+/// A measurement that is more than two standard deviations away from its mean.
 #[derive(Serialize)]
-struct Unusual {
+struct AnomalyMetric {
     metric: String,
     value: f64,
     mean: f64,
@@ -101,8 +109,8 @@ struct Unusual {
 
 impl CapacityMetrics {
     pub(super) fn from_health(health: &SharedHealth) -> Self {
-        let board = health.lock_probes();
-        let unusual = |(metric, anomaly): (&str, &Anomaly)| Unusual {
+        let probes = health.lock_probes();
+        let to_metric = |(metric, anomaly): (&str, &Anomaly)| AnomalyMetric {
             metric: metric.to_owned(),
             value: anomaly.value,
             mean: anomaly.mean,
@@ -110,19 +118,35 @@ impl CapacityMetrics {
         };
         Self {
             schema: SCHEMA_VERSION,
-            values: board.last_measurements().map(|(metric, value)| (metric.to_owned(), value)).collect(),
-            anomalies: board.anomalies().map(unusual).collect(),
-            warnings: board.trend_warnings().map(|(_, what)| what).collect(),
+            values: probes.last_measurements().map(|(metric, value)| (metric.to_owned(), value)).collect(),
+            anomalies: probes.anomalies().map(to_metric).collect(),
+            warnings: probes.trend_warnings().map(|(_, warning)| warning).collect(),
         }
     }
 }
 
-/// Every metric of one agent. Names begin with `palisade_`; ages are in seconds; a metric without a value is left out.
+/// Formats the metrics that are derived from the status and the health probes. All names begin with
+/// `palisade_`, and all ages are in seconds.
 pub(super) fn format_prometheus(
-    StatusWithVerdict { verdict: whole, status }: &StatusWithVerdict,
+    StatusWithVerdict { verdict, status }: &StatusWithVerdict,
     health: &SharedHealth,
 ) -> String {
-    let mut text = Text(String::with_capacity(4096));
+    let mut text = PrometheusText(String::with_capacity(4096));
+    write_membership(&mut text, status);
+    write_workloads(&mut text, status);
+    write_verdict(&mut text, verdict, status);
+    write_last_drill(&mut text, status);
+    write_replicas(&mut text, status);
+    write_jobs(&mut text, status);
+    write_witness_and_fence_paths(&mut text, status);
+    write_alarms(&mut text, status);
+    write_readiness(&mut text, status);
+    write_planned_work(&mut text, status);
+    write_probes(&mut text, health);
+    text.0
+}
+
+fn write_membership(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "admitted",
         "Whether this host is a member of the cluster.",
@@ -150,11 +174,14 @@ pub(super) fn format_prometheus(
         "The state of a site: the label `state` names it, and the value is always 1.",
         status.sites.iter().map(|site| (labels(&[("site", &site.name), ("state", site.state.name())]), 1)),
     );
-    let heard = status
+    let heard_ages = status
         .hosts
         .iter()
         .filter_map(|host| Some((labels(&[("host", &host.name)]), decimal_seconds(host.heard_ago_ms?))));
-    text.gauge("host_heard_seconds", "Time since the last packet from a host.", heard);
+    text.gauge("host_heard_seconds", "Time since the last packet from a host.", heard_ages);
+}
+
+fn write_workloads(text: &mut PrometheusText, status: &Status) {
     let workloads = status.workloads.iter();
     text.gauge(
         "workload_running",
@@ -179,17 +206,20 @@ pub(super) fn format_prometheus(
             Some((labels(&[("workload", &workload.name)]), answers))
         }),
     );
-    verdict(&mut text, whole, status);
-    copies(&mut text, status);
-    jobs(&mut text, status);
+}
+
+fn write_witness_and_fence_paths(text: &mut PrometheusText, status: &Status) {
     let witness = status.witness.answered_ago_ms.map(|age| ("", decimal_seconds(age)));
     text.gauge("witness_proven_seconds", "Time since the witness last answered.", witness);
     let paths = status.fence_paths.iter();
-    let proven =
+    let verified_ages =
         paths.clone().filter_map(|path| Some((path_labels(path), decimal_seconds(path.verified_ago_ms?))));
-    text.gauge("fence_path_proven_seconds", "Time since a fence device last worked.", proven);
+    text.gauge("fence_path_proven_seconds", "Time since a fence device last worked.", verified_ages);
     let failed = paths.map(|path| (path_labels(path), u8::from(path.error.is_some())));
     text.gauge("fence_path_failed", "Whether the last check of a fence device failed.", failed);
+}
+
+fn write_alarms(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "not_armed",
         "Number of workloads that this host refuses because they would start without the agent.",
@@ -201,16 +231,19 @@ pub(super) fn format_prometheus(
         [("", u8::from(status.journal.is_writable))],
     );
     text.gauge("alarms", "Active alarms.", [("", status.alarms.len())]);
-    // Two links of one host may be closed: one series counts both.
-    let mut coded: BTreeMap<String, usize> = BTreeMap::new();
+    // Alarms can have identical labels, for example if two links of one host are down. They share a series.
+    let mut counts_by_labels: BTreeMap<String, usize> = BTreeMap::new();
     for alarm in &status.alarm_codes {
-        *coded.entry(alarm_labels(alarm)).or_default() += 1;
+        *counts_by_labels.entry(alarm_labels(alarm)).or_default() += 1;
     }
     text.gauge(
         "alarms_by_code",
         "Active alarms, by code and by the host, workload or device concerned.",
-        coded,
+        counts_by_labels,
     );
+}
+
+fn write_readiness(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "quorum_margin",
         "Number of hosts that can fail at once without loss of the quorum. A negative value means that the cluster has no quorum, and needs at least that many more hosts.",
@@ -230,6 +263,9 @@ pub(super) fn format_prometheus(
             .iter()
             .map(|part| (labels(&[("part", part.name)]), decimal_seconds(part.achieved_permille))),
     );
+}
+
+fn write_planned_work(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "disarmed_seconds",
         "Time until fencing resumes, after an operator has disarmed it.",
@@ -240,20 +276,23 @@ pub(super) fn format_prometheus(
         "Whether an operator has drained a host.",
         status.hosts.iter().map(|host| (labels(&[("host", &host.name)]), u8::from(host.drained))),
     );
-    let maintained =
+    let maintenance_times =
         || status.hosts.iter().map(|host| (labels(&[("host", &host.name)]), host.maintenance_remaining_ms));
     text.gauge(
         "host_maintenance",
         "Whether a host is in maintenance.",
-        maintained().map(|(labels, left)| (labels, u8::from(left.is_some()))),
+        maintenance_times().map(|(labels, remaining_ms)| (labels, u8::from(remaining_ms.is_some()))),
     );
     text.gauge(
         "host_maintenance_overdue",
         "Whether the maintenance of a host has lasted longer than planned.",
-        maintained().map(|(labels, left)| (labels, u8::from(left == Some(0)))),
+        maintenance_times().map(|(labels, remaining_ms)| (labels, u8::from(remaining_ms == Some(0)))),
     );
+}
+
+fn write_probes(text: &mut PrometheusText, health: &SharedHealth) {
     let levels = health.levels();
-    let board = health.lock_probes();
+    let probes = health.lock_probes();
     text.gauge(
         "probe_verdict",
         "The verdict of a probe on this host: the label `verdict` names it, and the value is always 1.",
@@ -268,27 +307,25 @@ pub(super) fn format_prometheus(
     text.gauge(
         "capacity",
         "Load and capacity of this host. Values are in percent or degrees Celsius, unless the label `metric` ends in another unit.",
-        board.last_measurements().map(|(metric, value)| (labels(&[("metric", metric)]), value)),
+        probes.last_measurements().map(|(metric, value)| (labels(&[("metric", metric)]), value)),
     );
     text.gauge(
         "anomalies",
         "Number of unusual values in /metrics/capacity.",
-        [("", board.anomalies().count())],
+        [("", probes.anomalies().count())],
     );
     text.gauge(
         "running_out",
         "Number of warnings in /metrics/capacity: disks and temperatures that will reach their limit within two days, and failing memory modules.",
-        [("", board.trend_warnings().count())],
+        [("", probes.trend_warnings().count())],
     );
-    text.0
 }
 
-/// What `palisade status` says first, and the last drill.
-fn verdict(text: &mut Text, whole: &ClusterVerdict, status: &Status) {
+fn write_verdict(text: &mut PrometheusText, verdict: &ClusterVerdict, status: &Status) {
     text.gauge(
         "verdict",
         "The verdict on the whole cluster, as the exit status of `palisade status --check`. 0: all is well. 1: an alarm, or planned work. 2: something is down.",
-        [("", whole.condition.exit_status())],
+        [("", verdict.condition.exit_status())],
     );
     let members =
         status.coverage.iter().flat_map(|coverage| status.view.iter().map(move |host| (host, coverage)));
@@ -297,134 +334,162 @@ fn verdict(text: &mut Text, whole: &ClusterVerdict, status: &Status) {
         "Whether the workloads of a member would fail over if it crashed now, by the forecast.",
         members.map(|(host, coverage)| (labels(&[("host", host)]), u8::from(coverage.covers(host)))),
     );
-    // Each of the other hosts is scraped by itself.
+    // The other hosts' own problems are not included, because each host is scraped separately.
     let problems = ClusterVerdict::for_cluster(status, |_| true).problems;
-    let kind = |problem: &Problem| match problem.condition {
-        _ if problem.planned => "planned",
-        ClusterCondition::Down => "down",
-        ClusterCondition::Alarm | ClusterCondition::Well => "alarm",
-    };
-    let count = |name| problems.iter().filter(|problem| kind(problem) == name).count();
+    let count = |name| problems.iter().filter(|problem| problem_kind(problem) == name).count();
     text.gauge(
         "problems",
         "The problems that this host sees, without their consequences. The label `kind` is `down`, `alarm` or `planned`.",
         ["down", "alarm", "planned"].map(|name| (labels(&[("kind", name)]), count(name))),
     );
     let is_down =
-        |name: &String| whole.problems.iter().any(|problem| problem.workloads_down().contains(name));
-    let workloads = status.workloads.iter().filter(|_| status.quorate);
+        |name: &String| verdict.problems.iter().any(|problem| problem.workloads_down().contains(name));
+    let workloads = if status.quorate { status.workloads.as_slice() } else { &[] };
     text.gauge(
         "workload_down",
         "Whether a workload that should run does not, is paused, or does not answer. A host without a quorum leaves this out.",
-        workloads.map(|workload| (labels(&[("workload", &workload.name)]), u8::from(is_down(&workload.name)))),
-    );
-    let drill =
-        status.notes.iter().filter(|head| head.is_complete_drill()).max_by_key(|head| head.drill_number());
-    let passed = drill.map(|head| ("", u8::from(head.state == NoteState::Passed)));
-    text.gauge("drill_passed", "Whether the last complete drill has passed.", passed);
-    let ended = drill.map(|head| ("", head.time_ms / 1000));
-    text.gauge(
-        "drill_timestamp_seconds",
-        "When the report of that drill was last changed, since 1970.",
-        ended,
+        workloads.iter().map(|workload| (labels(&[("workload", &workload.name)]), u8::from(is_down(&workload.name)))),
     );
 }
 
-/// The copies of workloads' data.
-fn copies(text: &mut Text, status: &Status) {
-    let copied =
-        || status.workloads.iter().filter_map(|one| Some((one.name.as_str(), one.replication.as_ref()?)));
-    let each = || {
-        copied().flat_map(|(name, copies)| {
-            let of = move |host: &str| labels(&[("workload", name), ("host", host)]);
-            copies.replicas.iter().map(move |copy| (of(&copy.host), copy))
+fn problem_kind(problem: &Problem) -> &'static str {
+    if problem.planned {
+        return "planned";
+    }
+    match problem.condition {
+        ClusterCondition::Down => "down",
+        ClusterCondition::Alarm | ClusterCondition::Well => "alarm",
+    }
+}
+
+/// A drill is a rehearsal of a failure. Its report is one of the documents in `status.notes`.
+fn write_last_drill(text: &mut PrometheusText, status: &Status) {
+    let drill = status
+        .notes
+        .iter()
+        .filter(|report| report.is_complete_drill())
+        .max_by_key(|report| report.drill_number());
+    let passed = drill.map(|report| ("", u8::from(report.state == NoteState::Passed)));
+    text.gauge("drill_passed", "Whether the last complete drill has passed.", passed);
+    let changed_at = drill.map(|report| ("", report.time_ms / 1000));
+    text.gauge(
+        "drill_timestamp_seconds",
+        "When the report of that drill was last changed, since 1970.",
+        changed_at,
+    );
+}
+
+/// Writes the metrics of data replication. Their names use `copy` for a replica.
+fn write_replicas(text: &mut PrometheusText, status: &Status) {
+    let replicated_workloads = || {
+        status
+            .workloads
+            .iter()
+            .filter_map(|workload| Some((workload.name.as_str(), workload.replication.as_ref()?)))
+    };
+    let replicas = || {
+        replicated_workloads().flat_map(|(name, replication)| {
+            let labels_for_host = move |host: &str| labels(&[("workload", name), ("host", host)]);
+            replication.replicas.iter().map(move |replica| (labels_for_host(&replica.host), replica))
         })
     };
     text.gauge(
         "copy_complete",
         "Whether the replica of a workload's data on a host has every acknowledged write.",
-        each().map(|(labels, copy)| (labels, u8::from(copy.is_in_sync))),
+        replicas().map(|(labels, replica)| (labels, u8::from(replica.is_in_sync))),
     );
     text.gauge(
         "copy_primary",
         "Whether a host accepts the writes of a workload whose data is replicated.",
-        each().map(|(labels, copy)| (labels, u8::from(copy.is_primary()))),
+        replicas().map(|(labels, replica)| (labels, u8::from(replica.is_primary()))),
     );
     text.gauge(
         "copy_behind_bytes",
         "How much a replica has not received from the primary. Only the primary's host reports this.",
-        each().filter_map(|(labels, copy)| Some((labels, copy.behind_bytes?))),
+        replicas().filter_map(|(labels, replica)| Some((labels, replica.behind_bytes?))),
     );
     text.gauge(
         "copy_behind_seconds",
         "The time whose writes a replica may lack. 0: it has every acknowledged write.",
-        each().filter_map(|(labels, copy)| {
-            let bounds = [copy.is_in_sync.then_some(0), copy.data_age_ms, copy.out_of_sync_for_ms];
-            Some((labels, decimal_seconds(bounds.into_iter().flatten().min()?)))
+        replicas().filter_map(|(labels, replica)| {
+            let lag_ms = if replica.is_in_sync {
+                0
+            } else {
+                // Each of these is an upper bound.
+                [replica.data_age_ms, replica.out_of_sync_for_ms].into_iter().flatten().min()?
+            };
+            Some((labels, decimal_seconds(lag_ms)))
         }),
     );
-    let own = || each().filter(|(_, copy)| copy.has_host_answered);
+    let self_reported_replicas = || replicas().filter(|(_, replica)| replica.has_host_answered);
     text.gauge(
         "copy_replay_behind_bytes",
         "How much a standby has received, and not applied yet. Only its own host reports this.",
-        own().filter_map(|(labels, copy)| Some((labels, copy.replay_behind_bytes?))),
+        self_reported_replicas().filter_map(|(labels, replica)| Some((labels, replica.replay_behind_bytes?))),
     );
     text.gauge(
         "copy_replay_behind_seconds",
         "How long the oldest write that a standby has received has been waiting to be applied. Only its own host reports this.",
-        own().filter_map(|(labels, copy)| Some((labels, decimal_seconds(copy.server.as_ref()?.replay_delay_ms?)))),
+        self_reported_replicas().filter_map(|(labels, replica)| Some((labels, decimal_seconds(replica.server.as_ref()?.replay_delay_ms?)))),
     );
     text.gauge(
         "copy_can_take_over",
         "Whether a standby has every acknowledged write, and could take over now. Only its own host reports this.",
-        own().filter(|(_, copy)| !copy.is_primary()).map(|(labels, copy)| (labels, u8::from(copy.takeover_readiness().would_succeed()))),
+        self_reported_replicas().filter(|(_, replica)| !replica.is_primary()).map(|(labels, replica)| (labels, u8::from(replica.takeover_readiness().would_succeed()))),
     );
     text.gauge(
         "copy_takeover_seconds",
         "How long a failover by a standby would take at most. Only its own host reports this.",
-        own().filter_map(|(labels, copy)| Some((labels, decimal_seconds(copy.max_takeover_ms?)))),
+        self_reported_replicas()
+            .filter_map(|(labels, replica)| Some((labels, decimal_seconds(replica.max_takeover_ms?)))),
     );
     text.gauge(
         "copy_restart_pending",
         "Whether a changed setting or a new program waits for `palisade replica restart`. Only the replica's own host reports this.",
-        own().map(|(labels, copy)| (labels, u8::from(!copy.restart_pending.is_empty()))),
+        self_reported_replicas().map(|(labels, replica)| (labels, u8::from(!replica.restart_pending.is_empty()))),
     );
     text.gauge(
         "copy_single_seconds",
         "How long a workload's data has had no second complete replica. 0: it has one.",
-        copied().filter(|(_, copies)| copies.has_two_in_sync() || copies.no_redundancy_for_ms.is_some()).map(
-            |(name, copies)| {
-                (labels(&[("workload", name)]), decimal_seconds(copies.no_redundancy_for_ms.unwrap_or(0)))
-            },
-        ),
+        replicated_workloads()
+            .filter(|(_, replication)| {
+                replication.has_two_in_sync() || replication.no_redundancy_for_ms.is_some()
+            })
+            .map(|(name, replication)| {
+                (
+                    labels(&[("workload", name)]),
+                    decimal_seconds(replication.no_redundancy_for_ms.unwrap_or(0)),
+                )
+            }),
     );
 }
 
-/// The jobs that this host has to run. Prometheus itself uses the label `job`, so theirs is `name`.
-fn jobs(text: &mut Text, status: &Status) {
-    let here = || {
-        let here = status.jobs.iter().filter(|job| job.not_run_here_reason.is_none());
-        here.map(|job| (labels(&[("name", &job.name)]), job))
+/// Writes the metrics of the scheduled jobs, such as backups, that this host has to run. A job's label is
+/// `name`, because Prometheus reserves `job`.
+fn write_jobs(text: &mut PrometheusText, status: &Status) {
+    let local_jobs = || {
+        let jobs = status.jobs.iter().filter(|job| job.not_run_here_reason.is_none());
+        jobs.map(|job| (labels(&[("name", &job.name)]), job))
     };
     text.gauge(
         "job_interval_seconds",
         "How often a job should run. Only the hosts that have to run the job report its metrics.",
-        here().map(|(labels, job)| (labels, decimal_seconds(job.interval_ms))),
+        local_jobs().map(|(labels, job)| (labels, decimal_seconds(job.interval_ms))),
     );
     text.gauge(
         "job_succeeded_seconds",
         "Time since the begin of the last successful run of a job on this host.",
-        here().filter_map(|(labels, job)| Some((labels, decimal_seconds(job.last_success_ago_ms?)))),
+        local_jobs().filter_map(|(labels, job)| Some((labels, decimal_seconds(job.last_success_ago_ms?)))),
     );
     text.gauge(
         "job_trouble",
         "A job has failed, hangs or warns: the label `cause` names the kind, and the value is always 1.",
-        here().filter_map(|(_, job)| {
+        local_jobs().filter_map(|(_, job)| {
             let cause = serde_json::to_value(job.cause?).ok()?;
             Some((labels(&[("name", &job.name), ("cause", cause.as_str()?)]), 1))
         }),
     );
-    let running = || here().filter_map(|(labels, job)| Some((labels, job.progress.as_ref()?)));
+    let running = || local_jobs().filter_map(|(labels, job)| Some((labels, job.progress.as_ref()?)));
     text.gauge(
         "job_done_bytes",
         "The bytes that the present step of a running job has done.",
@@ -435,31 +500,35 @@ fn jobs(text: &mut Text, status: &Status) {
         "The bytes that the present step of a running job has to do. 0: not known.",
         running().map(|(labels, progress)| (labels, progress.total_bytes)),
     );
-    let proofs = || here().filter_map(|(labels, job)| Some((labels, job.last_restore_test.as_ref()?)));
+    let restore_tests =
+        || local_jobs().filter_map(|(labels, job)| Some((labels, job.last_restore_test.as_ref()?)));
     text.gauge(
         "proven_loss_seconds",
         "How old the data of a backup was at its last restore test.",
-        proofs().map(|(labels, proof)| (labels, decimal_seconds(proof.data_age_ms))),
+        restore_tests().map(|(labels, restore_test)| (labels, decimal_seconds(restore_test.data_age_ms))),
     );
     text.gauge(
         "proven_recovery_seconds",
         "How long the last restore test took, until the restored copy answered.",
-        proofs().map(|(labels, proof)| (labels, decimal_seconds(proof.recovery_ms))),
+        restore_tests().map(|(labels, restore_test)| (labels, decimal_seconds(restore_test.recovery_ms))),
     );
 }
 
-struct Text(String);
+/// A document in the Prometheus text format.
+struct PrometheusText(String);
 
-impl Text {
+impl PrometheusText {
+    /// Appends a gauge. Each sample consists of its formatted labels and its value. A gauge without samples
+    /// is left out entirely.
     fn gauge<L: Display, V: Display>(
         &mut self,
         name: &str,
         help: &str,
         samples: impl IntoIterator<Item = (L, V)>,
     ) {
-        let mut head = Some(format!("# HELP palisade_{name} {help}\n# TYPE palisade_{name} gauge\n"));
+        let mut header = Some(format!("# HELP palisade_{name} {help}\n# TYPE palisade_{name} gauge\n"));
         for (labels, value) in samples {
-            self.0.extend(head.take());
+            self.0.extend(header.take());
             self.0.push_str(&format!("palisade_{name}{labels} {value}\n"));
         }
     }
@@ -470,14 +539,14 @@ fn path_labels(path: &FencePathStatus) -> String {
 }
 
 fn alarm_labels(alarm: &AlarmStatus) -> String {
-    let about = &alarm.subject;
+    let subject = &alarm.subject;
     let subjects = [
-        ("host", &about.host),
-        ("workload", &about.workload),
-        ("device", &about.device),
-        ("probe", &about.probe),
-        ("storage", &about.storage),
-        ("part", &about.host_part),
+        ("host", &subject.host),
+        ("workload", &subject.workload),
+        ("device", &subject.device),
+        ("probe", &subject.probe),
+        ("storage", &subject.storage),
+        ("part", &subject.host_part),
     ];
     let subjects = subjects.iter().filter_map(|(name, subject)| Some((*name, subject.as_deref()?)));
     let code = serde_json::to_value(alarm.code).unwrap_or_default();
@@ -485,10 +554,10 @@ fn alarm_labels(alarm: &AlarmStatus) -> String {
     labels(&[code].into_iter().chain(subjects).collect::<Vec<_>>())
 }
 
-/// Names here are configured ones, which hold nothing that needs an escape; escaped all the same.
+/// Formats a set of labels. The values are escaped as a precaution, although valid names never need it.
 fn labels(pairs: &[(&str, &str)]) -> String {
-    let pair = |(name, value): &(&str, &str)| {
+    let format_pair = |(name, value): &(&str, &str)| {
         format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
     };
-    format!("{{{}}}", pairs.iter().map(pair).collect::<Vec<_>>().join(","))
+    format!("{{{}}}", pairs.iter().map(format_pair).collect::<Vec<_>>().join(","))
 }

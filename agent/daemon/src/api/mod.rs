@@ -1,17 +1,25 @@
-//! The local API: HTTP/1.1 over `/run/palisade/agent.sock`.
+//! The local API, which is HTTP/1.1 over the Unix socket `/run/palisade/agent.sock`.
 //!
-//! It decides nothing: who may ask is checked here, and what is asked goes to the run loop over a bounded channel with a
-//! place for the answer. Anyone who can open the socket may read; only root may order, or operators by their tokens.
+//! The command line and the web UI use it to read the status and to give *orders*, which are operators'
+//! commands such as "fence host b". Any process that can open the socket may read. An order needs root, or
+//! the tokens of operators.
+//!
+//! This module only checks permissions and parses requests. Each question or order then goes through a
+//! bounded channel, as an [`ApiRequest`], to the *run loop*: the agent's main loop, which owns the state of
+//! the cluster.
 
 mod findings;
 mod forecast;
 mod forward;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
-pub(crate) mod host_story;
+mod host_records;
+mod http;
 pub(crate) mod jobs;
+mod journal;
 mod members;
 mod metrics;
+mod monitoring;
 mod move_retry;
 pub(crate) mod notes;
 mod operators;
@@ -19,28 +27,16 @@ mod orders;
 mod peer_checks;
 pub(crate) mod peers;
 mod power;
+mod query;
 mod restores;
 mod routes;
 mod server;
+mod state;
 mod waiting_orders;
 mod workload_history;
 
 #[cfg(test)]
 pub(crate) mod tests;
-
-/// The body of `/metrics/global`, for the example in the repository.
-#[cfg(test)]
-pub(crate) fn global_example(status: &Status) -> Vec<u8> {
-    let status = MemberStatuses::default().with_verdict(status.clone());
-    serde_json::to_vec(&metrics::GlobalMetrics::from_status(&status, &crate::counters::Counters::default()))
-        .unwrap()
-}
-
-/// The body of `/metrics/capacity`, for the example in the repository.
-#[cfg(test)]
-pub(crate) fn capacity_example(health: &crate::health::SharedHealth) -> Vec<u8> {
-    serde_json::to_vec(&metrics::CapacityMetrics::from_health(health)).unwrap()
-}
 
 use std::fmt;
 use std::sync::Arc;
@@ -56,153 +52,162 @@ pub(crate) use palisade_client::{AGENT_SOCKET, OrderResponse};
 pub(crate) use peer_checks::run_peer_checks;
 pub(crate) use power::{PowerCheck, PowerReading};
 pub(crate) use restores::follow_restores;
-pub(crate) use routes::ApiState;
 pub(crate) use server::{bind, bind_and_serve_monitoring, serve};
+pub(crate) use state::ApiState;
 
-/// Requests that may wait for the run loop (SAFE-12); one more is answered "busy".
+/// SAFE-12: the limit for requests that are waiting for the run loop. Further requests are answered with "busy".
 pub(crate) const MAX_QUEUED_REQUESTS: usize = 16;
 
-/// A question for the forecast.
+/// The scenario for which a forecast is requested.
 #[derive(Debug)]
 pub(crate) enum ForecastQuery {
-    /// The host of this name goes, or all hosts of the site of this name.
+    /// The named host, or all hosts of the named site, go away in the manner of `departure`.
     Departure { host: Option<String>, site: Option<String>, departure: DepartureKind },
     /// Each member in turn crashes.
     EachMemberCrash,
 }
 
-/// A request to the run loop. If its answer is dropped, the caller is told that the agent stops.
+/// A request to the run loop. If the run loop drops `reply`, the client is told that the agent is stopping.
 #[derive(Debug)]
 pub(crate) enum ApiRequest {
-    /// The state of the cluster, as the agent sees it.
-    Status {
-        /// Where the answer goes.
-        reply: oneshot::Sender<Status>,
-    },
-    /// An operator orders something.
+    /// Return the status of the cluster, as this host sees it.
+    Status { reply: oneshot::Sender<Status> },
+    /// Execute an order from the local API.
     Order(OperatorOrder),
-    /// An operator asks what an order would take away, and orders nothing.
+    /// Describe the data or the redundancy that an order would cost, without executing it.
     PreviewLosses {
-        /// The order.
         order: UnresolvedOrder,
-        /// The status of each member that has answered, if the order takes hosts away.
+        /// The status of each member that has answered. Empty unless the order takes hosts out of service.
         statuses: Vec<Status>,
-        /// Where the answer goes, a sentence for each loss.
+        /// Receives one sentence for each loss.
         reply: oneshot::Sender<Vec<String>>,
     },
-    /// An operator gives an order, and another host may have to carry it out.
+    /// Find out whether another host has to execute an order.
     FindExecutingHost {
-        /// The order.
         order: UnresolvedOrder,
-        /// Where the answer goes: the name of that host, or nothing if this host decides about the order.
+        /// Receives the name of that host, or `None` if this host decides about the order.
         reply: oneshot::Sender<Option<String>>,
     },
-    /// An order that has come through the broker, or something there that is not taken.
+    /// Execute a signed order from the MQTT broker, or record that it has been rejected.
     RemoteOrder(ReceivedRemoteOrder),
-    /// What happens if hosts go.
+    /// Predict what happens if hosts go away.
     Forecast {
-        /// Which hosts, and how.
         query: ForecastQuery,
         /// The status of each member that has answered.
         statuses: Vec<Status>,
-        /// Where the answers go. There is none about a name that is not configured.
+        /// Receives an empty list if the query names an unknown host or site.
         reply: oneshot::Sender<Vec<Forecast>>,
     },
-    /// A record of `palisade-jobs`, or of an order that it has taken, for the journal.
+    /// Write an event to the audit log, such as one from the service `palisade-jobs`.
     RecordEvent(Box<Event>),
-    /// The configuration is to be read again.
+    /// Reload the configuration.
     Reload {
-        /// Why, and who asks, if a reason was given: for the journal.
+        /// If the operator has given a reason, a sentence for the audit log that says who reloads, and why.
         reason: Option<String>,
-        /// Where it goes what came of that.
         reply: oneshot::Sender<OrderResponse>,
     },
 }
 
-/// A statement as it came.
+/// An operator's written statement that a host is off, before it has been parsed or verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnverifiedStatement {
-    /// Its text; not read yet.
     pub(crate) text: String,
-    /// The signature from `ssh-keygen -Y sign`, not checked yet.
+    /// The output of `ssh-keygen -Y sign`.
     pub(crate) signature: Option<String>,
 }
 
-/// An operator's order.
+/// An order from the local API, whose caller is allowed to give it.
 #[derive(Debug)]
 pub(crate) struct OperatorOrder {
-    /// The order.
     pub(crate) action: UnresolvedOrder,
-    /// The exact statement with its signature. Only a confirmation has one.
+    /// Only set for `palisade confirm`, by which an operator declares that a host is off.
     pub(crate) statement: Option<UnverifiedStatement>,
-    /// What the power devices have just reported. Only a confirmation has readings.
+    /// What that host's power devices have just reported. Empty for all other orders.
     pub(crate) power_check: PowerCheck,
-    /// Who orders; always root.
+    /// The caller, whose `uid` is always 0.
     pub(crate) caller: ApiCaller,
-    /// When it came (CLOCK_BOOTTIME).
+    /// The time of arrival, on `CLOCK_BOOTTIME`.
     pub(crate) received_at: Time,
-    /// Where the answer goes.
     pub(crate) reply: oneshot::Sender<OrderResponse>,
 }
 
-/// A remote order, as far as everything but the engine has judged it.
+/// A signed order from the MQTT broker, after its signatures have been checked.
 #[derive(Debug)]
 pub(crate) struct ReceivedRemoteOrder {
     /// The order, or the reason why it is refused.
     pub(crate) action: Result<UnresolvedOrder, String>,
-    /// Who signed it.
+    /// The operators who have signed the order.
     pub(crate) signer: String,
-    /// The order in words.
+    /// A description of the order for the audit log.
     pub(crate) description: String,
-    /// Word by word, with its signatures; nothing of what no operator signed.
+    /// The exact text with its signatures. `None` unless an operator has signed it.
     pub(crate) signed_text: Option<String>,
-    /// When it came (CLOCK_BOOTTIME).
+    /// The time of arrival, on `CLOCK_BOOTTIME`.
     pub(crate) received_at: Time,
-    /// Where the answer goes.
     pub(crate) reply: oneshot::Sender<OrderResponse>,
 }
 
-/// Who is at the other end of the socket, by the kernel's word.
+/// The process that has sent a request, according to the socket's peer credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiCaller {
-    /// The process's user.
     pub(crate) uid: u32,
-    /// The process, if the kernel says.
     pub(crate) pid: Option<i32>,
-    /// The host that passes the request on, if it is another one. That host's kernel then says the rest.
+    /// Set if another host has forwarded the request. The other fields then refer to a process on that host.
     pub(crate) forwarded_by: Option<ForwardingHost>,
-    /// The operators whose tokens the process has shown. It then counts as root.
+    /// The names of the operators whose tokens the process has presented. Such a caller counts as root.
     pub(crate) operators: Option<Arc<str>>,
 }
 
 impl ApiCaller {
-    /// A process of this host.
+    /// The agent itself, when it sends a request that needs root to another host.
+    const AGENT: Self = Self::local(0, None);
+    /// A caller without any rights, whose `uid` belongs to no user.
+    const ANONYMOUS: Self = Self::local(u32::MAX, None);
+
+    /// A process on this host.
     pub(crate) const fn local(uid: u32, pid: Option<i32>) -> Self {
         Self { uid, pid, forwarded_by: None, operators: None }
     }
 }
 
-/// Another host that passes a request on.
+/// Another host that has forwarded a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ForwardingHost {
-    /// Its name.
+    /// The name of the host.
     pub(crate) host: Arc<str>,
-    /// When this host let it send the request (CLOCK_BOOTTIME).
+    /// When this host answered the handshake, on `CLOCK_BOOTTIME`. The request was sent after this time.
     pub(crate) accepted_at: Time,
 }
 
 impl fmt::Display for ApiCaller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(operators) = &self.operators {
-            write!(f, "{operators} (web)")?
+            write!(f, "{operators} (web)")?;
         } else if self.uid == 0 {
-            f.write_str("root")?
+            f.write_str("root")?;
         } else {
-            write!(f, "uid {}", self.uid)?
-        };
+            write!(f, "uid {}", self.uid)?;
+        }
         if let Some(pid) = self.pid {
             write!(f, " (process {pid})")?;
         }
-        self.forwarded_by.as_ref().map_or(Ok(()), |from| write!(f, " on {}", from.host))
+        if let Some(forwarder) = &self.forwarded_by {
+            write!(f, " on {}", forwarder.host)?;
+        }
+        Ok(())
     }
+}
+
+/// Returns the body of `/metrics/global`, for the example in the repository.
+#[cfg(test)]
+pub(crate) fn global_example(status: &Status) -> Vec<u8> {
+    let status = MemberStatuses::default().with_verdict(status.clone());
+    serde_json::to_vec(&metrics::GlobalMetrics::from_status(&status, &crate::counters::Counters::default()))
+        .unwrap()
+}
+
+/// Returns the body of `/metrics/capacity`, for the example in the repository.
+#[cfg(test)]
+pub(crate) fn capacity_example(health: &crate::health::SharedHealth) -> Vec<u8> {
+    serde_json::to_vec(&metrics::CapacityMetrics::from_health(health)).unwrap()
 }

@@ -1,8 +1,9 @@
-//! Prepares an operator's move to a host on which the workload has failed too often.
+//! Prepares an operator's order to move a workload to a host on which it has failed too often.
 //!
-//! A heartbeat says that a host refuses a workload, but not why, so the engine rejects such a move. This module asks the target for its
-//! reasons. If there are only earlier failures, it clears them as `palisade workload start` does, and waits until the target accepts the
-//! workload. The engine then judges the move as any other, so the workload never stops for a host that still refuses it.
+//! Such a host refuses the workload. Its heartbeats do not say why, so the move would be rejected. This
+//! module asks the target host for its reasons. If earlier failures are the only reason, it clears them, as
+//! `palisade workload start` does, and waits until the target accepts the workload. The move is then checked
+//! like any other, so a workload is never stopped for a host that still refuses it.
 
 use std::time::Duration;
 
@@ -15,73 +16,75 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::routes::{ApiError, ApiState, ask_run_loop, read_status};
+use super::http::ApiError;
+use super::state::{ApiState, ask_run_loop, read_status};
 use super::{ApiCaller, ApiRequest, OperatorOrder, OrderResponse, PowerCheck, forecast};
 
-/// The limit for the targets' statuses, and again for their next heartbeats. Both together leave time for the order before its deadline.
+/// The timeout for fetching the targets' statuses, and again for waiting for their next heartbeats. Both
+/// together still leave time to execute the move before it expires.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const _: () = assert!(2 * STEP_TIMEOUT.as_millis() < crate::order_deadline::ANSWER_TIMEOUT.as_millis());
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Clears the failures that stand in the way of a move. Returns an outcome if the move needs no order any more.
+/// Clears the failures that block the move in `order`. Returns a response if the workload has already begun
+/// to move as a result, and `None` if the order still has to be executed.
 pub(super) async fn clear_failures_for_move(
-    wanted: &UnresolvedOrder,
-    by: &ApiCaller,
-    given: Time,
-    shared: &ApiState,
+    order: &UnresolvedOrder,
+    caller: &ApiCaller,
+    received_at: Time,
+    state: &ApiState,
 ) -> Result<Option<OrderResponse>, ApiError> {
-    let own = read_status(shared).await?;
-    let is_target =
-        |host: &String| *host != own.host && (wanted.target_host.is_empty() || *host == wanted.target_host);
-    let is_blocked = |state: &WorkloadStatus| {
-        state.local_state == LocalWorkloadState::Running
-            && state.should_run()
-            && state.takeover_candidates.as_ref().is_some_and(|hosts| !hosts.iter().any(is_target))
+    let own_status = read_status(state).await?;
+    let is_target = |host: &String| {
+        *host != own_status.host && (order.target_host.is_empty() || *host == order.target_host)
     };
-    if !own.workload_named(&wanted.subject).is_some_and(is_blocked) {
+    let is_blocked = |workload: &WorkloadStatus| {
+        workload.local_state == LocalWorkloadState::Running
+            && workload.should_run()
+            && workload.takeover_candidates.as_ref().is_some_and(|hosts| !hosts.iter().any(is_target))
+    };
+    if !own_status.workload_named(&order.subject).is_some_and(is_blocked) {
         return Ok(None);
     }
-    let targets = own.view.iter().filter(|host| is_target(host));
-    let search = timeout(STEP_TIMEOUT, host_with_failures(targets, &wanted.subject, shared));
+    let targets = own_status.view.iter().filter(|host| is_target(host));
+    let search = timeout(STEP_TIMEOUT, find_host_blocked_by_failures(targets, &order.subject, state));
     let Ok(Some(target)) = search.await else { return Ok(None) };
-    // The order below must not undo a stop that another operator has given meanwhile.
-    if !read_status(shared).await?.workload_named(&wanted.subject).is_some_and(is_blocked) {
+    // Check again, because the start order below must not undo a stop that another operator has just ordered.
+    if !read_status(state).await?.workload_named(&order.subject).is_some_and(is_blocked) {
         return Ok(None);
     }
 
     let reason = format!("try again on {target}, for a move");
     let start =
-        UnresolvedOrder { kind: OrderKind::Start, target_host: String::new(), reason, ..wanted.clone() };
+        UnresolvedOrder { kind: OrderKind::Start, target_host: String::new(), reason, ..order.clone() };
     let (reply, answer) = oneshot::channel();
-    let order = OperatorOrder {
+    let start_order = OperatorOrder {
         action: start,
         statement: None,
         power_check: PowerCheck::default(),
-        caller: by.clone(),
-        received_at: given,
+        caller: caller.clone(),
+        received_at,
         reply,
     };
-    if !matches!(
-        ask_run_loop(shared, ApiRequest::Order(order), answer).await?,
-        OrderResponse::Accepted { .. }
-    ) {
-        // The move is refused for the same reason, such as a lost quorum.
+    let response = ask_run_loop(state, ApiRequest::Order(start_order), answer).await?;
+    if !matches!(response, OrderResponse::Accepted { .. }) {
+        // The move will be refused for the same reason, such as a lost quorum.
         return Ok(None);
     }
 
     let deadline = Instant::now() + STEP_TIMEOUT;
     while Instant::now() < deadline {
-        let now = read_status(shared).await?;
-        let Some(state) = now.workload_named(&wanted.subject) else { break };
-        // A drained host gives the workload away as soon as another host accepts it.
-        if state.should_run()
-            && matches!(state.local_state, LocalWorkloadState::Stopping | LocalWorkloadState::Stopped)
+        let status = read_status(state).await?;
+        let Some(workload) = status.workload_named(&order.subject) else { break };
+        // If this host is being drained, it gives the workload away as soon as another host accepts it.
+        if workload.should_run()
+            && matches!(workload.local_state, LocalWorkloadState::Stopping | LocalWorkloadState::Stopped)
         {
             let message =
-                format!("workload {} leaves {}, and may run on {target} again", wanted.subject, now.host);
+                format!("workload {} leaves {}, and may run on {target} again", order.subject, status.host);
             return Ok(Some(OrderResponse::Accepted { message }));
         }
-        if !is_blocked(state) {
+        if !is_blocked(workload) {
             break;
         }
         sleep(POLL_INTERVAL).await;
@@ -89,19 +92,20 @@ pub(super) async fn clear_failures_for_move(
     Ok(None)
 }
 
-/// One of these hosts that refuses the workload only because of its failures. A host that does not answer is left out.
-async fn host_with_failures(
+/// Returns one of `hosts` that refuses the workload only because of its earlier failures. Hosts that do not
+/// answer are skipped.
+async fn find_host_blocked_by_failures(
     hosts: impl Iterator<Item = &String>,
     workload: &str,
-    shared: &ApiState,
+    state: &ApiState,
 ) -> Option<String> {
-    let mut questions: JoinSet<_> =
-        hosts.map(|host| forecast::fetch_status(host.clone(), shared.peers.clone())).collect();
-    while let Some(answer) = questions.join_next().await {
-        if let Ok(Some(there)) = answer
-            && refuses_only_for_failures(&there, workload)
+    let mut requests: JoinSet<_> =
+        hosts.map(|host| forecast::fetch_status(host.clone(), state.peers.clone())).collect();
+    while let Some(answer) = requests.join_next().await {
+        if let Ok(Some(status)) = answer
+            && refuses_only_for_failures(&status, workload)
         {
-            return Some(there.host);
+            return Some(status.host);
         }
     }
     None

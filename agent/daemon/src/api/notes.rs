@@ -1,4 +1,8 @@
-//! The routes of the notes that `palisade-jobs` keeps on every member.
+//! The routes that list, read and store *notes*.
+//!
+//! A note is a small, versioned JSON document, such as the report of a drill, that the service
+//! `palisade-jobs` replicates to every member of the cluster. The agent only stores notes. The *head* of a
+//! note has its name, its version and a summary.
 
 use std::io;
 use std::sync::Arc;
@@ -11,50 +15,49 @@ use palisade_client::notes::{NoteWrite, NoteWriteOutcome};
 use palisade_os::sync::lock;
 use serde_json::Value;
 
-use super::routes::{ApiError, ApiResponse, ApiState, DiskArea, build_response, json_response};
+use super::http::{ApiError, ApiResponse, build_response, json_response};
+use super::state::{ApiState, DiskArea};
 use super::{ApiRequest, OrderResponse, jobs};
 use crate::notes::NoteStore;
 
-/// A note is synced, which takes long on a busy disk. Another host waits for longer than this.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest name: that of a plan with its prefix.
-const NAME_MAX: usize = 80;
+/// The time allowed for a disk operation. A note is synced, which is slow on a busy disk. A host that
+/// forwards the request waits longer than this.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit for the name of a note. The longest names are those of plans, with their prefix.
+const MAX_NAME_LENGTH: usize = 80;
 
-pub(super) async fn list(shared: &ApiState) -> Result<ApiResponse, ApiError> {
-    Ok(json_response(StatusCode::OK, &with_notes(shared, NoteStore::heads).await?))
+pub(super) async fn list(state: &ApiState) -> Result<ApiResponse, ApiError> {
+    Ok(json_response(StatusCode::OK, &with_notes(state, NoteStore::heads).await?))
 }
 
-pub(super) async fn read(name: &str, shared: &ApiState) -> Result<ApiResponse, ApiError> {
-    if !is_valid(name) {
-        return Err(missing());
+pub(super) async fn read(name: &str, state: &ApiState) -> Result<ApiResponse, ApiError> {
+    if !is_valid_note_name(name) {
+        return Err(note_not_found());
     }
-    let wanted = name.to_owned();
-    let note = with_notes(shared, move |notes| notes.read(&wanted)).await?;
-    let note = note.ok_or_else(missing)?;
+    let name = name.to_owned();
+    let note = with_notes(state, move |notes| notes.read(&name)).await?;
+    let note = note.ok_or_else(note_not_found)?;
     Ok(build_response(StatusCode::OK, "application/json", note))
 }
 
-pub(super) async fn store(name: &str, body: Bytes, shared: &ApiState) -> Result<ApiResponse, ApiError> {
-    let bad = |what: String| ApiError(StatusCode::BAD_REQUEST, format!("the note is not valid: {what}"));
-    let NoteWrite::<Value> { note, requires_higher_version: is_exclusive, journal_record: record } =
-        NOTE.decode(&body).map_err(|error| bad(error.to_string()))?;
-    if note.head.name != name || !is_valid(name) {
-        return Err(bad(format!(
-            "its name must be that of its path, with at most {NAME_MAX} letters, digits, dots, underscores and hyphens"
+pub(super) async fn store(name: &str, body: Bytes, state: &ApiState) -> Result<ApiResponse, ApiError> {
+    let invalid = |reason: String| ApiError::bad_request(format!("the note is not valid: {reason}"));
+    let NoteWrite::<Value> { note, requires_higher_version, journal_record } =
+        NOTE.decode(&body).map_err(|error| invalid(error.to_string()))?;
+    if note.head.name != name || !is_valid_note_name(name) {
+        return Err(invalid(format!(
+            "its name must be that of its path, with at most {MAX_NAME_LENGTH} letters, digits, dots, underscores and hyphens"
         )));
     }
-    match with_notes(shared, move |notes| notes.store(&note, is_exclusive)).await? {
+    match with_notes(state, move |notes| notes.store(&note, requires_higher_version)).await? {
         NoteWriteOutcome::Outdated => {
-            return Err(ApiError(
-                StatusCode::CONFLICT,
-                "this host has a newer version of the note".to_owned(),
-            ));
+            return Err(ApiError::conflict("this host has a newer version of the note".to_owned()));
         }
         NoteWriteOutcome::AlreadyStored => {}
         NoteWriteOutcome::Stored => {
-            if let Some(record) = record {
-                // The run loop has ended if this fails.
-                drop(shared.requests.send(ApiRequest::RecordEvent(Box::new(record.into()))).await);
+            if let Some(record) = journal_record {
+                // This fails only if the agent is exiting.
+                drop(state.requests.send(ApiRequest::RecordEvent(Box::new(record.into()))).await);
             }
             tokio::spawn(jobs::wake_jobs());
         }
@@ -65,29 +68,32 @@ pub(super) async fn store(name: &str, body: Bytes, shared: &ApiState) -> Result<
     ))
 }
 
-/// Reads the folder, so that the status has the alarms of the notes.
-pub(crate) async fn load(shared: Arc<ApiState>) {
-    if let Err(ApiError(_, why)) = with_notes(&shared, NoteStore::heads).await {
-        tracing::warn!("{why}");
+/// Reads the heads of all notes when the agent starts, so that the status includes their alarms.
+pub(crate) async fn load(state: Arc<ApiState>) {
+    if let Err(ApiError { message, .. }) = with_notes(&state, NoteStore::heads).await {
+        tracing::warn!("{message}");
     }
 }
 
-/// The name becomes that of a file.
-fn is_valid(name: &str) -> bool {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(allowed)
+/// The name is used as a file name, so only harmless characters are allowed.
+fn is_valid_note_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=MAX_NAME_LENGTH).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-fn missing() -> ApiError {
-    ApiError(StatusCode::GONE, "this host has no note of this name".to_owned())
+fn note_not_found() -> ApiError {
+    ApiError::new(StatusCode::GONE, "this host has no note of this name".to_owned())
 }
 
 async fn with_notes<T: Send + 'static>(
-    shared: &ApiState,
-    work: impl FnOnce(&mut NoteStore) -> io::Result<T> + Send + 'static,
+    state: &ApiState,
+    operation: impl FnOnce(&mut NoteStore) -> io::Result<T> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let unavailable = |what: String| ApiError(StatusCode::SERVICE_UNAVAILABLE, what);
-    let notes = shared.notes.clone().ok_or_else(|| unavailable("this agent keeps no notes".to_owned()))?;
-    let done = shared.run_disk_operation(DiskArea::State, TIMEOUT, move || work(&mut lock(&notes)));
-    done.await?.map_err(|error| unavailable(format!("the notes of drills and plans cannot be used: {error}")))
+    let notes =
+        state.notes.clone().ok_or_else(|| ApiError::unavailable("this agent keeps no notes".to_owned()))?;
+    let result =
+        state.run_disk_operation(DiskArea::State, DISK_TIMEOUT, move || operation(&mut lock(&notes)));
+    result.await?.map_err(|error| {
+        ApiError::unavailable(format!("the notes of drills and plans cannot be used: {error}"))
+    })
 }

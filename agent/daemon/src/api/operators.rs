@@ -1,4 +1,7 @@
-//! Orders of a caller that is not root, such as the page: the operators show their tokens (SAFE-7).
+//! Authorises orders (operators' commands) from a caller that is not root, such as the web UI (SAFE-7).
+//!
+//! Such a caller presents the secret tokens of one or more operators. The role of each token must allow the
+//! order, and the configuration can require two different operators for dangerous orders.
 
 use std::time::SystemTime;
 
@@ -9,58 +12,61 @@ use palisade_client::{NEEDS_SECOND_OPERATOR_STATUS, RestorePoint, join_with_and}
 use palisade_config::OrderKind;
 
 use super::ApiCaller;
-use super::routes::{ApiError, ApiState, DiskArea, READ_TIMEOUT};
+use super::http::ApiError;
+use super::orders::{OrderMode, OrderRoute};
+use super::state::{ApiState, DiskArea, READ_TIMEOUT};
 
-/// The caller as which the order is carried out. `is_given`: the caller does not only ask what the order would take away.
+/// Checks the tokens in `secrets`. On success, returns `caller` with the rights of root and the names of the operators.
 pub(super) async fn authorize_by_tokens(
     secrets: Vec<String>,
-    verb: OrderKind,
-    at: Option<&RestorePoint>,
-    is_given: bool,
+    route: &OrderRoute,
+    restore_point: Option<&RestorePoint>,
     caller: ApiCaller,
-    shared: &ApiState,
+    state: &ApiState,
 ) -> Result<ApiCaller, ApiError> {
-    let unavailable = |what: String| ApiError(StatusCode::SERVICE_UNAVAILABLE, what);
-    let membership = shared.peers.config().ok_or_else(|| unavailable("the agent is starting".to_owned()))?;
-    let needed = membership
-        .cluster
-        .signed_orders
-        .as_ref()
-        .filter(|_| is_given)
-        .map_or(1, |orders| operators_needed(orders, verb, at));
-    let tokens = read_tokens(shared).await?;
-    match check_operators(&tokens, &secrets, verb, needed, SystemTime::now()) {
+    let config =
+        state.peers.config().ok_or_else(|| ApiError::unavailable("the agent is starting".to_owned()))?;
+    let needed = match &config.cluster.signed_orders {
+        Some(policy) if route.mode == OrderMode::Execute => {
+            operators_needed(policy, route.kind, restore_point)
+        }
+        // A preview changes nothing, so one operator is always enough for it.
+        Some(_) | None => 1,
+    };
+    let tokens = read_tokens(state).await?;
+    match check_operators(&tokens, &secrets, route.kind, needed, SystemTime::now()) {
         Ok(names) => Ok(ApiCaller { uid: 0, operators: Some(names.into()), ..caller }),
         Err(refusal) => {
-            tracing::warn!("a command of {caller} was not carried out: {}", refusal.1);
+            tracing::warn!("a command of {caller} was not carried out: {}", refusal.message);
             Err(refusal)
         }
     }
 }
 
-pub(super) async fn read_tokens(shared: &ApiState) -> Result<TokenStore, ApiError> {
+pub(super) async fn read_tokens(state: &ApiState) -> Result<TokenStore, ApiError> {
     let read = || TokenStore::read(palisade_client::tokens::TOKENS_FILE.as_ref());
-    let tokens = shared.run_disk_operation(DiskArea::Settings, READ_TIMEOUT, read).await?;
-    tokens.map_err(|why| ApiError(StatusCode::SERVICE_UNAVAILABLE, why))
+    let tokens = state.run_disk_operation(DiskArea::Settings, READ_TIMEOUT, read).await?;
+    tokens.map_err(ApiError::unavailable)
 }
 
-/// Which orders a token may give, and how many operators an order needs.
+/// Checks that every secret belongs to a valid token that may give this kind of order, and that the tokens
+/// belong to at least `needed` different operators. Returns their names as one phrase.
 pub(super) fn check_operators(
     tokens: &TokenStore,
     secrets: &[String],
-    verb: OrderKind,
+    kind: OrderKind,
     needed: usize,
     now: SystemTime,
 ) -> Result<String, ApiError> {
-    let forbidden = |what: String| ApiError(StatusCode::FORBIDDEN, what);
-    if TokenRole::needed_for(verb).is_none() {
-        return Err(forbidden(format!("only root on a host may give the command `{}`", verb.name)));
+    if TokenRole::needed_for(kind).is_none() {
+        return Err(ApiError::forbidden(format!("only root on a host may give the command `{}`", kind.name)));
     }
     let mut names: Vec<&str> = Vec::new();
     for secret in secrets {
-        let token = tokens.authenticate(secret, now).map_err(|rejected| forbidden(rejected.to_string()))?;
-        if !token.role.can_give(verb) {
-            return Err(forbidden(format!(
+        let token =
+            tokens.authenticate(secret, now).map_err(|error| ApiError::forbidden(error.to_string()))?;
+        if !token.role.can_give(kind) {
+            return Err(ApiError::forbidden(format!(
                 "the token of {} has the role {}, which may not give this command",
                 token.name, token.role
             )));
@@ -71,9 +77,9 @@ pub(super) fn check_operators(
     }
     if names.len() < needed {
         let status = StatusCode::from_u16(NEEDS_SECOND_OPERATOR_STATUS).unwrap_or(StatusCode::FORBIDDEN);
-        return Err(ApiError(
+        return Err(ApiError::new(
             status,
-            format!("`{}` needs two operators, and only {} has given it", verb.name, join_with_and(&names)),
+            format!("`{}` needs two operators, and only {} has given it", kind.name, join_with_and(&names)),
         ));
     }
     Ok(join_with_and(&names))
@@ -81,18 +87,17 @@ pub(super) fn check_operators(
 
 #[cfg(test)]
 mod tests {
-
     use palisade_client::tokens::{Token, hash_secret};
 
     use super::*;
 
     #[test]
     fn safe_7_an_order_needs_valid_tokens_of_enough_operators() {
-        let token = |name: &str, role, expires_s| Token {
+        let token = |name: &str, role, expires_at_unix_s| Token {
             name: name.into(),
             role,
             sha256: hash_secret(name),
-            expires_at_unix_s: expires_s,
+            expires_at_unix_s,
         };
         let tokens = vec![
             token("anna", TokenRole::Operate, 101),
@@ -102,8 +107,9 @@ mod tests {
             token("driller", TokenRole::Drill, 101),
             token("old", TokenRole::Operate, 100),
         ];
-        let (tokens, now) = (TokenStore { tokens }, palisade_os::time::from_unix_seconds(100));
-        for (secrets, verb, needed, expected) in [
+        let tokens = TokenStore { tokens };
+        let now = palisade_os::time::from_unix_seconds(100);
+        for (secrets, kind, needed, expected) in [
             (&["anna"][..], OrderKind::Fence, 1, Ok("anna")),
             (&[" AN-NA\r\n"], OrderKind::Fence, 1, Ok("anna")),
             (&["anna", "bert"], OrderKind::Fence, 2, Ok("anna and bert")),
@@ -125,8 +131,8 @@ mod tests {
             (&["anna", "bert"], OrderKind::AcceptLoss, 1, Err(403)),
         ] {
             let secrets: Vec<String> = secrets.iter().map(|secret| (*secret).to_owned()).collect();
-            let found = check_operators(&tokens, &secrets, verb, needed, now);
-            assert_eq!(found.as_deref().map_err(|refusal| refusal.0.as_u16()), expected, "{secrets:?}");
+            let result = check_operators(&tokens, &secrets, kind, needed, now);
+            assert_eq!(result.as_deref().map_err(|refusal| refusal.status.as_u16()), expected, "{secrets:?}");
         }
     }
 }

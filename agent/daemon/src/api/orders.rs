@@ -1,4 +1,8 @@
-//! The routes that change something: the orders of operators, and the reload of the configuration.
+//! The routes for *orders*, which are operators' commands such as "fence host b", and for reloading the configuration.
+//!
+//! An order is authorised and validated here. Depending on its kind, it is then executed by the service
+//! `palisade-jobs`, by the agent on another host, or by the *run loop*, which is this agent's main loop. A
+//! client can also ask what an order would cost without giving it.
 
 use std::time::Duration;
 
@@ -12,231 +16,278 @@ use palisade_proto::Time;
 use serde::Deserialize;
 use tokio::sync::oneshot;
 
-use super::routes::{
-    AnyBody, ApiError, ApiResponse, ApiState, ask_run_loop, ask_run_loop_within, json_response, read_body,
-    require_root,
-};
+use super::http::{AnyBody, ApiError, ApiResponse, json_response, read_body, require_root};
+use super::power::OutletCheck;
+use super::state::{ApiState, ask_run_loop, ask_run_loop_within};
 use super::{
     ApiCaller, ApiRequest, OperatorOrder, OrderResponse, PowerCheck, UnverifiedStatement, forecast, forward,
     jobs, move_retry, operators, power,
 };
 use crate::identity::boottime_ms;
 
-/// The longest body of an order (SAFE-12).
+/// SAFE-12: the size limit for the body of an order.
 pub(super) const MAX_BODY_BYTES: usize = 4096;
-/// For reading the configuration with all that it names; shorter than the command line waits.
+/// The time allowed for reading the configuration and its secrets. The command line waits longer than this.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn bad(what: String) -> ApiError {
-    ApiError(StatusCode::BAD_REQUEST, what)
+/// What the caller wants to be done with an order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OrderMode {
+    Execute,
+    /// Only describe the data or the redundancy that the order would cost.
+    PreviewLosses,
 }
 
-fn code(outcome: &OrderResponse) -> StatusCode {
-    match outcome {
-        OrderResponse::Accepted { .. } => StatusCode::ACCEPTED,
-        OrderResponse::Refused { .. } => StatusCode::CONFLICT,
-        OrderResponse::UnknownHost { .. } => StatusCode::NOT_FOUND,
-    }
+/// The part of an order that is given by the path and the query of its request.
+pub(super) struct OrderRoute {
+    pub(super) kind: OrderKind,
+    pub(super) mode: OrderMode,
+    /// The other host that should execute the order, if the caller has named one.
+    pub(super) forward_to: Option<String>,
+    /// Only used for a confirmation, by which an operator declares that a host is off.
+    pub(super) confirm_options: ConfirmOptions,
 }
 
-/// `at`: the other host that the caller wants to carry out the order.
+/// Authorises an order, and executes it.
 pub(super) async fn handle_order(
     request: Request<AnyBody>,
-    verb: OrderKind,
-    asks_losses: bool,
-    by: ApiCaller,
-    at: Option<String>,
-    confirm: ConfirmOptions,
-    shared: &ApiState,
+    route: OrderRoute,
+    mut caller: ApiCaller,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    let mut body = read_body(request, MAX_BODY_BYTES).await.and_then(|bytes| {
-        serde_json::from_slice::<OrderBody>(&bytes).map_err(|error| {
-            bad(format!("the request's body is not valid. It must be {{\"host\": ..., \"reason\": ..., \"length_ms\": ...}}: {error}"))
-        })
-    });
-    let tokens = body.as_mut().map(|body| std::mem::take(&mut body.tokens)).unwrap_or_default();
-    let by = if tokens.is_empty() {
-        by
-    } else {
-        let at = body.as_ref().ok().and_then(|body| body.restore_point.as_ref());
-        operators::authorize_by_tokens(tokens, verb, at, !asks_losses, by, shared).await?
-    };
-    require_root(&by)?;
-    execute_order(verb, body?, asks_losses, by, at, confirm, shared).await
+    // An invalid body is reported only after the caller has been authorised.
+    let mut body = read_body(request, MAX_BODY_BYTES).await.and_then(|bytes| parse_body(&bytes));
+    if let Ok(body) = &mut body
+        && !body.tokens.is_empty()
+    {
+        // The tokens are removed from the body, because they are valid only on this host and must not be forwarded.
+        let tokens = std::mem::take(&mut body.tokens);
+        caller = operators::authorize_by_tokens(tokens, &route, body.restore_point.as_ref(), caller, state)
+            .await?;
+    }
+    require_root(&caller)?;
+    execute_order(route, body?, caller, state).await
 }
 
-/// Carries out the order of a caller that may give it.
+fn parse_body(bytes: &[u8]) -> Result<OrderBody, ApiError> {
+    serde_json::from_slice(bytes).map_err(|error| {
+        ApiError::bad_request(format!("the request's body is not valid. It must be {{\"host\": ..., \"reason\": ..., \"length_ms\": ...}}: {error}"))
+    })
+}
+
+/// Executes, previews or forwards the order of a caller that has already been authorised.
 pub(super) async fn execute_order(
-    verb: OrderKind,
+    route: OrderRoute,
     body: OrderBody,
-    asks_losses: bool,
-    by: ApiCaller,
-    at: Option<String>,
-    confirm: ConfirmOptions,
-    shared: &ApiState,
+    caller: ApiCaller,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    let mut path = format!("{}{}", verb.path, if asks_losses { PROTECTION_LOSSES_SUFFIX } else { "" });
-    // Without the tokens, which count only on this host.
-    let bytes = serde_json::to_vec(&body).map_err(|error| bad(error.to_string()))?;
+    let OrderRoute { kind, mode, forward_to, confirm_options } = route;
+    let is_preview = mode == OrderMode::PreviewLosses;
+    let mut forward_path = format!("{}{}", kind.path, if is_preview { PROTECTION_LOSSES_SUFFIX } else { "" });
+    let forward_body = serde_json::to_vec(&body).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let (order, statement) = validate_body(kind, body)?;
+
+    if kind.is_for_jobs() {
+        if is_preview {
+            return Ok(json_response(StatusCode::OK, &jobs::preview_order(order).await));
+        }
+        if caller.forwarded_by.is_none()
+            && !order.target_host.is_empty()
+            && !state.peers.is_local_host(&order.target_host)
+        {
+            return forward::forward_order(&order.target_host, forward_path, caller, &forward_body, state)
+                .await;
+        }
+        let outcome = jobs::execute_order(order, caller.to_string(), None, &state.requests).await;
+        return Ok(order_response(&outcome));
+    }
+    if let Some(host) = forward_to {
+        return forward::forward_order(&host, forward_path, caller, &forward_body, state).await;
+    }
+
+    let executing_host = find_executing_host(&order, &caller, state).await?;
+    // Both the host that forwards a confirmation and the host that executes it read the power devices. Either
+    // of them may be unable to reach a device, or may run version 0.5.0, which does not have this check.
+    let mut power_check = PowerCheck::default();
+    if kind == OrderKind::Confirm && !is_preview {
+        let timeout = if executing_host.is_some() {
+            power::READ_TIMEOUT_BEFORE_FORWARDING
+        } else {
+            power::READ_TIMEOUT
+        };
+        power_check = check_power(&order.subject, &confirm_options, timeout, &caller, state).await?;
+        forward_path = confirm_options.path();
+    }
+    // A confirmation that has to be refused is not forwarded. The local run loop refuses and records it.
+    if let Some(host) = executing_host
+        && power_check.blocking_reading().is_none()
+    {
+        if is_preview {
+            return forward::forward_request(&host, forward_path, caller, forward_body, state).await;
+        }
+        record_override(&power_check, &order.subject, &host, &caller, state)?;
+        return forward::forward_order(&host, forward_path, caller, &forward_body, state).await;
+    }
+
+    if is_preview {
+        return preview_losses(order, state).await;
+    }
+    let outcome = execute_locally(order, statement, power_check, caller, state).await?;
+    Ok(order_response(&outcome))
+}
+
+/// Checks the body of an order. Returns the order, and the operator's written statement if there is one.
+fn validate_body(
+    kind: OrderKind,
+    body: OrderBody,
+) -> Result<(UnresolvedOrder, Option<UnverifiedStatement>), ApiError> {
     let OrderBody {
-        subject: name,
+        subject,
         reason,
-        target_host: to,
-        duration_ms: length_ms,
-        restore_point: point,
+        target_host,
+        duration_ms,
+        restore_point,
         question,
         statement,
         signature,
         tokens: _,
     } = body;
-    if verb != OrderKind::Confirm && (statement.is_some() || signature.is_some()) {
-        return Err(bad("`statement` and `signature` are only allowed with /v1/confirm".to_owned()));
+    if kind != OrderKind::Confirm && (statement.is_some() || signature.is_some()) {
+        return Err(ApiError::bad_request(
+            "`statement` and `signature` are only allowed with /v1/confirm".to_owned(),
+        ));
     }
-    let wanted = UnresolvedOrder {
-        kind: verb,
-        subject: name,
-        target_host: to,
-        duration_ms: length_ms,
-        restore_point: point,
-        question,
-        reason,
-    }
-    .validate()
-    .map_err(bad)?;
-    if verb.is_for_jobs() {
-        if asks_losses {
-            return Ok(json_response(StatusCode::OK, &jobs::preview_order(wanted).await));
-        }
-        if by.forwarded_by.is_none()
-            && !wanted.target_host.is_empty()
-            && !shared.peers.is_local_host(&wanted.target_host)
-        {
-            return forward::forward_order(&wanted.target_host, path, by, &bytes, shared).await;
-        }
-        let outcome = jobs::execute_order(wanted, by.to_string(), None, &shared.requests).await;
-        return Ok(json_response(code(&outcome), &outcome));
-    }
-    if let Some(host) = at {
-        return forward::forward_order(&host, path, by, &bytes, shared).await;
-    }
-    // One hop: an order of another host is carried out here or refused.
-    let mut executor = None;
-    if by.forwarded_by.is_none() {
-        let (reply, answer) = oneshot::channel();
-        executor =
-            ask_run_loop(shared, ApiRequest::FindExecutingHost { order: wanted.clone(), reply }, answer)
-                .await?;
-    }
-    // Both the host that passes a confirmation on and the host that carries it out read the power. Either may run version 0.5.0, which
-    // does not read it, or may be unable to reach a device.
-    let mut power = PowerCheck::default();
-    if verb == OrderKind::Confirm && !asks_losses {
-        let limit =
-            if executor.is_some() { power::READ_TIMEOUT_BEFORE_FORWARDING } else { power::READ_TIMEOUT };
-        power = check_power(&wanted.subject, &confirm, limit, &by, shared).await?;
-        path = confirm.path();
-    }
-    // A confirmation that must be refused stays on this host, whose run loop refuses and records it.
-    if let Some(host) = executor
-        && power.blocking_reading().is_none()
-    {
-        if asks_losses {
-            return forward::forward_request(&host, path, by, bytes, shared).await;
-        }
-        record_override(&power, &wanted.subject, &host, &by, shared)?;
-        return forward::forward_order(&host, path, by, &bytes, shared).await;
-    }
-    if asks_losses {
-        let takes_hosts = [OrderKind::Drain, OrderKind::SiteAway, OrderKind::MaintenanceOn, OrderKind::Fence]
-            .contains(&verb);
-        let reports = if takes_hosts { forecast::fetch_statuses(shared).await? } else { Vec::new() };
-        let unprotected = forecast::unprotected_guest_warnings(verb, &wanted.subject, &reports);
-        let (reply, answer) = oneshot::channel();
-        let mut losses = ask_run_loop(
-            shared,
-            ApiRequest::PreviewLosses { order: wanted, statuses: reports, reply },
-            answer,
-        )
-        .await?;
-        losses.extend(unprotected);
-        return Ok(json_response(StatusCode::OK, &ProtectionLossesResponse { losses }));
-    }
-    let (reply, answer) = oneshot::channel();
-    let stated = statement.map(|text| UnverifiedStatement { text, signature });
-    let given = by.forwarded_by.as_ref().map_or_else(|| Time(boottime_ms()), |from| from.accepted_at);
-    if matches!(verb, OrderKind::Move | OrderKind::MoveOrRestart)
-        && let Some(outcome) = move_retry::clear_failures_for_move(&wanted, &by, given, shared).await?
-    {
-        return Ok(json_response(code(&outcome), &outcome));
-    }
-    let order = ApiRequest::Order(OperatorOrder {
-        action: wanted,
-        statement: stated,
-        power_check: power,
-        caller: by,
-        received_at: given,
-        reply,
-    });
-    let outcome = ask_run_loop(shared, order, answer).await?;
-    Ok(json_response(code(&outcome), &outcome))
+    let order = UnresolvedOrder { kind, subject, target_host, duration_ms, restore_point, question, reason };
+    let order = order.validate().map_err(ApiError::bad_request)?;
+    Ok((order, statement.map(|text| UnverifiedStatement { text, signature })))
 }
 
-/// Reads the power of the host that is to be confirmed off, and of the hosts that the operator confirms along with it.
+/// Returns the other host that has to execute `order`, if any. An order that has already been forwarded is
+/// never forwarded again.
+async fn find_executing_host(
+    order: &UnresolvedOrder,
+    caller: &ApiCaller,
+    state: &ApiState,
+) -> Result<Option<String>, ApiError> {
+    if caller.forwarded_by.is_some() {
+        return Ok(None);
+    }
+    let (reply, answer) = oneshot::channel();
+    ask_run_loop(state, ApiRequest::FindExecutingHost { order: order.clone(), reply }, answer).await
+}
+
+async fn preview_losses(order: UnresolvedOrder, state: &ApiState) -> Result<ApiResponse, ApiError> {
+    let takes_hosts_out_of_service =
+        [OrderKind::Drain, OrderKind::SiteAway, OrderKind::MaintenanceOn, OrderKind::Fence]
+            .contains(&order.kind);
+    let statuses =
+        if takes_hosts_out_of_service { forecast::fetch_statuses(state).await? } else { Vec::new() };
+    let guest_warnings = forecast::unprotected_guest_warnings(order.kind, &order.subject, &statuses);
+    let (reply, answer) = oneshot::channel();
+    let mut losses =
+        ask_run_loop(state, ApiRequest::PreviewLosses { order, statuses, reply }, answer).await?;
+    losses.extend(guest_warnings);
+    Ok(json_response(StatusCode::OK, &ProtectionLossesResponse { losses }))
+}
+
+async fn execute_locally(
+    order: UnresolvedOrder,
+    statement: Option<UnverifiedStatement>,
+    power_check: PowerCheck,
+    caller: ApiCaller,
+    state: &ApiState,
+) -> Result<OrderResponse, ApiError> {
+    let received_at = match &caller.forwarded_by {
+        Some(forwarder) => forwarder.accepted_at,
+        None => Time(boottime_ms()),
+    };
+    if matches!(order.kind, OrderKind::Move | OrderKind::MoveOrRestart)
+        && let Some(outcome) =
+            move_retry::clear_failures_for_move(&order, &caller, received_at, state).await?
+    {
+        return Ok(outcome);
+    }
+    let (reply, answer) = oneshot::channel();
+    let order = OperatorOrder { action: order, statement, power_check, caller, received_at, reply };
+    ask_run_loop(state, ApiRequest::Order(order), answer).await
+}
+
+fn order_response(outcome: &OrderResponse) -> ApiResponse {
+    let status = match outcome {
+        OrderResponse::Accepted { .. } => StatusCode::ACCEPTED,
+        OrderResponse::Refused { .. } => StatusCode::CONFLICT,
+        OrderResponse::UnknownHost { .. } => StatusCode::NOT_FOUND,
+    };
+    json_response(status, outcome)
+}
+
+/// Reads the power devices of the host that is being confirmed off, and of the hosts that the same command
+/// will confirm next.
 async fn check_power(
     host: &str,
     options: &ConfirmOptions,
-    limit: Duration,
-    by: &ApiCaller,
-    shared: &ApiState,
+    timeout: Duration,
+    caller: &ApiCaller,
+    state: &ApiState,
 ) -> Result<PowerCheck, ApiError> {
     let mut hosts = vec![host.to_owned()];
     if !options.even_if_powered_on {
         hosts.extend_from_slice(&options.hosts_confirmed_next);
     }
-    // A host that has passed the order on has waited already.
-    let waits_for_outlets = by.forwarded_by.is_none();
-    let readings = power::read_devices(&hosts, limit, waits_for_outlets, shared).await?;
+    // If the order was forwarded, the first host has already waited.
+    let outlet_check =
+        if caller.forwarded_by.is_none() { OutletCheck::WaitAndReread } else { OutletCheck::ReadOnce };
+    let readings = power::read_devices(&hosts, timeout, outlet_check, state).await?;
     Ok(PowerCheck { readings, even_if_on: options.even_if_powered_on })
 }
 
-/// Records an override on the host that passes a confirmation on. The other host may not see the `on`, or may be too old to look.
+/// If the operator has overridden a reading of `on`, records that before the confirmation is forwarded. The
+/// executing host may not get the same reading, or may be too old to take one.
 fn record_override(
-    power: &PowerCheck,
+    power_check: &PowerCheck,
     host: &str,
-    executor: &str,
-    by: &ApiCaller,
-    shared: &ApiState,
+    executing_host: &str,
+    caller: &ApiCaller,
+    state: &ApiState,
 ) -> Result<(), ApiError> {
-    let Some(outcome) = power.describe_override() else { return Ok(()) };
+    let Some(outcome) = power_check.describe_override() else { return Ok(()) };
     let record = Operator {
-        ordered_by: by.to_string(),
-        order_description: format!("pass the confirmation of {host} on to {executor}"),
+        ordered_by: caller.to_string(),
+        order_description: format!("pass the confirmation of {host} on to {executing_host}"),
         outcome,
         subject: AlarmSubject { host: Some(host.to_owned()), ..AlarmSubject::default() },
         ..Operator::default()
     };
-    let queued = shared.requests.try_send(ApiRequest::RecordEvent(Box::new(record.into())));
-    queued.map_err(|_| ApiError(StatusCode::SERVICE_UNAVAILABLE, "the agent is busy. Try again".to_owned()))
+    state
+        .requests
+        .try_send(ApiRequest::RecordEvent(Box::new(record.into())))
+        .map_err(|_| ApiError::unavailable("the agent is busy. Try again".to_owned()))
 }
 
 pub(super) async fn handle_reload(
     request: Request<AnyBody>,
-    by: ApiCaller,
-    shared: &ApiState,
+    caller: ApiCaller,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    /// An earlier release wanted no body, and took any.
     #[derive(Default, Deserialize)]
     struct ReloadBody {
         reason: Option<String>,
     }
-    require_root(&by)?;
+
+    require_root(&caller)?;
     let body = read_body(request, MAX_BODY_BYTES).await?;
+    // An earlier release ignored the body, so one that cannot be parsed must not be an error.
     let ReloadBody { reason } = serde_json::from_slice(&body).unwrap_or_default();
-    let reason = reason.map(|reason| check_reason(&reason)).transpose();
-    let reason = reason.map_err(|what| ApiError(StatusCode::BAD_REQUEST, what))?;
-    let reason = reason.map(|reason| format!("{by} ordered a reload of the configuration: {reason}"));
+    let reason = match reason {
+        Some(reason) => {
+            let reason = check_reason(&reason).map_err(ApiError::bad_request)?;
+            Some(format!("{caller} ordered a reload of the configuration: {reason}"))
+        }
+        None => None,
+    };
     let (reply, answer) = oneshot::channel();
     let outcome =
-        ask_run_loop_within(RELOAD_TIMEOUT, shared, ApiRequest::Reload { reason, reply }, answer).await?;
-    Ok(json_response(code(&outcome), &outcome))
+        ask_run_loop_within(RELOAD_TIMEOUT, state, ApiRequest::Reload { reason, reply }, answer).await?;
+    Ok(order_response(&outcome))
 }

@@ -1,5 +1,9 @@
-//! Has the other members connect to the workloads that run on this host, and does the same for them. A check on the workload's own host never
-//! passes that host's firewall or network card. The engine decides what the results mean.
+//! Checks that the workloads on this host can be reached from the network.
+//!
+//! A health check on the workload's own host never passes through that host's firewall or network card. So
+//! this host regularly asks its *peers*, the other members of the cluster, to connect to the ports of its
+//! workloads, and does the same for them. This module only collects the results. The agent's decision logic
+//! in `palisade-core` acts on them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -19,14 +23,15 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::ApiCaller;
+use super::http::{ApiError, ApiResponse, json_response};
 use super::peers::{PeerClient, PeerRequest};
-use super::routes::{ApiError, ApiResponse, ApiState, json_response, read_status};
-use super::workload_history::{PastReachability, WorkloadHistoryFile, is_virtual_ip};
+use super::state::{ApiState, read_status};
+use super::workload_history::{PastReachability, ReachedBy, WorkloadHistoryFile, is_virtual_ip};
 use crate::workload::ExecutorReport;
 
-/// The route by which another host has this one connect to ports.
+/// The route by which a peer asks this host to connect to a list of ports.
 pub(super) const CONNECT_ROUTE: &str = "/v1/connect";
-/// The longest request. Each port takes at most 50 bytes.
+/// The size limit for such a request, in which each port takes at most 50 bytes.
 pub(super) const MAX_REQUEST_BYTES: usize = 32 * 1024;
 /// The pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -34,7 +39,7 @@ const INTERVAL: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// This allows for one lost SYN, which Linux repeats after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// A member that has not answered by then is left out of the round.
+/// A peer that has not answered within this time is left out of the round.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A peer's attempt to connect to one port.
@@ -46,50 +51,53 @@ enum Attempt {
 
 type Attempts = BTreeMap<SocketAddr, Attempt>;
 
-/// Runs a round regularly, and as soon as a workload has `started` to run or to answer. Also saves the workload history. Ends with the agent.
+/// Runs a round of checks regularly, and whenever `workload_started` is notified. Also keeps the file with
+/// the workload history up to date. Never returns.
 pub(crate) async fn run_peer_checks(
-    shared: Arc<ApiState>,
-    started: Arc<Notify>,
+    state: Arc<ApiState>,
+    workload_started: Arc<Notify>,
     reports: mpsc::Sender<ExecutorReport>,
 ) {
-    let mut file = WorkloadHistoryFile::default();
-    file.sync(&shared).await;
+    let mut history_file = WorkloadHistoryFile::default();
+    history_file.sync(&state).await;
     loop {
-        let pause = match run_round(&shared, &reports).await {
+        let pause = match run_round(&state, &reports).await {
             Some(Round::Settled) => INTERVAL,
             Some(Round::Unsettled) | None => RETRY_INTERVAL,
         };
-        file.sync(&shared).await;
-        drop(timeout(pause, started.notified()).await);
+        history_file.sync(&state).await;
+        drop(timeout(pause, workload_started.notified()).await);
     }
 }
 
+/// The outcome of a round of checks.
 enum Round {
     Settled,
-    /// A workload's state is about to change, so the next round comes soon.
+    /// A peer has lost its connection to a workload, but there is no alarm yet. The next round follows soon,
+    /// to confirm the failure.
     Unsettled,
 }
 
-/// `None`: the run loop is busy, or has not started yet.
-async fn run_round(shared: &ApiState, reports: &mpsc::Sender<ExecutorReport>) -> Option<Round> {
-    let cluster = shared.peers.config()?.cluster.clone();
-    let mut status = read_status(shared).await.ok()?;
-    shared.workload_history.observe(&mut status, &cluster);
+/// Runs one round of checks, and reports the results. Returns `None` if the agent is busy, or is still starting.
+async fn run_round(state: &ApiState, reports: &mpsc::Sender<ExecutorReport>) -> Option<Round> {
+    let cluster = state.peers.config()?.cluster.clone();
+    let mut status = read_status(state).await.ok()?;
+    state.workload_history.observe(&mut status, &cluster);
 
-    let mut checked = Vec::new();
-    for workload in status.workloads.iter().filter(|workload| answers_here(workload)) {
+    let mut checked_workloads = Vec::new();
+    for workload in status.workloads.iter().filter(|workload| is_healthy_and_checked(workload)) {
         let settings = cluster.workload_named(&workload.name)?;
-        checked.push((workload, settings.id, settings.client_ports()));
+        checked_workloads.push((workload, settings.id, settings.client_ports()));
     }
-    let ports: Vec<SocketAddr> = checked.iter().flat_map(|(_, _, ports)| ports.clone()).collect();
+    let ports: Vec<SocketAddr> = checked_workloads.iter().flat_map(|(_, _, ports)| ports.clone()).collect();
     if ports.is_empty() {
         return Some(Round::Settled);
     }
-    let answers = ask_members(&status, &cluster, &ports, &shared.peers).await;
-    note_own_ports(&ports, &answers, &status.host, shared);
+    let answers = ask_peers(&status, &cluster, &ports, &state.peers).await;
+    record_peer_attempts(&ports, &answers, &status.host, state);
 
     let mut round = Round::Settled;
-    for (workload, id, ports) in checked {
+    for (workload, id, ports) in checked_workloads {
         let results: Vec<_> =
             answers.iter().map(|(peer, attempts)| (*peer, summarise(&ports, attempts, &cluster))).collect();
         let has_alarm = workload.peer_check.as_ref().is_some_and(|check| check.state == PeerCheckState::Lost);
@@ -101,13 +109,14 @@ async fn run_round(shared: &ApiState, reports: &mpsc::Sender<ExecutorReport>) ->
     Some(round)
 }
 
-fn answers_here(workload: &WorkloadStatus) -> bool {
+fn is_healthy_and_checked(workload: &WorkloadStatus) -> bool {
     workload.peer_check.is_some()
         && workload.check.as_ref().is_some_and(|check| check.state == CheckState::Answers)
 }
 
-/// The attempts of each member that has answered. An agent of version 0.5.0 does not know the route.
-async fn ask_members(
+/// Asks all peers to connect to `ports`, and returns the attempts of those that have answered. An agent of
+/// version 0.5.0 does not know the route, and is left out.
+async fn ask_peers(
     status: &Status,
     cluster: &Cluster,
     ports: &[SocketAddr],
@@ -117,41 +126,52 @@ async fn ask_members(
     for host in
         cluster.hosts.iter().filter(|host| host.name != status.host && status.view.contains(&host.name))
     {
-        let (id, name, peers) = (host.id, host.name.clone(), peers.clone());
+        let id = host.id;
+        let name = host.name.clone();
+        let peers = peers.clone();
         let body = serde_json::to_vec(ports).unwrap_or_default();
         requests.spawn(async move {
-            let request =
-                PeerRequest { path: CONNECT_ROUTE.to_owned(), caller: ApiCaller::local(0, None), body };
-            let (code, body) =
-                timeout(ANSWER_TIMEOUT, peers.send_request(&name, &request)).await.ok()?.ok()?;
+            let request = PeerRequest { path: CONNECT_ROUTE.to_owned(), caller: ApiCaller::AGENT, body };
+            let Ok(Ok((code, body))) = timeout(ANSWER_TIMEOUT, peers.send_request(&name, &request)).await
+            else {
+                return None;
+            };
             if !code.is_success() {
                 return None;
             }
-            Some((id, serde_json::from_slice::<Attempts>(&body).ok()?))
+            let attempts: Attempts = serde_json::from_slice(&body).ok()?;
+            Some((id, attempts))
         });
     }
     requests.join_all().await.into_iter().flatten().collect()
 }
 
-/// Remembers which ports of this host's workloads the peers reach, for the time after a move to another host.
-fn note_own_ports(ports: &[SocketAddr], answers: &BTreeMap<HostId, Attempts>, me: &str, shared: &ApiState) {
-    let mut guard = shared.workload_history.lock();
+/// Remembers which ports the peers have reached. After the workload has moved to another host, this shows
+/// whether a failure is new.
+fn record_peer_attempts(
+    ports: &[SocketAddr],
+    answers: &BTreeMap<HostId, Attempts>,
+    local_host: &str,
+    state: &ApiState,
+) {
+    let mut guard = state.workload_history.lock();
     let Some(history) = guard.as_mut() else { return };
     for port in ports {
         let attempts: Vec<&Attempt> = answers.values().filter_map(|attempts| attempts.get(port)).collect();
         if attempts.iter().any(|attempt| matches!(attempt, Attempt::Connected)) {
-            history.note_reached(*port, me, false, now_ms());
+            history.record_reached(*port, local_host, ReachedBy::Peer, now_ms());
         } else if !attempts.is_empty() {
-            history.note_failure(*port, me);
+            history.record_failure(*port, local_host);
         }
     }
 }
 
-/// One peer's result for a workload with these ports. A lost port outweighs a reached one, which outweighs one that was never reached.
+/// Combines one peer's attempts into a result for the workload with these ports. A port that used to be
+/// reachable and no longer is takes precedence. Otherwise, one reached port is enough.
 fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> PeerCheckResult {
     let mut result = PeerCheckResult::NeverReached("an address that its configuration lacks".to_owned());
     for port in ports {
-        let (why, earlier) = match attempts.get(port) {
+        let (message, earlier) = match attempts.get(port) {
             None => continue,
             Some(Attempt::Connected) => {
                 result = PeerCheckResult::Reached;
@@ -161,11 +181,13 @@ fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> Pe
         };
         match earlier {
             PastReachability::NeverReached if result == PeerCheckResult::Reached => {}
-            PastReachability::NeverReached => result = PeerCheckResult::NeverReached(why),
-            PastReachability::Reached => return PeerCheckResult::Lost { error: why, last_reached_on: None },
+            PastReachability::NeverReached => result = PeerCheckResult::NeverReached(message),
+            PastReachability::Reached => {
+                return PeerCheckResult::Lost { error: message, last_reached_on: None };
+            }
             PastReachability::RecentlyReachedOn(host) => {
                 return PeerCheckResult::Lost {
-                    error: why,
+                    error: message,
                     last_reached_on: cluster.host_named(host).map(|host| host.id),
                 };
             }
@@ -174,41 +196,39 @@ fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> Pe
     result
 }
 
-/// Answers [`CONNECT_ROUTE`]. This host connects only to virtual IPs of its own configuration, and only for another host.
+/// Handles [`CONNECT_ROUTE`]. So that the route cannot be abused as a port scanner, only another host may use
+/// it, and this host connects only to the virtual IPs in its own configuration.
 pub(super) async fn handle_connect(
     body: &[u8],
     caller: &ApiCaller,
-    shared: &ApiState,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    let (Some(runner), Some(here)) = (&caller.forwarded_by, shared.peers.config()) else {
-        return Err(ApiError(StatusCode::FORBIDDEN, format!("only another host may use {CONNECT_ROUTE}")));
+    let (Some(workload_host), Some(config)) = (&caller.forwarded_by, state.peers.config()) else {
+        return Err(ApiError::forbidden(format!("only another host may use {CONNECT_ROUTE}")));
     };
     let mut ports: Vec<SocketAddr> = serde_json::from_slice(body)
-        .map_err(|error| ApiError(StatusCode::BAD_REQUEST, format!("the request is not valid: {error}")))?;
-    ports.retain(|port| is_virtual_ip(&here.cluster, *port));
+        .map_err(|error| ApiError::bad_request(format!("the request is not valid: {error}")))?;
+    ports.retain(|port| is_virtual_ip(&config.cluster, *port));
     let connections: JoinSet<_> =
         ports.into_iter().map(|port| async move { (port, try_connect(port).await) }).collect();
     let results = connections.join_all().await;
 
-    let mut guard = shared.workload_history.lock();
+    let mut guard = state.workload_history.lock();
     let Some(history) = guard.as_mut() else {
-        return Err(ApiError(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the workload history has not been read".to_owned(),
-        ));
+        return Err(ApiError::unavailable("the workload history has not been read".to_owned()));
     };
     let mut attempts = Attempts::new();
     for (port, result) in results {
         let attempt = match result {
             Ok(()) => {
-                history.note_reached(port, &runner.host, true, now_ms());
+                history.record_reached(port, &workload_host.host, ReachedBy::ThisHost, now_ms());
                 Attempt::Connected
             }
             Err(error) => {
-                history.note_failure(port, &runner.host);
+                history.record_failure(port, &workload_host.host);
                 Attempt::Failed {
                     error,
-                    earlier: history.past_reachability(port, is_on_link(port, &here.cluster), now_ms()),
+                    earlier: history.past_reachability(port, is_on_link(port, &config.cluster), now_ms()),
                 }
             }
         };
@@ -228,25 +248,32 @@ async fn try_connect(port: SocketAddr) -> Result<(), String> {
 /// Whether this host would connect from an address in the network of the virtual IP.
 fn is_on_link(port: SocketAddr, cluster: &Cluster) -> bool {
     let Ok(source) = source_address(port) else { return false };
-    cluster.workloads.iter().flat_map(|workload| &workload.parts).any(|part| {
-        matches!(&part.kind, PartKind::Address(address) if address.ip == port.ip() && share_prefix(address.ip, source, address.prefix_len))
-    })
+    for part in cluster.workloads.iter().flat_map(|workload| &workload.parts) {
+        if let PartKind::Address(address) = &part.kind
+            && address.ip == port.ip()
+            && share_prefix(address.ip, source, address.prefix_len)
+        {
+            return true;
+        }
+    }
+    false
 }
 
-/// Connecting a UDP socket chooses the route, and sends nothing.
+/// Returns the local address from which this host would reach `destination`. Connecting a UDP socket selects
+/// the route without sending anything.
 fn source_address(destination: SocketAddr) -> std::io::Result<IpAddr> {
-    let any: IpAddr =
+    let unspecified: IpAddr =
         if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0))?;
+    let socket = UdpSocket::bind((unspecified, 0))?;
     socket.connect(destination)?;
     Ok(socket.local_addr()?.ip())
 }
 
-fn share_prefix(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
-    let common_bits = match (one, other) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
-        (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
+fn share_prefix(first: IpAddr, second: IpAddr, prefix_len: u8) -> bool {
+    let common_bits = match (first, second) {
+        (IpAddr::V4(first), IpAddr::V4(second)) => (first.to_bits() ^ second.to_bits()).leading_zeros(),
+        (IpAddr::V6(first), IpAddr::V6(second)) => (first.to_bits() ^ second.to_bits()).leading_zeros(),
         (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
     };
-    common_bits >= u32::from(prefix)
+    common_bits >= u32::from(prefix_len)
 }

@@ -1,4 +1,8 @@
-//! Keeps this host from starting a workload whose files another host has just restored.
+//! Keeps this host from starting a workload whose files have just been restored from a backup on another host.
+//!
+//! The first start after a restore has to happen on the host that has the restored files. A restore is
+//! announced in a *note*, a small document that every member stores. This task watches the notes, and tells
+//! the workload executor which workloads it must not start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,36 +12,40 @@ use palisade_client::notes::NoteHead;
 use palisade_client::restore::{start_obstacle, workload_awaiting_start};
 use tokio::sync::{mpsc, watch};
 
-use super::routes::{ApiState, read_status};
+use super::state::{ApiState, read_status};
 use crate::workload::ExecutorMessage;
 
-/// While such a workload waits, its host may be drained or lost.
+/// While a restored workload waits for its start, the status is polled, because its host may be drained or lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Ends with the agent.
+/// Runs until the agent exits.
 pub(crate) async fn follow_restores(
-    shared: Arc<ApiState>,
+    state: Arc<ApiState>,
     mut notes: watch::Receiver<Vec<NoteHead>>,
     executor: mpsc::WeakSender<ExecutorMessage>,
 ) {
-    let mut sent = BTreeMap::new();
-    while notes
-        .wait_for(|heads| {
-            !sent.is_empty() || heads.iter().any(|head| workload_awaiting_start(head).is_some())
-        })
-        .await
-        .is_ok()
-    {
-        // A busy run loop is asked again in the next round.
-        if let Ok(status) = read_status(&shared).await {
-            let waiting = status.notes.iter().filter_map(workload_awaiting_start);
-            let obstacles: BTreeMap<_, _> =
-                waiting.filter_map(|name| Some((name.to_owned(), start_obstacle(&status, name)?))).collect();
-            let send = |executor: mpsc::Sender<ExecutorMessage>| {
-                executor.try_send(ExecutorMessage::RestoredElsewhere(obstacles.clone())).is_ok()
-            };
-            if obstacles != sent && executor.upgrade().is_some_and(send) {
-                sent = obstacles;
+    // The reason why each workload must not start, as it was last sent to the executor.
+    let mut sent_obstacles = BTreeMap::new();
+    loop {
+        let needs_polling = |heads: &Vec<NoteHead>| {
+            !sent_obstacles.is_empty() || heads.iter().any(|head| workload_awaiting_start(head).is_some())
+        };
+        if notes.wait_for(needs_polling).await.is_err() {
+            return;
+        }
+        // If the agent is too busy to answer, the next round tries again.
+        if let Ok(status) = read_status(&state).await {
+            let obstacles: BTreeMap<_, _> = status
+                .notes
+                .iter()
+                .filter_map(workload_awaiting_start)
+                .filter_map(|name| Some((name.to_owned(), start_obstacle(&status, name)?)))
+                .collect();
+            if obstacles != sent_obstacles
+                && let Some(executor) = executor.upgrade()
+                && executor.try_send(ExecutorMessage::RestoredElsewhere(obstacles.clone())).is_ok()
+            {
+                sent_obstacles = obstacles;
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

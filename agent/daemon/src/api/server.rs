@@ -1,5 +1,9 @@
-//! The socket: who connects, how many, for how long.
+//! Accepts the connections of the local API and of the monitoring port.
+//!
+//! Each connection carries one request. Both the number of connections and their lifetime are limited, so
+//! that slow or idle clients cannot exhaust the agent's memory, or lock an operator out.
 
+use std::convert::Infallible;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -16,65 +20,67 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::ApiCaller;
-use super::routes::{self, ApiState};
+use super::state::ApiState;
+use super::{http, routes};
+use crate::files::with_path;
 
-/// Connections served at once (SAFE-12), of root and of whoever may read: an operator, monitoring, and room for both to be slow.
-const CONNECTIONS: usize = 12;
-/// More of them, for root alone: who may read must not keep an operator from a fence by saying nothing.
-const CONNECTIONS_OF_ROOT: usize = 4;
-/// Connections of monitoring over TCP, which take nothing from those (SAFE-12).
-const SCRAPES: usize = 8;
-/// Between two tries to listen.
-const BIND_PAUSE: Duration = Duration::from_secs(5);
-/// The end of a connection, whatever it does: longer than the run loop may take to answer.
+/// SAFE-12: the limit for concurrent connections on the Unix socket, shared by all users.
+const MAX_CONNECTIONS: usize = 12;
+/// Additional connections that only root may use, so that an unprivileged user cannot keep an operator from
+/// fencing a host by leaving connections idle.
+const RESERVED_ROOT_CONNECTIONS: usize = 4;
+/// SAFE-12: the separate limit for concurrent connections on the monitoring port.
+const MAX_MONITORING_CONNECTIONS: usize = 8;
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum lifetime of a connection. This is longer than the agent's main loop may take to answer.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// After a failed accept: no file descriptor is free, and none becomes free by asking.
+/// The pause after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry
+/// would only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// A request's head; hyper takes no less.
-const HEAD_MAX: usize = 8192;
-/// Its members may read the agent's state.
+/// The size limit for the head of a request, which is the smallest that hyper allows.
+const MAX_HEAD_BYTES: usize = 8192;
+/// The group whose members may read the agent's status.
 const GROUP: &str = "palisade";
 
-/// Opens the socket at `path`; its directory exists. An old socket that nobody answers on is replaced.
-/// To be called within a tokio runtime.
+/// Binds the socket at `path`, whose directory must exist. A stale socket is replaced, but one on which
+/// another agent listens is an error. Must be called within a tokio runtime.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
-    let at = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     match StdUnixStream::connect(path) {
         Ok(_) => {
-            let what = format!("{}: another agent is already running on this host", path.display());
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, what));
+            let message = format!("{}: another agent is already running on this host", path.display());
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(_) => DatalessFile.remove(path).map_err(at)?,
+        Err(_) => DatalessFile.remove(path).map_err(with_path(path))?,
     }
-    let listener = UnixListener::bind(path).map_err(at)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660)).map_err(at)?;
-    // Without the group (no package installed it) root alone reads.
+    let listener = UnixListener::bind(path).map_err(with_path(path))?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660)).map_err(with_path(path))?;
+    // The group is created by the package. If it does not exist, only root can connect.
     if let Ok(Some(group)) = nix::unistd::Group::from_name(GROUP) {
-        std::os::unix::fs::chown(path, None, Some(group.gid.as_raw())).map_err(at)?;
+        std::os::unix::fs::chown(path, None, Some(group.gid.as_raw())).map_err(with_path(path))?;
     }
     Ok(listener)
 }
 
-/// Serves the socket for ever.
-pub(crate) async fn serve(listener: UnixListener, shared: Arc<ApiState>) {
-    let places = Places::new();
+/// Serves the local API until the task is dropped.
+pub(crate) async fn serve(listener: UnixListener, state: Arc<ApiState>) {
+    let permits = ConnectionPermits::new();
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let Some(caller) = caller(&stream) else { continue };
-                let Some(place) = places.take(&caller) else {
-                    turn_away(stream, &caller);
+                let Some(caller) = identify_caller(&stream) else { continue };
+                let Some(permit) = permits.try_acquire(&caller) else {
+                    reject_connection(stream, &caller);
                     continue;
                 };
-                let conversation = serve_connection(stream, caller, Arc::clone(&shared));
+                let connection = serve_connection(stream, caller, Arc::clone(&state));
                 tokio::spawn(async move {
-                    if tokio::time::timeout(CONNECTION_TIMEOUT, conversation).await.is_err() {
+                    if tokio::time::timeout(CONNECTION_TIMEOUT, connection).await.is_err() {
                         tracing::debug!(
                             "a connection to the local API was closed after {CONNECTION_TIMEOUT:?}"
                         );
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -85,45 +91,42 @@ pub(crate) async fn serve(listener: UnixListener, shared: Arc<ApiState>) {
     }
 }
 
-/// Answers monitoring at `address`, for reading alone and for ever. An address that cannot be had yet, as one of a network that is
-/// not up, is tried again.
-pub(crate) async fn bind_and_serve_monitoring(address: SocketAddr, shared: Arc<ApiState>) {
-    let mut told = false;
+/// Serves the monitoring routes on `address` until the task is dropped. Binding is retried, because the
+/// address may belong to a network that is not up yet.
+pub(crate) async fn bind_and_serve_monitoring(address: SocketAddr, state: Arc<ApiState>) {
+    let mut has_warned = false;
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
+                if !has_warned {
+                    has_warned = true;
                     tracing::warn!("cannot listen on {address} for monitoring, will retry: {error}");
                 }
-                tokio::time::sleep(BIND_PAUSE).await;
+                tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
         }
     };
-    serve_monitoring(listener, shared).await;
+    serve_monitoring(listener, state).await;
 }
 
-/// Answers monitoring at a socket that listens.
-pub(super) async fn serve_monitoring(listener: TcpListener, shared: Arc<ApiState>) {
-    let slots = Arc::new(Semaphore::new(SCRAPES));
+/// Serves the monitoring routes on a socket that is already listening.
+pub(super) async fn serve_monitoring(listener: TcpListener, state: Arc<ApiState>) {
+    let permits = Arc::new(Semaphore::new(MAX_MONITORING_CONNECTIONS));
     loop {
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, _)) => {
-                let shared = Arc::clone(&shared);
+                let state = Arc::clone(&state);
                 tokio::spawn(async move {
                     let service = service_fn(move |request| {
-                        let shared = Arc::clone(&shared);
-                        async move {
-                            Ok::<_, std::convert::Infallible>(
-                                routes::respond_to_monitoring(request, &shared).await,
-                            )
-                        }
+                        let state = Arc::clone(&state);
+                        async move { Ok::<_, Infallible>(routes::respond_to_monitoring(request, &state).await) }
                     });
-                    let conversation = one_request().serve_connection(TokioIo::new(stream), service);
-                    // Who is cut off asks again.
-                    drop(tokio::time::timeout(CONNECTION_TIMEOUT, conversation).await);
-                    drop(slot);
+                    let connection = http_builder().serve_connection(TokioIo::new(stream), service);
+                    // Errors are ignored, because a monitoring system polls again anyway.
+                    drop(tokio::time::timeout(CONNECTION_TIMEOUT, connection).await);
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -134,33 +137,38 @@ pub(super) async fn serve_monitoring(listener: TcpListener, shared: Arc<ApiState
     }
 }
 
-/// One request a connection, and a limit on the whole of it: no timer of hyper's own is needed.
-fn one_request() -> http1::Builder {
-    let mut http = http1::Builder::new();
-    http.keep_alive(false).header_read_timeout(None).max_buf_size(HEAD_MAX);
-    http
+/// Configures HTTP for one request per connection. hyper's own timeout is not needed, because the callers
+/// limit the lifetime of the whole connection.
+fn http_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder.keep_alive(false).header_read_timeout(None).max_buf_size(MAX_HEAD_BYTES);
+    builder
 }
 
-/// The places for connections.
-struct Places {
-    all: Arc<Semaphore>,
-    of_root: Arc<Semaphore>,
+/// The permits for connections on the Unix socket.
+struct ConnectionPermits {
+    general: Arc<Semaphore>,
+    reserved_for_root: Arc<Semaphore>,
 }
 
-impl Places {
+impl ConnectionPermits {
     fn new() -> Self {
-        let [all, of_root] =
-            [CONNECTIONS, CONNECTIONS_OF_ROOT].map(|places| Arc::new(Semaphore::new(places)));
-        Self { all, of_root }
+        Self {
+            general: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            reserved_for_root: Arc::new(Semaphore::new(RESERVED_ROOT_CONNECTIONS)),
+        }
     }
 
-    fn take(&self, caller: &ApiCaller) -> Option<OwnedSemaphorePermit> {
-        let place = Arc::clone(&self.all).try_acquire_owned().ok();
-        place.or_else(|| (caller.uid == 0).then(|| Arc::clone(&self.of_root).try_acquire_owned().ok())?)
+    fn try_acquire(&self, caller: &ApiCaller) -> Option<OwnedSemaphorePermit> {
+        match Arc::clone(&self.general).try_acquire_owned() {
+            Ok(permit) => Some(permit),
+            Err(_) if caller.uid == 0 => Arc::clone(&self.reserved_for_root).try_acquire_owned().ok(),
+            Err(_) => None,
+        }
     }
 }
 
-fn caller(stream: &UnixStream) -> Option<ApiCaller> {
+fn identify_caller(stream: &UnixStream) -> Option<ApiCaller> {
     match stream.peer_cred() {
         Ok(credentials) => Some(ApiCaller::local(credentials.uid(), credentials.pid())),
         Err(error) => {
@@ -170,24 +178,25 @@ fn caller(stream: &UnixStream) -> Option<ApiCaller> {
     }
 }
 
-/// Answers without having read, and hangs up: whoever finds no place is not waited for either.
-fn turn_away(stream: UnixStream, caller: &ApiCaller) {
+/// Sends an error and closes the connection, without reading the request or waiting for the client.
+fn reject_connection(stream: UnixStream, caller: &ApiCaller) {
     tracing::debug!("local API: too many connections, rejected {caller}");
-    let told =
-        stream.into_std().and_then(|mut stream| stream.write_all(routes::overload_response().as_bytes()));
-    if let Err(error) = told {
+    let result =
+        stream.into_std().and_then(|mut stream| stream.write_all(http::overload_response().as_bytes()));
+    if let Err(error) = result {
         tracing::debug!("local API: {caller}: {error}");
     }
 }
 
-/// One request and its answer.
-pub(super) async fn serve_connection(stream: UnixStream, caller: ApiCaller, shared: Arc<ApiState>) {
-    let by = caller.clone();
+/// Reads one request, and writes the response.
+pub(super) async fn serve_connection(stream: UnixStream, caller: ApiCaller, state: Arc<ApiState>) {
+    let request_caller = caller.clone();
     let service = service_fn(move |request| {
-        let (shared, by) = (Arc::clone(&shared), by.clone());
-        async move { Ok::<_, std::convert::Infallible>(routes::respond(request, by, &shared).await) }
+        let state = Arc::clone(&state);
+        let caller = request_caller.clone();
+        async move { Ok::<_, Infallible>(routes::respond(request, caller, &state).await) }
     });
-    if let Err(error) = one_request().serve_connection(TokioIo::new(stream), service).await {
+    if let Err(error) = http_builder().serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!("local API: {caller}: {error}");
     }
 }

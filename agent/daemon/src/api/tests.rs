@@ -1,4 +1,5 @@
-//! The API as its callers meet it: a real socket, a run loop of the test's.
+//! Tests of the local API, through its router or a real socket. A fake *run loop* stands in for the agent's
+//! main loop. An *order* is an operator's command, such as "fence host b".
 
 use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -13,7 +14,7 @@ use palisade_core::status::Status;
 use proptest::prelude::*;
 use tokio::sync::mpsc;
 
-use super::routes::{ApiState, respond};
+use super::routes::respond;
 use super::*;
 use crate::counters::Counters;
 use crate::testing::agent::{run_unprivileged, sample_status, spawn_fake_agent, spawn_fake_run_loop};
@@ -23,13 +24,14 @@ mod monitoring;
 
 const ROOT: ApiCaller = ApiCaller::local(0, Some(7));
 
-fn shared() -> (ApiState, mpsc::Receiver<ApiRequest>) {
+fn api_state() -> (ApiState, mpsc::Receiver<ApiRequest>) {
     let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
     (ApiState::new(Default::default(), Default::default(), requests, PathBuf::from("/nonexistent")), receiver)
 }
 
+/// Passes a request to the router, and returns the status and the body of the response.
 async fn call(
-    shared: &ApiState,
+    state: &ApiState,
     caller: ApiCaller,
     method: Method,
     path: &str,
@@ -38,38 +40,38 @@ async fn call(
     use http_body_util::BodyExt;
     let body = Full::new(Bytes::copy_from_slice(body.as_bytes()));
     let request = Request::builder().method(method).uri(path).body(body).unwrap();
-    let (head, body) = respond(request, caller, shared).await.into_parts();
+    let (head, body) = respond(request, caller, state).await.into_parts();
     (head.status, String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap())
 }
 
 #[test]
-fn an_operator_orders_and_a_reader_reads() {
+fn any_user_can_read_the_status_and_root_can_give_orders() {
     run_async(async {
-        let (shared, receiver) = shared();
-        let mut told = spawn_fake_run_loop(receiver);
-        let (code, body) = call(&shared, ApiCaller::local(1000, None), Method::GET, "/v1/status", "").await;
+        let (state, receiver) = api_state();
+        let mut received_orders = spawn_fake_run_loop(receiver);
+        let (code, body) = call(&state, ApiCaller::local(1000, None), Method::GET, "/v1/status", "").await;
         assert_eq!(code, StatusCode::OK);
         assert_eq!(serde_json::from_str::<Status>(&body).unwrap(), sample_status());
         let order = r#"{"host":"b","reason":" disk on fire "}"#;
-        let (code, body) = call(&shared, ROOT, Method::POST, "/v1/fence", order).await;
+        let (code, body) = call(&state, ROOT, Method::POST, "/v1/fence", order).await;
         assert_eq!(
             (code, body.as_str()),
             (StatusCode::ACCEPTED, "{\"outcome\":\"accepted\",\"message\":\"fencing b\"}\n")
         );
-        assert_eq!(told.recv().await.unwrap(), "Fence b for 0 because disk on fire by root (process 7)");
-        // Asked what an order would take away, the agent gives no order.
-        let last = r#"{"host":"c","reason":"x"}"#;
-        let (code, body) = call(&shared, ROOT, Method::POST, "/v1/host/drain/losses", last).await;
-        assert_eq!((code, body.as_str()), (StatusCode::OK, "{\"losses\":[\"db stays on c\"]}\n"));
-        assert!(told.try_recv().is_err());
-        let order = |host: &str| format!("{{\"host\":\"{host}\",\"reason\":\"x\"}}");
-        assert_eq!(call(&shared, ROOT, Method::POST, "/v1/fence", &order("c")).await.0, StatusCode::CONFLICT);
         assert_eq!(
-            call(&shared, ROOT, Method::POST, "/v1/fence", &order("q")).await.0,
-            StatusCode::NOT_FOUND
+            received_orders.recv().await.unwrap(),
+            "Fence b for 0 because disk on fire by root (process 7)"
         );
-        // The run loop above drops a `confirm` unanswered, as a stopping agent does.
-        let (code, body) = call(&shared, ROOT, Method::POST, "/v1/confirm", &order("b")).await;
+        // Previewing the losses of an order does not execute it.
+        let drain_c = r#"{"host":"c","reason":"x"}"#;
+        let (code, body) = call(&state, ROOT, Method::POST, "/v1/host/drain/losses", drain_c).await;
+        assert_eq!((code, body.as_str()), (StatusCode::OK, "{\"losses\":[\"db stays on c\"]}\n"));
+        assert!(received_orders.try_recv().is_err());
+        let order = |host: &str| format!("{{\"host\":\"{host}\",\"reason\":\"x\"}}");
+        assert_eq!(call(&state, ROOT, Method::POST, "/v1/fence", &order("c")).await.0, StatusCode::CONFLICT);
+        assert_eq!(call(&state, ROOT, Method::POST, "/v1/fence", &order("q")).await.0, StatusCode::NOT_FOUND);
+        // The fake run loop drops a `confirm` without answering, as a stopping agent does.
+        let (code, body) = call(&state, ROOT, Method::POST, "/v1/confirm", &order("b")).await;
         assert_eq!(
             (code, body.as_str()),
             (StatusCode::SERVICE_UNAVAILABLE, "{\"error\":\"the agent is stopping\"}\n")
@@ -77,11 +79,11 @@ fn an_operator_orders_and_a_reader_reads() {
     });
 }
 
-/// SAFE-7: who may not order changes nothing; the run loop does not even hear of it.
+/// SAFE-7: an order from an unprivileged user does not even reach the run loop.
 #[test]
-fn only_root_orders() {
+fn orders_from_unprivileged_users_are_forbidden() {
     run_async(async {
-        let (shared, mut receiver) = shared();
+        let (state, mut receiver) = api_state();
         let order = r#"{"host":"b","reason":"x"}"#;
         for path in [
             "/v1/fence",
@@ -97,8 +99,7 @@ fn only_root_orders() {
             "/v1/workload/start",
             "/v1/reload",
         ] {
-            let (code, body) =
-                call(&shared, ApiCaller::local(1000, Some(9)), Method::POST, path, order).await;
+            let (code, body) = call(&state, ApiCaller::local(1000, Some(9)), Method::POST, path, order).await;
             assert_eq!(code, StatusCode::FORBIDDEN);
             assert_eq!(
                 body,
@@ -110,11 +111,11 @@ fn only_root_orders() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_before_the_run_loop() {
+fn invalid_requests_are_rejected_before_they_reach_the_run_loop() {
     run_async(async {
-        let (shared, mut receiver) = shared();
-        let long = format!(r#"{{"host":"b","reason":"{}"}}"#, "x".repeat(501));
-        let huge = format!(r#"{{"host":"b","reason":"{}"}}"#, "x".repeat(5000));
+        let (state, mut receiver) = api_state();
+        let long_reason = format!(r#"{{"host":"b","reason":"{}"}}"#, "x".repeat(501));
+        let oversized_body = format!(r#"{{"host":"b","reason":"{}"}}"#, "x".repeat(5000));
         for (method, path, body, code) in [
             (Method::GET, "/", "", StatusCode::NOT_FOUND),
             (Method::GET, "/v1/fence", "", StatusCode::METHOD_NOT_ALLOWED),
@@ -132,8 +133,8 @@ fn what_makes_no_sense_is_refused_before_the_run_loop() {
             (Method::POST, "/v1/fence", r#"{"host":"b","reason":" "}"#, StatusCode::BAD_REQUEST),
             (Method::POST, "/v1/fence", r#"{"host":"b","reason":"a\nb"}"#, StatusCode::BAD_REQUEST),
             (Method::POST, "/v1/fence", r#"{"host":"../b","reason":"x"}"#, StatusCode::BAD_REQUEST),
-            (Method::POST, "/v1/fence", &long, StatusCode::BAD_REQUEST),
-            (Method::POST, "/v1/fence", &huge, StatusCode::PAYLOAD_TOO_LARGE),
+            (Method::POST, "/v1/fence", &long_reason, StatusCode::BAD_REQUEST),
+            (Method::POST, "/v1/fence", &oversized_body, StatusCode::PAYLOAD_TOO_LARGE),
             (Method::POST, "/v1/disarm", r#"{"length_ms":0,"reason":"x"}"#, StatusCode::BAD_REQUEST),
             (Method::POST, "/v1/arm", r#"{"length_ms":5,"reason":"x"}"#, StatusCode::BAD_REQUEST),
             (Method::POST, "/v1/disarm", r#"{"length_ms":-5,"reason":"x"}"#, StatusCode::BAD_REQUEST),
@@ -159,8 +160,8 @@ fn what_makes_no_sense_is_refused_before_the_run_loop() {
             (Method::GET, "/v1/records?from=x", "", StatusCode::BAD_REQUEST),
             (Method::GET, "/v1/why", "", StatusCode::INTERNAL_SERVER_ERROR),
         ] {
-            let (said, body) = call(&shared, ROOT, method.clone(), path, body).await;
-            assert_eq!(said, code, "{method} {path}: {body}");
+            let (actual_code, body) = call(&state, ROOT, method.clone(), path, body).await;
+            assert_eq!(actual_code, code, "{method} {path}: {body}");
             assert!(body.starts_with("{\"error\":\""), "{method} {path}: {body}");
         }
         assert!(receiver.try_recv().is_err());
@@ -168,14 +169,14 @@ fn what_makes_no_sense_is_refused_before_the_run_loop() {
 }
 
 #[test]
-fn a_busy_agent_says_so() {
+fn a_full_request_queue_is_reported_as_busy() {
     run_async(async {
-        let (shared, _receiver) = shared();
+        let (state, _receiver) = api_state();
         for _ in 0..MAX_QUEUED_REQUESTS {
             let (reply, _) = tokio::sync::oneshot::channel();
-            shared.requests.try_send(ApiRequest::Status { reply }).unwrap();
+            state.requests.try_send(ApiRequest::Status { reply }).unwrap();
         }
-        let (code, body) = call(&shared, ROOT, Method::GET, "/healthz", "").await;
+        let (code, body) = call(&state, ROOT, Method::GET, "/healthz", "").await;
         assert_eq!(
             (code, body.as_str()),
             (StatusCode::SERVICE_UNAVAILABLE, "{\"error\":\"the agent is busy. Try again\"}\n")
@@ -186,11 +187,11 @@ fn a_busy_agent_says_so() {
 #[test]
 fn monitoring_gets_health_readiness_and_metrics() {
     run_async(async {
-        let (shared, receiver) = shared();
-        let _told = spawn_fake_run_loop(receiver);
-        assert_eq!(call(&shared, ROOT, Method::GET, "/healthz", "").await, (StatusCode::OK, "ok\n".into()));
-        assert_eq!(call(&shared, ROOT, Method::GET, "/ready", "").await, (StatusCode::OK, "ready\n".into()));
-        let (_, text) = call(&shared, ROOT, Method::GET, "/metrics", "").await;
+        let (state, receiver) = api_state();
+        let _received_orders = spawn_fake_run_loop(receiver);
+        assert_eq!(call(&state, ROOT, Method::GET, "/healthz", "").await, (StatusCode::OK, "ok\n".into()));
+        assert_eq!(call(&state, ROOT, Method::GET, "/ready", "").await, (StatusCode::OK, "ready\n".into()));
+        let (_, text) = call(&state, ROOT, Method::GET, "/metrics", "").await;
         for line in [
             "# TYPE palisade_quorate gauge",
             "palisade_quorate 1",
@@ -205,16 +206,17 @@ fn monitoring_gets_health_readiness_and_metrics() {
             "palisade_witness_proven_seconds 0.350",
             "palisade_packets_dropped_total{reason=\"forged\"} 0",
         ] {
-            assert!(text.lines().any(|said| said == line), "no {line:?} in:\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "no {line:?} in:\n{text}");
         }
         assert!(!text.contains("palisade_fence_path"), "a metric without a value is left out:\n{text}");
     });
 }
 
-/// Through the socket, with the command line's own client: the file's mode, the kernel's word on who asks, garbage.
+/// Uses the real socket and the command line's client, so this also covers the socket's mode and the peer
+/// credentials.
 #[test]
 #[ignore = "needs root"]
-fn the_socket_serves_and_outlives_garbage() {
+fn the_socket_still_serves_requests_after_receiving_garbage() {
     let dir = TempDir::new();
     let path = dir.path().join("agent.sock");
     run_async(async {
@@ -225,9 +227,9 @@ fn the_socket_serves_and_outlives_garbage() {
         let error = bind(&path).unwrap_err();
         assert!(error.to_string().contains("another agent is already running"), "{error}");
         let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let mut told = spawn_fake_run_loop(receiver);
-        let shared = ApiState::new(Default::default(), Default::default(), requests, dir.path().to_owned());
-        tokio::spawn(serve(listener, Arc::new(shared)));
+        let mut received_orders = spawn_fake_run_loop(receiver);
+        let state = ApiState::new(Default::default(), Default::default(), requests, dir.path().to_owned());
+        tokio::spawn(serve(listener, Arc::new(state)));
         let answers = tokio::task::spawn_blocking(move || {
             for garbage in [
                 &b"\0\xff\0\xff\r\n\r\n"[..],
@@ -237,7 +239,7 @@ fn the_socket_serves_and_outlives_garbage() {
                 b"",
             ] {
                 let mut stream = UnixStream::connect(&path).unwrap();
-                // It may hang up in the middle of this.
+                // The agent may close the connection before all of the garbage is written.
                 drop(stream.write_all(garbage).and_then(|()| stream.shutdown(std::net::Shutdown::Write)));
                 drop(stream.read_to_end(&mut Vec::new()));
             }
@@ -247,80 +249,82 @@ fn the_socket_serves_and_outlives_garbage() {
                 palisade_client::send_request(&path, "/v1/fence", Some(order)).unwrap(),
             )
         });
-        let (seen, fenced) = answers.await.unwrap();
-        assert_eq!(serde_json::from_slice::<Status>(&seen.body).unwrap(), sample_status());
-        assert_eq!(fenced.status, 202, "this test needs root");
+        let (status_response, fence_response) = answers.await.unwrap();
+        assert_eq!(serde_json::from_slice::<Status>(&status_response.body).unwrap(), sample_status());
+        assert_eq!(fence_response.status, 202, "this test needs root");
         let expected = format!("Fence b for 0 because x by root (process {})", std::process::id());
-        assert_eq!(told.recv().await.unwrap(), expected);
+        assert_eq!(received_orders.recv().await.unwrap(), expected);
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn who_says_nothing_keeps_no_operator_out() {
+fn idle_connections_of_an_unprivileged_user_do_not_lock_root_out() {
     let dir = TempDir::new();
     let path = spawn_fake_agent(&dir);
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666)).unwrap();
     let order = br#"{"host":"b","reason":"x"}"#;
-    let no_place = |answer: palisade_client::AgentResponse| {
-        let said = String::from_utf8(answer.body).unwrap();
-        assert_eq!(answer.status, 503, "{said}");
-        assert!(said.starts_with("{\"error\":\"the agent has too many open connections"), "{said}");
+    let assert_overloaded = |answer: palisade_client::AgentResponse| {
+        let body = String::from_utf8(answer.body).unwrap();
+        assert_eq!(answer.status, 503, "{body}");
+        assert!(body.starts_with("{\"error\":\"the agent has too many open connections"), "{body}");
     };
     let socket = path.clone();
-    let (idle, told) = run_unprivileged(move || {
-        let idle: Vec<UnixStream> = (0..60).map(|_| UnixStream::connect(&socket).unwrap()).collect();
-        (idle, palisade_client::send_request(&socket, "/v1/status", None))
+    let (idle_connections, response) = run_unprivileged(move || {
+        let idle_connections: Vec<UnixStream> =
+            (0..60).map(|_| UnixStream::connect(&socket).unwrap()).collect();
+        (idle_connections, palisade_client::send_request(&socket, "/v1/status", None))
     });
-    no_place(told.unwrap());
+    assert_overloaded(response.unwrap());
     assert_eq!(palisade_client::send_request(&path, "/v1/fence", Some(order)).unwrap().status, 202);
-    // Root's own are not without end, and whoever finds none is told so.
-    let of_root: Vec<UnixStream> = (0..4).map(|_| UnixStream::connect(&path).unwrap()).collect();
-    no_place(palisade_client::send_request(&path, "/v1/fence", Some(order)).unwrap());
-    drop((idle, of_root));
+    // The connections reserved for root are limited too.
+    let root_connections: Vec<UnixStream> = (0..4).map(|_| UnixStream::connect(&path).unwrap()).collect();
+    assert_overloaded(palisade_client::send_request(&path, "/v1/fence", Some(order)).unwrap());
+    drop((idle_connections, root_connections));
 }
 
 #[test]
-fn a_disk_that_hangs_takes_one_thread_of_those_who_ask_why() {
+fn a_second_journal_scan_is_rejected_while_the_first_one_hangs() {
     let dir = TempDir::new();
     let journal = dir.path().join("journal-000000000001.jsonl");
-    // Reading it blocks for as long as somebody could write.
+    // A FIFO simulates a hung disk, because reading it blocks for as long as a writer has it open.
     nix::unistd::mkfifo(&journal, nix::sys::stat::Mode::S_IRWXU).unwrap();
     run_async(async {
         let (requests, _receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let shared = ApiState::new(Default::default(), Default::default(), requests, dir.path().to_owned());
-        let why = || call(&shared, ROOT, Method::GET, "/v1/why", "");
-        let hung = async {
+        let state = ApiState::new(Default::default(), Default::default(), requests, dir.path().to_owned());
+        let read_journal = || call(&state, ROOT, Method::GET, "/v1/why", "");
+        let request_during_hang = async {
             let mut options = std::fs::File::options();
             std::os::unix::fs::OpenOptionsExt::custom_flags(options.write(true), nix::libc::O_NONBLOCK);
-            let disk = loop {
+            let fifo_writer = loop {
                 match options.open(&journal) {
                     Ok(file) => break file,
                     Err(_) => tokio::task::yield_now().await,
                 }
             };
-            let second = tokio::time::timeout(std::time::Duration::from_secs(5), why()).await;
-            drop(disk);
-            second
+            let second_response =
+                tokio::time::timeout(std::time::Duration::from_secs(5), read_journal()).await;
+            drop(fifo_writer);
+            second_response
         };
-        let ((code, _), second) = tokio::join!(why(), hung);
+        let ((code, _), second_response) = tokio::join!(read_journal(), request_during_hang);
         assert_eq!(code, StatusCode::OK);
-        let (code, said) = second.expect("the second one hangs as well");
-        assert!(code == StatusCode::SERVICE_UNAVAILABLE && said.contains("Try again"), "{code} {said}");
+        let (code, message) = second_response.expect("the second one hangs as well");
+        assert!(code == StatusCode::SERVICE_UNAVAILABLE && message.contains("Try again"), "{code} {message}");
     });
 }
 
-/// With curl, as people look; and no order gets in this way.
+/// SAFE-7: the unauthenticated monitoring port serves metrics, but neither orders nor the audit log.
 #[test]
 #[ignore = "needs curl"]
-fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
+fn safe_7_the_monitoring_port_serves_metrics_and_rejects_orders() {
     run_async(async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let mut told = spawn_fake_run_loop(receiver);
-        let shared = ApiState::new(Default::default(), Default::default(), requests, PathBuf::new());
-        tokio::spawn(super::server::serve_monitoring(listener, Arc::new(shared)));
+        let mut received_orders = spawn_fake_run_loop(receiver);
+        let state = ApiState::new(Default::default(), Default::default(), requests, PathBuf::new());
+        tokio::spawn(super::server::serve_monitoring(listener, Arc::new(state)));
         let curl = move |arguments: &[&str], path: &str| {
             let mut command = tokio::process::Command::new("curl");
             command.args(["--silent", "--write-out", " %{http_code}"]).args(arguments);
@@ -346,17 +350,17 @@ fn safe_7_monitoring_over_tcp_reads_and_orders_nothing() {
             assert!(curl(&[], path).await.ends_with(" 404"), "{path}");
         }
         assert!(curl(&order, "/metrics").await.ends_with(" 405"));
-        assert!(told.try_recv().is_err(), "an order came through");
+        assert!(received_orders.try_recv().is_err(), "an order came through");
     });
 }
 
-/// promtool knows the conventions: names, units, help, types.
+/// promtool checks the conventions for names, units, help texts and types.
 #[test]
 #[ignore = "needs prometheus"]
-fn promtool_finds_nothing_to_say_about_the_metrics() {
+fn the_metrics_pass_the_checks_of_promtool() {
     let mut status = sample_status();
-    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
-    status.add_alarm_about(AlarmCode::RunsNowhere, about, "db runs nowhere".to_owned());
+    let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
+    status.add_alarm_about(AlarmCode::RunsNowhere, subject, "db runs nowhere".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 1".to_owned());
     status.add_alarm(AlarmCode::LinkClosed, "link 2".to_owned());
     let text = super::metrics::format_prometheus(
@@ -367,7 +371,7 @@ fn promtool_finds_nothing_to_say_about_the_metrics() {
         "palisade_alarms_by_code{code=\"runs_nowhere\",workload=\"db\"} 1",
         "palisade_alarms_by_code{code=\"link_closed\",host=\"a\"} 2",
     ] {
-        assert!(text.lines().any(|said| said == line), "no {line:?} in:\n{text}");
+        assert!(text.lines().any(|actual| actual == line), "no {line:?} in:\n{text}");
     }
     let mut promtool = std::process::Command::new("promtool")
         .args(["check", "metrics"])
@@ -378,24 +382,24 @@ fn promtool_finds_nothing_to_say_about_the_metrics() {
         .expect("promtool is not installed: apt-get install prometheus");
     promtool.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    assert!(output.status.success() && said.is_empty(), "{}", String::from_utf8_lossy(&said));
+    let message = [output.stdout, output.stderr].concat();
+    assert!(output.status.success() && message.is_empty(), "{}", String::from_utf8_lossy(&message));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_client_without_an_agent_is_told_what_to_do() {
+fn the_client_reports_that_no_agent_is_running() {
     let dir = TempDir::new();
-    let said = palisade_client::send_request(&dir.path().join("agent.sock"), "/v1/status", None)
+    let message = palisade_client::send_request(&dir.path().join("agent.sock"), "/v1/status", None)
         .unwrap_err()
         .to_string();
-    assert!(said.contains("no agent runs on this host. "), "{said}");
+    assert!(message.contains("no agent runs on this host. "), "{message}");
     assert!(std::fs::metadata(dir.path()).unwrap().uid() == 0, "this test needs root");
 }
 
 proptest! {
     #[test]
-    fn no_answer_of_a_stranger_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn parsing_an_arbitrary_response_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         drop(palisade_client::parse_response(&bytes));
         let mut answer = b"HTTP/1.1 ".to_vec();
         answer.extend(bytes);

@@ -1,7 +1,9 @@
-//! The route of the orders that wait for a second operator. The agent of the second operator carries the order out, so that the order can
-//! still be passed on once.
+//! The route for *orders* (operators' commands) that need two operators, and are waiting for the second one.
+//!
+//! A waiting order is stored on the host where the first operator gave it. The second operator can approve it
+//! from any host. That second host executes the order, because a request may be forwarded only once, and the
+//! order itself may still have to go to a third host.
 
-use std::sync::MutexGuard;
 use std::time::SystemTime;
 
 use http_body_util::BodyExt as _;
@@ -14,157 +16,158 @@ use palisade_client::tokens::TokenRole;
 use palisade_client::{OrderResponse, join_with_and};
 use palisade_os::sync::lock;
 
-use super::orders::{self, MAX_BODY_BYTES};
-use super::routes::{
-    AnyBody, ApiError, ApiResponse, ApiState, ErrorBody, json_response, read_body, require_root,
-};
+use super::http::{AnyBody, ApiError, ApiResponse, ErrorBody, json_response, read_body, require_root};
+use super::orders::{self, MAX_BODY_BYTES, OrderMode, OrderRoute};
+use super::state::ApiState;
 use super::{ApiCaller, forward, operators};
 use crate::identity::{boot_id, boottime_ms};
 use crate::state_file::StateFile;
 
 const FILE: &str = "/run/palisade/waiting-orders";
 
-fn file() -> Result<StateFile, String> {
-    Ok(StateFile::new(FILE.as_ref(), &boot_id().map_err(|error| error.to_string())?))
+fn state_file() -> Result<StateFile, String> {
+    let boot = boot_id().map_err(|error| error.to_string())?;
+    Ok(StateFile::new(FILE.as_ref(), &boot))
 }
 
-/// The orders that the previous process of this boot has left.
+/// Loads the orders that the previous agent process has saved during this boot.
 pub(super) fn load() -> Option<HeldOrderStore> {
-    serde_json::from_slice(&file().ok()?.load().ok()??).ok()
+    let content = state_file().ok()?.load().ok()??;
+    serde_json::from_slice(&content).ok()
 }
 
-/// SAFE-7: a change counts only once it is stored, so that no restart lets an order be approved twice.
-fn store(
-    shared: &ApiState,
+/// Applies `change` to the waiting orders, and returns the changed order.
+///
+/// SAFE-7: the change takes effect only after it has been saved, so that a restart of the agent cannot allow
+/// an order to be approved twice.
+fn update_store(
+    state: &ApiState,
     change: impl FnOnce(&mut HeldOrderStore) -> Result<HeldOrder, String>,
 ) -> Result<HeldOrder, String> {
-    let mut kept = kept(shared);
-    let mut changed = kept.clone();
-    let held = change(&mut changed)?;
-    let bytes = serde_json::to_vec(&changed).map_err(|error| error.to_string())?;
-    file()?.save(&bytes).map_err(|error| format!("{FILE}: {error}"))?;
-    *kept = changed;
-    Ok(held)
+    let mut store = lock(&state.waiting_orders);
+    let mut new_store = store.clone();
+    let held_order = change(&mut new_store)?;
+    let bytes = serde_json::to_vec(&new_store).map_err(|error| error.to_string())?;
+    state_file()?.save(&bytes).map_err(|error| format!("{FILE}: {error}"))?;
+    *store = new_store;
+    Ok(held_order)
 }
 
-fn kept(shared: &ApiState) -> MutexGuard<'_, HeldOrderStore> {
-    lock(&shared.waiting_orders)
+pub(super) fn list(state: &ApiState) -> ApiResponse {
+    json_response(StatusCode::OK, &lock(&state.waiting_orders).recent(boottime_ms()))
 }
 
-fn conflict(why: String) -> ApiError {
-    ApiError(StatusCode::CONFLICT, why)
-}
-
-pub(super) fn list(shared: &ApiState) -> ApiResponse {
-    json_response(StatusCode::OK, &kept(shared).recent(boottime_ms()))
-}
-
-/// `at`: the other host that keeps the order.
+/// Creates, withdraws or approves a waiting order. `storing_host` is the host that stores the order, unless
+/// it is this one.
 pub(super) async fn handle_change(
     request: Request<AnyBody>,
     caller: ApiCaller,
-    at: Option<String>,
-    shared: &ApiState,
+    storing_host: Option<String>,
+    state: &ApiState,
 ) -> Result<ApiResponse, ApiError> {
-    let bad = |what: String| ApiError(StatusCode::BAD_REQUEST, what);
-    let request = serde_json::from_slice::<HeldOrderRequest>(&read_body(request, MAX_BODY_BYTES).await?).ok();
-    let HeldOrderRequest { id, token: secret, action: act } = request
+    let body = read_body(request, MAX_BODY_BYTES).await?;
+    let HeldOrderRequest { id, token: secret, action } = serde_json::from_slice::<HeldOrderRequest>(&body)
+        .ok()
         .filter(|request| is_valid_name(&request.id))
-        .ok_or_else(|| bad("the request's body is not valid".to_owned()))?;
-    if let HeldOrderAction::ReportChange(change) = act {
-        // SAFE-7: the name of an operator counts only from an agent that has checked the token.
+        .ok_or_else(|| ApiError::bad_request("the request's body is not valid".to_owned()))?;
+    if let HeldOrderAction::ReportChange(change) = action {
+        // SAFE-7: this request names an operator but has no token. Only another agent, which has checked the
+        // token, may send it.
         require_root(&caller)?;
-        return Ok(json_response(StatusCode::OK, &tell(None, &id, change, shared).await?));
+        return Ok(json_response(StatusCode::OK, &apply_change(None, &id, change, state).await?));
     }
-    let (tokens, now, at) = (operators::read_tokens(shared).await?, SystemTime::now(), at.as_deref());
-    let token =
-        tokens.authenticate(&secret, now).map_err(|why| ApiError(StatusCode::FORBIDDEN, why.to_string()))?;
-    // Hosts of the previous release know no higher role, and no order that waits needs one.
+
+    let tokens = operators::read_tokens(state).await?;
+    let now = SystemTime::now();
+    let token = tokens.authenticate(&secret, now).map_err(|error| ApiError::forbidden(error.to_string()))?;
+    // Hosts that run the previous release know no higher role, and no waiting order needs one.
     let role = token.role.min(TokenRole::Operate);
-    let held = match act {
-        HeldOrderAction::Hold(wanted) => {
-            let wanted = wanted.validate().map_err(bad)?;
-            operators::check_operators(&tokens, &[secret], wanted.kind, 1, now)?;
-            store(shared, |all| all.hold(&id, wanted, (&token.name, &token.sha256), boottime_ms()))
-                .map_err(conflict)?
+    let storing_host = storing_host.as_deref();
+    let held_order = match action {
+        HeldOrderAction::Hold(order) => {
+            let order = order.validate().map_err(ApiError::bad_request)?;
+            operators::check_operators(&tokens, &[secret], order.kind, 1, now)?;
+            update_store(state, |store| store.hold(&id, order, (&token.name, &token.sha256), boottime_ms()))
+                .map_err(ApiError::conflict)?
         }
         HeldOrderAction::Withdraw | HeldOrderAction::ReportChange(_) => {
-            tell(at, &id, HeldOrderChange::Withdrawn(token.name.clone(), role), shared).await?
+            let withdrawal = HeldOrderChange::Withdrawn(token.name.clone(), role);
+            apply_change(storing_host, &id, withdrawal, state).await?
         }
         HeldOrderAction::Approve => {
-            let HeldOrder { order: wanted, given_by: by, .. } =
-                tell(at, &id, HeldOrderChange::Approved(token.name.clone(), role), shared).await?;
-            let by = ApiCaller { uid: 0, operators: Some(join_with_and(&by).into()), ..caller };
-            let answer = orders::execute_order(
-                wanted.kind,
-                wanted.to_body(),
-                false,
-                by,
-                None,
-                Default::default(),
-                shared,
-            )
-            .await?;
-            let outcome: OrderResponse = read(answer).await?;
-            let change = HeldOrderChange::Answered(
-                matches!(outcome, OrderResponse::Accepted { .. }),
-                outcome.message(),
-            );
-            // The order is carried out, whatever the host that keeps it says.
-            tell(at, &id, change, shared)
+            let approval = HeldOrderChange::Approved(token.name.clone(), role);
+            let approved = apply_change(storing_host, &id, approval, state).await?;
+            let outcome = execute_approved(approved, caller, state).await?;
+            let is_accepted = matches!(outcome, OrderResponse::Accepted { .. });
+            // The order has already been executed, so an error from here on must not look like a refusal.
+            apply_change(storing_host, &id, HeldOrderChange::Answered(is_accepted, outcome.message()), state)
                 .await
-                .map_err(|ApiError(_, why)| ApiError(StatusCode::BAD_GATEWAY, why))?
+                .map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.message))?
         }
     };
     tracing::info!(
         "{} has changed the command {id} ({}) to {:?}",
         token.name,
-        held.order.describe(),
-        held.state
+        held_order.order.describe(),
+        held_order.state
     );
-    Ok(json_response(StatusCode::OK, &held))
+    Ok(json_response(StatusCode::OK, &held_order))
 }
 
-/// Has the agent that keeps the order change it.
-async fn tell(
-    at: Option<&str>,
+/// Executes an order in the name of the operators who have given and approved it.
+async fn execute_approved(
+    approved: HeldOrder,
+    caller: ApiCaller,
+    state: &ApiState,
+) -> Result<OrderResponse, ApiError> {
+    let HeldOrder { order, given_by, .. } = approved;
+    let caller = ApiCaller { uid: 0, operators: Some(join_with_and(&given_by).into()), ..caller };
+    let route = OrderRoute {
+        kind: order.kind,
+        mode: OrderMode::Execute,
+        forward_to: None,
+        confirm_options: Default::default(),
+    };
+    parse_response(orders::execute_order(route, order.to_body(), caller, state).await?).await
+}
+
+/// Changes a waiting order on `storing_host`, or on this host if that is `None`.
+async fn apply_change(
+    storing_host: Option<&str>,
     id: &str,
     change: HeldOrderChange,
-    shared: &ApiState,
+    state: &ApiState,
 ) -> Result<HeldOrder, ApiError> {
-    if let Some(host) = at {
+    if let Some(host) = storing_host {
         let request = HeldOrderRequest {
             id: id.to_owned(),
             token: String::new(),
             action: HeldOrderAction::ReportChange(change),
         };
         let body = serde_json::to_vec(&request).unwrap_or_default();
-        return read(
-            forward::forward_request(
-                host,
-                HELD_ORDERS_PATH.to_owned(),
-                ApiCaller::local(0, None),
-                body,
-                shared,
-            )
-            .await?,
-        )
-        .await;
+        let response =
+            forward::forward_request(host, HELD_ORDERS_PATH.to_owned(), ApiCaller::AGENT, body, state)
+                .await?;
+        return parse_response(response).await;
     }
-    let tokens = operators::read_tokens(shared).await?.tokens;
-    let is_valid = |sha256: &str| {
+    let tokens = operators::read_tokens(state).await?.tokens;
+    let is_token_valid = |sha256: &str| {
         tokens.iter().any(|token| token.sha256 == sha256 && token.expires_at() > SystemTime::now())
     };
-    store(shared, |all| all.apply_change(id, change, is_valid, boottime_ms())).map_err(conflict)
+    update_store(state, |store| store.apply_change(id, change, is_token_valid, boottime_ms()))
+        .map_err(ApiError::conflict)
 }
 
-async fn read<T: serde::de::DeserializeOwned>(answer: ApiResponse) -> Result<T, ApiError> {
-    let (status, Ok(body)) = (answer.status(), answer.into_body().collect().await);
+/// Parses the body of a response as `T`, or else as an error.
+async fn parse_response<T: serde::de::DeserializeOwned>(response: ApiResponse) -> Result<T, ApiError> {
+    let status = response.status();
+    let Ok(body) = response.into_body().collect().await;
     let body = body.to_bytes();
-    serde_json::from_slice(&body).map_err(|error| match serde_json::from_slice(&body) {
-        Ok(ErrorBody { error }) => ApiError(status, error),
-        Err(_) => {
-            ApiError(StatusCode::BAD_GATEWAY, format!("the answer of another host is not valid: {error}"))
-        }
+    serde_json::from_slice(&body).map_err(|parse_error| match serde_json::from_slice(&body) {
+        Ok(ErrorBody { error }) => ApiError::new(status, error),
+        Err(_) => ApiError::new(
+            StatusCode::BAD_GATEWAY,
+            format!("the answer of another host is not valid: {parse_error}"),
+        ),
     })
 }

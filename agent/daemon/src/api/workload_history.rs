@@ -1,6 +1,8 @@
-//! This host's record of when it last ran each workload, and of when it last connected to each workload on another host.
+//! Remembers when this host last ran each workload, and when it last reached each workload over the network.
 //!
-//! The record outlasts reboots. If it is lost, a note returns and an alarm may be missed, but no workload is affected.
+//! The first lets `palisade status` point out a host on which a workload has never been tried. The second
+//! tells a port that has become unreachable from one that never was reachable from here. The history is saved
+//! on the disk. If it is lost, an alarm may be missed, but no workload is affected.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,22 +18,22 @@ use palisade_os::file::{self, Durability, FileAccess};
 use palisade_os::sync::lock;
 use serde::{Deserialize, Serialize};
 
-use super::routes::{ApiState, DiskArea};
+use super::state::{ApiState, DiskArea};
 
 const PATH: &str = "/var/lib/palisade/workload-history.json";
-/// The file is synced, which takes long on a busy disk.
+/// The file is synced, which is slow on a busy disk.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Times that only advance are saved this rarely, to spare flash memory.
+/// If only the timestamps have changed, the file is saved this rarely, to spare flash memory.
 const SAVE_INTERVAL_MS: u64 = 3600 * 1000;
-/// A connection counts as "just before" a move for this long, which covers a slow stop and a slow start.
-const JUST_BEFORE_MS: u64 = 10 * 60 * 1000;
+/// A connection counts as recent for this long. This covers a move of the workload with a slow stop and a slow start.
+const RECENT_REACH_MS: u64 = 10 * 60 * 1000;
 /// After this long without a connection, the port counts as closed on purpose.
 const REACH_MEMORY_MS: u64 = 7 * 24 * 3600 * 1000;
 
-/// The content of the file. Times are in ms since 1970.
+/// The content of the file. All times are Unix timestamps in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
-    /// By the names of the workloads.
+    /// When each workload last ran on this host, by its name.
     last_runs: BTreeMap<String, u64>,
     reaches: BTreeMap<SocketAddr, LastReach>,
 }
@@ -48,35 +50,60 @@ struct LastReach {
     has_connected: bool,
 }
 
-/// What the record says about a port to which this host cannot connect now.
+/// What the history says about a port to which this host cannot connect now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PastReachability {
     NeverReached,
     Reached,
-    /// The port was reached just before, while the workload ran on this other host.
+    /// The port was reachable until recently, while the workload ran on the named host.
     #[serde(rename = "JustBeforeOn")]
     RecentlyReachedOn(String),
 }
 
+/// The host that has connected to a port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReachedBy {
+    ThisHost,
+    /// Another host has connected while the workload ran on this one.
+    Peer,
+}
+
 impl History {
-    /// Notes that the port was reached while the workload ran on the host `on`. `by_this_host` is false if this is that host.
-    pub(super) fn note_reached(&mut self, port: SocketAddr, on: &str, by_this_host: bool, now_ms: u64) {
-        let has_connected = by_this_host || self.reaches.get(&port).is_some_and(|last| last.has_connected);
+    /// Records that the port was reached while the workload ran on `workload_host`.
+    pub(super) fn record_reached(
+        &mut self,
+        port: SocketAddr,
+        workload_host: &str,
+        reached_by: ReachedBy,
+        now_ms: u64,
+    ) {
+        let has_connected = reached_by == ReachedBy::ThisHost
+            || self.reaches.get(&port).is_some_and(|last| last.has_connected);
         self.reaches.insert(
             port,
-            LastReach { on: on.to_owned(), time_ms: now_ms, has_failed_since: false, has_connected },
+            LastReach {
+                on: workload_host.to_owned(),
+                time_ms: now_ms,
+                has_failed_since: false,
+                has_connected,
+            },
         );
     }
 
-    /// Notes that the port was not reached while the workload ran on the host `on`.
-    pub(super) fn note_failure(&mut self, port: SocketAddr, on: &str) {
-        if let Some(last) = self.reaches.get_mut(&port).filter(|last| last.on == on) {
+    /// Records that the port could not be reached while the workload ran on `workload_host`.
+    pub(super) fn record_failure(&mut self, port: SocketAddr, workload_host: &str) {
+        if let Some(last) = self.reaches.get_mut(&port)
+            && last.on == workload_host
+        {
             last.has_failed_since = true;
         }
     }
 
-    /// In a cluster of two hosts, a move swaps the roles. So the host that has run the workload counts as a peer that used to reach it, but only
-    /// if it `is_on_link`: it has an address in the network of the virtual IP, and so needs no route.
+    /// Returns whether this host used to be able to reach `port`.
+    ///
+    /// In a cluster of two hosts, a move swaps their roles, so the host that now checks the port may never
+    /// have connected to it. The peer's earlier connections then count instead, but only if this host
+    /// `is_on_link`: it has an address in the network of the virtual IP, and so needs no route.
     pub(super) fn past_reachability(
         &self,
         port: SocketAddr,
@@ -87,29 +114,31 @@ impl History {
         let age_ms = now_ms.saturating_sub(last.time_ms);
         if age_ms > REACH_MEMORY_MS || !(last.has_connected || is_on_link) {
             PastReachability::NeverReached
-        } else if age_ms > JUST_BEFORE_MS || last.has_failed_since {
+        } else if age_ms > RECENT_REACH_MS || last.has_failed_since {
             PastReachability::Reached
         } else {
             PastReachability::RecentlyReachedOn(last.on.clone())
         }
     }
 
-    /// A later workload with the same name or address starts without a record.
+    /// Forgets the workloads that are no longer configured, so that a new one with the same name or address
+    /// starts without a history.
     fn forget_removed(&mut self, cluster: &Cluster) {
         self.last_runs.retain(|name, _| cluster.workload_named(name).is_some());
         self.reaches.retain(|port, _| is_virtual_ip(cluster, *port));
     }
 
-    /// Whether the two records differ in more than their times.
-    fn has_news_since(&self, saved: &Self) -> bool {
-        let facts = |history: &Self| -> Vec<_> {
+    /// Whether the two histories differ in more than their timestamps.
+    fn differs_beyond_times(&self, saved: &Self) -> bool {
+        let reaches_without_times = |history: &Self| -> Vec<_> {
             history
                 .reaches
                 .iter()
                 .map(|(port, last)| (*port, LastReach { time_ms: 0, ..last.clone() }))
                 .collect()
         };
-        !self.last_runs.keys().eq(saved.last_runs.keys()) || facts(self) != facts(saved)
+        !self.last_runs.keys().eq(saved.last_runs.keys())
+            || reaches_without_times(self) != reaches_without_times(saved)
     }
 }
 
@@ -118,7 +147,8 @@ pub(super) fn is_virtual_ip(cluster: &Cluster, port: SocketAddr) -> bool {
     cluster.workloads.iter().any(|workload| workload.addresses_at_all_sites().any(|(ip, _)| ip == port.ip()))
 }
 
-/// The record in memory. `None` until the file has been read, and for good if a later release has written it.
+/// The history in memory. This is `None` until the file has been read, and stays `None` if the file is in the
+/// format of a later release.
 #[derive(Debug, Default)]
 pub(super) struct SharedWorkloadHistory(Mutex<Option<History>>);
 
@@ -127,30 +157,34 @@ impl SharedWorkloadHistory {
         lock(&self.0)
     }
 
-    /// Notes the workloads that run and answer on this host, and adds the last runs on this host to the status.
+    /// Records which workloads are running and healthy on this host, and adds the time of each workload's
+    /// last run here to `status`.
     pub(super) fn observe(&self, status: &mut Status, cluster: &Cluster) {
         let mut guard = self.lock();
-        let (Some(history), Some(me)) = (guard.as_mut(), cluster.host_named(&status.host)) else { return };
+        let (Some(history), Some(local_host)) = (guard.as_mut(), cluster.host_named(&status.host)) else {
+            return;
+        };
         history.forget_removed(cluster);
         for workload in &mut status.workloads {
-            let answers = workload.check.as_ref().is_none_or(|check| check.state == CheckState::Answers);
-            let is_usable = workload.peer_check.as_ref().is_none_or(|check| {
+            let is_healthy = workload.check.as_ref().is_none_or(|check| check.state == CheckState::Answers);
+            let has_no_network_problem = workload.peer_check.as_ref().is_none_or(|check| {
                 matches!(check.state, PeerCheckState::Reached | PeerCheckState::NeverReached)
             });
-            if workload.local_state == LocalWorkloadState::Running && answers && is_usable {
+            if workload.local_state == LocalWorkloadState::Running && is_healthy && has_no_network_problem {
                 history.last_runs.insert(workload.name.clone(), now_ms());
             }
-            if cluster.workload_named(&workload.name).is_some_and(|settings| settings.hosts.contains(&me.id))
+            if cluster
+                .workload_named(&workload.name)
+                .is_some_and(|settings| settings.hosts.contains(&local_host.id))
             {
-                workload
-                    .last_runs
-                    .insert(status.host.clone(), history.last_runs.get(&workload.name).copied());
+                let last_run = history.last_runs.get(&workload.name).copied();
+                workload.last_runs.insert(status.host.clone(), last_run);
             }
         }
     }
 }
 
-/// Keeps the file and the record in memory alike.
+/// Keeps the file in sync with the history in memory.
 #[derive(Debug, Default)]
 pub(super) struct WorkloadHistoryFile {
     saved: History,
@@ -158,33 +192,35 @@ pub(super) struct WorkloadHistoryFile {
 }
 
 impl WorkloadHistoryFile {
-    /// Reads the file if that is still to be done, and otherwise writes it if it is outdated. The next call repeats what has failed.
-    pub(super) async fn sync(&mut self, shared: &ApiState) {
-        let current = shared.workload_history.lock().clone();
+    /// Loads the file if it has not been loaded yet, and otherwise saves it if it is outdated. After a
+    /// failure, the next call tries again.
+    pub(super) async fn sync(&mut self, state: &ApiState) {
+        let current = state.workload_history.lock().clone();
         match current {
-            None => self.load(shared).await,
-            Some(history) => self.save(history, shared).await,
+            None => self.load(state).await,
+            Some(history) => self.save(history, state).await,
         }
     }
 
-    async fn load(&mut self, shared: &ApiState) {
+    async fn load(&mut self, state: &ApiState) {
         let read = || WORKLOAD_HISTORY.read_if_intact::<History>(Path::new(PATH));
-        if let Ok(Ok(history)) = shared.run_disk_operation(DiskArea::State, DISK_TIMEOUT, read).await {
+        if let Ok(Ok(history)) = state.run_disk_operation(DiskArea::State, DISK_TIMEOUT, read).await {
             self.saved = history.unwrap_or_default();
-            *shared.workload_history.lock() = Some(self.saved.clone());
+            *state.workload_history.lock() = Some(self.saved.clone());
         }
     }
 
-    async fn save(&mut self, history: History, shared: &ApiState) {
-        let is_old = history != self.saved && now_ms().abs_diff(self.saved_at_ms) >= SAVE_INTERVAL_MS;
-        if !is_old && !history.has_news_since(&self.saved) {
+    async fn save(&mut self, history: History, state: &ApiState) {
+        let is_periodic_save_due =
+            history != self.saved && now_ms().abs_diff(self.saved_at_ms) >= SAVE_INTERVAL_MS;
+        if !is_periodic_save_due && !history.differs_beyond_times(&self.saved) {
             return;
         }
         let Ok(content) = WORKLOAD_HISTORY.encode(&history) else { return };
         let write =
             move || file::replace(Path::new(PATH), &content, FileAccess::Private, Durability::PowerFailure);
-        // The journal is on the same disk, and raises the alarm if that fails.
-        if let Ok(Ok(())) = shared.run_disk_operation(DiskArea::State, DISK_TIMEOUT, write).await {
+        // An error is not reported here. The audit log is on the same disk, and raises its own alarm.
+        if let Ok(Ok(())) = state.run_disk_operation(DiskArea::State, DISK_TIMEOUT, write).await {
             *self = Self { saved: history, saved_at_ms: now_ms() };
         }
     }
@@ -196,18 +232,18 @@ mod tests {
 
     const PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 50)), 80);
 
-    fn just_before_on_a() -> PastReachability {
+    fn recently_reached_on_a() -> PastReachability {
         PastReachability::RecentlyReachedOn("a".to_owned())
     }
 
     #[test]
-    fn a_connection_counts_less_with_its_age() {
+    fn a_connection_stops_being_recent_and_is_finally_forgotten() {
         let mut history = History::default();
         assert_eq!(history.past_reachability(PORT, true, 0), PastReachability::NeverReached);
-        history.note_reached(PORT, "a", true, 0);
+        history.record_reached(PORT, "a", ReachedBy::ThisHost, 0);
         for (now_ms, expected) in [
-            (JUST_BEFORE_MS, just_before_on_a()),
-            (JUST_BEFORE_MS + 1, PastReachability::Reached),
+            (RECENT_REACH_MS, recently_reached_on_a()),
+            (RECENT_REACH_MS + 1, PastReachability::Reached),
             (REACH_MEMORY_MS + 1, PastReachability::NeverReached),
         ] {
             assert_eq!(history.past_reachability(PORT, false, now_ms), expected);
@@ -215,31 +251,31 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_was_already_closed_on_the_previous_host_was_not_reached_just_before() {
+    fn a_port_that_already_failed_on_the_previous_host_is_not_recently_reached() {
         let mut history = History::default();
-        history.note_reached(PORT, "a", true, 0);
-        history.note_failure(PORT, "b");
-        assert_eq!(history.past_reachability(PORT, false, 1), just_before_on_a());
-        history.note_failure(PORT, "a");
+        history.record_reached(PORT, "a", ReachedBy::ThisHost, 0);
+        history.record_failure(PORT, "b");
+        assert_eq!(history.past_reachability(PORT, false, 1), recently_reached_on_a());
+        history.record_failure(PORT, "a");
         assert_eq!(history.past_reachability(PORT, false, 1), PastReachability::Reached);
     }
 
     #[test]
-    fn the_previous_host_counts_only_in_the_network_of_the_address_or_if_it_has_connected_itself() {
+    fn a_connection_by_a_peer_counts_only_if_this_host_is_on_link_or_has_connected_before() {
         let mut history = History::default();
-        history.note_reached(PORT, "a", false, 0);
-        assert_eq!(history.past_reachability(PORT, true, 1), just_before_on_a());
+        history.record_reached(PORT, "a", ReachedBy::Peer, 0);
+        assert_eq!(history.past_reachability(PORT, true, 1), recently_reached_on_a());
         assert_eq!(history.past_reachability(PORT, false, 1), PastReachability::NeverReached);
-        history.note_reached(PORT, "b", true, 1);
-        history.note_reached(PORT, "a", false, 2);
-        assert_eq!(history.past_reachability(PORT, false, 3), just_before_on_a());
+        history.record_reached(PORT, "b", ReachedBy::ThisHost, 1);
+        history.record_reached(PORT, "a", ReachedBy::Peer, 2);
+        assert_eq!(history.past_reachability(PORT, false, 3), recently_reached_on_a());
     }
 
     #[test]
-    fn the_first_format_opens() {
+    fn format_1_is_read_and_written_unchanged() {
         let text = br#"{"format":1,"last_runs":{"web":7},"reaches":{"10.0.0.50:80":{"on":"a","time_ms":5,"has_failed_since":false,"has_connected":true}}}"#;
         let history: History = WORKLOAD_HISTORY.decode(text).unwrap();
-        assert_eq!(history.past_reachability(PORT, false, 6), just_before_on_a());
+        assert_eq!(history.past_reachability(PORT, false, 6), recently_reached_on_a());
         assert_eq!(WORKLOAD_HISTORY.encode(&history).unwrap(), text);
     }
 }

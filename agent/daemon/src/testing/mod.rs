@@ -5,7 +5,8 @@ pub mod recorded_host;
 
 pub use palisade_testing::{TempDir, broker, keys, run_async};
 
-/// Keeps a test that would reset a machine, or kill its guests, from running on one that matters. The lab installs the tests as `/opt/unit`.
+/// Prevents a test that resets the machine or kills its VMs from running anywhere but on a disposable
+/// machine. On those, the test lab installs the test binary as `/opt/unit`.
 #[cfg(test)]
 pub(crate) fn assert_disposable_machine() {
     let program = std::env::current_exe().unwrap();

@@ -1,4 +1,8 @@
-//! For tests: host a of three, its engine recorded, with peers that say what well-behaved members say.
+//! A simulated host that produces recordings for tests.
+//!
+//! The *engine* is the state machine that makes all of the agent's decisions, and a *recording* is a log of
+//! its inputs from which they can be replayed. This module runs a real engine as host a of three, on a
+//! simulated clock. Hosts b and c are simulated by the heartbeats that healthy members would send.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,86 +22,93 @@ use palisade_proto::{
 use crate::journal::{self, Journal};
 use crate::recording::{RecordedEngine, Recorder, RecordingOptions};
 
-const BEGIN_MS: u64 = 1_000_000;
-const BOOT: [u8; 16] = [7; 16];
+const START_MS: u64 = 1_000_000;
+const BOOT_ID: [u8; 16] = [7; 16];
+const HEARTBEAT_INTERVAL_MS: u64 = 100;
+/// The simulated time that it takes to write a record to the audit log.
+const JOURNAL_WRITE_MS: u64 = 3;
 
 /// The configuration of hosts a, b and c, with a workload.
-pub fn config_text(extra: &str) -> String {
-    let mut text = format!("[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{extra}");
-    for (n, name) in ["a", "b", "c"].into_iter().enumerate() {
+pub fn config_text(extra_settings: &str) -> String {
+    let mut text =
+        format!("[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{extra_settings}");
+    for (id, name) in ["a", "b", "c"].into_iter().enumerate() {
         text += &format!(
-            "[[host]]\nid = {n}\nname = \"{name}\"\nmachine = \"4c4c4544-0051-3510-8052-0000000000{n:02x}\"\n\
+            "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"4c4c4544-0051-3510-8052-0000000000{id:02x}\"\n\
              links = [\"10.0.0.{}:7411\"]\n[[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\n\
-             address = \"10.0.1.{}:623\"\nuser = \"u\"\npassword = {{ file = \"/p\" }}\nguid = \"a123456789abcdefa123456789abcd{n:02x}\"\n",
-            n + 1,
-            n + 1,
+             address = \"10.0.1.{}:623\"\nuser = \"u\"\npassword = {{ file = \"/p\" }}\nguid = \"a123456789abcdefa123456789abcd{id:02x}\"\n",
+            id + 1,
+            id + 1,
         );
     }
     text + "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\"]\n[workload.command]\nstart = [\"/s\"]\n\
             stop = [\"/s\"]\nstatus = [\"/s\"]\n"
 }
 
-/// A host in the one life that it has in these tests.
+/// Returns the incarnation of a host, which identifies one of its memberships in the cluster. In these tests,
+/// each host has only one.
 pub fn incarnation(host: u8) -> Incarnation {
-    Incarnation { host: HostId::new(host).unwrap(), id: incarnation_id(BOOT, 0) }
+    Incarnation { host: HostId::new(host).unwrap(), id: incarnation_id(BOOT_ID, 0) }
 }
 
-/// Host a, on its way.
+/// Host a, with its engine and its simulated clock.
 pub struct RecordedHost {
     pub(crate) engine: RecordedEngine,
-    /// Everything that it decided since the recording began.
+    /// The events that the engine has produced for the audit log since the recording began.
     pub events: Vec<Event>,
-    /// When it decided each, by its own clock.
-    decided_ms: Vec<u64>,
-    /// Inputs since then.
+    /// The simulated time of each of `events`.
+    event_times_ms: Vec<u64>,
+    /// The number of inputs since the recording began.
     pub input_count: u64,
     now: u64,
+    /// The sequence number of the last heartbeat that host a has sent.
     seq: u64,
-    waiting: Vec<JournalTicket>,
+    /// The records for which the engine awaits confirmation that they are on the disk.
+    pending_tickets: Vec<JournalTicket>,
 }
 
 impl RecordedHost {
-    /// An admitted member that has just started, recorded in `dir`.
+    /// Starts host a as a member whose agent has just restarted, and records it in `dir`.
     pub fn in_dir(dir: &Path) -> Self {
         Self::start("", Recorder::open(RecordingOptions::new(dir), Arc::default()).unwrap())
     }
 
-    pub(crate) fn start(extra: &str, recorder: Recorder) -> Self {
-        let written = ConfigWithText::parse(&config_text(extra), "test").unwrap();
-        let cluster = written.cluster().clone();
+    pub(crate) fn start(extra_settings: &str, recorder: Recorder) -> Self {
+        let config = ConfigWithText::parse(&config_text(extra_settings), "test").unwrap();
+        let cluster = config.cluster().clone();
         let mut saved = PersistedState::new(0);
         saved.admitted = true;
         saved.cold_start_id = Some(ColdStartId { decider: incarnation(0), epoch: 1 });
         saved.electorate = (0..3).map(incarnation).collect();
-        let birth = StartupFacts {
+        let startup_facts = StartupFacts {
             host: HostId::new(0).unwrap(),
-            boot_id: BOOT,
+            boot_id: BOOT_ID,
             machine_id: cluster.host(HostId::new(0).unwrap()).unwrap().machine_id.bytes(),
-            first_seq: BEGIN_MS * 1000,
+            first_seq: START_MS * 1000,
             state_file: StateFileContent::Found(Box::new(saved)),
             was_admitted_this_boot: false,
         };
-        let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed: resumed } =
-            decide_startup(&birth)
+        let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed } =
+            decide_startup(&startup_facts)
         else {
             panic!("must reboot")
         };
-        let mut engine = Engine::new(cluster, &birth, me, *saved, resumed, Time(BEGIN_MS));
+        let mut engine = Engine::new(cluster, &startup_facts, me, *saved, is_resumed, Time(START_MS));
         while engine.poll_action().is_some() {}
-        let mut flight = Self {
-            engine: RecordedEngine::new(engine, written, recorder),
+        let mut host = Self {
+            engine: RecordedEngine::new(engine, config, recorder),
             events: Vec::new(),
-            decided_ms: Vec::new(),
+            event_times_ms: Vec::new(),
             input_count: 0,
-            now: BEGIN_MS,
-            seq: BEGIN_MS * 1000,
-            waiting: Vec::new(),
+            now: START_MS,
+            seq: START_MS * 1000,
+            pending_tickets: Vec::new(),
         };
-        flight.handle(EngineInput::WorkloadReport(
+        host.handle(EngineInput::WorkloadReport(
             WorkloadId(0),
             WorkloadReport::StateObserved(WorkloadRunState::Stopped),
         ));
-        flight
+        host
     }
 
     pub fn handle(&mut self, input: EngineInput) {
@@ -107,49 +118,50 @@ impl RecordedHost {
             if let EngineAction::SendHeartbeat(heartbeat) = action {
                 self.seq = heartbeat.seq;
             } else if let EngineAction::Record { ticket, event } = action {
-                self.waiting.extend(ticket);
+                self.pending_tickets.extend(ticket);
                 self.events.push(*event);
-                self.decided_ms.push(self.now);
+                self.event_times_ms.push(self.now);
             }
         }
     }
 
-    /// Lets time pass; the journal takes 3 ms for a record.
+    /// Advances the clock by `ms`, while completing writes to the audit log and firing the engine's timers.
     pub fn wait(&mut self, ms: u64) {
         let end = self.now + ms;
         loop {
-            for ticket in std::mem::take(&mut self.waiting) {
-                self.now += 3;
+            for ticket in std::mem::take(&mut self.pending_tickets) {
+                self.now += JOURNAL_WRITE_MS;
                 self.handle(EngineInput::RecordDurable(ticket));
             }
-            let wake = self.engine.next_wakeup().0;
-            if wake > end {
+            let wakeup = self.engine.next_wakeup().0;
+            if wakeup > end {
                 break;
             }
-            self.now = self.now.max(wake);
+            self.now = self.now.max(wakeup);
             self.handle(EngineInput::Tick);
         }
         self.now = self.now.max(end);
     }
 
-    /// These hosts speak each 100 ms, and grant what is asked.
-    pub fn run_for(&mut self, ms: u64, speakers: &[u8]) {
-        for _ in 0..ms / 100 {
-            self.wait(100);
-            for host in speakers {
-                let word = self.word(incarnation(*host));
-                self.handle(EngineInput::Heartbeat(Arc::new(word)));
+    /// Advances the clock by `ms`, while the hosts in `senders` send regular heartbeats that vote for host a.
+    pub fn run_for(&mut self, ms: u64, senders: &[u8]) {
+        for _ in 0..ms / HEARTBEAT_INTERVAL_MS {
+            self.wait(HEARTBEAT_INTERVAL_MS);
+            for host in senders {
+                let heartbeat = self.heartbeat_from(incarnation(*host));
+                self.handle(EngineInput::Heartbeat(Arc::new(heartbeat)));
             }
         }
     }
 
-    fn word(&self, from: Incarnation) -> Heartbeat {
-        let (me, all) = (incarnation(0), || (0..3).map(incarnation).collect());
-        let machine = self.engine.cluster().host(from.host).unwrap().machine_id.bytes();
+    fn heartbeat_from(&self, from: Incarnation) -> Heartbeat {
+        let me = incarnation(0);
+        let all_members = || (0..3).map(incarnation).collect();
+        let machine_id = self.engine.cluster().host(from.host).unwrap().machine_id.bytes();
         Heartbeat {
             from,
             seq: self.now * 1000,
-            machine_id: machine,
+            machine_id,
             max_wire_version: 1,
             presence: MemberPresence::Admitted,
             in_silent_period: false,
@@ -158,7 +170,7 @@ impl RecordedHost {
             config_digest: self.engine.cluster().digest(),
             lease: Duration::secs(1),
             drift: ClockDrift { ppm: 10_000 },
-            electorate: all(),
+            electorate: all_members(),
             dead: Default::default(),
             fenced: Default::default(),
             isolated: Default::default(),
@@ -166,8 +178,8 @@ impl RecordedHost {
             admin_orders: Default::default(),
             firewall_blocks: Default::default(),
             verified_firewall_blocks: Default::default(),
-            view: all(),
-            recently_heard: all(),
+            view: all_members(),
+            recently_heard: all_members(),
             echoes: [HeartbeatEcho { sender: me, seq: self.seq }].into_iter().collect(),
             grants: [VoteGrant { grantee: me, seq: self.seq }].into_iter().collect(),
             cold_start_lock: None,
@@ -189,20 +201,20 @@ impl RecordedHost {
         }
     }
 
-    /// Writes its decisions into a journal in `dir`, but for one. The records have the flight's clock, as the recording has, and never the
-    /// uptime of this machine.
+    /// Writes the events to an audit log in `dir`, except for the one at the index `left_out`. The records
+    /// get their simulated times, so that they match the recording.
     pub fn write_journal(&self, dir: &Path, left_out: Option<usize>) {
         let options = journal::JournalWriterOptions::new(dir.to_owned(), "a", incarnation(0).id.0);
         let (mut journal, _durable) = Journal::open(options).unwrap();
-        for (at, (event, boot_ms)) in self.events.iter().zip(&self.decided_ms).enumerate() {
-            if Some(at) != left_out {
+        for (index, (event, boot_ms)) in self.events.iter().zip(&self.event_times_ms).enumerate() {
+            if Some(index) != left_out {
                 journal.try_append_at(event, None, *boot_ms).unwrap();
             }
         }
         crate::testing::run_async(async { journal.close().await.unwrap() });
     }
 
-    /// Lands: what waits is written.
+    /// Flushes and closes the recording.
     pub fn finish(self) {
         crate::testing::run_async(async {
             self.engine.close().await.expect("the thread that writes the recording ended too early")

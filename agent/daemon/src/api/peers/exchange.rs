@@ -1,6 +1,9 @@
-//! One exchange over a connection: the bytes that the two hosts send each other.
+//! The encrypted transport for an *exchange*, which is one request and its answer between two hosts.
 //!
-//! Decides: whether the other end is a host of this cluster (SAFE-7). Never: what a request means, or whether it is allowed.
+//! The client sends a hello with a random number, and the server replies with one of its own. From these and
+//! the cluster's key, both derive a one-time key for each message. So only a host of this cluster can take
+//! part, and a recorded request cannot be replayed (SAFE-7). The request and the answer are each sent as a
+//! 32-bit length, followed by the ciphertext.
 
 use std::io;
 
@@ -9,16 +12,18 @@ use palisade_proto::seal::{ExchangeHello, HELLO_LEN, Keyring, OneTimeKey, RANDOM
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// The longest request: an order with a signed statement, and its path (SAFE-12).
-pub(super) const REQUEST_MAX: usize = palisade_client::notes::NOTE_BYTES_MAX + (8 << 10);
-/// The longest answer: 500 records of a journal (SAFE-12).
+/// SAFE-12: the size limit for a request. This allows for the largest document that hosts replicate, and 8
+/// KiB for the head.
+pub(super) const MAX_REQUEST_BYTES: usize = palisade_client::notes::NOTE_BYTES_MAX + (8 << 10);
+/// SAFE-12: the size limit for an answer. This allows for 500 records of the audit log.
 pub(super) const MAX_ANSWER_BYTES: usize = 1 << 20;
 
-/// An exchange in which the other host has shown that it knows the cluster's key. It has received no request yet.
+/// The client's side of an exchange, after the server has proved that it knows the cluster's key, and before
+/// the request is sent.
 pub(super) struct OutgoingExchange<S> {
     stream: S,
-    request: OneTimeKey,
-    answer: OneTimeKey,
+    request_key: OneTimeKey,
+    answer_key: OneTimeKey,
 }
 
 /// Opens an exchange with the host `to`.
@@ -28,60 +33,60 @@ pub(super) async fn open<S: AsyncRead + AsyncWrite + Unpin>(
     from: HostId,
     to: HostId,
 ) -> io::Result<OutgoingExchange<S>> {
-    let opening = ExchangeHello::new(keyring, from, to, random()?).map_err(io::Error::other)?;
-    stream.write_all(&opening.to_bytes()).await?;
-    let mut reply = [0; RANDOM_LEN];
-    stream.read_exact(&mut reply).await?;
+    let hello = ExchangeHello::new(keyring, from, to, random_bytes()?).map_err(io::Error::other)?;
+    stream.write_all(&hello.to_bytes()).await?;
+    let mut server_random = [0; RANDOM_LEN];
+    stream.read_exact(&mut server_random).await?;
     let mut tag = [0; SEAL_OVERHEAD];
     stream.read_exact(&mut tag).await?;
-    let keys = opening.derive_keys(keyring, &reply).map_err(invalid)?;
-    keys.greeting.open(&mut tag).map_err(invalid)?;
-    Ok(OutgoingExchange { stream, request: keys.request, answer: keys.answer })
+    let keys = hello.derive_keys(keyring, &server_random).map_err(invalid_data)?;
+    keys.greeting.open(&mut tag).map_err(invalid_data)?;
+    Ok(OutgoingExchange { stream, request_key: keys.request, answer_key: keys.answer })
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> OutgoingExchange<S> {
     /// Sends the request, and returns the answer. After an error, the other host may have received the request.
     pub(super) async fn send_request(mut self, request: Vec<u8>) -> io::Result<Vec<u8>> {
-        send(&mut self.stream, self.request, request).await?;
-        receive(&mut self.stream, self.answer, MAX_ANSWER_BYTES).await
+        send(&mut self.stream, self.request_key, request).await?;
+        receive(&mut self.stream, self.answer_key, MAX_ANSWER_BYTES).await
     }
 }
 
-/// A request of another host, which waits for its answer.
-pub(super) struct Asked<S> {
-    /// The host that asks. Its key proves it.
+/// The server's side of an exchange, after the request has arrived.
+pub(super) struct IncomingExchange<S> {
+    /// The sender, as authenticated by the handshake.
     pub(super) from: HostId,
-    /// The request.
     pub(super) request: Vec<u8>,
     stream: S,
-    answer: OneTimeKey,
+    answer_key: OneTimeKey,
 }
 
-/// Receives one request for the host `me`. `greeted` is called before this host lets the other one send its request.
+/// Receives one request for the host `me`. `on_handshake` is called just before the reply to the hello, and
+/// so before the client can have sent its request.
 pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     mut stream: S,
     keyring: &Keyring,
     me: HostId,
-    greeted: impl FnOnce(),
-) -> io::Result<Asked<S>> {
+    on_handshake: impl FnOnce(),
+) -> io::Result<IncomingExchange<S>> {
     let mut bytes = [0; HELLO_LEN];
     stream.read_exact(&mut bytes).await?;
-    let opening = ExchangeHello::parse(&bytes).map_err(invalid)?;
-    if opening.to != me || opening.from == me {
+    let hello = ExchangeHello::parse(&bytes).map_err(invalid_data)?;
+    if hello.to != me || hello.from == me {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the request is for another host"));
     }
-    let reply = random()?;
-    let keys = opening.derive_keys(keyring, &reply).map_err(invalid)?;
+    let server_random = random_bytes()?;
+    let keys = hello.derive_keys(keyring, &server_random).map_err(invalid_data)?;
     let tag = keys.greeting.seal(&mut []).map_err(io::Error::other)?;
-    greeted();
-    stream.write_all(&[&reply[..], &tag].concat()).await?;
-    let request = receive(&mut stream, keys.request, REQUEST_MAX).await?;
-    Ok(Asked { from: opening.from, request, stream, answer: keys.answer })
+    on_handshake();
+    stream.write_all(&[&server_random[..], &tag].concat()).await?;
+    let request = receive(&mut stream, keys.request, MAX_REQUEST_BYTES).await?;
+    Ok(IncomingExchange { from: hello.from, request, stream, answer_key: keys.answer })
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Asked<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> IncomingExchange<S> {
     pub(super) async fn send_answer(mut self, answer: Vec<u8>) -> io::Result<()> {
-        send(&mut self.stream, self.answer, answer).await?;
+        send(&mut self.stream, self.answer_key, answer).await?;
         self.stream.shutdown().await
     }
 }
@@ -98,24 +103,29 @@ async fn send<S: AsyncWrite + Unpin>(
     stream.write_all(&message).await
 }
 
-async fn receive<S: AsyncRead + Unpin>(stream: &mut S, key: OneTimeKey, most: usize) -> io::Result<Vec<u8>> {
+async fn receive<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    key: OneTimeKey,
+    max_bytes: usize,
+) -> io::Result<Vec<u8>> {
     let length = usize::try_from(stream.read_u32_le().await?).map_err(io::Error::other)?;
-    if !(SEAL_OVERHEAD..=most + SEAL_OVERHEAD).contains(&length) {
-        let what = format!("a message of {length} bytes is announced, and at most {most} are allowed");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    if !(SEAL_OVERHEAD..=max_bytes + SEAL_OVERHEAD).contains(&length) {
+        let description =
+            format!("a message of {length} bytes is announced, and at most {max_bytes} are allowed");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, description));
     }
-    // Grows with what arrives: an announced length alone takes no memory.
+    // The buffer grows as data arrives, so that announcing a large message does not allocate memory.
     let mut message = Vec::new();
     stream.take(length as u64).read_to_end(&mut message).await?;
     if message.len() < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let opened = key.open(&mut message).map_err(invalid)?.len();
-    message.truncate(opened);
+    let plaintext_len = key.open(&mut message).map_err(invalid_data)?.len();
+    message.truncate(plaintext_len);
     Ok(message)
 }
 
-fn random() -> io::Result<[u8; RANDOM_LEN]> {
+fn random_bytes() -> io::Result<[u8; RANDOM_LEN]> {
     let mut random = [0; RANDOM_LEN];
     SystemRandom::new()
         .fill(&mut random)
@@ -123,6 +133,6 @@ fn random() -> io::Result<[u8; RANDOM_LEN]> {
     Ok(random)
 }
 
-fn invalid(error: palisade_proto::seal::OpenError) -> io::Error {
+fn invalid_data(error: palisade_proto::seal::OpenError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

@@ -1,4 +1,5 @@
-//! Whatever arrives on the port for requests of other hosts, and whatever answers a host that asks.
+//! The fuzz target for requests between hosts. It sends arbitrary bytes to the server, either raw or
+//! correctly encrypted, and also to the client as the reply to its handshake.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a fuzz test panics when a check fails")]
 
 use std::sync::Mutex;
@@ -13,52 +14,63 @@ use crate::fuzz::example_cluster;
 use palisade_proto::HostId;
 use palisade_proto::seal::Keyring;
 
-/// More than a request may have, with all that comes before it.
-const BUFFER: usize = 64 * 1024;
+/// Enough for the handshake and the largest request, so that writing does not block.
+const BUFFER_BYTES: usize = 64 * 1024;
 
-fn membership(me: u8) -> PeerConfig {
+fn peer_config(me: u8) -> PeerConfig {
     let keyring = Keyring::new("t", [(1, RootKey::new([7; 32]))]).unwrap();
     PeerConfig { cluster: example_cluster().clone().into(), me: HostId::new(me).unwrap(), keyring }
 }
 
-/// SAFE-7: bytes without the key reach nothing, and are no answer. A host that has the key can give only orders of its root.
+/// SAFE-7: checks that neither side accepts anything from a sender without the cluster's key, and that a host
+/// with the key can forward only commands from its root user.
 pub fn host_request(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
-    let (sealed, content) = (bytes.read_u8() & 1 == 0, bytes.rest().to_vec());
-    let (a, b) = (membership(0), membership(1));
+    let is_encrypted = bytes.read_u8() & 1 == 0;
+    let content = bytes.rest().to_vec();
+    let client_config = peer_config(0);
+    let server_config = peer_config(1);
     let orders = Mutex::new(Vec::new());
     runtime().block_on(async {
-        let (shared, asked) = api_state();
-        shared.peers.set_config(b.into());
-        let (near, mut far) = tokio::io::duplex(BUFFER);
-        let served = async {
-            let served = listener::serve_connection(near, &shared).await;
-            drop(shared);
-            served
+        let (state, receiver) = api_state();
+        state.peers.set_config(server_config.into());
+        let (stream, mut remote_stream) = tokio::io::duplex(BUFFER_BYTES);
+        let server = async {
+            let server_result = listener::serve_connection(stream, &state).await;
+            drop(state);
+            server_result
         };
-        let talk = async {
-            if sealed {
+        let client = async {
+            if is_encrypted {
                 let to = HostId::new(1).unwrap();
-                let greeted = exchange::open(far, &a.keyring, a.me, to).await.unwrap();
-                return greeted
+                let outgoing = exchange::open(remote_stream, &client_config.keyring, client_config.me, to)
+                    .await
+                    .unwrap();
+                return outgoing
                     .send_request(content.clone())
                     .await
                     .map(|answer| drop(parse_answer(&answer).unwrap()));
             }
-            // An agent that has had enough closes: what it did not read is lost.
-            let _ = far.write_all(&content).await;
-            far.shutdown().await
+            // Writing fails if the server closes the connection early, which is allowed.
+            let _ = remote_stream.write_all(&content).await;
+            remote_stream.shutdown().await
         };
-        // Whether root asks stands in the request itself.
-        let (served, _, ()) = tokio::join!(served, talk, fake_run_loop(asked, 0, &orders));
-        assert!(sealed || served.is_err(), "a request without the key was answered");
-        let (near, mut far) = tokio::io::duplex(BUFFER);
-        let _ = far.write_all(&content).await;
-        drop(far.shutdown().await);
-        assert!(exchange::open(near, &a.keyring, a.me, HostId::new(1).unwrap()).await.is_err());
+        // The caller's uid is part of the request, so `check_order` verifies it below.
+        let (server_result, _, ()) = tokio::join!(server, client, fake_run_loop(receiver, 0, &orders));
+        assert!(is_encrypted || server_result.is_err(), "a request without the key was answered");
+
+        // Now the bytes play the part of a server that does not have the key.
+        let (stream, mut remote_stream) = tokio::io::duplex(BUFFER_BYTES);
+        let _ = remote_stream.write_all(&content).await;
+        drop(remote_stream.shutdown().await);
+        assert!(
+            exchange::open(stream, &client_config.keyring, client_config.me, HostId::new(1).unwrap())
+                .await
+                .is_err()
+        );
     });
     let orders = orders.into_inner().unwrap();
-    assert!(orders.len() <= usize::from(sealed));
+    assert!(orders.len() <= usize::from(is_encrypted));
     for order in &orders {
         check_order(order);
         assert_eq!(order.caller.forwarded_by.as_ref().map(|from| &*from.host), Some("a"));

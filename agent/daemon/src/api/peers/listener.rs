@@ -1,4 +1,8 @@
-//! Requests of other hosts, which this host answers as if they came from its own socket.
+//! Accepts requests from *peers*, the agents on the other hosts of the cluster, and passes them to the router
+//! of the local API.
+//!
+//! There is one TCP listener for each *link*, which is a network on which the hosts exchange heartbeats. It
+//! uses the same address and port as the heartbeats do.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,97 +21,104 @@ use tokio::time::timeout;
 
 use super::exchange::{self, MAX_ANSWER_BYTES};
 use super::{PeerConfig, PeerRequest, encode_answer};
-use crate::api::routes::{ApiState, ErrorBody, respond};
-use crate::api::{ApiCaller, ForwardingHost};
+use crate::api::http::ErrorBody;
+use crate::api::routes::respond;
+use crate::api::{ApiCaller, ApiState, ForwardingHost};
 use crate::identity::boottime_ms;
 
-/// Connections that are served at once (SAFE-12). Operators and their commands need one or two.
+/// SAFE-12: the limit for concurrent connections, over all links. An operator's command needs one or two.
 pub(super) const MAX_CONNECTIONS: usize = 8;
-/// From the start of a connection until its request is there, so that a stranger who says nothing soon makes room.
+/// The time allowed for the handshake and the request. This is short, so that an idle connection soon frees
+/// its slot.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// For the answer, however slowly the other host reads it.
+/// The time allowed for computing and sending the answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// Between two attempts to listen, for an address that is not there yet.
-const BIND_PAUSE: Duration = Duration::from_secs(5);
-/// After a failed accept: no file descriptor is free, and none becomes free by asking.
+/// The pause between attempts to bind an address that is not available yet.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a failed `accept`. The usual cause is a lack of file descriptors, so an immediate retry
+/// would only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
 /// The sockets on which other hosts can reach this one: one for each link.
 pub(crate) struct PeerListeners {
-    shared: Arc<ApiState>,
-    places: Arc<Semaphore>,
-    open: Vec<(SocketAddr, JoinHandle<()>)>,
+    state: Arc<ApiState>,
+    permits: Arc<Semaphore>,
+    listeners: Vec<(SocketAddr, JoinHandle<()>)>,
 }
 
 impl PeerListeners {
-    pub(crate) fn new(shared: Arc<ApiState>) -> Self {
-        Self { shared, places: Arc::new(Semaphore::new(MAX_CONNECTIONS)), open: Vec::new() }
+    pub(crate) fn new(state: Arc<ApiState>) -> Self {
+        Self { state, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), listeners: Vec::new() }
     }
 
-    /// Takes another configuration. A link that stays keeps its socket.
-    pub(crate) fn reload(&mut self, membership: Arc<PeerConfig>) {
-        let PeerConfig { cluster, me, .. } = &*membership;
-        // Monitoring had its address first: earlier releases listened there alone.
-        let monitoring = |link: &SocketAddr| {
-            let taken = |at: SocketAddr| {
-                at.port() == link.port() && (at.ip() == link.ip() || at.ip().is_unspecified())
-            };
-            cluster.metrics_address.is_some_and(taken)
+    /// Applies a new configuration. A link whose address is unchanged keeps its socket.
+    pub(crate) fn reload(&mut self, config: Arc<PeerConfig>) {
+        let PeerConfig { cluster, me, .. } = &*config;
+        // Earlier releases used links only for UDP, so an existing configuration may have the monitoring port
+        // on the same TCP address. Monitoring then keeps it.
+        let is_used_for_monitoring = |link: &SocketAddr| {
+            cluster.metrics_address.is_some_and(|address| {
+                address.port() == link.port() && (address.ip() == link.ip() || address.ip().is_unspecified())
+            })
         };
         let links = cluster.host(*me).map_or(&[][..], |host| &host.link_addresses);
-        let wanted: Vec<SocketAddr> = links.iter().filter(|link| !monitoring(link)).copied().collect();
-        self.open.retain(|(link, task)| {
-            let stays = wanted.contains(link);
-            if !stays {
+        let wanted: Vec<SocketAddr> =
+            links.iter().filter(|link| !is_used_for_monitoring(link)).copied().collect();
+
+        self.listeners.retain(|(link, task)| {
+            let is_wanted = wanted.contains(link);
+            if !is_wanted {
                 task.abort();
             }
-            stays
+            is_wanted
         });
         for link in wanted {
-            if !self.open.iter().any(|(open, _)| *open == link) {
-                let serve = serve(link, Arc::clone(&self.shared), Arc::clone(&self.places));
-                self.open.push((link, tokio::spawn(serve)));
+            if !self.listeners.iter().any(|(address, _)| *address == link) {
+                let serve = serve(link, Arc::clone(&self.state), Arc::clone(&self.permits));
+                self.listeners.push((link, tokio::spawn(serve)));
             }
         }
-        self.shared.peers.set_config(membership);
+        self.state.peers.set_config(config);
     }
 }
 
-async fn serve(link: SocketAddr, shared: Arc<ApiState>, places: Arc<Semaphore>) {
-    let mut told = false;
+async fn serve(link: SocketAddr, state: Arc<ApiState>, permits: Arc<Semaphore>) {
+    let mut has_warned = false;
     let listener = loop {
         match TcpListener::bind(link).await {
             Ok(listener) => break listener,
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
+                if !has_warned {
+                    has_warned = true;
                     tracing::warn!(
                         "cannot listen on TCP {link} for requests of other hosts, will retry: {error}"
                     );
                 }
-                tokio::time::sleep(BIND_PAUSE).await;
+                tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
         }
     };
     loop {
         match listener.accept().await {
             Ok((stream, source)) => {
-                // SAFE-12: one too many is closed at once, and the other host says on which host to give the order.
-                let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-                    shared.counters.peer_requests_refused.increment();
+                // SAFE-12: a connection beyond the limit is closed at once. The peer then tells its operator
+                // on which host to run the command.
+                let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+                    state.counters.peer_requests_refused.increment();
                     continue;
                 };
-                let shared = Arc::clone(&shared);
+                let state = Arc::clone(&state);
                 tokio::spawn(async move {
-                    // Otherwise the kernel may hold back the small messages. It answers without it, too.
+                    // Disabling Nagle's algorithm only reduces latency, so a failure is ignored.
                     drop(stream.set_nodelay(true));
-                    match serve_connection(stream, &shared).await {
-                        Ok(()) => shared.counters.peer_requests.increment(),
+                    match serve_connection(stream, &state).await {
+                        Ok(()) => state.counters.peer_requests.increment(),
                         Err(error) => {
-                            shared.counters.peer_requests_refused.increment();
+                            state.counters.peer_requests_refused.increment();
                             tracing::debug!("a request from {source} was not answered: {error}");
                         }
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -118,39 +129,43 @@ async fn serve(link: SocketAddr, shared: Arc<ApiState>, places: Arc<Semaphore>) 
     }
 }
 
-/// One request and its answer.
+/// Receives one request, and sends the answer.
 pub(super) async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
-    shared: &ApiState,
+    state: &ApiState,
 ) -> io::Result<()> {
-    let membership = shared.peers.config().ok_or(io::ErrorKind::NotConnected)?;
-    let PeerConfig { cluster, me, keyring } = &*membership;
-    let mut since = Time(0);
-    let asked = exchange::accept(stream, keyring, *me, || since = Time(boottime_ms()));
-    let asked = timeout(REQUEST_TIMEOUT, asked).await??;
-    // SAFE-7: a host that was removed from the configuration still has the key.
-    let from = cluster.host(asked.from).ok_or_else(|| io::Error::other("the sender is not configured"))?;
-    let PeerRequest { path, caller: by, body } = PeerRequest::parse(&asked.request)?;
-    let by = ApiCaller {
-        forwarded_by: Some(ForwardingHost { host: from.name.as_str().into(), accepted_at: since }),
-        ..by
+    let config = state.peers.config().ok_or(io::ErrorKind::NotConnected)?;
+    let PeerConfig { cluster, me, keyring } = &*config;
+    // The age of a command is counted from the handshake, so that a delay in the network counts too. `accept`
+    // sets this before it succeeds.
+    let mut accepted_at = Time(0);
+    let accept = exchange::accept(stream, keyring, *me, || accepted_at = Time(boottime_ms()));
+    let exchange = timeout(REQUEST_TIMEOUT, accept).await??;
+    // SAFE-7: knowing the key is not enough, because a host that was removed from the configuration still has
+    // it.
+    let sender =
+        cluster.host(exchange.from).ok_or_else(|| io::Error::other("the sender is not configured"))?;
+    let PeerRequest { path, caller, body } = PeerRequest::parse(&exchange.request)?;
+    let caller = ApiCaller {
+        forwarded_by: Some(ForwardingHost { host: sender.name.as_str().into(), accepted_at }),
+        ..caller
     };
-    let answered = async {
-        let (status, body) = reply(path, by, body, shared).await?;
-        asked.send_answer(encode_answer(status, &body)).await
+    let answer = async {
+        let (status, body) = route_request(path, caller, body, state).await?;
+        exchange.send_answer(encode_answer(status, &body)).await
     };
-    timeout(ANSWER_TIMEOUT, answered).await?
+    timeout(ANSWER_TIMEOUT, answer).await?
 }
 
-async fn reply(
+async fn route_request(
     path: String,
-    by: ApiCaller,
+    caller: ApiCaller,
     body: Vec<u8>,
-    shared: &ApiState,
+    state: &ApiState,
 ) -> io::Result<(StatusCode, Vec<u8>)> {
     let method = if body.is_empty() { Method::GET } else { Method::POST };
     let request = Request::builder().method(method).uri(path).body(Full::new(Bytes::from(body)));
-    let (head, body) = respond(request.map_err(io::Error::other)?, by, shared).await.into_parts();
+    let (head, body) = respond(request.map_err(io::Error::other)?, caller, state).await.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
     if body.len() + size_of::<u16>() <= MAX_ANSWER_BYTES {
         return Ok((head.status, body.to_vec()));

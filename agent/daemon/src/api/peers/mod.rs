@@ -1,8 +1,11 @@
-//! Requests of the local API that another host answers. An agent passes a request on at most once, over TCP and encrypted, to the address and
-//! port of a link (PROTOCOL, "Requests between hosts").
+//! Sends requests of the local API to a *peer*, which is the agent on another host of the cluster.
 //!
-//! Decides: how another host is reached, and how sure it is that the host has not received the request. Never: which host has to answer,
-//! whether a request is allowed, or what it means. No request is ever sent twice, since it may be an order.
+//! A request travels over an encrypted TCP connection to the address and port of a *link*, one of the
+//! networks on which the hosts exchange heartbeats. The links are tried in turn until a handshake succeeds.
+//! After that the request is never sent again, because it may be a command that must not be executed twice.
+//! An error therefore says whether the peer may have received the request.
+//!
+//! The format is described in `witness/proto/PROTOCOL.md`, "Requests between hosts".
 
 mod exchange;
 #[cfg(feature = "fuzz")]
@@ -30,16 +33,18 @@ use exchange::OutgoingExchange;
 
 pub(crate) use listener::PeerListeners;
 
-/// For the connection over one link. The kernel repeats a lost packet after a second, and another link is quicker than that.
+/// The timeout for connecting over one link, including the handshake. The kernel retransmits a lost packet
+/// only after a second, so it is quicker to try the next link.
 const LINK_TIMEOUT: Duration = Duration::from_millis(500);
-/// For the connection over one link to the other site: two round trips of 200 ms, and one lost packet.
-const FAR_LINK_TIMEOUT: Duration = Duration::from_secs(2);
-/// From the greeting of the other host until its answer. It carries out no order that is older than [`crate::order_deadline::ANSWER_TIMEOUT`], so an
-/// order without an answer by then is never carried out afterwards.
+/// The corresponding timeout for a peer at another site. This allows for two round trips of 200 ms and one
+/// lost packet.
+const CROSS_SITE_LINK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time from the handshake until the answer. The peer discards a command that is older than
+/// [`crate::order_deadline::ANSWER_TIMEOUT`], so a command cannot be executed after this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
 const _: () = assert!(ANSWER_TIMEOUT.as_millis() > crate::order_deadline::ANSWER_TIMEOUT.as_millis());
 
-/// This host's place in the cluster, and the keys of the cluster.
+/// The cluster's configuration and keys, and the ID of this host.
 #[derive(Debug)]
 pub(crate) struct PeerConfig {
     pub(crate) cluster: Arc<Cluster>,
@@ -47,14 +52,15 @@ pub(crate) struct PeerConfig {
     pub(crate) keyring: Keyring,
 }
 
-/// The other hosts, as the configuration in use names them.
+/// A client for requests to peers. All clones share the current configuration, which is `None` while the
+/// agent is starting.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerClient(Arc<Mutex<Option<Arc<PeerConfig>>>>);
 
-/// A request of the local API on its way to another host. A body makes it a POST.
+/// A request to a peer. The method is POST if there is a body, and GET otherwise.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PeerRequest {
-    /// With its query.
+    /// The path, including the query string.
     pub(super) path: String,
     pub(super) caller: ApiCaller,
     pub(super) body: Vec<u8>,
@@ -62,7 +68,7 @@ pub(super) struct PeerRequest {
 
 /// The first line of a request between hosts. Later releases may add fields.
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct RequestHead {
     path: String,
     uid: u32,
     pid: Option<i32>,
@@ -70,7 +76,7 @@ struct Head {
     operators: Option<String>,
 }
 
-/// Why there is no answer.
+/// The reason why a request got no answer.
 #[derive(Debug)]
 pub(super) enum PeerRequestError {
     /// The other host has not received the request.
@@ -82,25 +88,27 @@ pub(super) enum PeerRequestError {
 impl PeerRequest {
     fn to_bytes(&self) -> io::Result<Vec<u8>> {
         let operators = self.caller.operators.as_deref().map(str::to_owned);
-        let head = Head { path: self.path.clone(), uid: self.caller.uid, pid: self.caller.pid, operators };
+        let head =
+            RequestHead { path: self.path.clone(), uid: self.caller.uid, pid: self.caller.pid, operators };
         let mut bytes = serde_json::to_vec(&head)?;
         bytes.push(b'\n');
         bytes.extend(&self.body);
         Ok(bytes)
     }
 
-    /// Reads what another host has sent. `caller` then lacks the host, which the caller adds.
+    /// Parses a request from a peer. `caller.forwarded_by` is left empty, because only the handshake proves
+    /// who the sender is.
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
         let (head, body) = bytes.split_at_checked(end).unwrap_or_default();
-        let Head { path, uid, pid, operators } = serde_json::from_slice(head)?;
+        let RequestHead { path, uid, pid, operators } = serde_json::from_slice(head)?;
         let body = body.get(1..).unwrap_or_default().to_vec();
         let operators = operators.map(|names| palisade_client::sanitize_line(&names).into());
         Ok(Self { path, caller: ApiCaller { operators, ..ApiCaller::local(uid, pid) }, body })
     }
 }
 
-/// An answer between hosts: the HTTP status in two bytes, little endian, and the body.
+/// Encodes an answer as the HTTP status in two little-endian bytes, followed by the body.
 fn encode_answer(status: StatusCode, body: &[u8]) -> Vec<u8> {
     [&status.as_u16().to_le_bytes(), body].concat()
 }
@@ -112,9 +120,8 @@ fn parse_answer(bytes: &[u8]) -> io::Result<(StatusCode, Vec<u8>)> {
 }
 
 impl PeerClient {
-    /// Another configuration, or the first one.
-    pub(crate) fn set_config(&self, membership: Arc<PeerConfig>) {
-        *lock(&self.0) = Some(membership);
+    pub(crate) fn set_config(&self, config: Arc<PeerConfig>) {
+        *lock(&self.0) = Some(config);
     }
 
     pub(super) fn config(&self) -> Option<Arc<PeerConfig>> {
@@ -123,19 +130,18 @@ impl PeerClient {
 
     /// Whether this is the name of this host.
     pub(super) fn is_local_host(&self, name: &str) -> bool {
-        let membership = self.config();
-        membership.is_some_and(|here| here.cluster.host_named(name).is_some_and(|host| host.id == here.me))
+        let config = self.config();
+        config.is_some_and(|config| config.cluster.host_named(name).is_some_and(|host| host.id == config.me))
     }
 
-    /// The body of the answer to a question of this agent itself.
+    /// Sends a GET request to the named host on behalf of the agent itself, and returns the body of the
+    /// answer.
     pub(crate) async fn fetch(&self, name: &str, path: String) -> Result<Vec<u8>, String> {
-        match self
-            .send_request(name, &PeerRequest { path, caller: ApiCaller::local(0, None), body: Vec::new() })
-            .await
-        {
+        let request = PeerRequest { path, caller: ApiCaller::AGENT, body: Vec::new() };
+        match self.send_request(name, &request).await {
             Ok((status, body)) if status.is_success() => Ok(body),
             Ok((status, _)) => Err(format!("its agent answers {status}")),
-            Err(PeerRequestError::NotSent(why) | PeerRequestError::MaybeReceived(why)) => Err(why),
+            Err(PeerRequestError::NotSent(error) | PeerRequestError::MaybeReceived(error)) => Err(error),
         }
     }
 
@@ -145,53 +151,61 @@ impl PeerClient {
         name: &str,
         request: &PeerRequest,
     ) -> Result<(StatusCode, Vec<u8>), PeerRequestError> {
-        let not_sent = |why: String| PeerRequestError::NotSent(why);
-        let membership = self.config().ok_or_else(|| not_sent("the agent is starting".to_owned()))?;
-        let PeerConfig { cluster, me, keyring } = &*membership;
-        let (own, peer) = (cluster.host(*me), cluster.host_named(name));
-        let (Some(own), Some(peer)) = (own, peer) else {
+        let config =
+            self.config().ok_or_else(|| PeerRequestError::NotSent("the agent is starting".to_owned()))?;
+        let PeerConfig { cluster, me, keyring } = &*config;
+        let (Some(local_host), Some(peer)) = (cluster.host(*me), cluster.host_named(name)) else {
             let known: Vec<&str> = cluster.hosts.iter().map(|host| host.name.as_str()).collect();
-            return Err(not_sent(format!("there is no host `{name}`. Configured: {}", known.join(", "))));
+            return Err(PeerRequestError::NotSent(format!(
+                "there is no host `{name}`. Configured: {}",
+                known.join(", ")
+            )));
         };
-        let request = request.to_bytes().map_err(|error| not_sent(error.to_string()))?;
-        let greeted = greet(own, peer, keyring).await.map_err(not_sent)?;
-        // From here on, the other host may have the request: it is never sent again.
-        match timeout(ANSWER_TIMEOUT, greeted.send_request(request)).await {
+        let request = request.to_bytes().map_err(|error| PeerRequestError::NotSent(error.to_string()))?;
+        let exchange = open_exchange(local_host, peer, keyring).await.map_err(PeerRequestError::NotSent)?;
+
+        // From here on, the peer may have received the request, so no other link is tried.
+        let answer = match timeout(ANSWER_TIMEOUT, exchange.send_request(request)).await {
             Ok(answer) => answer.and_then(|answer| parse_answer(&answer)),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        }
-        .map_err(|error| PeerRequestError::MaybeReceived(error.to_string()))
+        };
+        answer.map_err(|error| PeerRequestError::MaybeReceived(error.to_string()))
     }
 }
 
 /// Connects over the first link on which the other host shows that it knows the cluster's key.
-async fn greet(own: &Host, peer: &Host, keyring: &Keyring) -> Result<OutgoingExchange<TcpStream>, String> {
-    let limit = if own.site == peer.site { LINK_TIMEOUT } else { FAR_LINK_TIMEOUT };
-    let mut failed = Vec::new();
-    for (from, to) in own.link_addresses.iter().zip(&peer.link_addresses) {
-        let greeted = async {
+async fn open_exchange(
+    local_host: &Host,
+    peer: &Host,
+    keyring: &Keyring,
+) -> Result<OutgoingExchange<TcpStream>, String> {
+    let link_timeout = if local_host.site == peer.site { LINK_TIMEOUT } else { CROSS_SITE_LINK_TIMEOUT };
+    let mut errors = Vec::new();
+    for (from, to) in local_host.link_addresses.iter().zip(&peer.link_addresses) {
+        let handshake = async {
             let stream = connect(*from, *to).await?;
-            exchange::open(stream, keyring, own.id, peer.id).await
+            exchange::open(stream, keyring, local_host.id, peer.id).await
         };
-        let error = match timeout(limit, greeted).await {
-            Ok(Ok(greeted)) => return Ok(greeted),
+        let error = match timeout(link_timeout, handshake).await {
+            Ok(Ok(exchange)) => return Ok(exchange),
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 "the host closed the connection".to_owned()
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer".to_owned(),
         };
-        failed.push(format!("TCP {to}: {error}"));
+        errors.push(format!("TCP {to}: {error}"));
     }
-    Err(failed.join("; "))
+    Err(errors.join("; "))
 }
 
-/// From the address of this host's link, as heartbeats are sent, so that firewalls see the same host.
+/// Connects from this host's address on the link, so that firewalls see the same source as for heartbeats.
 async fn connect(from: SocketAddr, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind(SocketAddr::new(from.ip(), 0))?;
     let stream = socket.connect(to).await?;
-    // The greeting, the request and the answer are small, and each waits for the one before.
+    // Nagle's algorithm would delay the handshake and the request, which are small messages that wait for
+    // each other.
     stream.set_nodelay(true)?;
     Ok(stream)
 }

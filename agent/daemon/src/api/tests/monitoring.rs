@@ -1,4 +1,5 @@
-//! The files in `agent/monitoring` use only metrics and fields that exist.
+//! Checks that the alert rules, the dashboard and the Telegraf configuration in `agent/monitoring` refer only
+//! to metrics and fields that the agent exports.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,16 +9,20 @@ use palisade_core::status::{FencePathStatus, NoteHead};
 
 use super::*;
 
-fn dir() -> PathBuf {
+/// The width of a Grafana dashboard.
+const GRID_COLUMNS: u64 = 24;
+
+fn monitoring_dir() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../monitoring"))
 }
 
-fn read(name: &str) -> String {
-    std::fs::read_to_string(dir().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+fn read_monitoring_file(name: &str) -> String {
+    std::fs::read_to_string(monitoring_dir().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// Every name of a series that an agent has, whatever its status.
-fn series() -> BTreeSet<String> {
+/// Returns the names of all series that the agent can export. The sample status is extended so that no metric
+/// is left out for lack of a value.
+fn exported_series() -> BTreeSet<String> {
     let path = FencePathStatus {
         device: "bmc-b".into(),
         fenced_host: "b".into(),
@@ -37,88 +42,97 @@ fn series() -> BTreeSet<String> {
     text.lines().filter(|line| !line.starts_with('#')).map(name).collect()
 }
 
-/// Every name of a metric of ours in a text.
-fn named(text: &str) -> BTreeSet<String> {
-    let word = |char: char| !(char.is_ascii_lowercase() || char.is_ascii_digit() || char == '_');
-    text.split(word).filter(|word| word.starts_with("palisade_")).map(str::to_owned).collect()
+/// Returns the names of all Palisade metrics that occur in `text`.
+fn metric_names_in(text: &str) -> BTreeSet<String> {
+    let is_separator = |char: char| !(char.is_ascii_lowercase() || char.is_ascii_digit() || char == '_');
+    text.split(is_separator).filter(|word| word.starts_with("palisade_")).map(str::to_owned).collect()
 }
 
 #[test]
-fn rules_and_dashboard_name_metrics_that_exist() {
-    let series = series();
+fn the_rules_and_the_dashboard_use_only_existing_metrics() {
+    let series = exported_series();
     for name in ["palisade.rules.yml", "palisade.test.yml"] {
-        let named = named(&read(name));
-        assert!(named.len() > 10, "{name}: {named:?}");
-        let unknown: Vec<_> = named.difference(&series).collect();
+        let used_names = metric_names_in(&read_monitoring_file(name));
+        assert!(used_names.len() > 10, "{name}: {used_names:?}");
+        let unknown: Vec<_> = used_names.difference(&series).collect();
         assert!(unknown.is_empty(), "{name}: {unknown:?}");
     }
-    let dashboard: serde_json::Value = serde_json::from_str(&read("palisade.dashboard.json")).unwrap();
-    let (mut panels, mut taken) = (0, BTreeSet::new());
+    let dashboard: serde_json::Value =
+        serde_json::from_str(&read_monitoring_file("palisade.dashboard.json")).unwrap();
+    let mut panel_count = 0;
+    let mut occupied_cells = BTreeSet::new();
     for panel in dashboard["panels"].as_array().unwrap() {
-        panels += 1;
-        let at = |side: &str| panel["gridPos"][side].as_u64().unwrap();
-        for (x, y) in
-            (at("x")..at("x") + at("w")).flat_map(|x| (at("y")..at("y") + at("h")).map(move |y| (x, y)))
-        {
-            assert!(x < 24 && taken.insert((x, y)), "{} lies over another panel", panel["title"]);
+        panel_count += 1;
+        let grid = |field: &str| panel["gridPos"][field].as_u64().unwrap();
+        for x in grid("x")..grid("x") + grid("w") {
+            for y in grid("y")..grid("y") + grid("h") {
+                assert!(
+                    x < GRID_COLUMNS && occupied_cells.insert((x, y)),
+                    "{} lies over another panel",
+                    panel["title"]
+                );
+            }
         }
         for target in panel["targets"].as_array().unwrap() {
-            // Over a range, a tile goes on showing the last value of a cluster that is dead.
+            // A tile needs an instant query. With a range query, it would keep showing the last value of a
+            // cluster that has died.
             assert!(panel["type"] == "timeseries" || target["instant"] == true, "{}", panel["title"]);
-            let named = named(target["expr"].as_str().unwrap());
-            let unknown: Vec<_> = named.difference(&series).collect();
-            assert!(!named.is_empty() && unknown.is_empty(), "{}: {unknown:?}", panel["title"]);
+            let used_names = metric_names_in(target["expr"].as_str().unwrap());
+            let unknown: Vec<_> = used_names.difference(&series).collect();
+            assert!(!used_names.is_empty() && unknown.is_empty(), "{}: {unknown:?}", panel["title"]);
         }
     }
-    assert!(panels > 10);
+    assert!(panel_count > 10);
     for variable in dashboard["templating"]["list"].as_array().unwrap() {
-        let unknown: Vec<_> = named(&variable["query"].to_string()).difference(&series).cloned().collect();
+        let unknown: Vec<_> =
+            metric_names_in(&variable["query"].to_string()).difference(&series).cloned().collect();
         assert!(unknown.is_empty(), "{unknown:?}");
     }
 }
 
 #[test]
 #[ignore = "needs prometheus"]
-fn promtool_tests_the_rules() {
+fn the_alert_rules_pass_their_promtool_tests() {
     for arguments in [
         &["check", "rules", "palisade.rules.yml"][..],
         &["test", "rules", "palisade.test.yml"],
         &["check", "config", "--syntax-only", "prometheus.yml"],
     ] {
-        let output = Command::new("promtool").current_dir(dir()).args(arguments).output();
+        let output = Command::new("promtool").current_dir(monitoring_dir()).args(arguments).output();
         let output = output.expect("promtool is not installed: apt-get install prometheus");
-        let said = [output.stdout, output.stderr].concat();
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&said));
+        let messages = [output.stdout, output.stderr].concat();
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&messages));
     }
-    // Every alert is tested, both ways.
-    let (rules, tests) = (read("palisade.rules.yml"), read("palisade.test.yml"));
+    // Every alert needs one test in which it fires, and one in which it does not.
+    let rules = read_monitoring_file("palisade.rules.yml");
+    let tests = read_monitoring_file("palisade.test.yml");
     for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(tests.matches(alert).count() >= 2, "{alert} is not tested");
     }
 }
 
-/// Telegraf itself is not at hand; the fields that it is told to read are those of the examples.
+/// Telegraf is not available here, so its configuration is compared with the example messages.
 #[test]
 fn telegraf_reads_fields_that_exist() {
-    let mut at = "";
-    let text = read("telegraf.conf");
+    let mut topic = "";
+    let text = read_monitoring_file("telegraf.conf");
     for line in text.lines().map(str::trim) {
         if let Some(topics) = line.strip_prefix("topics = ") {
-            at = topics.rsplit('/').next().unwrap().trim_end_matches(['"', ']']);
+            topic = topics.rsplit('/').next().unwrap().trim_end_matches(['"', ']']);
         }
         let path = line.strip_prefix("path = ").or(line.strip_prefix("timestamp_path = "));
         let Some(path) = path.map(|path| path.trim_matches('"')) else { continue };
         let example =
-            PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/examples")).join(format!("{at}.json"));
+            PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/examples")).join(format!("{topic}.json"));
         let example: serde_json::Value = serde_json::from_slice(&std::fs::read(example).unwrap()).unwrap();
         let pointer = format!("/{}", path.replace('.', "/"));
-        assert!(example.pointer(&pointer).is_some(), "{at}: {path}");
+        assert!(example.pointer(&pointer).is_some(), "{topic}: {path}");
     }
-    assert_eq!(at, "parts");
+    assert_eq!(topic, "parts");
     let example: serde_json::Value =
-        serde_json::from_str(&read("../daemon/doc/examples/parts.json")).unwrap();
-    let (_, of_parts) = text.split_once("path = \"parts\"").unwrap();
-    let keys: Vec<&str> = of_parts.split('"').skip(1).step_by(2).collect();
+        serde_json::from_str(&read_monitoring_file("../daemon/doc/examples/parts.json")).unwrap();
+    let (_, parts_section) = text.split_once("path = \"parts\"").unwrap();
+    let keys: Vec<&str> = parts_section.split('"').skip(1).step_by(2).collect();
     assert!(keys.contains(&"state") && keys.contains(&"value"));
     for key in keys {
         assert!(example["parts"][0].get(key).is_some(), "parts: {key}");
