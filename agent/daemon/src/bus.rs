@@ -1,5 +1,7 @@
-//! systemd's manager over D-Bus: the few calls that workloads and a stopping agent need. Connected on first use: a host whose
-//! workloads are not systemd's never pays for it.
+//! A client for systemd's D-Bus API, with the calls that the agent needs to start, stop and inspect units.
+//!
+//! systemd carries out a start or a stop as a *job*, and announces its end with a signal. Callers connect on
+//! first use, so a host whose workloads do not use systemd needs no connection.
 
 mod states;
 mod stop_commands;
@@ -17,24 +19,28 @@ use zbus::{Connection, MatchRule, Message, MessageStream};
 pub(crate) use states::{ActiveState, SystemdJobResult, SystemdJobType, UnitFileState};
 pub(crate) use transient::TransientUnit;
 
-const SYSTEMD: &str = "org.freedesktop.systemd1";
-const MANAGER: &str = "/org/freedesktop/systemd1";
+const SYSTEMD_BUS_NAME: &str = "org.freedesktop.systemd1";
+const MANAGER_PATH: &str = "/org/freedesktop/systemd1";
 const MANAGER_INTERFACE: &str = "org.freedesktop.systemd1.Manager";
 const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
 const JOB_INTERFACE: &str = "org.freedesktop.systemd1.Job";
 const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
 /// The `Result` of a service that has not failed.
 const SUCCESS: &str = "success";
-/// systemd answers in a millisecond; what takes long is a job, and jobs are waited for apart.
-const CALL: Duration = Duration::from_secs(5);
-/// So often a job is looked for that has not ended yet: systemd tells nobody of its end while it starts itself anew.
-const JOB_LOOK: Duration = Duration::from_secs(30);
+/// The timeout for a method call, which normally takes a millisecond. This does not include waiting for a
+/// job.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to check that a pending job still exists. systemd sends no signal for a job that ends while it
+/// re-executes itself.
+const JOB_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// systemd did not do or say what was asked.
+/// A failed D-Bus call to systemd.
 #[derive(Debug)]
 pub(crate) struct BusError {
-    what: &'static str,
-    of: String,
+    /// The method or property that was used.
+    operation: &'static str,
+    /// The unit or other object that the call was about.
+    subject: String,
     source: zbus::Error,
 }
 
@@ -44,25 +50,27 @@ impl BusError {
         self.is_named("NoSuchUnit")
     }
 
-    /// Whether a unit of this name is there already.
+    /// Whether a unit with this name already exists.
     pub(crate) fn is_unit_exists_error(&self) -> bool {
         self.is_named("UnitExists")
     }
 
-    fn is_named(&self, ending: &str) -> bool {
-        let ends = |name: &str| name.rsplit('.').next() == Some(ending);
+    /// Whether the last component of the D-Bus error name is `short_name`.
+    fn is_named(&self, short_name: &str) -> bool {
+        let has_short_name = |name: &str| name.rsplit('.').next() == Some(short_name);
         if let zbus::Error::MethodError(name, _, _) = &self.source {
-            return ends(name.as_str());
+            return has_short_name(name.as_str());
         }
-        // The names of D-Bus itself, such as FileNotFound and UnknownProperty.
+        // zbus has a separate variant for the standard D-Bus errors, such as `FileNotFound` and
+        // `UnknownProperty`.
         let zbus::Error::FDO(error) = &self.source else { return false };
-        ends(zbus::DBusError::name(&**error).as_str())
+        has_short_name(zbus::DBusError::name(&**error).as_str())
     }
 }
 
 impl fmt::Display for BusError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "systemd (D-Bus): {} {}: {}", self.what, self.of, self.source)
+        write!(f, "systemd (D-Bus): {} {}: {}", self.operation, self.subject, self.source)
     }
 }
 
@@ -72,46 +80,60 @@ impl std::error::Error for BusError {
     }
 }
 
-fn error(what: &'static str, of: &str) -> impl Fn(zbus::Error) -> BusError {
-    let of = of.to_owned();
-    move |source| BusError { what, of: of.clone(), source }
+/// Returns a function that adds the operation and its subject to an error.
+fn error_context(operation: &'static str, subject: &str) -> impl Fn(zbus::Error) -> BusError {
+    let subject = subject.to_owned();
+    move |source| BusError { operation, subject: subject.clone(), source }
 }
 
-/// A connection to the manager.
+/// A connection to systemd's service manager.
 #[derive(Clone, Debug)]
 pub(crate) struct SystemdManager(Connection);
 
 impl SystemdManager {
     /// Connects to the system bus.
     pub(crate) async fn connect() -> Result<Self, BusError> {
-        let fail = error("cannot connect to", "the system bus");
-        let builder = zbus::connection::Builder::system().method_timeout(CALL);
-        let connected = tokio::time::timeout(CALL, builder.build()).await;
-        let late = |_| zbus::Error::Failure(format!("no answer within {} s", CALL.as_secs()));
-        connected.map_err(late).flatten().map(Self).map_err(fail)
+        let with_context = error_context("cannot connect to", "the system bus");
+        let builder = zbus::connection::Builder::system().method_timeout(CALL_TIMEOUT);
+        let connected = tokio::time::timeout(CALL_TIMEOUT, builder.build()).await;
+        let timeout_error =
+            |_| zbus::Error::Failure(format!("no answer within {} s", CALL_TIMEOUT.as_secs()));
+        connected.map_err(timeout_error).flatten().map(Self).map_err(with_context)
     }
 
-    async fn manager<B>(&self, method: &'static str, of: &str, body: &B) -> Result<Message, BusError>
+    async fn call_manager<B>(
+        &self,
+        method: &'static str,
+        subject: &str,
+        body: &B,
+    ) -> Result<Message, BusError>
     where
         B: serde::Serialize + zbus::wire::DynamicType + Sync,
     {
-        let call = self.0.call_method(Some(SYSTEMD), MANAGER, Some(MANAGER_INTERFACE), method, body);
-        call.await.map_err(error(method, of))
+        let call =
+            self.0.call_method(Some(SYSTEMD_BUS_NAME), MANAGER_PATH, Some(MANAGER_INTERFACE), method, body);
+        call.await.map_err(error_context(method, subject))
     }
 
     async fn call_for_path<B>(
         &self,
         method: &'static str,
-        of: &str,
+        subject: &str,
         body: &B,
     ) -> Result<OwnedObjectPath, BusError>
     where
         B: serde::Serialize + zbus::wire::DynamicType + Sync,
     {
-        let reply = self.manager(method, of, body).await?;
-        reply.body().deserialize().map_err(error(method, of))
+        let reply = self.call_manager(method, subject, body).await?;
+        reply.body().deserialize().map_err(error_context(method, subject))
     }
 
+    /// Returns the object path of a unit, which systemd loads if necessary.
+    async fn load_unit(&self, unit: &str) -> Result<OwnedObjectPath, BusError> {
+        self.call_for_path("LoadUnit", unit, &unit).await
+    }
+
+    /// Reads a property of the object at `path`. `unit` is used only in error messages.
     async fn property<T>(
         &self,
         unit: &str,
@@ -123,29 +145,32 @@ impl SystemdManager {
         T: TryFrom<OwnedVariant>,
         zbus::Error: From<T::Error>,
     {
-        let fail = error(name, unit);
+        let with_context = error_context(name, unit);
         let properties = Some("org.freedesktop.DBus.Properties");
         let reply = self
             .0
-            .call_method(Some(SYSTEMD), path, properties, "Get", &(interface, name))
+            .call_method(Some(SYSTEMD_BUS_NAME), path, properties, "Get", &(interface, name))
             .await
-            .map_err(&fail)?;
-        let value: OwnedVariant = reply.body().deserialize().map_err(&fail)?;
-        T::try_from(value).map_err(|source| fail(source.into()))
+            .map_err(&with_context)?;
+        let value: OwnedVariant = reply.body().deserialize().map_err(&with_context)?;
+        T::try_from(value).map_err(|source| with_context(source.into()))
     }
 
     /// Whether systemd is still starting the units of the boot.
     pub(crate) async fn is_booting(&self) -> Result<bool, BusError> {
         let properties = Some("org.freedesktop.DBus.Properties");
-        let fail = error("SystemState", "the host");
-        let question = (MANAGER_INTERFACE, "SystemState");
-        let reply =
-            self.0.call_method(Some(SYSTEMD), MANAGER, properties, "Get", &question).await.map_err(&fail)?;
-        let state: OwnedVariant = reply.body().deserialize().map_err(&fail)?;
+        let with_context = error_context("SystemState", "the host");
+        let arguments = (MANAGER_INTERFACE, "SystemState");
+        let reply = self
+            .0
+            .call_method(Some(SYSTEMD_BUS_NAME), MANAGER_PATH, properties, "Get", &arguments)
+            .await
+            .map_err(&with_context)?;
+        let state: OwnedVariant = reply.body().deserialize().map_err(&with_context)?;
         Ok(matches!(&*state, Variant::Str(state) if ["initializing", "starting"].contains(&state.as_str())))
     }
 
-    /// The unit that this process belongs to.
+    /// Returns the unit to which the process `pid` belongs.
     pub(crate) async fn unit_of_process(&self, pid: u32) -> Result<OwnedObjectPath, BusError> {
         self.call_for_path("GetUnitByPID", &pid.to_string(), &pid).await
     }
@@ -155,109 +180,112 @@ impl SystemdManager {
         &self,
         unit: &OwnedObjectPath,
     ) -> Result<Option<SystemdJobType>, BusError> {
-        let named = unit.as_str();
-        let job: OwnedVariant = self.property(named, unit, UNIT_INTERFACE, "Job").await?;
-        let (id, path) = <(u32, OwnedObjectPath)>::try_from(job).map_err(error("Job", named))?;
+        let unit_name = unit.as_str();
+        let job: OwnedVariant = self.property(unit_name, unit, UNIT_INTERFACE, "Job").await?;
+        let (id, path) = <(u32, OwnedObjectPath)>::try_from(job).map_err(error_context("Job", unit_name))?;
         if id == 0 {
             return Ok(None);
         }
-        let kind: String = self.property(named, &path, JOB_INTERFACE, "JobType").await?;
+        let kind: String = self.property(unit_name, &path, JOB_INTERFACE, "JobType").await?;
         Ok(Some(kind.as_str().into()))
     }
 
-    /// The services that are parts of a unit that only starts them (`PartOf=`, as Debian's `postgresql.service` has them); `None`: the
-    /// unit does its own work.
+    /// For a wrapper unit such as Debian's `postgresql.service`, returns the services that it starts and that
+    /// are `PartOf=` it. Returns `None` for a service that is not a oneshot, and so cannot be a wrapper.
     pub(crate) async fn member_services(&self, unit: &str) -> Result<Option<Vec<String>>, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let kind: String = self.property(unit, &path, SERVICE_INTERFACE, "Type").await?;
         if kind != "oneshot" {
             return Ok(None);
         }
         let parts: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "ConsistsOf").await?;
-        // `PartOf=` alone does not make a unit part of the work: fail2ban has it towards the firewall, whose rules stand without it.
-        let mut started: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "Wants").await?;
-        started.extend(self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, "Requires").await?);
-        let is_part = |part: &String| part.ends_with(".service") && started.contains(part);
+        // `PartOf=` alone is not enough. For example, fail2ban is `PartOf=` the firewall, which works without
+        // it.
+        let mut dependencies: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "Wants").await?;
+        dependencies.extend(self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, "Requires").await?);
+        let is_part = |part: &String| part.ends_with(".service") && dependencies.contains(part);
         Ok(Some(parts.into_iter().filter(is_part).collect()))
     }
 
-    /// The mounts that are there for a unit alone: it requires them (`RequiresMountsFor=`), and nothing else pulls them in.
+    /// Returns the mounts that `unit` requires (`RequiresMountsFor=`), and that no other unit pulls in.
     pub(crate) async fn exclusive_mounts(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let mut mounts = Vec::new();
         for property in ["Requires", "BindsTo"] {
             mounts.extend(self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, property).await?);
         }
         mounts.retain(|mount| mount.ends_with(".mount") && mount != "-.mount");
-        let mut own = Vec::new();
+        let mut exclusive = Vec::new();
         for mount in &mounts {
-            let path = self.call_for_path("LoadUnit", mount, mount).await?;
-            let mut by = Vec::new();
+            let path = self.load_unit(mount).await?;
+            let mut dependents = Vec::new();
             for property in ["RequiredBy", "WantedBy", "BoundBy", "TriggeredBy"] {
-                by.extend(self.property::<Vec<String>>(mount, &path, UNIT_INTERFACE, property).await?);
+                dependents
+                    .extend(self.property::<Vec<String>>(mount, &path, UNIT_INTERFACE, property).await?);
             }
-            // One below another requires that one.
-            if by.iter().all(|by| by == unit || mounts.contains(by)) {
-                own.push(mount.clone());
+            // A nested mount requires its parent, which does not make the parent shared.
+            if dependents.iter().all(|dependent| dependent == unit || mounts.contains(dependent)) {
+                exclusive.push(mount.clone());
             }
         }
-        Ok(own)
+        Ok(exclusive)
     }
 
-    /// Whether a service has a stop of its own (`ExecStop=`): it may end more than its processes.
+    /// Whether a service has an `ExecStop=` command, which may undo more than killing its processes would.
     pub(crate) async fn has_stop_command(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let stop: OwnedVariant = self.property(unit, &path, SERVICE_INTERFACE, "ExecStop").await?;
         Ok(matches!(&*stop, Variant::Array(commands) if !commands.is_empty()))
     }
 
     /// `TimeoutStopSec=` of a service.
     pub(crate) async fn stop_timeout(&self, unit: &str) -> Result<Duration, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         self.property(unit, &path, SERVICE_INTERFACE, "TimeoutStopUSec").await.map(Duration::from_micros)
     }
 
-    /// The program of a service, with its arguments; of several commands (of a oneshot) the first one.
+    /// Returns the program and the arguments of a service's first `ExecStart=` command.
     pub(crate) async fn start_command(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let start: OwnedVariant = self.property(unit, &path, SERVICE_INTERFACE, "ExecStart").await?;
         let Variant::Array(commands) = &*start else { return Ok(Vec::new()) };
         let Some(Variant::Structure(command)) = commands.iter().next() else { return Ok(Vec::new()) };
-        let Some(Variant::Array(words)) = command.fields().get(1) else { return Ok(Vec::new()) };
-        let word =
-            |word: &Variant<'_>| if let Variant::Str(word) = word { word.to_string() } else { String::new() };
-        Ok(words.iter().map(word).collect())
+        let Some(Variant::Array(arguments)) = command.fields().get(1) else { return Ok(Vec::new()) };
+        let to_string = |argument: &Variant<'_>| {
+            if let Variant::Str(text) = argument { text.to_string() } else { String::new() }
+        };
+        Ok(arguments.iter().map(to_string).collect())
     }
 
     /// Whether a service has ended, and systemd waits to start it again (`Restart=`).
     pub(crate) async fn is_between_restarts(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let state: String = self.property(unit, &path, UNIT_INTERFACE, "SubState").await?;
         Ok(state.starts_with("auto-restart"))
     }
 
-    /// Whether systemd has already queued a stop of this unit. In a shutdown it has queued one for every unit, in their order: waiting
-    /// there for a unit that stops after the agent would never end. Nothing starts any more then.
+    /// Whether systemd has already queued a stop of this unit, as it does for every unit during a shutdown.
+    /// The agent must not wait for such a stop, because it may be ordered after the agent's own.
     pub(crate) async fn has_queued_stop(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         Ok(self.queued_job(&path).await? == Some(SystemdJobType::Stop))
     }
 
-    /// Where a mount unit mounts.
+    /// Returns the directory on which a mount unit mounts its file system.
     pub(crate) async fn mount_point(&self, mount: &str) -> Result<String, BusError> {
-        let path = self.call_for_path("LoadUnit", mount, &mount).await?;
+        let path = self.load_unit(mount).await?;
         self.property(mount, &path, "org.freedesktop.systemd1.Mount", "Where").await
     }
 
     /// The device or the share that a mount unit mounts.
     pub(crate) async fn mount_source(&self, mount: &str) -> Result<String, BusError> {
-        let path = self.call_for_path("LoadUnit", mount, &mount).await?;
+        let path = self.load_unit(mount).await?;
         self.property(mount, &path, "org.freedesktop.systemd1.Mount", "What").await
     }
 
     /// Whether a unit of any kind is active.
     pub(crate) async fn is_active(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let state = self.active_state(unit, &path).await?;
         Ok(matches!(
             state,
@@ -270,11 +298,11 @@ impl SystemdManager {
 
     /// The active units that may start a unit during this boot: its sockets, timers and paths.
     pub(crate) async fn active_triggers(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let triggers: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "TriggeredBy").await?;
         let mut active = Vec::new();
         for trigger in triggers {
-            let path = self.call_for_path("LoadUnit", &trigger, &trigger).await?;
+            let path = self.load_unit(&trigger).await?;
             if self.active_state(&trigger, &path).await? == ActiveState::Active {
                 active.push(trigger);
             }
@@ -287,21 +315,23 @@ impl SystemdManager {
         Ok(state.as_str().into())
     }
 
-    /// The state of a service, and where its processes are in the cgroup tree (empty: nowhere).
+    /// Returns the state of a service and the path of its cgroup. The path is empty if the service has no
+    /// cgroup.
     pub(crate) async fn state(&self, unit: &str) -> Result<(ActiveState, String), BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let state = self.active_state(unit, &path).await?;
         let cgroup = self.property(unit, &path, SERVICE_INTERFACE, "ControlGroup").await?;
         Ok((state, cgroup))
     }
 
-    /// Like [`Self::state`]. A unit that systemd is about to start, as in the middle of `systemctl restart`, counts as activating.
+    /// Like [`Self::state`]. A unit that systemd is about to start, as in the middle of `systemctl restart`,
+    /// counts as activating.
     pub(crate) async fn state_with_job(&self, unit: &str) -> Result<(ActiveState, String), BusError> {
         let (state, cgroup) = self.state(unit).await?;
         if !matches!(state, ActiveState::Inactive | ActiveState::Failed) {
             return Ok((state, cgroup));
         }
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         match self.queued_job(&path).await {
             Ok(Some(SystemdJobType::Start | SystemdJobType::Restart)) => {
                 Ok((ActiveState::Activating, cgroup))
@@ -312,61 +342,76 @@ impl SystemdManager {
         }
     }
 
-    /// Calls `ended` whenever systemd's signal is followed by a reading that this service has ended. Returns only with an error.
-    pub(crate) async fn watch_for_exit(&self, unit: &str, ended: &(dyn Fn() + Sync)) -> Result<(), BusError> {
-        let fail = error("watch", unit);
-        // The signals of an alias come from the unit's own name.
-        let alias = self.call_for_path("LoadUnit", unit, &unit).await?;
-        let own: String = self.property(unit, &alias, UNIT_INTERFACE, "Id").await?;
-        let path = self.call_for_path("LoadUnit", &own, &own).await?;
+    /// Reads the state of a service whenever its properties change, and calls `on_exit` if it has ended. This
+    /// returns only on an error.
+    pub(crate) async fn watch_for_exit(
+        &self,
+        unit: &str,
+        on_exit: &(dyn Fn() + Sync),
+    ) -> Result<(), BusError> {
+        let with_context = error_context("watch", unit);
+        // If `unit` is an alias, the signals are sent under its canonical name.
+        let alias_path = self.load_unit(unit).await?;
+        let canonical_name: String = self.property(unit, &alias_path, UNIT_INTERFACE, "Id").await?;
+        let path = self.load_unit(&canonical_name).await?;
         let rule = MatchRule::builder().msg_type(zbus::message::Type::Signal).member("PropertiesChanged");
-        let mut signals = self.signals(rule.path(path.as_str()).build().map_err(&fail)?, unit).await?;
+        let mut signals =
+            self.subscribe(rule.path(path.as_str()).build().map_err(&with_context)?, unit).await?;
         loop {
-            next(&mut signals).await.map_err(&fail)?;
-            // A connection with unread signals reads no answers either.
+            next_signal(&mut signals).await.map_err(&with_context)?;
             let mut reading = pin!(self.state_with_job(unit));
-            let (mut is_outdated, mut state) = (false, None);
-            while state.is_none() || is_outdated {
-                if state.take().is_some() {
-                    reading.set(self.state_with_job(unit));
-                    is_outdated = false;
-                }
+            let mut is_outdated = false;
+            // Signals must be consumed during the read, because unread ones block the connection's replies. A
+            // signal also means that the state has changed, so the read is then repeated.
+            let state = loop {
                 tokio::select! {
                     biased;
-                    signal = next(&mut signals) => is_outdated = signal.map(|_| true).map_err(&fail)?,
-                    read = &mut reading => state = Some(read?.0),
+                    signal = next_signal(&mut signals) => {
+                        signal.map_err(&with_context)?;
+                        is_outdated = true;
+                    }
+                    result = &mut reading => {
+                        let (state, _cgroup) = result?;
+                        if !is_outdated {
+                            break state;
+                        }
+                        reading.set(self.state_with_job(unit));
+                        is_outdated = false;
+                    }
                 }
-            }
-            if matches!(state, Some(ActiveState::Inactive | ActiveState::Failed)) {
-                ended();
+            };
+            if matches!(state, ActiveState::Inactive | ActiveState::Failed) {
+                on_exit();
             }
         }
     }
 
-    async fn signals(&self, rule: MatchRule<'_>, unit: &str) -> Result<MessageStream, BusError> {
-        let signals =
-            MessageStream::for_match_rule(rule, &self.0, None).await.map_err(error("AddMatch", unit))?;
-        // Once a connection is enough; systemd refuses further ones, which is as good.
-        match self.manager("Subscribe", unit, &()).await {
+    async fn subscribe(&self, rule: MatchRule<'_>, unit: &str) -> Result<MessageStream, BusError> {
+        let signals = MessageStream::for_match_rule(rule, &self.0, None)
+            .await
+            .map_err(error_context("AddMatch", unit))?;
+        // systemd allows one subscription per connection, and an existing one serves just as well.
+        match self.call_manager("Subscribe", unit, &()).await {
             Err(error) if !error.is_named("AlreadySubscribed") => Err(error),
             Ok(_) | Err(_) => Ok(signals),
         }
     }
 
-    /// How a oneshot unit's main process ended: its exit status, or `None` if it was killed.
+    /// Returns the exit status of a oneshot unit's main process, or `None` if it was killed.
     pub(crate) async fn exit_status(&self, unit: &str) -> Result<Option<i32>, BusError> {
         const CLD_EXITED: i32 = 1;
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let code: i32 = self.property(unit, &path, SERVICE_INTERFACE, "ExecMainCode").await?;
         let status: i32 = self.property(unit, &path, SERVICE_INTERFACE, "ExecMainStatus").await?;
-        Ok((code == CLD_EXITED).then_some(status))
+        Ok(if code == CLD_EXITED { Some(status) } else { None })
     }
 
-    /// `enabled`, `disabled`, `static`, ...: whether the boot starts it. `None`: no such unit is installed.
+    /// Returns whether a unit is enabled to start at boot, or `None` if it is not installed.
     pub(crate) async fn unit_file_state(&self, unit: &str) -> Result<Option<UnitFileState>, BusError> {
-        match self.manager("GetUnitFileState", unit, &unit).await {
+        match self.call_manager("GetUnitFileState", unit, &unit).await {
             Ok(reply) => {
-                let state: String = reply.body().deserialize().map_err(error("GetUnitFileState", unit))?;
+                let state: String =
+                    reply.body().deserialize().map_err(error_context("GetUnitFileState", unit))?;
                 Ok(Some(state.as_str().into()))
             }
             Err(error) if error.is_no_such_unit_error() || error.is_named("FileNotFound") => Ok(None),
@@ -374,29 +419,31 @@ impl SystemdManager {
         }
     }
 
-    /// Whether a unit stands for a script in `/etc/init.d`, which `systemctl disable` knows how to disable.
+    /// Whether a unit was generated from a script in `/etc/init.d`. `systemctl disable` works for such a
+    /// unit.
     pub(crate) async fn is_sysv(&self, unit: &str) -> Result<bool, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
+        let path = self.load_unit(unit).await?;
         let source: String = self.property(unit, &path, UNIT_INTERFACE, "SourcePath").await?;
         Ok(source.starts_with("/etc/init.d/"))
     }
 
-    /// The units that pull a unit in when they start or end themselves, or trigger it. A trigger counts that is enabled, or active while
-    /// the unit is not: what runs has its socket.
+    /// Returns the units that can cause `unit` to start, through a dependency or as a trigger. A trigger
+    /// counts if it is enabled, or if it is active while `unit` is not. An active trigger of a running unit
+    /// does not count, because a running service normally has its socket active.
     pub(crate) async fn activating_units(&self, unit: &str) -> Result<Vec<String>, BusError> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await?;
-        let mut by = Vec::new();
+        let path = self.load_unit(unit).await?;
+        let mut dependents = Vec::new();
         for property in ["WantedBy", "RequiredBy", "UpheldBy", "BoundBy", "OnFailureOf", "OnSuccessOf"] {
             match self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, property).await {
-                Ok(units) => by.extend(units),
-                // A systemd older than `Upholds=` (249).
+                Ok(units) => dependents.extend(units),
+                // Some of these properties do not exist before systemd 249.
                 Err(error) if error.is_named("UnknownProperty") => {}
                 Err(error) => return Err(error),
             }
         }
         let state = self.active_state(unit, &path).await?;
         if matches!(state, ActiveState::Inactive | ActiveState::Failed) {
-            by.extend(self.active_triggers(unit).await?);
+            dependents.extend(self.active_triggers(unit).await?);
         }
         let triggers: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "TriggeredBy").await?;
         for trigger in triggers {
@@ -404,16 +451,16 @@ impl SystemdManager {
                 .unit_file_state(&trigger)
                 .await?
                 .is_some_and(|state| matches!(state, UnitFileState::Enabled | UnitFileState::EnabledRuntime));
-            if enabled && !by.contains(&trigger) {
-                by.push(trigger);
+            if enabled && !dependents.contains(&trigger) {
+                dependents.push(trigger);
             }
         }
-        by.sort_unstable();
-        by.dedup();
-        Ok(by)
+        dependents.sort_unstable();
+        dependents.dedup();
+        Ok(dependents)
     }
 
-    /// Starts a unit and waits for the job; its result: `done`, `failed`, `timeout`, `dependency`...
+    /// Starts a unit, and waits for the result of the job.
     pub(crate) async fn start(&self, unit: &str) -> Result<SystemdJobResult, BusError> {
         self.run_job("StartUnit", unit, &(unit, "replace")).await
     }
@@ -423,20 +470,20 @@ impl SystemdManager {
         self.run_job("StopUnit", unit, &(unit, "replace")).await
     }
 
-    /// SIGKILL to every process of a unit.
+    /// Sends SIGKILL to every process of a unit.
     pub(crate) async fn kill(&self, unit: &str) -> Result<(), BusError> {
-        self.manager("KillUnit", unit, &(unit, "all", 9_i32)).await.map(drop)
+        self.call_manager("KillUnit", unit, &(unit, "all", nix::libc::SIGKILL)).await.map(drop)
     }
 
-    /// Forgets that a unit failed, and how often it was started. The name of a transient unit is then free again.
+    /// Resets a unit's failed state and its start counter. This also frees the name of a transient unit.
     pub(crate) async fn reset_failed(&self, unit: &str) -> Result<(), BusError> {
-        match self.manager("ResetFailedUnit", unit, &unit).await {
+        match self.call_manager("ResetFailedUnit", unit, &unit).await {
             Err(error) if !error.is_no_such_unit_error() => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// Asks for a job and waits until systemd says how it ended. Without a limit of its own: the caller sets one.
+    /// Queues a job, and waits for its result. There is no timeout, so the caller has to set one.
     async fn run_job<B>(
         &self,
         method: &'static str,
@@ -446,34 +493,35 @@ impl SystemdManager {
     where
         B: serde::Serialize + zbus::wire::DynamicType + Sync,
     {
-        let fail = error(method, unit);
+        let with_context = error_context(method, unit);
         let rule = MatchRule::builder()
             .msg_type(zbus::message::Type::Signal)
             .interface(MANAGER_INTERFACE)
             .member("JobRemoved")
             .build()
-            .map_err(&fail)?;
-        // Listening first: a short job ends before its reply is read.
-        let mut signals = self.signals(rule, unit).await?;
+            .map_err(&with_context)?;
+        // Subscribe first, because a short job can end before the reply to the call is read.
+        let mut signals = self.subscribe(rule, unit).await?;
         let job = self.call_for_path(method, unit, body).await?;
         loop {
-            let Ok(signal) = tokio::time::timeout(JOB_LOOK, next(&mut signals)).await else {
+            let Ok(signal) = tokio::time::timeout(JOB_POLL_INTERVAL, next_signal(&mut signals)).await else {
                 match self.property::<String>(unit, &job, JOB_INTERFACE, "State").await {
-                    // The caller reads what has become of the unit.
+                    // The job is gone, and its signal was missed. Unless the service reports a failure,
+                    // assume success. The caller checks the unit's state anyway.
                     Err(error) if error.is_named("UnknownObject") => {
-                        return Ok(self.why(unit).await.unwrap_or(SystemdJobResult::Done));
+                        return Ok(self.failure_reason(unit).await.unwrap_or(SystemdJobResult::Done));
                     }
                     Ok(_) | Err(_) => continue,
                 }
             };
-            let signal = signal.map_err(&fail)?;
+            let signal = signal.map_err(&with_context)?;
             let body = signal.body();
-            let (_, ended, _, result): (u32, OwnedObjectPath, String, String) =
-                body.deserialize().map_err(&fail)?;
-            if ended == job {
+            let (_, ended_job, _, result): (u32, OwnedObjectPath, String, String) =
+                body.deserialize().map_err(&with_context)?;
+            if ended_job == job {
                 let result = SystemdJobResult::from(result.as_str());
                 return Ok(if result == SystemdJobResult::Failed {
-                    self.why(unit).await.unwrap_or(result)
+                    self.failure_reason(unit).await.unwrap_or(result)
                 } else {
                     result
                 });
@@ -482,14 +530,14 @@ impl SystemdManager {
     }
 
     /// The reason for the failure of a service, such as `exit-code` or `timeout`.
-    async fn why(&self, unit: &str) -> Option<SystemdJobResult> {
-        let path = self.call_for_path("LoadUnit", unit, &unit).await.ok()?;
-        let why: String = self.property(unit, &path, SERVICE_INTERFACE, "Result").await.ok()?;
-        (why != SUCCESS).then(|| why.as_str().into())
+    async fn failure_reason(&self, unit: &str) -> Option<SystemdJobResult> {
+        let path = self.load_unit(unit).await.ok()?;
+        let result: String = self.property(unit, &path, SERVICE_INTERFACE, "Result").await.ok()?;
+        if result == SUCCESS { None } else { Some(result.as_str().into()) }
     }
 }
 
-async fn next(signals: &mut MessageStream) -> Result<Message, zbus::Error> {
+async fn next_signal(signals: &mut MessageStream) -> Result<Message, zbus::Error> {
     let signal = poll_fn(|context| Pin::new(&mut *signals).poll_next(context)).await;
     signal.ok_or_else(|| zbus::Error::Failure("the D-Bus daemon closed the connection".into())).flatten()
 }

@@ -1,5 +1,8 @@
-//! The connection to systemd: readiness, status, the service watchdog, descriptors that
-//! outlive the process, and whether it is being stopped or restarted. Without systemd each of these is nothing.
+//! The agent's side of its own systemd service.
+//!
+//! This module reports readiness and status (see sd_notify(3)), feeds the service watchdog, has systemd store
+//! file descriptors across restarts, and finds out whether the agent is being stopped or restarted. If the
+//! agent was not started by systemd, the notifications do nothing.
 
 use std::fmt::{self, Write as _};
 use std::io::{self, IoSlice};
@@ -15,32 +18,33 @@ use sd_notify::NotifyState;
 
 use crate::bus::{BusError, SystemdJobType, SystemdManager};
 
-/// systemd did not take our "ready" for now; it waits for that word, so it is said again with the next sign of life.
-static READY_OWED: AtomicBool = AtomicBool::new(false);
-/// Longer than this a stop does not wait to learn what it is: in doubt it is a stop.
-const STOP_QUESTION: Duration = Duration::from_millis(500);
+/// Set if `READY=1` could not be sent. systemd is still waiting for it, so it is repeated with the next
+/// watchdog notification.
+static IS_READY_PENDING: AtomicBool = AtomicBool::new(false);
+/// The time allowed for asking systemd whether a shutdown is a restart.
+const STOP_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Why the process was told to end.
+/// The reason why the agent was asked to exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopKind {
-    /// Stop, shutdown, or nobody could say.
+    /// The service is being stopped, the host is shutting down, or the reason is unknown.
     Stop,
-    /// systemd starts us again at once.
+    /// systemd will start the agent again at once.
     Restart,
 }
 
-/// Says that the agent serves. Also ends a reload.
+/// Reports that the agent is ready, after its start or after a reload.
 pub(crate) fn notify_ready(status: &str) {
-    let said = notify(&[NotifyState::Ready, NotifyState::Status(status)]);
-    READY_OWED.store(!said, Relaxed);
+    let was_sent = notify(&[NotifyState::Ready, NotifyState::Status(status)]);
+    IS_READY_PENDING.store(!was_sent, Relaxed);
 }
 
-/// The line that `systemctl status` shows.
+/// Sets the line that `systemctl status` shows.
 pub(crate) fn notify_status(status: &str) {
     notify(&[NotifyState::Status(status)]);
 }
 
-/// Says that the configuration is being read again; [`notify_ready`] ends it.
+/// Reports that a reload has begun. Call [`notify_ready`] when it has finished.
 pub(crate) fn notify_reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => drop(notify(&[NotifyState::Reloading, now])),
@@ -48,32 +52,33 @@ pub(crate) fn notify_reloading() {
     }
 }
 
-/// Says that the agent ends, and why.
+/// Reports that the agent is shutting down.
 pub(crate) fn notify_stopping(status: &str) {
     notify(&[NotifyState::Stopping, NotifyState::Status(status)]);
 }
 
-/// Has systemd wait for the end of the agent for at least this long from now on.
-pub(crate) fn extend_stop_timeout(by: Duration) {
-    notify(&[NotifyState::ExtendTimeoutUsec(u32::try_from(by.as_micros()).unwrap_or(u32::MAX))]);
+/// Asks systemd to wait at least `extension` from now for the agent to exit.
+pub(crate) fn extend_stop_timeout(extension: Duration) {
+    notify(&[NotifyState::ExtendTimeoutUsec(u32::try_from(extension.as_micros()).unwrap_or(u32::MAX))]);
 }
 
-/// Feeds the service watchdog (`WatchdogSec=`); call it every [`watchdog_interval`].
+/// Feeds the service watchdog (`WatchdogSec=`). Call this every [`watchdog_interval`].
 pub(crate) fn feed_watchdog() {
-    if READY_OWED.load(Relaxed) {
-        let said = notify(&[NotifyState::Ready, NotifyState::Watchdog]);
-        READY_OWED.store(!said, Relaxed);
+    if IS_READY_PENDING.load(Relaxed) {
+        let was_sent = notify(&[NotifyState::Ready, NotifyState::Watchdog]);
+        IS_READY_PENDING.store(!was_sent, Relaxed);
     } else {
         notify(&[NotifyState::Watchdog]);
     }
 }
 
-/// How often systemd wants to hear [`feed_watchdog`]: a fifth of what it allows, so that a stall may last nearly all of it. `None`: it does not.
+/// Returns how often to call [`feed_watchdog`], or `None` if the watchdog is disabled. This is a fifth of the
+/// timeout, so that the agent survives a stall of almost the whole timeout.
 pub(crate) fn watchdog_interval() -> Option<Duration> {
-    sd_notify::watchdog_enabled().map(|allowed| allowed / 5)
+    sd_notify::watchdog_enabled().map(|timeout| timeout / 5)
 }
 
-/// Whether systemd has taken it, if it runs us.
+/// Sends a notification. Returns false if systemd expects notifications but has not received this one.
 fn notify(states: &[NotifyState<'_>]) -> bool {
     let sent = send(states, &[]);
     if let Err(error) = &sent {
@@ -82,12 +87,13 @@ fn notify(states: &[NotifyState<'_>]) -> bool {
     sent.is_ok()
 }
 
-/// Has systemd keep `fd` under `name` for our next process. `FDPOLL=0`: a device that polls as hung up is kept all the same.
+/// Asks systemd to keep `fd` under `name` for the next agent process. With `FDPOLL=0`, systemd keeps even a
+/// device that polls as hung up.
 pub(crate) fn store_fd(fd: BorrowedFd<'_>, name: &str) -> io::Result<()> {
     send(&[NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")], &[fd])
 }
 
-/// Has systemd close what it keeps under `name`.
+/// Asks systemd to close the descriptors that it keeps under `name`.
 pub(crate) fn remove_stored_fd(name: &str) -> io::Result<()> {
     send(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)], &[])
 }
@@ -96,8 +102,10 @@ fn send(states: &[NotifyState<'_>], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |socket| send_to(Path::new(&socket), states, fds))
 }
 
-/// At once or not at all (SAFE-5): a PID 1 that is frozen or busy takes nothing more once its queue is full, and the run loop
-/// does not wait for it. (sd_notify's own call would.)
+/// Sends a notification without blocking.
+///
+/// SAFE-5: the agent's main loop must never wait. The `sd_notify` crate would block once the queue of a
+/// frozen or busy PID 1 is full.
 fn send_to(socket: &Path, states: &[NotifyState<'_>], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut text = String::new();
     for state in states {
@@ -113,30 +121,30 @@ fn send_to(socket: &Path, states: &[NotifyState<'_>], fds: &[BorrowedFd<'_>]) ->
     Ok(())
 }
 
-/// The descriptors that systemd passed to this process, by name. Taken once, at the start of `main`.
+/// The file descriptors that systemd has passed to this process, with their names.
 #[derive(Debug, Default)]
 pub(crate) struct PassedFds(Vec<(String, OwnedFd)>);
 
 impl PassedFds {
-    /// Takes what was passed.
+    /// Takes ownership of the passed descriptors.
     ///
     /// # Safety
-    /// Once a process, before anything else has opened descriptors: the numbers from 3 on are taken for ours.
+    /// This must be called at most once per process, before anything else opens or owns a descriptor from 3 upwards.
     pub(crate) unsafe fn take() -> io::Result<Self> {
         let passed = sd_notify::listen_fds_with_names()?;
-        // SAFETY: systemd opened these for this process (LISTEN_PID is checked), and by our caller's word nothing else owns
-        // them yet.
+        // SAFETY: systemd has opened these for this process, as `LISTEN_PID` confirms. The caller guarantees
+        // that nothing else owns them.
         let owned = passed.map(|(fd, name)| (name, unsafe { OwnedFd::from_raw_fd(fd) }));
         Ok(Self(owned.collect()))
     }
 
-    /// The first descriptor with this name. Further ones with it are closed: systemd can hold two after a crash between
-    /// storing and removing, and they are of one open device.
+    /// Takes the first descriptor with this name, and closes any others. systemd can hold two for the same
+    /// open device if the agent has crashed between storing one and removing the other.
     pub(crate) fn take_by_name(&mut self, name: &str) -> Option<OwnedFd> {
-        let (mut named, rest) =
-            std::mem::take(&mut self.0).into_iter().partition::<Vec<_>, _>(|(of, _)| of == name);
+        let (named, rest) =
+            std::mem::take(&mut self.0).into_iter().partition::<Vec<_>, _>(|(fd_name, _)| fd_name == name);
         self.0 = rest;
-        (!named.is_empty()).then(|| named.swap_remove(0).1)
+        named.into_iter().next().map(|(_, fd)| fd)
     }
 }
 
@@ -145,13 +153,14 @@ pub(crate) fn runs_us() -> bool {
     std::env::var_os("INVOCATION_ID").is_some() && std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Why this process was told to end: asks systemd which job is queued for our unit. Answers within half a second; without an
-/// answer it is a stop, which is always right and merely slower for the workloads.
+/// Finds out why the agent was asked to exit, from the job that systemd has queued for its unit. Without a
+/// timely answer, this assumes a stop. That is always safe, and only causes the workloads to be moved
+/// needlessly.
 pub(crate) async fn query_stop_kind() -> StopKind {
     if !runs_us() {
         return StopKind::Stop;
     }
-    match tokio::time::timeout(STOP_QUESTION, own_job()).await {
+    match tokio::time::timeout(STOP_QUERY_TIMEOUT, queued_job_of_own_unit()).await {
         Ok(Ok(Some(SystemdJobType::Restart))) => StopKind::Restart,
         Ok(Ok(job)) => {
             tracing::debug!(?job, "systemd has not queued a restart of the agent's unit, so the agent stops");
@@ -170,7 +179,7 @@ pub(crate) async fn query_stop_kind() -> StopKind {
     }
 }
 
-async fn own_job() -> Result<Option<SystemdJobType>, BusError> {
+async fn queued_job_of_own_unit() -> Result<Option<SystemdJobType>, BusError> {
     let systemd = SystemdManager::connect().await?;
     let unit = systemd.unit_of_process(std::process::id()).await?;
     systemd.queued_job(&unit).await
@@ -196,7 +205,7 @@ mod tests {
     use crate::testing::{TempDir, run_async};
 
     #[test]
-    fn without_systemd_nothing_is_said_and_an_end_is_a_stop() {
+    fn without_systemd_notifications_do_nothing_and_an_exit_is_a_stop() {
         notify_ready("serving");
         notify_status("serving");
         notify_stopping("leaving");
@@ -205,24 +214,24 @@ mod tests {
     }
 
     #[test]
-    fn safe_5_a_systemd_that_takes_nothing_more_is_not_waited_for() {
+    fn safe_5_notifying_does_not_block_when_the_queue_of_systemd_is_full() {
         let dir = TempDir::new();
         let path = dir.path().join("notify");
         let systemd = UnixDatagram::bind(&path).unwrap();
-        let (end, _other) = std::io::pipe().unwrap();
-        // Blocking until it is full is what this must not do: nobody reads.
+        let (pipe_reader, _pipe_writer) = std::io::pipe().unwrap();
+        // Nothing reads the socket, so its queue fills up. Sending must then fail instead of blocking.
         let full = (0..100_000).find_map(|_| send_to(&path, &[NotifyState::Watchdog], &[]).err());
         assert_eq!(full.expect("a queue without an end").kind(), io::ErrorKind::WouldBlock);
-        let full = send_to(&path, &[NotifyState::FdStore], &[end.as_fd()]);
+        let full = send_to(&path, &[NotifyState::FdStore], &[pipe_reader.as_fd()]);
         assert_eq!(full.unwrap_err().kind(), io::ErrorKind::WouldBlock);
-        let mut said = [0; 64];
-        let len = systemd.recv(&mut said).unwrap();
-        assert_eq!(said.get(..len).unwrap(), b"WATCHDOG=1\n");
+        let mut buffer = [0; 64];
+        let len = systemd.recv(&mut buffer).unwrap();
+        assert_eq!(buffer.get(..len).unwrap(), b"WATCHDOG=1\n");
         send_to(&path, &[NotifyState::Status("again")], &[]).unwrap();
     }
 
     const UNIT: &str = "palisade-test-notify.service";
-    const SAID: &str = "/run/palisade-test-notify";
+    const REPORT_PATH: &str = "/run/palisade-test-notify";
 
     fn systemctl(arguments: &[&str]) -> String {
         let output = Command::new("systemctl").args(arguments).output().expect("no systemctl");
@@ -234,42 +243,43 @@ mod tests {
     #[ignore = "needs systemd as PID 1"]
     fn on_systemd_a_service_is_ready_keeps_its_descriptor_and_tells_a_restart_from_a_stop() {
         let program = std::env::current_exe().unwrap();
-        let arguments = "--ignored --exact --nocapture systemd::tests::on_systemd_the_service_itself";
+        let arguments = "--ignored --exact --nocapture systemd::tests::on_systemd_service_process";
         let text = format!(
             "[Service]\nType=notify\nWatchdogSec=30\nFileDescriptorStoreMax=2\nEnvironment=PALISADE_TEST_SERVICE=1\nExecStart={} {arguments}\n",
             program.display()
         );
         fs::write(format!("/etc/systemd/system/{UNIT}"), text).unwrap();
-        drop(palisade_testing::remove_file(SAID));
+        drop(palisade_testing::remove_file(REPORT_PATH));
         systemctl(&["daemon-reload"]);
-        // Returns once the service has said that it is ready.
+        // This blocks until the service has reported that it is ready.
         systemctl(&["start", UNIT]);
         assert_eq!(systemctl(&["show", "-P", "StatusText", UNIT]).trim(), "serving");
         systemctl(&["restart", UNIT]);
         systemctl(&["stop", UNIT]);
-        let said = fs::read_to_string(SAID).unwrap();
+        let report = fs::read_to_string(REPORT_PATH).unwrap();
         let expected = "kept: none\nwatchdog: 6s\nend: restart\nkept: hello\nwatchdog: 6s\nend: stop\n";
-        assert_eq!(said, expected);
+        assert_eq!(report, expected);
     }
 
     #[test]
     #[ignore = "the service of the test above"]
-    fn on_systemd_the_service_itself() {
+    fn on_systemd_service_process() {
         if std::env::var_os("PALISADE_TEST_SERVICE").is_none() {
             return;
         }
-        let mut said = fs::OpenOptions::new().create(true).append(true).open(SAID).unwrap();
-        // SAFETY: systemd's descriptors are from 3 on, and the test harness has taken none of those.
+        let mut report = fs::OpenOptions::new().create(true).append(true).open(REPORT_PATH).unwrap();
+        // SAFETY: the descriptors from systemd start at 3, and the test harness has not taken ownership of
+        // them.
         let mut passed = unsafe { PassedFds::take() }.unwrap();
         match passed.take_by_name("pipe") {
             Some(fd) => {
                 let mut text = [0; 5];
                 fs::File::from(fd).read_exact(&mut text).unwrap();
-                writeln!(said, "kept: {}", String::from_utf8_lossy(&text)).unwrap();
+                writeln!(report, "kept: {}", String::from_utf8_lossy(&text)).unwrap();
             }
-            None => writeln!(said, "kept: none").unwrap(),
+            None => writeln!(report, "kept: none").unwrap(),
         }
-        writeln!(said, "watchdog: {:?}", watchdog_interval().unwrap()).unwrap();
+        writeln!(report, "watchdog: {:?}", watchdog_interval().unwrap()).unwrap();
         let (reader, mut writer) = std::io::pipe().unwrap();
         writer.write_all(b"hello").unwrap();
         store_fd(reader.as_fd(), "pipe").unwrap();
@@ -281,7 +291,7 @@ mod tests {
             feed_watchdog();
             terminated.recv().await;
             notify_stopping("ending");
-            writeln!(said, "end: {}", query_stop_kind().await).unwrap();
+            writeln!(report, "end: {}", query_stop_kind().await).unwrap();
         });
     }
 }

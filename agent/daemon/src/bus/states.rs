@@ -1,4 +1,4 @@
-//! The states that systemd reports of units, unit files and jobs.
+//! The states that systemd reports for units, unit files and jobs.
 
 use palisade_core::states;
 
@@ -17,7 +17,7 @@ states! {
 }
 
 states! {
-    /// Whether the boot starts a unit, as `systemctl is-enabled` prints it.
+    /// Whether a unit is started at boot, as `systemctl is-enabled` prints it.
     pub(crate) UnitFileState {
         Enabled = "enabled",
         EnabledRuntime = "enabled-runtime",
@@ -44,7 +44,7 @@ states! {
 }
 
 states! {
-    /// How a job has ended. Any other word is a reason for a failure, such as `timeout` or `exit-code`.
+    /// The result of a job. Any other value is the reason for a failure, such as `timeout` or `exit-code`.
     pub(crate) SystemdJobResult {
         Done = "done",
         Failed = "failed",
