@@ -1,32 +1,37 @@
-//! The counters of this process, for `status` and `/metrics`. Counting never decides anything and never waits.
+//! The agent's counters, gauges and histograms, and their Prometheus text for `/metrics`. All of them are
+//! atomics, so any thread can update them without blocking.
+//!
+//! The *witness* is a tie-breaker outside the cluster, which the agent reaches through an MQTT broker. The
+//! *spool* stores telemetry events until their broker has acknowledged them. The *run loop* is the agent's
+//! main loop.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Why a remote order was not taken.
+/// The reason for rejecting a *remote order*, which is an operator's signed command that arrives over MQTT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OrderRefusalKind {
-    /// No order, or not a complete one, or another cluster's.
+    /// The message is not a complete order, or is meant for another cluster.
     Malformed,
-    /// Nobody signed.
+    /// The order has no signature.
     Unsigned,
-    /// A signature under it is no operator's over this text.
+    /// A signature does not match the text, or was not made by a configured operator.
     Forged,
-    /// The policy asks for two people.
+    /// The configuration requires two operators for this order.
     TooFewOperators,
-    /// Its time is over.
+    /// The order has expired.
     Expired,
-    /// It was made in the future, as this host's clock has it.
+    /// The order's timestamp is in the future, according to this host's clock.
     DatedInFuture,
-    /// It was taken before.
+    /// The order has already been accepted once.
     Replayed,
-    /// That it was taken could not be written down.
+    /// The order could not be recorded as used, so it could later have been replayed.
     NotRecorded,
-    /// The broker had kept it: nobody knows since when.
+    /// The order was a retained MQTT message, so its age is unknown.
     RetainedByBroker,
-    /// Too many at once.
+    /// Too many orders have arrived at once.
     Busy,
-    /// The engine refuses the order, as it would refuse it on the host itself.
+    /// The order is authentic, but the state of the cluster does not allow it.
     RefusedByEngine,
 }
 
@@ -47,28 +52,31 @@ impl OrderRefusalKind {
     ];
 }
 
-/// Why a datagram went no further (SAFE-7: it changes nothing and is counted).
+/// The reason for dropping a received datagram. SAFE-7: such a datagram is only counted, and has no other
+/// effect.
+///
+/// An *incarnation* is one membership of a host, which lasts until it reboots or leaves the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PacketDropReason {
-    /// Shorter than any sealed packet, or longer than the largest one.
+    /// The datagram is too short or too long to be a valid packet.
     InvalidSize,
-    /// Of a wire version that this agent does not read.
+    /// The packet uses a protocol version that this agent does not support.
     UnsupportedVersion,
-    /// Sealed under a key id that is not configured.
+    /// The packet is encrypted with a key whose ID is not configured.
     UnknownKey,
-    /// The seal does not match: forged, damaged, or of another cluster.
+    /// Authentication has failed, so the packet is forged, damaged, or from another cluster.
     Forged,
-    /// Authentic, but not a heartbeat.
+    /// The packet is not a valid heartbeat.
     Undecodable,
-    /// From a host id that is not configured.
+    /// The sender's host ID is not configured.
     UnknownHost,
-    /// This host's own packet, come back.
+    /// The packet was sent by this host's current incarnation.
     OwnEcho,
-    /// An earlier life of this very machine, replayed.
+    /// The packet was sent by an earlier incarnation of this host, and has been replayed.
     OldIncarnation,
-    /// An older packet than the last one of the same life.
+    /// A newer packet from the same incarnation has already arrived.
     Replayed,
-    /// A packet that has come before, on another link: tells that the link works.
+    /// The packet has already arrived, usually over another network.
     Duplicate,
 }
 
@@ -87,7 +95,7 @@ impl PacketDropReason {
         Self::Duplicate,
     ];
 
-    /// Its name in metrics.
+    /// Returns the value of the label `reason`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::InvalidSize => "size",
@@ -104,25 +112,26 @@ impl PacketDropReason {
     }
 }
 
-/// Everything that is counted. Shared by the threads of the process; each counter only rises.
+/// All metrics that the agent collects itself. They are shared by all of its threads.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     dropped: [AtomicU64; PacketDropReason::ALL.len()],
-    /// Heartbeats handed to the engine.
+    /// Valid heartbeats that were received.
     pub(crate) heartbeats_received: Counter,
-    /// Datagrams that left.
+    /// Datagrams that were sent.
     pub(crate) datagrams_sent: Counter,
-    /// Datagrams that the kernel did not take.
+    /// Datagrams that could not be sent.
     pub(crate) send_failures: Counter,
-    /// Asks handed to the witness session.
+    /// Requests to the witness that were passed to the MQTT client.
     pub(crate) witness_requests: Counter,
-    /// Asks dropped because the broker was away or slow.
+    /// Requests to the witness that were dropped because the broker was unreachable or slow.
     pub(crate) witness_requests_unsent: Counter,
-    /// Authentic answers of the witness.
+    /// Authentic answers from the witness.
     pub(crate) witness_answers: Counter,
     /// Messages on the answer topic that were not authentic answers.
     pub(crate) witness_answers_dropped: Counter,
-    /// Telemetry shed because its queue was full (SAFE-12: telemetry first).
+    /// Telemetry messages that were dropped because their queue was full. SAFE-12: under load, telemetry is
+    /// the first thing to be dropped.
     pub(crate) telemetry_dropped: Counter,
     /// Events that the telemetry broker acknowledged.
     pub(crate) telemetry_acknowledged: Counter,
@@ -132,80 +141,85 @@ pub(crate) struct Counters {
     pub(crate) spool_events: Gauge,
     /// Bytes of the spool on the disk.
     pub(crate) spool_bytes: Gauge,
-    /// Bytes of events in memory because the disk does not take them.
+    /// Bytes of events that are kept in memory because the disk cannot be written.
     pub(crate) spool_memory_bytes: Gauge,
-    /// Events that the spool shed: a gap was told for each.
+    /// Events that the spool has lost. Each loss is reported to the broker as a gap.
     pub(crate) spool_lost_events: Gauge,
-    /// Whether the disk refuses the spool.
+    /// Whether writes to the spool are failing.
     pub(crate) spool_failing: Gauge,
-    /// Work for a device or workload that found its queue full; answered as a failure.
+    /// Operations on a fence device or a workload that failed because their queue was full.
     pub(crate) work_refused_queue_full: Counter,
-    /// Inputs that are not in the recording: the disk did not keep up, or did not take them.
+    /// Inputs that are missing from the recording for `palisade replay`, because the disk was full or slow.
     pub(crate) recording_lost_inputs: Counter,
-    /// Bytes that were recorded.
+    /// Bytes that were written to that recording.
     pub(crate) recording_bytes: Counter,
-    /// Turns of the run loop: it lives as long as these rise.
+    /// Iterations of the run loop. If this stops rising, the loop is stuck.
     pub(crate) loop_turns: Counter,
-    /// Remote orders that were taken.
+    /// Remote orders that were accepted.
     pub(crate) remote_orders_accepted: Counter,
-    /// Requests of other hosts that were answered.
+    /// Requests from other hosts that were answered.
     pub(crate) peer_requests: Counter,
-    /// Connections to the port for requests of other hosts that brought none.
+    /// Connections on the port for other hosts that were closed without an answer.
     pub(crate) peer_requests_refused: Counter,
     orders_refused: [Counter; OrderRefusalKind::ALL.len()],
-    /// The longest the run loop took for one input, in us.
-    pub(crate) longest_turn_us: Highest,
-    /// The latest that a timer was served, in us.
-    pub(crate) max_tick_delay_us: Highest,
-    /// For how long each lost host had not been heard when it fell out of the view.
+    /// The longest time that the run loop has taken for one input, in microseconds.
+    pub(crate) longest_turn_us: MaxGauge,
+    /// The longest delay of a timer, in microseconds.
+    pub(crate) max_tick_delay_us: MaxGauge,
+    /// How long each lost host had been silent when it was declared unreachable.
     pub(crate) detection_time: Histogram,
-    /// From a lost host's last sign of life until a workload of its runs here.
+    /// The time from a lost host's last packet until one of its workloads runs on this host.
     pub(crate) recovery_time: Histogram,
 }
 
-/// How often something took how long.
+/// A histogram of durations.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
-    /// Not cumulative; the last one is for all that is longer.
-    buckets: [AtomicU64; BOUNDS_MS.len() + 1],
+    /// The number of samples in each bucket, not cumulative. The last bucket has those above the highest
+    /// bound.
+    buckets: [AtomicU64; BUCKET_BOUNDS_MS.len() + 1],
     sum_us: AtomicU64,
 }
 
-/// The bounds of an incident's times: the fast profile's, the default profile's, and what takes people's help.
-const BOUNDS_MS: [u64; 10] = [250, 500, 1000, 2000, 5000, 10_000, 30_000, 60_000, 120_000, 300_000];
+/// The upper bounds of the buckets. They range from a failover with the fastest settings to one that needs an
+/// operator.
+const BUCKET_BOUNDS_MS: [u64; 10] = [250, 500, 1000, 2000, 5000, 10_000, 30_000, 60_000, 120_000, 300_000];
 
 impl Histogram {
-    /// Takes one in.
-    pub(crate) fn observe(&self, us: u64) {
-        let at = BOUNDS_MS.iter().position(|bound| us <= bound * 1000).unwrap_or(BOUNDS_MS.len());
-        if let Some(bucket) = self.buckets.get(at) {
+    /// Adds a sample, in microseconds.
+    pub(crate) fn observe(&self, micros: u64) {
+        let index = BUCKET_BOUNDS_MS
+            .iter()
+            .position(|bound| micros <= bound * 1000)
+            .unwrap_or(BUCKET_BOUNDS_MS.len());
+        if let Some(bucket) = self.buckets.get(index) {
             bucket.fetch_add(1, Relaxed);
         }
-        self.sum_us.fetch_add(us, Relaxed);
+        self.sum_us.fetch_add(micros, Relaxed);
     }
 
-    /// How many, and how long together.
+    /// Returns the number of samples and their sum.
     #[cfg(test)]
     pub(crate) fn count_and_sum_us(&self) -> (u64, u64) {
         (self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum(), self.sum_us.load(Relaxed))
     }
 
-    fn prometheus(&self, text: &mut String, name: &str, help: &str) {
-        head(text, name, "histogram", help);
+    fn write_prometheus(&self, text: &mut String, name: &str, help: &str) {
+        write_header(text, name, "histogram", help);
         let mut count = 0;
-        for (bucket, bound) in self.buckets.iter().zip(BOUNDS_MS.map(Some).into_iter().chain([None])) {
+        for (bucket, bound) in self.buckets.iter().zip(BUCKET_BOUNDS_MS.map(Some).into_iter().chain([None])) {
             count += bucket.load(Relaxed);
-            let bound = bound.map_or("+Inf".to_owned(), |ms| seconds(ms * 1000, 2));
+            let bound = bound.map_or("+Inf".to_owned(), |ms| format_seconds(ms * 1000, 2));
             let _ = writeln!(text, "{name}_bucket{{le=\"{bound}\"}} {count}");
         }
-        let sum = seconds(self.sum_us.load(Relaxed), 6);
+        let sum = format_seconds(self.sum_us.load(Relaxed), 6);
         let _ = writeln!(text, "{name}_sum {sum}\n{name}_count {count}");
     }
 }
 
-/// So many digits after the point.
-fn seconds(us: u64, digits: usize) -> String {
-    let text = format!("{}.{:06}", us / 1_000_000, us % 1_000_000);
+/// Formats microseconds as seconds, truncated to `digits` decimal places.
+fn format_seconds(micros: u64, digits: usize) -> String {
+    let text = format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
     let length = text.len().saturating_sub(6 - digits);
     text.get(..length).unwrap_or(&text).to_owned()
 }
@@ -215,17 +229,14 @@ fn seconds(us: u64, digits: usize) -> String {
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    /// One more.
     pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Relaxed);
     }
 
-    /// So many more.
-    pub(crate) fn add(&self, more: u64) {
-        self.0.fetch_add(more, Relaxed);
+    pub(crate) fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Relaxed);
     }
 
-    /// How many so far.
     pub(crate) fn value(&self) -> u64 {
         self.0.load(Relaxed)
     }
@@ -236,87 +247,79 @@ impl Counter {
 pub(crate) struct Gauge(AtomicU64);
 
 impl Gauge {
-    /// It stands at so much.
     pub(crate) fn set(&self, value: u64) {
         self.0.store(value, Relaxed);
     }
 
-    /// How it stands.
     pub(crate) fn value(&self) -> u64 {
         self.0.load(Relaxed)
     }
 }
 
-/// The highest value seen.
+/// A gauge that keeps the highest value that it has observed.
 #[derive(Debug, Default)]
-pub(crate) struct Highest(AtomicU64);
+pub(crate) struct MaxGauge(AtomicU64);
 
-impl Highest {
-    /// Takes a value in.
+impl MaxGauge {
     pub(crate) fn observe(&self, value: u64) {
         self.0.fetch_max(value, Relaxed);
     }
 
-    /// The highest so far.
     pub(crate) fn value(&self) -> u64 {
         self.0.load(Relaxed)
     }
 }
 
 impl Counters {
-    /// Counts a datagram that goes no further.
-    pub(crate) fn count_dropped_packet(&self, why: PacketDropReason) {
-        // The enum numbers its variants in the order of the counters.
-        if let Some(counter) = self.dropped.get(why as usize) {
+    pub(crate) fn count_dropped_packet(&self, reason: PacketDropReason) {
+        // The discriminant is the index of the counter.
+        if let Some(counter) = self.dropped.get(reason as usize) {
             counter.fetch_add(1, Relaxed);
         }
     }
 
-    /// How many datagrams went no further for this reason.
-    pub(crate) fn dropped_packets(&self, why: PacketDropReason) -> u64 {
-        self.dropped.get(why as usize).map_or(0, |counter| counter.load(Relaxed))
+    pub(crate) fn dropped_packets(&self, reason: PacketDropReason) -> u64 {
+        self.dropped.get(reason as usize).map_or(0, |counter| counter.load(Relaxed))
     }
 
-    /// Counts one remote order that was not taken.
-    pub(crate) fn count_refused_order(&self, why: OrderRefusalKind) {
-        if let Some(counter) = self.orders_refused.get(why as usize) {
+    pub(crate) fn count_refused_order(&self, reason: OrderRefusalKind) {
+        if let Some(counter) = self.orders_refused.get(reason as usize) {
             counter.increment();
         }
     }
 
-    /// How many remote orders were not taken for this.
-    pub(crate) fn refused_orders(&self, why: OrderRefusalKind) -> u64 {
-        self.orders_refused.get(why as usize).map_or(0, Counter::value)
+    pub(crate) fn refused_orders(&self, reason: OrderRefusalKind) -> u64 {
+        self.orders_refused.get(reason as usize).map_or(0, Counter::value)
     }
 
-    /// All counters in the Prometheus text format, each with its help line.
+    /// Formats all metrics in the Prometheus text format.
     pub(crate) fn format_prometheus(&self) -> String {
         let mut text = String::with_capacity(2048);
-        head(
+        write_header(
             &mut text,
             "palisade_packets_dropped_total",
             "counter",
             "Received packets that were ignored, by reason",
         );
-        for why in PacketDropReason::ALL {
-            let name = why.name();
+        for reason in PacketDropReason::ALL {
+            let name = reason.name();
             let _ = writeln!(
                 text,
                 "palisade_packets_dropped_total{{reason=\"{name}\"}} {}",
-                self.dropped_packets(why)
+                self.dropped_packets(reason)
             );
         }
-        head(
+        write_header(
             &mut text,
             "palisade_orders_refused_total",
             "counter",
             "Signed commands that were rejected, by reason",
         );
-        for (why, name) in OrderRefusalKind::ALL {
-            let count = self.refused_orders(why);
+        for (reason, name) in OrderRefusalKind::ALL {
+            let count = self.refused_orders(reason);
             let _ = writeln!(text, "palisade_orders_refused_total{{reason=\"{name}\"}} {count}");
         }
-        let rising: [(&str, &str, &Counter); 16] = [
+        let counters: [(&str, &str, &Counter); 16] = [
             (
                 "palisade_orders_taken_total",
                 "Signed commands that were accepted",
@@ -374,11 +377,11 @@ impl Counters {
             ("palisade_recording_bytes_total", "Bytes recorded for `palisade replay`", &self.recording_bytes),
             ("palisade_loop_turns_total", "Inputs processed by the agent's main loop", &self.loop_turns),
         ];
-        for (name, help, counter) in rising {
-            head(&mut text, name, "counter", help);
+        for (name, help, counter) in counters {
+            write_header(&mut text, name, "counter", help);
             let _ = writeln!(text, "{name} {}", counter.value());
         }
-        let highest: [(&str, &str, &Highest); 2] = [
+        let max_gauges: [(&str, &str, &MaxGauge); 2] = [
             (
                 "palisade_loop_longest_turn_seconds",
                 "Longest time that the agent's main loop took for one input",
@@ -390,16 +393,16 @@ impl Counters {
                 &self.max_tick_delay_us,
             ),
         ];
-        for (name, help, gauge) in highest {
-            head(&mut text, name, "gauge", help);
-            let _ = writeln!(text, "{name} {}", seconds(gauge.value(), 6));
+        for (name, help, gauge) in max_gauges {
+            write_header(&mut text, name, "gauge", help);
+            let _ = writeln!(text, "{name} {}", format_seconds(gauge.value(), 6));
         }
-        self.detection_time.prometheus(
+        self.detection_time.write_prometheus(
             &mut text,
             "palisade_detection_seconds",
             "How long a lost host was silent before it was considered unreachable",
         );
-        self.recovery_time.prometheus(
+        self.recovery_time.write_prometheus(
             &mut text,
             "palisade_recovery_seconds",
             "Time from the last packet of a lost host until this host runs its workload",
@@ -432,10 +435,10 @@ impl Counters {
             ),
         ];
         for (name, help, gauge) in gauges {
-            head(&mut text, name, "gauge", help);
+            write_header(&mut text, name, "gauge", help);
             let _ = writeln!(text, "{name} {}", gauge.value());
         }
-        head(
+        write_header(
             &mut text,
             "palisade_spool_lost_total",
             "counter",
@@ -446,7 +449,7 @@ impl Counters {
     }
 }
 
-fn head(text: &mut String, name: &str, kind: &str, help: &str) {
+fn write_header(text: &mut String, name: &str, kind: &str, help: &str) {
     let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
 }
 
@@ -455,13 +458,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_has_a_counter_of_its_own() {
+    fn drop_reasons_are_counted_separately_and_all_metric_types_are_formatted() {
         let counters = Counters::default();
-        for (times, why) in PacketDropReason::ALL.into_iter().enumerate() {
-            (0..=times).for_each(|_| counters.count_dropped_packet(why));
+        for (index, reason) in PacketDropReason::ALL.into_iter().enumerate() {
+            for _ in 0..=index {
+                counters.count_dropped_packet(reason);
+            }
         }
-        for (times, why) in PacketDropReason::ALL.into_iter().enumerate() {
-            assert_eq!(counters.dropped_packets(why), times as u64 + 1, "{}", why.name());
+        for (index, reason) in PacketDropReason::ALL.into_iter().enumerate() {
+            assert_eq!(counters.dropped_packets(reason), index as u64 + 1, "{}", reason.name());
         }
         counters.recovery_time.observe(1_500_000);
         counters.recovery_time.observe(900_000_000);
@@ -473,7 +478,7 @@ mod tests {
             "palisade_recovery_seconds_sum 901.500000",
             "palisade_recovery_seconds_count 2",
         ] {
-            assert!(text.lines().any(|said| said == line), "no {line:?} in {text}");
+            assert!(text.lines().any(|actual| actual == line), "no {line:?} in {text}");
         }
         assert!(text.contains("palisade_packets_dropped_total{reason=\"size\"} 1\n"), "{text}");
         assert!(text.contains("# TYPE palisade_loop_longest_turn_seconds gauge\n"), "{text}");

@@ -1,5 +1,13 @@
-//! The fence devices of the other hosts, each with a task of its own that keeps its session warm. Carries out single
-//! commands and tells what came back; which command, and whether it proves anything, is decided elsewhere (SAFE-4).
+//! Runs commands on the *fence devices*: the BMCs, PDUs, firewalls and storage targets that can power off or
+//! isolate a host.
+//!
+//! Each device has its own task, which also regularly checks the *fence path*, this host's ability to log in
+//! to the device and use it. A host that may soon have to fence keeps its sessions *warm*, or logged in, so
+//! that a fence is not delayed by a login.
+//!
+//! This module only executes *orders*, which are single commands from the agent's main loop (the run loop),
+//! and reports their results. `palisade-core` decides which commands to send, and whether their results prove
+//! that a host is off (SAFE-4).
 
 pub(crate) mod remote_reading;
 
@@ -24,31 +32,34 @@ use tokio::task::AbortHandle;
 use crate::api::peers::PeerClient;
 use crate::health::bmc;
 
-/// Orders and cancellations that may wait for their device. A fence has one order a device under way.
+/// The limit for queued [`FenceWork`]. A fence has at most one order in progress on each device.
 pub(crate) const MAX_QUEUED_WORK: usize = 128;
-/// Answers that may wait for the run loop.
+/// The limit for replies that are waiting for the run loop.
 pub(crate) const MAX_QUEUED_REPLIES: usize = 128;
-/// How often a host that may have to fence proves each path: the session stays warm.
+/// The interval between path checks on a host that may have to fence. This is short enough to keep a session
+/// alive.
 const WARM_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// How often the others do: often enough that a changed password is found before the incident (FIELD, what hurts, 3).
+/// The interval between all other path checks. This is short enough to notice a changed password before the
+/// device is needed.
 const COLD_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// A start and a reload wait for this host's own BMC.
+/// The timeout for querying this host's own BMC. This is short, because it delays the agent's start and every
+/// reload.
 const LOCAL_BMC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A task of the run loop for the fence devices.
+/// A request to the task that manages the fence devices.
 #[derive(Debug)]
 pub(crate) enum FenceWork {
-    /// Carry out one command now.
+    /// Execute one command.
     Order {
-        /// Quoted in the answer.
+        /// Identifies the order in its reply.
         id: DeviceOrderId,
-        /// Which device, by position.
+        /// The position of the device in the configuration.
         device: DeviceId,
-        /// The host it must fence: an order that a reload has overtaken must not reach another host's device.
+        /// The host that the device is expected to fence. A reload may have put another host's device at the
+        /// same position, and the order must not reach that one.
         host: HostId,
-        /// The command.
         command: DeviceCommand,
-        /// When to give up, and until when a power order may be sent.
+        /// The deadlines for the answer, and for sending a power command.
         warrant: Warrant,
     },
     /// Have the agent of another host read a device.
@@ -60,47 +71,47 @@ pub(crate) enum FenceWork {
         warrant: Warrant,
         reply: oneshot::Sender<Result<DeviceResponse, DeviceError>>,
     },
-    /// The answer no longer matters.
+    /// Abort an order whose result is no longer needed.
     Cancel(DeviceOrderId),
-    /// Whether this host may have to fence: the coordinator and its deputy keep every session warm.
+    /// Set whether to keep sessions warm. The host that coordinates fencing does so, as does its deputy.
     KeepSessionsWarm(bool),
-    /// Another configuration.
+    /// Switch to the devices of a new configuration.
     Reload(Vec<LoadedDevice>),
 }
 
-/// A report of the fence devices to the run loop.
+/// A message from the fence devices to the run loop.
 #[derive(Debug)]
 pub(crate) enum FenceReply {
-    /// An order ended; exactly one for each order that was not cancelled.
+    /// The result of an order. Every order that is not cancelled gets exactly one.
     OrderResult(DeviceOrderId, Result<DeviceResponse, DeviceError>),
-    /// A fence path was proven, or was not.
+    /// The result of a path check.
     PathChecked(DeviceId, Result<VerifiedFencePath, DeviceError>),
 }
 
-/// One configured device with its secrets, ready to be spoken to.
+/// A configured device whose secrets have been loaded.
 #[derive(Debug)]
 pub(crate) struct LoadedDevice {
     device: Device,
     access: DeviceAccess,
-    /// Of this host itself: proven now and then, never kept warm, since nobody fences itself.
+    /// A host never fences itself, so it checks its own devices but does not keep their sessions warm.
     fences_this_host: bool,
-    /// Only the hosts of the other site can reach it, so its path is not tested.
-    is_far: bool,
-    /// Never spoken to: why.
-    refused: Option<DeviceError>,
+    /// Whether the device can be reached only from another site. This host then does not check its path.
+    is_at_other_site: bool,
+    /// If set, the device is unsafe to use, and every command fails with this error.
+    refusal: Option<DeviceError>,
 }
 
 impl LoadedDevice {
-    /// Why the device is not used, if it is not.
+    /// Returns the reason why the device must not be used, if any.
     pub(crate) fn refusal_reason(&self) -> Option<String> {
-        self.refused.as_ref().map(|failure| format!("device `{}`: {failure}", self.device.name))
+        self.refusal.as_ref().map(|failure| format!("device `{}`: {failure}", self.device.name))
     }
 }
 
-/// In the place of a device that would switch another host than it is said to.
-struct Refused(DeviceError);
+/// Replaces the driver of a device that might switch the wrong host. Every command fails.
+struct RefusingDriver(DeviceError);
 
-impl palisade_devices::FenceDriver for Refused {
+impl palisade_devices::FenceDriver for RefusingDriver {
     async fn run(
         &mut self,
         _command: DeviceCommand,
@@ -110,12 +121,13 @@ impl palisade_devices::FenceDriver for Refused {
     }
 }
 
-/// How `me`, if it is a host of the cluster, reaches a device. Fails with what is wrong, and where.
+/// Loads the addresses and credentials for a device. `me` is the local host, or `None` on a machine outside
+/// the cluster.
 pub fn device_access(device: &Device, cluster: &Cluster, me: Option<HostId>) -> Result<DeviceAccess, String> {
     with_driver_context(device, cluster, me, DeviceAccess::new)
 }
 
-/// Calls `open` with what a driver of this device needs from this host.
+/// Calls `open` with the context through which the device's driver reads its secrets and files.
 pub fn with_driver_context<T>(
     device: &Device,
     cluster: &Cluster,
@@ -149,48 +161,56 @@ pub fn read_local_bmc_mac() -> Option<DeviceIdentity> {
     parse_mac_address(&device.query_lun(&mac_address_request(channel), 0).ok()?)
 }
 
-/// The GUID and the MAC address of this host's own BMC, each only if a device of another host is bound by such an identity.
-fn own_bmc(cluster: &Cluster, me: HostId) -> Vec<DeviceIdentity> {
-    let of_others = cluster.devices.iter().filter(|device| device.target_host != me);
-    let identities: Vec<_> = of_others.filter_map(|device| device.kind.bmc_identity()).collect();
-    let mut own = Vec::new();
+/// Reads the GUID and the MAC address of this host's own BMC. Each is read only if the configuration
+/// identifies another host's BMC in that way.
+fn local_bmc_identities(cluster: &Cluster, me: HostId) -> Vec<DeviceIdentity> {
+    let devices_of_other_hosts = cluster.devices.iter().filter(|device| device.target_host != me);
+    let identities: Vec<_> = devices_of_other_hosts.filter_map(|device| device.kind.bmc_identity()).collect();
+    let mut local_identities = Vec::new();
     if identities.iter().any(|identity| matches!(identity, IpmiIdentity::Guid(_))) {
-        own.extend(bmc::read_guid());
+        local_identities.extend(bmc::read_guid());
     }
     if identities.iter().any(|identity| matches!(identity, IpmiIdentity::Mac(_))) {
-        own.extend(read_local_bmc_mac());
+        local_identities.extend(read_local_bmc_mac());
     }
-    own
+    local_identities
 }
 
-/// Which devices of other hosts are this host's own BMC.
+/// Returns an error message for each device that should fence another host, but is in fact this host's own
+/// BMC.
 pub fn devices_using_local_bmc(cluster: &Cluster, me: HostId) -> Vec<String> {
-    let own = own_bmc(cluster, me);
+    let local_identities = local_bmc_identities(cluster, me);
     let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
     devices
-        // Contradictions within the configuration are hazards, and reported as such.
+        // A device whose configuration contradicts itself is reported by the configuration check instead.
         .filter(|(id, _)| cluster.device_hazard(*id).is_none())
         .filter_map(|(id, device)| {
-            let failure = device_refusal_reason(cluster, (id, device), me, &own)?;
+            let failure = device_refusal_reason(cluster, id, device, me, &local_identities)?;
             Some(format!("device `{}`: {failure}", device.name))
         })
         .collect()
 }
 
-/// SAFE-4: why a device must not be used, as far as the configuration and this host's own BMC tell.
+/// SAFE-4: a device must never switch the wrong host. Returns an error if the configuration of the device
+/// contradicts itself, or if the device should fence another host but is this host's own BMC.
 fn device_refusal_reason(
     cluster: &Cluster,
-    (id, device): (DeviceId, &Device),
+    id: DeviceId,
+    device: &Device,
     me: HostId,
-    own: &[DeviceIdentity],
+    local_identities: &[DeviceIdentity],
 ) -> Option<DeviceError> {
     if let Some(hazard) = cluster.device_hazard(id) {
         return Some(DeviceError::Refused { code: hazard.error().message().to_owned() });
     }
     let identity = device.kind.bmc_identity()?;
-    let is_ours = device.target_host != me && own.iter().any(|own| own.is_same_uuid(identity.digits()));
+    let is_local_bmc = device.target_host != me
+        && local_identities.iter().any(|local| local.is_same_uuid(identity.digits()));
+    if !is_local_bmc {
+        return None;
+    }
     let name = |host| cluster.host(host).map_or("", |host| &host.name);
-    is_ours.then(|| DeviceError::Refused {
+    Some(DeviceError::Refused {
         code: format!(
             "the configured BMC belongs to {}, but should fence {}. Correct `fences`, or `address` and `{}`, of this device. If both BMCs have the same GUID, identify them by `mac`",
             name(me),
@@ -200,167 +220,188 @@ fn device_refusal_reason(
     })
 }
 
-/// The devices of `cluster` in its order, each with its secrets, as `me` uses them.
-///
-/// Fails with the device's name and what is wrong with it.
+/// Loads all devices for use by the host `me`, in the order of the configuration. An error names the device
+/// that could not be loaded.
 pub(crate) fn load_devices(cluster: &Cluster, me: HostId) -> Result<Vec<LoadedDevice>, String> {
-    let own_bmc = own_bmc(cluster, me);
-    let one = |(id, device): (DeviceId, &Device)| {
+    let local_identities = local_bmc_identities(cluster, me);
+    let mut devices = Vec::new();
+    for (id, device) in (0u16..).map(DeviceId).zip(&cluster.devices) {
         let access = device_access(device, cluster, Some(me))
             .map_err(|error| format!("device `{}`: {error}", device.name))?;
-        let refused = device_refusal_reason(cluster, (id, device), me, &own_bmc);
-        let (own, is_far) = (device.target_host == me, !cluster.can_reach_device(me, device));
-        Ok(LoadedDevice { device: device.clone(), access, fences_this_host: own, is_far, refused })
-    };
-    (0u16..).map(DeviceId).zip(&cluster.devices).map(one).collect()
+        devices.push(LoadedDevice {
+            device: device.clone(),
+            access,
+            fences_this_host: device.target_host == me,
+            is_at_other_site: !cluster.can_reach_device(me, device),
+            refusal: device_refusal_reason(cluster, id, device, me, &local_identities),
+        });
+    }
+    Ok(devices)
 }
 
-/// Serves the devices, by the orders of `me`, until `work` closes.
+/// Manages the devices, and executes `work` until its channel is closed.
 pub(crate) async fn run(
-    me: FenceSender,
-    known: Vec<LoadedDevice>,
+    sender: FenceSender,
+    devices: Vec<LoadedDevice>,
     mut work: mpsc::Receiver<FenceWork>,
     replies: mpsc::Sender<FenceReply>,
     peers: PeerClient,
 ) {
-    let mut fences = FenceDeviceRunner {
-        sender: me,
+    let mut runner = FenceDeviceRunner {
+        sender,
         devices: Vec::new(),
         running_orders: BTreeMap::new(),
         keeps_sessions_warm: false,
         replies,
     };
-    fences.arrange(known);
-    let mut done = Vec::new();
+    runner.set_devices(devices);
     while let Some(work) = work.recv().await {
         match work {
             FenceWork::Order { id, device, host, command, warrant } => {
-                fences.order(id, device, host, command, warrant);
+                runner.start_order(id, device, host, command, warrant);
             }
-            FenceWork::ReadViaPeer { id, via_host: neighbour, path, timeout: within } => {
-                let (peers, replies) = (peers.clone(), fences.replies.clone());
+            FenceWork::ReadViaPeer { id, via_host, path, timeout } => {
+                let peers = peers.clone();
+                let replies = runner.replies.clone();
                 tokio::spawn(async move {
-                    let result = remote_reading::request_reading(&peers, &neighbour, path, within).await;
+                    let result = remote_reading::request_reading(&peers, &via_host, path, timeout).await;
                     drop(replies.send(FenceReply::OrderResult(id, result)).await);
                 });
             }
             FenceWork::ReadForPeer { device, host, warrant, reply } => {
-                if let Some(handle) = fences.handle(device, host) {
+                if let Some(handle) = runner.handle(device, host) {
                     tokio::spawn(
                         async move { drop(reply.send(handle.run(DeviceCommand::Read, warrant).await)) },
                     );
                 }
             }
             FenceWork::Cancel(id) => {
-                if let Some(task) = fences.running_orders.remove(&id) {
+                if let Some(task) = runner.running_orders.remove(&id) {
                     task.abort();
                 }
             }
-            FenceWork::KeepSessionsWarm(warm) => fences.interest(warm),
-            FenceWork::Reload(known) => fences.arrange(known),
+            FenceWork::KeepSessionsWarm(keep_warm) => runner.set_keep_sessions_warm(keep_warm),
+            FenceWork::Reload(devices) => runner.set_devices(devices),
         }
-        done.extend(fences.running_orders.iter().filter(|(_, task)| task.is_finished()).map(|(id, _)| *id));
-        done.drain(..).for_each(|id| {
-            fences.running_orders.remove(&id);
-        });
+        runner.running_orders.retain(|_, task| !task.is_finished());
     }
 }
 
 struct FenceDeviceRunner {
     sender: FenceSender,
-    devices: Vec<Held>,
+    devices: Vec<RunningDevice>,
     running_orders: BTreeMap<DeviceOrderId, AbortHandle>,
     keeps_sessions_warm: bool,
     replies: mpsc::Sender<FenceReply>,
 }
 
-struct Held {
+/// A device whose task is running.
+struct RunningDevice {
     device: Device,
     access: DeviceAccess,
     handle: DeviceHandle,
-    own: bool,
-    is_far: bool,
-    /// Passes on what each proof came to.
-    watch: AbortHandle,
+    fences_this_host: bool,
+    is_at_other_site: bool,
+    /// The task that forwards the results of path checks to the run loop.
+    forwarding_task: AbortHandle,
 }
 
-impl Drop for Held {
+impl Drop for RunningDevice {
     fn drop(&mut self) {
-        self.watch.abort();
+        self.forwarding_task.abort();
     }
 }
 
 impl FenceDeviceRunner {
-    /// Takes the devices of a configuration; one that has not changed keeps its session.
-    fn arrange(&mut self, known: Vec<LoadedDevice>) {
-        let mut old = std::mem::take(&mut self.devices);
-        for (index, known) in known.into_iter().enumerate() {
+    /// Switches to the devices of a new configuration. A device that has not changed keeps its task and its
+    /// session.
+    fn set_devices(&mut self, devices: Vec<LoadedDevice>) {
+        let mut old_devices = std::mem::take(&mut self.devices);
+        for (index, loaded) in devices.into_iter().enumerate() {
             let id = DeviceId(u16::try_from(index).unwrap_or(u16::MAX));
-            let is_same = |held: &Held| {
-                (&held.device, &held.access, held.is_far) == (&known.device, &known.access, known.is_far)
+            let is_same = |running: &RunningDevice| {
+                (&running.device, &running.access, running.is_at_other_site)
+                    == (&loaded.device, &loaded.access, loaded.is_at_other_site)
             };
-            let same = old.iter().position(is_same);
-            let handle = same.map(|at| old.swap_remove(at).handle.clone());
-            let reprove =
-                (!known.is_far).then(|| self.path_check_schedule(&known.device, known.fences_this_host));
-            // An operator who has repaired a device can reload the agent, and need not wait for its next test.
+            let old_index = old_devices.iter().position(is_same);
+            let handle = old_index.map(|position| old_devices.swap_remove(position).handle.clone());
+            let schedule = if loaded.is_at_other_site {
+                None
+            } else {
+                Some(self.path_check_schedule(&loaded.device, loaded.fences_this_host))
+            };
+            // Setting the schedule triggers a check, so an operator who has repaired a device can verify that
+            // with a reload.
             if let Some(handle) = &handle
                 && matches!(handle.health().borrow().last_result, Some(Err(_)))
             {
-                handle.set_schedule(reprove);
+                handle.set_schedule(schedule);
             }
-            let handle = handle.unwrap_or_else(|| match known.refused {
-                Some(failure) => palisade_devices::spawn(Refused(failure), reprove),
-                None => known.access.spawn(self.sender, reprove),
+            let handle = handle.unwrap_or_else(|| match loaded.refusal {
+                Some(failure) => palisade_devices::spawn(RefusingDriver(failure), schedule),
+                None => loaded.access.spawn(self.sender, schedule),
             });
-            let watch = tokio::spawn(pass_on(id, handle.clone(), self.replies.clone())).abort_handle();
-            self.devices.push(Held {
-                device: known.device,
-                access: known.access,
+            let forwarding_task =
+                tokio::spawn(forward_path_checks(id, handle.clone(), self.replies.clone())).abort_handle();
+            self.devices.push(RunningDevice {
+                device: loaded.device,
+                access: loaded.access,
                 handle,
-                own: known.fences_this_host,
-                is_far: known.is_far,
-                watch,
+                fences_this_host: loaded.fences_this_host,
+                is_at_other_site: loaded.is_at_other_site,
+                forwarding_task,
             });
         }
     }
 
-    fn interest(&mut self, warm: bool) {
-        if std::mem::replace(&mut self.keeps_sessions_warm, warm) != warm {
-            for held in self.devices.iter().filter(|held| !held.is_far) {
-                held.handle.set_schedule(Some(self.path_check_schedule(&held.device, held.own)));
-            }
+    fn set_keep_sessions_warm(&mut self, keep_warm: bool) {
+        if self.keeps_sessions_warm == keep_warm {
+            return;
+        }
+        self.keeps_sessions_warm = keep_warm;
+        for running in self.devices.iter().filter(|running| !running.is_at_other_site) {
+            running
+                .handle
+                .set_schedule(Some(self.path_check_schedule(&running.device, running.fences_this_host)));
         }
     }
 
-    fn path_check_schedule(&self, device: &Device, own: bool) -> PathCheckSchedule {
-        let warm = self.keeps_sessions_warm && !own;
-        // This test is how a host notices that a disk has lost its reservation.
-        let is_own_disk = own && device.kind.is_unfenced_by_own_host();
-        let every = if is_own_disk || (warm && device.kind.keeps_session()) {
+    fn path_check_schedule(&self, device: &Device, fences_this_host: bool) -> PathCheckSchedule {
+        let keep_warm = self.keeps_sessions_warm && !fences_this_host;
+        // A host checks its own access to a shared disk often, because that is how it notices a lost SCSI
+        // reservation.
+        let is_own_disk = fences_this_host && device.kind.is_unfenced_by_own_host();
+        let interval = if is_own_disk || (keep_warm && device.kind.keeps_session()) {
             WARM_PATH_CHECK_INTERVAL
         } else {
             COLD_PATH_CHECK_INTERVAL
         };
         PathCheckSchedule {
-            interval: every,
+            interval,
             timeout: Duration::from_millis(device.answer_timeout.0),
-            keeps_session: warm,
+            keeps_session: keep_warm,
         }
     }
 
-    /// The paths that work only once this host has opened its own.
-    fn proven_by_own_key(&self) -> Vec<(DeviceHandle, PathCheckSchedule)> {
-        let ours = self.devices.iter().filter(|held| held.device.kind.is_unfenced_by_own_host());
-        ours.map(|held| (held.handle.clone(), self.path_check_schedule(&held.device, held.own))).collect()
+    /// Returns the devices whose path check can succeed only after this host has unfenced itself, as it does
+    /// by registering its key on a shared SCSI disk.
+    fn paths_that_need_unfencing(&self) -> Vec<(DeviceHandle, PathCheckSchedule)> {
+        let devices = self.devices.iter().filter(|running| running.device.kind.is_unfenced_by_own_host());
+        devices
+            .map(|running| {
+                (running.handle.clone(), self.path_check_schedule(&running.device, running.fences_this_host))
+            })
+            .collect()
     }
 
+    /// Returns the handle of `device`, provided that it fences `host`.
     fn handle(&self, device: DeviceId, host: HostId) -> Option<DeviceHandle> {
-        let held = self.devices.get(usize::from(device.0)).filter(|held| held.device.target_host == host);
-        held.map(|held| held.handle.clone())
+        let running =
+            self.devices.get(usize::from(device.0)).filter(|running| running.device.target_host == host);
+        running.map(|running| running.handle.clone())
     }
 
-    fn order(
+    fn start_order(
         &mut self,
         id: DeviceOrderId,
         device: DeviceId,
@@ -372,17 +413,20 @@ impl FenceDeviceRunner {
         let is_power = self
             .devices
             .get(usize::from(device.0))
-            .is_some_and(|held| held.device.effect == FenceEffect::Power);
+            .is_some_and(|running| running.device.effect == FenceEffect::Power);
         let cuts_power = is_power && command == DeviceCommand::Off;
         let replies = self.replies.clone();
-        let proven_anew = if command == DeviceCommand::On { self.proven_by_own_key() } else { Vec::new() };
-        let send_deadline = warrant.send_deadline.clone().filter(|_| cuts_power);
+        let paths_to_recheck =
+            if command == DeviceCommand::On { self.paths_that_need_unfencing() } else { Vec::new() };
+        let send_deadline = if cuts_power { warrant.send_deadline.clone() } else { None };
         let task = tokio::spawn(async move {
             let mut result = match handle {
                 Some(handle) => handle.run(command, warrant).await,
-                // Gone from the configuration while the order was on its way.
+                // A reload has removed the device while the order was queued.
                 None => Err(DeviceError::Cancelled),
             };
+            // A driver consults the send deadline before it sends a power-off. If it never did, the failure
+            // came earlier, for example at the login, and the command cannot take effect later.
             if let Err(failure) = &result
                 && may_have_acted(failure)
                 && send_deadline.is_some_and(|send_deadline| !send_deadline.was_used())
@@ -390,29 +434,31 @@ impl FenceDeviceRunner {
                 result = Err(DeviceError::NotSent { reason: failure.to_string() });
             }
             if result.is_ok() {
-                proven_anew.into_iter().for_each(|(handle, reprove)| handle.set_schedule(Some(reprove)));
+                for (handle, schedule) in paths_to_recheck {
+                    handle.set_schedule(Some(schedule));
+                }
             }
-            // The run loop is gone only when the agent ends.
+            // This fails only if the agent is exiting.
             drop(replies.send(FenceReply::OrderResult(id, result)).await);
         });
         self.running_orders.insert(id, task.abort_handle());
     }
 }
 
-/// Tells each proof of one device.
-async fn pass_on(id: DeviceId, device: DeviceHandle, replies: mpsc::Sender<FenceReply>) {
+/// Forwards the result of each path check of one device to the run loop.
+async fn forward_path_checks(id: DeviceId, device: DeviceHandle, replies: mpsc::Sender<FenceReply>) {
     let mut health = device.health();
-    // Without its handle the device would not be held by this task alone.
+    // The device's task ends when its last handle is dropped, so this task must not keep one.
     drop(device);
-    // A path that was proven before a reload also counts for the new configuration.
-    let known = health.borrow_and_update().last_result.clone();
-    if let Some(last) = known {
-        drop(replies.send(FenceReply::PathChecked(id, last)).await);
+    // A result from before a reload also counts for the new configuration.
+    let initial_result = health.borrow_and_update().last_result.clone();
+    if let Some(last_result) = initial_result {
+        drop(replies.send(FenceReply::PathChecked(id, last_result)).await);
     }
     while health.changed().await.is_ok() {
-        let last = health.borrow_and_update().last_result.clone();
-        if let Some(last) = last
-            && replies.send(FenceReply::PathChecked(id, last)).await.is_err()
+        let last_result = health.borrow_and_update().last_result.clone();
+        if let Some(last_result) = last_result
+            && replies.send(FenceReply::PathChecked(id, last_result)).await.is_err()
         {
             return;
         }

@@ -1,5 +1,7 @@
-//! Who this host is: its boot, its machine, its clocks. Reads what the kernel says and nothing else;
-//! there is no option to say otherwise.
+//! Reads the ID of the current boot, the ID of this machine, and the kernel's clocks.
+//!
+//! The agent finds its own host in the shared configuration by the machine ID. There is deliberately no way
+//! to override it, so that two machines cannot act as the same host by mistake.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -9,15 +11,15 @@ use palisade_config::{Cluster, Host, MachineId};
 use palisade_os::file::ReadError;
 use palisade_os::host;
 
-const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";
-const MACHINE_ID: &str = "/etc/machine-id";
+const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
+const MACHINE_ID_PATH: &str = "/etc/machine-id";
 
-/// The kernel's name for this boot: another one after each reboot.
+/// The kernel's random ID for the current boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootId(String);
 
 impl BootId {
-    /// As the kernel prints it: `01234567-89ab-...` in lower case.
+    /// Returns the ID as a lower-case UUID.
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
@@ -25,7 +27,7 @@ impl BootId {
 
 #[cfg(test)]
 impl BootId {
-    /// A boot that never was.
+    /// Returns a made-up ID.
     pub(crate) fn for_test(fill: char) -> Self {
         Self(fill.to_string().repeat(36))
     }
@@ -33,7 +35,7 @@ impl BootId {
 
 #[cfg(feature = "fuzz")]
 impl BootId {
-    /// A boot that never was.
+    /// Returns a made-up ID.
     pub(crate) fn for_fuzz() -> Self {
         Self("01234567-89ab-cdef-0123-456789abcdef".to_owned())
     }
@@ -45,35 +47,35 @@ impl fmt::Display for BootId {
     }
 }
 
-/// This host cannot tell who it is.
+/// The boot ID or the machine ID cannot be determined.
 #[derive(Debug)]
 pub enum IdentityError {
     /// The file cannot be read.
     Read {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
-        /// The way out.
-        way_out: &'static str,
-        /// The kernel's answer.
+        /// What the operator can do about the error.
+        hint: &'static str,
+        /// The underlying error.
         source: io::Error,
     },
-    /// The file does not hold a UUID of its own.
+    /// The file does not contain a valid, unique UUID.
     Malformed {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
-        /// Its content.
+        /// The content of the file.
         found: String,
-        /// The way out.
-        way_out: &'static str,
+        /// What the operator can do about the error.
+        hint: &'static str,
     },
 }
 
 impl fmt::Display for IdentityError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Read { path, way_out, source } => write!(f, "{}: {source}. {way_out}", path.display()),
-            Self::Malformed { path, found, way_out } => {
-                write!(f, "{}: expected this machine's UUID, found {found:?}. {way_out}", path.display())
+            Self::Read { path, hint, source } => write!(f, "{}: {source}. {hint}", path.display()),
+            Self::Malformed { path, found, hint } => {
+                write!(f, "{}: expected this machine's UUID, found {found:?}. {hint}", path.display())
             }
         }
     }
@@ -88,69 +90,71 @@ impl std::error::Error for IdentityError {
     }
 }
 
-/// This boot's id.
+/// Returns the ID of the current boot.
 pub fn boot_id() -> Result<BootId, IdentityError> {
-    let way_out = "Mount /proc";
+    let hint = "Mount /proc";
     let text = host::boot_id().map_err(|ReadError { path, error }| IdentityError::Read {
         path,
-        way_out,
+        hint,
         source: error,
     })?;
-    as_uuid(text, Path::new(host::BOOT_ID_PATH), way_out).map(BootId)
+    parse_uuid(text, Path::new(host::BOOT_ID_PATH), hint).map(BootId)
 }
 
-/// The UUID that is compared with `machine` in the configuration: the DMI product UUID or, if the maker of the board has set none, the id
-/// that the system got when it was installed.
+/// Returns the UUID that is compared with `machine` in the configuration. This is the DMI product UUID, or
+/// the content of `/etc/machine-id` if the firmware has no valid one.
 pub fn machine_uuid() -> Result<String, IdentityError> {
-    read_machine(Path::new(PRODUCT_UUID), Path::new(MACHINE_ID))
+    read_machine_uuid(Path::new(PRODUCT_UUID_PATH), Path::new(MACHINE_ID_PATH))
 }
 
-/// The host of the cluster that this machine is, if any.
+/// Finds this machine among the configured hosts.
 pub fn find_local_host(cluster: &Cluster) -> Option<&Host> {
     cluster.host_of_machine(MachineId::parse(&machine_uuid().ok()?)?)
 }
 
-fn read_machine(product: &Path, installed: &Path) -> Result<String, IdentityError> {
-    let way_out = "Run the same command as root";
-    match read_uuid(product, way_out) {
-        // Boards leave the factory with blank ones; two such machines could not be told apart.
+fn read_machine_uuid(product_uuid_path: &Path, machine_id_path: &Path) -> Result<String, IdentityError> {
+    let hint = "Run the same command as root";
+    match read_uuid(product_uuid_path, hint) {
+        // Some boards have a placeholder UUID, which `MachineId::parse` rejects because it is not unique.
         Ok(uuid) if MachineId::parse(&uuid).is_some() => return Ok(uuid),
         Ok(_) | Err(IdentityError::Malformed { .. }) => {}
         Err(IdentityError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let way_out =
+    let hint =
         "The firmware has no valid UUID either, so run `systemd-machine-id-setup` to create a machine ID";
-    let text = read_line(installed, way_out)?;
-    let malformed = || IdentityError::Malformed { path: installed.to_owned(), found: text.clone(), way_out };
+    let text = read_line(machine_id_path, hint)?;
+    let malformed =
+        || IdentityError::Malformed { path: machine_id_path.to_owned(), found: text.clone(), hint };
     Ok(MachineId::parse(&text).ok_or_else(malformed)?.to_string())
 }
 
-fn read_line(path: &Path, way_out: &'static str) -> Result<String, IdentityError> {
+fn read_line(path: &Path, hint: &'static str) -> Result<String, IdentityError> {
     let text = std::fs::read_to_string(path).map_err(|source| IdentityError::Read {
         path: path.to_owned(),
-        way_out,
+        hint,
         source,
     })?;
     Ok(text.trim().chars().take(64).collect())
 }
 
-fn read_uuid(path: &Path, way_out: &'static str) -> Result<String, IdentityError> {
-    as_uuid(read_line(path, way_out)?, path, way_out)
+fn read_uuid(path: &Path, hint: &'static str) -> Result<String, IdentityError> {
+    parse_uuid(read_line(path, hint)?, path, hint)
 }
 
-fn as_uuid(text: String, path: &Path, way_out: &'static str) -> Result<String, IdentityError> {
+fn parse_uuid(text: String, path: &Path, hint: &'static str) -> Result<String, IdentityError> {
     let uuid = text.to_ascii_lowercase();
-    let lengths = uuid.split('-').map(str::len);
-    let hex = uuid.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
-    if hex && lengths.eq([8, 4, 4, 4, 12]) {
+    let group_lengths = uuid.split('-').map(str::len);
+    let is_hex = uuid.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
+    if is_hex && group_lengths.eq([8, 4, 4, 4, 12]) {
         Ok(uuid)
     } else {
-        Err(IdentityError::Malformed { path: path.to_owned(), found: text, way_out })
+        Err(IdentityError::Malformed { path: path.to_owned(), found: text, hint })
     }
 }
 
-/// CLOCK_BOOTTIME in microseconds: where a process's `seq` starts. Goes on while the host sleeps.
+/// `CLOCK_BOOTTIME` in microseconds, which keeps running during a suspend. The sequence numbers of an agent's
+/// heartbeats start at this value.
 pub(crate) fn boottime_us() -> u64 {
     read_us(ClockId::CLOCK_BOOTTIME)
 }
@@ -160,18 +164,20 @@ pub(crate) fn boottime_ms() -> u64 {
     boottime_us() / 1000
 }
 
-/// CLOCK_MONOTONIC in microseconds; `boottime_us` minus this grows when the host has slept.
+/// `CLOCK_MONOTONIC` in microseconds. Its difference from [`boottime_us`] grows when the host is suspended.
 pub(crate) fn monotonic_us() -> u64 {
     read_us(ClockId::CLOCK_MONOTONIC)
 }
 
-/// CLOCK_MONOTONIC_RAW in microseconds: the clock of the leases, which nothing slews.
+/// `CLOCK_MONOTONIC_RAW` in microseconds. Leases are measured on this clock, because NTP does not adjust its
+/// rate.
 pub(crate) fn monotonic_raw_us() -> u64 {
     read_us(ClockId::CLOCK_MONOTONIC_RAW)
 }
 
 fn read_us(clock: ClockId) -> u64 {
-    // These clocks are in every kernel that boots us; 0 (never later than the truth) stands for the impossible error.
+    // Every supported kernel has these clocks, so the call cannot fail. The fallback is 0 because that is
+    // never later than the true time.
     clock_gettime(clock).map_or(0, |time| {
         let seconds = u64::try_from(time.tv_sec()).unwrap_or(0);
         let nanos = u64::try_from(time.tv_nsec()).unwrap_or(0);
@@ -183,7 +189,7 @@ fn read_us(clock: ClockId) -> u64 {
 mod tests {
     use super::*;
 
-    fn file(text: &str) -> (crate::testing::TempDir, PathBuf) {
+    fn temp_file(text: &str) -> (crate::testing::TempDir, PathBuf) {
         let dir = crate::testing::TempDir::new();
         let path = dir.path().join("uuid");
         std::fs::write(&path, text).unwrap();
@@ -191,40 +197,49 @@ mod tests {
     }
 
     #[test]
-    fn a_boot_has_a_name() {
+    fn the_boot_id_is_a_stable_uuid() {
         assert_eq!(boot_id().unwrap().as_str().len(), 36);
         assert_eq!(boot_id().unwrap(), boot_id().unwrap());
     }
 
     #[test]
-    fn a_machine_without_a_uuid_of_its_own_is_known_by_its_installation() {
-        let (_dir, installed) = file("0123456789abcdef0123456789abcdef\n");
-        let of = |product: &str| {
-            let (_dir, path) = file(product);
-            read_machine(&path, &installed).unwrap()
+    fn the_machine_id_is_used_if_the_product_uuid_is_invalid_or_missing() {
+        let (_dir, machine_id_path) = temp_file("0123456789abcdef0123456789abcdef\n");
+        let uuid_for_product = |product: &str| {
+            let (_dir, path) = temp_file(product);
+            read_machine_uuid(&path, &machine_id_path).unwrap()
         };
-        assert_eq!(of("4C4C4544-0051-3510-8052-B4C04F4D3132\n"), "4c4c4544-0051-3510-8052-b4c04f4d3132");
-        for none in [
+        assert_eq!(
+            uuid_for_product("4C4C4544-0051-3510-8052-B4C04F4D3132\n"),
+            "4c4c4544-0051-3510-8052-b4c04f4d3132"
+        );
+        for placeholder in [
             "00000000-0000-0000-0000-000000000000\n",
             "FFFFFFFF-FFFF-FFFF-FFFF-FFFFFFFFFFFF\n",
             "03000200-0400-0500-0006-000700080009\n",
             "Not Settable\n",
             "",
         ] {
-            assert_eq!(of(none), "01234567-89ab-cdef-0123-456789abcdef", "{none}");
+            assert_eq!(
+                uuid_for_product(placeholder),
+                "01234567-89ab-cdef-0123-456789abcdef",
+                "{placeholder}"
+            );
         }
         let absent = Path::new("/nonexistent/product_uuid");
-        assert_eq!(read_machine(absent, &installed).unwrap(), of(""));
-        let said = read_machine(absent, Path::new("/nonexistent/machine-id")).unwrap_err().to_string();
+        assert_eq!(read_machine_uuid(absent, &machine_id_path).unwrap(), uuid_for_product(""));
+        let error = read_machine_uuid(absent, Path::new("/nonexistent/machine-id")).unwrap_err().to_string();
         assert!(
-            said.contains("/nonexistent/machine-id") && said.contains("systemd-machine-id-setup"),
-            "{said}"
+            error.contains("/nonexistent/machine-id") && error.contains("systemd-machine-id-setup"),
+            "{error}"
         );
     }
 
     #[test]
     fn clocks_never_run_backwards() {
-        let (boot, raw, mono) = (boottime_us(), monotonic_raw_us(), monotonic_us());
+        let boot = boottime_us();
+        let raw = monotonic_raw_us();
+        let mono = monotonic_us();
         assert!(boot > 0 && raw > 0 && mono > 0);
         assert!(boottime_us() >= boot && monotonic_raw_us() >= raw && monotonic_us() >= mono);
         assert!(boottime_ms() >= boot / 1000);

@@ -1,8 +1,13 @@
-//! The links to the peers: one UDP socket for each of this host's addresses, a datagram to each peer on each link.
+//! Sends and receives the encrypted UDP heartbeats that the hosts of a cluster exchange.
 //!
-//! Decides: which datagrams are authentic heartbeats of configured peers, and newer than what was heard of the same life
-//! (SAFE-7). Everything else is counted and dropped, and nothing else happens. A packet is known by its key, never by its
-//! source address. Never: waits for the network, judges what a heartbeat says.
+//! A *link* is one of the redundant networks between the hosts. This host has one socket on each link, and
+//! sends every heartbeat to every *peer* (other host) over all of them. An *incarnation* is one membership of
+//! a host, which lasts until it reboots or leaves.
+//!
+//! A received datagram is passed on to the *engine*, the agent's decision logic, only if it is an authentic
+//! heartbeat of a configured host and newer than the last one of the same incarnation (SAFE-7). Everything
+//! else is counted and dropped. The sender is identified by the authenticated content, never by the source
+//! address.
 
 mod gateway;
 mod replay_filter;
@@ -26,11 +31,13 @@ use crate::counters::{Counters, PacketDropReason};
 use replay_filter::{PacketFreshness, ReplayFilter};
 use socket::LinkSocket;
 
-/// The datagrams that one wake-up of the run loop looks at; after these its other sources have their turn (SAFE-12).
-const BATCH: usize = 64;
-/// Lives whose keys are kept: two of each host, so that a reboot pushes out no living one.
-const LIVES: usize = 2 * MAX_HOSTS;
-/// A link on which a peer falls silent for this long while another link hears it is worth an alarm.
+/// SAFE-12: the limit for datagrams that are read in one poll, so that a flood cannot starve the agent's main
+/// loop.
+const MAX_DATAGRAMS_PER_POLL: usize = 64;
+/// The number of incarnations whose keys are cached. With two for each host, a reboot does not evict one that
+/// is in use.
+const CACHED_INCARNATIONS: usize = 2 * MAX_HOSTS;
+/// A peer counts as silent on a link after this long. If another link still works, that raises an alarm.
 const LINK_SILENCE_ALARM_DELAY: Duration = Duration::from_secs(5);
 
 /// All links of this host.
@@ -39,11 +46,14 @@ pub(crate) struct HeartbeatLinks {
     machine_id: [u8; 16],
     sockets: Vec<LinkSocket>,
     peers: Vec<LinkPeer>,
+    /// Encrypts and authenticates outgoing heartbeats.
     sealer: Sealer,
     last_seq: Option<Seq>,
-    opener: Box<Opener<LIVES>>,
+    /// Verifies and decrypts incoming heartbeats.
+    opener: Box<Opener<CACHED_INCARNATIONS>>,
     replay_filter: ReplayFilter,
     counters: Arc<Counters>,
+    /// The extra byte reveals a datagram that is too long.
     datagram_buffer: Box<[u8; MAX_DATAGRAM + 1]>,
     message_buffer: Box<[u8; MAX_DATAGRAM]>,
     next_socket: usize,
@@ -53,19 +63,27 @@ struct LinkPeer {
     host: HostId,
     name: String,
     addresses: Vec<SocketAddr>,
-    /// When it was last heard on each of our links.
+    /// When the peer was last heard on each link of this host.
     last_heard_at: Vec<Option<Instant>>,
-    /// Since when it is heard, after it was silent on all of them.
-    back_since: Option<Instant>,
-    /// The silent links that the engine was told of.
+    /// When the peer was first heard again after having been silent on all links.
+    returned_at: Option<Instant>,
+    /// The silent links that were last reported to the engine, with one bit for each link.
     reported_silent_links: u32,
-    /// When something under one of its addresses was last not sealed as this cluster's packets are.
-    foreign: Option<Instant>,
+    /// When a packet from one of the peer's addresses last had a wrong key or an unsupported version.
+    last_unreadable_at: Option<Instant>,
+}
+
+/// Describes the datagram in [`HeartbeatLinks::datagram_buffer`].
+struct ReceivedDatagram {
+    link: usize,
+    len: usize,
+    /// `None` if the socket has returned an error.
+    source: Option<SocketAddr>,
 }
 
 impl HeartbeatLinks {
-    /// The links of `me` in `cluster`. An address that is not there yet is tried again later ([`Self::retry_binds`]).
-    /// Called within the run loop's runtime.
+    /// Opens the links of `me`. An address that cannot be bound yet is left to [`Self::retry_binds`]. Must be
+    /// called within a tokio runtime.
     pub(crate) fn open(
         cluster: &Cluster,
         me: Incarnation,
@@ -91,7 +109,8 @@ impl HeartbeatLinks {
         Ok(links)
     }
 
-    /// Takes another configuration: links that stay keep their sockets, so nothing is interrupted.
+    /// Applies a new configuration. A link whose address is unchanged keeps its socket, so its heartbeats are
+    /// not interrupted.
     pub(crate) fn reload(&mut self, cluster: &Cluster, keyring: Keyring) -> Result<(), KeyringError> {
         self.sealer =
             Sealer::new(&keyring, MessageKind::Heartbeat, MessageSender::Host(self.me.host), self.me.id)?;
@@ -101,40 +120,44 @@ impl HeartbeatLinks {
     }
 
     fn rebuild_sockets_and_peers(&mut self, cluster: &Cluster) {
-        let own = cluster.host(self.me.host).map_or(&[][..], |host| &host.link_addresses);
-        let mut old = std::mem::take(&mut self.sockets);
-        for address in own {
-            let kept =
-                old.iter().position(|socket| socket.address() == *address).map(|at| old.swap_remove(at));
+        let local_addresses = cluster.host(self.me.host).map_or(&[][..], |host| &host.link_addresses);
+        let mut old_sockets = std::mem::take(&mut self.sockets);
+        for address in local_addresses {
+            let kept = old_sockets
+                .iter()
+                .position(|socket| socket.address() == *address)
+                .map(|index| old_sockets.swap_remove(index));
             self.sockets.push(kept.unwrap_or_else(|| LinkSocket::new(*address)));
         }
-        let mut before = std::mem::take(&mut self.peers);
+        let mut old_peers = std::mem::take(&mut self.peers);
         for host in cluster.hosts.iter().filter(|host| host.id != self.me.host) {
-            // Whatever becomes of its links: what the engine was told of them stands there until it is told otherwise.
-            let told =
-                before.iter().find(|peer| peer.host == host.id).map_or(0, |peer| peer.reported_silent_links);
-            let same = |peer: &LinkPeer| {
+            // The engine remembers the last report. So this is kept even if the peer's addresses change, and
+            // a later report can then clear the alarm.
+            let reported_silent_links = old_peers
+                .iter()
+                .find(|peer| peer.host == host.id)
+                .map_or(0, |peer| peer.reported_silent_links);
+            let is_unchanged = |peer: &LinkPeer| {
                 peer.host == host.id && peer.name == host.name && peer.addresses == host.link_addresses
             };
-            let kept = before.iter().position(same).map(|at| before.swap_remove(at));
-            let mut peer =
-                kept.unwrap_or_else(|| LinkPeer { reported_silent_links: told, ..LinkPeer::new(host) });
+            let kept = old_peers.iter().position(is_unchanged).map(|index| old_peers.swap_remove(index));
+            let mut peer = kept.unwrap_or_else(|| LinkPeer { reported_silent_links, ..LinkPeer::new(host) });
             peer.last_heard_at.resize(self.sockets.len(), None);
             self.peers.push(peer);
         }
         self.retry_binds();
     }
 
-    /// Binds what is not bound yet, at most as often as its back-off allows.
+    /// Tries to bind the sockets that are not bound yet, subject to their back-off.
     pub(crate) fn retry_binds(&mut self) {
         self.sockets.iter_mut().for_each(LinkSocket::retry_bind);
     }
 
-    /// Seals `heartbeat` once and sends it to each peer, from our i-th link to its i-th. Never waits: what the kernel
-    /// does not take is lost, as any datagram may be.
+    /// Encrypts `heartbeat`, and sends it from each link of this host to the corresponding address of each
+    /// peer. This never blocks. A datagram that the kernel does not accept is dropped.
     pub(crate) fn send(&mut self, heartbeat: &Heartbeat) {
         if self.last_seq.is_some_and(|last| heartbeat.seq <= last) {
-            // The engine's seq only rises; sealing this one would use a nonce twice.
+            // The sequence number is the nonce of the encryption, so it must never be used twice.
             tracing::error!(
                 seq = heartbeat.seq,
                 "heartbeat not sent, because its number was used before. This is a bug in Palisade"
@@ -154,7 +177,8 @@ impl HeartbeatLinks {
         let datagram = match sealed {
             Ok(len) => self.message_buffer.get(..len).unwrap_or_default(),
             Err(error) => {
-                return tracing::error!("heartbeat not sent, because it cannot be encrypted: {error}");
+                tracing::error!("heartbeat not sent, because it cannot be encrypted: {error}");
+                return;
             }
         };
         for (index, socket) in self.sockets.iter().enumerate() {
@@ -167,14 +191,14 @@ impl HeartbeatLinks {
         }
     }
 
-    /// The next heartbeat that counts. Nothing is lost if the wait is given up.
+    /// Waits for the next valid heartbeat. This is cancel-safe.
     pub(crate) async fn recv(&mut self) -> Arc<Heartbeat> {
         std::future::poll_fn(|context| self.poll_recv(context)).await
     }
 
     fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Arc<Heartbeat>> {
-        for _ in 0..BATCH {
-            let Poll::Ready((link, len, source)) = self.poll_socket(context) else {
+        for _ in 0..MAX_DATAGRAMS_PER_POLL {
+            let Poll::Ready(ReceivedDatagram { link, len, source }) = self.poll_socket(context) else {
                 return Poll::Pending;
             };
             match self.decode_heartbeat(link, len) {
@@ -182,9 +206,9 @@ impl HeartbeatLinks {
                     self.counters.heartbeats_received.increment();
                     return Poll::Ready(heartbeat);
                 }
-                Err(why) => {
-                    self.counters.count_dropped_packet(why);
-                    self.note_foreign(why, source);
+                Err(reason) => {
+                    self.counters.count_dropped_packet(reason);
+                    self.record_unreadable_packet(reason, source);
                 }
             }
         }
@@ -192,8 +216,9 @@ impl HeartbeatLinks {
         Poll::Pending
     }
 
-    /// One datagram of any socket; each poll begins with another one, so that a flooded link cannot starve the rest.
-    fn poll_socket(&mut self, context: &mut Context<'_>) -> Poll<(usize, usize, Option<SocketAddr>)> {
+    /// Reads one datagram from any socket. Each call starts at a different socket, so that a flooded link
+    /// cannot starve the others.
+    fn poll_socket(&mut self, context: &mut Context<'_>) -> Poll<ReceivedDatagram> {
         let links = self.sockets.len();
         self.next_socket = self.next_socket.wrapping_add(1);
         for step in 0..links {
@@ -202,22 +227,22 @@ impl HeartbeatLinks {
             if let Some(socket) = self.sockets.get(link)
                 && let Poll::Ready(source) = socket.poll_recv(context, &mut buffer)
             {
-                // A socket error reads as an empty datagram: too short, counted, gone.
+                // A socket error is treated as an empty datagram, which is then counted and dropped.
                 let len = if source.is_some() { buffer.filled().len() } else { 0 };
-                return Poll::Ready((link, len, source));
+                return Poll::Ready(ReceivedDatagram { link, len, source });
             }
         }
         Poll::Pending
     }
 
-    /// SAFE-7: a datagram acts only if authentic, of a configured peer, and newer than the last of the same life.
+    /// SAFE-7: accepts the datagram in the buffer only if it is authentic, comes from a configured host, and
+    /// is newer than the last one of the same incarnation.
     fn decode_heartbeat(&mut self, link: usize, len: usize) -> Result<Arc<Heartbeat>, PacketDropReason> {
-        let datagram = self
-            .datagram_buffer
-            .get(..len)
-            .filter(|_| len <= MAX_DATAGRAM)
-            .ok_or(PacketDropReason::InvalidSize)?;
-        let opened = self.opener.open(datagram, &mut self.message_buffer[..]).map_err(reason)?;
+        if len > MAX_DATAGRAM {
+            return Err(PacketDropReason::InvalidSize);
+        }
+        let datagram = self.datagram_buffer.get(..len).ok_or(PacketDropReason::InvalidSize)?;
+        let opened = self.opener.open(datagram, &mut self.message_buffer[..]).map_err(drop_reason)?;
         let MessageSender::Host(host) = opened.sender else {
             return Err(PacketDropReason::Undecodable);
         };
@@ -226,7 +251,8 @@ impl HeartbeatLinks {
             return Err(PacketDropReason::OwnEcho);
         }
         if host == self.me.host {
-            // An earlier life of this machine, replayed, says nothing; another machine under this name is the engine's alarm.
+            // A replayed packet of this machine is dropped. A packet from another machine that uses this
+            // host's ID is passed on, so that the engine raises an alarm.
             return match wire::decode_heartbeat(from, opened.seq, opened.message) {
                 Ok(heartbeat) if heartbeat.machine_id != self.machine_id => Ok(Arc::new(heartbeat)),
                 Ok(_) => Err(PacketDropReason::OldIncarnation),
@@ -238,7 +264,7 @@ impl HeartbeatLinks {
         match self.replay_filter.freshness(from, opened.seq) {
             PacketFreshness::New => {}
             PacketFreshness::Duplicate => {
-                peer.hear(link);
+                peer.record_heard(link);
                 return Err(PacketDropReason::Duplicate);
             }
             PacketFreshness::Old => return Err(PacketDropReason::Replayed),
@@ -246,62 +272,73 @@ impl HeartbeatLinks {
         let heartbeat = wire::decode_heartbeat(from, opened.seq, opened.message)
             .map_err(|_| PacketDropReason::Undecodable)?;
         self.replay_filter.record(from, opened.seq);
-        peer.hear(link);
+        peer.record_heard(link);
         Ok(Arc::new(heartbeat))
     }
 
-    /// A peer with another key is as silent as a dead one. Its address proves nothing, and is a hint for people alone.
-    fn note_foreign(&mut self, why: PacketDropReason, source: Option<SocketAddr>) {
-        if matches!(
-            why,
+    /// Remembers that a peer seems to use another key or version, because it would otherwise look like a dead
+    /// host. The source address can be forged, so this is used only for an alarm.
+    fn record_unreadable_packet(&mut self, reason: PacketDropReason, source: Option<SocketAddr>) {
+        let suggests_mismatch = matches!(
+            reason,
             PacketDropReason::UnknownKey | PacketDropReason::Forged | PacketDropReason::UnsupportedVersion
-        ) && let Some(source) = source
+        );
+        if suggests_mismatch
+            && let Some(source) = source
             && let Some(peer) = self.peers.iter_mut().find(|peer| peer.addresses.contains(&source))
         {
-            peer.foreign = Some(Instant::now());
+            peer.last_unreadable_at = Some(Instant::now());
         }
     }
 
-    /// The alarms about this host's own links, and about other machines that send in the name of a peer.
+    /// Returns the alarms about links that cannot be bound, and about peers whose packets cannot be read.
     pub(crate) fn alarms(&self) -> Vec<(AlarmCode, String)> {
-        let own =
-            self.sockets.iter().filter_map(LinkSocket::bind_error).map(|what| (AlarmCode::LinkClosed, what));
-        let foreign = self.peers.iter().filter_map(LinkPeer::is_foreign);
-        own.chain(foreign.map(|what| (AlarmCode::HostNotUnderstood, what))).collect()
+        let bind_errors = self.sockets.iter().filter_map(LinkSocket::bind_error);
+        let unreadable_peers = self.peers.iter().filter_map(LinkPeer::unreadable_alarm);
+        bind_errors
+            .map(|message| (AlarmCode::LinkClosed, message))
+            .chain(unreadable_peers.map(|message| (AlarmCode::HostNotUnderstood, message)))
+            .collect()
     }
 
-    /// Says so if none of this host's addresses is on an interface that works: then a silent peer is no evidence of anything.
+    /// Returns an explanation if this host seems to have lost its own network. The silence of the peers then
+    /// says nothing about their state.
     pub(crate) fn network_outage(&self) -> Option<String> {
         let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return None };
-        let works = InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING;
-        let address = |interface: &InterfaceAddress| {
-            let address = interface.address?;
-            let four = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-            four.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
-        };
-        let working = interfaces.filter(|interface| interface.flags.contains(works));
-        let working: Vec<IpAddr> = working.filter_map(|interface| address(&interface)).collect();
-        let own = || self.sockets.iter().map(|socket| socket.address().ip());
-        // Any address of the loopback works, whichever the interface names.
-        let lost = own().all(|own| !own.is_loopback() && !working.contains(&own));
-        if lost {
-            let addresses = own().map(|own| own.to_string()).collect::<Vec<_>>().join(", ");
+        let connected_addresses: Vec<IpAddr> = interfaces
+            .filter(|interface| {
+                interface.flags.contains(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING)
+            })
+            .filter_map(|interface| ip_address(&interface))
+            .collect();
+        let link_addresses = || self.sockets.iter().map(|socket| socket.address().ip());
+        // Every loopback address works, although the interface lists only one.
+        if link_addresses().all(|ip| !ip.is_loopback() && !connected_addresses.contains(&ip)) {
+            let addresses = link_addresses().map(|ip| ip.to_string()).collect::<Vec<_>>().join(", ");
             return Some(format!(
                 "this host has no network: no connected interface has the address {addresses}"
             ));
         }
-        let alone = self.peers.iter().all(|peer| peer.last_heard_at.iter().copied().all(is_silent));
-        let gateway = gateway::unreachable_gateway().filter(|_| alone)?;
+
+        let are_all_peers_silent = self.peers.iter().all(LinkPeer::is_silent_on_all_links);
+        let gateway = gateway::unreachable_gateway()?;
+        if !are_all_peers_silent {
+            return None;
+        }
         Some(format!("this host has no network: neither its gateway {gateway} nor another host answers"))
     }
 
-    /// A peer whose silent links are others than those last told of, and which they are: bit 0 is the first.
+    /// Returns a peer whose set of silent links has changed since it was last reported, and the new set. Bit
+    /// 0 stands for the first link.
     pub(crate) fn poll_silent_links(&mut self) -> Option<(HostId, u32)> {
-        self.peers.iter_mut().find_map(|peer| {
-            let silent = peer.silent_links();
-            (std::mem::replace(&mut peer.reported_silent_links, silent) != silent)
-                .then_some((peer.host, silent))
-        })
+        for peer in &mut self.peers {
+            let silent_links = peer.silent_links();
+            if silent_links != peer.reported_silent_links {
+                peer.reported_silent_links = silent_links;
+                return Some((peer.host, silent_links));
+            }
+        }
+        None
     }
 }
 
@@ -312,48 +349,63 @@ impl LinkPeer {
             name: host.name.clone(),
             addresses: host.link_addresses.clone(),
             last_heard_at: Vec::new(),
-            back_since: None,
+            returned_at: None,
             reported_silent_links: 0,
-            foreign: None,
+            last_unreadable_at: None,
         }
     }
 
-    fn is_foreign(&self) -> Option<String> {
+    fn is_silent_on_all_links(&self) -> bool {
+        self.last_heard_at.iter().copied().all(is_silent)
+    }
+
+    /// Returns an alarm if all recent packets from the peer were unreadable.
+    fn unreadable_alarm(&self) -> Option<String> {
+        if is_silent(self.last_unreadable_at) || !self.is_silent_on_all_links() {
+            return None;
+        }
         let name = &self.name;
-        (!is_silent(self.foreign) && self.last_heard_at.iter().copied().all(is_silent)).then(|| {
-            format!(
-                "{name} sends packets that this host cannot read: its key, cluster name or version differs. Run `palisade check config` on both hosts"
-            )
-        })
+        Some(format!(
+            "{name} sends packets that this host cannot read: its key, cluster name or version differs. Run `palisade check config` on both hosts"
+        ))
     }
 
-    fn hear(&mut self, link: usize) {
+    fn record_heard(&mut self, link: usize) {
         let now = Instant::now();
-        if self.last_heard_at.iter().copied().all(is_silent) {
-            self.back_since = Some(now);
+        if self.is_silent_on_all_links() {
+            self.returned_at = Some(now);
         }
-        if let Some(heard) = self.last_heard_at.get_mut(link) {
-            *heard = Some(now);
+        if let Some(heard_at) = self.last_heard_at.get_mut(link) {
+            *heard_at = Some(now);
         }
     }
 
-    /// None while it is silent on every one, which is the engine's business: it is the peer, not the link.
+    /// Returns the links on which the peer is silent, as a bitmask. If it is silent on all of them, the
+    /// result is 0, because that points to a failure of the peer, which the engine detects itself.
     fn silent_links(&self) -> u32 {
-        let shared = self.last_heard_at.iter().copied().take(self.addresses.len());
-        if shared.clone().all(is_silent) {
+        let common_links = self.last_heard_at.iter().copied().take(self.addresses.len());
+        if common_links.clone().all(is_silent) {
             return 0;
         }
-        // Each link has its time from when the peer came back on the first.
-        let silent = shared.enumerate().filter(|(_, heard)| is_silent((*heard).max(self.back_since)));
+        // After the peer has come back on one link, the others get the full delay before they count as
+        // silent.
+        let silent =
+            common_links.enumerate().filter(|(_, heard_at)| is_silent((*heard_at).max(self.returned_at)));
         silent.fold(0, |mask, (link, _)| mask | 1 << link)
     }
 }
 
-fn is_silent(heard: Option<Instant>) -> bool {
-    heard.is_none_or(|at| at.elapsed() > LINK_SILENCE_ALARM_DELAY)
+fn ip_address(interface: &InterfaceAddress) -> Option<IpAddr> {
+    let address = interface.address?;
+    let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+    ipv4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
 }
 
-fn reason(error: OpenError) -> PacketDropReason {
+fn is_silent(heard_at: Option<Instant>) -> bool {
+    heard_at.is_none_or(|time| time.elapsed() > LINK_SILENCE_ALARM_DELAY)
+}
+
+fn drop_reason(error: OpenError) -> PacketDropReason {
     match error {
         OpenError::TooShort | OpenError::TooLong => PacketDropReason::InvalidSize,
         OpenError::WrongVersion(_) => PacketDropReason::UnsupportedVersion,

@@ -1,7 +1,9 @@
-//! The notes of `palisade-jobs` on this host's disk, one file each.
+//! Stores *notes* on this host's disk, one file for each.
 //!
-//! Decides: whether a version replaces the one that is there. Never: what a note means, or when it is passed on to another host. Every call
-//! waits for the disk.
+//! A note is a small, versioned JSON document that the service `palisade-jobs` replicates to all hosts, such
+//! as the report of a *drill* (a rehearsed failure). Its *head* has its name, its version and a summary. This
+//! store only decides whether a version replaces the stored one, and does not interpret the content. All
+//! operations block on the disk.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -17,32 +19,37 @@ use tokio::sync::watch;
 
 use crate::files::with_path;
 
-/// The most drills that are kept, the newest: those of eight years with one a week.
-const DRILLS_MAX: usize = 416;
-/// The most other notes (SAFE-12). There is one for each plan that has run, and one for each backup, also of each of 256 guests.
-const OTHERS_MAX: usize = 1024;
+/// The limit for reports of drills, which is enough for eight years of weekly drills. The oldest are deleted.
+const MAX_DRILL_REPORTS: usize = 416;
+/// SAFE-12: the limit for all other notes. There is one for each runbook that has run, and one for each
+/// backup job, of which each of 256 VMs may have its own.
+const MAX_OTHER_NOTES: usize = 1024;
 
 pub(crate) struct NoteStore {
     dir: PathBuf,
-    /// The head of each note, once the folder has been read.
+    /// The heads of all notes, sorted by name. This is empty until the directory has been read.
     heads: watch::Sender<Vec<NoteHead>>,
-    is_read: bool,
+    is_loaded: bool,
 }
 
 impl NoteStore {
     pub(crate) fn new(dir: &Path, heads: watch::Sender<Vec<NoteHead>>) -> Self {
-        Self { dir: dir.to_owned(), heads, is_read: false }
+        Self { dir: dir.to_owned(), heads, is_loaded: false }
     }
 
-    /// A damaged note counts as missing, so that the next version of another host replaces it. A note of a later release has no head
-    /// here, and can be neither read nor replaced.
+    /// Returns the heads of all notes. The first call reads them from the disk.
+    ///
+    /// A damaged note is treated as missing, so that a copy from another host can replace it. A note in the
+    /// format of a later release is not listed, and can be neither read nor replaced.
     pub(crate) fn heads(&mut self) -> io::Result<Vec<NoteHead>> {
-        if !self.is_read {
+        if !self.is_loaded {
             let files = file::list(&self.dir)?;
             let mut heads = Vec::new();
-            for path in files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "json")) {
+            for path in
+                files.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "json"))
+            {
                 match NOTE.decode::<Note<IgnoredAny>>(&fs::read(&path).map_err(with_path(&path))?) {
-                    Ok(note) if self.file(&note.head.name) == path => heads.push(note.head),
+                    Ok(note) if self.note_path(&note.head.name) == path => heads.push(note.head),
                     Err(DocumentError::Newer(newer)) => tracing::warn!("{}: {newer}", path.display()),
                     Ok(_) | Err(DocumentError::Damaged(_)) => {
                         tracing::warn!("{} is damaged, and is ignored", path.display())
@@ -50,55 +57,62 @@ impl NoteStore {
                 }
             }
             self.publish(heads);
-            self.is_read = true;
+            self.is_loaded = true;
         }
         Ok(self.heads.borrow().clone())
     }
 
-    /// The note as JSON.
+    /// Returns the named note as JSON, or `None` if there is none.
     pub(crate) fn read(&mut self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let path = self.file(name);
+        let path = self.note_path(name);
         if self.heads()?.iter().all(|head| head.name != name) {
             return NOTE.check_file_version(&path).map(|()| None);
         }
         fs::read(&path).map(Some).map_err(with_path(&path))
     }
 
-    /// Stores a newer version, and syncs it. `is_exclusive`: another host's version with the same number stays.
-    pub(crate) fn store(&mut self, note: &Note<Value>, is_exclusive: bool) -> io::Result<NoteWriteOutcome> {
-        let (mut heads, new) = (self.heads()?, &note.head);
-        let (path, old) = (self.file(&new.name), heads.iter().find(|old| old.name == new.name));
-        let stored = NoteWriteOutcome::decide(new, old, is_exclusive);
-        if stored != NoteWriteOutcome::Stored {
-            return Ok(stored);
+    /// Stores `note` durably if it is newer than the stored version. If both have the same version number,
+    /// the name of the writing host breaks the tie, unless `requires_higher_version` is set.
+    pub(crate) fn store(
+        &mut self,
+        note: &Note<Value>,
+        requires_higher_version: bool,
+    ) -> io::Result<NoteWriteOutcome> {
+        let mut heads = self.heads()?;
+        let new = &note.head;
+        let path = self.note_path(&new.name);
+        let old = heads.iter().find(|old| old.name == new.name);
+        let outcome = NoteWriteOutcome::decide(new, old, requires_higher_version);
+        if outcome != NoteWriteOutcome::Stored {
+            return Ok(outcome);
         }
         if old.is_none() {
             NOTE.check_file_version(&path)?;
             if new.drill_number().is_none()
-                && heads.iter().filter(|head| head.drill_number().is_none()).count() >= OTHERS_MAX
+                && heads.iter().filter(|head| head.drill_number().is_none()).count() >= MAX_OTHER_NOTES
             {
-                let what = format!(
-                    "there are more than {OTHERS_MAX} notes. Delete those of removed plans and backups on every host"
+                let message = format!(
+                    "there are more than {MAX_OTHER_NOTES} notes. Delete those of removed plans and backups on every host"
                 );
-                return Err(with_path(&self.dir)(io::Error::other(what)));
+                return Err(with_path(&self.dir)(io::Error::other(message)));
             }
         }
         self.write(&path, &NOTE.encode(note)?).map_err(with_path(&path))?;
         heads.retain(|old| old.name != new.name);
         heads.push(new.clone());
-        let oldest = heads.iter().filter_map(NoteHead::drill_number).min();
-        if heads.iter().filter_map(NoteHead::drill_number).count() > DRILLS_MAX {
-            // A file that stays is found again at the next start, and removed with a later drill.
-            heads
-                .extract_if(.., |head| head.drill_number() == oldest)
-                .for_each(|head| drop(PrivateFiles.remove(&self.file(&head.name))));
+        let oldest_drill = heads.iter().filter_map(NoteHead::drill_number).min();
+        if heads.iter().filter_map(NoteHead::drill_number).count() > MAX_DRILL_REPORTS {
+            for head in heads.extract_if(.., |head| head.drill_number() == oldest_drill) {
+                // If this fails, the file is found again at the next start, and removed after a later drill.
+                drop(PrivateFiles.remove(&self.note_path(&head.name)));
+            }
         }
         self.publish(heads);
         Ok(NoteWriteOutcome::Stored)
     }
 
     fn publish(&self, mut heads: Vec<NoteHead>) {
-        heads.sort_by(|one, other| one.name.cmp(&other.name));
+        heads.sort_by(|left, right| left.name.cmp(&right.name));
         self.heads.send_replace(heads);
     }
 
@@ -107,7 +121,7 @@ impl NoteStore {
         file::replace(path, content, FileAccess::Private, Durability::PowerFailure)
     }
 
-    fn file(&self, name: &str) -> PathBuf {
+    fn note_path(&self, name: &str) -> PathBuf {
         self.dir.join(format!("{name}.json"))
     }
 }
@@ -117,32 +131,32 @@ mod tests {
     use super::*;
     use crate::testing::TempDir;
 
-    fn note(name: &str, version: u64, by: &str) -> Note<Value> {
+    fn note(name: &str, version: u64, writer: &str) -> Note<Value> {
         let head =
-            NoteHead { name: name.to_owned(), version, written_by: by.to_owned(), ..NoteHead::default() };
-        Note { head, content: Value::from(by) }
+            NoteHead { name: name.to_owned(), version, written_by: writer.to_owned(), ..NoteHead::default() };
+        Note { head, content: Value::from(writer) }
     }
 
     #[test]
-    fn only_a_newer_version_is_taken_and_it_outlasts_the_process() {
+    fn only_a_newer_version_is_stored_and_it_survives_a_restart() {
         let dir = TempDir::new();
         let open = || NoteStore::new(&dir.path().join("notes"), watch::Sender::default());
         let mut notes = open();
-        for (version, by, is_exclusive, expected) in [
+        for (version, writer, requires_higher_version, expected) in [
             (2, "b", true, NoteWriteOutcome::Stored),
             (2, "b", false, NoteWriteOutcome::AlreadyStored),
-            // Two writers have read version 1.
+            // Two writers have both read version 1, and only the first may store version 2.
             (2, "b", true, NoteWriteOutcome::Outdated),
             (2, "c", true, NoteWriteOutcome::Outdated),
             (1, "c", false, NoteWriteOutcome::Outdated),
-            // Hosts that were apart agree on one of their versions.
+            // After a partition, all hosts choose the same one of two conflicting versions.
             (2, "a", false, NoteWriteOutcome::Outdated),
             (2, "c", false, NoteWriteOutcome::Stored),
         ] {
             assert_eq!(
-                notes.store(&note("plan-x", version, by), is_exclusive).unwrap(),
+                notes.store(&note("plan-x", version, writer), requires_higher_version).unwrap(),
                 expected,
-                "{version} {by}"
+                "{version} {writer}"
             );
         }
         let read = open().read("plan-x").unwrap().unwrap();
@@ -152,7 +166,8 @@ mod tests {
         assert_eq!(open().read("plan-x").unwrap(), None);
         assert_eq!(open().store(&note("plan-x", 1, "a"), false).unwrap(), NoteWriteOutcome::Stored);
 
-        let (path, newer) = (dir.path().join("notes/plan-x.json"), r#"{"format":2}"#);
+        let path = dir.path().join("notes/plan-x.json");
+        let newer = r#"{"format":2}"#;
         fs::write(&path, newer).unwrap();
         assert!(open().read("plan-x").is_err() && open().store(&note("plan-x", 9, "a"), false).is_err());
         assert_eq!(fs::read_to_string(path).unwrap(), newer);

@@ -1,17 +1,20 @@
-//! How long an order may wait for the run loop.
+//! Rejects an *order* (an operator's command) that has waited too long for the agent's main loop, for example
+//! because the process was frozen.
+//!
+//! By then the operator has been told that the agent does not answer, and may have given the order to another
+//! host. Executing it late would come as a surprise, or execute it twice.
 
 use palisade_proto::Time;
 
 /// The sender of an order waits this long for the answer.
 pub(crate) const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Why an order is not carried out that was given at `given` (CLOCK_BOOTTIME): its operator was told that the agent does not answer, and may have
-/// given it to another host since. A run loop that was frozen comes upon such orders.
+/// Checks that the sender of an order is still waiting for the answer. Both times are on `CLOCK_BOOTTIME`.
 ///
 /// # Errors
-/// It has waited for too long.
-pub(crate) fn check_deadline(given: Time, now: Time) -> Result<(), String> {
-    let waited = now.since(given);
+/// Returns a message for the operator if the order has expired.
+pub(crate) fn check_deadline(received_at: Time, now: Time) -> Result<(), String> {
+    let waited = now.since(received_at);
     if u128::from(waited.0) < ANSWER_TIMEOUT.as_millis() {
         return Ok(());
     }
@@ -25,9 +28,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_that_nobody_waits_for_any_more_is_too_late() {
+    fn an_order_expires_when_its_sender_stops_waiting() {
         assert_eq!(check_deadline(Time(1_000), Time(5_999)), Ok(()));
-        let late = check_deadline(Time(1_000), Time(6_000)).unwrap_err();
-        assert!(late.starts_with("the command waited for 5 s, and its sender"), "{late}");
+        let error = check_deadline(Time(1_000), Time(6_000)).unwrap_err();
+        assert!(error.starts_with("the command waited for 5 s, and its sender"), "{error}");
     }
 }

@@ -1,5 +1,9 @@
-//! Service checks: whether the workloads that run on this host answer, as their `check`s in the configuration ask. The kinds of checks are
-//! those of the health probes. `palisade_core::health::WorkloadChecks` decides what the results mean.
+//! Runs the health checks of the *workloads* (VMs and services) on this host, to find out whether they still
+//! answer.
+//!
+//! Each configured `check` has its own task, which uses the same probes as the host's own health monitoring.
+//! This module only schedules the checks. `palisade_core::health::WorkloadChecks` combines their results into
+//! the health of the workload.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,140 +18,164 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::health::{HangGuard, ProbeContext, SharedHealth};
 
-/// Results that may wait: each check runs once at a time.
-const RESULTS_MAX: usize = MAX_WORKLOADS;
+/// The capacity of the queue of results. A check does not run again until its result has been queued.
+const MAX_QUEUED_RESULTS: usize = MAX_WORKLOADS;
 
 /// The result of one check.
 pub(crate) struct ServiceCheckResult {
     pub(crate) workload: WorkloadId,
-    /// Tells this run of the workload from earlier ones.
-    run: u64,
-    result: CheckSample,
+    /// Identifies the set of tasks that has produced the result, so that a result from before a restart is
+    /// ignored.
+    generation: u64,
+    sample: CheckSample,
 }
 
 /// The checks of all workloads that run on this host.
 pub(crate) struct ServiceChecks {
     running: BTreeMap<WorkloadId, RunningChecks>,
-    /// A check that hangs keeps its guard, also over a restart of the workload. So the same check does not hang twice.
-    guards: BTreeMap<(WorkloadId, usize), HangGuard>,
-    results: mpsc::Sender<ServiceCheckResult>,
-    checked: mpsc::Receiver<ServiceCheckResult>,
-    runs: u64,
+    /// The guard of each check, by workload and index. A guard outlives restarts of the workload, so that a
+    /// check that hangs is not started a second time.
+    hang_guards: BTreeMap<(WorkloadId, usize), HangGuard>,
+    result_sender: mpsc::Sender<ServiceCheckResult>,
+    result_receiver: mpsc::Receiver<ServiceCheckResult>,
+    last_generation: u64,
     suspended: WorkloadSet,
 }
 
 struct RunningChecks {
-    run: u64,
+    generation: u64,
     checks: WorkloadChecks,
-    /// The tasks end when this is dropped. A program that is under way goes on to its end or its time-out.
+    /// Dropping this aborts the tasks. A program that a check has started runs on until it exits or times
+    /// out.
     _tasks: JoinSet<()>,
 }
 
 impl ServiceChecks {
     pub(crate) fn new() -> Self {
-        let (results, checked) = mpsc::channel(RESULTS_MAX);
+        let (result_sender, result_receiver) = mpsc::channel(MAX_QUEUED_RESULTS);
         Self {
             running: BTreeMap::new(),
-            guards: BTreeMap::new(),
-            results,
-            checked,
-            runs: 0,
+            hang_guards: BTreeMap::new(),
+            result_sender,
+            result_receiver,
+            last_generation: 0,
             suspended: WorkloadSet::EMPTY,
         }
     }
 
-    /// Ends the checks of these workloads. Those of all others begin again after the next look.
+    /// Suspends the checks of exactly these workloads. The checks of a workload that is no longer suspended
+    /// resume at the next call of [`Self::begin`].
     pub(crate) fn suspend(&mut self, ids: WorkloadSet) {
         self.running.retain(|id, _| !ids.contains(*id));
         self.suspended = ids;
     }
 
-    /// Whether the workload is unmanaged.
+    /// Whether the workload's checks are suspended, because an operator has made it unmanaged.
     pub(crate) fn is_suspended(&self, id: WorkloadId) -> bool {
         self.suspended.contains(id)
     }
 
-    /// The next result, for [`Self::handle_result`].
+    /// Waits for the next result, which should be passed to [`Self::handle_result`].
     pub(crate) async fn next_result(&mut self) -> Option<ServiceCheckResult> {
-        self.checked.recv().await
+        self.result_receiver.recv().await
     }
 
-    /// The workload runs on this host. If it was `started` a moment ago, its checks begin anew.
-    pub(crate) fn begin(&mut self, workload: &Workload, started: bool) {
+    /// Starts the checks of a workload that runs on this host. Checks that are already running are restarted
+    /// only if the workload has `just_started`.
+    pub(crate) fn begin(&mut self, workload: &Workload, just_started: bool) {
         let id = workload.id;
         if workload.checks().next().is_none()
             || self.suspended.contains(id)
-            || (!started && self.running.contains_key(&id))
+            || (!just_started && self.running.contains_key(&id))
         {
             return;
         }
-        self.runs += 1;
-        let run = self.runs;
-        let checks = WorkloadChecks::new(workload, started, SharedHealth::now());
+        self.last_generation += 1;
+        let generation = self.last_generation;
+        let checks = WorkloadChecks::new(workload, just_started, SharedHealth::now());
         let mut tasks = JoinSet::new();
-        for (check, WorkloadCheck { probe, first_part_to_restart: from, .. }) in workload.checks().enumerate()
+        for (check_index, WorkloadCheck { probe, first_part_to_restart, .. }) in workload.checks().enumerate()
         {
-            let guard = self.guards.entry((id, check)).or_default().clone();
-            let guest = workload.guest_for_check(from).map(|guest| guest.domain.clone());
+            let guard = self.hang_guards.entry((id, check_index)).or_default().clone();
+            let guest = workload.guest_for_check(first_part_to_restart).map(|guest| guest.domain.clone());
             let context = ProbeContext::for_workload(guard, workload.addresses().collect(), guest);
-            tasks.spawn_local(repeat((id, run, check), probe.clone(), context, self.results.clone()));
+            tasks.spawn_local(run_check_loop(
+                id,
+                generation,
+                check_index,
+                probe.clone(),
+                context,
+                self.result_sender.clone(),
+            ));
         }
-        self.running.insert(id, RunningChecks { run, checks, _tasks: tasks });
+        self.running.insert(id, RunningChecks { generation, checks, _tasks: tasks });
     }
 
-    /// The workload no longer runs on this host, or is being started, stopped or moved.
+    /// Stops the checks of a workload that no longer runs on this host, or is being started, stopped or
+    /// moved.
     pub(crate) fn end(&mut self, id: WorkloadId) {
         self.running.remove(&id);
     }
 
-    /// Takes another configuration. If the checks of a workload have changed, they begin anew after the next look at the workload.
+    /// Applies a new configuration. Checks that have changed are stopped, and start again at the next call of
+    /// [`Self::begin`].
     pub(crate) fn reload(&mut self, cluster: &Cluster) {
-        let same = |id: &WorkloadId, running: &mut RunningChecks| {
+        let is_unchanged = |id: &WorkloadId, running: &mut RunningChecks| {
             cluster.workload(*id).is_some_and(|workload| running.checks.matches_workload(workload))
         };
-        self.running.retain(same);
-        self.guards.retain(|(id, _), _| cluster.workload(*id).is_some());
+        self.running.retain(is_unchanged);
+        self.hang_guards.retain(|(id, _), _| cluster.workload(*id).is_some());
     }
 
-    /// Whether the checks of the workload run.
+    /// Whether the checks of the workload are running.
     pub(crate) fn is_running(&self, id: WorkloadId) -> bool {
         self.running.contains_key(&id)
     }
 
-    /// Until when a workload that runs here is known to have been well: by its checks, or now if it has none.
+    /// Returns the last time at which a running workload was known to be healthy. Without running checks,
+    /// this is the current time.
     pub(crate) fn last_healthy_at(&self, id: WorkloadId) -> Option<Time> {
         self.running
             .get(&id)
             .map_or_else(|| Some(SharedHealth::now()), |running| running.checks.last_healthy_at())
     }
 
-    /// Takes a result, and returns what all checks of the workload come to if that has changed.
-    pub(crate) fn handle_result(&mut self, checked: &ServiceCheckResult) -> Option<ServiceHealth> {
-        let running = self.running.get_mut(&checked.workload).filter(|running| running.run == checked.run)?;
-        running.checks.add_sample(&checked.result)
+    /// Processes a result. Returns the overall health of the workload if that has changed.
+    pub(crate) fn handle_result(&mut self, check_result: &ServiceCheckResult) -> Option<ServiceHealth> {
+        let running = self
+            .running
+            .get_mut(&check_result.workload)
+            .filter(|running| running.generation == check_result.generation)?;
+        running.checks.add_sample(&check_result.sample)
     }
 }
 
-async fn repeat(
-    (id, run, check): (WorkloadId, u64, usize),
+/// Runs one check periodically, until the task is aborted.
+async fn run_check_loop(
+    id: WorkloadId,
+    generation: u64,
+    check_index: usize,
     probe: Probe,
     mut context: ProbeContext,
-    results: mpsc::Sender<ServiceCheckResult>,
+    result_sender: mpsc::Sender<ServiceCheckResult>,
 ) {
-    let mut next = Instant::now();
-    let (mut answered, mut failures) = (false, 0_u32);
+    let mut next_run_at = Instant::now();
+    let mut has_answered = false;
+    let mut consecutive_failures = 0_u32;
     loop {
-        sleep_until(next).await;
-        let (begin, begun) = (Instant::now(), SharedHealth::now());
+        sleep_until(next_run_at).await;
+        let start = Instant::now();
+        let started_at = SharedHealth::now();
         let sample = context.sample(&probe).await;
-        let grade = probe.grade_as_check(&sample).verdict;
-        answered |= matches!(grade, ProbeVerdict::Healthy | ProbeVerdict::Degraded);
-        failures = if grade == ProbeVerdict::Failed { failures.saturating_add(1) } else { 0 };
-        let result =
-            CheckSample { check_index: check, started_at: begun, ended_at: SharedHealth::now(), sample };
-        if results.send(ServiceCheckResult { workload: id, run, result }).await.is_err() {
+        let verdict = probe.grade_as_check(&sample).verdict;
+        has_answered |= matches!(verdict, ProbeVerdict::Healthy | ProbeVerdict::Degraded);
+        consecutive_failures =
+            if verdict == ProbeVerdict::Failed { consecutive_failures.saturating_add(1) } else { 0 };
+        let sample = CheckSample { check_index, started_at, ended_at: SharedHealth::now(), sample };
+        if result_sender.send(ServiceCheckResult { workload: id, generation, sample }).await.is_err() {
             return;
         }
-        next = begin + Duration::from_millis(WorkloadChecks::interval(&probe, answered, failures).0);
+        next_run_at = start
+            + Duration::from_millis(WorkloadChecks::interval(&probe, has_answered, consecutive_failures).0);
     }
 }

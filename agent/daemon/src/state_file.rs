@@ -1,6 +1,12 @@
-//! This boot's state in `/run`: written whole before the heartbeat that says it, gone with the boot on purpose. What it
-//! means is the core's; here it is bytes. Never tells "absent" from "unreadable" by guessing: the two are different answers,
-//! because an agent that forgets its boot's state must reboot rather than start as new.
+//! A checksummed file in `/run` that lets the agent's state survive a restart of the process, but not a
+//! reboot.
+//!
+//! The file consists of a magic line, the boot ID, a SHA-256 checksum and the content, which this module does
+//! not interpret.
+//!
+//! A missing file and an unreadable one are strictly kept apart. An agent that has lost its state may have
+//! made promises to other hosts that it no longer knows, so it has to reboot the host instead of starting
+//! afresh.
 
 use std::fmt;
 use std::fs::File;
@@ -13,43 +19,34 @@ use ring::digest;
 
 use crate::identity::BootId;
 
-/// The first line of the file. Another layout gets another number.
+/// The first line of the file. The number changes whenever the layout does.
 const MAGIC: &[u8] = b"palisade standing 1\n";
-/// No state of 32 hosts and 256 workloads comes near this.
-const MAX_BYTES: usize = 256 * 1024;
+/// The size limit for the content. This is far more than the state for 32 hosts and 256 workloads needs.
+const MAX_CONTENT_BYTES: usize = 256 * 1024;
 const BOOT_ID_BYTES: usize = 36;
 const DIGEST_BYTES: usize = 32;
 
 /// The file that holds this boot's state.
 pub(crate) struct StateFile {
     path: PathBuf,
-    boot: BootId,
+    boot_id: BootId,
 }
 
-/// The state cannot be read although it is there. The boot may have had an admitted life: never start as new.
+/// The file exists, but cannot be used. The host may already have joined the cluster during this boot, so the
+/// agent must not treat this as a first start.
 #[derive(Debug)]
 pub(crate) enum LoadError {
-    /// The file system's answer.
-    Read {
-        /// Which file.
-        path: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
-    /// It is there and is not what was written.
-    Corrupt {
-        /// Which file.
-        path: PathBuf,
-        /// Its fault.
-        what: &'static str,
-    },
+    /// Reading the file has failed.
+    Read { path: PathBuf, source: io::Error },
+    /// The file is damaged, or has an unknown format.
+    Corrupt { path: PathBuf, problem: &'static str },
 }
 
 impl fmt::Display for LoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Read { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::Corrupt { path, what } => write!(f, "{}: {what}", path.display()),
+            Self::Corrupt { path, problem } => write!(f, "{}: {problem}", path.display()),
         }
     }
 }
@@ -64,15 +61,14 @@ impl std::error::Error for LoadError {
 }
 
 impl StateFile {
-    /// The file at `path` (its directory exists), for this boot.
-    pub(crate) fn new(path: &Path, boot: &BootId) -> Self {
-        Self { path: path.to_owned(), boot: boot.clone() }
+    /// Creates a handle for the file at `path`, whose directory must exist.
+    pub(crate) fn new(path: &Path, boot_id: &BootId) -> Self {
+        Self { path: path.to_owned(), boot_id: boot_id.clone() }
     }
 
-    /// Replaces the content in one step: after a crash at any point the file holds the old content or the new.
-    /// No fsync: the file lives as long as the kernel's memory does.
+    /// Replaces the content atomically. The file is not synced, because it does not have to survive a reboot.
     pub(crate) fn save(&self, content: &[u8]) -> io::Result<()> {
-        if content.len() > MAX_BYTES {
+        if content.len() > MAX_CONTENT_BYTES {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("the agent's state is too large: {} bytes", content.len()),
@@ -81,60 +77,63 @@ impl StateFile {
         file::replace(&self.path, &self.encode(content), FileAccess::Private, Durability::ProcessCrash)
     }
 
-    /// Nothing was ever saved.
+    /// Deletes the file, so that the next load finds no state.
     pub(crate) fn remove(&self) -> io::Result<()> {
         PrivateFiles.remove(&self.path)
     }
 
-    /// The file's bytes for this content.
+    /// Adds the header to `content`.
     fn encode(&self, content: &[u8]) -> Vec<u8> {
-        let mut whole = Vec::with_capacity(MAGIC.len() + BOOT_ID_BYTES + DIGEST_BYTES + content.len());
-        whole.extend_from_slice(MAGIC);
-        whole.extend_from_slice(self.boot.as_str().as_bytes());
-        whole.extend_from_slice(checksum(self.boot.as_str().as_bytes(), content).as_ref());
-        whole.extend_from_slice(content);
-        whole
+        let mut bytes = Vec::with_capacity(MAGIC.len() + BOOT_ID_BYTES + DIGEST_BYTES + content.len());
+        bytes.extend_from_slice(MAGIC);
+        bytes.extend_from_slice(self.boot_id.as_str().as_bytes());
+        bytes.extend_from_slice(checksum(self.boot_id.as_str().as_bytes(), content).as_ref());
+        bytes.extend_from_slice(content);
+        bytes
     }
 
-    /// The content saved last in this boot; `None` if nothing was saved (also if only an earlier boot's file lies there,
-    /// on a `/run` that outlives a boot).
+    /// Returns the content that was last saved during this boot, if any. A file from an earlier boot is
+    /// ignored, in case `/run` is not a tmpfs.
     pub(crate) fn load(&self) -> Result<Option<Vec<u8>>, LoadError> {
-        let read = |source| LoadError::Read { path: self.path.clone(), source };
+        let read_error = |source| LoadError::Read { path: self.path.clone(), source };
         let file = match File::open(&self.path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(read(error)),
+            Err(error) => return Err(read_error(error)),
         };
         let header_bytes = MAGIC.len() + BOOT_ID_BYTES + DIGEST_BYTES;
-        let mut whole = Vec::new();
-        file.take((header_bytes + MAX_BYTES + 1) as u64).read_to_end(&mut whole).map_err(read)?;
-        self.decode(&whole)
+        let mut bytes = Vec::new();
+        file.take((header_bytes + MAX_CONTENT_BYTES + 1) as u64)
+            .read_to_end(&mut bytes)
+            .map_err(read_error)?;
+        self.decode(&bytes)
     }
 
-    /// The content in the file's bytes.
-    fn decode(&self, whole: &[u8]) -> Result<Option<Vec<u8>>, LoadError> {
-        let corrupt = |what| LoadError::Corrupt { path: self.path.clone(), what };
-        let rest = whole
+    /// Verifies the header, and returns the content if it belongs to this boot.
+    fn decode(&self, bytes: &[u8]) -> Result<Option<Vec<u8>>, LoadError> {
+        let corrupt = |problem| LoadError::Corrupt { path: self.path.clone(), problem };
+        let rest = bytes
             .strip_prefix(MAGIC)
             .ok_or_else(|| corrupt("this version of the agent cannot read the format of this file"))?;
-        let (boot, rest) =
+        let (boot_id, rest) =
             rest.split_at_checked(BOOT_ID_BYTES).ok_or_else(|| corrupt("the file is incomplete"))?;
-        let (sum, content) =
+        let (stored_checksum, content) =
             rest.split_at_checked(DIGEST_BYTES).ok_or_else(|| corrupt("the file is incomplete"))?;
-        if checksum(boot, content).as_ref() != sum {
+        if checksum(boot_id, content).as_ref() != stored_checksum {
             return Err(corrupt("the checksum does not match the content"));
         }
-        if boot != self.boot.as_str().as_bytes() {
+        if boot_id != self.boot_id.as_str().as_bytes() {
             return Ok(None);
         }
         Ok(Some(content.to_vec()))
     }
 }
 
-/// Over the boot id too: a flipped bit there must not turn this boot's state into another's.
-fn checksum(boot: &[u8], content: &[u8]) -> digest::Digest {
+/// The checksum covers the boot ID too. Otherwise, a damaged ID would make the state look like that of an
+/// earlier boot, and so like no state at all.
+fn checksum(boot_id: &[u8], content: &[u8]) -> digest::Digest {
     let mut context = digest::Context::new(&digest::SHA256);
-    context.update(boot);
+    context.update(boot_id);
     context.update(content);
     context.finish()
 }
@@ -151,15 +150,15 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_last_is_loaded() {
+    fn the_most_recently_saved_content_is_loaded() {
         let dir = TempDir::new();
         let file = state_file(&dir);
         assert!(file.load().unwrap().is_none());
-        for content in [&b""[..], b"one", &[7; MAX_BYTES], b"two"] {
+        for content in [&b""[..], b"one", &[7; MAX_CONTENT_BYTES], b"two"] {
             file.save(content).unwrap();
             assert_eq!(file.load().unwrap().unwrap(), content);
         }
-        assert!(file.save(&vec![0; MAX_BYTES + 1]).is_err());
+        assert!(file.save(&vec![0; MAX_CONTENT_BYTES + 1]).is_err());
         assert_eq!(file.load().unwrap().unwrap(), b"two");
         let mode =
             std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file.path).unwrap().permissions());
@@ -167,22 +166,22 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_and_every_cut_is_an_error_and_never_absence() {
+    fn a_damaged_or_truncated_file_is_an_error_rather_than_missing() {
         let dir = TempDir::new();
         let file = state_file(&dir);
         file.save(b"life 3, admitted").unwrap();
-        let whole = std::fs::read(&file.path).unwrap();
-        let boot = MAGIC.len()..MAGIC.len() + BOOT_ID_BYTES;
-        for at in 0..whole.len() {
-            std::fs::write(&file.path, &whole[..at]).unwrap();
-            assert!(matches!(file.load(), Err(LoadError::Corrupt { .. })), "cut at {at}");
-            let mut bad = whole.clone();
-            bad[at] ^= 0x20;
-            std::fs::write(&file.path, &bad).unwrap();
+        let bytes = std::fs::read(&file.path).unwrap();
+        let boot_id = MAGIC.len()..MAGIC.len() + BOOT_ID_BYTES;
+        for offset in 0..bytes.len() {
+            std::fs::write(&file.path, &bytes[..offset]).unwrap();
+            assert!(matches!(file.load(), Err(LoadError::Corrupt { .. })), "cut at {offset}");
+            let mut damaged = bytes.clone();
+            damaged[offset] ^= 0x20;
+            std::fs::write(&file.path, &damaged).unwrap();
             let loaded = file.load();
             assert!(
                 matches!(loaded, Err(LoadError::Corrupt { .. })),
-                "flipped at {at} (boot id at {boot:?})"
+                "flipped at {offset} (boot id at {boot_id:?})"
             );
         }
         palisade_testing::remove_file(&file.path).unwrap();
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_save_cut_short_leaves_the_old_content() {
+    fn an_interrupted_save_leaves_the_old_content() {
         let dir = TempDir::new();
         let file = state_file(&dir);
         file.save(b"old").unwrap();
@@ -202,11 +201,11 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_boots_state_is_absent() {
+    fn the_state_of_an_earlier_boot_is_ignored() {
         let dir = TempDir::new();
         let file = state_file(&dir);
         file.save(b"of another boot").unwrap();
-        let later = StateFile { boot: crate::identity::BootId::for_test('x'), ..state_file(&dir) };
-        assert!(later.load().unwrap().is_none());
+        let next_boot = StateFile { boot_id: crate::identity::BootId::for_test('x'), ..state_file(&dir) };
+        assert!(next_boot.load().unwrap().is_none());
     }
 }

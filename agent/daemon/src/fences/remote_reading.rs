@@ -1,5 +1,8 @@
-//! Readings of a power device that only the other site reaches (PROTOCOL, "Sites", rule 12). The agent of a host there asks the device when
-//! it gets the request, so a reading is never older than its order. Nothing is ever switched this way.
+//! Reads the state of a power device that can be reached only from another site, by asking the agent of a
+//! host there.
+//!
+//! That agent queries the device when it receives the request, so the reading is never older than the
+//! request. Power is never switched in this way. See `witness/proto/PROTOCOL.md`, "Sites", rule 12.
 
 use std::time::Duration;
 
@@ -12,41 +15,46 @@ use tokio::time::{Instant, timeout};
 use super::FenceWork;
 use crate::api::peers::PeerClient;
 
-/// The route between the hosts.
+/// The route by which one host asks another to read a device.
 pub(crate) const POWER_ROUTE: &str = "/v1/power";
-/// The way to the other site and back, with one lost packet.
-const WAY: Duration = Duration::from_secs(2);
+/// The time allowed for the round trip to the other site, including one lost packet.
+const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks the agent of `neighbour`. `path` is that of [`request_path`].
+/// Asks the agent on `via_host` for a reading. `path` must come from [`request_path`].
 pub(crate) async fn request_reading(
     peers: &PeerClient,
-    neighbour: &str,
+    via_host: &str,
     path: String,
-    within: Duration,
+    device_timeout: Duration,
 ) -> Result<DeviceResponse, DeviceError> {
     let unreachable =
-        |why: String| DeviceError::Unreachable { error: format!("{neighbour} cannot read it: {why}") };
-    let answer = timeout(within + WAY, peers.fetch(neighbour, path)).await;
+        |error: String| DeviceError::Unreachable { error: format!("{via_host} cannot read it: {error}") };
+    let answer = timeout(device_timeout + ROUND_TRIP_TIMEOUT, peers.fetch(via_host, path)).await;
     let body = answer.unwrap_or_else(|_| Err("no answer".to_owned())).map_err(unreachable)?;
     serde_json::from_slice(&body).map_err(|error| unreachable(error.to_string()))?
 }
 
-/// SAFE-4: it names the host too, because the other agent may have read another configuration since.
+/// Returns the path of the request for `device`.
+///
+/// SAFE-4: a reading must never be attributed to the wrong host. The path names the fenced host as well as
+/// the device, because the other agent may have a different configuration.
 pub(crate) fn request_path(cluster: &Cluster, device: DeviceId) -> Option<String> {
     let device = cluster.devices.get(usize::from(device.0))?;
     Some(format!("{POWER_ROUTE}?host={}&names={}", cluster.host(device.target_host)?.name, device.name))
 }
 
-/// The answer to such a request. `None`: this host has no such device, or is busy.
+/// Reads the power device `device_name` of `host`. Returns `None` if there is no such device, or if the agent
+/// is busy.
 pub(crate) async fn answer_request(
     cluster: &Cluster,
     work: &mpsc::WeakSender<FenceWork>,
     host: &str,
-    name: &str,
+    device_name: &str,
 ) -> Option<Result<DeviceResponse, DeviceError>> {
     let host = cluster.host_named(host)?.id;
     let mut devices = (0u16..).map(DeviceId).zip(&cluster.devices);
-    let (device, settings) = devices.find(|(_, one)| one.name == name && one.effect == FenceEffect::Power)?;
+    let (device, settings) =
+        devices.find(|(_, device)| device.name == device_name && device.effect == FenceEffect::Power)?;
     let warrant = Warrant::from(Instant::now() + Duration::from_millis(settings.answer_timeout.0));
     let (reply, answer) = oneshot::channel();
     work.upgrade()?.try_send(FenceWork::ReadForPeer { device, host, warrant, reply }).ok()?;

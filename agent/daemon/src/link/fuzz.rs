@@ -1,4 +1,7 @@
-//! Datagrams as they come out of the socket: raw, and as packets that are truly sealed but say anything in any order.
+//! The fuzz target for received heartbeats. The input is either one raw datagram, or a series of correctly
+//! encrypted packets with arbitrary senders, sequence numbers and content.
+//!
+//! An *incarnation* is one membership of a host, which lasts until it reboots or leaves the cluster.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -15,18 +18,20 @@ use palisade_proto::seal::RootKey;
 
 use super::*;
 
-/// Packets of one run.
-const PACKETS_MAX: usize = 64;
-/// The kinds of packet that a sealed byte run is made of; the last is no heartbeat.
+/// The limit for the number of packets in one run.
+const MAX_PACKETS: usize = 64;
+/// The kinds of packet to choose from. Heartbeats are repeated to make them more likely.
 const KINDS: [MessageKind; 4] =
     [MessageKind::Heartbeat, MessageKind::Heartbeat, MessageKind::Heartbeat, MessageKind::WitnessRequest];
+const CLUSTER_KEY: u8 = 1;
+const WRONG_KEY: u8 = 2;
 
-fn ring(key: u8) -> Keyring {
+fn keyring(key: u8) -> Keyring {
     Keyring::new("t", [(1, RootKey::new([key; 32]))]).unwrap()
 }
 
-/// Host a of three, without a socket.
-fn links() -> HeartbeatLinks {
+/// Returns the links of the first of three hosts, without any sockets.
+fn links_without_sockets() -> HeartbeatLinks {
     let cluster = crate::fuzz::example_cluster();
     let me = Incarnation::new(HostId::new(0).unwrap(), [7; 8]);
     let peers = cluster.hosts.iter().filter(|host| host.id != me.host);
@@ -35,9 +40,15 @@ fn links() -> HeartbeatLinks {
         machine_id: cluster.host(me.host).unwrap().machine_id.bytes(),
         sockets: Vec::new(),
         peers: peers.map(|host| LinkPeer { last_heard_at: vec![None], ..LinkPeer::new(host) }).collect(),
-        sealer: Sealer::new(&ring(1), MessageKind::Heartbeat, MessageSender::Host(me.host), me.id).unwrap(),
+        sealer: Sealer::new(
+            &keyring(CLUSTER_KEY),
+            MessageKind::Heartbeat,
+            MessageSender::Host(me.host),
+            me.id,
+        )
+        .unwrap(),
         last_seq: None,
-        opener: Box::new(Opener::new(ring(1), MessageKind::Heartbeat)),
+        opener: Box::new(Opener::new(keyring(CLUSTER_KEY), MessageKind::Heartbeat)),
         replay_filter: ReplayFilter::default(),
         counters: Arc::default(),
         datagram_buffer: Box::new([0; MAX_DATAGRAM + 1]),
@@ -54,73 +65,81 @@ impl HeartbeatLinks {
     }
 }
 
-/// SAFE-7: nothing unsealed, damaged, foreign or too long is taken; what is sealed is taken once, as its sender's and under its
-/// own seq, never after a newer one of the same life, and never as this host's own.
+/// SAFE-7: checks that a packet is never accepted if it is unencrypted, damaged, too long, this host's own,
+/// or encrypted with another key. A valid packet is accepted at most once, with its true sender and sequence
+/// number, and never after a newer one of the same incarnation.
 ///
 /// # Panics
-/// If not.
+/// Panics if one of these checks fails.
 pub fn heartbeat_sealed(bytes: &[u8]) {
-    let mut links = links();
+    let mut links = links_without_sockets();
     let mut bytes = FuzzInput::new(bytes);
     if bytes.read_u8().is_multiple_of(4) {
-        let dropped = links.receive(bytes.rest());
-        assert!(dropped.is_err() && links.opener.cached_key_count() == 0, "taken without a key");
-        return assert!(bytes.rest().len() <= MAX_DATAGRAM || dropped == Err(PacketDropReason::InvalidSize));
+        let result = links.receive(bytes.rest());
+        assert!(result.is_err() && links.opener.cached_key_count() == 0, "taken without a key");
+        assert!(bytes.rest().len() <= MAX_DATAGRAM || result == Err(PacketDropReason::InvalidSize));
+        return;
     }
-    let mut newest: BTreeMap<Incarnation, Seq> = BTreeMap::new();
-    for _ in 0..PACKETS_MAX {
+    let mut highest_seqs: BTreeMap<Incarnation, Seq> = BTreeMap::new();
+    for _ in 0..MAX_PACKETS {
         if bytes.is_empty() {
             break;
         }
-        packet(&mut links, &mut newest, &mut bytes);
+        check_next_packet(&mut links, &mut highest_seqs, &mut bytes);
     }
 }
 
-fn packet(links: &mut HeartbeatLinks, newest: &mut BTreeMap<Incarnation, Seq>, bytes: &mut FuzzInput<'_>) {
-    // Host 3 is not configured; four lives of each host are what is remembered.
-    let life = match bytes.read_u8() % 5 {
+fn check_next_packet(
+    links: &mut HeartbeatLinks,
+    highest_seqs: &mut BTreeMap<Incarnation, Seq>,
+    bytes: &mut FuzzInput<'_>,
+) {
+    // Host 3 is not configured. The other hosts get four incarnations, which is as many as the replay filter
+    // remembers.
+    let id = match bytes.read_u8() % 5 {
         4 => links.me.id,
-        life => IncarnationId([life; 8]),
+        fill => IncarnationId([fill; 8]),
     };
-    let from = Incarnation { host: HostId::new(bytes.read_u8() % 4).unwrap(), id: life };
-    let (kind, key) = (KINDS[bytes.read_below(KINDS.len())], if bytes.read_u8() == 0xff { 2 } else { 1 });
-    let (seq, message) = (u64::from(bytes.read_u8()), bytes.read_chunk());
+    let from = Incarnation { host: HostId::new(bytes.read_u8() % 4).unwrap(), id };
+    let kind = KINDS[bytes.read_below(KINDS.len())];
+    let key = if bytes.read_u8() == 0xff { WRONG_KEY } else { CLUSTER_KEY };
+    let seq = u64::from(bytes.read_u8());
+    let message = bytes.read_chunk();
     let mut datagram = [0; MAX_DATAGRAM];
-    let mut sealer = Sealer::new(&ring(key), kind, MessageSender::Host(from.host), from.id).unwrap();
+    let mut sealer = Sealer::new(&keyring(key), kind, MessageSender::Host(from.host), from.id).unwrap();
     let Ok(len) = sealer.seal(seq, message, &mut datagram) else {
-        return assert!(
-            message.len() > MAX_MESSAGE,
-            "a message of {} bytes was not encrypted",
-            message.len()
-        );
+        assert!(message.len() > MAX_MESSAGE, "a message of {} bytes was not encrypted", message.len());
+        return;
     };
     let datagram = &mut datagram[..len];
     let damage = bytes.read_u8();
     if damage >= 0xf0 {
         datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
-        let lives = links.opener.cached_key_count();
+        let cached_keys = links.opener.cached_key_count();
         assert!(links.receive(datagram).is_err(), "damaged and taken");
-        return assert_eq!(
+        assert_eq!(
             links.opener.cached_key_count(),
-            lives,
+            cached_keys,
             "a damaged packet changed the list of known senders"
         );
+        return;
     }
-    let heard = links.receive(datagram);
-    let own_key = key == 1 && kind == MessageKind::Heartbeat;
-    let Ok(heartbeat) = heard else { return };
-    assert!(own_key, "a packet with another key or of another kind was accepted");
+    let result = links.receive(datagram);
+    let is_acceptable = key == CLUSTER_KEY && kind == MessageKind::Heartbeat;
+    let Ok(heartbeat) = result else { return };
+    assert!(is_acceptable, "a packet with another key or of another kind was accepted");
     assert_eq!((heartbeat.from, heartbeat.seq), (from, seq), "another sender");
     assert_eq!(wire::decode_heartbeat(from, seq, message).as_ref(), Ok(&*heartbeat));
     assert_ne!(from, links.me, "its own packet");
     if from.host == links.me.host {
-        return assert_ne!(
+        assert_ne!(
             heartbeat.machine_id, links.machine_id,
             "a packet from an earlier start of this machine was accepted"
         );
+        return;
     }
     assert!(from.host.number() < 3, "a packet from a host that is not configured was accepted");
-    let last = newest.insert(from, seq);
+    let last = highest_seqs.insert(from, seq);
     assert!(last.is_none_or(|last| last < seq), "seq {seq} after {last:?}");
     assert_eq!(links.receive(datagram), Err(PacketDropReason::Duplicate), "taken twice");
 }

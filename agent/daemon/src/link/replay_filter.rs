@@ -1,32 +1,37 @@
-//! The newest packet of each life, so that a replayed or twice delivered one is known before it is decoded.
+//! Recognises replayed and duplicated heartbeats before they are decoded, by remembering each sender's
+//! highest sequence number.
+//!
+//! Sequence numbers are tracked for each *incarnation*, which is one membership of a host, and lasts until
+//! the host reboots or leaves the cluster.
 
 use palisade_proto::{Incarnation, MAX_HOSTS, Seq};
 
-/// Lives remembered for each host: the living one, the one before, and room for two that an attacker replays.
-const LIVES: usize = 4;
+/// Enough for a host's current incarnation, its previous one, and two more whose packets an attacker replays.
+const INCARNATIONS_PER_HOST: usize = 4;
 
-/// The last heartbeats, by host and life. The table has a fixed size.
+/// A fixed-size table of the highest sequence numbers. Each host's entries are ordered from the most to the
+/// least recently heard.
 #[derive(Debug, Default)]
 pub(super) struct ReplayFilter {
-    hosts: [[Option<(Incarnation, Seq)>; LIVES]; MAX_HOSTS],
+    hosts: [[Option<(Incarnation, Seq)>; INCARNATIONS_PER_HOST]; MAX_HOSTS],
 }
 
-/// How a packet compares with what was heard of the same life.
+/// How a packet compares with the earlier ones of the same incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PacketFreshness {
-    /// Newer than all, or the first of its life.
+    /// The packet is the newest so far, or the first one.
     New,
-    /// The newest one, again.
+    /// The packet repeats the newest one.
     Duplicate,
-    /// Older. The engine would drop it whole (PROTOCOL, "Which packets count"); UDP may lose it anyway.
+    /// A newer packet has already arrived. Dropping a packet that was merely reordered is harmless, because
+    /// UDP could also have lost it.
     Old,
 }
 
 impl ReplayFilter {
-    /// How a packet of `from` with `seq` compares.
     pub(super) fn freshness(&self, from: Incarnation, seq: Seq) -> PacketFreshness {
-        let lives = self.hosts.get(from.host.index());
-        let known = lives.into_iter().flatten().flatten().find(|(life, _)| *life == from);
+        let entries = self.hosts.get(from.host.index());
+        let known = entries.into_iter().flatten().flatten().find(|(incarnation, _)| *incarnation == from);
         match known {
             Some((_, last)) if seq < *last => PacketFreshness::Old,
             Some((_, last)) if seq == *last => PacketFreshness::Duplicate,
@@ -34,16 +39,16 @@ impl ReplayFilter {
         }
     }
 
-    /// Takes a new packet in; it stands first, the life unheard for longest falls out.
+    /// Records a new packet. If the host's entries are full, the least recently heard incarnation is evicted.
     pub(super) fn record(&mut self, from: Incarnation, seq: Seq) {
-        if let Some(lives) = self.hosts.get_mut(from.host.index()) {
-            let at = lives.iter().position(|life| life.is_some_and(|(life, _)| life == from));
-            if let Some(front) = lives.get_mut(..=at.unwrap_or(LIVES - 1)) {
-                front.rotate_right(1);
-                if let Some(first) = front.first_mut() {
-                    *first = Some((from, seq));
-                }
-            }
+        let Some(entries) = self.hosts.get_mut(from.host.index()) else { return };
+        let index =
+            entries.iter().position(|entry| entry.is_some_and(|(incarnation, _)| incarnation == from));
+        // Move the incarnation's entry, or else the last one, to the front, and overwrite it there.
+        let Some(front) = entries.get_mut(..=index.unwrap_or(INCARNATIONS_PER_HOST - 1)) else { return };
+        front.rotate_right(1);
+        if let Some(first) = front.first_mut() {
+            *first = Some((from, seq));
         }
     }
 }
@@ -54,30 +59,30 @@ mod tests {
 
     use super::*;
 
-    fn life(host: u8, life: u8) -> Incarnation {
-        Incarnation::new(HostId::new(host).unwrap(), [life; 8])
+    fn incarnation(host: u8, id: u8) -> Incarnation {
+        Incarnation::new(HostId::new(host).unwrap(), [id; 8])
     }
 
     #[test]
-    fn a_packet_is_new_once_and_old_for_ever() {
-        let mut recent = ReplayFilter::default();
-        assert_eq!(recent.freshness(life(3, 1), 10), PacketFreshness::New);
-        recent.record(life(3, 1), 10);
-        assert_eq!(recent.freshness(life(3, 1), 10), PacketFreshness::Duplicate);
-        assert_eq!(recent.freshness(life(3, 1), 9), PacketFreshness::Old);
-        assert_eq!(recent.freshness(life(3, 1), 11), PacketFreshness::New);
-        assert_eq!(recent.freshness(life(4, 1), 9), PacketFreshness::New, "another host");
+    fn packets_are_classified_by_their_sequence_number() {
+        let mut filter = ReplayFilter::default();
+        assert_eq!(filter.freshness(incarnation(3, 1), 10), PacketFreshness::New);
+        filter.record(incarnation(3, 1), 10);
+        assert_eq!(filter.freshness(incarnation(3, 1), 10), PacketFreshness::Duplicate);
+        assert_eq!(filter.freshness(incarnation(3, 1), 9), PacketFreshness::Old);
+        assert_eq!(filter.freshness(incarnation(3, 1), 11), PacketFreshness::New);
+        assert_eq!(filter.freshness(incarnation(4, 1), 9), PacketFreshness::New, "another host");
     }
 
     #[test]
-    fn a_replayed_earlier_life_does_not_make_the_living_one_forgotten() {
-        let mut recent = ReplayFilter::default();
-        recent.record(life(0, 1), 100);
-        for (dead, seq) in [(2, 7), (3, 7), (4, 7)] {
-            recent.record(life(0, dead), seq);
-            recent.record(life(0, 1), 100 + u64::from(dead));
+    fn replayed_old_incarnations_do_not_evict_the_current_one() {
+        let mut filter = ReplayFilter::default();
+        filter.record(incarnation(0, 1), 100);
+        for (old_id, seq) in [(2, 7), (3, 7), (4, 7)] {
+            filter.record(incarnation(0, old_id), seq);
+            filter.record(incarnation(0, 1), 100 + u64::from(old_id));
         }
-        assert_eq!(recent.freshness(life(0, 1), 100), PacketFreshness::Old);
-        assert_eq!(recent.freshness(life(0, 2), 7), PacketFreshness::Duplicate);
+        assert_eq!(filter.freshness(incarnation(0, 1), 100), PacketFreshness::Old);
+        assert_eq!(filter.freshness(incarnation(0, 2), 7), PacketFreshness::Duplicate);
     }
 }

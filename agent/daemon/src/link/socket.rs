@@ -1,4 +1,5 @@
-//! One UDP socket on one address of this host, bound as soon as the address is there.
+//! The UDP socket for heartbeats on one of this host's addresses. The address may not exist yet when the
+//! agent starts, so binding is retried with an exponential back-off.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,34 +9,42 @@ use std::time::{Duration, Instant};
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 
-/// The first wait before an address is tried again; it doubles up to [`RETRY_MAX`].
-const RETRY_MIN: Duration = Duration::from_millis(200);
-/// The longest: an address that came up is used within seconds.
-const RETRY_MAX: Duration = Duration::from_secs(3);
+/// The delay before the first retry. The delay doubles up to [`MAX_RETRY_DELAY`].
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// This is short, so that an address is used within seconds after it appears.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// A link of this host.
+/// A socket that is either bound, or waiting for its next attempt to bind.
 pub(super) struct LinkSocket {
     address: SocketAddr,
-    state: State,
+    state: SocketState,
 }
 
-enum State {
+enum SocketState {
     Bound {
         receiver: UdpSocket,
-        /// A second handle of the socket, for sends: tokio would refuse one until it has seen the socket writable once.
+        /// A second handle to the same socket. tokio's non-blocking send would fail until the runtime has
+        /// seen the socket become writable.
         sender: std::net::UdpSocket,
     },
-    Waiting {
+    Unbound {
         error: Option<io::Error>,
-        next: Instant,
-        wait: Duration,
+        next_attempt_at: Instant,
+        retry_delay: Duration,
     },
 }
 
 impl LinkSocket {
-    /// Not bound yet: [`Self::retry_bind`] binds it.
+    /// Creates an unbound socket. Call [`Self::retry_bind`] to bind it.
     pub(super) fn new(address: SocketAddr) -> Self {
-        Self { address, state: State::Waiting { error: None, next: Instant::now(), wait: RETRY_MIN } }
+        Self {
+            address,
+            state: SocketState::Unbound {
+                error: None,
+                next_attempt_at: Instant::now(),
+                retry_delay: MIN_RETRY_DELAY,
+            },
+        }
     }
 
     /// The configured address.
@@ -43,55 +52,55 @@ impl LinkSocket {
         self.address
     }
 
-    /// Binds it if it is not bound and its back-off is over.
+    /// Tries to bind the socket, unless it is already bound or the next attempt is not due yet.
     pub(super) fn retry_bind(&mut self) {
-        let State::Waiting { error, next, wait } = &mut self.state else {
+        let SocketState::Unbound { error, next_attempt_at, retry_delay } = &mut self.state else {
             return;
         };
-        if Instant::now() < *next {
+        if Instant::now() < *next_attempt_at {
             return;
         }
         match bind(self.address) {
             Ok((receiver, sender)) => {
                 tracing::info!(address = %self.address, "link open");
-                self.state = State::Bound { receiver, sender };
+                self.state = SocketState::Bound { receiver, sender };
             }
-            Err(failed) => {
+            Err(new_error) => {
                 if error.is_none() {
-                    tracing::warn!(address = %self.address, "cannot bind to a link's address, will retry: {failed}");
+                    tracing::warn!(address = %self.address, "cannot bind to a link's address, will retry: {new_error}");
                 }
-                *error = Some(failed);
-                *next = Instant::now() + *wait;
-                *wait = (*wait * 2).min(RETRY_MAX);
+                *error = Some(new_error);
+                *next_attempt_at = Instant::now() + *retry_delay;
+                *retry_delay = (*retry_delay * 2).min(MAX_RETRY_DELAY);
             }
         }
     }
 
-    /// Hands a datagram to the kernel, without waiting.
+    /// Sends a datagram without blocking.
     pub(super) fn send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         match &self.state {
-            State::Bound { sender, .. } => sender.send_to(datagram, to).map(|_| ()),
-            State::Waiting { .. } => Err(io::ErrorKind::AddrNotAvailable.into()),
+            SocketState::Bound { sender, .. } => sender.send_to(datagram, to).map(|_| ()),
+            SocketState::Unbound { .. } => Err(io::ErrorKind::AddrNotAvailable.into()),
         }
     }
 
-    /// One datagram into `buffer`, and where it says it comes from; none for an error that stood in its place.
+    /// Receives one datagram into `buffer`. Returns its source address, or `None` after a socket error.
     pub(super) fn poll_recv(
         &self,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<Option<SocketAddr>> {
         match &self.state {
-            State::Bound { receiver, .. } => receiver.poll_recv_from(context, buffer).map(Result::ok),
-            State::Waiting { .. } => Poll::Pending,
+            SocketState::Bound { receiver, .. } => receiver.poll_recv_from(context, buffer).map(Result::ok),
+            SocketState::Unbound { .. } => Poll::Pending,
         }
     }
 
-    /// Why it is not bound.
+    /// Returns the text of an alarm if the socket is not bound.
     pub(super) fn bind_error(&self) -> Option<String> {
         match &self.state {
-            State::Bound { .. } => None,
-            State::Waiting { error, .. } => {
+            SocketState::Bound { .. } => None,
+            SocketState::Unbound { error, .. } => {
                 let error = error.as_ref().map_or_else(|| "not tried yet".to_owned(), ToString::to_string);
                 Some(format!("link {} of this host is not open: {error}", self.address))
             }

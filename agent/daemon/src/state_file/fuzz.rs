@@ -1,4 +1,6 @@
-//! The state as it lies in `/run`: arbitrary bytes, and arbitrary content behind a right checksum.
+//! The fuzz target for the agent's state file in `/run`. The input is used both as a raw file, and as the
+//! content of a file with a valid checksum. If that content parses, the *engine* (the agent's decision logic)
+//! is started from it.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,21 +20,23 @@ use palisade_proto::{HostId, Time};
 
 use super::*;
 
-/// When the new process starts, in ms of the boot.
-const BEGIN_MS: u64 = 1_000_000;
-/// Turns of the new process, and what each may want done: the state's own size bounds the first.
-const TURNS: usize = 40;
-const ACTIONS_MAX: usize = 4096;
+/// The time at which the engine starts, in milliseconds since the boot.
+const START_MS: u64 = 1_000_000;
+/// The number of timer ticks for which the engine runs.
+const TICKS: usize = 40;
+/// The limit for the actions that one tick may cause.
+const MAX_ACTIONS_PER_TICK: usize = 4096;
 
-/// Only the bytes that were written for a content in this boot are read as that content; any other file is an error or another
-/// boot's. Whatever the content says, an agent comes to life with it, or not, and goes on within bounds.
+/// Checks that a file is accepted only if it is exactly what the agent would have written during this boot,
+/// and that no saved state makes the engine panic or produce unbounded work.
 ///
 /// # Panics
-/// If not.
+/// Panics if one of these checks fails.
 pub fn state_file(bytes: &[u8]) {
     let boot = crate::identity::BootId::for_fuzz();
     let file = StateFile::new(Path::new("/run/palisade/standing"), &boot);
     let mut bytes = FuzzInput::new(bytes);
+    // This byte selects whether to go on after the first check, and which bits to flip if so.
     let mode = bytes.read_u8();
     match file.decode(bytes.rest()) {
         Ok(Some(content)) => assert_eq!(
@@ -46,49 +50,48 @@ pub fn state_file(bytes: &[u8]) {
     if mode.is_multiple_of(4) {
         return;
     }
-    let at = usize::from(bytes.read_u16());
+    let offset = usize::from(bytes.read_u16());
     let content = bytes.rest();
-    let mut whole = file.encode(content);
-    assert_eq!(file.decode(&whole).ok().flatten().as_deref(), Some(content));
-    let at = at % whole.len();
-    whole[at] ^= mode;
-    assert!(file.decode(&whole).is_err(), "byte {at} was changed");
-    assert!(file.decode(&whole[..at]).is_err(), "cut at {at}");
+    let mut encoded = file.encode(content);
+    assert_eq!(file.decode(&encoded).ok().flatten().as_deref(), Some(content));
+    let offset = offset % encoded.len();
+    encoded[offset] ^= mode;
+    assert!(file.decode(&encoded).is_err(), "byte {offset} was changed");
+    assert!(file.decode(&encoded[..offset]).is_err(), "cut at {offset}");
     if let Ok(saved) = serde_json::from_slice::<PersistedState>(content) {
-        let again = serde_json::to_vec(&saved).expect("the agent's saved state cannot be written again");
-        assert_eq!(serde_json::from_slice::<PersistedState>(&again).ok().as_ref(), Some(&saved));
-        live(&saved);
+        let serialized = serde_json::to_vec(&saved).expect("the agent's saved state cannot be written again");
+        assert_eq!(serde_json::from_slice::<PersistedState>(&serialized).ok().as_ref(), Some(&saved));
+        run_engine_from(&saved);
     }
 }
 
 /// Starts an engine from this state, as an agent would.
-fn live(saved: &PersistedState) {
+fn run_engine_from(saved: &PersistedState) {
     let cluster = crate::fuzz::example_cluster();
     let host = HostId::new(0).unwrap();
-    let birth = StartupFacts {
+    let startup_facts = StartupFacts {
         host,
         boot_id: [7; 16],
         machine_id: cluster.host(host).unwrap().machine_id.bytes(),
-        first_seq: BEGIN_MS * 1000,
+        first_seq: START_MS * 1000,
         state_file: StateFileContent::Found(Box::new(saved.clone())),
         was_admitted_this_boot: false,
     };
-    let StartupDecision::Proceed { incarnation: me, state: found, is_resumed: resumed } =
-        decide_startup(&birth)
+    let StartupDecision::Proceed { incarnation: me, state, is_resumed } = decide_startup(&startup_facts)
     else {
         panic!("the agent reboots the host, although its saved state was read");
     };
     assert!(
-        resumed != saved.has_left
-            && found.incarnation_number == saved.incarnation_number.saturating_add(u64::from(saved.has_left))
+        is_resumed != saved.has_left
+            && state.incarnation_number == saved.incarnation_number.saturating_add(u64::from(saved.has_left))
     );
     let cluster = Arc::new(cluster.clone());
-    let mut engine = Engine::new(cluster, &birth, me, *found, resumed, Time(BEGIN_MS));
-    for _ in 0..TURNS {
+    let mut engine = Engine::new(cluster, &startup_facts, me, *state, is_resumed, Time(START_MS));
+    for _ in 0..TICKS {
         let mut actions = 0;
         while engine.poll_action().is_some() {
             actions += 1;
-            assert!(actions <= ACTIONS_MAX, "one input caused at least {actions} actions");
+            assert!(actions <= MAX_ACTIONS_PER_TICK, "one input caused at least {actions} actions");
         }
         let now = engine.next_wakeup();
         drop(engine.status(now));
