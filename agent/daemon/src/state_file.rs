@@ -174,7 +174,7 @@ mod tests {
         let boot_id = MAGIC.len()..MAGIC.len() + BOOT_ID_BYTES;
         for offset in 0..bytes.len() {
             std::fs::write(&file.path, &bytes[..offset]).unwrap();
-            assert!(matches!(file.load(), Err(LoadError::Corrupt { .. })), "cut at {offset}");
+            assert!(matches!(file.load(), Err(LoadError::Corrupt { .. })), "truncated at {offset}");
             let mut damaged = bytes.clone();
             damaged[offset] ^= 0x20;
             std::fs::write(&file.path, &damaged).unwrap();

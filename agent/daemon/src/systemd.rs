@@ -221,7 +221,7 @@ mod tests {
         let (pipe_reader, _pipe_writer) = std::io::pipe().unwrap();
         // Nothing reads the socket, so its queue fills up. Sending must then fail instead of blocking.
         let full = (0..100_000).find_map(|_| send_to(&path, &[NotifyState::Watchdog], &[]).err());
-        assert_eq!(full.expect("a queue without an end").kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(full.expect("the socket's queue never filled up").kind(), io::ErrorKind::WouldBlock);
         let full = send_to(&path, &[NotifyState::FdStore], &[pipe_reader.as_fd()]);
         assert_eq!(full.unwrap_err().kind(), io::ErrorKind::WouldBlock);
         let mut buffer = [0; 64];
@@ -234,7 +234,7 @@ mod tests {
     const REPORT_PATH: &str = "/run/palisade-test-notify";
 
     fn systemctl(arguments: &[&str]) -> String {
-        let output = Command::new("systemctl").args(arguments).output().expect("no systemctl");
+        let output = Command::new("systemctl").args(arguments).output().expect("cannot run systemctl");
         assert!(output.status.success(), "systemctl {arguments:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }

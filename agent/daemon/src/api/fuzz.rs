@@ -45,7 +45,7 @@ pub(super) fn runtime() -> &'static Runtime {
     static RUNTIME: OnceLock<Runtime> = OnceLock::new();
     RUNTIME.get_or_init(|| {
         let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_all().build().expect("no runtime")
+        builder.enable_all().build().expect("cannot create the runtime")
     })
 }
 
@@ -55,7 +55,8 @@ fn journal_dir() -> PathBuf {
     let create = || {
         let dir = std::env::temp_dir().join("palisade-fuzz-why");
         std::fs::create_dir_all(&dir).expect("cannot make a directory for the journal");
-        std::fs::write(dir.join("journal-000000000001.jsonl"), sample_journal()).expect("no journal");
+        std::fs::write(dir.join("journal-000000000001.jsonl"), sample_journal())
+            .expect("cannot write the journal");
         dir
     };
     DIR.get_or_init(create).clone()
@@ -164,11 +165,11 @@ pub(super) async fn fake_run_loop(
             ApiRequest::Status { reply } => drop(reply),
             ApiRequest::Forecast { reply, .. } => drop(reply),
             ApiRequest::RecordEvent(_) => {
-                assert_eq!(uid, 0, "the API took a record from a user other than root")
+                assert_eq!(uid, 0, "the API accepted a record from a user other than root")
             }
             ApiRequest::FindExecutingHost { reply, .. } => drop(reply.send(None)),
             ApiRequest::PreviewLosses { reply, .. } => {
-                assert_eq!(uid, 0, "the API took an order from a user other than root");
+                assert_eq!(uid, 0, "the API accepted an order from a user other than root");
                 drop(reply);
             }
             ApiRequest::RemoteOrder(order) => {
@@ -195,7 +196,7 @@ async fn send_request(
     ending: RequestEnding,
     caller: ApiCaller,
 ) -> (Vec<u8>, Vec<OperatorOrder>) {
-    let (client_stream, server_stream) = UnixStream::pair().expect("no socket");
+    let (client_stream, server_stream) = UnixStream::pair().expect("cannot create a socket pair");
     let (state, receiver) = api_state();
     let orders = Mutex::new(Vec::new());
     let run_loop = fake_run_loop(receiver, caller.uid, &orders);

@@ -92,11 +92,11 @@ mod tests {
         );
         assert_eq!(kinds(&read_excerpt(dir.path(), Some("q"), None, 10).unwrap()), Vec::<&str>::new());
         let matching_records = kinds(&read_excerpt(dir.path(), Some("view"), None, 10).unwrap()).len();
-        assert_eq!(matching_records, 0, "a host's name may be a word of the records");
+        assert_eq!(matching_records, 0, "a word in a record must not be mistaken for a host's name");
         assert_eq!(
             kinds(&read_excerpt(dir.path(), Some("a"), None, 10).unwrap()).len(),
             4,
-            "the writer's own story is all"
+            "every record concerns the host that wrote it"
         );
         let excerpt = read_excerpt(dir.path(), None, None, 2).unwrap();
         assert_eq!((kinds(&excerpt), excerpt.omitted_count), (vec!["fence_decided", "after"], 2));

@@ -70,7 +70,7 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
         while !results.contains_key(&5) {
             match replies.recv().await.unwrap() {
                 FenceReply::OrderResult(DeviceOrderId(id), result) => {
-                    assert!(results.insert(id, result).is_none(), "order {id} twice")
+                    assert!(results.insert(id, result).is_none(), "order {id} was answered twice")
                 }
                 FenceReply::PathChecked(..) => {}
             }
@@ -216,6 +216,14 @@ fn the_local_bmc_is_refused_as_the_fence_device_of_another_host() {
         let error = refusal_on(0, local_guid).unwrap();
         assert!(error.contains("the configured BMC belongs to a, but should fence b"), "{error}");
     }
-    assert_eq!(refusal_on(1, "a123456789abcdefa123456789abcde1"), None, "b's own");
-    assert_eq!(refusal_on(0, "b123456789abcdefa123456789abcde1"), None, "a has another one");
+    assert_eq!(
+        refusal_on(1, "a123456789abcdefa123456789abcde1"),
+        None,
+        "host b may have its own BMC as its fence device"
+    );
+    assert_eq!(
+        refusal_on(0, "b123456789abcdefa123456789abcde1"),
+        None,
+        "the BMC of host a has a different GUID"
+    );
 }

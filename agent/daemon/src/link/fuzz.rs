@@ -76,7 +76,10 @@ pub fn heartbeat_sealed(bytes: &[u8]) {
     let mut bytes = FuzzInput::new(bytes);
     if bytes.read_u8().is_multiple_of(4) {
         let result = links.receive(bytes.rest());
-        assert!(result.is_err() && links.opener.cached_key_count() == 0, "taken without a key");
+        assert!(
+            result.is_err() && links.opener.cached_key_count() == 0,
+            "an unencrypted datagram was accepted"
+        );
         assert!(bytes.rest().len() <= MAX_DATAGRAM || result == Err(PacketDropReason::InvalidSize));
         return;
     }
@@ -116,7 +119,7 @@ fn check_next_packet(
     if damage >= 0xf0 {
         datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
         let cached_keys = links.opener.cached_key_count();
-        assert!(links.receive(datagram).is_err(), "damaged and taken");
+        assert!(links.receive(datagram).is_err(), "a damaged packet was accepted");
         assert_eq!(
             links.opener.cached_key_count(),
             cached_keys,
@@ -128,9 +131,9 @@ fn check_next_packet(
     let is_acceptable = key == CLUSTER_KEY && kind == MessageKind::Heartbeat;
     let Ok(heartbeat) = result else { return };
     assert!(is_acceptable, "a packet with another key or of another kind was accepted");
-    assert_eq!((heartbeat.from, heartbeat.seq), (from, seq), "another sender");
+    assert_eq!((heartbeat.from, heartbeat.seq), (from, seq), "the sender or the sequence number has changed");
     assert_eq!(wire::decode_heartbeat(from, seq, message).as_ref(), Ok(&*heartbeat));
-    assert_ne!(from, links.me, "its own packet");
+    assert_ne!(from, links.me, "this host's own packet was accepted");
     if from.host == links.me.host {
         assert_ne!(
             heartbeat.machine_id, links.machine_id,
@@ -141,5 +144,5 @@ fn check_next_packet(
     assert!(from.host.number() < 3, "a packet from a host that is not configured was accepted");
     let last = highest_seqs.insert(from, seq);
     assert!(last.is_none_or(|last| last < seq), "seq {seq} after {last:?}");
-    assert_eq!(links.receive(datagram), Err(PacketDropReason::Duplicate), "taken twice");
+    assert_eq!(links.receive(datagram), Err(PacketDropReason::Duplicate), "a packet was accepted twice");
 }

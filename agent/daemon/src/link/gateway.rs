@@ -56,7 +56,7 @@ mod tests {
         };
         assert_eq!(find_unreachable_gateway(routes, &arp_table("0x0")), Some(Ipv4Addr::new(10, 0, 0, 1)));
         assert_eq!(find_unreachable_gateway(routes, &arp_table("0x2")), None);
-        assert_eq!(find_unreachable_gateway(routes, ""), None, "nobody has asked for it");
+        assert_eq!(find_unreachable_gateway(routes, ""), None, "there is no ARP entry for the gateway");
         assert_eq!(find_unreachable_gateway("", &arp_table("0x0")), None);
     }
 }

@@ -193,7 +193,7 @@ mod tests {
             timer.set(Time(start / 1000 + 30), start).unwrap();
             tokio::time::timeout(std::time::Duration::from_secs(5), timer.wait()).await.unwrap().unwrap();
             let elapsed_us = clock.now_us() - start;
-            assert!((28_000..2_000_000).contains(&elapsed_us), "rang after {elapsed_us} us");
+            assert!((28_000..2_000_000).contains(&elapsed_us), "the timer fired after {elapsed_us} us");
             timer.set(Time(0), clock.now_us()).unwrap();
             tokio::time::timeout(std::time::Duration::from_secs(5), timer.wait()).await.unwrap().unwrap();
         });

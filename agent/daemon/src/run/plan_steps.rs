@@ -198,7 +198,10 @@ mod tests {
         let (first_scan_done, first_scan) = oneshot::channel();
         let (second_scan_done, second_scan) = oneshot::channel();
         gate.set_phase_with(HostMembershipPhase::SelfFenced, || Some(first_scan));
-        assert!(gate.pass_or_hold(EngineAction::PublishLeft(0)).is_some(), "a member is never silenced");
+        assert!(
+            gate.pass_or_hold(EngineAction::PublishLeft(0)).is_some(),
+            "a member's messages must not be held back"
+        );
         first_scan_done.send(()).unwrap();
         gate.wait_for_steps_to_end().await;
 

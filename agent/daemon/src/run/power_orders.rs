@@ -71,9 +71,12 @@ mod tests {
         orders.update_deadlines(|id| if id == DeviceOrderId(1) { Some(soon) } else { None });
         assert!(renewed.is_valid() && !revoked.is_valid());
         orders.update_deadlines(|_| Some(far));
-        assert!(renewed.is_valid() && !revoked.is_valid(), "standing that comes back is not the order's");
+        assert!(
+            renewed.is_valid() && !revoked.is_valid(),
+            "a revoked order must stay revoked when the quorum returns"
+        );
         let timed_out = orders.begin(DeviceOrderId(3), soon, past);
         orders.update_deadlines(|_| Some(far));
-        assert!(!timed_out.is_valid(), "standing is longer than the order's time");
+        assert!(!timed_out.is_valid(), "a renewed quorum must not extend the order's own timeout");
     }
 }

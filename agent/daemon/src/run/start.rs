@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn boot_id_bytes_are_in_the_order_of_the_text() {
-        assert_eq!(boot_id_bytes(&BootId::for_test('a')), None, "no UUID");
+        assert_eq!(boot_id_bytes(&BootId::for_test('a')), None, "the ID is not a UUID");
         let boot = identity::boot_id().unwrap();
         let text = hex::encode(boot_id_bytes(&boot).unwrap());
         assert_eq!(text, boot.as_str().replace('-', ""));

@@ -57,7 +57,7 @@ pub fn state_file(bytes: &[u8]) {
     let offset = offset % encoded.len();
     encoded[offset] ^= mode;
     assert!(file.decode(&encoded).is_err(), "byte {offset} was changed");
-    assert!(file.decode(&encoded[..offset]).is_err(), "cut at {offset}");
+    assert!(file.decode(&encoded[..offset]).is_err(), "truncated at {offset}");
     if let Ok(saved) = serde_json::from_slice::<PersistedState>(content) {
         let serialized = serde_json::to_vec(&saved).expect("the agent's saved state cannot be written again");
         assert_eq!(serde_json::from_slice::<PersistedState>(&serialized).ok().as_ref(), Some(&saved));

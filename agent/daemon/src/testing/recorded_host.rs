@@ -91,7 +91,7 @@ impl RecordedHost {
         let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed } =
             decide_startup(&startup_facts)
         else {
-            panic!("must reboot")
+            panic!("the saved state should allow the agent to start")
         };
         let mut engine = Engine::new(cluster, &startup_facts, me, *saved, is_resumed, Time(START_MS));
         while engine.poll_action().is_some() {}
