@@ -302,6 +302,7 @@ struct RunningDevice {
     handle: DeviceHandle,
     fences_this_host: bool,
     is_at_other_site: bool,
+    refusal: Option<DeviceError>,
     /// The task that forwards the results of path checks to the run loop.
     forwarding_task: AbortHandle,
 }
@@ -320,8 +321,10 @@ impl FenceDeviceRunner {
         for (index, loaded) in devices.into_iter().enumerate() {
             let id = DeviceId(u16::try_from(index).unwrap_or(u16::MAX));
             let is_same = |running: &RunningDevice| {
-                (&running.device, &running.access, running.is_at_other_site)
-                    == (&loaded.device, &loaded.access, loaded.is_at_other_site)
+                running.device == loaded.device
+                    && running.access == loaded.access
+                    && running.is_at_other_site == loaded.is_at_other_site
+                    && running.refusal == loaded.refusal
             };
             let old_index = old_devices.iter().position(is_same);
             let handle = old_index.map(|position| old_devices.swap_remove(position).handle.clone());
@@ -337,8 +340,8 @@ impl FenceDeviceRunner {
             {
                 handle.set_schedule(schedule);
             }
-            let handle = handle.unwrap_or_else(|| match loaded.refusal {
-                Some(failure) => palisade_devices::spawn(RefusingDriver(failure), schedule),
+            let handle = handle.unwrap_or_else(|| match &loaded.refusal {
+                Some(failure) => palisade_devices::spawn(RefusingDriver(failure.clone()), schedule),
                 None => loaded.access.spawn(self.sender, schedule),
             });
             let forwarding_task =
@@ -349,6 +352,7 @@ impl FenceDeviceRunner {
                 handle,
                 fences_this_host: loaded.fences_this_host,
                 is_at_other_site: loaded.is_at_other_site,
+                refusal: loaded.refusal,
                 forwarding_task,
             });
         }

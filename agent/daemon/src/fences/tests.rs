@@ -87,6 +87,35 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
 }
 
 #[test]
+fn safe_4_a_reload_applies_a_changed_refusal_to_an_otherwise_unchanged_device() {
+    run_async(async {
+        let dir = TempDir::new();
+        let bmc = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let cluster = cluster(&dir, &bmc);
+        let (work, work_receiver) = mpsc::channel(MAX_QUEUED_WORK);
+        let (reply_sender, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
+        tokio::spawn(super::run(sender(), Vec::new(), work_receiver, reply_sender, PeerClient::default()));
+
+        for (order_id, is_refused) in [(1, true), (2, false), (3, true)] {
+            let mut devices = load_devices(&cluster, host(0)).unwrap();
+            if is_refused {
+                devices[0].refusal = Some(DeviceError::Refused { code: "wrong BMC".to_owned() });
+            }
+            work.send(FenceWork::Reload(devices)).await.unwrap();
+            work.send(read_order(order_id, 0, host(1))).await.unwrap();
+
+            let result = loop {
+                if let FenceReply::OrderResult(_, result) = replies.recv().await.unwrap() {
+                    break result;
+                }
+            };
+            let was_refused = matches!(result, Err(DeviceError::Refused { .. }));
+            assert_eq!(was_refused, is_refused, "order {order_id}: {result:?}");
+        }
+    });
+}
+
+#[test]
 fn an_order_is_not_sent_if_the_login_gets_no_answer() {
     run_async(async {
         let dir = TempDir::new();
