@@ -1,4 +1,7 @@
-//! This host's own BMC, through the kernel's driver (`/dev/ipmi0`). Its sensors are read by `palisade read-health`, outside the agent.
+//! Access to this host's own BMC (baseboard management controller) through the kernel's IPMI driver.
+//!
+//! The `bmc` probe does not query the BMC itself. The program `palisade read-health` reads the sensors
+//! outside the agent, and the probe reports the latest result.
 
 mod account;
 mod device;
@@ -16,38 +19,39 @@ pub use account::{USER, create as make_account};
 pub use device::{LocalBmc, LocalBmcError};
 pub use lan::{BmcLanConfig, read_lan_config};
 
-/// Where the driver puts it (Documentation/driver-api/ipmi.rst).
-const DEVICES: [&str; 3] = ["/dev/ipmi0", "/dev/ipmi/0", "/dev/ipmidev/0"];
-/// IPMI 2.0, table G-1.
+/// The paths at which the driver's device may appear (the kernel's Documentation/driver-api/ipmi.rst).
+const DEVICE_PATHS: [&str; 3] = ["/dev/ipmi0", "/dev/ipmi/0", "/dev/ipmidev/0"];
+/// The command number, from IPMI 2.0, table G-1.
 const GET_SYSTEM_GUID: u8 = 0x37;
-/// A start and a reload wait for it.
-const GUID_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for reading the GUID or the network settings. The limit is short, because the agent waits
+/// for these queries when it starts or reloads.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ProbeDriver for probe::Bmc {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        let found = || context.part_findings.lock().bmc_finding(SharedHealth::now());
-        // After the agent's start, the first reading is under way.
-        drop(
-            tokio::time::timeout(timeout, context.part_findings.alarms().wait_for(|_| found().is_some()))
-                .await,
-        );
-        found().map_or_else(
-            || ProbeSample::NotMeasurable("the BMC has not been read yet".to_owned()),
-            ProbeSample::Bmc,
-        )
+        let latest_finding = || context.part_findings.lock().bmc_finding(SharedHealth::now());
+        // Just after the agent has started, the first reading is still in progress, so wait for it.
+        let mut updates = context.part_findings.alarms();
+        drop(tokio::time::timeout(timeout, updates.wait_for(|_| latest_finding().is_some())).await);
+        match latest_finding() {
+            Some(finding) => ProbeSample::Bmc(finding),
+            None => ProbeSample::NotMeasurable("the BMC has not been read yet".to_owned()),
+        }
     }
 }
 
-/// The device of this host's BMC, if the driver has one.
+/// Returns the path of the IPMI device, or `None` if the driver has not found a BMC.
 #[must_use]
 pub fn device_path() -> Option<PathBuf> {
-    DEVICES.into_iter().map(PathBuf::from).find(|path| path.exists())
+    DEVICE_PATHS.into_iter().map(PathBuf::from).find(|path| path.exists())
 }
 
-/// The GUID of this host's own BMC, if the BMC answers at once (IPMI 2.0, 22.14).
+/// Reads the system GUID from this host's BMC (IPMI 2.0, 22.14). Returns `None` if the BMC does not answer
+/// promptly, or if the GUID is blank.
 pub fn read_guid() -> Option<DeviceIdentity> {
-    let mut device = LocalBmc::open(&device_path()?, Instant::now() + GUID_TIMEOUT).ok()?;
+    let mut device = LocalBmc::open(&device_path()?, Instant::now() + QUERY_TIMEOUT).ok()?;
     let data = device.query(&Message::new_request(NetFn::App, GET_SYSTEM_GUID, Vec::new())).ok()?;
     let bytes: [u8; 16] = data.try_into().ok()?;
-    Some(DeviceIdentity(hex::encode(bytes))).filter(|guid| !guid.is_blank())
+    let guid = DeviceIdentity(hex::encode(bytes));
+    if guid.is_blank() { None } else { Some(guid) }
 }

@@ -1,5 +1,10 @@
-//! How full this host is: from sysinfo what it has, from `/proc` and `/sys` the rest. What cannot be read is left out.
+//! The `capacity` probe, which measures this host's load, memory, disk space, temperatures and corrected
+//! memory errors.
+//!
+//! The values come from the `sysinfo` crate where possible, and otherwise from `/proc` and `/sys`. A value
+//! that cannot be read is left out of the sample.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -11,34 +16,35 @@ use sysinfo::{Components, MemoryRefreshKind, System};
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
-const PRESSURES: [&str; 3] = ["cpu", "memory", "io"];
-/// The most sensors that are told of (SAFE-12): a large board has some fifty.
-const SENSORS_MAX: usize = 64;
+const PRESSURE_RESOURCES: [&str; 3] = ["cpu", "memory", "io"];
+/// SAFE-12: the maximum number of temperature sensors in a sample. A large mainboard has about fifty.
+const MAX_SENSORS: usize = 64;
 
 impl ProbeDriver for probe::Capacity {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let disks = self.disks.clone();
-        context.guard.sample(timeout, move || ProbeSample::Capacity(look(&disks))).await
+        context.guard.sample(timeout, move || ProbeSample::Capacity(read_capacity(&disks))).await
     }
 }
 
-/// Reads it all. May never return: a dead NFS server holds whoever asks for the room on it.
-fn look(disks: &[PathBuf]) -> CapacitySample {
+/// Reads all values. This may block indefinitely, because `statvfs` hangs on a dead NFS server.
+fn read_capacity(disks: &[PathBuf]) -> CapacitySample {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     // The cast saturates.
     let load = System::load_average().ok().map(|load| (load.one * 1000.0 / cores as f64) as u32);
-    let pressure = PRESSURES.iter().filter_map(|what| {
-        let text = fs::read_to_string(format!("/proc/pressure/{what}")).ok()?;
-        Some(((*what).to_owned(), pressure(&text)?))
+    let pressures = PRESSURE_RESOURCES.iter().filter_map(|resource| {
+        let text = fs::read_to_string(format!("/proc/pressure/{resource}")).ok()?;
+        Some(((*resource).to_owned(), parse_pressure(&text)?))
     });
-    let disks = disks.iter().filter_map(|disk| Some((disk.display().to_string(), taken(disk)?)));
+    let disks =
+        disks.iter().filter_map(|disk| Some((disk.display().to_string(), disk_usage_permille(disk)?)));
     CapacitySample {
         load_permille: load,
         memory_permille: memory_usage().and_then(|Utilization { used, total }| permille(used, total)),
-        pressure_permille: pressure.collect(),
+        pressure_permille: pressures.collect(),
         disk_permille: disks.collect(),
         temperature_millicelsius: temperatures(),
-        corrected_memory_errors: corrected(Path::new("/sys/devices/system/edac/mc")),
+        corrected_memory_errors: count_corrected_errors(Path::new("/sys/devices/system/edac/mc")),
     }
 }
 
@@ -57,40 +63,48 @@ fn used_memory(total: u64, available: u64, arc_stats: &str) -> Utilization {
     }
 }
 
-/// `some avg60` of a pressure stall file (Documentation/accounting/psi.rst).
-fn pressure(text: &str) -> Option<u32> {
+/// Parses the value `some avg60` of a pressure stall file, and returns it in permille (see the kernel's
+/// Documentation/accounting/psi.rst).
+fn parse_pressure(text: &str) -> Option<u32> {
     let some = text.lines().find_map(|line| line.strip_prefix("some "))?;
     let percent: f64 = some.split(' ').find_map(|part| part.strip_prefix("avg60="))?.parse().ok()?;
-    // The cast saturates, and takes what is no number for none.
+    // The cast saturates, and turns NaN into 0.
     Some((percent * 10.0).round() as u32)
 }
 
-/// The used part of a disk. Space that is reserved for root counts as used, as in `df`.
-fn taken(disk: &Path) -> Option<u32> {
-    let room = statvfs(disk).ok()?;
-    let used = room.blocks().saturating_sub(room.blocks_free());
-    permille(used, used + room.blocks_available())
+/// Returns the used share of a file system, as `df` computes it: blocks that are reserved for root do not
+/// count as available.
+fn disk_usage_permille(disk: &Path) -> Option<u32> {
+    let stats = statvfs(disk).ok()?;
+    let used = stats.blocks().saturating_sub(stats.blocks_free());
+    permille(used, used + stats.blocks_available())
 }
 
-/// Numbers of blocks have 32 bits on 32-bit machines.
+/// Returns `None` if `whole` is zero. The arguments are generic because block counts are `u32` on 32-bit
+/// machines.
 fn permille(part: impl Into<u64>, whole: impl Into<u64>) -> Option<u32> {
-    let (part, whole) = (part.into(), whole.into());
-    u32::try_from(u128::from(part) * 1000 / u128::from(whole).max(1)).ok().filter(|_| whole > 0)
+    let share = (u128::from(part.into()) * 1000).checked_div(u128::from(whole.into()))?;
+    u32::try_from(share).ok()
 }
 
-fn temperatures() -> std::collections::BTreeMap<String, (i64, Option<i64>)> {
-    let Ok(components) = Components::new_with_refreshed_list() else { return Default::default() };
-    let sensor = |component: &sysinfo::Component| {
+/// Returns the current and the critical temperature of each sensor, in thousandths of a degree Celsius.
+fn temperatures() -> BTreeMap<String, (i64, Option<i64>)> {
+    let Ok(components) = Components::new_with_refreshed_list() else { return BTreeMap::new() };
+    let read_sensor = |component: &sysinfo::Component| {
         // The casts saturate.
-        let milli = |degrees: f32| (f64::from(degrees) * 1000.0) as i64;
-        let now = component.temperature().filter(|degrees| degrees.is_finite())?;
-        Some((component.label().to_owned(), (milli(now), component.critical().map(milli))))
+        let to_millidegrees = |degrees: f32| (f64::from(degrees) * 1000.0) as i64;
+        let current = component.temperature().filter(|degrees| degrees.is_finite())?;
+        Some((
+            component.label().to_owned(),
+            (to_millidegrees(current), component.critical().map(to_millidegrees)),
+        ))
     };
-    components.iter().filter_map(sensor).take(SENSORS_MAX).collect()
+    components.iter().filter_map(read_sensor).take(MAX_SENSORS).collect()
 }
 
-/// Of all memory controllers (Documentation/admin-guide/RAS: `ce_count`); none: this machine counts none, or does not tell.
-fn corrected(controllers: &Path) -> Option<u64> {
+/// Returns the number of corrected errors of all memory controllers (`ce_count` in the kernel's EDAC
+/// documentation), or `None` if no counter can be read.
+fn count_corrected_errors(controllers: &Path) -> Option<u64> {
     let counts = file::list(controllers).ok()?.into_iter().filter_map(|controller| {
         let count = fs::read_to_string(controller.join("ce_count")).ok()?;
         count.trim().parse::<u64>().ok()
@@ -104,31 +118,31 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn this_host_has_a_load_memory_and_room() {
-        let capacity = look(&[PathBuf::from("/"), PathBuf::from("/gone")]);
+    fn load_memory_and_existing_disks_are_reported() {
+        let capacity = read_capacity(&[PathBuf::from("/"), PathBuf::from("/gone")]);
         assert!(capacity.load_permille.is_some());
         assert!((1..1000).contains(&capacity.memory_permille.unwrap()), "{capacity:?}");
         assert_eq!(capacity.disk_permille.keys().collect::<Vec<_>>(), ["/"]);
     }
 
     #[test]
-    fn pressure_is_read_and_nonsense_is_not() {
+    fn pressure_is_parsed_and_invalid_text_is_rejected() {
         let text = "some avg10=0.00 avg60=12.34 avg300=1.00 total=5\nfull avg10=0.00 avg60=99.00 avg300=0.00 total=1\n";
-        assert_eq!(pressure(text), Some(123));
+        assert_eq!(parse_pressure(text), Some(123));
         for text in ["", "full avg60=1.00", "some avg10=1.00", "some avg60=x"] {
-            assert_eq!(pressure(text), None, "{text}");
+            assert_eq!(parse_pressure(text), None, "{text}");
         }
     }
 
     #[test]
-    fn corrected_errors_are_those_of_all_controllers() {
+    fn corrected_errors_are_summed_over_all_controllers() {
         let dir = TempDir::new();
-        assert_eq!(corrected(dir.path()), None);
+        assert_eq!(count_corrected_errors(dir.path()), None);
         for (controller, count) in [("mc0", "3\n"), ("mc1", "4\n"), ("power", "")] {
             fs::create_dir(dir.path().join(controller)).unwrap();
             fs::write(dir.path().join(controller).join("ce_count"), count).unwrap();
         }
-        assert_eq!(corrected(dir.path()), Some(7));
+        assert_eq!(count_corrected_errors(dir.path()), Some(7));
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The kernel's own word on its clock, by adjtimex(2): `STA_UNSYNC` and `maxerror`.
+//! The `clock` probe, which asks the kernel with adjtimex(2) whether the system clock is synchronised, and
+//! how large its error may be.
 
 use nix::libc;
 
@@ -6,7 +7,8 @@ use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
 impl ProbeDriver for probe::Clock {
     async fn sample(&self, _: &mut ProbeContext, _: Duration) -> ProbeSample {
-        // SAFETY: a `timex` of zeros asks and sets nothing; it lives over the call.
+        // SAFETY: All-zero bytes are a valid `timex`, and the struct outlives the call. With `modes` set to
+        // zero, the call changes nothing.
         let (state, timex) = unsafe {
             let mut timex: libc::timex = std::mem::zeroed();
             (libc::adjtimex(&raw mut timex), timex)

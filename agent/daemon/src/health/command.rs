@@ -1,4 +1,4 @@
-//! A program of the operator's.
+//! The `command` and `exec` probes, which run a program that the operator has configured.
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 

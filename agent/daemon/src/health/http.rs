@@ -1,7 +1,7 @@
-//! Asks an HTTP resource for its status code and reads no further.
+//! The `http` probe, which requests a URL and reads only the status code of the response.
 //!
-//! Neither a certificate nor a name server may make a sound service fail its check: the first is not verified, and without the second the
-//! last known addresses count.
+//! A problem with a certificate or a name server must not make a healthy service fail its check. The probe
+//! therefore does not verify certificates, and uses the last known addresses if a name lookup fails.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Mutex};
@@ -10,17 +10,19 @@ use palisade_config::probe::HttpServer;
 use palisade_devices::unverified_tls;
 use palisade_os::sync::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, micros, probe};
 
-/// Room for `HTTP/1.1 200`, with which every response begins (RFC 9112, 4).
-const STATUS_LINE: usize = 12;
-/// A check that knows addresses waits so long for newer ones. A later answer serves the next check.
-const QUICK_LOOKUP: Duration = Duration::from_millis(250);
-/// So many addresses of a name are tried (SAFE-12).
-const ADDRESSES_MAX: usize = 4;
+/// The length of `HTTP/1.1 200`, the version and status code with which every response begins (RFC 9112, 4).
+const STATUS_LINE_BYTES: usize = 12;
+/// The time limit for a name lookup if there are cached addresses. A later answer is cached for the next
+/// sample.
+const CACHED_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+/// SAFE-12: the maximum number of addresses that are cached and tried for one name.
+const MAX_ADDRESSES: usize = 4;
 
-/// The result of the last lookup that has found any.
+/// The addresses from the last successful name lookup.
 pub(super) type CachedAddresses = Arc<Mutex<Vec<SocketAddr>>>;
 
 impl ProbeDriver for probe::Http {
@@ -29,77 +31,96 @@ impl ProbeDriver for probe::Http {
             HttpServer::Address(address) => (address.ip().to_string(), vec![*address]),
             HttpServer::Name(name, port) => match resolve(name, *port, context, timeout).await {
                 Ok(addresses) => (name.clone(), addresses),
-                Err(why) => {
-                    return ProbeSample::NotMeasurable(format!("the name {name} cannot be resolved: {why}"));
+                Err(error) => {
+                    return ProbeSample::NotMeasurable(format!(
+                        "the name {name} cannot be resolved: {error}"
+                    ));
                 }
             },
         };
-        let (server, begin) = (&self.server, Instant::now());
-        match tokio::time::timeout(timeout, ask(self, &name, &addresses, context, timeout)).await {
-            Ok(Ok(status)) => ProbeSample::Http { status, took_us: micros(begin.elapsed()) },
-            Ok(Err(why)) => ProbeSample::Refused(format!("{server}: {why}")),
+        let server = &self.server;
+        let started_at = Instant::now();
+        match tokio::time::timeout(timeout, fetch_status(self, &name, &addresses, context, timeout)).await {
+            Ok(Ok(status)) => ProbeSample::Http { status, took_us: micros(started_at.elapsed()) },
+            Ok(Err(error)) => ProbeSample::Refused(format!("{server}: {error}")),
             Err(_) => ProbeSample::Refused(format!("{server}: no answer within {} ms", timeout.as_millis())),
         }
     }
 }
 
+/// Refreshes the cached addresses of `name` if possible, and returns them. Fails only if the cache is empty.
 async fn resolve(
     name: &str,
     port: u16,
     context: &ProbeContext,
     timeout: Duration,
 ) -> Result<Vec<SocketAddr>, String> {
-    let known = || lock(&context.cached_addresses).clone();
-    let (name, addresses) = (name.to_owned(), Arc::clone(&context.cached_addresses));
+    let name = name.to_owned();
+    let cache = Arc::clone(&context.cached_addresses);
     let lookup = move || match (name, port).to_socket_addrs() {
         Ok(found) => {
-            *lock(&addresses) = found.take(ADDRESSES_MAX).collect();
+            *lock(&cache) = found.take(MAX_ADDRESSES).collect();
             ProbeSample::Answered { took_us: 0 }
         }
         Err(error) => ProbeSample::NotMeasurable(error.to_string()),
     };
-    let looked = context.guard.sample(if known().is_empty() { timeout } else { QUICK_LOOKUP }, lookup).await;
-    let why =
-        if let ProbeSample::NotMeasurable(why) = looked { why } else { "no name server answers".to_owned() };
-    Some(known()).filter(|addresses| !addresses.is_empty()).ok_or(why)
+    let is_cache_empty = lock(&context.cached_addresses).is_empty();
+    let lookup_timeout = if is_cache_empty { timeout } else { CACHED_LOOKUP_TIMEOUT };
+    let outcome = context.guard.sample(lookup_timeout, lookup).await;
+
+    let addresses = lock(&context.cached_addresses).clone();
+    if !addresses.is_empty() {
+        Ok(addresses)
+    } else if let ProbeSample::NotMeasurable(error) = outcome {
+        Err(error)
+    } else {
+        Err("no name server answers".to_owned())
+    }
 }
 
-async fn ask(
+/// Connects to the first reachable address, sends the request, and returns the status code.
+async fn fetch_status(
     probe: &probe::Http,
     name: &str,
     addresses: &[SocketAddr],
     context: &ProbeContext,
     timeout: Duration,
 ) -> Result<u16, String> {
-    // If the name also stands for the workload's own address, another host must not answer in its place.
-    let is_own = |address: &&SocketAddr| context.workload_addresses.contains(&address.ip());
-    let has_own = addresses.iter().any(|address| is_own(&address));
-    let addresses: Vec<&SocketAddr> =
-        addresses.iter().filter(|address| !has_own || is_own(address)).collect();
-    let (mut connected, mut left) = (Err(String::new()), u32::try_from(addresses.len()).unwrap_or(1));
-    for address in addresses {
-        // A silent address leaves time for the next one. The last one has all the rest.
-        let share = if left > 1 { timeout / (2 * left) } else { Duration::MAX };
-        left -= 1;
-        if let Ok(result) = tokio::time::timeout(share, context.connect(*address)).await {
-            connected = result.map_err(|error| error.to_string());
-        }
-        if connected.is_ok() {
-            break;
+    let mut stream = connect_to_any(addresses, context, timeout).await?;
+    if probe.is_tls {
+        let mut tls_stream =
+            unverified_tls::connect(stream, name).await.map_err(|error| format!("TLS: {error}"))?;
+        request(probe, &mut tls_stream).await
+    } else {
+        request(probe, &mut stream).await
+    }
+}
+
+async fn connect_to_any(
+    addresses: &[SocketAddr],
+    context: &ProbeContext,
+    timeout: Duration,
+) -> Result<TcpStream, String> {
+    // If the name resolves to a virtual IP of the checked workload, the other addresses are ignored, so that
+    // no other host can answer in the workload's place.
+    let is_virtual_ip = |address: &SocketAddr| context.workload_addresses.contains(&address.ip());
+    let has_virtual_ip = addresses.iter().any(is_virtual_ip);
+    let candidates: Vec<&SocketAddr> =
+        addresses.iter().filter(|address| !has_virtual_ip || is_virtual_ip(address)).collect();
+
+    let mut last_error = String::new();
+    let mut remaining = u32::try_from(candidates.len()).unwrap_or(1);
+    for address in candidates {
+        // An unresponsive address must leave time for the others. The last one is limited only by the caller.
+        let connect_timeout = if remaining > 1 { timeout / (2 * remaining) } else { Duration::MAX };
+        remaining -= 1;
+        match tokio::time::timeout(connect_timeout, context.connect(*address)).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => last_error = error.to_string(),
+            Err(_elapsed) => {}
         }
     }
-    match probe.is_tls {
-        true => {
-            request(
-                probe,
-                &mut unverified_tls::connect(connected?, name)
-                    .await
-                    .map_err(|error| format!("TLS: {error}"))?,
-            )
-            .await
-        }
-        false => request(probe, &mut connected?).await,
-    }
+    Err(last_error)
 }
 
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
@@ -113,16 +134,17 @@ async fn request(probe: &probe::Http, stream: &mut dyn Stream) -> Result<u16, St
     );
     stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
     stream.flush().await.map_err(|error| error.to_string())?;
-    let mut line = [0; STATUS_LINE];
+    let mut line = [0; STATUS_LINE_BYTES];
     stream.read_exact(&mut line).await.map_err(|error| error.to_string())?;
-    status(&line).ok_or_else(|| format!("`{}` is not a valid HTTP response", line.escape_ascii()))
+    parse_status(&line).ok_or_else(|| format!("`{}` is not a valid HTTP response", line.escape_ascii()))
 }
 
-fn status(line: &[u8; STATUS_LINE]) -> Option<u16> {
+fn parse_status(line: &[u8; STATUS_LINE_BYTES]) -> Option<u16> {
     let line = std::str::from_utf8(line).ok()?;
     let (version, status) = line.split_once(' ')?;
-    let digits = status.len() == 3 && status.bytes().all(|byte| byte.is_ascii_digit());
-    (version == "HTTP/1.1" || version == "HTTP/1.0").then_some(status).filter(|_| digits)?.parse().ok()
+    let is_known_version = version == "HTTP/1.1" || version == "HTTP/1.0";
+    let has_three_digits = status.len() == 3 && status.bytes().all(|byte| byte.is_ascii_digit());
+    if is_known_version && has_three_digits { status.parse().ok() } else { None }
 }
 
 #[cfg(test)]
@@ -130,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_line_is_read_and_nothing_else() {
+    fn only_a_valid_http_1_status_line_is_accepted() {
         for (line, code) in [
             (b"HTTP/1.1 200", Some(200)),
             (b"HTTP/1.0 503", Some(503)),
@@ -140,7 +162,7 @@ mod tests {
             (b"SSH-2.0-Open", None),
             (b"\xff\xffTP/1.1 200", None),
         ] {
-            assert_eq!(status(line), code, "{}", line.escape_ascii());
+            assert_eq!(parse_status(line), code, "{}", line.escape_ascii());
         }
     }
 }

@@ -1,67 +1,76 @@
-//! A job of `palisade-jobs`, by the files that its runs leave.
+//! The `job` probe, which reports the status of a scheduled job, such as a backup.
+//!
+//! The scheduler, `palisade-jobs`, is a separate program. The probe reads the files in which the scheduler
+//! stores each job's schedule and last result.
 
-use palisade_client::jobs::{JobFiles, JobStatus, has_scheduler};
+use palisade_client::jobs::{JobFiles, has_scheduler};
 use palisade_client::notes::JOBS_SOCKET;
 use palisade_config::BackupTask;
 use palisade_config::sample::JobSample;
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
-/// The scheduler plans its jobs within this time. It first fetches the notes of the other hosts.
-const STARTING: Duration = Duration::from_secs(120);
+/// The time that a newly started scheduler may take to schedule its jobs. The scheduler first has to fetch
+/// the state of the jobs from the other hosts.
+const SCHEDULER_START_TIME: Duration = Duration::from_secs(120);
 
 impl ProbeDriver for probe::Job {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        let Self { name: job, guest_jobs: of_guests } = self.clone();
+        let Self { name, guest_jobs } = self.clone();
         let host = context.host.clone();
-        let sample = move || match of_guests.is_empty() {
-            true => look(&job, &host),
-            false => ProbeSample::GuestJobs(of_guests.iter().map(|job| look(job, &host)).collect()),
+        let sample = move || {
+            if guest_jobs.is_empty() {
+                sample_job(&name, &host)
+            } else {
+                // A backup of all VMs runs as one job for each VM.
+                ProbeSample::GuestJobs(guest_jobs.iter().map(|job| sample_job(job, &host)).collect())
+            }
         };
         context.guard.sample(timeout, sample).await
     }
 }
 
-fn look(job: &str, host: &str) -> ProbeSample {
-    let is_scheduled = has_scheduler();
-    match JobFiles(job).status() {
-        Err(error) => ProbeSample::NotMeasurable(error.to_string()),
-        // The scheduler has not written the plan yet.
-        Ok(job) if is_scheduled && job.interval_ms == 0 => {
-            match scheduler_age().is_some_and(|age| age < STARTING) {
-                true => {
-                    let not_here = Some("palisade-jobs has just started".to_owned());
-                    ProbeSample::Job(JobSample {
-                        has_scheduler: is_scheduled,
-                        status: Box::new(JobStatus { not_run_here_reason: not_here, ..job }),
-                    })
-                }
-                false => ProbeSample::NotMeasurable(
-                    "palisade-jobs does not know this job. See `journalctl -u palisade-jobs`".to_owned(),
-                ),
-            }
-        }
-        Ok(mut job) => {
-            job.failure = job.failure.take().map(|failure| with_command(failure, &job.name, host));
-            ProbeSample::Job(JobSample { has_scheduler: is_scheduled, status: Box::new(job) })
-        }
+fn sample_job(job: &str, host: &str) -> ProbeSample {
+    let has_scheduler = has_scheduler();
+    let mut status = match JobFiles(job).status() {
+        Ok(status) => status,
+        Err(error) => return ProbeSample::NotMeasurable(error.to_string()),
+    };
+    // The interval is zero until the scheduler has written the job's schedule.
+    let awaits_schedule = has_scheduler && status.interval_ms == 0;
+    if !awaits_schedule {
+        status.failure = status.failure.take().map(|failure| with_retry_hint(failure, &status.name, host));
+    } else if scheduler_age().is_some_and(|age| age < SCHEDULER_START_TIME) {
+        status.not_run_here_reason = Some("palisade-jobs has just started".to_owned());
+    } else {
+        return ProbeSample::NotMeasurable(
+            "palisade-jobs does not know this job. See `journalctl -u palisade-jobs`".to_owned(),
+        );
     }
+    ProbeSample::Job(JobSample { has_scheduler, status: Box::new(status) })
 }
 
-/// The scheduler repeats a failed run only after a pause. So a failure that names no command gets the one which repeats the run at once.
-fn with_command(failure: String, job: &str, host: &str) -> String {
-    let of = |task: BackupTask| job.strip_prefix(&task.job_name(""));
-    let command = match () {
-        () if failure.contains('`') => return failure,
-        () if let Some(name) = of(BackupTask::Save) => format!("`palisade backup run {name}`"),
-        () if let Some(name) = of(BackupTask::RestoreTest) => format!("`palisade backup test {name}`"),
-        () if let Some(name) = of(BackupTask::VerifyRepository) => format!("`palisade backup verify {name}`"),
-        () => return failure,
+/// Appends the command that retries a failed backup job, because the scheduler itself retries only after a
+/// pause. A message that already names a command is left unchanged.
+fn with_retry_hint(failure: String, job: &str, host: &str) -> String {
+    let names_command = failure.contains('`');
+    if names_command {
+        return failure;
+    }
+    let backup_name = |task: BackupTask| job.strip_prefix(&task.job_name(""));
+    let command = if let Some(name) = backup_name(BackupTask::Save) {
+        format!("`palisade backup run {name}`")
+    } else if let Some(name) = backup_name(BackupTask::RestoreTest) {
+        format!("`palisade backup test {name}`")
+    } else if let Some(name) = backup_name(BackupTask::VerifyRepository) {
+        format!("`palisade backup verify {name}`")
+    } else {
+        return failure;
     };
     format!("{}. To try again now, run {command} on {host}", failure.trim_end_matches('.'))
 }
 
-/// The scheduler makes its socket when it starts.
+/// Returns how long the scheduler has been running, judging by the socket that it creates when it starts.
 fn scheduler_age() -> Option<Duration> {
     std::fs::metadata(JOBS_SOCKET).ok()?.modified().ok()?.elapsed().ok()
 }
@@ -77,7 +86,7 @@ mod tests {
             ("backup-erp", "run `palisade backup run erp --init`", ""),
             ("notify-mail", "interrupted", ""),
         ] {
-            assert_eq!(with_command(failure.to_owned(), job, "a"), format!("{failure}{added}"));
+            assert_eq!(with_retry_hint(failure.to_owned(), job, "a"), format!("{failure}{added}"));
         }
     }
 }

@@ -1,4 +1,6 @@
-//! A hypervisor, by its own tool: a look takes no connection that another program needs.
+//! The `libvirt` probe, which checks that the hypervisor responds.
+//!
+//! The probe runs `virsh`, so it never occupies a connection that other code needs.
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 
@@ -8,9 +10,9 @@ impl ProbeDriver for probe::Libvirt {
     }
 }
 
-/// The command line of a probe that asks libvirt.
-pub(super) fn virsh_command(uri: &str, words: &[&str]) -> Vec<String> {
-    [&["/usr/bin/virsh"][..], &palisade_libvirt::connect_args(uri), words]
+/// Builds the command line that runs `virsh` with `arguments` against the hypervisor at `uri`.
+pub(super) fn virsh_command(uri: &str, arguments: &[&str]) -> Vec<String> {
+    [&["/usr/bin/virsh"][..], &palisade_libvirt::connect_args(uri), arguments]
         .concat()
         .into_iter()
         .map(str::to_owned)

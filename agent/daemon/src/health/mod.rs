@@ -1,5 +1,12 @@
-//! Health probes: measures what the configuration names, passes the samples to the board that grades them, and reports to the engine what
-//! is not healthy. This code decides nothing, and no other code waits for it.
+//! Runs this host's health probes, and reports their results to the engine.
+//!
+//! A *probe* is a configured test, such as a ping or a write to a storage, and a *sample* is the result of
+//! one run of it. Each probe has a task that takes samples. [`HostProbes`] grades them, and the engine is
+//! notified when the set of unhealthy probes changes. The *parts* of the host (drives, fans, file systems and
+//! so on) are checked by a separate program, which [`rounds`] starts.
+//!
+//! This module only measures and reports. No other code waits for it, so a probe that hangs cannot delay the
+//! agent.
 
 pub mod bmc;
 mod capacity;
@@ -29,7 +36,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use palisade_client::health::summary;
+use palisade_client::health::{PartAlarm, summary};
 use palisade_client::inventory::{HostUsage, Utilization};
 use palisade_config::job::JobStatus;
 use palisade_config::{Cluster, Probe, ProbeId, ProbeKind};
@@ -40,7 +47,7 @@ use palisade_core::status::Status;
 use palisade_os::sync::lock;
 use palisade_proto::message::HealthClass;
 use palisade_proto::{HostId, Time};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
@@ -52,67 +59,72 @@ pub(crate) use mount::{MountState, StorageMount};
 pub(crate) use postgres::PSQL;
 pub(crate) use sampler::ProbeContext;
 
-/// Configurations that may wait for the probes: reloads come one by one.
+/// The capacity of the queue of reloaded configurations. Reloads happen one at a time, so a few are enough.
 pub(crate) const MAX_QUEUED_RELOADS: usize = 4;
-/// Findings that may wait for the run loop: a few of each probe.
-pub(crate) const MAX_QUEUED_FINDINGS: usize = 4 * SAMPLES_MAX;
-/// Samples that may wait for their grade: every probe takes one sample at a time.
-const SAMPLES_MAX: usize = 64;
-/// A probe whose state is not known yet measures this often, even if it measures rarely afterwards.
-const SOON: Duration = Duration::from_secs(1);
-/// After a reload the other hosts take the new configuration within moments. Until then, the cluster is not what it will be.
-const FOLLOW: Duration = Duration::from_secs(5);
+/// The capacity of the queue to the agent's run loop, which has room for a few results of each probe.
+pub(crate) const MAX_QUEUED_FINDINGS: usize = 4 * MAX_QUEUED_SAMPLES;
+/// The capacity of the queue of ungraded samples. Each probe takes only one sample at a time.
+const MAX_QUEUED_SAMPLES: usize = 64;
+/// The longest interval between the samples of a probe that has no verdict yet.
+const UNKNOWN_VERDICT_INTERVAL: Duration = Duration::from_secs(1);
+/// Probes of the whole cluster wait this long after a reload, so that the other hosts have time to load the
+/// new configuration too.
+const CLUSTER_PROBE_RELOAD_DELAY: Duration = Duration::from_secs(5);
 
-/// The jobs of this host, as their probes last saw them.
+/// The last status that the probes have read for each job of this host, by the job's name.
 pub(crate) type JobStatuses = BTreeMap<String, JobStatus>;
 
 /// The states of all probes and parts of this host.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedHealth {
-    board: Arc<Mutex<HostProbes>>,
+    probes: Arc<Mutex<HostProbes>>,
     pub(crate) part_findings: part_findings::PartFindings,
 }
 
 impl SharedHealth {
-    /// Locks the states. The caller must drop the guard at once.
+    /// Locks the states of the probes. The caller must release the lock promptly.
     pub(crate) fn lock_probes(&self) -> MutexGuard<'_, HostProbes> {
-        lock(&self.board)
+        lock(&self.probes)
     }
 
-    /// Processor and memory now, and the last results of the probes. It waits for no disk.
+    /// Returns the current processor and memory usage, and the last results of the probes. This does not
+    /// access any disk.
     pub(crate) fn usage(&self) -> HostUsage {
-        let processor =
+        let cpu_ticks =
             std::fs::read_to_string("/proc/stat").ok().and_then(|stat| Utilization::from_proc_stat(&stat));
-        let (memory, board) = (capacity::memory_usage(), self.lock_probes());
-        let values = board.last_measurements().map(|(name, value)| (name.to_owned(), value)).collect();
-        let probes = board.level_reports(Self::now()).into_iter().flat_map(|level| level.probes).collect();
-        drop(board);
-        // Read before the parts, so that the end of the wait never comes without the findings of the log.
+        let memory = capacity::memory_usage();
+        let states = self.lock_probes();
+        let probe_values = states.last_measurements().map(|(name, value)| (name.to_owned(), value)).collect();
+        let probes = states.level_reports(Self::now()).into_iter().flat_map(|level| level.probes).collect();
+        drop(states);
+        // This flag is read before the parts. Otherwise a caller could see that the BMC's event log has been
+        // read, but miss the findings from that log.
         let awaits_event_log = self.part_findings.awaits_event_log();
         HostUsage {
-            cpu_ticks: processor,
+            cpu_ticks,
             memory,
-            probe_values: values,
+            probe_values,
             probes,
             parts: self.part_findings.lock().part_reports(Self::now()),
             awaits_event_log,
         }
     }
 
-    /// Adds which parts have lost redundancy, and which are not being checked.
+    /// Adds to `status` the parts that have lost redundancy, and those that are not being checked.
     pub(crate) fn add_parts_status(&self, status: &mut Status) {
         status.host_parts = summary::parts_status(&self.part_findings.lock().part_reports(Self::now()));
     }
 
-    /// The four levels, in which each check of the host's parts stands beside the probes.
+    /// Returns a report for each probe level. Each check of the host's parts is listed like a probe.
     pub(crate) fn levels(&self) -> Vec<HealthLevelReport> {
         let mut levels = self.lock_probes().level_reports(Self::now());
-        for (of_check, mut report) in self.part_findings.lock().probe_reports(Self::now()) {
+        for (check_level, mut report) in self.part_findings.lock().probe_reports(Self::now()) {
             if levels.iter().flat_map(|level| &level.probes).any(|probe| probe.name == report.name) {
                 report.name += " (built-in)";
             }
-            for level in levels.iter_mut().filter(|level| level.level == of_check) {
-                // Most hosts lack the means for some check, which does not make the whole level unknown.
+            for level in levels.iter_mut().filter(|level| level.level == check_level) {
+                // An unknown verdict is not passed on to the level, because most hosts lack the hardware or
+                // the tools for at least one check.
                 if report.verdict == ProbeVerdict::Failed
                     || (report.verdict == ProbeVerdict::Degraded && level.verdict != ProbeVerdict::Failed)
                 {
@@ -124,82 +136,92 @@ impl SharedHealth {
         levels
     }
 
-    /// The clock by which the states are timed.
+    /// Returns the current time on the clock that timestamps samples and findings (`CLOCK_BOOTTIME`).
     pub(crate) fn now() -> Time {
         Time(boottime_ms())
     }
 }
 
-/// Runs the probes until `reloads` closes. Each configuration from `reloads` replaces the previous one. The host's parts are checked if the
-/// file of the configuration is given.
+/// Runs the probes until `reloads` closes. Each configuration from `reloads` replaces the previous one.
+///
+/// The host's parts are checked only if `config_path` is given, because the program that checks them needs
+/// the configuration file.
 pub(crate) async fn run(
     mut cluster: Arc<Cluster>,
-    config: Option<PathBuf>,
+    config_path: Option<PathBuf>,
     me: HostId,
     health: SharedHealth,
     requests: mpsc::Sender<ApiRequest>,
     mut reloads: mpsc::Receiver<Arc<Cluster>>,
-    findings: mpsc::Sender<EngineInput>,
-    jobs: tokio::sync::watch::Sender<JobStatuses>,
+    engine_inputs: mpsc::Sender<EngineInput>,
+    jobs: watch::Sender<JobStatuses>,
 ) {
     let mut guards: BTreeMap<ProbeId, HangGuard> = BTreeMap::new();
-    let mut follow = Duration::ZERO;
-    let (configured, clusters) = tokio::sync::watch::channel(cluster.clone());
-    if let Some(config) = config {
-        let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
+    let mut cluster_probe_delay = Duration::ZERO;
+    let (cluster_sender, cluster_receiver) = watch::channel(cluster.clone());
+    if let Some(config_path) = config_path {
+        let host = host_name(&cluster, me);
         tokio::task::spawn_local(part_records::run(health.part_findings.clone(), host, requests.clone()));
-        tokio::task::spawn_local(rounds::run(clusters, me, config, health.clone()));
+        tokio::task::spawn_local(rounds::run(cluster_receiver, me, config_path, health.clone()));
     }
-    let mut alarms = health.part_findings.alarms();
-    // What the engine knows of this host's class, and of a sign that it is about to fail.
-    let mut told = (HealthClass::Healthy, false);
+    let mut part_alarms = health.part_findings.alarms();
+    let mut reported_placement = PlacementHealth::HEALTHY;
+
+    // Each iteration runs the probes of one configuration.
     loop {
         guards.retain(|id, _| cluster.probe(*id).is_some());
         jobs.send_replace(JobStatuses::new());
-        let host = cluster.host(me).map_or("", |host| &host.name).to_owned();
+        let host = host_name(&cluster, me);
         health.part_findings.configure(host.clone(), cluster.host_checks.drains_failing_host);
-        let arranged = std::mem::take(&mut *health.lock_probes()).reconfigured(&cluster, me);
-        *health.lock_probes() = arranged;
-        let (samples, mut sampled) = mpsc::channel(SAMPLES_MAX);
-        // The tasks end when this is dropped. A measurement that is under way goes on to its end or its time-out.
+        let reconfigured = std::mem::take(&mut *health.lock_probes()).reconfigured(&cluster, me);
+        *health.lock_probes() = reconfigured;
+
+        let (sample_sender, mut samples) = mpsc::channel(MAX_QUEUED_SAMPLES);
+        // Dropping this set aborts the tasks. A thread or program that one of them has started keeps running
+        // until it ends or times out.
         let mut tasks = JoinSet::new();
         for probe in cluster.probes.iter().filter(|probe| probe.runs_on(me)) {
-            // A measurement that hangs keeps its guard, also over a reload. So the same probe does not hang twice.
+            // The guards outlive a reload, so that a probe that still hangs is not started a second time.
             let guard = guards.entry(probe.id).or_default().clone();
             let mut context =
                 ProbeContext::new(guard, host.clone(), health.part_findings.clone(), requests.clone());
             context.mount = probe.storage().and_then(|name| StorageMount::new(&cluster, name));
-            let is_of_cluster = matches!(&probe.kind, ProbeKind::ClusterProbe(_));
-            let wait = if is_of_cluster { follow } else { Duration::ZERO };
-            tasks.spawn_local(watch(probe.clone(), wait, context, health.clone(), samples.clone()));
+            let is_cluster_probe = matches!(&probe.kind, ProbeKind::ClusterProbe(_));
+            let delay = if is_cluster_probe { cluster_probe_delay } else { Duration::ZERO };
+            tasks.spawn_local(run_probe(
+                probe.clone(),
+                delay,
+                context,
+                health.clone(),
+                sample_sender.clone(),
+            ));
         }
-        drop(samples);
-        // The first state of each storage is always reported, because the engine may know another one from the previous configuration.
-        let mut storages: Vec<Option<StorageHealth>> = vec![None; cluster.storages.len()];
+        drop(sample_sender);
+
+        // The first state of each storage is always reported, because the engine may still have a different
+        // one from the previous configuration.
+        let mut reported_storages: Vec<Option<StorageHealth>> = vec![None; cluster.storages.len()];
         let unhealthy_probes = health.lock_probes().unhealthy_probes();
-        if findings.send(EngineInput::UnhealthyProbes(unhealthy_probes)).await.is_err() {
+        if engine_inputs.send(EngineInput::UnhealthyProbes(unhealthy_probes)).await.is_err() {
             return;
         }
+
         loop {
             let (id, sample) = tokio::select! {
-                reloaded = reloads.recv() => match reloaded {
-                    Some(reloaded) => {
-                        cluster = reloaded;
-                        configured.send_replace(cluster.clone());
-                        follow = FOLLOW;
-                        break;
-                    }
-                    None => return,
-                },
-                Some(sample) = sampled.recv() => sample,
-                Ok(()) = alarms.changed() => {
-                    // Placement prefers other hosts. The probes report what is not healthy by themselves.
-                    let is_degraded = alarms.borrow().iter().any(|alarm| alarm.affects_placement);
-                    let class = if is_degraded { HealthClass::Degraded } else { HealthClass::Healthy };
-                    let repels = alarms.borrow().iter().any(|alarm| alarm.blocks_placement);
-                    if std::mem::replace(&mut told, (class, repels)) != (class, repels) {
-                        for news in [EngineInput::Health(class, 0), EngineInput::AboutToFail(repels)] {
-                            if findings.send(news).await.is_err() {
+                reloaded = reloads.recv() => {
+                    let Some(reloaded) = reloaded else { return };
+                    cluster = reloaded;
+                    cluster_sender.send_replace(cluster.clone());
+                    cluster_probe_delay = CLUSTER_PROBE_RELOAD_DELAY;
+                    break;
+                }
+                Some(sample) = samples.recv() => sample,
+                Ok(()) = part_alarms.changed() => {
+                    let placement = PlacementHealth::from_alarms(&part_alarms.borrow());
+                    if placement != reported_placement {
+                        reported_placement = placement;
+                        for input in placement.engine_inputs() {
+                            if engine_inputs.send(input).await.is_err() {
                                 return;
                             }
                         }
@@ -207,24 +229,16 @@ pub(crate) async fn run(
                     continue;
                 }
             };
-            let mut news = Vec::new();
+            let mut inputs = Vec::new();
             if health.lock_probes().add_sample(id, &sample, SharedHealth::now()) {
-                news.push(EngineInput::UnhealthyProbes(health.lock_probes().unhealthy_probes()));
+                inputs.push(EngineInput::UnhealthyProbes(health.lock_probes().unhealthy_probes()));
             }
             for job in sample.jobs() {
                 jobs.send_modify(|jobs| drop(jobs.insert(job.name.clone(), job.clone())));
             }
-            if let Some(at) = storage_of(&cluster, id)
-                && let Some(slot) = storages.get_mut(at)
-                && let now = StorageHealth::from(&sample)
-                && *slot != Some(now.clone())
-            {
-                *slot = Some(now.clone());
-                // A configuration has at most 256 storages.
-                news.push(EngineInput::StorageHealth(u32::try_from(at).unwrap_or(u32::MAX), now));
-            }
-            for news in news {
-                if findings.send(news).await.is_err() {
+            inputs.extend(update_storage_health(&mut reported_storages, &cluster, id, &sample));
+            for input in inputs {
+                if engine_inputs.send(input).await.is_err() {
                     return;
                 }
             }
@@ -232,45 +246,91 @@ pub(crate) async fn run(
     }
 }
 
-/// Repeats the measurement of one probe. It comes sooner while the state of the probe is not known.
-async fn watch(
+/// How the alarms about this host's parts affect the placement of workloads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PlacementHealth {
+    /// If the host is degraded, the cluster prefers other hosts.
+    class: HealthClass,
+    is_about_to_fail: bool,
+}
+
+impl PlacementHealth {
+    /// The state that the engine assumes until it gets a report.
+    const HEALTHY: Self = Self { class: HealthClass::Healthy, is_about_to_fail: false };
+
+    fn from_alarms(alarms: &[PartAlarm]) -> Self {
+        let is_degraded = alarms.iter().any(|alarm| alarm.affects_placement);
+        Self {
+            class: if is_degraded { HealthClass::Degraded } else { HealthClass::Healthy },
+            is_about_to_fail: alarms.iter().any(|alarm| alarm.blocks_placement),
+        }
+    }
+
+    fn engine_inputs(self) -> [EngineInput; 2] {
+        // The number in `Health` is nonzero only in recordings of earlier releases.
+        [EngineInput::Health(self.class, 0), EngineInput::AboutToFail(self.is_about_to_fail)]
+    }
+}
+
+/// Samples one probe repeatedly until `samples` closes, more often while the probe has no verdict.
+async fn run_probe(
     probe: Probe,
-    wait: Duration,
+    initial_delay: Duration,
     mut context: ProbeContext,
     health: SharedHealth,
     samples: mpsc::Sender<(ProbeId, ProbeSample)>,
 ) {
-    let every = Duration::from_millis(probe.interval.0);
-    sleep(wait.min(every)).await;
-    let mut soon = interval(every.min(SOON));
-    soon.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut later = interval(every);
-    later.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut no_means = false;
+    let probe_interval = Duration::from_millis(probe.interval.0);
+    sleep(initial_delay.min(probe_interval)).await;
+    let mut fast_timer = interval(probe_interval.min(UNKNOWN_VERDICT_INTERVAL));
+    fast_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut regular_timer = interval(probe_interval);
+    regular_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // If the probe cannot measure at all, for example because a program is missing, quick retries do not
+    // help.
+    let mut is_unavailable = false;
     loop {
-        let unknown =
+        let is_unknown =
             health.lock_probes().verdict(probe.id).is_none_or(|verdict| verdict == ProbeVerdict::Unknown);
-        if unknown && !no_means {
-            soon.tick().await;
-            later.reset();
+        if is_unknown && !is_unavailable {
+            fast_timer.tick().await;
+            regular_timer.reset();
         } else {
-            later.tick().await;
+            regular_timer.tick().await;
         }
         let sample = context.sample(&probe).await;
-        no_means = probe.is_unavailable(&sample);
+        is_unavailable = probe.is_unavailable(&sample);
         if samples.send((probe.id, sample)).await.is_err() {
             return;
         }
     }
 }
 
-/// The position in the configuration of the storage that the probe checks.
-fn storage_of(cluster: &Cluster, id: ProbeId) -> Option<usize> {
-    let name = cluster.probe(id)?.storage()?;
-    cluster.storages.iter().position(|storage| storage.name == name)
+/// If `sample` changes the health of a storage, stores the new state in `reported` and returns the input that
+/// notifies the engine.
+fn update_storage_health(
+    reported: &mut [Option<StorageHealth>],
+    cluster: &Cluster,
+    probe_id: ProbeId,
+    sample: &ProbeSample,
+) -> Option<EngineInput> {
+    let name = cluster.probe(probe_id)?.storage()?;
+    let index = cluster.storages.iter().position(|storage| storage.name == name)?;
+    let previous = reported.get_mut(index)?;
+    let current = StorageHealth::from(sample);
+    if previous.as_ref() == Some(&current) {
+        return None;
+    }
+    *previous = Some(current.clone());
+    // The conversion cannot fail, because a configuration has at most 256 storages.
+    Some(EngineInput::StorageHealth(u32::try_from(index).unwrap_or(u32::MAX), current))
 }
 
-/// A host whose gateway does not answer and whose disk fills up.
+fn host_name(cluster: &Cluster, id: HostId) -> String {
+    cluster.host(id).map_or("", |host| &host.name).to_owned()
+}
+
+/// Returns the health of an example host, whose gateway does not answer and whose disk is filling up.
 #[cfg(test)]
 pub(crate) fn example_health() -> SharedHealth {
     use palisade_core::health::CapacitySample;
@@ -282,24 +342,24 @@ pub(crate) fn example_health() -> SharedHealth {
         [[probe]]\nname = \"page\"\nkind = \"http\"\nurl = \"http://127.0.0.1:8080/ready\"\n";
     let cluster = Cluster::parse(text, "example").unwrap();
     let health = SharedHealth::default();
-    let arranged = HostProbes::default().reconfigured(&cluster, HostId::new(0).unwrap());
-    *health.lock_probes() = arranged;
+    let probes = HostProbes::default().reconfigured(&cluster, HostId::new(0).unwrap());
+    *health.lock_probes() = probes;
     for minute in 0..60u32 {
-        let at = Time(u64::from(minute) * 60_000);
-        let take = |name: &str, sample: &ProbeSample| {
-            health.lock_probes().add_sample(ProbeId::from_name(name), sample, at)
+        let time = Time(u64::from(minute) * 60_000);
+        let add_sample = |name: &str, sample: &ProbeSample| {
+            health.lock_probes().add_sample(ProbeId::from_name(name), sample, time)
         };
-        let busy = if minute == 59 { 900 } else { 200 };
-        take(
+        let load = if minute == 59 { 900 } else { 200 };
+        add_sample(
             "capacity",
             &ProbeSample::Capacity(CapacitySample {
-                load_permille: Some(busy),
+                load_permille: Some(load),
                 disk_permille: [("/var".to_owned(), 800 + minute)].into(),
                 ..CapacitySample::default()
             }),
         );
-        take("page", &ProbeSample::Http { status: 200, took_us: 3_000 });
-        take("gateway", &ProbeSample::Refused("10.0.0.1: no answer to ping".to_owned()));
+        add_sample("page", &ProbeSample::Http { status: 200, took_us: 3_000 });
+        add_sample("gateway", &ProbeSample::Refused("10.0.0.1: no answer to ping".to_owned()));
     }
     health
 }
@@ -311,9 +371,10 @@ mod tests {
     use super::*;
     use crate::testing::{TempDir, run_async as block_on};
 
-    /// The engine may hold another state, of the configuration before: what is seen first is told, whatever it is.
+    /// The engine may still have a state from the previous configuration, so the first sample must be
+    /// reported even if nothing has changed.
     #[test]
-    fn a_storage_is_told_of_anew_after_a_reload() {
+    fn storage_health_is_reported_again_after_a_reload() {
         let dir = TempDir::new();
         let text = format!(
             "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
@@ -324,8 +385,8 @@ mod tests {
         );
         let cluster = Arc::new(Cluster::parse(&text, "t").unwrap());
         block_on(async {
-            let (reload, reloads) = mpsc::channel(1);
-            let (findings, mut found) = mpsc::channel(SAMPLES_MAX);
+            let (reload_sender, reloads) = mpsc::channel(1);
+            let (input_sender, mut inputs) = mpsc::channel(MAX_QUEUED_SAMPLES);
             let (requests, _) = mpsc::channel(1);
             let me = HostId::new(0).unwrap();
             let probing = run(
@@ -335,16 +396,16 @@ mod tests {
                 SharedHealth::default(),
                 requests,
                 reloads,
-                findings,
-                tokio::sync::watch::channel(JobStatuses::new()).0,
+                input_sender,
+                watch::channel(JobStatuses::new()).0,
             );
             let test = async move {
                 for _ in 0..3 {
                     while !matches!(
-                        found.recv().await.unwrap(),
+                        inputs.recv().await.unwrap(),
                         EngineInput::StorageHealth(0, StorageHealth::Healthy)
                     ) {}
-                    reload.send(cluster.clone()).await.unwrap();
+                    reload_sender.send(cluster.clone()).await.unwrap();
                 }
             };
             LocalSet::new().run_until(async { tokio::join!(probing, test) }).await;

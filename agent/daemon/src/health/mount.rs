@@ -1,8 +1,9 @@
-//! Whether the file system of a `[[storage]]` is mounted.
+//! Checks that the file system of a configured `[[storage]]` is mounted.
 //!
-//! An empty mount point accepts the test write of a probe, and a service would start on it without its data. So a mount at or above the
-//! storage's path must be present if the host's configuration asks for it, or if the agent has seen it before. A mount that a workload
-//! makes for itself is never required, because it exists only while that workload runs.
+//! An empty mount point would accept the test write of the storage probe, and a service would start on it
+//! without its data. A mount at or above the storage's path is therefore required if /etc/fstab or a mount
+//! unit configures it, or if the agent has seen it before. A mount that a workload creates for itself is
+//! never required, because it exists only while that workload runs.
 
 mod configured;
 mod history;
@@ -24,7 +25,8 @@ const STATE_DIR: &str = "/var/lib/palisade";
 pub(crate) struct StorageMount {
     name: String,
     path: PathBuf,
-    /// Whether any workload names the storage. If none does, a mount cannot be attributed to its maker, and is not remembered.
+    /// Whether any workload uses the storage. If none does, the agent cannot tell who has created a mount,
+    /// and does not remember it.
     is_needed: bool,
     /// The workloads that might mount the storage in a way that cluster.toml does not show, such as by a script.
     possible_mounters: Vec<String>,
@@ -32,14 +34,14 @@ pub(crate) struct StorageMount {
     mounted_by_parts: Vec<PathBuf>,
 }
 
-/// The result of a reading.
+/// The result of checking the mounts of a storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MountState {
     /// Each required mount is present.
     Present,
     /// Each required mount is present, and the storage is on this mount, which is not remembered yet.
     NewMount(PathBuf),
-    /// A required mount is missing. The text names it, and the remedy.
+    /// A required mount is missing. The string is a message for the operator.
     Missing(String),
 }
 
@@ -61,11 +63,12 @@ impl StorageMount {
             .iter()
             .filter(|workload| workload.required_storages.iter().any(|used| used == name))
             .collect();
-        let earlier = users.iter().flat_map(|user| &user.start_after).filter_map(|id| cluster.workload(*id));
+        let dependencies =
+            users.iter().flat_map(|user| &user.start_after).filter_map(|id| cluster.workload(*id));
         let possible_mounters = users
             .iter()
             .copied()
-            .chain(earlier)
+            .chain(dependencies)
             .filter(|workload| workload.parts.iter().any(may_mount))
             .map(|workload| workload.name.clone())
             .collect();
@@ -84,7 +87,7 @@ impl StorageMount {
         })
     }
 
-    /// Reads the mounts of this host. The call blocks for as long as the storage hangs.
+    /// Compares the mounts of this host with the required ones. This blocks if the storage hangs.
     pub(crate) fn read(&self) -> Result<MountState, String> {
         // This access triggers an automount. If the path cannot be resolved, the probe's write fails and reports the reason.
         let inside = self.path.join(".");
@@ -96,14 +99,16 @@ impl StorageMount {
         Ok(self.classify_mounts(&resolved, &mounted, &configured, history.as_ref()))
     }
 
-    /// Stores the mount that a reading has reported as new. The call blocks like [`Self::read`], and waits for the disk.
+    /// Stores a mount that [`Self::read`] has reported as new. This blocks if the storage or the system disk
+    /// hangs.
     pub(super) fn store_mount(&self, point: &Path, mounter: MountingWorkloadState) -> Result<(), String> {
-        // A workload may have unmounted it and stopped between the first reading and the question about the workload's state.
+        // Check again, because a workload may have unmounted the file system and stopped after the first
+        // reading, but before the caller determined `mounter`.
         if self.read()? != MountState::NewMount(point.to_owned()) {
             return Ok(());
         }
-        let before = MountHistory::read(&self.history_file(), &self.path)?;
-        match MountHistory::with_mount(before, point, mounter) {
+        let previous = MountHistory::read(&self.history_file(), &self.path)?;
+        match MountHistory::with_mount(previous, point, mounter) {
             Some(history) => history.write(&self.history_file(), &self.path),
             None => Ok(()),
         }
@@ -112,17 +117,18 @@ impl StorageMount {
     pub(super) fn mounting_workload_state(&self, status: &Status) -> MountingWorkloadState {
         let mut state = MountingWorkloadState::Stopped;
         for name in &self.possible_mounters {
-            let here = status.workload_named(name).map(|workload| &workload.local_state);
-            if here.is_none_or(|here| *here == LocalWorkloadState::Unread) {
+            let Some(workload) = status.workload_named(name) else { return MountingWorkloadState::Unread };
+            if workload.local_state == LocalWorkloadState::Unread {
                 return MountingWorkloadState::Unread;
             }
-            if here != Some(&LocalWorkloadState::Stopped) {
+            if workload.local_state != LocalWorkloadState::Stopped {
                 state = MountingWorkloadState::Active;
             }
         }
         state
     }
 
+    /// `resolved` is the storage's path without symbolic links, and `mounted` lists the current mount points.
     fn classify_mounts(
         &self,
         resolved: &Path,
@@ -130,13 +136,14 @@ impl StorageMount {
         configured: &ConfiguredMounts,
         history: Option<&MountHistory>,
     ) -> MountState {
-        let is_declared_own =
-            |point: &Path| self.mounted_by_parts.iter().chain(&configured.on_demand).any(|own| own == point);
+        let is_left_to_workload = |point: &Path| {
+            self.mounted_by_parts.iter().chain(&configured.on_demand).any(|declared| declared == point)
+        };
         let is_mounted = |point: &Path| mounted.iter().any(|other| other == point);
-        // A mount further down holds all of the storage, so the mounts above it do not matter.
+        // A deeper mount holds the whole storage, so the mounts above it do not matter.
         let is_missing = |point: &Path| {
             resolved.starts_with(point)
-                && !is_declared_own(point)
+                && !is_left_to_workload(point)
                 && !resolved.ancestors().take_while(|below| below.starts_with(point)).any(is_mounted)
         };
         if let Some((point, source)) = configured.at_boot.iter().find(|(point, _)| is_missing(point)) {
@@ -156,9 +163,10 @@ impl StorageMount {
             ));
         }
         let workload_mount = history.and_then(|history| history.workload_mount.as_deref());
-        let is_of_host =
-            |point: &&Path| is_mounted(point) && !is_declared_own(point) && Some(*point) != workload_mount;
-        match resolved.ancestors().find(is_of_host) {
+        let is_host_mount = |point: &&Path| {
+            is_mounted(point) && !is_left_to_workload(point) && Some(*point) != workload_mount
+        };
+        match resolved.ancestors().find(is_host_mount) {
             Some(point) if history.is_none_or(|history| history.host_mount != point) => {
                 MountState::NewMount(point.to_owned())
             }
@@ -171,7 +179,7 @@ impl StorageMount {
     }
 }
 
-/// Whether the part runs programs of the operator on the host, which could mount anything.
+/// Whether this part of a workload runs the operator's own programs on the host, which could mount anything.
 fn may_mount(part: &Part) -> bool {
     matches!(
         part.kind,
@@ -182,7 +190,7 @@ fn may_mount(part: &Part) -> bool {
 fn mounts_on(part: &Part, directory: &Path) -> bool {
     let PartKind::Ocf(resource) = &part.kind else { return false };
     resource.agent == "Filesystem"
-        && resource.options.get("directory").is_some_and(|own| Path::new(own) == directory)
+        && resource.options.get("directory").is_some_and(|target| Path::new(target) == directory)
 }
 
 #[cfg(test)]

@@ -1,6 +1,11 @@
-//! The findings about this host's parts, as the agent shares and stores them. `rounds` brings the readings.
+//! Shares the findings about this host's parts within the agent, and stores them across restarts.
 //!
-//! The acceptances have a file of their own, which release 0.5 reads and writes too. Each file is written only when its content changes.
+//! A *part* is a component such as a drive, a fan or a file system, and a *finding* is a problem that a check
+//! has detected in a part. An operator can *accept* a finding to silence its alarm. The readings come from
+//! [`super::rounds`].
+//!
+//! Accepted findings are stored in a separate file, which release 0.5 also reads and writes. Each file is
+//! written only when its content changes.
 
 use std::io;
 use std::path::Path;
@@ -16,32 +21,42 @@ use tokio::sync::watch;
 use super::SharedHealth;
 use crate::identity::machine_uuid;
 
-const ACCEPTED: &str = "/var/lib/palisade/accepted-findings.json";
-const PARTS: &str = "/var/lib/palisade/host-parts.json";
-/// Failback waits at most so long for the BMC's event log. That is enough for a second attempt at a remote BMC.
+const ACCEPTED_FINDINGS_PATH: &str = "/var/lib/palisade/accepted-findings.json";
+const HOST_PARTS_PATH: &str = "/var/lib/palisade/host-parts.json";
+/// The longest time for which moving workloads back to this host waits for the BMC's event log to be read.
+/// This is enough for a second attempt to reach a BMC over the network.
 const EVENT_LOG_WAIT: Duration = Duration::secs(6 * 60);
-/// Some BMCs log each login, so the position in their log changes all the time. Each agent stores only so many positions at once, and later
-/// ones after [`POSITION_WRITE_PAUSE`]. An older position only means that harmless entries are read twice.
-const PROMPT_POSITION_WRITES: u32 = 8;
-const POSITION_WRITE_PAUSE: Duration = Duration::secs(6 * 3600);
+/// Some BMCs log every login, so the read position in their event log changes constantly. To spare the disk,
+/// an agent stores this many position changes immediately, and then at most one in each
+/// [`POSITION_WRITE_INTERVAL`]. A stale position only causes harmless entries to be read twice.
+const MAX_IMMEDIATE_POSITION_WRITES: u32 = 8;
+const POSITION_WRITE_INTERVAL: Duration = Duration::secs(6 * 3600);
 
-/// The findings, for everything in the agent that shows them.
+/// A shared handle to the findings about this host's parts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartFindings(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     findings: Mutex<FindingTracker>,
-    /// The name of this host, and whether its workloads leave by themselves.
-    host: Mutex<(String, bool)>,
-    /// The run loop reads them without the lock of the findings.
+    host: Mutex<HostSettings>,
+    /// The current alarms, published here so that the run loop can read them without locking `findings`.
     alarms: watch::Sender<Vec<PartAlarm>>,
-    /// Held while the files are written, so that an older state never replaces a newer one. `None` until the files have been read.
+    /// `None` until the files have been read. The lock is held during a write, so that an older state never
+    /// replaces a newer one.
     stored: Mutex<Option<StoredState>>,
     event_log_deadline: Mutex<Time>,
 }
 
-/// What the files contain.
+/// The settings that the text of an alarm depends on.
+#[derive(Clone, Debug, Default)]
+struct HostSettings {
+    name: String,
+    /// Whether workloads are moved away automatically when the host is about to fail.
+    drains_when_failing: bool,
+}
+
+/// The content of the files, as last read or written.
 #[derive(Debug)]
 struct StoredState {
     /// The UUID of this machine.
@@ -49,43 +64,46 @@ struct StoredState {
     accepted: AcceptedFindings,
     parts: RememberedParts,
     parts_written_at: Time,
+    /// The number of writes that have changed only the position in the BMC's event log.
     position_writes: u32,
     has_write_failed: bool,
 }
 
 impl StoredState {
     fn needs_write(&self, parts: &RememberedParts) -> bool {
-        let is_position_due = self.position_writes < PROMPT_POSITION_WRITES
-            || SharedHealth::now() >= self.parts_written_at.after(POSITION_WRITE_PAUSE);
+        let is_position_due = self.position_writes < MAX_IMMEDIATE_POSITION_WRITES
+            || SharedHealth::now() >= self.parts_written_at.after(POSITION_WRITE_INTERVAL);
         !self.parts.has_same_parts(parts) || (is_position_due && self.parts.bmc_memory != parts.bmc_memory)
     }
 }
 
 impl PartFindings {
-    /// Locks the findings. The caller must drop the guard at once.
+    /// Locks the findings. The caller must release the lock promptly.
     pub(crate) fn lock(&self) -> MutexGuard<'_, FindingTracker> {
         lock(&self.0.findings)
     }
 
-    /// It changes with each result, also if the alarms stay the same.
+    /// Subscribes to the alarms. The receiver is notified of every check result, even if the alarms stay the
+    /// same.
     pub(crate) fn alarms(&self) -> watch::Receiver<Vec<PartAlarm>> {
         self.0.alarms.subscribe()
     }
 
-    pub(super) fn configure(&self, host: String, drains: bool) {
-        *lock(&self.0.host) = (host, drains);
+    /// Applies a new configuration, and makes all checks due.
+    pub(super) fn configure(&self, host_name: String, drains_when_failing: bool) {
+        *lock(&self.0.host) = HostSettings { name: host_name, drains_when_failing };
         self.lock().make_all_due();
         self.notify_changed();
     }
 
-    /// Tells the rest of the agent that the findings have changed.
+    /// Recomputes the alarms, and notifies their subscribers.
     pub(super) fn notify_changed(&self) {
-        let (host, drains) = lock(&self.0.host).clone();
-        let alarms = self.lock().alarms(&host, drains, SharedHealth::now());
+        let host = lock(&self.0.host).clone();
+        let alarms = self.lock().alarms(&host.name, host.drains_when_failing, SharedHealth::now());
         self.0.alarms.send_replace(alarms);
     }
 
-    /// Accepts the findings at a part, until the agent ends. [`Self::store`] makes that last.
+    /// Accepts the findings about the part `id`, in memory only. Call [`Self::store`] to make this permanent.
     pub(crate) fn accept(&self, id: &str) -> Result<Vec<PartReading>, String> {
         let accepted = self.lock().accept(id, SharedHealth::now())?;
         self.notify_changed();
@@ -101,15 +119,16 @@ impl PartFindings {
         SharedHealth::now() < *lock(&self.0.event_log_deadline) && !self.lock().has_read_event_log()
     }
 
-    /// Writes what has changed. Waits for the disk.
+    /// Writes any changes to the disk, and blocks until they are durable.
     pub(crate) fn store(&self) -> io::Result<()> {
         match lock(&self.0.stored).as_mut() {
             Some(stored) => self.write_changes(stored),
-            None => Err(io::Error::other(format!("{ACCEPTED} has not been read yet"))),
+            None => Err(io::Error::other(format!("{ACCEPTED_FINDINGS_PATH} has not been read yet"))),
         }
     }
 
-    /// Writes what has changed, in another thread. A disk that hangs keeps only one thread, and a failed write is repeated at the next call.
+    /// Writes any changes on another thread. No thread is started while an earlier write is still in
+    /// progress, so a hung disk blocks only one. A failed write is retried by the next call.
     pub(super) fn store_in_background(&self) {
         let Ok(guard) = self.0.stored.try_lock() else { return };
         if !guard.as_ref().is_some_and(|stored| self.has_changes(stored)) {
@@ -120,7 +139,7 @@ impl PartFindings {
         tokio::task::spawn_blocking(move || {
             let Ok(mut guard) = findings.0.stored.try_lock() else { return };
             let Some(stored) = guard.as_mut() else { return };
-            // A result may arrive during the first write.
+            // The second write stores any result that has arrived during the first one.
             let written = findings.write_changes(stored).and_then(|()| findings.write_changes(stored));
             if let Err(error) = &written
                 && !stored.has_write_failed
@@ -142,11 +161,11 @@ impl PartFindings {
         let parts = tracker.remembered(&stored.machine);
         drop(tracker);
         if accepted != stored.accepted {
-            write(ACCEPTED_FINDINGS, ACCEPTED, &ACCEPTED_FINDINGS.encode(&accepted)?)?;
+            write(ACCEPTED_FINDINGS, ACCEPTED_FINDINGS_PATH, &ACCEPTED_FINDINGS.encode(&accepted)?)?;
             stored.accepted = accepted;
         }
         if stored.needs_write(&parts) {
-            write(HOST_PARTS, PARTS, &HOST_PARTS.encode(&parts)?)?;
+            write(HOST_PARTS, HOST_PARTS_PATH, &HOST_PARTS.encode(&parts)?)?;
             if stored.parts.has_same_parts(&parts) {
                 stored.position_writes = stored.position_writes.saturating_add(1);
             }
@@ -156,14 +175,16 @@ impl PartFindings {
         Ok(())
     }
 
-    /// Takes over what earlier agents have stored. Waits for the disk.
+    /// Restores the findings that earlier runs of the agent have stored. This blocks on the disk.
     pub(super) fn load(&self) {
-        let accepted: AcceptedFindings = or_warn(
-            ACCEPTED_FINDINGS.read(Path::new(ACCEPTED)),
+        let accepted: AcceptedFindings = content_or_default(
+            ACCEPTED_FINDINGS.read(Path::new(ACCEPTED_FINDINGS_PATH)),
             "findings that were accepted raise alarms again",
         );
-        let remembered: RememberedParts =
-            or_warn(HOST_PARTS.read(Path::new(PARTS)), "earlier findings about this host's parts are lost");
+        let remembered: RememberedParts = content_or_default(
+            HOST_PARTS.read(Path::new(HOST_PARTS_PATH)),
+            "earlier findings about this host's parts are lost",
+        );
         let machine = machine_uuid().unwrap_or_else(|_| remembered.machine.clone());
         let stored_machine =
             if remembered.machine.is_empty() { machine.clone() } else { remembered.machine.clone() };
@@ -189,8 +210,15 @@ impl PartFindings {
     }
 }
 
-fn or_warn<T: Default>(read: io::Result<Option<T>>, consequence: &str) -> T {
-    read.inspect_err(|error| tracing::warn!("{consequence}: {error}")).ok().flatten().unwrap_or_default()
+/// Returns the content of a file, or the default if the file is missing or unreadable. The latter is logged.
+fn content_or_default<T: Default>(content: io::Result<Option<T>>, consequence: &str) -> T {
+    match content {
+        Ok(content) => content.unwrap_or_default(),
+        Err(error) => {
+            tracing::warn!("{consequence}: {error}");
+            T::default()
+        }
+    }
 }
 
 fn write(format: Format, path: &str, content: &[u8]) -> io::Result<()> {

@@ -1,4 +1,7 @@
-//! Records the beginning, each change and the end of the alarms about this host's parts, in the audit log and for central monitoring.
+//! Writes an event to the audit log and to telemetry whenever an alarm about one of this host's parts (a
+//! drive, a fan and so on) is raised, changes or is cleared.
+//!
+//! A measured value that merely drifts, such as the speed of a slow fan, does not count as a change.
 
 use palisade_client::health::{PartAlarm, PartHealth, PartReport, PartTracking};
 use palisade_core::record::{Alarm, AlarmCleared, AlarmSubject, Event};
@@ -8,7 +11,8 @@ use super::SharedHealth;
 use super::part_findings::PartFindings;
 use crate::api::ApiRequest;
 
-/// Runs until the run loop has ended.
+/// Watches the alarms, and sends an event to the agent's run loop for each change. Returns when that loop has
+/// ended.
 pub(super) async fn run(findings: PartFindings, host: String, requests: mpsc::Sender<ApiRequest>) {
     let mut alarms = findings.alarms();
     let mut recorded = Vec::new();
@@ -29,17 +33,17 @@ pub(super) async fn run(findings: PartFindings, host: String, requests: mpsc::Se
 
 struct RecordedAlarm {
     alarm: PartAlarm,
-    /// Unlike the alarm's sentence, this has no values that drift.
+    /// A key that identifies the problem. Unlike the alarm's message, the key contains no measured values.
     condition: String,
 }
 
 impl RecordedAlarm {
-    fn has_subject_of(&self, other: &Self) -> bool {
+    fn has_same_subject(&self, other: &Self) -> bool {
         self.alarm.code == other.alarm.code && self.alarm.part == other.alarm.part
     }
 }
 
-/// The records that lead from `recorded` to `alarms`, which then count as recorded.
+/// Returns the events for the differences between `recorded` and `alarms`, and updates `recorded`.
 fn record_changes(
     recorded: &mut Vec<RecordedAlarm>,
     alarms: Vec<PartAlarm>,
@@ -53,10 +57,10 @@ fn record_changes(
     };
     let current: Vec<RecordedAlarm> = alarms
         .into_iter()
-        .map(|alarm| RecordedAlarm { condition: condition(parts, &alarm.part), alarm })
+        .map(|alarm| RecordedAlarm { condition: condition_key(parts, &alarm.part), alarm })
         .collect();
     let mut events: Vec<Event> = Vec::new();
-    for old in recorded.iter().filter(|old| !current.iter().any(|new| new.has_subject_of(old))) {
+    for old in recorded.iter().filter(|old| !current.iter().any(|new| new.has_same_subject(old))) {
         let alarm = &old.alarm;
         events.push(
             AlarmCleared { message: alarm.message.clone(), code: Some(alarm.code), subject: subject(alarm) }
@@ -64,7 +68,7 @@ fn record_changes(
         );
     }
     for new in &current {
-        if !recorded.iter().any(|old| old.has_subject_of(new) && old.condition == new.condition) {
+        if !recorded.iter().any(|old| old.has_same_subject(new) && old.condition == new.condition) {
             let alarm = &new.alarm;
             events.push(
                 Alarm { message: alarm.message.clone(), code: Some(alarm.code), subject: subject(alarm) }
@@ -76,14 +80,16 @@ fn record_changes(
     events
 }
 
-/// The findings at the parts with this id. Two checks can report on one file system.
-fn condition(parts: &[PartReport], id: &str) -> String {
+/// Combines the active findings about the part `id` into one key. There can be several, because two checks
+/// can report on the same file system.
+fn condition_key(parts: &[PartReport], id: &str) -> String {
     let mut condition = String::new();
     for PartReport { reading, .. } in
-        parts.iter().filter(|row| row.reading.id == id && row.has_active_finding())
+        parts.iter().filter(|report| report.reading.id == id && report.has_active_finding())
     {
         condition += reading.state.name();
-        // A module that wears out can log a corrected error in each round.
+        // The key of a logged warning is left out, because a worn memory module can log a new corrected error
+        // in every round of checks.
         if reading.tracking != PartTracking::LogEntry || reading.state != PartHealth::Warning {
             condition += &reading.finding_key;
         }

@@ -1,4 +1,4 @@
-//! Processes by their names, from `/proc`.
+//! The `process` probe, which counts the running processes with a given name in `/proc`.
 
 use palisade_os::file::ReadError;
 use palisade_os::host::{self, read_process_file};
@@ -8,28 +8,27 @@ use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 impl ProbeDriver for probe::Process {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         let name = self.name.clone();
-        context
-            .guard
-            .sample(timeout, move || {
-                count(&name)
-                    .map_or_else(|error| ProbeSample::NotMeasurable(error.into()), ProbeSample::ProcessCount)
-            })
-            .await
+        let count_processes = move || match count_running(&name) {
+            Ok(count) => ProbeSample::ProcessCount(count),
+            Err(error) => ProbeSample::NotMeasurable(error.into()),
+        };
+        context.guard.sample(timeout, count_processes).await
     }
 }
 
-fn count(name: &str) -> Result<u32, ReadError> {
+fn count_running(name: &str) -> Result<u32, ReadError> {
     let mut count = 0;
     for pid in host::process_ids()? {
-        count += u32::from(
-            read_process_file(pid, "comm")?.trim_end_matches('\n') == name
-                && !is_zombie(&read_process_file(pid, "stat")?),
-        );
+        let has_name = read_process_file(pid, "comm")?.trim_end_matches('\n') == name;
+        if has_name && !is_zombie(&read_process_file(pid, "stat")?) {
+            count += 1;
+        }
     }
     Ok(count)
 }
 
-/// It has ended and is not reaped: proc(5), `stat`, the state after the name in parentheses.
+/// Whether `/proc/PID/stat` shows a process that has exited. The state follows the name, which is in
+/// parentheses (see proc(5)).
 fn is_zombie(stat: &str) -> bool {
     stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']))
 }

@@ -1,5 +1,8 @@
-//! Starts `palisade read-health` whenever a check of this host's parts is due, and takes its results. The program ends with its round, so it
-//! costs no memory in between. Nothing here waits for a round: a check that hangs keeps only its own program.
+//! Runs the checks of this host's parts (drives, fans, file systems and so on) when they are due.
+//!
+//! The checks run in a separate program, `palisade read-health`. A *round* is one run of that program: it
+//! receives a request on a socket, sends back one line of JSON for each check, and exits, so it uses no
+//! memory between rounds. Rounds may overlap, so a check that hangs blocks only its own process.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
@@ -24,98 +27,87 @@ use crate::bus::{SystemdJobResult, SystemdManager};
 use crate::workload::{process, replication};
 
 const COMMAND: &str = "read-health";
-/// The name under which the rounds themselves are checked.
-const ROUNDS: &str = "rounds";
-/// An agent that has just started has more urgent work.
-const FIRST_AFTER: Duration = Duration::from_secs(2);
-/// For the start of the program, and for its first result.
+/// The name of the pseudo-check that reports whether the program can be started.
+const ROUNDS_CHECK_NAME: &str = "rounds";
+/// The first round is delayed, because an agent that has just started has more urgent work.
+const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
+/// The time limit for starting the program, and for loading the stored findings.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// SAFE-12: the longest result.
-const LINE_MAX: u64 = 1 << 20;
-/// SAFE-12: each check, and each file system, keeps at most one program that hangs.
-const UNDER_WAY_MAX: usize = 160;
+/// SAFE-12: the size limit for one line of the program's output.
+const MAX_RESULT_BYTES: u64 = 1 << 20;
+/// SAFE-12: the limit on concurrent rounds. Each check and each file system can keep at most one hanging.
+const MAX_RUNNING_ROUNDS: usize = 160;
 
-/// Runs until `clusters` closes.
+/// Starts a round whenever a check is due, until `clusters` closes.
 pub(super) async fn run(
     mut clusters: watch::Receiver<Arc<Cluster>>,
     me: HostId,
-    config: PathBuf,
+    config_path: PathBuf,
     health: SharedHealth,
 ) {
-    let parts = health.part_findings.clone();
-    parts.begin_wait_for_event_log();
+    let findings = health.part_findings.clone();
+    findings.begin_wait_for_event_log();
     drop(std::fs::create_dir(STATE_FOLDER));
-    let loading = tokio::task::spawn_blocking(move || parts.load());
-    sleep(FIRST_AFTER).await;
-    // A disk that hangs must be found by the checks.
+    let loading = tokio::task::spawn_blocking(move || findings.load());
+    sleep(FIRST_ROUND_DELAY).await;
+    // Loading may hang on a faulty disk. The checks must run anyway, so that they can detect that fault.
     drop(timeout(START_TIMEOUT, loading).await);
-    let mut under_way = JoinSet::new();
+    let mut running_rounds = JoinSet::new();
     loop {
         let cluster = clusters.borrow_and_update().clone();
-        let round = HostCheckRequest::for_host(&cluster, me, &config);
-        let tick = Duration::from_millis(round.interval_ms.min(round.capacity_interval_ms) / 2);
+        let base_request = HostCheckRequest::for_host(&cluster, me, &config_path);
+        let tick = Duration::from_millis(base_request.interval_ms.min(base_request.capacity_interval_ms) / 2);
         loop {
-            while under_way.try_join_next().is_some() {}
+            while running_rounds.try_join_next().is_some() {}
             let now = SharedHealth::now();
-            let until = now.after(palisade_proto::Duration(duration_ms(tick / 2)));
-            if health.part_findings.lock().is_due(until) && under_way.len() < UNDER_WAY_MAX {
+            // A check that is due within half a tick runs now rather than a whole tick later.
+            let horizon = now.after(palisade_proto::Duration(duration_ms(tick / 2)));
+            if health.part_findings.lock().is_due(horizon) && running_rounds.len() < MAX_RUNNING_ROUNDS {
                 let bmc_memory = health.part_findings.lock().bmc_memory().to_owned();
-                let round = HostCheckRequest {
-                    skipped_checks: health.part_findings.lock().checks_not_due(until),
+                let request = HostCheckRequest {
+                    skipped_checks: health.part_findings.lock().checks_not_due(horizon),
                     bmc_memory,
-                    ..round.clone()
+                    ..base_request.clone()
                 };
-                let taker =
-                    Taker { health: health.clone(), settings: cluster.host_checks, round, begun: now };
-                under_way.spawn_local(taker.run());
+                let round =
+                    Round { health: health.clone(), settings: cluster.host_checks, request, started_at: now };
+                running_rounds.spawn_local(round.run());
             }
             match timeout(tick, clusters.changed()).await {
                 Ok(Ok(())) => break,
-                Ok(Err(_)) => return,
-                Err(_) => {}
+                Ok(Err(_closed)) => return,
+                Err(_elapsed) => {}
             }
         }
     }
 }
 
-/// One round.
-struct Taker {
+/// One run of `palisade read-health`.
+struct Round {
     health: SharedHealth,
     settings: HostCheckSettings,
-    round: HostCheckRequest,
-    begun: Time,
+    request: HostCheckRequest,
+    started_at: Time,
 }
 
-impl Taker {
+impl Round {
     async fn run(self) {
-        let started = timeout(START_TIMEOUT, self.begin()).await;
+        let started = timeout(START_TIMEOUT, self.send_request()).await;
         let started = started
             .unwrap_or_else(|_| Err(format!("it has not answered within {} s", START_TIMEOUT.as_secs())));
-        let item = |why: &String| {
-            let what = format!(
-                "this host's hardware and disks are not checked, because `palisade` does not run: {why}"
-            );
-            PartReading::ok(PartGroup::Services, "health checks", "").with_finding(
-                PartHealth::Fault,
-                "",
-                &what,
-            )
-        };
-        let items = started.as_ref().err().map(item).into_iter().collect();
-        self.take(CheckResult {
-            check: ROUNDS.to_owned(),
-            level: ProbeLevel::Liveness,
-            next_run_in_ms: self.round.interval_ms,
-            is_complete: true,
-            parts: items,
-            bmc_progress: None,
-        });
+        self.record_start(started.as_ref().err().map(String::as_str));
         let Ok((mut results, child)) = started else { return };
         let mut line = Vec::new();
-        while (&mut results).take(LINE_MAX).read_until(b'\n', &mut line).await.is_ok_and(|bytes| bytes > 0) {
-            // A later version may have a kind of result that this one does not know.
+        while (&mut results)
+            .take(MAX_RESULT_BYTES)
+            .read_until(b'\n', &mut line)
+            .await
+            .is_ok_and(|bytes| bytes > 0)
+        {
+            // Unparsable lines are skipped, because a newer version of the program may send unknown kinds of
+            // results.
             if let Ok(result) = serde_json::from_slice(&std::mem::take(&mut line)) {
-                self.take(result);
+                self.record_result(result);
             }
         }
         if let Some(mut child) = child {
@@ -123,51 +115,84 @@ impl Taker {
         }
     }
 
-    /// The program answers a request that it understands with an empty line.
-    async fn begin(&self) -> Result<(BufReader<UnixStream>, Option<Child>), String> {
-        let (mut stream, child) = start(self.begun).await?;
-        let mut request = serde_json::to_vec(&self.round).map_err(|error| error.to_string())?;
-        request.push(b'\n');
-        let has_ended = |_| "it has ended at once".to_owned();
-        stream.write_all(&request).await.map_err(has_ended)?;
-        stream.read_u8().await.map_err(has_ended)?;
+    /// Records whether the program has started, so that a failure to start raises an alarm like any other
+    /// finding.
+    fn record_start(&self, error: Option<&str>) {
+        let failure = error.map(|error| {
+            let message = format!(
+                "this host's hardware and disks are not checked, because `palisade` does not run: {error}"
+            );
+            PartReading::ok(PartGroup::Services, "health checks", "").with_finding(
+                PartHealth::Fault,
+                "",
+                &message,
+            )
+        });
+        self.record_result(CheckResult {
+            check: ROUNDS_CHECK_NAME.to_owned(),
+            level: ProbeLevel::Liveness,
+            next_run_in_ms: self.request.interval_ms,
+            is_complete: true,
+            parts: failure.into_iter().collect(),
+            bmc_progress: None,
+        });
+    }
+
+    /// Starts the program, sends the request, and waits for the empty line with which the program
+    /// acknowledges it.
+    async fn send_request(&self) -> Result<(BufReader<UnixStream>, Option<Child>), String> {
+        let (mut stream, child) = spawn_program(self.started_at).await?;
+        let mut line = serde_json::to_vec(&self.request).map_err(|error| error.to_string())?;
+        line.push(b'\n');
+        let exited_early = |_| "it has ended at once".to_owned();
+        stream.write_all(&line).await.map_err(exited_early)?;
+        stream.read_u8().await.map_err(exited_early)?;
         Ok((BufReader::new(stream), child))
     }
 
-    fn take(&self, result: CheckResult) {
-        for measure in result.parts.iter().flat_map(|item| &item.measurements) {
-            let critical =
-                if let MeasureKind::CriticalTemperature(limit) = measure.kind { Some(limit) } else { None };
+    fn record_result(&self, result: CheckResult) {
+        for measurement in result.parts.iter().flat_map(|part| &part.measurements) {
+            let critical_limit = if let MeasureKind::CriticalTemperature(limit) = measurement.kind {
+                Some(limit)
+            } else {
+                None
+            };
             self.health.lock_probes().add_measurement(
-                measure.metric.clone(),
-                measure.value,
-                critical,
+                measurement.metric.clone(),
+                measurement.value,
+                critical_limit,
                 SharedHealth::now(),
             );
         }
-        let (parts, soon) =
-            (self.health.part_findings.clone(), palisade_proto::Duration(self.round.interval_ms / 2));
-        parts.lock().record_result(result, &self.settings, soon, self.begun);
-        parts.notify_changed();
-        parts.store_in_background();
+        let findings = &self.health.part_findings;
+        // A check whose result has changed is repeated early, to confirm the change.
+        let recheck_delay = palisade_proto::Duration(self.request.interval_ms / 2);
+        findings.lock().record_result(result, &self.settings, recheck_delay, self.started_at);
+        findings.notify_changed();
+        findings.store_in_background();
     }
 }
 
-/// Under systemd, the program has a unit of its own: it needs devices that the agent may not open, and must never delay the agent's stop.
-async fn start(now: Time) -> Result<(UnixStream, Option<Child>), String> {
-    let pair = || {
+/// Starts the program, and returns a socket that is connected to it, and the process if it is a child of the
+/// agent.
+///
+/// Under systemd, the program runs in its own unit, because it needs devices that the agent may not open, and
+/// because it must never delay the agent's shutdown.
+async fn spawn_program(now: Time) -> Result<(UnixStream, Option<Child>), String> {
+    let socket_pair = || {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
     };
-    let (ours, theirs) = pair().map_err(|error: std::io::Error| error.to_string())?;
+    let (ours, theirs) = socket_pair().map_err(|error: std::io::Error| error.to_string())?;
     let program = replication::cli_program();
     if !palisade_client::job_processes::uses_systemd_units() {
         let child = process::spawn_companion(&program, COMMAND, theirs)
             .map_err(|error| format!("{program}: {error}"))?;
         return Ok((ours, Some(child)));
     }
-    let (unit, argv) = (format!("palisade-health-{}.service", now.0), [program, COMMAND.to_owned()]);
+    let unit = format!("palisade-health-{}.service", now.0);
+    let argv = [program, COMMAND.to_owned()];
     let started =
         async { SystemdManager::connect().await?.run_health_reader(&unit, &argv, theirs.as_fd()).await };
     let result = started.await.map_err(|error| error.to_string())?;

@@ -1,4 +1,7 @@
-//! One look at one thing. It says what it saw, never whether that is good. Each kind of probe has a file beside this one.
+//! The interface that every kind of health probe implements, and the helpers that the probes share.
+//!
+//! A probe takes a *sample*: it reports what it has measured, and leaves it to other code to decide whether
+//! that is healthy. Each kind of probe is implemented in its own file in this folder.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,17 +21,17 @@ use crate::api::ApiRequest;
 use crate::bus::SystemdManager;
 use crate::workload::process::{self, OutputTarget, ProgramExit, ProgramSpec, RunError};
 
-// The types that every measurement uses.
+// These are re-exported because nearly every probe needs them.
 pub(super) use palisade_config::probe;
 pub(super) use palisade_core::health::ProbeSample;
 pub(super) use std::time::{Duration, Instant};
 
-/// Of what a program says, so much stands in a verdict.
-const SAID_MAX: usize = 200;
+/// The maximum number of characters of a program's output that a sample includes.
+const MAX_OUTPUT_CHARS: usize = 200;
 
-/// How a kind of probe is looked at.
+/// The measurement of one kind of probe.
 pub(super) trait ProbeDriver {
-    /// Looks once; back within `timeout` and a moment.
+    /// Takes one sample. An implementation must return soon after `timeout` at the latest.
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample;
 }
 
@@ -36,18 +39,20 @@ pub(super) trait ProbeDriver {
 #[derive(Default)]
 pub(crate) struct ProbeContext {
     pub(super) guard: HangGuard,
-    /// Addresses by which only this host's own service may answer: those of the workload that is looked at.
+    /// If the probe checks a workload: the workload's virtual IP addresses.
     pub(super) workload_addresses: Vec<IpAddr>,
-    /// The guest of the workload that is looked at.
+    /// If the probe checks a workload: the name of the workload's VM, if it has one.
     pub(super) guest: Option<String>,
     /// The name of this host.
     pub(super) host: String,
     pub(super) part_findings: PartFindings,
     /// The mounts of the `[[storage]]` that the probe checks.
     pub(super) mount: Option<StorageMount>,
-    /// What the name in a URL has stood for last.
+    /// The addresses to which the host name of an HTTP probe last resolved.
     pub(super) cached_addresses: CachedAddresses,
+    /// The channel to the agent's run loop.
     pub(super) requests: Option<mpsc::Sender<ApiRequest>>,
+    /// The connection to systemd, which is reused between samples.
     pub(super) bus: Option<SystemdManager>,
 }
 
@@ -56,35 +61,44 @@ pub(super) fn micros(time: Duration) -> u64 {
 }
 
 impl ProbeContext {
-    /// One that shares what hangs with those before it.
+    /// Creates the context for a probe of this host. The caller passes the same `guard` again after a reload.
     pub(super) fn new(
         guard: HangGuard,
         host: String,
-        parts: PartFindings,
+        part_findings: PartFindings,
         requests: mpsc::Sender<ApiRequest>,
     ) -> Self {
-        Self { guard, host, part_findings: parts, requests: Some(requests), ..Self::default() }
+        Self { guard, host, part_findings, requests: Some(requests), ..Self::default() }
     }
 
-    /// One that looks at a workload of this host, which clients reach by these addresses.
-    pub(crate) fn for_workload(guard: HangGuard, own: Vec<IpAddr>, guest: Option<String>) -> Self {
-        Self { guard, workload_addresses: own, guest, ..Self::default() }
+    /// Creates the context for the health check of a workload that runs on this host.
+    pub(crate) fn for_workload(
+        guard: HangGuard,
+        workload_addresses: Vec<IpAddr>,
+        guest: Option<String>,
+    ) -> Self {
+        Self { guard, workload_addresses, guest, ..Self::default() }
     }
 
-    /// Connects. While the workload's address is not on this host, another host may answer there: then there is no connection.
-    pub(super) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        if !self.workload_addresses.contains(&to.ip()) {
-            return TcpStream::connect(to).await;
+    /// Opens a TCP connection. If `address` is a virtual IP of the workload, this fails unless the IP is
+    /// assigned to this host, because otherwise another host might answer.
+    pub(super) async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        if !self.workload_addresses.contains(&address.ip()) {
+            return TcpStream::connect(address).await;
         }
-        let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        // Only an address of this host can be one's own.
-        socket.bind(SocketAddr::new(to.ip(), 0)).map_err(|error| {
-            let is_gone = error.kind() == io::ErrorKind::AddrNotAvailable;
-            if is_gone { io::Error::other("this host does not have the address") } else { error }
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        // Binding succeeds only if the address is assigned to this host.
+        socket.bind(SocketAddr::new(address.ip(), 0)).map_err(|error| {
+            if error.kind() == io::ErrorKind::AddrNotAvailable {
+                io::Error::other("this host does not have the address")
+            } else {
+                error
+            }
         })?;
-        socket.connect(to).await
+        socket.connect(address).await
     }
 
+    /// Takes one sample of `probe`.
     pub(crate) async fn sample(&mut self, probe: &Probe) -> ProbeSample {
         let timeout = Duration::from_millis(probe.timeout.0);
         with_probe!(&probe.kind, kind => kind.sample(self, timeout).await)
@@ -97,30 +111,33 @@ impl ProbeContext {
         answer.await.ok()
     }
 
-    /// Runs a program, and says how it ended.
+    /// Runs a program, and returns its exit status and the first line of its output as a sample.
     pub(super) async fn sample_program(&self, argv: &[String], timeout: Duration) -> ProbeSample {
         match self.run_program(argv, timeout).await {
-            Ok((ended, took_us)) => ProbeSample::Exit {
-                code: ExitStatus::code(&ended.status),
+            Ok((exit, took_us)) => ProbeSample::Exit {
+                code: ExitStatus::code(&exit.status),
                 took_us,
-                first_line: first_line(&ended.output),
+                first_line: first_line(&exit.output),
             },
             Err(sample) => sample,
         }
     }
 
-    /// Runs a program to its end; what else it came to. A reload does not cut it short, and one that not even SIGKILL ends keeps its
-    /// turn: nothing runs beside it.
+    /// Runs a program, and returns its result and its run time in microseconds. If the program cannot be
+    /// started or times out, the error is the sample that reports this.
+    ///
+    /// The program runs in a separate task, so a reload does not interrupt it. If it survives SIGKILL, the
+    /// task keeps the permit of the [`HangGuard`], so that the probe starts no second instance.
     pub(super) async fn run_program(
         &self,
         argv: &[String],
         timeout: Duration,
     ) -> Result<(ProgramExit, u64), ProbeSample> {
-        let turn = self.guard.acquire(timeout).await?;
+        let permit = self.guard.acquire(timeout).await?;
         let argv = argv.to_vec();
-        let (answer, answered) = oneshot::channel();
+        let (result_sender, result_receiver) = oneshot::channel();
         tokio::spawn(async move {
-            let begin = Instant::now();
+            let started_at = Instant::now();
             let program = ProgramSpec {
                 argv: &argv,
                 environment: &[],
@@ -128,8 +145,8 @@ impl ProbeContext {
                 output: OutputTarget::CaptureBeginning,
                 timeout,
             };
-            let (told, hanging) = match process::run(program).await {
-                Ok(ended) => (Ok((ended, micros(begin.elapsed()))), None),
+            let (result, unkillable_child) = match process::run(program).await {
+                Ok(exit) => (Ok((exit, micros(started_at.elapsed()))), None),
                 Err(error @ RunError::Spawn { .. }) => (
                     Err(ProbeSample::NotMeasurable(format!(
                         "{error}. Check that the program's package is installed"
@@ -137,28 +154,27 @@ impl ProbeContext {
                     None,
                 ),
                 Err(RunError::TimedOut { unkillable_child: Some(child), .. }) => {
-                    let for_ms = duration_ms(begin.elapsed());
-                    (Err(ProbeSample::Hung { duration_ms: for_ms }), Some(child))
+                    (Err(ProbeSample::Hung { duration_ms: duration_ms(started_at.elapsed()) }), Some(child))
                 }
                 Err(error @ RunError::TimedOut { unkillable_child: None, .. }) => {
                     (Err(ProbeSample::Refused(error.to_string())), None)
                 }
             };
-            // Nobody waits any more after a reload.
-            drop(answer.send(told));
-            if let Some(mut child) = hanging {
-                // Reaped, or none of ours any more.
+            // After a reload, the receiver no longer exists.
+            drop(result_sender.send(result));
+            if let Some(mut child) = unkillable_child {
+                // An error means that the process is no longer our child, so it is gone in either case.
                 drop(child.wait().await);
             }
-            drop(turn);
+            drop(permit);
         });
-        answered.await.unwrap_or_else(|_| {
+        result_receiver.await.unwrap_or_else(|_| {
             Err(ProbeSample::NotMeasurable("the check ended without a result".to_owned()))
         })
     }
 }
 
-/// As it may stand in a record: short, and without what would act on a terminal.
+/// Returns the first line of `output`, truncated and without control characters, so that it is safe to log.
 pub(super) fn first_line(output: &str) -> String {
     output
         .lines()
@@ -166,7 +182,7 @@ pub(super) fn first_line(output: &str) -> String {
         .unwrap_or_default()
         .chars()
         .filter(|char| !char.is_control())
-        .take(SAID_MAX)
+        .take(MAX_OUTPUT_CHARS)
         .collect()
 }
 
@@ -179,8 +195,8 @@ mod tests {
     use super::*;
     use crate::testing::{TempDir, run_async};
 
-    /// A cluster with this probe.
-    fn cluster(kind: &str) -> Cluster {
+    /// Parses a configuration of two hosts whose first probe has the given settings.
+    fn cluster_with_probe(settings: &str) -> Cluster {
         let host = |id: u8| {
             format!(
                 "[[host]]\nid = {id}\nname = \"h{id}\"\nmachine = \"0000000{}-0000-0000-0000-000000000001\"\n\
@@ -190,31 +206,31 @@ mod tests {
             )
         };
         let text = format!(
-            "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{}{}[[probe]]\nname = \"x\"\nevery = \"20s\"\n{kind}\n",
+            "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{}{}[[probe]]\nname = \"x\"\nevery = \"20s\"\n{settings}\n",
             host(0),
             host(1)
         );
         Cluster::parse(&text, "t").unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The measurement of a probe of this kind on this machine.
-    fn seen(kind: &str) -> ProbeSample {
-        let cluster = cluster(kind);
+    /// Takes one sample of a probe with the given settings.
+    fn take_sample(settings: &str) -> ProbeSample {
+        let cluster = cluster_with_probe(settings);
         run_async(async { ProbeContext::default().sample(&cluster.probes[0]).await })
     }
 
     #[test]
-    fn a_port_that_listens_answers_and_another_refuses() {
+    fn tcp_probe_succeeds_only_while_the_port_is_listening() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let kind = format!("kind = \"tcp\"\naddress = \"{address}\"");
-        assert!(matches!(seen(&kind), ProbeSample::Answered { .. }));
+        assert!(matches!(take_sample(&kind), ProbeSample::Answered { .. }));
         drop(listener);
-        assert!(matches!(seen(&kind), ProbeSample::Refused(why) if why.contains("refused")));
+        assert!(matches!(take_sample(&kind), ProbeSample::Refused(reason) if reason.contains("refused")));
     }
 
     #[test]
-    fn an_http_resource_tells_its_status() {
+    fn http_probe_reports_the_status_code_and_rejects_invalid_responses() {
         use std::io::{Read, Write};
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -233,33 +249,33 @@ mod tests {
             }
         });
         let kind = format!("kind = \"http\"\nurl = \"http://{address}/ready?x=1\"");
-        assert!(matches!(seen(&kind), ProbeSample::Http { status: 204, .. }));
-        assert!(matches!(seen(&kind), ProbeSample::Http { status: 503, .. }));
+        assert!(matches!(take_sample(&kind), ProbeSample::Http { status: 204, .. }));
+        assert!(matches!(take_sample(&kind), ProbeSample::Http { status: 503, .. }));
         assert!(
-            matches!(seen(&kind), ProbeSample::Refused(why) if why.contains("is not a valid HTTP response"))
+            matches!(take_sample(&kind), ProbeSample::Refused(reason) if reason.contains("is not a valid HTTP response"))
         );
-        assert!(matches!(seen(&kind), ProbeSample::Refused(_)));
+        assert!(matches!(take_sample(&kind), ProbeSample::Refused(_)));
         server.join().unwrap();
     }
 
-    /// The certificate is for another name, and nobody has signed it.
+    /// The certificate is self-signed, and issued for a different name.
     #[test]
     #[ignore = "needs openssl"]
-    fn an_https_resource_answers_by_its_name() {
+    fn https_probe_accepts_an_untrusted_certificate() {
         use std::io::BufRead as _;
         use std::process::{Command, Stdio};
         let dir = TempDir::new();
-        let openssl = |words: &str| {
+        let openssl = |arguments: &str| {
             let mut command = Command::new("openssl");
             command
-                .args(words.split(' '))
+                .args(arguments.split(' '))
                 .current_dir(dir.path())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null());
             command
         };
-        let made = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=other -keyout key -out cert";
-        assert!(openssl(made).status().unwrap().success());
+        let create_certificate = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=other -keyout key -out cert";
+        assert!(openssl(create_certificate).status().unwrap().success());
         let mut server =
             openssl("s_server -accept 127.0.0.1:0 -naccept 3 -www -key key -cert cert").spawn().unwrap();
         let mut lines = std::io::BufReader::new(server.stdout.take().unwrap()).lines();
@@ -267,7 +283,7 @@ mod tests {
             .find_map(|line| line.unwrap().strip_prefix("ACCEPT 127.0.0.1:").map(str::to_owned))
             .unwrap();
         let samples = ["https://localhost", "https://127.0.0.1", "http://localhost"]
-            .map(|server| seen(&format!("kind = \"http\"\nurl = \"{server}:{port}/\"")));
+            .map(|server| take_sample(&format!("kind = \"http\"\nurl = \"{server}:{port}/\"")));
         drop(server.kill());
         server.wait().unwrap();
         assert!(
@@ -283,67 +299,70 @@ mod tests {
         );
     }
 
-    /// In a network of its own, no name server can be reached.
+    /// The test runs in an empty network namespace, where no name server is reachable.
     #[test]
     #[ignore = "needs root"]
-    fn a_name_server_that_is_gone_fails_no_check() {
-        let alone = std::thread::spawn(|| {
-            // SAFETY: this thread alone gets a network namespace of its own; it ends with it.
+    fn http_probe_falls_back_to_cached_addresses_without_a_name_server() {
+        let isolated_thread = std::thread::spawn(|| {
+            // SAFETY: `unshare` takes no pointers, and affects only this thread, which ends with the test.
             assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "this test needs root");
-            let cluster = cluster("kind = \"http\"\nurl = \"http://shop.invalid:1/\"");
+            let cluster = cluster_with_probe("kind = \"http\"\nurl = \"http://shop.invalid:1/\"");
             let mut context = ProbeContext::default();
             let unknown = run_async(context.sample(&cluster.probes[0]));
             context.cached_addresses.lock().unwrap().push("127.0.0.1:1".parse().unwrap());
             [unknown, run_async(context.sample(&cluster.probes[0]))]
         });
-        let samples = alone.join().unwrap();
+        let samples = isolated_thread.join().unwrap();
         assert!(matches!(samples, [ProbeSample::NotMeasurable(_), ProbeSample::Refused(_)]), "{samples:?}");
     }
 
     #[test]
-    fn a_program_says_how_it_ended_and_a_missing_one_cannot_be_asked() {
-        let command = |words: &str, timeout: &str| {
-            seen(&format!("kind = \"command\"\ncommand = [{words}]\ntimeout = \"{timeout}\""))
+    fn command_probe_reports_exit_status_timeout_and_missing_program() {
+        let command = |arguments: &str, timeout: &str| {
+            take_sample(&format!("kind = \"command\"\ncommand = [{arguments}]\ntimeout = \"{timeout}\""))
         };
-        let said = command("\"/bin/sh\", \"-c\", \"echo warm; echo more; exit 1\"", "20s");
+        let failed = command("\"/bin/sh\", \"-c\", \"echo warm; echo more; exit 1\"", "20s");
         assert!(
-            matches!(&said, ProbeSample::Exit { code: Some(1), first_line: said, .. } if said == "warm"),
-            "{said:?}"
+            matches!(&failed, ProbeSample::Exit { code: Some(1), first_line, .. } if first_line == "warm"),
+            "{failed:?}"
         );
-        let long = command("\"/bin/sh\", \"-c\", \"exec sleep 60\"", "300ms");
+        let timed_out = command("\"/bin/sh\", \"-c\", \"exec sleep 60\"", "300ms");
         assert!(
-            matches!(&long, ProbeSample::Refused(why) if why.contains("ran longer than 300 ms and was killed")),
-            "{long:?}"
+            matches!(&timed_out, ProbeSample::Refused(reason) if reason.contains("ran longer than 300 ms and was killed")),
+            "{timed_out:?}"
         );
         assert!(matches!(command("\"/bin/no-such-program\"", "20s"), ProbeSample::NotMeasurable(_)));
     }
 
-    /// A reload finds a look under way, which may hang: nothing runs beside it.
+    /// The program from before the reload may be hanging, so a second instance must not be started.
     #[test]
-    fn a_program_that_runs_from_before_a_reload_is_the_only_one() {
+    fn a_program_still_running_after_a_reload_is_not_started_again() {
         let dir = TempDir::new();
-        let (runs, gate) = (dir.path().join("runs"), dir.path().join("gate"));
+        let runs = dir.path().join("runs");
+        let gate = dir.path().join("gate");
         nix::unistd::mkfifo(&gate, nix::sys::stat::Mode::S_IRWXU).unwrap();
         let script = format!("echo run >>{}; read word <{}", runs.display(), gate.display());
-        let within = |timeout: &str| {
-            cluster(&format!(
+        let with_timeout = |timeout: &str| {
+            cluster_with_probe(&format!(
                 "kind = \"command\"\ncommand = [\"/bin/sh\", \"-c\", \"{script}\"]\ntimeout = \"{timeout}\""
             ))
         };
-        let (patient, hasty) = (within("20s"), within("50ms"));
+        let long_timeout = with_timeout("20s");
+        let short_timeout = with_timeout("50ms");
         let guard = HangGuard::default();
         let context = || ProbeContext { guard: guard.clone(), ..ProbeContext::default() };
         run_async(async {
-            let waits = gate.clone();
-            // Open once the program has opened its end.
-            let gate = tokio::task::spawn_blocking(move || std::fs::File::options().write(true).open(waits));
+            let gate_path = gate.clone();
+            // Opening the FIFO blocks until the program has opened the other end.
+            let gate =
+                tokio::task::spawn_blocking(move || std::fs::File::options().write(true).open(gate_path));
             let mut before = context();
             let gate = tokio::select! {
-                early = before.sample(&patient.probes[0]) => panic!("{early:?}"),
+                early = before.sample(&long_timeout.probes[0]) => panic!("{early:?}"),
                 gate = gate => gate.unwrap().unwrap(),
             };
             drop(before);
-            let after = context().sample(&hasty.probes[0]).await;
+            let after = context().sample(&short_timeout.probes[0]).await;
             assert!(matches!(after, ProbeSample::Hung { .. }), "{after:?}");
             assert_eq!(std::fs::read_to_string(&runs).unwrap(), "run\n");
             drop(gate);
@@ -353,75 +372,81 @@ mod tests {
 
     #[test]
     fn processes_are_counted_by_name() {
-        let own = std::fs::read_to_string("/proc/self/comm").unwrap();
+        let own_name = std::fs::read_to_string("/proc/self/comm").unwrap();
         let kind = |name: &str| format!("kind = \"process\"\nprocess = \"{name}\"");
-        assert!(matches!(seen(&kind(own.trim())), ProbeSample::ProcessCount(1..)));
-        assert_eq!(seen(&kind("no-such-process")), ProbeSample::ProcessCount(0));
+        assert!(matches!(take_sample(&kind(own_name.trim())), ProbeSample::ProcessCount(1..)));
+        assert_eq!(take_sample(&kind("no-such-process")), ProbeSample::ProcessCount(0));
     }
 
     #[test]
     #[ignore = "needs iputils-ping"]
-    fn loopback_answers_an_echo() {
-        assert!(matches!(seen("kind = \"gateway\"\naddress = \"127.0.0.1\""), ProbeSample::Answered { .. }));
+    fn gateway_probe_reaches_the_loopback_address() {
+        assert!(matches!(
+            take_sample("kind = \"gateway\"\naddress = \"127.0.0.1\""),
+            ProbeSample::Answered { .. }
+        ));
     }
 
-    /// A host that has lost its address or its route: the most usual way to lose a gateway.
+    /// A host most often loses its gateway because it has lost its own address or route. An empty network
+    /// namespace has neither.
     #[test]
     #[ignore = "needs root"]
-    fn without_a_way_there_is_no_gateway() {
-        let alone = std::thread::spawn(|| {
-            // SAFETY: this thread alone gets a network namespace of its own, in which nothing is up; it ends with it.
+    fn gateway_probe_fails_without_a_route() {
+        let isolated_thread = std::thread::spawn(|| {
+            // SAFETY: `unshare` takes no pointers, and affects only this thread, which ends with the test.
             assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "this test needs root");
             [
-                seen("kind = \"gateway\"\naddress = \"10.0.0.1\""),
-                seen("kind = \"gateway\"\naddress = \"fd00::1\""),
+                take_sample("kind = \"gateway\"\naddress = \"10.0.0.1\""),
+                take_sample("kind = \"gateway\"\naddress = \"fd00::1\""),
             ]
         });
-        for sample in alone.join().unwrap() {
+        for sample in isolated_thread.join().unwrap() {
             assert!(matches!(&sample, ProbeSample::Refused(_)), "{sample:?}");
         }
     }
 
     #[test]
     #[ignore = "needs libvirt-clients"]
-    fn libvirts_test_hypervisor_answers() {
-        let seen = seen("kind = \"libvirt\"\nuri = \"test:///default\"");
+    fn libvirt_probe_lists_the_domains_of_the_test_hypervisor() {
+        let sample = take_sample("kind = \"libvirt\"\nuri = \"test:///default\"");
         assert!(
-            matches!(&seen, ProbeSample::Exit { code: Some(0), first_line: said, .. } if said == "test"),
-            "{seen:?}"
+            matches!(&sample, ProbeSample::Exit { code: Some(0), first_line, .. } if first_line == "test"),
+            "{sample:?}"
         );
     }
 
     #[test]
-    fn the_kernel_tells_of_its_clock() {
-        assert!(matches!(seen("kind = \"clock\""), ProbeSample::Clock { .. }));
+    fn clock_probe_reads_the_state_of_the_kernel_clock() {
+        assert!(matches!(take_sample("kind = \"clock\""), ProbeSample::Clock { .. }));
     }
 
-    /// Tells the kernel that something disciplines its clock, or nothing, which changes this machine.
+    /// Checks that the clock probe follows the kernel's synchronisation status. The test changes this status
+    /// for the whole machine, so it runs only in a VM.
     #[test]
     #[ignore = "needs a machine of its own: cargo lab guests clock"]
     fn of_a_guest() {
-        let tell = |status, maxerror| {
-            // SAFETY: a `timex` of zeros but for what it is to set; it lives over the call.
+        let set_clock_status = |status, maxerror| {
+            // SAFETY: All-zero bytes are a valid `timex`, and the struct outlives the call.
             let state = unsafe {
                 let mut timex: libc::timex = std::mem::zeroed();
-                (timex.modes, timex.status, timex.maxerror) =
-                    (libc::ADJ_STATUS | libc::ADJ_MAXERROR, status, maxerror);
+                timex.modes = libc::ADJ_STATUS | libc::ADJ_MAXERROR;
+                timex.status = status;
+                timex.maxerror = maxerror;
                 libc::adjtimex(&raw mut timex)
             };
             assert!(state >= 0, "{}", std::io::Error::last_os_error());
         };
-        let told = |within: &str| {
-            let written = format!("kind = \"clock\"\nwithin = \"{within}\"");
-            let cluster = cluster(&written);
+        let verdict = |within: &str| {
+            let settings = format!("kind = \"clock\"\nwithin = \"{within}\"");
+            let cluster = cluster_with_probe(&settings);
             let probe = &cluster.probes[0];
-            probe.grade(&seen(&written)).verdict
+            probe.grade(&take_sample(&settings)).verdict
         };
-        tell(libc::STA_UNSYNC, 1_000);
-        assert_eq!(told("1h"), ProbeVerdict::Degraded, "as after a boot");
-        tell(0, 1_200_000);
-        assert_eq!([told("500ms"), told("50ms")], [ProbeVerdict::Healthy, ProbeVerdict::Degraded]);
-        tell(libc::STA_UNSYNC, 1_000);
-        assert_eq!(told("500ms"), ProbeVerdict::Degraded);
+        set_clock_status(libc::STA_UNSYNC, 1_000);
+        assert_eq!(verdict("1h"), ProbeVerdict::Degraded, "as after a boot");
+        set_clock_status(0, 1_200_000);
+        assert_eq!([verdict("500ms"), verdict("50ms")], [ProbeVerdict::Healthy, ProbeVerdict::Degraded]);
+        set_clock_status(libc::STA_UNSYNC, 1_000);
+        assert_eq!(verdict("500ms"), ProbeVerdict::Degraded);
     }
 }

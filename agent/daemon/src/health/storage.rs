@@ -1,4 +1,5 @@
-//! Whether a storage is mounted, and takes a write: a small file, written and synced.
+//! The `storage` probe, which checks that a storage is mounted and writable by writing and syncing a small
+//! file.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -14,8 +15,8 @@ use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, 
 use crate::identity::boottime_ms;
 
 /// The size of a test write. Fewer bytes may fit into space that the file system has already allocated.
-const BLOCK: usize = 4096;
-/// The time between two questions to the run loop, while the agent reads the state of a new workload.
+const TEST_WRITE_BYTES: usize = 4096;
+/// The interval at which the run loop is polled while the state of a workload is still unknown.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl ProbeDriver for probe::Storage {
@@ -25,8 +26,8 @@ impl ProbeDriver for probe::Storage {
         {
             return failure;
         }
-        let file = file(&self.path, &context.host);
-        context.guard.sample(timeout, move || look(&file)).await
+        let file = test_file_path(&self.path, &context.host);
+        context.guard.sample(timeout, move || sample_write(&file)).await
     }
 }
 
@@ -39,22 +40,23 @@ async fn check_mount(
     let reader = mount.clone();
     match context.guard.run(timeout, move || reader.read()).await?.map_err(ProbeSample::NotMeasurable)? {
         MountState::Present => Ok(()),
-        MountState::Missing(why) => Err(ProbeSample::Refused(why)),
+        MountState::Missing(reason) => Err(ProbeSample::Refused(reason)),
         MountState::NewMount(point) => {
             let mounter = tokio::time::timeout(timeout, mounter_state(&mount, context)).await;
             let mounter = mounter.unwrap_or(MountingWorkloadState::Unread);
             // A full or slow system disk is not a fault of the storage. The next probe tries again.
-            if let Ok(Err(why)) = context.guard.run(timeout, move || mount.store_mount(&point, mounter)).await
+            if let Ok(Err(reason)) =
+                context.guard.run(timeout, move || mount.store_mount(&point, mounter)).await
             {
-                tracing::warn!("cannot remember the mount of a storage: {why}");
+                tracing::warn!("cannot remember the mount of a storage: {reason}");
             }
             Ok(())
         }
     }
 }
 
-/// Waits until the agent has read the workloads' states. No workload starts on a new storage before its first probe has ended, so this
-/// wait finds the state from before the start.
+/// Waits until the agent knows the state of each workload that might have mounted the storage. No workload
+/// starts on a new storage before its first probe has finished, so the result is the state before any start.
 async fn mounter_state(mount: &StorageMount, context: &ProbeContext) -> MountingWorkloadState {
     while let Some(status) = context.read_status().await {
         let state = mount.mounting_workload_state(&status);
@@ -66,43 +68,45 @@ async fn mounter_state(mount: &StorageMount, context: &ProbeContext) -> Mounting
     MountingWorkloadState::Unread
 }
 
-/// The file by which `host` looks at the directory `path`: hosts share storages, and so each has its own.
-fn file(path: &Path, host: &str) -> PathBuf {
-    path.join(format!(".palisade-probe-{host}"))
+/// Returns the path of the test file in `directory`. Each host has its own file, because hosts share
+/// storages.
+fn test_file_path(directory: &Path, host: &str) -> PathBuf {
+    directory.join(format!(".palisade-probe-{host}"))
 }
 
-/// Writes and syncs. May never return.
-fn look(file: &Path) -> ProbeSample {
-    let begin = Instant::now();
+/// Performs the test write and measures its duration. This blocks if the storage hangs.
+fn sample_write(file: &Path) -> ProbeSample {
+    let started_at = Instant::now();
     match write_and_sync(file) {
-        Ok(()) => ProbeSample::FileWritten { took_us: micros(begin.elapsed()) },
+        Ok(()) => ProbeSample::FileWritten { took_us: micros(started_at.elapsed()) },
         Err(error) => ProbeSample::Refused(format!("{}: {error}", file.display())),
     }
 }
 
-/// A new file each time, which takes the place of the one before: a full storage has room for what is written over, and for nothing else.
+/// Writes a new file and renames it over the previous one. Overwriting a file in place would succeed even on
+/// a full storage.
 fn write_and_sync(path: &Path) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
-    let new = PathBuf::from(name);
-    // Left behind by a look that was cut off.
-    PrivateFiles.remove(&new)?;
-    let written = write_new(&new).and_then(|()| PrivateFiles.claim(path)?.replace_with(&new));
+    let new_path = PathBuf::from(name);
+    // An interrupted probe may have left this file behind.
+    PrivateFiles.remove(&new_path)?;
+    let written = write_new(&new_path).and_then(|()| PrivateFiles.claim(path)?.replace_with(&new_path));
     if written.is_err() {
-        // It may not even have come to be.
-        drop(PrivateFiles.remove(&new));
+        // This cleanup is best effort, because the write error is the one to report.
+        drop(PrivateFiles.remove(&new_path));
     }
     written
 }
 
 fn write_new(path: &Path) -> io::Result<()> {
     let mut options = OpenOptions::new();
-    // No symbolic link is followed: others may write to that directory.
+    // Symbolic links are not followed, because other users may be able to write to the directory.
     let flags = libc::O_NOFOLLOW | libc::O_CLOEXEC;
     let mut file = options.write(true).create_new(true).mode(0o600).custom_flags(flags).open(path)?;
-    file.write_all(format!("{:0width$}\n", boottime_ms(), width = BLOCK - 1).as_bytes())?;
+    file.write_all(format!("{:0width$}\n", boottime_ms(), width = TEST_WRITE_BYTES - 1).as_bytes())?;
     file.sync_all()?;
-    // Blocks that are reserved for root do not help a database.
+    // The agent can still use the blocks that are reserved for root, but a service such as a database cannot.
     if fstatvfs(&file)?.blocks_available() == 0 {
         return Err(io::Error::from(io::ErrorKind::StorageFull));
     }
@@ -115,28 +119,28 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn a_storage_that_takes_a_write_says_how_long_it_took() {
+    fn a_writable_storage_is_reported_and_keeps_only_one_test_file() {
         let dir = TempDir::new();
-        let file = file(dir.path(), "a");
-        assert!(matches!(look(&file), ProbeSample::FileWritten { .. }));
-        assert!(matches!(look(&file), ProbeSample::FileWritten { .. }), "a second time");
-        assert_eq!(std::fs::read(dir.path().join(".palisade-probe-a")).unwrap().len(), BLOCK);
-        let left = palisade_testing::read_dir(dir.path()).unwrap().count();
-        assert_eq!(left, 1, "one file, however often it looks");
+        let file = test_file_path(dir.path(), "a");
+        assert!(matches!(sample_write(&file), ProbeSample::FileWritten { .. }));
+        assert!(matches!(sample_write(&file), ProbeSample::FileWritten { .. }), "a second time");
+        assert_eq!(std::fs::read(dir.path().join(".palisade-probe-a")).unwrap().len(), TEST_WRITE_BYTES);
+        let file_count = palisade_testing::read_dir(dir.path()).unwrap().count();
+        assert_eq!(file_count, 1, "one file, however often it looks");
     }
 
     #[test]
-    fn a_missing_path_and_a_planted_link_fail_by_name() {
+    fn a_missing_path_is_reported_and_symbolic_links_are_not_followed() {
         let dir = TempDir::new();
-        let sample = look(&file(&dir.path().join("gone"), "a"));
+        let sample = sample_write(&test_file_path(&dir.path().join("gone"), "a"));
         assert!(
-            matches!(&sample, ProbeSample::Refused(why) if why.contains("gone/.palisade-probe-a: No such")),
+            matches!(&sample, ProbeSample::Refused(reason) if reason.contains("gone/.palisade-probe-a: No such")),
             "{sample:?}"
         );
         std::fs::write(dir.path().join("precious"), "content").unwrap();
-        for planted in [".palisade-probe-a", ".palisade-probe-a.new"] {
-            std::os::unix::fs::symlink("precious", dir.path().join(planted)).unwrap();
-            look(&file(dir.path(), "a"));
+        for link_name in [".palisade-probe-a", ".palisade-probe-a.new"] {
+            std::os::unix::fs::symlink("precious", dir.path().join(link_name)).unwrap();
+            sample_write(&test_file_path(dir.path(), "a"));
             assert_eq!(std::fs::read(dir.path().join("precious")).unwrap(), b"content");
         }
     }

@@ -1,13 +1,13 @@
-//! The state of a systemd unit, by D-Bus.
+//! The `unit` probe, which reads the state of a systemd unit over D-Bus.
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 use crate::bus::{BusError, SystemdManager};
 
 impl ProbeDriver for probe::Unit {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
-        // One that has failed is not used again.
+        // The connection is put back only after a successful query, so a broken one is never reused.
         let bus = context.bus.take();
-        let looked = tokio::time::timeout(timeout, async {
+        let query = tokio::time::timeout(timeout, async {
             let bus = match bus {
                 Some(bus) => bus,
                 None => SystemdManager::connect().await?,
@@ -15,12 +15,12 @@ impl ProbeDriver for probe::Unit {
             let (state, _) = bus.state(&self.unit).await?;
             Ok::<_, BusError>((bus, state))
         });
-        match looked.await {
+        match query.await {
             Ok(Ok((bus, state))) => {
                 context.bus = Some(bus);
                 ProbeSample::UnitState { state: state.to_string() }
             }
-            // The unit may well run: it is systemd, or the bus, that does not say.
+            // A failure of systemd or D-Bus says nothing about the unit, which may still be running.
             Ok(Err(error)) => ProbeSample::NotMeasurable(error.to_string()),
             Err(_) => ProbeSample::NotMeasurable(format!(
                 "systemd has not answered within {} ms",

@@ -1,25 +1,26 @@
-//! A UPS, by the `upsc` of Network UPS Tools.
+//! The `upsc` probe, which reads the state of a UPS with the `upsc` program of Network UPS Tools.
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, first_line, probe};
 
 impl ProbeDriver for probe::Upsc {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
         match context.run_program(&["/usr/bin/upsc", &self.ups].map(str::to_owned), timeout).await {
-            Ok((ended, took_us)) => {
-                // An error stands among other words on how `upsc` connects.
-                let counts = |line: &&str| {
+            Ok((exit, took_us)) => {
+                // Only errors and the variables of interest are kept. `upsc` also prints notes about its
+                // connection.
+                let is_relevant = |line: &&str| {
                     let name = line.split(": ").next().unwrap_or_default();
                     name == "Error" || probe::Upsc::VARIABLES.contains(&name)
                 };
-                let said: Vec<&str> = ended.output.lines().filter(counts).collect();
+                let relevant_lines: Vec<&str> = exit.output.lines().filter(is_relevant).collect();
                 ProbeSample::Exit {
-                    code: ended.status.code(),
+                    code: exit.status.code(),
                     took_us,
-                    first_line: first_line(&said.join(", ")),
+                    first_line: first_line(&relevant_lines.join(", ")),
                 }
             }
-            // As after an error of its own: no answer says nothing about the UPS.
-            Err(ProbeSample::Refused(why)) => ProbeSample::NotMeasurable(why),
+            // A timeout says nothing about the state of the UPS, so it does not count as a failure.
+            Err(ProbeSample::Refused(reason)) => ProbeSample::NotMeasurable(reason),
             Err(sample) => sample,
         }
     }

@@ -1,4 +1,7 @@
-//! An account of our own in this host's BMC (IPMI 2.0, 22.26 to 22.30): made from inside, where no password is needed.
+//! Creates Palisade's user account in this host's BMC (IPMI 2.0, 22.26 to 22.30).
+//!
+//! Other hosts log in with this account to fence this host. The account is created through the kernel's IPMI
+//! device, which needs no existing password.
 
 use std::time::{Duration, Instant};
 
@@ -6,103 +9,141 @@ use ipmi_rs_core::connection::{Message, NetFn};
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
-use super::device::{self, LocalBmc};
-use super::{device_path as path, read_lan_config};
+use super::device::{LocalBmc, LocalBmcError};
+use super::{device_path, read_lan_config};
 
-/// The account's name.
+/// The user name of the account.
 pub const USER: &str = "palisade";
 const SET_USER_ACCESS: u8 = 0x43;
 const GET_USER_ACCESS: u8 = 0x44;
 const SET_USER_NAME: u8 = 0x45;
 const GET_USER_NAME: u8 = 0x46;
 const SET_USER_PASSWORD: u8 = 0x47;
-/// Enough to switch power.
-const OPERATOR: u8 = 3;
-/// The length that every BMC accepts, also for IPMI 1.5.
+/// The lowest privilege level that may switch the power.
+const PRIVILEGE_OPERATOR: u8 = 3;
+/// The flags of `SET_USER_ACCESS` that change the user's access and enable IPMI messaging.
+const ENABLE_MESSAGING: u8 = 0x90;
+const NO_SESSION_LIMIT: u8 = 0;
+/// The operation of `SET_USER_PASSWORD` that enables the user.
+const OPERATION_ENABLE_USER: u8 = 1;
+/// The operation of `SET_USER_PASSWORD` that sets the password.
+const OPERATION_SET_PASSWORD: u8 = 2;
+/// The bits that hold a number of users in the response to `GET_USER_ACCESS`.
+const USER_COUNT_MASK: u8 = 0x3f;
+/// The first user id is reserved for the anonymous user.
+const ANONYMOUS_USER_ID: u8 = 1;
+/// The password length that every BMC accepts, even with IPMI 1.5. The user name field has this length too.
 const PASSWORD_BYTES: usize = 16;
-/// Some BMCs write to a slow memory at each step.
-const LIMIT: Duration = Duration::from_secs(20);
+/// The time limit for all commands together. Some BMCs write to slow flash memory after each one.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Makes the account, or gives it a new password.
+/// Creates the account, or gives an existing one a new password. Returns the password.
 ///
 /// # Errors
-/// Why not, and what to do.
+/// Fails if this host has no BMC with an IPv4 address, if the BMC has no free account, or if a command fails.
 pub fn create() -> Result<Zeroizing<String>, String> {
-    let path = path().ok_or("there is no /dev/ipmi0. Run `modprobe -a ipmi_si ipmi_devintf`")?;
+    let path = device_path().ok_or("there is no /dev/ipmi0. Run `modprobe -a ipmi_si ipmi_devintf`")?;
     let channel = read_lan_config()
         .ok_or("the BMC has no IPv4 address. Set one in the BMC's network settings")?
         .channel;
-    let mut device = LocalBmc::open(&path, Instant::now() + LIMIT)
+    let mut device = LocalBmc::open(&path, Instant::now() + TIMEOUT)
         .map_err(|error| format!("{}: {error}", path.display()))?;
-    let mut ask = |what: &str, command: u8, data: &[u8]| {
-        let answer = device.query(&Message::new_request(NetFn::App, command, data.to_vec()));
-        answer.map_err(|error| {
-            (format!("{what}: {error}"), matches!(error, device::LocalBmcError::CompletionCode(_)))
+    let mut send = |step: &str, command: u8, data: &[u8]| {
+        let response = device.query(&Message::new_request(NetFn::App, command, data.to_vec()));
+        response.map_err(|error| CommandError {
+            message: format!("{step}: {error}"),
+            was_rejected: matches!(error, LocalBmcError::CompletionCode(_)),
         })
     };
-    let access = ask("reading its users", GET_USER_ACCESS, &[channel, 1]).map_err(|(why, _)| why)?;
-    let [most, fixed] = [0, 2].map(|at| access.get(at).map_or(0, |byte| byte & 0x3f));
+
+    let access = send("reading its users", GET_USER_ACCESS, &[channel, ANONYMOUS_USER_ID])
+        .map_err(|error| error.message)?;
+    let max_users = access.first().map_or(0, |byte| byte & USER_COUNT_MASK);
+    let fixed_users = access.get(2).map_or(0, |byte| byte & USER_COUNT_MASK);
     let mut names = Vec::new();
-    for id in 1..=most {
-        // Many BMCs refuse to name an account that has no name.
-        let name = match ask("reading its users", GET_USER_NAME, &[id]) {
+    for id in 1..=max_users {
+        let name = match send("reading its users", GET_USER_NAME, &[id]) {
             Ok(name) => name,
-            Err((_, true)) => Vec::new(),
-            Err((why, false)) => return Err(why),
+            // Many BMCs reject this command for an unused account.
+            Err(CommandError { was_rejected: true, .. }) => Vec::new(),
+            Err(error) => return Err(error.message),
         };
         let name: Vec<u8> = name.into_iter().take_while(|byte| *byte != 0).collect();
         names.push(String::from_utf8_lossy(&name).into_owned());
     }
-    let id = place(&names, fixed)?;
-    let password = password().ok_or("the kernel provides no random bytes")?;
-    let padded =
-        |text: &str| -> Vec<u8> { text.bytes().chain(std::iter::repeat(0)).take(PASSWORD_BYTES).collect() };
-    let with = |head: &[u8], text: &str| Zeroizing::new([head, padded(text).as_slice()].concat());
-    // Its access comes before its password, so that the account never has more rights than it needs.
-    for (what, command, data) in [
-        ("naming the account", SET_USER_NAME, with(&[id], USER)),
-        ("limiting the account", SET_USER_ACCESS, Zeroizing::new(vec![0x90 | channel, id, OPERATOR, 0])),
-        ("setting its password", SET_USER_PASSWORD, with(&[id, 2], &password)),
-        ("enabling the account", SET_USER_PASSWORD, with(&[id, 1], "")),
+
+    let id = choose_user_id(&names, fixed_users)?;
+    let password = generate_password().ok_or("the kernel provides no random bytes")?;
+    // The privilege is set before the password, so that the account never has more rights than it needs.
+    for (step, command, data) in [
+        ("naming the account", SET_USER_NAME, with_padded_text(&[id], USER)),
+        (
+            "limiting the account",
+            SET_USER_ACCESS,
+            Zeroizing::new(vec![ENABLE_MESSAGING | channel, id, PRIVILEGE_OPERATOR, NO_SESSION_LIMIT]),
+        ),
+        (
+            "setting its password",
+            SET_USER_PASSWORD,
+            with_padded_text(&[id, OPERATION_SET_PASSWORD], &password),
+        ),
+        ("enabling the account", SET_USER_PASSWORD, with_padded_text(&[id, OPERATION_ENABLE_USER], "")),
     ] {
-        ask(what, command, &data).map_err(|(why, _)| why)?;
+        send(step, command, &data).map_err(|error| error.message)?;
     }
     Ok(password)
 }
 
-/// The number of our account in a table of users, the first of which is number 1: the one that it has, or a free one.
-fn place(names: &[String], fixed: u8) -> Result<u8, String> {
-    let numbered = || (1..=u8::MAX).zip(names);
-    let ours = numbered().find(|(_, name)| *name == USER);
-    // The first one is the anonymous user.
-    let free = || numbered().find(|(id, name)| name.is_empty() && *id > fixed.max(1));
-    ours.or_else(free).map(|(id, _)| id).ok_or_else(|| {
-        let users = numbered().filter(|(_, name)| !name.is_empty());
-        let users: Vec<String> = users.map(|(id, name)| format!("{id} ({name})")).collect();
-        format!(
-            "the BMC has no free user account. Its users are {}. Delete a user that is not needed: `ipmitool user set name ID \"\"`",
-            users.join(", ")
-        )
-    })
+struct CommandError {
+    message: String,
+    /// Whether the BMC answered with an error code, as opposed to not answering properly.
+    was_rejected: bool,
 }
 
-/// With a letter of each kind, since some BMCs insist on that.
-fn password() -> Option<Zeroizing<String>> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// Builds the data of a request from `header` and a zero-padded user name or password.
+fn with_padded_text(header: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
+    let padded: Vec<u8> = text.bytes().chain(std::iter::repeat(0)).take(PASSWORD_BYTES).collect();
+    Zeroizing::new([header, padded.as_slice()].concat())
+}
+
+/// Returns the id of Palisade's account if it exists, and otherwise the first free id.
+///
+/// `names` starts with user 1. The first `fixed_users` accounts cannot be renamed.
+fn choose_user_id(names: &[String], fixed_users: u8) -> Result<u8, String> {
+    let accounts = || (1..=u8::MAX).zip(names);
+    if let Some((id, _)) = accounts().find(|(_, name)| *name == USER) {
+        return Ok(id);
+    }
+    let last_reserved_id = fixed_users.max(ANONYMOUS_USER_ID);
+    if let Some((id, _)) = accounts().find(|(id, name)| name.is_empty() && *id > last_reserved_id) {
+        return Ok(id);
+    }
+    let users: Vec<String> =
+        accounts().filter(|(_, name)| !name.is_empty()).map(|(id, name)| format!("{id} ({name})")).collect();
+    Err(format!(
+        "the BMC has no free user account. Its users are {}. Delete a user that is not needed: `ipmitool user set name ID \"\"`",
+        users.join(", ")
+    ))
+}
+
+/// Generates a random password with an upper-case letter, a lower-case letter, a digit and a punctuation
+/// mark, because some BMCs require all four. Returns `None` if no random bytes are available.
+fn generate_password() -> Option<Zeroizing<String>> {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     loop {
         let mut bytes = Zeroizing::new([0_u8; PASSWORD_BYTES]);
         SystemRandom::new().fill(bytes.as_mut()).ok()?;
         let mut password = Zeroizing::new(String::with_capacity(PASSWORD_BYTES));
         password.extend(
-            bytes.iter().filter_map(|byte| LETTERS.get(usize::from(byte % 64)).copied().map(char::from)),
+            bytes.iter().filter_map(|byte| ALPHABET.get(usize::from(byte % 64)).copied().map(char::from)),
         );
-        let kinds: [fn(u8) -> bool; 4] = [
+        let required_classes: [fn(u8) -> bool; 4] = [
             |byte| byte.is_ascii_uppercase(),
             |byte| byte.is_ascii_lowercase(),
             |byte| byte.is_ascii_digit(),
             |byte| byte.is_ascii_punctuation(),
         ];
-        if kinds.iter().all(|kind| password.bytes().any(kind)) {
+        if required_classes.iter().all(|class| password.bytes().any(class)) {
             return Some(password);
         }
     }
@@ -113,26 +154,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_takes_a_free_place_or_its_own() {
-        let place = |names: &[&str], fixed| {
-            place(&names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(), fixed)
+    fn the_existing_account_or_else_the_first_free_id_is_chosen() {
+        let choose = |names: &[&str], fixed_users| {
+            choose_user_id(&names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(), fixed_users)
         };
-        assert_eq!(place(&["", "admin", "", ""], 1), Ok(3));
-        assert_eq!(place(&["", "", "", ""], 0), Ok(2));
-        assert_eq!(place(&["", "", "", ""], 3), Ok(4));
-        assert_eq!(place(&["", "admin", "", "palisade"], 1), Ok(4));
-        let full = place(&["", "admin", "monitor"], 1).unwrap_err();
+        assert_eq!(choose(&["", "admin", "", ""], 1), Ok(3));
+        assert_eq!(choose(&["", "", "", ""], 0), Ok(2));
+        assert_eq!(choose(&["", "", "", ""], 3), Ok(4));
+        assert_eq!(choose(&["", "admin", "", "palisade"], 1), Ok(4));
+        let error = choose(&["", "admin", "monitor"], 1).unwrap_err();
         assert!(
-            full.starts_with(
+            error.starts_with(
                 "the BMC has no free user account. Its users are 2 (admin), 3 (monitor). Delete"
             ),
-            "{full}"
+            "{error}"
         );
     }
 
     #[test]
-    fn a_password_is_new_and_fits_every_bmc() {
-        let (one, other) = (password().unwrap(), password().unwrap());
-        assert!(one != other && one.len() == PASSWORD_BYTES);
+    fn passwords_differ_and_have_the_length_that_every_bmc_accepts() {
+        let first = generate_password().unwrap();
+        let second = generate_password().unwrap();
+        assert!(first != second && first.len() == PASSWORD_BYTES);
     }
 }

@@ -1,4 +1,6 @@
-//! The kernel's IPMI device (`include/uapi/linux/ipmi.h`): one message out, its answer back.
+//! Sends requests to this host's BMC through the kernel's IPMI device, and waits for the responses.
+//!
+//! The constants, structs and ioctls mirror the kernel's `include/uapi/linux/ipmi.h`.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -17,13 +19,15 @@ const SYSTEM_INTERFACE: c_int = 0x0c;
 /// `IPMI_BMC_CHANNEL`.
 const BMC_CHANNEL: c_short = 0x0f;
 /// `IPMI_MAX_MSG_LENGTH`.
-const LENGTH_MAX: usize = 272;
-/// The longest wait for one answer: the driver itself gives up after 5 s.
-const ANSWER: Duration = Duration::from_secs(6);
+const MAX_MESSAGE_BYTES: usize = 272;
+/// Enough room for any kind of IPMI address that the driver may return.
+const ADDRESS_BUFFER_BYTES: usize = 64;
+/// The longest wait for one response. The driver itself gives up after 5 s.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// `struct ipmi_system_interface_addr`.
 #[repr(C)]
-struct Whom {
+struct IpmiSystemInterfaceAddr {
     addr_type: c_int,
     channel: c_short,
     lun: c_uchar,
@@ -31,7 +35,7 @@ struct Whom {
 
 /// `struct ipmi_msg`.
 #[repr(C)]
-struct Words {
+struct IpmiMsg {
     netfn: c_uchar,
     cmd: c_uchar,
     data_len: c_ushort,
@@ -40,36 +44,36 @@ struct Words {
 
 /// `struct ipmi_req`.
 #[repr(C)]
-struct Sent {
-    addr: *mut Whom,
+struct IpmiReq {
+    addr: *mut IpmiSystemInterfaceAddr,
     addr_len: c_uint,
     msgid: c_long,
-    msg: Words,
+    msg: IpmiMsg,
 }
 
 /// `struct ipmi_recv`.
 #[repr(C)]
-struct Received {
+struct IpmiRecv {
     recv_type: c_int,
-    addr: *mut [u8; 64],
+    addr: *mut [u8; ADDRESS_BUFFER_BYTES],
     addr_len: c_uint,
     msgid: c_long,
-    msg: Words,
+    msg: IpmiMsg,
 }
 
-nix::ioctl_read!(send_command, b'i', 13, Sent);
-nix::ioctl_readwrite!(receive_truncated, b'i', 11, Received);
+nix::ioctl_read!(send_command, b'i', 13, IpmiReq);
+nix::ioctl_readwrite!(receive_truncated, b'i', 11, IpmiRecv);
 
-/// The failure of a question.
+/// The reason why a request to the BMC failed.
 #[derive(Debug)]
 pub enum LocalBmcError {
-    /// The device failed.
+    /// A system call on the device failed.
     Device(io::Error),
-    /// No answer came in time.
+    /// The BMC did not respond in time.
     Silent,
-    /// The answer is too short for what was asked.
+    /// The request or the response has an invalid length.
     Malformed,
-    /// The BMC refuses (IPMI 2.0, table 5-2).
+    /// The BMC rejected the request with this completion code (IPMI 2.0, table 5-2).
     CompletionCode(u8),
 }
 
@@ -92,45 +96,45 @@ impl From<Errno> for LocalBmcError {
     }
 }
 
-/// An open device; all questions together have until `end`.
+/// A connection to this host's BMC. All requests on it share one deadline.
 pub struct LocalBmc {
     file: File,
-    end: Instant,
-    last: c_long,
+    deadline: Instant,
+    last_message_id: c_long,
 }
 
 impl LocalBmc {
-    /// Opens the driver's device.
+    /// Opens the IPMI device at `path`. Requests fail once `deadline` has passed.
     ///
     /// # Errors
-    /// It is missing, or may not be opened.
-    pub fn open(path: &Path, end: Instant) -> io::Result<Self> {
-        Ok(Self { file: OpenOptions::new().read(true).write(true).open(path)?, end, last: 0 })
+    /// Fails if the device does not exist, or if this process lacks permission to open it.
+    pub fn open(path: &Path, deadline: Instant) -> io::Result<Self> {
+        Ok(Self { file: OpenOptions::new().read(true).write(true).open(path)?, deadline, last_message_id: 0 })
     }
 
-    /// The answer's data, after a completion code that says that it is one.
+    /// Like [`Self::query_lun`], for logical unit 0.
     pub(super) fn query(&mut self, message: &Message) -> Result<Vec<u8>, LocalBmcError> {
         self.query_lun(message, 0)
     }
 
-    /// Asks one of the BMC's logical units, and returns the answer's data.
+    /// Sends `message` to a logical unit of the BMC, and returns the response without its completion code.
     ///
     /// # Errors
-    /// No answer comes in time, or its completion code is not 0.
+    /// Fails if no response arrives in time, or if its completion code is not 0.
     pub fn query_lun(&mut self, message: &Message, lun: u8) -> Result<Vec<u8>, LocalBmcError> {
-        self.last = self.last.wrapping_add(1);
+        self.last_message_id = self.last_message_id.wrapping_add(1);
         self.send(message, lun)?;
         loop {
-            let left = self.end.saturating_duration_since(Instant::now()).min(ANSWER);
-            let wait = PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX);
-            let ready = poll(&mut [PollFd::new(self.file.as_fd(), PollFlags::POLLIN)], wait)?;
-            if left.is_zero() || ready == 0 {
+            let remaining = self.deadline.saturating_duration_since(Instant::now()).min(RESPONSE_TIMEOUT);
+            let poll_timeout = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX);
+            let ready = poll(&mut [PollFd::new(self.file.as_fd(), PollFlags::POLLIN)], poll_timeout)?;
+            if remaining.is_zero() || ready == 0 {
                 return Err(LocalBmcError::Silent);
             }
-            let (id, answer) = self.receive()?;
-            // A late answer to an earlier question is none to this one.
-            if id == self.last {
-                let (code, data) = answer.split_first().ok_or(LocalBmcError::Malformed)?;
+            let (id, response) = self.receive()?;
+            // A response with another id belongs to an earlier request that has timed out.
+            if id == self.last_message_id {
+                let (code, data) = response.split_first().ok_or(LocalBmcError::Malformed)?;
                 return if *code == 0 {
                     Ok(data.to_vec())
                 } else {
@@ -141,45 +145,48 @@ impl LocalBmc {
     }
 
     fn send(&mut self, message: &Message, lun: u8) -> Result<(), LocalBmcError> {
-        let mut whom = Whom { addr_type: SYSTEM_INTERFACE, channel: BMC_CHANNEL, lun };
+        let mut address = IpmiSystemInterfaceAddr { addr_type: SYSTEM_INTERFACE, channel: BMC_CHANNEL, lun };
         let mut data = message.data().to_vec();
-        let mut sent = Sent {
-            addr: &raw mut whom,
-            addr_len: size::<Whom>(),
-            msgid: self.last,
-            msg: Words {
+        let mut request = IpmiReq {
+            addr: &raw mut address,
+            addr_len: size_as_c_uint::<IpmiSystemInterfaceAddr>(),
+            msgid: self.last_message_id,
+            msg: IpmiMsg {
                 netfn: message.netfn_raw(),
                 cmd: message.cmd(),
                 data_len: c_ushort::try_from(data.len()).map_err(|_| LocalBmcError::Malformed)?,
                 data: data.as_mut_ptr(),
             },
         };
-        // SAFETY: the descriptor is open; `whom` and `data` live over the call and are as long as is said.
-        unsafe { send_command(self.file.as_raw_fd(), &raw mut sent) }?;
+        // SAFETY: The descriptor is open. `address` and `data` outlive the call, and `request` has their
+        // correct lengths.
+        unsafe { send_command(self.file.as_raw_fd(), &raw mut request) }?;
         Ok(())
     }
 
     fn receive(&mut self) -> Result<(c_long, Vec<u8>), LocalBmcError> {
-        let (mut from, mut data) = ([0; 64], [0; LENGTH_MAX]);
-        let mut received = Received {
+        let mut address = [0; ADDRESS_BUFFER_BYTES];
+        let mut data = [0; MAX_MESSAGE_BYTES];
+        let mut received = IpmiRecv {
             recv_type: 0,
-            addr: &raw mut from,
-            addr_len: size::<[u8; 64]>(),
+            addr: &raw mut address,
+            addr_len: size_as_c_uint::<[u8; ADDRESS_BUFFER_BYTES]>(),
             msgid: 0,
-            msg: Words {
+            msg: IpmiMsg {
                 netfn: 0,
                 cmd: 0,
-                data_len: c_ushort::try_from(LENGTH_MAX).unwrap_or(c_ushort::MAX),
+                data_len: c_ushort::try_from(MAX_MESSAGE_BYTES).unwrap_or(c_ushort::MAX),
                 data: data.as_mut_ptr(),
             },
         };
-        // SAFETY: the descriptor is open; `from` and `data` live over the call and have the room that is said.
+        // SAFETY: The descriptor is open. `address` and `data` outlive the call, and `received` has their
+        // correct lengths.
         unsafe { receive_truncated(self.file.as_raw_fd(), &raw mut received) }?;
-        let answer = data.get(..usize::from(received.msg.data_len)).ok_or(LocalBmcError::Malformed)?;
-        Ok((received.msgid, answer.to_vec()))
+        let response = data.get(..usize::from(received.msg.data_len)).ok_or(LocalBmcError::Malformed)?;
+        Ok((received.msgid, response.to_vec()))
     }
 }
 
-fn size<T>() -> c_uint {
+fn size_as_c_uint<T>() -> c_uint {
     c_uint::try_from(size_of::<T>()).unwrap_or(c_uint::MAX)
 }

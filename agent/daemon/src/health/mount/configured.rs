@@ -1,4 +1,4 @@
-//! The mounts that /etc/fstab and systemd's mount units configure at or above a path.
+//! Finds the mounts that /etc/fstab and systemd's mount units configure for the path of a storage.
 
 use std::fmt::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -25,7 +25,7 @@ pub(super) struct ConfiguredMounts {
 }
 
 impl ConfiguredMounts {
-    /// `resolved` is `path` without symbolic links.
+    /// Reads the configured mounts. `resolved` is `path` without symbolic links.
     pub(super) fn read(path: &Path, resolved: &Path) -> Result<Self, String> {
         let fstab = file::read_if_exists(Path::new(FSTAB))?.unwrap_or_default();
         let mut configured = Self::from_fstab(&String::from_utf8_lossy(&fstab));

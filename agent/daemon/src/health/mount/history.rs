@@ -1,6 +1,7 @@
-//! The mounts on which the agent has seen a storage. They are stored on the disk, because a mount is most often lost at a reboot.
+//! Remembers on which mount the agent has seen a storage, so that it notices when that mount is missing.
 //!
-//! The file has one line each for the storage's path, the host's mount and, if there is one, the workload's mount.
+//! The history is stored on the disk, because a mount is most often lost at a reboot. The file has one line
+//! each for the storage's path, the host's mount point and, if there is one, the workload's mount point.
 
 use std::path::{Path, PathBuf};
 
@@ -10,9 +11,10 @@ use super::MountingWorkloadState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MountHistory {
-    /// The mount that holds the storage while no workload runs. It is `/` if the storage is a plain directory.
+    /// The mount point that holds the storage while no workload runs, or `/` if the storage is a plain
+    /// directory.
     pub(super) host_mount: PathBuf,
-    /// A mount that has appeared while a workload was active, so that the workload has probably made it.
+    /// A mount point that appeared while a workload was active, and was therefore probably mounted by it.
     pub(super) workload_mount: Option<PathBuf>,
 }
 
@@ -35,18 +37,23 @@ impl MountHistory {
             .map_err(file::with_path(file))
     }
 
-    /// The history after a new mount was found. Returns `None` if it is not known yet who has made the mount.
+    /// Returns the history after a new mount was found at `point`, or `None` if it is not yet known whether
+    /// the host or a workload has mounted it.
     pub(super) fn with_mount(
-        before: Option<Self>,
+        previous: Option<Self>,
         point: &Path,
         mounter: MountingWorkloadState,
     ) -> Option<Self> {
-        if mounter == MountingWorkloadState::Stopped || point.parent().is_none() {
-            let workload_mount = before.and_then(|before| before.workload_mount);
+        let is_root = point.parent().is_none();
+        if mounter == MountingWorkloadState::Stopped || is_root {
+            let workload_mount = previous.and_then(|previous| previous.workload_mount);
             return Some(Self { host_mount: point.to_owned(), workload_mount });
         }
+        if mounter != MountingWorkloadState::Active {
+            return None;
+        }
         // Without an earlier reading, the mount may be older than the workload's start.
-        let before = before.filter(|_| mounter == MountingWorkloadState::Active)?;
-        Some(Self { workload_mount: Some(point.to_owned()), ..before })
+        let previous = previous?;
+        Some(Self { workload_mount: Some(point.to_owned()), ..previous })
     }
 }
